@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use swarm_identity::admission::Ticket;
 use swarm_identity::caller::ticket_of;
 use swarm_identity::{Caller, Check, PeerIdentity, expired, remote_addr, role_of};
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::ca_server::Ca;
 use swarm_proto::v1::{
     GetRootCaRequest, GetRootCaResponse, IssueCertificateRequest, IssueCertificateResponse,
@@ -32,7 +33,7 @@ pub(crate) use roots::root_of;
 use roots::{cert_life, issuer_of, root_pem};
 pub use roots::{certify_self, new_tokens};
 
-use crate::clock::{Clock, timestamp};
+use crate::clock::Clock;
 use crate::timing::EXPIRED_RENEWAL_WINDOW;
 
 /// The error for every write and join while the cluster is being recovered from its agents.

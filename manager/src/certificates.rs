@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use swarm_identity::host_certificate::normalized;
 use swarm_proto::backoff::Backoff;
+use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{
     AcmeConfig, Certificate, HostCertificate, HostCertificates, ObjectKind, OrderFailure, Secret,
     Service,
 };
 use swarm_store::State;
-
-use crate::clock::{since_epoch, timestamp};
 
 /// Delay after a first failed order; it quadruples with each further one. Let's Encrypt allows five
 /// failed validations of a name per hour.

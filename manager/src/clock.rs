@@ -6,8 +6,6 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-pub use swarm_proto::time::{since_epoch, span, timestamp};
-
 /// Maximum clock skew between managers. A stored timestamp further in the future than this is
 /// attributed to a wrong clock, so the manager does not wait until that time.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);

@@ -54,6 +54,7 @@ use std::time::Duration;
 use prost::Message;
 use swarm_identity::{Principal, principal_of};
 use swarm_proto::NodeId;
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::attachments_server::AttachmentsServer;
 use swarm_proto::v1::control_server::ControlServer;
 use swarm_proto::v1::tasks_server::TasksServer;
@@ -70,7 +71,7 @@ use tonic::{Request, Status};
 pub(crate) use self::node_volumes::NodeVolumes;
 use self::transfers::Transfers;
 pub use self::watch::shown;
-use crate::clock::{Clock, timestamp};
+use crate::clock::Clock;
 use crate::timing::APPLY_MAX;
 
 /// How long a request that accepts stale data waits for a leader before it is answered from the

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use swarm_proto::TaskId;
 use swarm_proto::task_state::is_terminal;
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
     ContainerStatus, NodeState, StoreAction, Task, TaskState, TaskStatus, TaskStatusUpdate,
     Transaction, store_action,
 };
 use swarm_store::State;
 
-use crate::clock::timestamp;
 use crate::leader::ActionGroup;
 use crate::scheduler::Scheduler;
 use crate::{moves, orchestrator};

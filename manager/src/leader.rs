@@ -15,6 +15,7 @@ use prost::Message;
 use swarm_proto::NodeId;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::TRANSACTION_MAX;
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::{StoreAction, Transaction, rejection, store_action};
 use swarm_store::store::Change;
 use swarm_store::{Consensus, Event, ProposeError, State, Watch, WatchError};
@@ -23,7 +24,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use crate::clock::{Clock, timestamp};
+use crate::clock::Clock;
 use crate::timing::{RESPAWN, RETRY};
 
 /// Maximum number of objects that one transaction of a loop changes. While a transaction is being

@@ -206,7 +206,7 @@ impl TestCluster {
 
 fn orchestrator_created(task: &Task) -> Duration {
     let at = task.meta.as_ref().and_then(|meta| meta.created_at.as_ref());
-    at.map_or(Duration::ZERO, crate::clock::since_epoch)
+    at.map_or(Duration::ZERO, swarm_proto::time::since_epoch)
 }
 
 pub(crate) fn container(service: &mut Service) -> &mut ContainerSpec {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use swarm_agent::meter::{Measurement, report};
 use swarm_engine::Containers;
-use swarm_manager::clock::{since_epoch, system_clock};
+use swarm_manager::clock::system_clock;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{GetUsageHistoryRequest, ListCallsResponse, TaskCalls, UsageSample};
 use swarm_runtime::ContainerState;
 use swarm_sys::owner::Owner;

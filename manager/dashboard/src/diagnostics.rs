@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use swarm_docker_http::Services;
-use swarm_manager::clock::{system_clock, timestamp};
+use swarm_manager::clock::system_clock;
 use swarm_proto::defaults::MESSAGE_MAX;
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::insight_client::InsightClient;
 use swarm_proto::v1::{EventsRequest, ExplainRequest, Happening, ObjectKind};
 use tonic::Status;

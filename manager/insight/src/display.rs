@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use prost_types::Timestamp;
-use swarm_manager::clock::since_epoch;
 use swarm_proto::names::task_short_name;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{ClusterVolume, Task};
 use swarm_store::State;
 

@@ -215,7 +215,7 @@ impl Journal {
 #[must_use]
 pub fn time_of(entry: &JournalEntry) -> Duration {
     let at = entry.event.as_ref().and_then(|event| event.at.as_ref());
-    at.map_or(Duration::ZERO, swarm_manager::clock::since_epoch)
+    at.map_or(Duration::ZERO, swarm_proto::time::since_epoch)
 }
 
 #[cfg(test)]

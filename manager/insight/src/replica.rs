@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_manager::clock::since_epoch;
 use swarm_manager::orchestrator::node_down::kept_until;
 use swarm_manager::orchestrator::view::{
     created_at, ended_by_itself, has_ended, is_good, is_lost, is_wanted, ran_for,
 };
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
 use swarm_proto::task_restart::STABLE_AFTER;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{Diagnosis, RestartCondition, RestartPolicy, Task, TaskState, TaskStatus};
 use swarm_proto::volume_state::WAITS_FOR_VOLUME;
 use swarm_proto::writers::WAITS_FOR_WRITER;

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _, stream};
-use swarm_manager::clock::{Clock, since_epoch};
+use swarm_manager::clock::Clock;
 use swarm_proto::image::ImageRef;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::insight_server::Insight;
 use swarm_proto::v1::{
     CheckNetworksRequest, CheckNetworksResponse, EventsRequest, EventsResponse, ExplainRequest,

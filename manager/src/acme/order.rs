@@ -10,6 +10,7 @@ use instant_acme::{
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use swarm_identity::host_certificate;
 use swarm_proto::id::random_id;
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::object::Object;
 use swarm_proto::v1::{
     AcmeAccount, AcmeConfig, AcmeOrder, Certificate, Cluster, IssuedCertificate, OrderFailure,
@@ -21,7 +22,6 @@ use tokio::sync::Mutex;
 use super::client::{Web, other};
 use super::{failure, probe};
 use crate::certificates;
-use crate::clock::timestamp;
 use crate::control::{create, update};
 use crate::leader::LoopContext;
 use crate::timing::{ACME_STEP_TIMEOUT, ORDER_RETRY};

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use swarm_identity::{CaError, KeyMaterial, NewKey, PeerIdentity, RootCa, UnlockKey};
 use swarm_proto::defaults::NODE_CERT_LIFE;
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
     AllocateRaftId, Annotations, Cluster, ClusterSpec, JoinTokens, Node, NodeAvailability,
     NodeDescription, NodeRole, NodeSpec, NodeStatus, Object, StoreAction, Transaction, object,
@@ -15,7 +16,6 @@ use swarm_proto::v1::{
 use swarm_proto::{ClusterId, NodeId};
 
 use super::roots::new_tokens;
-use crate::clock::timestamp;
 
 /// The parameters of `swarm init`. Addresses and pools are already validated.
 #[derive(Clone, Debug)]

@@ -5,10 +5,9 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use swarm_identity::{CaError, JoinToken, KeyMaterial, NewKey, PeerIdentity, RootCa, RootDigest};
 use swarm_proto::defaults::NODE_CERT_LIFE;
+use swarm_proto::time::span;
 use swarm_proto::v1::{Cluster, JoinTokens};
 use tonic::Status;
-
-use crate::clock::span;
 
 fn broken(error: CaError) -> Status {
     tracing::error!(%error, "cannot load the cluster's root CA");

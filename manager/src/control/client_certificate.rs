@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use swarm_proto::ClusterId;
 use swarm_proto::defaults::NODE_CERT_LIFE_MIN;
+use swarm_proto::time::{span, timestamp};
 use swarm_proto::v1::{
     ClientCertificate, Cluster, CreateClientCertificateRequest, CreateClientCertificateResponse,
     RevokeClientCertificateRequest, RevokeClientCertificateResponse, Rights, object,
@@ -15,7 +16,6 @@ use tonic::Status;
 
 use super::{Control, cluster, error, update, validate};
 use crate::ca::root_of;
-use crate::clock::{span, timestamp};
 
 /// Default lifetime of a certificate.
 const LIFE: Duration = Duration::from_secs(365 * 24 * 3600);

@@ -1,6 +1,7 @@
 //! Requests for a service's revision history, and rollbacks to an earlier revision.
 
 use swarm_proto::metadata::with_warnings;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
     GetServiceRequest, ObjectKind, RollbackServiceRequest, Service, ServiceHistory,
     ServiceRevision, ServiceSpec, object,
@@ -11,7 +12,6 @@ use tonic::{Response, Status};
 use super::revisions::SINCE;
 use super::service::{keep_credentials, service_id, shown};
 use super::{Control, bounded, error, expecting, found, privileges, redact, update, written};
-use crate::clock::since_epoch;
 use crate::orchestrator::convergence::history_mark;
 use crate::orchestrator::view::is_live;
 

@@ -6,6 +6,7 @@ use swarm_identity::Principal;
 use swarm_proto::id::random_id;
 use swarm_proto::image::ImageRef;
 use swarm_proto::level::IMAGES;
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::cluster_images_server::{ClusterImages, ClusterImagesServer};
 use swarm_proto::v1::{
     ClusterImage, ListImagesRequest, ListImagesResponse, ObjectKind, RemoveImageRequest,
@@ -16,7 +17,6 @@ use swarm_store::State;
 use tonic::{Request, Response, Status};
 
 use super::{Control, bounded, create, error, remove, update};
-use crate::clock::timestamp;
 use crate::images::{self, upkeep};
 
 /// Maximum number of images in a cluster.

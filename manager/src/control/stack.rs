@@ -13,6 +13,7 @@ use std::time::Duration;
 use prost::Message as _;
 use swarm_proto::defaults::TRANSACTION_MAX;
 use swarm_proto::id::random_id;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
     ApplyStaged, GetStackHistoryRequest, ObjectKind, StackDeployment, StackHistory, StackPart,
@@ -24,7 +25,6 @@ use tonic::{Code, Status, Streaming};
 use self::plan::{DesiredStack, Plan, history};
 use super::references::Budget;
 use super::{Control, create, remove};
-use crate::clock::since_epoch;
 
 /// Number of deployments per stack that can be undone.
 const HISTORY_MAX: u64 = 10;

@@ -11,6 +11,7 @@ use prost::Message as _;
 use swarm_proto::NodeId;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::TRANSACTION_MAX;
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::{StoreAction, Transaction};
 use swarm_store::{Consensus, ProposeError};
 use tokio::sync::mpsc;
@@ -18,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::hub::Update;
-use crate::clock::{Clock, timestamp};
+use crate::clock::Clock;
 use crate::timing::RETRY;
 
 /// Capacity of the report queue. When it is full, backpressure slows the reading from agents.

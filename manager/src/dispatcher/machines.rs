@@ -14,6 +14,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use swarm_identity::Caller;
 use swarm_proto::NodeId;
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::machines_server::{self, MachinesServer};
 use swarm_proto::v1::{
     ClaimRequest, ClaimResponse, Departure, Node, NodeCopy, Object, ReportCopyResponse,
@@ -25,7 +26,7 @@ use tonic::{Request, Response, Status};
 
 use self::rules::{Claimant, Suspicion};
 use super::relay::Relay;
-use crate::clock::{Clock, timestamp};
+use crate::clock::Clock;
 use crate::orchestrator::node_down::down_since;
 use crate::orchestrator::view::is_lost;
 use crate::timing::RESTART_MAX;

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use swarm_proto::level::IMAGES;
+use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{
     ClusterImage, ImageCopy, Node, NodeAvailability, NodeState, ObjectKind, StoreAction, object,
 };
@@ -11,7 +12,6 @@ use swarm_store::State;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::clock::{since_epoch, timestamp};
 use crate::control::{remove, update};
 use crate::leader::{LoopContext, sleep_until};
 

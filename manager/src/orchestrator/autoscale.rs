@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use swarm_proto::defaults::USAGE_INTERVAL;
+use swarm_proto::time::span;
 use swarm_proto::v1::{Autoscale, Service, ServiceSpec, ServiceUsage, Usage, object};
 use swarm_store::State;
 use tokio::time::Instant;
 
 use super::view::{is_live, is_lost, update};
-use crate::clock::span;
 use crate::leader::{ActionGroup, LoopContext};
 use crate::timing::SCALE_DOWN_DELAY;
 

@@ -9,12 +9,12 @@ use prost_types::Timestamp;
 use swarm_proto::defaults::UPDATE_MONITOR;
 use swarm_proto::level::PULL_POLICY;
 use swarm_proto::replace::same_container;
+use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::{FailureAction, Service, ServiceRevision, Task, TaskState, UpdateState};
 use swarm_store::State;
 
 use super::dirty::{SpecCache, config, is_dirty};
 use super::view::{is_good, is_live, ran_for};
-use crate::clock::{since_epoch, span};
 
 /// Returns the `history` of an update that replaces the spec of `old` with a new revision. The state
 /// machine maintains the history; the update only marks the replaced revision if it did not converge.

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_proto::defaults::WAITS_FOR_SERVICE;
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
     Dependency, DependencyCondition, Reason, RunState, Service, Task, TaskState,
 };
@@ -14,7 +15,6 @@ use swarm_store::State;
 use super::Decision;
 use super::restart::was_rejected;
 use super::view::{created_at, is_good};
-use crate::clock::timestamp;
 
 /// Returns the reason why the service must still wait, or `None` if its tasks may start.
 pub(crate) fn missing(

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::cron::CronSchedule;
+use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{JobRun, Overlap, ReplicatedJob, RunState, Service, Task, TaskState, object};
 
@@ -14,7 +15,6 @@ use super::enforcer::may_stay;
 use super::global::{fits, takes_new};
 use super::slot::{Pass, Slot, SlotKey};
 use super::view::{created_at, desire, is_shutting_down, is_wanted, update};
-use crate::clock::{since_epoch, timestamp};
 use crate::timing::REBOOT_MAX;
 
 /// A list of tasks, in the state's order.

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_proto::defaults::STOP_GRACE;
+use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::{Departure, Node, NodeAvailability, SilenceAction, Task, TaskState};
 use swarm_store::State;
 
 use super::view::{availability, created_at, has_ended, is_live, is_lost, is_shutting_down};
-use crate::clock::{since_epoch, span};
 use crate::timing::{RESTART_MAX, STOP_MARGIN};
 
 /// Returns the Unix time until which the node is expected to be down for a planned restart.

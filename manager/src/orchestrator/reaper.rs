@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use swarm_proto::defaults::{ORPHAN_AFTER, TASK_HISTORY};
 use swarm_proto::task_state::is_terminal;
+use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{JobRun, Node, RunState, Service, Task, TaskState, TaskStatus};
 use swarm_store::State;
 
 use super::view::{created_at, has_ended, is_lost, is_wanted, remove, report, updated_at};
 use super::{Decision, restart};
-use crate::clock::{since_epoch, timestamp};
 use crate::scheduler::volume_affinity::{History as VolumeHistory, next_task};
 
 /// Deletes or orphans a service's old tasks. Skips the tasks in `touched`, which this pass has

@@ -9,10 +9,11 @@ use std::time::Duration;
 use swarm_proto::backoff::Backoff;
 use swarm_proto::defaults::RESTART_DELAY;
 use swarm_proto::task_restart::{STABLE_AFTER, default_delay};
+use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::{RestartCondition, RestartPolicy, Service, ServiceSpec, Task, TaskState};
 
 use super::view::{created_at, ended_by_itself, ended_by_program, ran_for, updated_at};
-use crate::clock::{CLOCK_SKEW_MAX, since_epoch, span};
+use crate::clock::CLOCK_SKEW_MAX;
 use crate::timing::{RESTART_MIN, RESTART_MIN_CAP};
 
 /// The restart decision for an ended task.
@@ -185,10 +186,10 @@ fn local_restarts(task: &Task) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use swarm_proto::time::timestamp;
     use swarm_proto::v1::{ContainerStatus, Meta, TaskStatus};
 
     use super::*;
-    use crate::clock::timestamp;
 
     fn seconds(count: u64) -> Duration {
         Duration::from_secs(count)

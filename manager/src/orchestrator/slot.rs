@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::RESTART_DELAYED;
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
     Cause, CreateTasks, Diagnosis, NewTask, Reason, RestartPolicy, Service, StoreAction, Task,
     TaskState, TaskStatus, UpdateOrder, object, store_action,
@@ -21,7 +22,6 @@ use super::view::{
     report, update,
 };
 use super::{Decision, Ids, dirty, enforcer, node_down};
-use crate::clock::timestamp;
 use crate::leader::ActionGroup;
 use crate::scheduler::constraint::Constraint;
 use crate::volumes::overlap::{self, Protection};

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_proto::defaults::STOP_GRACE;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{ClusterVolume, Service};
 use swarm_store::State;
 
-use crate::clock::since_epoch;
 use crate::scheduler::volume_affinity::mounts::is_local_for;
 use crate::scheduler::volume_affinity::{next_task, returns_to};
 use crate::timing::LAST_USE_TOLERANCE;
@@ -78,10 +78,10 @@ pub(super) fn with_originals(
 
 #[cfg(test)]
 mod tests {
+    use swarm_proto::time::timestamp;
     use swarm_proto::v1::NodeState;
 
     use super::*;
-    use crate::clock::timestamp;
     use crate::orchestrator::view::is_live;
     use crate::test_cluster::TestCluster;
     use crate::test_cluster::volumes::mounts;

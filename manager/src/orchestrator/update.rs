@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use swarm_proto::defaults::UPDATE_MONITOR;
 use swarm_proto::privileges::check_allowed;
+use swarm_proto::time::{since_epoch, span, timestamp};
 use swarm_proto::v1::{
     FailureAction, ObjectKind, RestartCondition, Service, ServiceRevision, ServiceSpec, Task,
     TaskState, Transaction, UpdateConfig, UpdateState, UpdateStatus, object,
@@ -22,7 +23,7 @@ use super::restart;
 use super::slot::{Pass, Slot};
 use super::view::{created_at, ended_by_program, is_good, on_departing_node, ran_for, update};
 use crate::certificates::secret_named;
-use crate::clock::{CLOCK_SKEW_MAX, since_epoch, span, timestamp};
+use crate::clock::CLOCK_SKEW_MAX;
 
 /// The name and status values of an update or of a rollback.
 struct Operation {

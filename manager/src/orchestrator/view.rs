@@ -5,13 +5,12 @@ use std::time::Duration;
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
 use swarm_proto::network::Driver;
 use swarm_proto::task_state::is_terminal;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
     Departure, Node, NodeAvailability, NodeState, Object, ObjectKind, ObjectRef, RemoveObject,
     StoreAction, Task, TaskState, TaskStatus, TaskStatusUpdate, object, store_action,
 };
 use swarm_store::State;
-
-use crate::clock::since_epoch;
 
 /// Whether the task has neither ended nor been told to stop.
 #[must_use]

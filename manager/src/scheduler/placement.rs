@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::task_state::is_terminal;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{ClusterVolume, Node, Task, TaskState, TaskStatus};
 use swarm_proto::{NodeId, ServiceId, TaskId};
 use swarm_store::{Event, State};
@@ -19,7 +20,6 @@ use super::filter::{HostPort, NodeInfo, host_ports, reserved};
 use super::generic::Given;
 use super::load::Measured;
 use super::volume_affinity::mounts::{lacks_plugin, local_names};
-use crate::clock::since_epoch;
 
 /// Number of failures of a service's tasks on a node, within [`FAILURE_WINDOW`], after which that
 /// node is chosen last for the service.

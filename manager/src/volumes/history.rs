@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::template::Input;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
     ClusterVolume, Node, StoreAction, Task, TaskState, VolumeBinding, VolumeScope,
 };
 use swarm_store::State;
 
 use super::{bindings, record};
-use crate::clock::since_epoch;
 use crate::scheduler::volume_affinity::copies;
 
 /// The volumes that the tasks on one node name. Computed on first use.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::level;
 use swarm_proto::template::Input;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
     ClusterVolume, Meta, Mount, Node, NodeAvailability, Service, Task, TaskState, VolumeScope,
 };
@@ -12,7 +13,6 @@ use swarm_proto::volume_record::is_built_in;
 use swarm_store::{State, is_older_than};
 
 use super::{assignments, bindings, options, record, uses};
-use crate::clock::since_epoch;
 use crate::scheduler::volume_affinity::copies::is_lasting;
 use crate::scheduler::volume_affinity::{next_task, returns_to};
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use swarm_manager::clock::{since_epoch, timestamp};
 use swarm_manager::control::shown;
 use swarm_manager::orchestrator::view::is_wanted;
 use swarm_proto::task_state;
+use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{Happening, JournalEntry, Meta, Object, ObjectKind, Service, Task, object};
 use swarm_store::{AnyObject, Change, Event, State};
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use swarm_manager::clock::since_epoch;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{EventsRequest, Happening, JournalEntry, ObjectKind, object};
 
 /// The actions that every task goes through, apart from running and ending.

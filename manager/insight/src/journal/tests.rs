@@ -1,7 +1,7 @@
 use std::path::Path;
 
 use swarm_disk::SystemDisk;
-use swarm_manager::clock::timestamp;
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
     Happening, ObjectKind, ReplicatedMode, Service, ServiceMode, TaskState, Transaction, object,
     service_mode,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use swarm_identity::host_certificate;
 use swarm_manager::certificates::{self, secret_named};
-use swarm_manager::clock::since_epoch;
 use swarm_manager::images::{self, upkeep};
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{ClusterImage, Severity};
 use swarm_store::State;
 

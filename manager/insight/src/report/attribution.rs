@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use swarm_manager::clock::since_epoch;
 use swarm_manager::orchestrator::view::{has_ended, is_lost, is_wanted, updated_at};
 use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
 use swarm_proto::defaults::WAITS_FOR_SERVICE;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{Reason, Service, Severity, Task};
 use swarm_proto::volume_state::WAITS_FOR_VOLUME;
 use swarm_store::State;

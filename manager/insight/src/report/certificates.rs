@@ -3,8 +3,8 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use swarm_identity::Validity;
-use swarm_manager::clock::{since_epoch, span};
 use swarm_proto::defaults::NODE_CERT_LIFE;
+use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::Cluster;
 use swarm_store::State;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_manager::clock::since_epoch;
 use swarm_proto::NodeId;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{DiskUse, Hop, InfoResponse, NodeCopy, Task};
 use swarm_store::Member;
 

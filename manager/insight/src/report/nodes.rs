@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use swarm_manager::clock::since_epoch;
 use swarm_manager::orchestrator::view::{availability, is_lost, is_shutting_down};
 use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
 use swarm_proto::defaults::LEFT;
 use swarm_proto::names::is_attachment;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{HopState, Node, NodeAvailability, NodeRole, Severity, TaskState};
 use swarm_store::{State, is_older_than};
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use swarm_manager::clock::since_epoch;
 use swarm_manager::orchestrator::view::{created_at, ended_by_itself};
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{Service, Task, TaskState, UpdateState, UpdateStatus};
 
 use super::code::Code;

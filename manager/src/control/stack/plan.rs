@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 use swarm_proto::metadata::{with_field, with_object};
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
@@ -25,7 +26,6 @@ use tonic::Status;
 
 use super::super::references::Budget;
 use super::super::{error, ignored, validate};
-use crate::clock::timestamp;
 
 /// Docker's label for the stack that an object belongs to.
 const NAMESPACE: &str = "com.docker.stack.namespace";

@@ -6,9 +6,9 @@ use swarm_proto::bug_injection::{self, Bug};
 use swarm_proto::defaults::{
     HEARTBEAT, HEARTBEATS_MISSED, SESSION_PROBE_INTERVAL, SESSION_PROBE_TIMEOUT,
 };
+use swarm_proto::time::span;
 use swarm_store::State;
 
-use crate::clock::span;
 use crate::timing::REGISTRATION_TIME;
 
 /// Returns the cluster's heartbeat period.

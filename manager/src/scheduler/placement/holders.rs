@@ -5,10 +5,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use swarm_proto::time::since_epoch;
 use swarm_store::State;
 
 use super::Scheduler;
-use crate::clock::since_epoch;
 use crate::scheduler::HashMap;
 use crate::scheduler::volume_affinity::copies::{has_local_data, has_service};
 

@@ -5,6 +5,7 @@ mod group;
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
     AssignTasks, Node, Object, Reason, StoreAction, Task, TaskAssignment, TaskStatus, object,
     store_action,
@@ -13,7 +14,6 @@ use swarm_proto::{ServiceId, TaskId};
 use swarm_store::State;
 
 use super::{FAILURES_MAX, GroupKey, Holding, NO_SUITABLE_NODE, Scheduler, is_active};
-use crate::clock::timestamp;
 use crate::leader::ActionGroup;
 use crate::scheduler::explain;
 use crate::scheduler::explain::{Tally, Unplaced};

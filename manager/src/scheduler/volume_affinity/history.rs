@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{Node, Task, TaskState};
 use swarm_store::State;
 
 use super::mounts::may_be_local;
-use crate::clock::since_epoch;
 use crate::orchestrator::view::created_at;
 use crate::scheduler::HashMap;
 

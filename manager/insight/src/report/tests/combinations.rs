@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use swarm_manager::clock::timestamp;
 use swarm_proto::network::SLOT_ADDRESSES;
+use swarm_proto::time::timestamp;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     Cluster, Departure, GlobalMode, Node, NodeAvailability, RestartCondition, Service, ServiceSpec,

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::metadata::with_cause;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::{Cause, ObjectKind, StackRevision};
 use swarm_store::State;
 use tonic::Status;
 
 use super::{DesiredStack, NAMESPACE, Plan};
-use crate::clock::since_epoch;
 use crate::control::references::Budget;
 
 /// Returns the records of the stack's deployments, oldest first.

@@ -2,6 +2,7 @@
 
 use swarm_proto::difference::{Difference, keep_spelling, topics};
 use swarm_proto::settings::FORCED_UPDATES;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::{
     ObjectKind, Service, ServiceSpec, StackAction, StackStep, VolumeClaim, object,
@@ -10,7 +11,6 @@ use swarm_store::State;
 use tonic::Status;
 
 use super::{Planner, about_service, addresses, of_service};
-use crate::clock::since_epoch;
 use crate::control::{create, dual_stack, pull_rules, service, update};
 use crate::orchestrator::view::is_wanted;
 use crate::scheduler::constraint::Constraint;
