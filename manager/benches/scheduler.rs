@@ -165,12 +165,12 @@ fn run(shape: &Shape) {
                 id: ids.next_id(),
                 slot: number as u64 + 1,
             });
-            world.write([StoreAction {
-                action: Some(store_action::Action::CreateTasks(CreateTasks {
+            world.write([StoreAction::from(store_action::Action::CreateTasks(
+                CreateTasks {
                     template: Some(template.clone()),
                     tasks: tasks.collect(),
-                })),
-            }]);
+                },
+            ))]);
         }
     }
     let (create, show) = world.take_times();

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use swarm_proto::actions::remove;
 use swarm_proto::v1::ObjectKind;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -21,7 +22,6 @@ pub use self::client::{Internet, Web};
 use self::order::Orders;
 use crate::assets::AssetChanges;
 use crate::certificates;
-use crate::control::remove;
 use crate::leader::{LeaderLoop, LoopContext, sleep_until};
 use crate::timing::RENEWAL_CHECK_INTERVAL;
 

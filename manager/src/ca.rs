@@ -16,12 +16,12 @@ use parking_lot::Mutex;
 use swarm_identity::admission::Ticket;
 use swarm_identity::caller::ticket_of;
 use swarm_identity::{Caller, Check, PeerIdentity, expired, remote_addr, role_of};
-use swarm_proto::time::timestamp;
+use swarm_proto::actions::create;
 use swarm_proto::v1::ca_server::Ca;
 use swarm_proto::v1::{
     GetRootCaRequest, GetRootCaResponse, IssueCertificateRequest, IssueCertificateResponse,
     IssueServerCertificateRequest, IssueServerCertificateResponse, Node, NodeDescription, NodeRole,
-    NodeSpec, NodeStatus, Object, StoreAction, Transaction, object, store_action,
+    NodeSpec, NodeStatus, Transaction,
 };
 use swarm_proto::{ClusterId, NodeId};
 use swarm_store::{Consensus, ProposeError, ReadError, State, Store};
@@ -200,16 +200,8 @@ impl CaService {
             role: role.into(),
             ..Node::default()
         };
-        let transaction = Transaction {
-            actions: vec![StoreAction {
-                action: Some(store_action::Action::Create(Object {
-                    object: Some(object::Object::Node(node)),
-                })),
-            }],
-            proposed_at: Some(timestamp((self.clock)())),
-            proposer: self.node_id.to_string(),
-            ..Transaction::default()
-        };
+        let transaction =
+            Transaction::new(vec![create(node)], self.node_id.as_str(), (self.clock)());
         let index = self.consensus.propose(transaction).await;
         Ok((id, role, index.map_err(propose_status)?))
     }

@@ -54,14 +54,10 @@ use std::time::Duration;
 use prost::Message;
 use swarm_identity::{Principal, principal_of};
 use swarm_proto::NodeId;
-use swarm_proto::time::timestamp;
 use swarm_proto::v1::attachments_server::AttachmentsServer;
 use swarm_proto::v1::control_server::ControlServer;
 use swarm_proto::v1::tasks_server::TasksServer;
-use swarm_proto::v1::{
-    Author, Meta, Object, ObjectKind, ObjectRef, RemoveObject, Rights, StoreAction, Transaction,
-    Version, object, store_action,
-};
+use swarm_proto::v1::{Author, Meta, Rights, StoreAction, Transaction, Version};
 use swarm_raft::Threads;
 use swarm_store::{Consensus, State};
 use tokio::sync::Semaphore;
@@ -253,11 +249,8 @@ impl Control {
         self.check_rights(&here, &actions)?;
         full_disk::check(&actions)?;
         let transaction = Transaction {
-            actions,
-            proposed_at: Some(timestamp((self.clock)())),
-            proposer: self.node_id.as_str().to_owned(),
             author: self.author(&here),
-            ..Transaction::default()
+            ..Transaction::new(actions, self.node_id.as_str(), (self.clock)())
         };
         let index = self
             .consensus
@@ -271,38 +264,6 @@ impl Control {
                 APPLY_MAX.as_secs()
             ))
         })
-    }
-}
-
-/// Returns the action that creates an object.
-#[must_use]
-pub fn create(new: object::Object) -> StoreAction {
-    StoreAction {
-        action: Some(store_action::Action::Create(Object { object: Some(new) })),
-    }
-}
-
-/// Returns the action that replaces an object, conditional on its version.
-#[must_use]
-pub fn update(changed: object::Object) -> StoreAction {
-    StoreAction {
-        action: Some(store_action::Action::Update(Object {
-            object: Some(changed),
-        })),
-    }
-}
-
-/// Returns the action that removes an object; an `expected_version` of 0 matches any.
-#[must_use]
-pub fn remove(kind: ObjectKind, id: &str, expected_version: u64) -> StoreAction {
-    StoreAction {
-        action: Some(store_action::Action::Remove(RemoveObject {
-            r#ref: Some(ObjectRef {
-                kind: kind.into(),
-                id: id.to_owned(),
-            }),
-            expected_version,
-        })),
     }
 }
 

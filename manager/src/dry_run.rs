@@ -60,12 +60,7 @@ impl DryRun {
     /// # Errors
     /// Fails, changing nothing, if the state machine rejects the actions.
     pub fn write(&mut self, actions: impl IntoIterator<Item = StoreAction>) -> Result<(), String> {
-        let transaction = Transaction {
-            actions: actions.into_iter().collect(),
-            proposed_at: Some(timestamp(self.now)),
-            proposer: "dry-run".to_owned(),
-            ..Transaction::default()
-        };
+        let transaction = Transaction::new(actions.into_iter().collect(), "dry-run", self.now);
         let applied = self.state.apply(self.state.index() + 1, &transaction);
         let applied = applied.map_err(|rejection| rejection.message)?;
         self.state = applied.state;
@@ -169,12 +164,12 @@ impl DryRun {
             }),
             ..TaskStatus::default()
         };
-        self.write([StoreAction {
-            action: Some(store_action::Action::TaskStatus(TaskStatusUpdate {
+        self.write([StoreAction::from(store_action::Action::TaskStatus(
+            TaskStatusUpdate {
                 task_id: task_id.to_owned(),
                 status: Some(status),
-            })),
-        }])
+            },
+        ))])
     }
 
     /// Runs managers and agents until nothing changes, without advancing the time.

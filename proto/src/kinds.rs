@@ -53,6 +53,12 @@ macro_rules! objects {
                 pub fn version(&self) -> u64 {
                     version(self.meta.as_ref())
                 }
+
+                /// The action that removes the object, conditional on its version.
+                #[must_use]
+                pub fn removal(&self) -> crate::v1::StoreAction {
+                    crate::actions::remove(ObjectKind::$Kind, &self.id, self.version())
+                }
             }
 
             impl From<$Kind> for Object {

@@ -4,6 +4,7 @@
 //! Touches neither network, disk nor clock.
 
 mod accessors;
+pub mod actions;
 pub mod architecture;
 pub mod backoff;
 pub mod bug_injection;

@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use swarm_manager::dry_run::{DryRun, healthy_agent};
 use swarm_manager::orchestrator::view::{is_lost, is_wanted};
+use swarm_proto::actions::{create, update};
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::service_mode::Mode;
+use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{
     Cause, ForecastResponse, Node, NodeDescription, NodeObservation, NodeSpec, NodeState,
-    NodeStatus, Object, ReplicatedMode, Resources, Service, ServiceForecast, ServiceMode,
-    StoreAction, Task, TaskForecast, TaskState, store_action,
+    NodeStatus, ReplicatedMode, Resources, Service, ServiceForecast, ServiceMode, StoreAction,
+    Task, TaskForecast, TaskState,
 };
 use swarm_store::State;
 
@@ -212,11 +214,8 @@ fn compare(state: &State, before: &Slots, after: &Slots) -> Vec<ServiceForecast>
 }
 
 fn action(state: &State, change: &Change, at: usize) -> Result<StoreAction, String> {
-    let wrap = |action| StoreAction {
-        action: Some(action),
-    };
     Ok(match change {
-        Change::Down(id) => wrap(store_action::Action::NodeObservation(NodeObservation {
+        Change::Down(id) => StoreAction::from(Action::NodeObservation(NodeObservation {
             node_id: id.clone(),
             status: Some(NodeStatus {
                 state: NodeState::Down.into(),
@@ -243,7 +242,7 @@ fn action(state: &State, change: &Change, at: usize) -> Result<StoreAction, Stri
                 }),
                 ..Node::default()
             };
-            wrap(store_action::Action::Create(Object::from(node)))
+            create(node)
         }
         Change::Service {
             id,
@@ -272,7 +271,7 @@ fn action(state: &State, change: &Change, at: usize) -> Result<StoreAction, Stri
                 let task = spec.task.get_or_insert_default();
                 image.clone_into(&mut task.container.get_or_insert_default().image);
             }
-            wrap(store_action::Action::Update(Object::from(changed)))
+            update(changed)
         }
     })
 }

@@ -45,9 +45,7 @@ impl<'a> View<'a> {
         let build = || {
             let actions = self.state.nodes().flat_map(|node| make_available(node));
             let transaction = Transaction {
-                actions: actions
-                    .map(|one| StoreAction { action: Some(one) })
-                    .collect(),
+                actions: actions.map(StoreAction::from).collect(),
                 ..Transaction::default()
             };
             if transaction.actions.is_empty() {

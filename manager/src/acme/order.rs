@@ -9,6 +9,7 @@ use instant_acme::{
 };
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use swarm_identity::host_certificate;
+use swarm_proto::actions::{create, update};
 use swarm_proto::id::random_id;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::object::Object;
@@ -22,7 +23,6 @@ use tokio::sync::Mutex;
 use super::client::{Web, other};
 use super::{failure, probe};
 use crate::certificates;
-use crate::control::{create, update};
 use crate::leader::LoopContext;
 use crate::timing::{ACME_STEP_TIMEOUT, ORDER_RETRY};
 
@@ -230,7 +230,7 @@ impl Orders {
             acme_account,
             ..cluster.unwrap_or_default()
         };
-        self.commit(update(Object::Cluster(cluster))).await
+        self.commit(update(cluster)).await
     }
 
     async fn change(

@@ -10,7 +10,7 @@ use swarm_proto::defaults::NODE_CERT_LIFE;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
     AllocateRaftId, Annotations, Cluster, ClusterSpec, JoinTokens, Node, NodeAvailability,
-    NodeDescription, NodeRole, NodeSpec, NodeStatus, Object, StoreAction, Transaction, object,
+    NodeDescription, NodeRole, NodeSpec, NodeStatus, StoreAction, Transaction,
     store_action::Action,
 };
 use swarm_proto::{ClusterId, NodeId};
@@ -83,14 +83,9 @@ pub fn initial_transaction(params: &InitParams, now: Duration) -> Result<Bootstr
     };
     let life = params.node_cert_expiry.unwrap_or(NODE_CERT_LIFE);
     let chain_pem = root.sign(key.csr_pem.as_bytes(), &subject, life, clock)?;
-    let create = |object| {
-        Action::Create(Object {
-            object: Some(object),
-        })
-    };
     let actions = [
-        create(object::Object::Cluster(cluster(params, &root, &tokens))),
-        create(object::Object::Node(first_node(params))),
+        Action::Create(cluster(params, &root, &tokens).into()),
+        Action::Create(first_node(params).into()),
         Action::AllocateRaftId(AllocateRaftId {
             node_id: params.node_id.to_string(),
             addr: params.advertise_addr.clone(),
@@ -98,12 +93,7 @@ pub fn initial_transaction(params: &InitParams, now: Duration) -> Result<Bootstr
     ];
     Ok(Bootstrap {
         transaction: Transaction {
-            actions: actions
-                .into_iter()
-                .map(|action| StoreAction {
-                    action: Some(action),
-                })
-                .collect(),
+            actions: actions.into_iter().map(StoreAction::from).collect(),
             proposed_at: Some(timestamp(now)),
             proposer: params.node_id.to_string(),
             ..Transaction::default()

@@ -7,14 +7,14 @@
 use std::time::SystemTime;
 
 use swarm_identity::{RootCa, RootDigest};
+use swarm_proto::actions::update;
 use swarm_proto::level;
-use swarm_proto::v1::{self, Cluster, FormerRoot, NextRoot, RotateRootRequest, object};
+use swarm_proto::v1::{self, Cluster, FormerRoot, NextRoot, RotateRootRequest};
 use swarm_store::State;
 use tonic::Status;
 
 use super::roots::{from_pem, new_tokens, root_of};
 use crate::leader::{Feed, LoopContext};
-use crate::orchestrator::view::update;
 use crate::timing::RETRY;
 
 /// Maximum number of former root CAs that are kept. Each adds an intermediate to the certificate
@@ -107,9 +107,7 @@ pub(crate) async fn run(context: LoopContext) {
     let work = async {
         loop {
             if let Some(cluster) = finish(&context.consensus.store().state())
-                && let Err(error) = context
-                    .propose(vec![update(object::Object::Cluster(cluster))])
-                    .await
+                && let Err(error) = context.propose(vec![update(cluster)]).await
             {
                 tracing::debug!(%error, "failed to store the new root CA; retrying");
                 tokio::time::sleep(RETRY).await;

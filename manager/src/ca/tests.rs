@@ -1,7 +1,7 @@
 //! Tests of `ca.rs`.
 
 use swarm_identity::{Identity, KeyMaterial, Leaf, NewKey};
-use swarm_proto::v1::{NodeAvailability, NodeState, ObjectKind};
+use swarm_proto::v1::{NodeAvailability, NodeState, ObjectKind, object};
 use swarm_store::testing::LocalConsensus;
 
 use swarm_identity::RootDigest;
@@ -66,11 +66,7 @@ fn cluster_of(consensus: &LocalConsensus) -> Cluster {
 
 async fn update(consensus: &LocalConsensus, object: object::Object) {
     let transaction = Transaction {
-        actions: vec![StoreAction {
-            action: Some(store_action::Action::Update(Object {
-                object: Some(object),
-            })),
-        }],
+        actions: vec![swarm_proto::actions::update(object)],
         ..Transaction::default()
     };
     consensus.propose(transaction).await.unwrap();

@@ -3,16 +3,17 @@
 
 use futures::stream::BoxStream;
 use swarm_proto::NodeId;
+use swarm_proto::actions::update;
 use swarm_proto::v1::node_assets_server::{NodeAssets, NodeAssetsServer};
 use swarm_proto::v1::{
-    Assets, ClusterImage, ReportImageRequest, ReportImageResponse, WatchAssetsRequest, object,
+    Assets, ClusterImage, ReportImageRequest, ReportImageResponse, WatchAssetsRequest,
 };
 use swarm_store::State;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
+use super::Control;
 use super::attachment::node_of;
-use super::{Control, update};
 use crate::assets::{self, AssetChanges};
 
 /// Maximum length of the error in a node's report, in characters.
@@ -111,7 +112,7 @@ impl NodeAssets for AssetService {
             let actions = changed.map(|image| {
                 let mut image = ClusterImage::clone(image);
                 image.copies.insert(node_id.to_string(), copy.clone());
-                vec![update(object::Object::ClusterImage(image))]
+                vec![update(image)]
             });
             Ok((Vec::from_iter(actions), ReportImageResponse {}))
         };

@@ -4,6 +4,7 @@
 //! endpoint table row and DNS names like any task, and it blocks the removal of its network.
 
 use swarm_identity::Caller;
+use swarm_proto::actions::{create, remove};
 use swarm_proto::id::is_id;
 use swarm_proto::level;
 use swarm_proto::names::is_attachment;
@@ -11,13 +12,13 @@ use swarm_proto::v1::attachments_server::Attachments;
 use swarm_proto::v1::{
     Annotations, AttachRequest, AttachResponse, DetachRequest, DetachResponse,
     ListNetworksForNodeRequest, ListNetworksRequest, ListNetworksResponse, NetworkAttachmentConfig,
-    ObjectKind, Task, TaskSpec, TaskState, TaskStatus, object,
+    ObjectKind, Task, TaskSpec, TaskState, TaskStatus,
 };
 use swarm_proto::{NodeId, Shared};
 use tonic::{Request, Response, Status};
 
 use super::network::network_id;
-use super::{Control, create, error, found, remove, validate, written};
+use super::{Control, error, found, validate, written};
 
 /// Returns the ID of the calling node. A node may act only on its own behalf.
 pub(super) fn node_of<T>(request: &Request<T>) -> Result<NodeId, Status> {
@@ -91,9 +92,7 @@ impl Control {
             desired_state: TaskState::Running.into(),
             ..Task::default()
         };
-        let state = self
-            .write(vec![create(object::Object::Task(attachment))])
-            .await?;
+        let state = self.write(vec![create(attachment)]).await?;
         Ok(AttachResponse {
             attachment: Some(written(state.task(&request.id), "attachment", &request.id)?),
             network: Some(network),

@@ -6,15 +6,16 @@
 use std::time::{Duration, SystemTime};
 
 use swarm_proto::ClusterId;
+use swarm_proto::actions::update;
 use swarm_proto::defaults::NODE_CERT_LIFE_MIN;
 use swarm_proto::time::{span, timestamp};
 use swarm_proto::v1::{
     ClientCertificate, Cluster, CreateClientCertificateRequest, CreateClientCertificateResponse,
-    RevokeClientCertificateRequest, RevokeClientCertificateResponse, Rights, object,
+    RevokeClientCertificateRequest, RevokeClientCertificateResponse, Rights,
 };
 use tonic::Status;
 
-use super::{Control, cluster, error, update, validate};
+use super::{Control, cluster, error, validate};
 use crate::ca::root_of;
 
 /// Default lifetime of a certificate.
@@ -94,8 +95,7 @@ impl Control {
             rights,
         };
         new.client_certificates.push(certificate.clone());
-        self.write(vec![update(object::Object::Cluster(new))])
-            .await?;
+        self.write(vec![update(new)]).await?;
         tracing::info!(name, "a certificate for Docker's API was issued");
         Ok(CreateClientCertificateResponse {
             certificate: Some(certificate),
@@ -120,8 +120,7 @@ impl Control {
                 request.name
             )));
         }
-        self.write(vec![update(object::Object::Cluster(new))])
-            .await?;
+        self.write(vec![update(new)]).await?;
         tracing::info!(
             name = request.name,
             "a certificate for Docker's API was revoked"

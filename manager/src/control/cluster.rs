@@ -5,14 +5,15 @@ use std::time::UNIX_EPOCH;
 
 use swarm_identity::backup::BackupKey;
 use swarm_identity::{JoinToken, RootDigest, UnlockKey};
+use swarm_proto::actions::update;
 use swarm_proto::v1::{
     self, Cluster, GetUnlockKeyRequest, JoinTokens, NodeRole, RotateJoinTokenRequest,
-    RotateRootRequest, ScheduleBackupsRequest, UpdateClusterRequest, object,
+    RotateRootRequest, ScheduleBackupsRequest, UpdateClusterRequest,
 };
 use swarm_store::State;
 use tonic::Status;
 
-use super::{Control, error, expecting, redact, update, validate};
+use super::{Control, error, expecting, redact, validate};
 use crate::ca::rotation;
 use crate::certificates;
 
@@ -66,9 +67,7 @@ impl Control {
 
     /// Writes the cluster object, and returns it redacted.
     async fn write_cluster(&self, new: Cluster) -> Result<Cluster, Status> {
-        let state = self
-            .write(vec![update(object::Object::Cluster(new))])
-            .await?;
+        let state = self.write(vec![update(new)]).await?;
         Ok(redacted(of(&state)?))
     }
 
@@ -149,9 +148,7 @@ impl Control {
             NodeRole::Worker => stored.worker = token,
             NodeRole::Manager => stored.manager = token,
         }
-        let state = self
-            .write(vec![update(object::Object::Cluster(new))])
-            .await?;
+        let state = self.write(vec![update(new)]).await?;
         tracing::info!(role = role.as_str_name(), "join token rotated");
         tokens(of(&state)?)
     }

@@ -2,17 +2,18 @@
 //! containers themselves are managed by their nodes.
 
 use prost::Message as _;
+use swarm_proto::actions::{create, remove, update};
 use swarm_proto::id::random_id;
 use swarm_proto::names::is_container_name;
 use swarm_proto::v1::{
     ClusterContainer, CreateClusterContainerRequest, ListClusterContainersRequest,
     ListClusterContainersResponse, ObjectKind, RemoveClusterContainerRequest,
-    RemoveClusterContainerResponse, UpdateClusterContainerRequest, object,
+    RemoveClusterContainerResponse, UpdateClusterContainerRequest,
 };
 use tonic::Status;
 
 use super::page::Page;
-use super::{Control, bounded, create, remove, update, written};
+use super::{Control, bounded, written};
 
 /// Maximum encoded size of a container record. Every manager keeps the records, including their
 /// user-supplied fields, in memory.
@@ -44,7 +45,7 @@ impl Control {
             ..checked(request.container)?
         };
         let id = new.id.clone();
-        let new = create(object::Object::ClusterContainer(new));
+        let new = create(new);
         let state = self.write(vec![new]).await?;
         written(state.cluster_container(&id), "container", &id)
     }
@@ -55,7 +56,7 @@ impl Control {
     ) -> Result<ClusterContainer, Status> {
         let changed = checked(request.container)?;
         let id = changed.id.clone();
-        let changed = update(object::Object::ClusterContainer(changed));
+        let changed = update(changed);
         let state = self.write(vec![changed]).await?;
         written(state.cluster_container(&id), "container", &id)
     }

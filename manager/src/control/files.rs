@@ -1,10 +1,11 @@
 //! Requests for secrets and configs, the files that services mount in their containers.
 
+use swarm_proto::actions::{create, remove, update};
 use swarm_proto::id::random_id;
 use swarm_proto::v1::{
     Config, CreateFileRequest, FileSpec, GetFileRequest, ListConfigsResponse, ListFilesRequest,
     ListSecretsResponse, ObjectKind, RemoveFileRequest, RemoveFileResponse, Secret, ServiceSpec,
-    UpdateFileRequest, object,
+    UpdateFileRequest,
 };
 use swarm_store::uses;
 use tonic::{Code, Status};
@@ -12,10 +13,7 @@ use tonic::{Code, Status};
 use super::filter::{NameMatch, check, passes};
 use super::page::Page;
 use super::references::{Budget, check_new_data};
-use super::{
-    Control, bounded, create, error, expecting, found, redact, remove, service, update, validate,
-    written,
-};
+use super::{Control, bounded, error, expecting, found, redact, service, validate, written};
 
 /// Maximum attempts of an update that conflicts with concurrent changes to the services.
 const ATTEMPTS: usize = 10;
@@ -95,7 +93,7 @@ macro_rules! verbs {
                     spec: Some(spec),
                     ..$Kind::default()
                 };
-                let state = self.write(vec![create(object::Object::$Kind(new))]).await?;
+                let state = self.write(vec![create(new)]).await?;
                 let mut shown = written(state.$one(&id), kind.word(), &id)?;
                 redact::$one(&mut shown);
                 Ok(shown)
@@ -123,11 +121,11 @@ macro_rules! verbs {
                     let spec = changed(old.spec.clone(), &given, request.labels_only);
                     validate::file(kind, &spec).map_err(error::invalid)?;
                     let has_new_data = old.spec.as_ref().is_none_or(|old| content_differs(old, &spec));
-                    let mut actions = vec![update(object::Object::$Kind($Kind {
+                    let mut actions = vec![update($Kind {
                         spec: Some(spec.clone()),
                         meta: expecting(old.version()),
                         id: id.clone(),
-                    }))];
+                    })];
                     if has_new_data && request.labels_only {
                         // Check permissions first. Otherwise the error would reveal whether the
                         // caller correctly guessed the data of another user's secret.
@@ -139,7 +137,7 @@ macro_rules! verbs {
                         check_new_data(&state, kind, &id, &spec, &mut budget)?;
                         let users = state.services().filter(|user| is_replaced(user.spec.as_ref(), kind, &id));
                         let replaced = users.map(|user| service::with_new_tasks(user));
-                        actions.extend(replaced.map(|user| update(object::Object::Service(user))));
+                        actions.extend(replaced.map(update));
                     }
                     match self.write(actions).await {
                         Err(status) if status.code() == Code::Aborted && attempt < ATTEMPTS => {

@@ -1,17 +1,18 @@
 //! Requests for a service's revision history, and rollbacks to an earlier revision.
 
+use swarm_proto::actions::update;
 use swarm_proto::metadata::with_warnings;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
     GetServiceRequest, ObjectKind, RollbackServiceRequest, Service, ServiceHistory,
-    ServiceRevision, ServiceSpec, object,
+    ServiceRevision, ServiceSpec,
 };
 use swarm_store::{State, files_of};
 use tonic::{Response, Status};
 
 use super::revisions::SINCE;
 use super::service::{keep_credentials, service_id, shown};
-use super::{Control, bounded, error, expecting, found, privileges, redact, update, written};
+use super::{Control, bounded, error, expecting, found, privileges, redact, written};
 use crate::orchestrator::convergence::history_mark;
 use crate::orchestrator::view::is_live;
 
@@ -55,9 +56,7 @@ impl Control {
             update_status: None,
             ..old
         };
-        let state = self
-            .write(vec![update(object::Object::Service(new))])
-            .await?;
+        let state = self.write(vec![update(new)]).await?;
         let service = written(state.service(&id), "service", &id)?;
         Ok(with_warnings(shown(service), &warnings))
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use swarm_identity::Principal;
+use swarm_proto::actions::{create, remove, update};
 use swarm_proto::id::random_id;
 use swarm_proto::image::ImageRef;
 use swarm_proto::level::IMAGES;
@@ -16,7 +17,7 @@ use swarm_proto::validate::text;
 use swarm_store::State;
 use tonic::{Request, Response, Status};
 
-use super::{Control, bounded, create, error, remove, update};
+use super::{Control, bounded, error};
 use crate::images::{self, upkeep};
 
 /// Maximum number of images in a cluster.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use swarm_proto::actions::{create, remove, update};
 use swarm_proto::id::random_id;
 use swarm_proto::level;
 use swarm_proto::names::task_name;
@@ -13,14 +14,14 @@ use swarm_proto::v1::{
     CreateNetworkRequest, GetNetworkRequest, IpamPool, ListNetworksRequest, ListNetworksResponse,
     Network, NetworkDetail, NetworkPeer, NetworkService, NetworkSpec, NetworkTask, Node,
     ObjectKind, RemoveNetworkRequest, RemoveNetworkResponse, Service, SubnetState, Task,
-    UpdateNetworkRequest, object,
+    UpdateNetworkRequest,
 };
 use swarm_store::State;
 use tonic::Status;
 
 use super::filter::{NameMatch, any_of, check, passes};
 use super::page::Page;
-use super::{Control, bounded, create, error, found, remove, update, validate, written};
+use super::{Control, bounded, error, found, validate, written};
 
 impl Control {
     pub(super) async fn get_network(
@@ -105,9 +106,7 @@ impl Control {
             .ok_or_else(|| Status::invalid_argument("the network's spec is missing"))?;
         let new = creation(&self.consensus.store().state(), spec)?;
         let id = new.id.clone();
-        let state = self
-            .write(vec![create(object::Object::Network(new))])
-            .await?;
+        let state = self.write(vec![create(new)]).await?;
         written(state.network(&id), "network", &id)
     }
 
@@ -123,9 +122,7 @@ impl Control {
             request,
             state.index(),
         )?;
-        let state = self
-            .write(vec![update(object::Object::Network(new))])
-            .await?;
+        let state = self.write(vec![update(new)]).await?;
         written(state.network(&id), "network", &id)
     }
 

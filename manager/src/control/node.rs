@@ -3,19 +3,17 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
+use swarm_proto::actions::{remove, update};
 use swarm_proto::v1::{
     Cluster, GetNodeRequest, ListNodesRequest, ListNodesResponse, Node, NodeRole, NodeSpec,
     NodeState, ObjectKind, Reachability, RemoveNodeRequest, RemoveNodeResponse, UpdateNodeRequest,
-    object,
 };
 use swarm_store::{Member, State};
 use tonic::Status;
 
 use super::filter::{NameMatch, any_of, check, has_labels, passes};
 use super::page::Page;
-use super::{
-    Control, bounded, cluster, error, expecting, found, remove, update, validate, written,
-};
+use super::{Control, bounded, cluster, error, expecting, found, validate, written};
 use crate::volumes::admin;
 
 /// Maximum attempts of a removal that conflicts with concurrent changes, such as agent reports.
@@ -80,13 +78,13 @@ impl Control {
             // manager. Make each demotion rewrite the cluster object, so that the second fails with
             // a version conflict.
             let fence = Cluster::clone(cluster::of(&state)?);
-            actions.push(update(object::Object::Cluster(fence)));
+            actions.push(update(fence));
         }
-        actions.push(update(object::Object::Node(Node {
+        actions.push(update(Node {
             spec: Some(spec),
             meta: expecting(request.version),
             ..old
-        })));
+        }));
         let state = self.write(actions).await?;
         let mut node = written(state.node(&id), "node", &id)?;
         // Ignore errors: the write has succeeded even if the leader cannot report the managers'
@@ -463,10 +461,8 @@ mod tests {
             let mut changed = Node::clone(state.node(id).unwrap());
             changed.spec.as_mut().unwrap().desired_role = NodeRole::Worker.into();
             vec![
-                update(object::Object::Cluster(Cluster::clone(
-                    state.cluster().unwrap(),
-                ))),
-                update(object::Object::Node(changed)),
+                update(Cluster::clone(state.cluster().unwrap())),
+                update(changed),
             ]
         };
         fixture.control.write(demote("m1")).await.unwrap();

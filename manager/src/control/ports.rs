@@ -6,18 +6,17 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use swarm_proto::actions::create;
 use swarm_proto::defaults::{API_PORT, DATA_PATH_PORT, INGRESS_NETWORK};
 use swarm_proto::id::random_id;
 use swarm_proto::network::tunnel_port;
 use swarm_proto::ports::overlap;
 use swarm_proto::v1::{
     Annotations, Network, NetworkSpec, Node, PortConfig, PortProtocol, PublishMode, ServiceSpec,
-    StoreAction, TakenPort, object, service_mode,
+    StoreAction, TakenPort, service_mode,
 };
 use swarm_store::State;
 use tonic::Status;
-
-use super::create;
 
 fn ports(spec: &ServiceSpec) -> &[PortConfig] {
     spec.endpoint
@@ -44,11 +43,11 @@ pub(super) fn ingress_network(state: &State, spec: &ServiceSpec) -> Option<Store
     });
     let mut free = names.filter(|name| state.network_by_name(name).is_none());
     needed.then(|| {
-        create(object::Object::Network(Network {
+        create(Network {
             id: random_id(),
             spec: Some(default_ingress(free.next().unwrap_or_default())),
             ..Network::default()
-        }))
+        })
     })
 }
 

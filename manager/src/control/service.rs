@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_proto::actions::{create, remove, update};
 use swarm_proto::difference::respell;
 use swarm_proto::id::random_id;
 use swarm_proto::image::ImageRef;
@@ -13,7 +14,7 @@ use swarm_proto::v1::{
     CreateServiceRequest, CreateServiceResponse, GetServiceRequest, ListServicesRequest,
     ListServicesResponse, ObjectKind, RemoveServiceRequest, RemoveServiceResponse, Service,
     ServiceSpec, ServiceStatus, StoreAction, TaskState, TaskStatus, UpdateServiceRequest,
-    UpdateState, object, service_mode,
+    UpdateState, service_mode,
 };
 use swarm_proto::validate::host::added_security_options;
 use swarm_store::State;
@@ -24,9 +25,8 @@ use super::ignored::{self, HOST_NETWORK};
 use super::page::Page;
 use super::references::Budget;
 use super::{
-    Control, STALE_READ_AFTER, bounded, create, dual_stack, error, expecting, found, ports,
-    privileges, pull_rules, redact, references, remove, revisions, routes, update, validate,
-    written,
+    Control, STALE_READ_AFTER, bounded, dual_stack, error, expecting, found, ports, privileges,
+    pull_rules, redact, references, revisions, routes, validate, written,
 };
 use crate::orchestrator::convergence::history_mark;
 use crate::orchestrator::view::is_lost;
@@ -116,7 +116,7 @@ impl Control {
         if let Some(spec) = &new.spec {
             warnings.extend(ports::unreachable_port_warnings(&state, spec));
         }
-        let action = create(object::Object::Service(new));
+        let action = create(new);
         self.check_volume_options(&state, std::slice::from_ref(&action))?;
         let state = self.write_published(network, action).await?;
         Ok(CreateServiceResponse {
@@ -160,7 +160,7 @@ impl Control {
             (self.clock)(),
             &mut Budget::default(),
         )?;
-        let action = update(object::Object::Service(new));
+        let action = update(new);
         self.check_volume_options(&state, std::slice::from_ref(&action))?;
         let state = self.write_published(network, action).await?;
         let service = written(state.service(&id), "service", &id)?;

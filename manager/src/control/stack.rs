@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
+use swarm_proto::actions::{create, remove};
 use swarm_proto::defaults::TRANSACTION_MAX;
 use swarm_proto::id::random_id;
 use swarm_proto::time::since_epoch;
@@ -23,8 +24,8 @@ use swarm_store::State;
 use tonic::{Code, Status, Streaming};
 
 use self::plan::{DesiredStack, Plan, history};
+use super::Control;
 use super::references::Budget;
-use super::{Control, create, remove};
 
 /// Number of deployments per stack that can be undone.
 const HISTORY_MAX: u64 = 10;
@@ -197,11 +198,10 @@ impl Control {
                     actions,
                     ..StagedPart::default()
                 };
-                self.write(vec![create(object::Object::StagedPart(part))])
-                    .await?;
+                self.write(vec![create(part)]).await?;
             }
             let all = store_action::Action::ApplyStaged(ApplyStaged { ids: ids.clone() });
-            self.write(vec![StoreAction { action: Some(all) }]).await
+            self.write(vec![all.into()]).await
         };
         let written = written.await;
         // Clean up the stored parts. This is safe even if the commit's outcome is unknown, because

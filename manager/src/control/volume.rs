@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use swarm_proto::actions::update;
 use swarm_proto::metadata::{with_field, with_object};
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::volume_control_server::{VolumeControl, VolumeControlServer};
@@ -14,7 +15,7 @@ use swarm_store::State;
 use tonic::{Code, Request, Response, Status};
 
 use super::page::Page;
-use super::{Control, bounded, error, found, rights, service, update, written};
+use super::{Control, bounded, error, found, rights, service, written};
 use crate::volumes::{admin, lookup, options, overlap, warnings};
 
 /// Maximum attempts of a write that conflicts with concurrent changes to volume records.
@@ -191,7 +192,7 @@ impl VolumeControl for Control {
             let mut adoption = admin::adopt(state, request.get_ref())?;
             for id in &adoption.outdated {
                 let renewed = service::with_new_tasks(&found(state.service(id), "service", id)?);
-                (adoption.actions).push(update(object::Object::Service(renewed)));
+                (adoption.actions).push(update(renewed));
             }
             Ok((vec![adoption.actions], adoption.id))
         };

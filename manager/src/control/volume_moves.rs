@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use swarm_proto::actions::create;
 use swarm_proto::id::random_id;
 use swarm_proto::v1::move_update::Update;
 use swarm_proto::v1::volume_moves_server::{VolumeMoves, VolumeMovesServer};
@@ -12,13 +13,13 @@ use swarm_proto::v1::volume_transfers_server::{VolumeTransfers, VolumeTransfersS
 use swarm_proto::v1::{
     EvacuateVolumesRequest, EvacuateVolumesResponse, ListMovesRequest, ListMovesResponse,
     MovePhase, MoveRequest, MoveUpdate, MoveVolumeRequest, Node, ObjectKind, RelayChunk,
-    StoreAction, VolumeMove, object,
+    StoreAction, VolumeMove,
 };
 use swarm_store::{State, WatchError};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::attachment::node_of;
-use super::{Control, bounded, create, error, found, written};
+use super::{Control, bounded, error, found, written};
 use crate::moves::pair::{Chunks, Pairing};
 use crate::moves::{phases, plan};
 use crate::volumes::{lookup, record};
@@ -147,7 +148,7 @@ impl Control {
 }
 
 fn create_move(moving: VolumeMove, id: String) -> StoreAction {
-    create(object::Object::VolumeMove(VolumeMove { id, ..moving }))
+    create(VolumeMove { id, ..moving })
 }
 
 fn resolve_node(state: &State, reference: &str) -> Result<Node, Status> {

@@ -11,7 +11,6 @@ use prost::Message as _;
 use swarm_proto::NodeId;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::TRANSACTION_MAX;
-use swarm_proto::time::timestamp;
 use swarm_proto::v1::{StoreAction, Transaction};
 use swarm_store::{Consensus, ProposeError};
 use tokio::sync::mpsc;
@@ -112,12 +111,7 @@ impl IntakeLoop {
                 for (queue, sequence) in acks.drain(..) {
                     let _ = queue.try_send(Update::StatusAck(sequence));
                 }
-                let transaction = Transaction {
-                    actions,
-                    proposed_at: Some(timestamp((self.clock)())),
-                    proposer: self.node_id.to_string(),
-                    ..Transaction::default()
-                };
+                let transaction = Transaction::new(actions, self.node_id.as_str(), (self.clock)());
                 let _ = self.consensus.propose(transaction).await;
                 continue;
             }
@@ -138,12 +132,8 @@ impl IntakeLoop {
         let mut leadership = self.consensus.leadership();
         while !actions.is_empty() {
             leadership.mark_unchanged();
-            let transaction = Transaction {
-                actions: actions.clone(),
-                proposed_at: Some(timestamp((self.clock)())),
-                proposer: self.node_id.to_string(),
-                ..Transaction::default()
-            };
+            let transaction =
+                Transaction::new(actions.clone(), self.node_id.as_str(), (self.clock)());
             let proposed = tokio::select! {
                 () = self.cancel.cancelled() => return false,
                 proposed = self.consensus.propose(transaction) => proposed,

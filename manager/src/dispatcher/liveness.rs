@@ -442,10 +442,9 @@ impl Liveness {
                 tracing::info!(node = %observation.node_id, state = state.as_str_name(), "node state changed");
             }
             if !verdict.observations.is_empty() {
-                let actions = verdict.observations.into_iter().map(|seen| StoreAction {
-                    action: Some(store_action::Action::NodeObservation(seen)),
-                });
-                let actions: Vec<_> = actions.collect();
+                let seen = verdict.observations.into_iter();
+                let actions = seen.map(|seen| store_action::Action::NodeObservation(seen).into());
+                let actions: Vec<StoreAction> = actions.collect();
                 let groups = actions.chunks(ACTIONS_MAX).map(<[_]>::to_vec).collect();
                 let outcome = context.propose_groups(groups).await;
                 if let Some(error) = outcome.failed

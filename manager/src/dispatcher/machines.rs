@@ -14,11 +14,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use swarm_identity::Caller;
 use swarm_proto::NodeId;
-use swarm_proto::time::timestamp;
+use swarm_proto::actions::update;
 use swarm_proto::v1::machines_server::{self, MachinesServer};
 use swarm_proto::v1::{
-    ClaimRequest, ClaimResponse, Departure, Node, NodeCopy, Object, ReportCopyResponse,
-    StoreAction, Transaction, object, store_action,
+    ClaimRequest, ClaimResponse, Departure, Node, NodeCopy, ReportCopyResponse, Transaction,
 };
 use swarm_store::Consensus;
 use tokio::time::{Instant, timeout};
@@ -215,15 +214,8 @@ impl Machines {
         let Some(marked) = claimant.mark_diverged(node) else {
             return;
         };
-        let action = Some(store_action::Action::Update(Object {
-            object: Some(object::Object::Node(marked)),
-        }));
-        let transaction = Transaction {
-            actions: vec![StoreAction { action }],
-            proposed_at: Some(timestamp((self.clock)())),
-            proposer: self.node_id.to_string(),
-            ..Transaction::default()
-        };
+        let transaction =
+            Transaction::new(vec![update(marked)], self.node_id.as_str(), (self.clock)());
         let _ = timeout(WRITE_MAX, self.consensus.propose(transaction)).await;
     }
 

@@ -8,9 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use swarm_proto::v1::{
-    NodeState, NodeStatus, Object, Reason, StoreAction, Task, TaskState, object, store_action,
-};
+use swarm_proto::actions::update;
+use swarm_proto::v1::{NodeState, NodeStatus, Reason, Task, TaskState};
 use swarm_proto::{NetworkId, NodeId, TaskId};
 use swarm_store::{Change, Event, State};
 use tokio::time::Instant;
@@ -162,7 +161,7 @@ impl Withdrawals {
                     tracing::warn!(task = %id, nodes = missing.len(), ?first, "some nodes have not confirmed the task's removal from load balancing; stopping it anyway");
                 }
                 entry.proposed = task.version();
-                verdict.groups.push(vec![write(Task {
+                verdict.groups.push(vec![update(Task {
                     withdrawn: true,
                     ..(**task).clone()
                 })]);
@@ -171,7 +170,7 @@ impl Withdrawals {
             let next = if entry.explained { end } else { explain_at };
             if !entry.explained && explain_at <= now {
                 entry.explained = true;
-                verdict.groups.push(vec![write(explained(task, missing.len()))]);
+                verdict.groups.push(vec![update(explained(task, missing.len()))]);
             }
             let next = next.max(now);
             verdict.next = Some(verdict.next.map_or(next, |known| known.min(next)));
@@ -233,17 +232,9 @@ fn explained(task: &Task, count: usize) -> Task {
     task
 }
 
-fn write(task: Task) -> StoreAction {
-    StoreAction {
-        action: Some(store_action::Action::Update(Object {
-            object: Some(object::Object::Task(task)),
-        })),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::NodeState;
+    use swarm_proto::v1::{NodeState, StoreAction};
     use swarm_store::testing::{self, observe, report};
 
     use super::*;

@@ -3,16 +3,14 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use swarm_proto::actions::update;
 use swarm_proto::level::IMAGES;
 use swarm_proto::time::{since_epoch, timestamp};
-use swarm_proto::v1::{
-    ClusterImage, ImageCopy, Node, NodeAvailability, NodeState, ObjectKind, StoreAction, object,
-};
+use swarm_proto::v1::{ClusterImage, ImageCopy, Node, NodeAvailability, NodeState, StoreAction};
 use swarm_store::State;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::control::{remove, update};
 use crate::leader::{LoopContext, sleep_until};
 
 /// Number of nodes that keep each image.
@@ -86,14 +84,14 @@ pub(super) fn plan(state: &State, now: Duration) -> (Vec<StoreAction>, Option<Du
         if let Some(since) = &new.unused_since {
             let end = since_epoch(since) + time_to_live(state, old);
             if end <= now {
-                actions.push(remove(ObjectKind::ClusterImage, &old.id, old.version()));
+                actions.push(old.removal());
                 continue;
             }
             next = Some(next.map_or(end, |next| next.min(end)));
         }
         place(state, &mut new);
         if new != **old {
-            actions.push(update(object::Object::ClusterImage(new)));
+            actions.push(update(new));
         }
     }
     (actions, next)

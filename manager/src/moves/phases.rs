@@ -13,16 +13,17 @@
 use std::sync::Arc;
 
 use prost::Message as _;
+use swarm_proto::actions::update;
 use swarm_proto::v1::move_update::Update;
 use swarm_proto::v1::{
     ClusterVolume, MovePhase, Node, NodeState, StoreAction, SupersededCopy, Task, TaskState,
-    VolumeBinding, VolumeMove, object,
+    VolumeBinding, VolumeMove,
 };
 use swarm_store::State;
 use tonic::Status;
 
 use super::plan;
-use crate::orchestrator::view::{has_ended, is_live, is_lost, is_shutting_down, update};
+use crate::orchestrator::view::{has_ended, is_live, is_lost, is_shutting_down};
 use crate::scheduler::volume_affinity::{hostname, mounts_volume};
 use crate::volumes::record::MOVE_CUT_OFF;
 
@@ -93,7 +94,10 @@ pub(crate) fn report(
         }
         (_, Update::CaughtUp(_) | Update::Verified(false)) => {}
     }
-    Ok((next != *moving).then(|| write(next)).into_iter().collect())
+    Ok((next != *moving)
+        .then(|| update(next))
+        .into_iter()
+        .collect())
 }
 
 /// Cancels an active move. The source's copies remain authoritative.
@@ -123,7 +127,7 @@ pub(super) fn supervise(
     }
     match (moving.phase(), waiting_message(state, moving)) {
         (MovePhase::Copying, Some(message)) if message != moving.message => {
-            Some(write(VolumeMove {
+            Some(update(VolumeMove {
                 message,
                 ..moving.clone()
             }))
@@ -131,7 +135,7 @@ pub(super) fn supervise(
         (MovePhase::Stopping | MovePhase::Finishing, Some(message)) => {
             Some(interrupt(moving, message))
         }
-        (MovePhase::Stopping, None) if !is_in_use(state, moving) => Some(write(VolumeMove {
+        (MovePhase::Stopping, None) if !is_in_use(state, moving) => Some(update(VolumeMove {
             phase: MovePhase::Finishing.into(),
             ..moving.clone()
         })),
@@ -216,7 +220,7 @@ fn stop_tasks(state: &State, moving: &VolumeMove) -> Result<Vec<StoreAction>, St
     if let Err(reason) = plan::recheck(state, moving) {
         return Ok(vec![fail(moving, reason)]);
     }
-    let mut actions = vec![write(VolumeMove {
+    let mut actions = vec![update(VolumeMove {
         phase: MovePhase::Stopping.into(),
         message: String::new(),
         ..moving.clone()
@@ -239,7 +243,7 @@ fn stop_tasks(state: &State, moving: &VolumeMove) -> Result<Vec<StoreAction>, St
             }
         }
         if bound.bindings.len() > volume.bindings.len() {
-            actions.push(update(object::Object::ClusterVolume(bound)));
+            actions.push(update(bound));
         }
     }
     Ok(actions)
@@ -259,7 +263,7 @@ fn switch(state: &State, moving: &VolumeMove) -> Vec<StoreAction> {
         // A global service's slot is its node, so it cannot follow.
         let mut bindings = volume.bindings.clone();
         bindings.retain(|binding| binding.slot != 0);
-        update(object::Object::ClusterVolume(ClusterVolume {
+        update(ClusterVolume {
             node_id: moving.target.clone(),
             hostname: hostname(state, &moving.target).to_owned(),
             generation: volume.generation.saturating_add(1),
@@ -267,7 +271,7 @@ fn switch(state: &State, moving: &VolumeMove) -> Vec<StoreAction> {
             superseded,
             bindings,
             ..volume.clone()
-        }))
+        })
     });
     let completed = end(moving, MovePhase::Complete, String::new());
     records.chain([completed]).collect()
@@ -276,7 +280,7 @@ fn switch(state: &State, moving: &VolumeMove) -> Vec<StoreAction> {
 /// Returns to COPYING, so that the tasks run on the source again. They may then write, so the new
 /// attempt invalidates whatever the target has verified.
 fn interrupt(moving: &VolumeMove, message: String) -> StoreAction {
-    write(VolumeMove {
+    update(VolumeMove {
         phase: MovePhase::Copying.into(),
         attempt: moving.attempt + 1,
         endpoint: None,
@@ -290,16 +294,12 @@ fn fail(moving: &VolumeMove, reason: String) -> StoreAction {
 }
 
 fn end(moving: &VolumeMove, phase: MovePhase, message: String) -> StoreAction {
-    write(VolumeMove {
+    update(VolumeMove {
         phase: phase.into(),
         endpoint: None,
         message,
         ..moving.clone()
     })
-}
-
-fn write(moving: VolumeMove) -> StoreAction {
-    update(object::Object::VolumeMove(moving))
 }
 
 fn volumes<'a>(

@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_proto::backoff::Backoff;
-use swarm_proto::v1::{
-    MovePhase, ObjectKind, ObjectRef, RemoveObject, StoreAction, VolumeMove, store_action,
-};
+use swarm_proto::v1::{MovePhase, VolumeMove};
 use swarm_store::State;
 use tokio::time::Instant;
 
@@ -25,23 +23,11 @@ pub(crate) fn decide(state: &State, is_stalled: impl Fn(&VolumeMove) -> bool) ->
     ended.sort_by_key(|moving| Reverse(moving.version()));
     let transitions =
         (active.iter()).filter_map(|moving| phases::supervise(state, moving, is_stalled(moving)));
-    let removals = ended.iter().skip(ENDED_KEPT).map(|moving| remove(moving));
+    let removals = ended.iter().skip(ENDED_KEPT).map(|moving| moving.removal());
     transitions
         .chain(removals)
         .map(|action| vec![action])
         .collect()
-}
-
-fn remove(moving: &VolumeMove) -> StoreAction {
-    StoreAction {
-        action: Some(store_action::Action::Remove(RemoveObject {
-            r#ref: Some(ObjectRef {
-                kind: ObjectKind::VolumeMove.into(),
-                id: moving.id.clone(),
-            }),
-            expected_version: moving.version(),
-        })),
-    }
 }
 
 /// Supervises moves until the term ends.

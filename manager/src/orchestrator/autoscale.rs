@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use swarm_proto::actions::update;
 use swarm_proto::defaults::USAGE_INTERVAL;
 use swarm_proto::time::span;
-use swarm_proto::v1::{Autoscale, Service, ServiceSpec, ServiceUsage, Usage, object};
+use swarm_proto::v1::{Autoscale, Service, ServiceSpec, ServiceUsage, Usage};
 use swarm_store::State;
 use tokio::time::Instant;
 
-use super::view::{is_live, is_lost, update};
+use super::view::{is_live, is_lost};
 use crate::leader::{ActionGroup, LoopContext};
 use crate::timing::SCALE_DOWN_DELAY;
 
@@ -117,9 +118,7 @@ impl Autoscaler {
                 ..Service::clone(service)
             })
         });
-        changes
-            .map(|service| vec![update(object::Object::Service(service))])
-            .collect()
+        changes.map(|service| vec![update(service)]).collect()
     }
 }
 

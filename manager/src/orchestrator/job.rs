@@ -5,16 +5,17 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_proto::actions::update;
 use swarm_proto::cron::CronSchedule;
 use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::service_mode::Mode;
-use swarm_proto::v1::{JobRun, Overlap, ReplicatedJob, RunState, Service, Task, TaskState, object};
+use swarm_proto::v1::{JobRun, Overlap, ReplicatedJob, RunState, Service, Task, TaskState};
 
 use super::CREATE_MAX;
 use super::enforcer::may_stay;
 use super::global::{fits, takes_new};
 use super::slot::{Pass, Slot, SlotKey};
-use super::view::{created_at, desire, is_shutting_down, is_wanted, update};
+use super::view::{created_at, desire, is_shutting_down, is_wanted};
 use crate::timing::REBOOT_MAX;
 
 /// A list of tasks, in the state's order.
@@ -110,7 +111,7 @@ fn write(pass: &mut Pass<'_>, service: Service) {
         history: Vec::new(),
         ..service
     };
-    let written = update(object::Object::Service(service));
+    let written = update(service);
     pass.decision.push(vec![written]);
 }
 

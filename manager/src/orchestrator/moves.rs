@@ -4,13 +4,14 @@
 //! A task itself never moves: its slot gets a new task, as in an update and with the same
 //! parallelism.
 
-use swarm_proto::v1::{Task, object};
+use swarm_proto::actions::update;
+use swarm_proto::v1::Task;
 
 use super::dirty::config;
 use super::node_down::excused_until;
 use super::slot::{Pass, Slot};
 use super::update::{has_old_and_new, is_in_progress};
-use super::view::{has_no_place, is_good, is_lost, on_departing_node, update};
+use super::view::{has_no_place, is_good, is_lost, on_departing_node};
 
 /// Starts as many moves as the service's parallelism allows.
 pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
@@ -27,11 +28,11 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
             .dirty
             .filter(|task| task.moving && pass.has_given_up(slot))
         {
-            pass.decision.push(vec![update(object::Object::Task(Task {
+            pass.decision.push(vec![update(Task {
                 moving: false,
                 spec: None,
                 ..Task::clone(task)
-            }))]);
+            })]);
         }
     }
     let busy = match pass.moves_overlap() {
@@ -101,11 +102,11 @@ pub(crate) fn sideline(pass: &mut Pass<'_>, slots: &[Slot<'_>]) {
             }
         };
         if task.sidelined != sidelined {
-            pass.decision.push(vec![update(object::Object::Task(Task {
+            pass.decision.push(vec![update(Task {
                 sidelined,
                 spec: None,
                 ..Task::clone(task)
-            }))]);
+            })]);
         }
     }
 }

@@ -10,7 +10,7 @@ use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{JobRun, Node, RunState, Service, Task, TaskState, TaskStatus};
 use swarm_store::State;
 
-use super::view::{created_at, has_ended, is_lost, is_wanted, remove, report, updated_at};
+use super::view::{created_at, has_ended, is_lost, is_wanted, report, updated_at};
 use super::{Decision, restart};
 use crate::scheduler::volume_affinity::{History as VolumeHistory, next_task};
 
@@ -72,7 +72,7 @@ pub(crate) fn decide(
         let never_ran = has_ended(task) && !is_terminal(task.state());
         let leaves = task.desired_state() == TaskState::Remove;
         if node_removed || never_ran || (leaves && has_ended(task)) {
-            decision.push(vec![remove(task)]);
+            decision.push(vec![task.removal()]);
         } else if !has_ended(task) {
             orphan(task, node, now, decision);
         } else {
@@ -90,7 +90,7 @@ pub(crate) fn decide_attachments(state: &State, now: Duration, decision: &mut De
     for attachment in state.tasks_of_service("") {
         let node = state.node(&attachment.node_id);
         if has_ended(attachment) || (node.is_none() && !attachment.node_id.is_empty()) {
-            decision.push(vec![remove(attachment)]);
+            decision.push(vec![attachment.removal()]);
         } else {
             orphan(attachment, node, now, decision);
         }
@@ -118,7 +118,7 @@ impl History<'_> {
                 .then_with(|| left.id.cmp(&right.id))
         });
         for task in &self.past[..surplus] {
-            decision.push(vec![remove(task)]);
+            decision.push(vec![task.removal()]);
         }
     }
 }

@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 
 use swarm_proto::NodeId;
-use swarm_proto::v1::{Node, NodeRole, object};
+use swarm_proto::actions::update;
+use swarm_proto::v1::{Node, NodeRole};
 use swarm_store::{Event, Member, MembershipError, State};
 use tokio::time::Instant;
 
-use super::view::update;
 use crate::leader::{ActionGroup, Feed, LoopContext, sleep_until};
 use crate::timing::MEMBERS_RETRY;
 
@@ -46,8 +46,7 @@ fn step(node: &Node, members: &[Member]) -> Option<Step> {
             role: NodeRole::Manager.into(),
             ..node.clone()
         };
-        return (node.role() != NodeRole::Manager)
-            .then(|| Step::Write(vec![update(object::Object::Node(promoted()))]));
+        return (node.role() != NodeRole::Manager).then(|| Step::Write(vec![update(promoted())]));
     }
     match members.iter().find(|member| *member.node_id == *node.id) {
         Some(member) => Some(Step::RemoveMember {
@@ -55,11 +54,11 @@ fn step(node: &Node, members: &[Member]) -> Option<Step> {
             raft_id: member.raft_id,
         }),
         None if node.role() == NodeRole::Worker && node.manager_status.is_none() => None,
-        None => Some(Step::Write(vec![update(object::Object::Node(Node {
+        None => Some(Step::Write(vec![update(Node {
             role: NodeRole::Worker.into(),
             manager_status: None,
             ..node.clone()
-        }))])),
+        })])),
     }
 }
 
@@ -140,7 +139,7 @@ async fn pass(context: &LoopContext, reasons: &mut BTreeMap<NodeId, String>) -> 
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::{ManagerStatus, NodeSpec};
+    use swarm_proto::v1::{ManagerStatus, NodeSpec, object};
     use swarm_store::testing::{LocalConsensus, create, node};
 
     use super::*;

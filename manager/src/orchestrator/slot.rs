@@ -6,20 +6,20 @@ mod stranded;
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_proto::actions::{create, update};
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::RESTART_DELAYED;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
     Cause, CreateTasks, Diagnosis, NewTask, Reason, RestartPolicy, Service, StoreAction, Task,
-    TaskState, TaskStatus, UpdateOrder, object, store_action,
+    TaskState, TaskStatus, UpdateOrder, store_action,
 };
 use swarm_proto::{Shared, level};
 use swarm_store::State;
 
 use super::restart::{self, Next};
 use super::view::{
-    create, created_at, desire, ended_by_itself, is_good, is_live, is_wanted, occupies, remove,
-    report, update,
+    created_at, desire, ended_by_itself, is_good, is_live, is_wanted, occupies, report,
 };
 use super::{Decision, Ids, dirty, enforcer, node_down};
 use crate::leader::ActionGroup;
@@ -180,12 +180,11 @@ impl<'a> Pass<'a> {
                 None,
                 TaskState::Running,
             );
-            self.decision.push(vec![StoreAction {
-                action: Some(store_action::Action::CreateTasks(CreateTasks {
-                    template: Some(template),
-                    tasks,
-                })),
-            }]);
+            let action = store_action::Action::CreateTasks(CreateTasks {
+                template: Some(template),
+                tasks,
+            });
+            self.decision.push(vec![action.into()]);
         }
     }
 
@@ -232,7 +231,7 @@ impl<'a> Pass<'a> {
             return self.settle_stranded(place, tasks, stranded);
         }
         let stand_ins = tasks.extract_if(.., |task| self.state.original_of(task).is_some());
-        let mut group: ActionGroup = stand_ins.map(|task| remove(task)).collect();
+        let mut group: ActionGroup = stand_ins.map(|task| task.removal()).collect();
         let rebooted = tasks
             .last()
             .and_then(|last| node_down::awaits_reboot_until(self.state, last));
@@ -327,14 +326,14 @@ impl<'a> Pass<'a> {
             && task.policy() != self.policy
             && self.state.feature_level() >= level::OUTAGES;
         (task.stranded || has_old_policy).then(|| {
-            update(object::Object::Task(Task {
+            update(Task {
                 stranded: false,
                 restart_policy: has_old_policy
                     .then_some(self.policy)
                     .or(task.restart_policy),
                 spec: None,
                 ..task.clone()
-            }))
+            })
         })
     }
 

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use swarm_proto::actions::update;
 use swarm_proto::level;
 use swarm_proto::network::is_ipv6;
-use swarm_proto::v1::{Network, Node, SubnetState, Transaction, object};
+use swarm_proto::v1::{Network, Node, SubnetState, Transaction};
 use swarm_store::{Event, State};
 
-use super::view::update;
 use crate::leader::{ActionGroup, Feed, LoopContext};
 use crate::timing::RETRY;
 
@@ -31,7 +31,7 @@ fn decide(state: &State, network: &Network) -> Option<ActionGroup> {
     let mut larger = network.clone();
     larger.subnets.push(SubnetState::default());
     let trial = Transaction {
-        actions: vec![update(object::Object::Network(larger))],
+        actions: vec![update(larger)],
         ..Transaction::default()
     };
     state

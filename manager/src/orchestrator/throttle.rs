@@ -70,8 +70,9 @@ fn restart(group: &[StoreAction]) -> Option<&Task> {
 
 #[cfg(test)]
 mod tests {
+    use swarm_proto::actions::create;
+
     use super::*;
-    use crate::orchestrator::view::create;
 
     #[test]
     fn restarts_become_rare_until_the_disk_has_room() {

@@ -8,12 +8,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_proto::actions::update;
 use swarm_proto::defaults::UPDATE_MONITOR;
 use swarm_proto::privileges::check_allowed;
 use swarm_proto::time::{since_epoch, span, timestamp};
 use swarm_proto::v1::{
     FailureAction, ObjectKind, RestartCondition, Service, ServiceRevision, ServiceSpec, Task,
-    TaskState, Transaction, UpdateConfig, UpdateState, UpdateStatus, object,
+    TaskState, Transaction, UpdateConfig, UpdateState, UpdateStatus,
 };
 use swarm_store::{State, files_of};
 
@@ -21,7 +22,7 @@ use super::convergence::history_mark;
 use super::dirty::config;
 use super::restart;
 use super::slot::{Pass, Slot};
-use super::view::{created_at, ended_by_program, is_good, on_departing_node, ran_for, update};
+use super::view::{created_at, ended_by_program, is_good, on_departing_node, ran_for};
 use crate::certificates::secret_named;
 use crate::clock::CLOCK_SKEW_MAX;
 
@@ -219,7 +220,7 @@ fn roll_back(
         }),
         ..Service::clone(service)
     };
-    let actions = vec![update(object::Object::Service(service))];
+    let actions = vec![update(service)];
     // Try the rollback on a copy of the state: another service may have taken a port of the old
     // spec, or a network may be gone.
     let trial = Transaction {
@@ -267,8 +268,7 @@ fn set_status(pass: &mut Pass<'_>, before: &UpdateStatus, state: UpdateState, me
         completed_at,
         ..before.clone()
     });
-    pass.decision
-        .push(vec![update(object::Object::Service(service))]);
+    pass.decision.push(vec![update(service)]);
 }
 
 /// Whether the slot's last task has an outdated spec, has ended, and may not be restarted under the

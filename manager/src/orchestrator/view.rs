@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use swarm_proto::actions::update;
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
 use swarm_proto::network::Driver;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
-    Departure, Node, NodeAvailability, NodeState, Object, ObjectKind, ObjectRef, RemoveObject,
-    StoreAction, Task, TaskState, TaskStatus, TaskStatusUpdate, object, store_action,
+    Departure, Node, NodeAvailability, NodeState, StoreAction, Task, TaskState, TaskStatus,
+    TaskStatusUpdate, store_action,
 };
 use swarm_store::State;
 
@@ -141,62 +142,30 @@ fn keeps_address(state: &State, task: &Task) -> bool {
         })
 }
 
-fn wrap(action: store_action::Action) -> StoreAction {
-    StoreAction {
-        action: Some(action),
-    }
-}
-
-/// Creates the task.
-pub(crate) fn create(task: Task) -> StoreAction {
-    wrap(store_action::Action::Create(Object {
-        object: Some(object::Object::Task(task)),
-    }))
-}
-
-/// Updates the object, conditional on the version that it carries.
-pub(crate) fn update(object: object::Object) -> StoreAction {
-    wrap(store_action::Action::Update(Object {
-        object: Some(object),
-    }))
-}
-
 /// Sets the task's desired state. The action omits the spec; the state machine keeps the stored
 /// one.
 pub(crate) fn desire(task: &Task, wanted: TaskState) -> StoreAction {
-    update(object::Object::Task(Task {
+    update(Task {
         desired_state: wanted.into(),
         spec: None,
         ..task.clone()
-    }))
+    })
 }
 
 /// Ends a task of a removed service. The task gets no more traffic, so it may stop without waiting
 /// for load balancers to update.
 pub(crate) fn give_up(task: &Task) -> StoreAction {
-    update(object::Object::Task(Task {
+    update(Task {
         desired_state: TaskState::Remove.into(),
         withdrawn: true,
         spec: None,
         ..task.clone()
-    }))
-}
-
-/// Deletes the task, conditional on its version.
-pub(crate) fn remove(task: &Task) -> StoreAction {
-    let version = task.meta.as_ref().and_then(|meta| meta.version);
-    wrap(store_action::Action::Remove(RemoveObject {
-        r#ref: Some(ObjectRef {
-            kind: ObjectKind::Task.into(),
-            id: task.id.clone(),
-        }),
-        expected_version: version.map_or(0, |version| version.index),
-    }))
+    })
 }
 
 /// Reports a task's status on behalf of its node.
 pub(crate) fn report(task: &Task, status: TaskStatus) -> StoreAction {
-    wrap(store_action::Action::TaskStatus(TaskStatusUpdate {
+    StoreAction::from(store_action::Action::TaskStatus(TaskStatusUpdate {
         task_id: task.id.clone(),
         status: Some(status),
     }))

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::ServiceId;
+use swarm_proto::actions::update;
 use swarm_proto::defaults::USAGE_INTERVAL;
 use swarm_proto::level::OWNERSHIP;
 use swarm_proto::names::task_short_name;
 use swarm_proto::v1::{
     Mount, MountType, Move, Service, SkippedService, StoreAction, Task, UpdateOrder, UpdateState,
-    VolumeScope, object,
+    VolumeScope,
 };
 use swarm_proto::volumes::UNMOUNTED_VOLUME;
 use swarm_store::{State, is_older_than};
@@ -24,7 +25,7 @@ use super::placement::Scheduler;
 use super::volume_affinity::mounts::{known_undefined_shared, may_be_local, shared_holders};
 use crate::leader::LoopContext;
 use crate::orchestrator::move_order;
-use crate::orchestrator::view::{is_good, is_live, update};
+use crate::orchestrator::view::{is_good, is_live};
 
 /// Returns the service's tasks if they may be moved: all are healthy, no update is in progress, the
 /// service has no data on its nodes, and it would keep serving during a move.
@@ -232,11 +233,11 @@ pub(crate) fn actions(state: &State, moves: &[Move]) -> Vec<StoreAction> {
     let tasks = moves.iter().filter_map(|found| state.task(&found.task_id));
     tasks
         .map(|task| {
-            update(object::Object::Task(Task {
+            update(Task {
                 moving: true,
                 spec: None,
                 ..Task::clone(task)
-            }))
+            })
         })
         .collect()
 }

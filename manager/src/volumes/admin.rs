@@ -81,7 +81,7 @@ pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adopt
         bindings::add(state, &mut to, slot);
     }
     match from.bindings.is_empty() && is_lost(state, source) {
-        true => adoption.actions.push(record::remove(source)),
+        true => adoption.actions.push(source.removal()),
         false => adoption.actions.extend(record::save(state, from)),
     }
     adoption.actions.extend(record::save(state, to));
@@ -128,7 +128,7 @@ pub(crate) fn forget(
     let released = std::mem::take(&mut volume.bindings);
     let action = match record::is_available(state, known) {
         true => record::save(state, volume),
-        false => Some(record::remove(known)),
+        false => Some(known.removal()),
     };
     Ok((action.into_iter().collect(), released))
 }
@@ -143,9 +143,7 @@ pub(crate) fn give_up_node(state: &State, node_id: &str) -> Vec<StoreAction> {
         record::save(state, volume)
     });
     let unlisted = record::batches(unlisted).into_iter().take(1).flatten();
-    let removed = state
-        .volumes_on_node(node_id)
-        .map(|one| record::remove(one));
+    let removed = state.volumes_on_node(node_id).map(|one| one.removal());
     removed.chain(unlisted).collect()
 }
 
@@ -155,7 +153,7 @@ pub(crate) fn remove_unneeded(state: &State, node_id: &str) -> Vec<StoreAction> 
         volume.scope() == VolumeScope::Ephemeral
             || (volume.bindings.is_empty() && volume.superseded.is_empty())
     });
-    unneeded.map(|volume| record::remove(volume)).collect()
+    unneeded.map(|volume| volume.removal()).collect()
 }
 
 /// Whether no member of the cluster has the volume.

@@ -2,10 +2,7 @@
 
 use prost::Message as _;
 use swarm_proto::v1::store_action::Action;
-use swarm_proto::v1::{
-    ClusterVolume, Node, NodeState, ObjectKind, ObjectRef, RemoveObject, Rights, StoreAction,
-    VolumeAccess,
-};
+use swarm_proto::v1::{ClusterVolume, Node, NodeState, Rights, StoreAction, VolumeAccess};
 use swarm_store::State;
 
 /// Maximum size of one transaction in bytes, unless a single action is larger.
@@ -23,22 +20,7 @@ pub(super) fn save(state: &State, new: ClusterVolume) -> Option<StoreAction> {
         Some(_) => Action::Update(new.into()),
         None => Action::Create(new.into()),
     };
-    Some(StoreAction {
-        action: Some(action),
-    })
-}
-
-/// Returns the action that removes the record, conditional on its version.
-pub(super) fn remove(volume: &ClusterVolume) -> StoreAction {
-    StoreAction {
-        action: Some(Action::Remove(RemoveObject {
-            r#ref: Some(ObjectRef {
-                kind: ObjectKind::ClusterVolume.into(),
-                id: volume.id.clone(),
-            }),
-            expected_version: volume.version(),
-        })),
-    }
+    Some(action.into())
 }
 
 /// Splits independent actions into transactions of bounded size, keeping their order.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_proto::v1::store_action::Action;
+use swarm_proto::actions::update;
 use swarm_proto::v1::{ClusterVolume, Node, StoreAction, VolumeReport};
 use swarm_store::State;
 use tonic::Status;
@@ -129,9 +129,7 @@ impl Report {
                 volumes_recorded: true,
                 ..node.clone()
             };
-            actions.push(StoreAction {
-                action: Some(Action::Update(recorded.into())),
-            });
+            actions.push(update(recorded));
         }
         outcome.transactions = record::batches(actions);
         outcome
@@ -160,7 +158,7 @@ impl Report {
                 && state.active_move_of(&volume.id).is_none()
                 && !history.is_needed(volume.name());
             if is_removed || is_unused {
-                return Some(record::remove(known));
+                return Some(known.removal());
             }
             volume.missing = true;
         }

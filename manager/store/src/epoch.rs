@@ -9,12 +9,12 @@
 use std::time::Duration;
 
 use prost_types::Timestamp;
+use swarm_proto::actions::create;
 use swarm_proto::defaults::AWAITED;
 use swarm_proto::level;
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
-    Cluster, ManagerStatus, Node, NodeRole, NodeState, Object, Rejection, StoreAction, Task,
-    Transaction, store_action,
+    Cluster, ManagerStatus, Node, NodeRole, NodeState, Object, Rejection, Task, Transaction,
 };
 
 use crate::draft::{Draft, Kind as _};
@@ -127,11 +127,8 @@ impl State {
     /// # Errors
     /// Fails without changes if its name or one of its addresses is already in use.
     pub fn adopt(&mut self, object: Object, name: &str) -> Result<(), String> {
-        let creation = StoreAction {
-            action: Some(store_action::Action::Create(object.clone())),
-        };
         let needed = level::to_apply(&Transaction {
-            actions: vec![creation],
+            actions: vec![create(object.clone())],
             ..Transaction::default()
         });
         let object = stored(object).ok_or("the object's kind is unknown")?;

@@ -9,13 +9,14 @@ use parking_lot::Mutex;
 use prost::Message;
 use prost_types::Timestamp;
 use swarm_proto::NodeId;
+pub use swarm_proto::actions::{create, update};
 use swarm_proto::defaults::TRANSACTION_MAX;
 use swarm_proto::v1::{
     Annotations, Cluster, ClusterVolume, IpamOptions, IpamPool, MovedVolume, Network,
     NetworkAttachmentConfig, NetworkSpec, Node, NodeDescription, NodeObservation, NodeSpec,
-    NodeState, NodeStatus, Object, RemoveObject, ReplicatedMode, Service, ServiceMode, ServiceSpec,
-    StoreAction, Task, TaskSpec, TaskState, TaskStatus, TaskStatusUpdate, Transaction,
-    VolumeBinding, VolumeDetails, VolumeMove, service_mode, store_action,
+    NodeState, NodeStatus, ReplicatedMode, Service, ServiceMode, ServiceSpec, StoreAction, Task,
+    TaskSpec, TaskState, TaskStatus, TaskStatusUpdate, Transaction, VolumeBinding, VolumeDetails,
+    VolumeMove, service_mode, store_action,
 };
 use tokio::sync::watch;
 
@@ -181,41 +182,17 @@ pub fn transaction(actions: impl IntoIterator<Item = StoreAction>) -> Transactio
     }
 }
 
-fn action(action: store_action::Action) -> StoreAction {
-    StoreAction {
-        action: Some(action),
-    }
-}
-
-/// Builds an action that creates the object.
-#[must_use]
-pub fn create(made: impl Into<Object>) -> StoreAction {
-    action(store_action::Action::Create(made.into()))
-}
-
-/// Builds an action that updates the object. The object's version is the expected version.
-#[must_use]
-pub fn update(changed: impl Into<Object>) -> StoreAction {
-    action(store_action::Action::Update(changed.into()))
-}
-
 /// Builds an action that removes the object, whatever its version.
 #[must_use]
 pub fn remove(kind: ObjectKind, id: &str) -> StoreAction {
-    action(store_action::Action::Remove(RemoveObject {
-        r#ref: Some(swarm_proto::v1::ObjectRef {
-            kind: kind.into(),
-            id: id.into(),
-        }),
-        expected_version: 0,
-    }))
+    swarm_proto::actions::remove(kind, id, 0)
 }
 
 /// Builds a task status report with `at` as both timestamp (seconds) and order. A RUNNING task is
 /// reported as healthy.
 #[must_use]
 pub fn report(task_id: &str, state: TaskState, at: i64) -> StoreAction {
-    action(store_action::Action::TaskStatus(TaskStatusUpdate {
+    StoreAction::from(store_action::Action::TaskStatus(TaskStatusUpdate {
         task_id: task_id.into(),
         status: Some(TaskStatus {
             timestamp: Some(Timestamp {
@@ -233,7 +210,7 @@ pub fn report(task_id: &str, state: TaskState, at: i64) -> StoreAction {
 /// Builds an observation of a node's state.
 #[must_use]
 pub fn observe(node_id: &str, state: NodeState) -> StoreAction {
-    action(store_action::Action::NodeObservation(NodeObservation {
+    StoreAction::from(store_action::Action::NodeObservation(NodeObservation {
         node_id: node_id.into(),
         status: Some(NodeStatus {
             state: state.into(),

@@ -9,10 +9,9 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use swarm_identity::PeerIdentity;
 use swarm_identity::identity::trust;
 use swarm_proto::NodeId;
-use swarm_proto::v1::store_action::Action;
+use swarm_proto::actions::update;
 use swarm_proto::v1::{
-    JoinRequest, JoinResponse, ManagerStatus, Node, NodeRole, Object, StoreAction, Transaction,
-    object,
+    JoinRequest, JoinResponse, ManagerStatus, Node, NodeRole, StoreAction, Transaction, object,
 };
 use swarm_store::{Member, MembershipError};
 use tonic::Status;
@@ -130,12 +129,7 @@ impl Group {
                     // overwritten.
                     ..(*node).clone()
                 });
-                self.write(StoreAction {
-                    action: Some(Action::Update(Object {
-                        object: Some(moved),
-                    })),
-                })
-                .await
+                self.write(update(moved)).await
             }
             _ => Ok(()),
         }

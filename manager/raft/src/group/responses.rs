@@ -96,10 +96,8 @@ pub(crate) fn expelled(reason: String) -> Status {
 
 /// Builds the action that allocates a Raft ID for a node.
 pub(crate) fn allocation(node_id: &str, addr: &str) -> StoreAction {
-    StoreAction {
-        action: Some(Action::AllocateRaftId(AllocateRaftId {
-            node_id: node_id.to_owned(),
-            addr: addr.to_owned(),
-        })),
-    }
+    StoreAction::from(Action::AllocateRaftId(AllocateRaftId {
+        node_id: node_id.to_owned(),
+        addr: addr.to_owned(),
+    }))
 }

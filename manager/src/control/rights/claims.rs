@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_identity::Principal;
 use swarm_identity::principal::Permission;
+use swarm_proto::actions::update;
 use swarm_proto::level::OWNERSHIP;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
@@ -15,7 +16,7 @@ use swarm_proto::v1::{Object, Rights, Service, ServiceSpec, StoreAction, VolumeC
 use swarm_proto::volumes::sources;
 use swarm_store::{State, uses};
 
-use super::super::{expecting, update};
+use super::super::expecting;
 use super::effects::{Effects, rollback_target};
 use super::is_only_scaled;
 use super::volumes::Volumes;
@@ -76,7 +77,7 @@ pub(in crate::control) fn record(
         };
         by_deployer(state, &volumes, &principal.rights, Some(old), &mut new);
         if new.volume_claims != old.volume_claims {
-            actions.push(update(Kind::Service(new)));
+            actions.push(update(new));
         }
     }
 }

@@ -206,7 +206,7 @@ async fn a_new_update_clears_a_paused_one() {
             ..UpdateStatus::default()
         });
         service.previous_spec = None;
-        fixture.write([update(object::Object::Service(service.clone()))]);
+        fixture.write([update(service.clone())]);
         let stored = fixture.consensus.store().state();
         let stored = stored.service(&service.id).unwrap();
         assert!(stored.update_status.is_some());

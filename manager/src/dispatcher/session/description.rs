@@ -2,9 +2,7 @@
 
 use prost::Message as _;
 use swarm_proto::level;
-use swarm_proto::v1::{
-    Departure, NodeDescription, NodeObservation, NodeStatus, StoreAction, store_action,
-};
+use swarm_proto::v1::{Departure, NodeDescription, NodeObservation, NodeStatus, store_action};
 use swarm_store::State;
 use tonic::Status;
 
@@ -154,9 +152,7 @@ impl Session {
         };
         let action = store_action::Action::NodeObservation(seen);
         let report = Report {
-            actions: vec![StoreAction {
-                action: Some(action),
-            }],
+            actions: vec![action.into()],
             ack: None,
         };
         self.sessions.intake.put(report).await

@@ -53,9 +53,7 @@ impl Session {
             .into_iter()
             .filter_map(|update| self.checked(&state, update));
         let mut actions: Vec<StoreAction> = updates
-            .map(|update| StoreAction {
-                action: Some(store_action::Action::TaskStatus(update)),
-            })
+            .map(|update| StoreAction::from(store_action::Action::TaskStatus(update)))
             .collect();
         // Split a large report. The parts are committed in order, so only the last one triggers the
         // acknowledgement.

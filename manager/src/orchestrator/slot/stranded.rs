@@ -7,10 +7,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_proto::v1::{Node, RestartCondition, Task, TaskState, object};
+use swarm_proto::actions::{create, update};
+use swarm_proto::v1::{Node, RestartCondition, Task, TaskState};
 
 use super::{Pass, Slot, SlotKey, Succession, take_best};
-use crate::orchestrator::view::{create, desire, is_live, is_wanted, on_lost_node, update};
+use crate::orchestrator::view::{desire, is_live, is_wanted, on_lost_node};
 use crate::orchestrator::{enforcer, node_down};
 use crate::timing::JOB_OUTAGE_MAX;
 
@@ -57,11 +58,11 @@ impl<'a> Pass<'a> {
             }
         }
         if !stranded.stranded {
-            group.push(update(object::Object::Task(Task {
+            group.push(update(Task {
                 stranded: true,
                 spec: None,
                 ..Task::clone(stranded)
-            })));
+            }));
         }
         let mut slot = Slot {
             clean: stand_in,

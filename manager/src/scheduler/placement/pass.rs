@@ -5,11 +5,9 @@ mod group;
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_proto::actions::update;
 use swarm_proto::time::timestamp;
-use swarm_proto::v1::{
-    AssignTasks, Node, Object, Reason, StoreAction, Task, TaskAssignment, TaskStatus, object,
-    store_action,
-};
+use swarm_proto::v1::{AssignTasks, Node, Reason, Task, TaskAssignment, TaskStatus, store_action};
 use swarm_proto::{ServiceId, TaskId};
 use swarm_store::State;
 
@@ -54,11 +52,8 @@ impl Pass {
             if assignments.is_empty() {
                 return self.groups;
             }
-            self.groups.push(vec![StoreAction {
-                action: Some(store_action::Action::AssignTasks(AssignTasks {
-                    assignments,
-                })),
-            }]);
+            let assign = store_action::Action::AssignTasks(AssignTasks { assignments });
+            self.groups.push(vec![assign.into()]);
         }
     }
 }
@@ -321,13 +316,5 @@ fn explain_to(task: &Task, error: Unplaced, now: Duration, out: &mut Vec<ActionG
         }),
         ..task.clone()
     };
-    out.push(vec![update_task(explained)]);
-}
-
-fn update_task(task: Task) -> StoreAction {
-    StoreAction {
-        action: Some(store_action::Action::Update(Object {
-            object: Some(object::Object::Task(task)),
-        })),
-    }
+    out.push(vec![update(explained)]);
 }

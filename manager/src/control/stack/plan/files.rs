@@ -1,5 +1,6 @@
 //! Plans the secrets and configs of a stack.
 
+use swarm_proto::actions::{create, update};
 use swarm_proto::id::random_id;
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::{Config, FileSpec, ObjectKind, Secret, StackAction, object};
@@ -8,7 +9,7 @@ use tonic::Status;
 use super::{Planner, belongs};
 use crate::certificates::secret_named;
 use crate::control::files::{content_differs, is_replaced};
-use crate::control::{create, error, expecting, routes, update, validate};
+use crate::control::{error, expecting, routes, validate};
 
 impl Planner<'_> {
     /// Plans a secret or config. A spec without data keeps the current data.

@@ -1,12 +1,13 @@
 //! Plans the networks of a stack.
 
+use swarm_proto::actions::{create, update};
 use swarm_proto::metadata::with_field;
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{Network, NetworkSpec, ObjectKind, ServiceSpec, StackAction, object};
+use swarm_proto::v1::{Network, NetworkSpec, ObjectKind, ServiceSpec, StackAction};
 use tonic::Status;
 
 use super::{Planner, addresses};
-use crate::control::{create, network, update};
+use crate::control::network;
 
 impl Planner<'_> {
     /// Plans a network that `services` may use.
@@ -28,7 +29,7 @@ impl Planner<'_> {
                 let warnings = addresses::keep_clear(spec, services);
                 self.planned.warnings.extend(warnings);
             }
-            self.act(vec![create(object::Object::Network(new))])?;
+            self.act(vec![create(new)])?;
             self.step(StackAction::Create, kind, name, String::new());
             self.record_undo(kind, name, None);
             return Ok(());
@@ -98,7 +99,7 @@ impl Planner<'_> {
         network::check_node_levels(&self.state)?;
         let mut changed = Network::clone(&there);
         changed.spec.get_or_insert_default().policy = spec.policy;
-        self.act(vec![update(object::Object::Network(changed))])?;
+        self.act(vec![update(changed)])?;
         self.step(StackAction::Update, kind, name, "policy".to_owned());
         self.record_undo(kind, name, Some(Before::Network(old)));
         Ok(())

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use swarm_proto::actions::remove;
 use swarm_proto::metadata::with_object;
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::{Network, ObjectKind, Service, StackAction};
@@ -10,7 +11,6 @@ use tonic::Status;
 use super::files::before_file;
 use super::services::with_names;
 use super::{DesiredStack, Planner, belongs};
-use crate::control::remove;
 
 impl Planner<'_> {
     fn remove(

@@ -1,17 +1,16 @@
 //! Plans the services of a stack.
 
+use swarm_proto::actions::{create, update};
 use swarm_proto::difference::{Difference, keep_spelling, topics};
 use swarm_proto::settings::FORCED_UPDATES;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{
-    ObjectKind, Service, ServiceSpec, StackAction, StackStep, VolumeClaim, object,
-};
+use swarm_proto::v1::{ObjectKind, Service, ServiceSpec, StackAction, StackStep, VolumeClaim};
 use swarm_store::State;
 use tonic::Status;
 
 use super::{Planner, about_service, addresses, of_service};
-use crate::control::{create, dual_stack, pull_rules, service, update};
+use crate::control::{dual_stack, pull_rules, service};
 use crate::orchestrator::view::is_wanted;
 use crate::scheduler::constraint::Constraint;
 
@@ -47,7 +46,7 @@ impl Planner<'_> {
                 service::creation(&self.state, spec, self.budget).map_err(named)?;
             new.volume_claims = claims.to_vec();
             let actions = network.into_iter();
-            let actions = actions.chain([create(object::Object::Service(new))]);
+            let actions = actions.chain([create(new)]);
             self.act(actions.collect()).map_err(named)?;
             self.step(StackAction::Create, kind, name, String::new());
             self.record_undo(kind, name, None);
@@ -94,7 +93,7 @@ impl Planner<'_> {
             return Ok(());
         };
         let actions = network.into_iter();
-        let actions = actions.chain([update(object::Object::Service(new))]);
+        let actions = actions.chain([update(new)]);
         self.act(actions.collect()).map_err(named)?;
         self.planned.steps.push(step);
         let before = with_names(&self.state, old_spec);
@@ -118,7 +117,7 @@ impl Planner<'_> {
                         of_service(spec.name(), Status::invalid_argument(reason))
                     })?;
                 }
-                self.act(vec![update(object::Object::Service(new))])?;
+                self.act(vec![update(new)])?;
             }
         }
         Ok(())
