@@ -27,17 +27,37 @@ pub(crate) trait Kind: Table {
     fn update(self, draft: &mut Draft) -> Result<(), Rejection>;
 
     /// Removes the object. `expected` is the version that the proposer read, or 0 for any version.
-    fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection>;
+    fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
+        draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
+        draft.delete::<Self>(id);
+        Ok(())
+    }
 
     /// Updates derived data (indexes, addresses) after a change. `old` is `None` for a creation,
     /// and `new` is `None` for a removal. The state already reflects the change.
-    fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>);
+    fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
+        if let Some(name) = old.and_then(Self::unique_name) {
+            draft.state.unindex_name(Self::KIND, name);
+        }
+        if let Some(new) = new
+            && let Some(name) = new.unique_name()
+        {
+            draft.state.index_name(Self::KIND, name, new.id());
+        }
+    }
 
     /// Restores the object and its derived data from a snapshot, or describes the inconsistency.
-    fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String>;
+    fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
+        if let Some(name) = self.unique_name() {
+            state.index_name(Self::KIND, name, self.id());
+        }
+        state.insert_restored(self)
+    }
 
-    /// Returns whether the object is in the name index, where names are unique within a kind.
-    fn has_unique_name(&self) -> bool;
+    /// Returns the object's key in the name index, where names are unique within a kind.
+    fn unique_name(&self) -> Option<&str> {
+        None
+    }
 
     /// Returns the IDs of the objects with this name.
     fn named(state: &State, name: &str) -> Vec<String> {

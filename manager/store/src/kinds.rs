@@ -46,7 +46,7 @@ macro_rules! rules {
         /// Counts the objects that belong in the name index.
         pub(crate) fn names(state: &State) -> usize {
             let objects = &state.objects;
-            0 $(+ $Kind::all(objects).values().filter(|object| object.has_unique_name()).count())*
+            0 $(+ $Kind::all(objects).values().filter_map(|object| object.unique_name()).count())*
         }
 
         pub(crate) fn create(draft: &mut Draft, object: &Object) -> Result<(), Rejection> {

@@ -32,28 +32,8 @@ impl Kind for Certificate {
         Ok(())
     }
 
-    fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
-        draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
-        draft.delete::<Self>(id);
-        Ok(())
-    }
-
-    fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
-        if let Some(old) = old {
-            draft.state.unindex_name(ObjectKind::Certificate, &old.host);
-        }
-        if let Some(new) = new {
-            (draft.state).index_name(ObjectKind::Certificate, &new.host, &new.id);
-        }
-    }
-
-    fn has_unique_name(&self) -> bool {
-        true
-    }
-
-    fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
-        state.index_name(ObjectKind::Certificate, &self.host, &self.id);
-        state.insert_restored(self)
+    fn unique_name(&self) -> Option<&str> {
+        Some(&self.host)
     }
 }
 

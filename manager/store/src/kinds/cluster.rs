@@ -36,12 +36,6 @@ impl Kind for Cluster {
         Err(reject(Code::Invalid, "the cluster cannot be removed"))
     }
 
-    fn update_derived(_: &mut Draft, _: Option<&Self>, _: Option<&Self>) {}
-
-    fn has_unique_name(&self) -> bool {
-        false
-    }
-
     fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
         if state.cluster().is_some() {
             return Err("it contains two cluster objects".to_owned());

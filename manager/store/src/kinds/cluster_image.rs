@@ -21,22 +21,6 @@ impl Kind for ClusterImage {
         draft.put(self);
         Ok(())
     }
-
-    fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
-        draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
-        draft.delete::<Self>(id);
-        Ok(())
-    }
-
-    fn update_derived(_: &mut Draft, _: Option<&Self>, _: Option<&Self>) {}
-
-    fn has_unique_name(&self) -> bool {
-        false
-    }
-
-    fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
-        state.insert_restored(self)
-    }
 }
 
 impl State {

@@ -70,23 +70,8 @@ macro_rules! files {
                 Ok(())
             }
 
-            fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
-                let kind = ObjectKind::$Kind;
-                if let Some(old) = old {
-                    draft.state.unindex_name(kind, old.name());
-                }
-                if let Some(new) = new {
-                    draft.state.index_name(kind, new.name(), &new.id);
-                }
-            }
-
-            fn has_unique_name(&self) -> bool {
-                true
-            }
-
-            fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
-                state.index_name(ObjectKind::$Kind, self.name(), &self.id);
-                state.insert_restored(self)
+            fn unique_name(&self) -> Option<&str> {
+                Some(self.name())
             }
         }
 

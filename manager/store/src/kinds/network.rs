@@ -121,8 +121,8 @@ impl Kind for Network {
         }
     }
 
-    fn has_unique_name(&self) -> bool {
-        !self.removing
+    fn unique_name(&self) -> Option<&str> {
+        (!self.removing).then(|| self.name())
     }
 
     fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {

@@ -69,10 +69,6 @@ impl Kind for Node {
         }
     }
 
-    fn has_unique_name(&self) -> bool {
-        false
-    }
-
     fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
         let id = NodeId::from(&self.id);
         state.ipam.index_routes(&id, None, Some(&self));

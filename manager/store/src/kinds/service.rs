@@ -120,8 +120,8 @@ impl Kind for Service {
         }
     }
 
-    fn has_unique_name(&self) -> bool {
-        true
+    fn unique_name(&self) -> Option<&str> {
+        Some(self.name())
     }
 
     fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {

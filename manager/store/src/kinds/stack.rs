@@ -32,22 +32,6 @@ impl Kind for StackRevision {
         let message = "a stack revision cannot be changed";
         Err(reject(Code::Invalid, message))
     }
-
-    fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
-        draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
-        draft.delete::<Self>(id);
-        Ok(())
-    }
-
-    fn update_derived(_: &mut Draft, _: Option<&Self>, _: Option<&Self>) {}
-
-    fn has_unique_name(&self) -> bool {
-        false
-    }
-
-    fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
-        state.insert_restored(self)
-    }
 }
 
 impl Kind for StagedPart {
@@ -66,22 +50,6 @@ impl Kind for StagedPart {
     fn update(self, _: &mut Draft) -> Result<(), Rejection> {
         let message = "a staged part of a transaction cannot be changed";
         Err(reject(Code::Invalid, message))
-    }
-
-    fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
-        draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
-        draft.delete::<Self>(id);
-        Ok(())
-    }
-
-    fn update_derived(_: &mut Draft, _: Option<&Self>, _: Option<&Self>) {}
-
-    fn has_unique_name(&self) -> bool {
-        false
-    }
-
-    fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
-        state.insert_restored(self)
     }
 }
 

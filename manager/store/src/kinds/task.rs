@@ -104,12 +104,6 @@ impl Kind for Task {
         Ok(())
     }
 
-    fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
-        draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
-        draft.delete::<Self>(id);
-        Ok(())
-    }
-
     fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
         let Some(task) = new.or(old) else { return };
         let id = TaskId::from(&task.id);
@@ -126,10 +120,6 @@ impl Kind for Task {
             }
             draft.state.index_node_and_networks(&id, new, old);
         }
-    }
-
-    fn has_unique_name(&self) -> bool {
-        false
     }
 
     /// Restores the task without adding it to `tasks_by_service`; the caller does that in bulk.

@@ -31,12 +31,6 @@ impl Kind for ClusterVolume {
         Ok(())
     }
 
-    fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
-        draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
-        draft.delete::<Self>(id);
-        Ok(())
-    }
-
     fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
         if let Some(old) = old {
             draft.state.unindex_volume(old);
@@ -44,10 +38,6 @@ impl Kind for ClusterVolume {
         if let Some(new) = new {
             draft.state.index_volume(new);
         }
-    }
-
-    fn has_unique_name(&self) -> bool {
-        false
     }
 
     fn named(state: &State, name: &str) -> Vec<String> {
