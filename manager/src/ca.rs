@@ -58,12 +58,6 @@ pub struct CaService {
     renews_expired: Mutex<Option<Instant>>,
 }
 
-impl std::fmt::Debug for CaService {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "CaService({})", self.node_id)
-    }
-}
-
 impl CaService {
     /// Creates the service for the manager `node_id`.
     #[must_use]

@@ -94,14 +94,6 @@ pub struct Control {
     hides: bool,
 }
 
-impl std::fmt::Debug for Control {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Control")
-            .field("node_id", &self.node_id)
-            .finish_non_exhaustive()
-    }
-}
-
 impl Control {
     /// Creates the API of the manager `node_id`. Cancelling `stopping` ends the watches. Templates
     /// are expanded on `threads`.

@@ -44,7 +44,6 @@ use crate::leader::LeaderLoop;
 const PAUSE_FACTOR: u32 = 9;
 
 /// Owns the dispatcher's loops and sessions.
-#[derive(Debug)]
 pub struct Dispatcher {
     sessions: Sessions,
     liveness: Liveness,

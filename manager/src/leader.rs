@@ -58,12 +58,6 @@ impl LeaderLoop {
     }
 }
 
-impl std::fmt::Debug for LeaderLoop {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("LeaderLoop").field(&self.name).finish()
-    }
-}
-
 /// The resources available to a leader loop.
 #[derive(Clone)]
 pub struct LoopContext {
@@ -87,15 +81,6 @@ pub struct Proposed {
     pub refused: Vec<ActionGroup>,
     /// Set when the outcome of some groups is not known, or there is no leader.
     pub failed: Option<ProposeError>,
-}
-
-impl std::fmt::Debug for LoopContext {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LoopContext")
-            .field("term", &self.term)
-            .field("node_id", &self.node_id)
-            .finish_non_exhaustive()
-    }
 }
 
 impl LoopContext {

@@ -69,14 +69,6 @@ pub struct ManagerConfig {
     pub web: Arc<dyn acme::Web>,
 }
 
-impl std::fmt::Debug for ManagerConfig {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ManagerConfig")
-            .field("node_id", &self.node_id)
-            .finish_non_exhaustive()
-    }
-}
-
 impl ManagerConfig {
     /// Creates the configuration of a manager with this identity and the system clock.
     #[must_use]
@@ -103,7 +95,6 @@ impl ManagerConfig {
 }
 
 /// A running manager.
-#[derive(Debug)]
 pub struct Manager {
     routes: Routes,
     ca: Arc<CaService>,

@@ -99,12 +99,6 @@ impl ReportError {
     }
 }
 
-impl std::fmt::Debug for Liveness {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Liveness").finish_non_exhaustive()
-    }
-}
-
 impl Liveness {
     /// Creates the liveness state of the manager `node_id`, which reaches the leader through
     /// `connect`.

@@ -85,12 +85,6 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl std::fmt::Debug for Relay {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Relay").finish_non_exhaustive()
-    }
-}
-
 impl Relay {
     /// Returns the number of agents that have a session with this manager.
     #[must_use]

@@ -60,12 +60,6 @@ pub struct Sessions {
     pub(super) cancel: CancellationToken,
 }
 
-impl std::fmt::Debug for Sessions {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Sessions").finish_non_exhaustive()
-    }
-}
-
 /// A future that processes one report from the agent.
 type Processing<'a> = BoxFuture<'a, Result<(), Status>>;
 
