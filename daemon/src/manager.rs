@@ -8,13 +8,11 @@ use anyhow::{Context as _, Result, bail};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
-use swarm_disk::{Disk, Threads};
 use swarm_identity::identity::trust::may_be_later_epoch;
 use swarm_identity::{
     AuthorizeLayer, Check, Connection, DataKey, Identity, KeyStore, Listener, grpc_server,
 };
 use swarm_insight::journal::Journal;
-use swarm_manager::acme::Web;
 use swarm_manager::clock::system_clock;
 use swarm_manager::{LeaderContact, Manager, ManagerConfig, Relay, ca};
 use swarm_proto::NodeId;
@@ -32,7 +30,7 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::claim::Claim;
-use crate::environment::Tune;
+use crate::environment::Environment;
 use crate::quorum_recovery::{self, InventoryStore};
 use crate::raft_dir::{RaftDir, Reason};
 use crate::router::ManagerSlot;
@@ -57,20 +55,12 @@ pub struct ManagerContext {
     pub remotes: Vec<String>,
     /// Directory of the Raft log and snapshots.
     pub(crate) raft_dir: RaftDir,
-    /// The disk that holds `raft_dir`.
-    pub disk: Arc<dyn Disk>,
-    /// Threads for Raft and for blocking disk I/O.
-    pub threads: Threads,
-    /// Reaches the CA that issues the certificates of routes.
-    pub web: Arc<dyn Web>,
-    /// Overrides for the default Raft configuration.
-    pub tune: Tune,
+    /// The node's external dependencies.
+    pub env: Environment,
     /// Address at which other nodes reach this manager.
     pub advertise_addr: SocketAddr,
     /// Address that the API binds to.
     pub listen_addr: SocketAddr,
-    /// Size limit of the journal of cluster changes, in bytes; 0 disables the journal.
-    pub journal_max: u64,
     /// Exposes the manager's services on the local socket.
     pub slot: ManagerSlot,
     /// Reports a fatal error to `main`, which then exits.
@@ -87,13 +77,13 @@ impl ManagerContext {
             Arc::clone(&self.identity),
             self.data_key(),
         );
-        config.disk = Arc::clone(&self.disk);
-        config.threads = self.threads;
+        config.disk = Arc::clone(&self.env.disk);
+        config.threads = self.env.threads;
         if let Some(claim) = &self.claim {
             config.boot_id.clone_from(&claim.machine.boot_id);
             config.isolated = Arc::clone(&claim.isolated);
         }
-        (self.tune)(&mut config);
+        (self.env.tune)(&mut config);
         config
     }
 
@@ -101,7 +91,7 @@ impl ManagerContext {
     /// upload during `recover --from-agents`.
     pub(crate) fn inventories(&self) -> InventoryStore {
         InventoryStore::new(
-            Arc::clone(&self.disk),
+            Arc::clone(&self.env.disk),
             self.raft_dir.path().join("holdings"),
             &self.data_key(),
         )
@@ -233,8 +223,8 @@ impl RunningManager {
         let manager = Manager::start(ManagerConfig::new(
             raft.clone(),
             Arc::clone(&context.identity),
-            context.threads,
-            Arc::clone(&context.web),
+            context.env.threads,
+            Arc::clone(&context.env.web),
         ));
         if let Some(claim) = &context.claim {
             manager.machines().set_boot_id(&claim.machine.boot_id);
@@ -451,12 +441,12 @@ impl RunningManager {
 
 /// Opens the journal. A failure is only logged, because the manager works without a journal.
 async fn open_journal(context: &ManagerContext) -> Option<Journal> {
-    if context.journal_max == 0 {
+    if context.env.journal_max == 0 {
         return None;
     }
     let dir = context.raft_dir.path().join("journal");
-    let (disk, key) = (Arc::clone(&context.disk), &context.data_key());
-    let opened = Journal::open(disk, context.threads, dir, key, context.journal_max).await;
+    let (disk, key) = (Arc::clone(&context.env.disk), &context.data_key());
+    let opened = Journal::open(disk, context.env.threads, dir, key, context.env.journal_max).await;
     opened
         .inspect_err(|error| tracing::warn!(%error, "cannot open the journal; cluster history will not be recorded"))
         .ok()
@@ -506,10 +496,10 @@ async fn serve(
     }
 }
 
-/// Reports a fatal Raft log or disk failure to `main`, which exits so that no further write is
-/// acknowledged.
-async fn watch_fatal(
-    mut failed: watch::Receiver<Option<swarm_raft::RaftFatal>>,
+/// Reports a failure of the Raft log or the agent's store to `main`, which exits so that no further
+/// write is acknowledged.
+pub(crate) async fn watch_fatal(
+    mut failed: watch::Receiver<Option<impl std::fmt::Display>>,
     fatal: mpsc::Sender<String>,
     cancel: CancellationToken,
 ) {

@@ -18,24 +18,22 @@ use std::sync::Arc;
 use anyhow::Result;
 use futures::StreamExt as _;
 use swarm_agent::agent::{Agent, AgentConfig};
-use swarm_agent::assignments::store::LocalError;
 use swarm_agent::description::{DescriptionConfig, HostDescription};
 use swarm_identity::{Granted, Identity, keep_renewed};
 use swarm_manager::dispatcher::PUBLIC_ADDR_LABEL;
 use swarm_proto::backoff::Backoff;
 use swarm_proto::v1::{NodeDescription, NodeRole};
 use swarm_runtime::Runtime;
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
 use self::session_facts::publish_session;
 use crate::address::is_container_bridge;
-use crate::environment::Environment;
 use crate::host::Host;
 use crate::local_connector::LocalConnector;
-use crate::manager::{ManagerContext, RunningManager, StartMode};
+use crate::manager::{ManagerContext, RunningManager, StartMode, watch_fatal};
 use crate::router::{PREPARING, WORKER};
 use crate::settings::{Location, Nat, Settings};
 use crate::timing::{LEAVE_TIMEOUT, START_RETRY, START_RETRY_MAX};
@@ -50,8 +48,6 @@ pub struct MemberConfig {
     pub location: Location,
     /// The manager address that the operator has just given, if any. The agent tries it first.
     pub given: Option<String>,
-    /// The node's dependencies.
-    pub env: Environment,
 }
 
 /// The running components of a node that is in a swarm.
@@ -97,7 +93,7 @@ impl Membership {
             remotes.insert(0, config.location.local_manager.to_string());
         }
         let connector = LocalConnector::new(Arc::clone(&identity), &config.location);
-        let env = config.env;
+        let env = context.env.clone();
         let (data_path_addr, engine_labels) = reported_data_path(settings, env.engine_labels);
         let cancel = CancellationToken::new();
         let mut loops = JoinSet::new();
@@ -142,7 +138,8 @@ impl Membership {
                 return Err(error);
             }
         };
-        loops.spawn(watch_store(
+        // If its store fails, the agent accepts no more assignments, but running tasks continue.
+        loops.spawn(watch_fatal(
             agent.broken(),
             context.fatal.clone(),
             cancel.clone(),
@@ -330,23 +327,6 @@ async fn publish_description(
             () = cancel.cancelled() => return,
             Ok(()) = host.changed() => {}
             Ok(()) = renewed.changed() => {}
-        }
-    }
-}
-
-/// Reports a failure of the agent's store to `main`. The agent then accepts no more assignments,
-/// but running tasks continue.
-async fn watch_store(
-    mut broken: watch::Receiver<Option<LocalError>>,
-    fatal: mpsc::Sender<String>,
-    cancel: CancellationToken,
-) {
-    tokio::select! {
-        () = cancel.cancelled() => {}
-        failure = broken.wait_for(Option::is_some) => {
-            if let Ok(Some(failure)) = failure.as_deref() {
-                let _ = fatal.try_send(failure.to_string());
-            }
         }
     }
 }

@@ -278,13 +278,9 @@ impl Node {
             key_store: self.keys.clone(),
             remotes: settings.remotes.clone(),
             raft_dir: self.raft_dir.clone(),
-            disk: Arc::clone(&self.env.disk),
-            threads: self.env.threads,
-            web: Arc::clone(&self.env.web),
-            tune: Arc::clone(&self.env.tune),
+            env: self.env.clone(),
             advertise_addr: location.settings.advertise_addr,
             listen_addr: location.settings.listen_addr,
-            journal_max: self.env.journal_max,
             slot: self.slot.clone(),
             fatal: self.fatal.clone(),
         };
@@ -293,7 +289,6 @@ impl Node {
             stored: settings,
             location,
             given,
-            env: self.env.clone(),
         };
         let member = Membership::start(config, start_mode).await?;
         *self.agent_store.lock() = Pinned::new(&self.agent_dir().join("db"));
