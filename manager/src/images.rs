@@ -41,7 +41,7 @@ pub fn resolve<'a>(
 /// Returns the digest of the spec's image, if that is one of the cluster's.
 #[must_use]
 pub fn digest_in_cluster(spec: &ServiceSpec) -> Option<&str> {
-    let container = spec.task.as_ref()?.container.as_ref()?;
+    let container = spec.container()?;
     let (_, digest) = container.image.rsplit_once('@')?;
     container.image_in_cluster.then_some(digest)
 }

@@ -83,15 +83,13 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
             let held = dependencies::missing(state, service, now, &mut decision);
             let mut pass = slot::Pass::new(state, service, now, ids, &mut decision);
             pass.held = held;
-            let mode = service.spec.as_ref().and_then(|spec| spec.mode);
-            let slots = match mode.and_then(|mode| mode.mode) {
-                Some(service_mode::Mode::Global(_)) => Some(global::decide(&mut pass)),
-                Some(service_mode::Mode::Replicated(mode)) => {
+            let slots = match service.mode() {
+                service_mode::Mode::Global(_) => Some(global::decide(&mut pass)),
+                service_mode::Mode::Replicated(mode) => {
                     let replicas = mode.replicas.unwrap_or(1);
                     Some(replicated::decide(&mut pass, replicas))
                 }
-                None => Some(replicated::decide(&mut pass, 1)),
-                Some(job) => {
+                job => {
                     job::decide(&mut pass, job);
                     None
                 }

@@ -7,7 +7,6 @@
 
 use crate::names::is_attachment;
 use crate::network::{Driver, SLOT_ADDRESSES};
-use crate::v1::service_mode::Mode;
 use crate::v1::{
     ContainerSpec, MountType, Network, Object, PortConfig, PublishMode, ServiceSpec, StoreAction,
     Task, TaskSpec, Transaction, object, store_action,
@@ -200,10 +199,9 @@ fn needs_level_5(spec: &TaskSpec) -> bool {
 
 /// Whether the service is a job, has dependencies, or has a task spec that needs level 5.
 fn service_needs_level_5(spec: &ServiceSpec) -> bool {
-    let mode = spec.mode.and_then(|mode| mode.mode);
     spec.schedule.is_some()
         || !spec.depends_on.is_empty()
-        || matches!(mode, Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)))
+        || spec.is_job()
         || spec.task.as_ref().is_some_and(|task| needs_level_5(task))
 }
 
@@ -387,10 +385,7 @@ fn of_object(object: &Object) -> u32 {
     if object.object.iter().any(has_operations) {
         return OPERATIONS;
     }
-    let publishes = |spec: &ServiceSpec| {
-        let ports = spec.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
-        ports.into_iter().any(port_needs_level_2)
-    };
+    let publishes = |spec: &ServiceSpec| spec.ports().iter().any(port_needs_level_2);
     let second = match &object.object {
         Some(object::Object::Service(service)) => {
             let spec = service.spec.as_ref();

@@ -7,8 +7,7 @@ use crate::v1::{FileReference, ObjectKind, Task};
 /// Whether the task only represents a standalone container's network attachment, and runs nothing.
 #[must_use]
 pub fn is_attachment(task: &Task) -> bool {
-    let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
-    task.service_id.is_empty() && container.is_none()
+    task.service_id.is_empty() && task.container().is_none()
 }
 
 /// `web.1` for a slot of a replicated service, `web.<node id>` for a global one.

@@ -80,9 +80,7 @@ impl Node {
                 true => quorum_recovery::replica(&raft).await,
                 false => quorum_recovery::query_replica(&identity, member.addr.clone()).await,
             };
-            let hostname = state
-                .node(&member.node_id)
-                .map_or(member.node_id.as_str(), |node| node.hostname());
+            let hostname = state.hostname_of(&member.node_id);
             Replica {
                 node_id: member.node_id.to_string(),
                 hostname: hostname.to_owned(),

@@ -31,9 +31,7 @@ impl Node {
         // This host replaces the node in the backup that has the same hostname, and inherits its
         // labels. If several match, it replaces all that are down, but at most one of the others,
         // preferably a manager.
-        let is_down = |node: &v1::Node| {
-            (node.status.as_ref()).is_some_and(|status| status.state() == NodeState::Down)
-        };
+        let is_down = |node: &v1::Node| node.state() == NodeState::Down;
         let replaced = before
             .nodes()
             .filter(|node| node.hostname() == self.env.hostname)

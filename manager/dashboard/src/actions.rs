@@ -69,7 +69,7 @@ pub async fn scale(services: &Services, id: &str, replicas: u64) -> Result<(), S
 
 /// Returns the credentials stored in `spec`, if `image` is in the registry that they are for.
 fn credentials(spec: &ServiceSpec, image: &str) -> Option<RegistryAuth> {
-    let container = spec.task.as_ref()?.container.as_ref()?;
+    let container = spec.container()?;
     let old = ImageRef::parse(&container.image).ok()?;
     let is_same = old.registry() == ImageRef::parse(image).ok()?.registry();
     container.pull_auth.clone().filter(|_| is_same)

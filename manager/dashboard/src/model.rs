@@ -10,7 +10,7 @@ use std::time::Duration;
 use prost_types::Timestamp;
 use serde_json::{Value, json};
 use swarm_insight::why::{Replica, ServiceHealth, View, service_health};
-use swarm_manager::orchestrator::view::{availability, is_lost, is_wanted};
+use swarm_manager::orchestrator::view::{is_lost, is_wanted};
 use swarm_proto::cron::CronSchedule;
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::v1::service_mode::Mode;
@@ -110,7 +110,7 @@ fn node(node: &Node, leader: Option<&NodeId>) -> Value {
     json!({
         "name": if known.hostname.is_empty() { &node.id } else { &known.hostname },
         "up": !is_lost(node),
-        "availability": availability(node).word(),
+        "availability": node.availability().word(),
         "manager": node.manager_status.is_some(),
         "leader": leader.is_some_and(|leader| leader.as_str() == node.id),
         "address": node.status.as_ref().map_or("", |status| &status.addr),
@@ -286,8 +286,7 @@ fn stack(annotations: Option<&Annotations>) -> Option<&String> {
 
 /// Returns a service's image without its digest.
 pub fn image(spec: Option<&ServiceSpec>) -> &str {
-    let task = spec.and_then(|spec| spec.task.as_ref());
-    let container = task.and_then(|task| task.container.as_ref());
+    let container = spec.and_then(ServiceSpec::container);
     let image = container.map_or("", |container| &container.image);
     image.split('@').next().unwrap_or_default()
 }

@@ -54,10 +54,7 @@ pub async fn between_services(state: &State, nodes: &dyn Nodes) -> Value {
 fn owners(state: &State) -> BTreeMap<IpAddr, &str> {
     let mut owners = BTreeMap::new();
     for service in state.services() {
-        let vips = service
-            .endpoint
-            .iter()
-            .flat_map(|endpoint| &endpoint.virtual_ips);
+        let vips = service.virtual_ips().iter();
         let tasks = state.tasks_of_service(&service.id);
         let of_tasks = tasks
             .flat_map(|task| &task.networks)

@@ -62,16 +62,11 @@ pub(crate) fn short_list(all: &[String], shown: usize) -> String {
     }
 }
 
-/// Returns a node's hostname, or its ID if the node has been removed.
-pub(crate) fn host<'a>(state: &'a State, node_id: &'a str) -> &'a str {
-    state.node(node_id).map_or(node_id, |node| node.hostname())
-}
-
 /// Returns a task's display name: "web.1", or "agent.h1" for a global service.
 pub(crate) fn task(state: &State, task: &Task) -> String {
     let name = task_short_name(task);
     match name.strip_suffix(&task.node_id) {
-        Some(service) if task.slot == 0 => format!("{service}{}", host(state, &task.node_id)),
+        Some(service) if task.slot == 0 => format!("{service}{}", state.hostname_of(&task.node_id)),
         _ => name,
     }
 }

@@ -167,7 +167,7 @@ fn compare(state: &State, before: &Slots, after: &Slots) -> Vec<ServiceForecast>
         let new = after.get(&service.id).unwrap_or(&none);
         let host = |id: &str| match id {
             "" => String::new(),
-            id => display::host(state, id).to_owned(),
+            id => state.hostname_of(id).to_owned(),
         };
         let mut tasks = Vec::new();
         for (key, now) in new {

@@ -175,7 +175,7 @@ fn without_leader(state: &State, members: &[Member]) -> String {
     let names = |reachable: bool| -> Vec<String> {
         let which = voters.iter().filter(|member| member.reachable == reachable);
         which
-            .map(|member| display::host(state, &member.node_id).to_owned())
+            .map(|member| state.hostname_of(&member.node_id).to_owned())
             .collect()
     };
     let (here, unreachable, needed) = (names(true), names(false), voters.len() / 2 + 1);

@@ -59,10 +59,7 @@ pub fn cluster(state: &State, now: Duration, facts: &Facts) -> Cluster {
             .tasks
             .entry(task_state::name(task.state()))
             .or_default() += 1;
-        let reason = task
-            .status
-            .as_ref()
-            .and_then(|status| status.reason.as_ref());
+        let reason = task.reason();
         let waits = reason.is_some_and(|reason| reason.code == "no-suitable-node");
         counted.waiting += u64::from(waits && task.node_id.is_empty());
     }

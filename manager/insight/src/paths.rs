@@ -225,7 +225,7 @@ impl<'a> Plan<'a> {
         if self.pairs.is_empty() {
             paths.extend(self.nodes.keys().map(|node| {
                 CheckedPath {
-                    title: format!("node {}", display::host(state, node)),
+                    title: format!("node {}", state.hostname_of(node)),
                     hops: [
                         reported_hops(state, results, node, None),
                         problems(state, node),
@@ -259,7 +259,7 @@ impl<'a> Plan<'a> {
 
 /// Converts a node's host problems, such as another program's firewall, to failed check steps.
 fn problems(state: &State, node: &str) -> Vec<Hop> {
-    let host = display::host(state, node);
+    let host = state.hostname_of(node);
     let known = state.node(node).and_then(|node| node.description.as_ref());
     let all = known.into_iter().flat_map(|known| &known.problems);
     all.map(|problem| Hop {
@@ -277,7 +277,7 @@ fn reported_hops(
     node: &str,
     trial: Option<usize>,
 ) -> Vec<Hop> {
-    let host = display::host(state, node);
+    let host = state.hostname_of(node);
     let hops = match &results[node] {
         Ok(response) => {
             let tried = trial
@@ -349,7 +349,7 @@ impl Pair<'_> {
             } else {
                 display::task(state, task)
             };
-            format!("{name} on {}", display::host(state, &task.node_id))
+            format!("{name} on {}", state.hostname_of(&task.node_id))
         };
         CheckedPath {
             title: format!("{} → {}, network {}", end(from), end(to), network.name()),

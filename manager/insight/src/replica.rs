@@ -14,7 +14,7 @@ use swarm_proto::v1::{Diagnosis, RestartCondition, RestartPolicy, Task, TaskStat
 use swarm_proto::volume_state::WAITS_FOR_VOLUME;
 use swarm_proto::writers::WAITS_FOR_WRITER;
 
-use crate::display::{self, count, for_duration, format_duration};
+use crate::display::{count, for_duration, format_duration};
 use crate::view::View;
 
 /// Reason code for a service whose program exits successfully instead of staying up.
@@ -174,7 +174,7 @@ pub(crate) fn replica_state(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaSta
         return without_task(view, tasks);
     };
     let node = view.state.node(&task.node_id);
-    let host = display::host(view.state, &task.node_id);
+    let host = view.state.hostname_of(&task.node_id);
     if let Some(node) = node.filter(|node| is_lost(node)) {
         let since = node.meta.as_ref().and_then(|meta| meta.updated_at.as_ref());
         let kept = match kept_until(view.state, task, view.now) {
@@ -350,7 +350,7 @@ fn without_task(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaState {
         );
     };
     if !has_ended(last) {
-        let host = display::host(view.state, &last.node_id);
+        let host = view.state.hostname_of(&last.node_id);
         let text = format!("is being stopped on {host}");
         return ReplicaState::problem("stopping", "is being stopped", text);
     }

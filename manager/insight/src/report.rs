@@ -36,7 +36,6 @@ pub use self::facts::{Facts, HostFacts, Hosts};
 use self::findings::Findings;
 pub(crate) use self::services::logs_needed;
 pub(crate) use self::volumes::state_of as volume_state;
-use crate::display;
 use crate::view::View;
 
 /// Builds the status report, except for the slow simulation of node failures, which the caller adds.
@@ -68,7 +67,7 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
         nodes: number(state.nodes().count()),
         services: number(state.services().count()),
         tasks_running: number(running),
-        leader: leader.map_or_else(String::new, |id| display::host(state, id).to_owned()),
+        leader: leader.map_or_else(String::new, |id| state.hostname_of(id).to_owned()),
         outdated: facts.outdated.clone(),
         ..Report::default()
     }

@@ -18,6 +18,7 @@ use swarm_store::{Member, ResolveError, State, Watch, WatchError};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
+use crate::ClusterAccess;
 use crate::forecast::{self, Change};
 use crate::gather::{CONCURRENCY_MAX, Observation, last_lines, no_response, observe};
 use crate::journal::filter::EventFilter;
@@ -25,7 +26,6 @@ use crate::journal::{entry, past};
 use crate::paths::Plan;
 use crate::report::{Facts, Hosts, report};
 use crate::why::{self, Explained, View};
-use crate::{ClusterAccess, display};
 
 /// Timeout for reaching the leader before a network check or a forecast.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -124,7 +124,7 @@ fn check_spare_manager(state: &State, facts: &Facts) -> Result<(), String> {
     match unreachable.first() {
         Some(unreachable) if here.len() <= needed => Err(format!(
             "manager {} is already unreachable",
-            display::host(state, &unreachable.node_id)
+            state.hostname_of(&unreachable.node_id)
         )),
         _ => Ok(()),
     }

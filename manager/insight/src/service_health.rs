@@ -9,7 +9,6 @@ use swarm_manager::scheduler::volume_affinity::next_task;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{RestartCondition, Service, Task, TaskState};
 
-use crate::display;
 use crate::replica::{ReplicaState, by_age, current, replica_state};
 use crate::view::View;
 
@@ -96,17 +95,12 @@ fn wanted_slots(occupied: &BTreeSet<u64>, replicas: u64) -> BTreeSet<u64> {
 /// Computes the state of each of a service's replicas.
 #[must_use]
 pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealth<'a> {
-    let mode = service.spec.as_ref().and_then(|spec| spec.mode);
     let run = service.current_run().map_or(0, |run| run.number);
     let mut replicas: BTreeMap<(u64, &str), Vec<&Arc<Task>>> = BTreeMap::new();
-    let is_global = matches!(
-        mode.and_then(|mode| mode.mode),
-        Some(Mode::Global(_) | Mode::GlobalJob(_))
-    );
-    let wanted = match mode.and_then(|mode| mode.mode) {
-        Some(Mode::Replicated(mode)) => mode.replicas.unwrap_or(1),
-        Some(Mode::Global(_) | Mode::GlobalJob(_) | Mode::ReplicatedJob(_)) => 0,
-        None => 1,
+    let is_global = matches!(service.mode(), Mode::Global(_) | Mode::GlobalJob(_));
+    let wanted = match service.mode() {
+        Mode::Replicated(mode) => mode.replicas.unwrap_or(1),
+        Mode::Global(_) | Mode::GlobalJob(_) | Mode::ReplicatedJob(_) => 0,
     };
     for task in view.state.tasks_of_service(&service.id) {
         let node = if task.slot == 0 { &*task.node_id } else { "" };
@@ -114,7 +108,7 @@ pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealt
             replicas.entry((task.slot, node)).or_default().push(task);
         }
     }
-    let is_job = service.spec.as_ref().is_some_and(|spec| spec.is_job());
+    let is_job = service.is_job();
     if is_job {
         // The result of a slot that has finished is the result of the run.
         replicas.retain(|_, tasks| tasks.iter().any(|task| is_wanted(task)));
@@ -146,7 +140,7 @@ pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealt
         let tasks = by_age(tasks);
         let current_state = replica_state(view, &tasks);
         let name = match slot {
-            0 => format!("{}.{}", service.name(), display::host(view.state, node)),
+            0 => format!("{}.{}", service.name(), view.state.hostname_of(node)),
             slot => format!("{}.{slot}", service.name()),
         };
         health.running += usize::from(current_state.runs);

@@ -3,7 +3,7 @@
 use std::cell::OnceCell;
 use std::time::Duration;
 
-use swarm_manager::orchestrator::view::{availability, is_lost, is_shutting_down};
+use swarm_manager::orchestrator::view::{is_lost, is_shutting_down};
 use swarm_manager::scheduler::Scheduler;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{
@@ -61,7 +61,7 @@ impl<'a> View<'a> {
 /// Returns the actions that make a node active and ready.
 fn make_available(node: &Node) -> Vec<Action> {
     let mut actions = Vec::new();
-    if availability(node) != NodeAvailability::Active {
+    if node.availability() != NodeAvailability::Active {
         let mut active = node.clone();
         let spec = active.spec.get_or_insert_default();
         spec.set_availability(NodeAvailability::Active);

@@ -188,7 +188,7 @@ impl Push {
 }
 
 fn outcome(state: &State, image: &ClusterImage) -> Result<PushedImage, Status> {
-    let host = |id: &str| state.node(id).map_or(id, |it| it.hostname()).to_owned();
+    let host = |id: &str| state.hostname_of(id).to_owned();
     let nodes: Vec<String> = image.holders().map(host).collect();
     let failed = image.copies.iter().filter(|(_, it)| !it.error.is_empty());
     let mut warnings: Vec<String> = failed

@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 
 use futures::future::join_all;
-use swarm_proto::v1::NodeState;
 use swarm_store::State;
 
 use super::client::Web;
@@ -22,7 +21,7 @@ pub(super) async fn closed_nodes(
     let expected = &Some(format!("{TOKEN}.{thumbprint}").into());
     let mut probes = Vec::new();
     for node in state.nodes() {
-        let is_ready = (node.status.as_ref()).is_some_and(|it| it.state() == NodeState::Ready);
+        let is_ready = node.is_ready();
         let addr = node
             .description
             .as_ref()

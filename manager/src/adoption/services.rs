@@ -354,6 +354,5 @@ fn differences(state: &State, a: &Task, b: &Task) -> Vec<String> {
 }
 
 fn image_of(task: &Task) -> &str {
-    let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
-    container.map_or("", |container| &container.image)
+    task.container().map_or("", |container| &container.image)
 }

@@ -27,7 +27,7 @@ fn is_forgotten(state: &State, task: &str) -> bool {
 
 /// Whether any secret or config of the task is a template.
 fn has_templates(state: &State, task: &Task) -> bool {
-    let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
+    let container = task.container();
     container.is_some_and(|container| {
         [ObjectKind::Secret, ObjectKind::Config]
             .into_iter()
@@ -41,7 +41,7 @@ fn has_templates(state: &State, task: &Task) -> bool {
 
 /// Returns the content of one of the task's secrets or configs, with templates expanded.
 fn data(state: &State, task: &Task, kind: ObjectKind, id: &str) -> Result<bytes::Bytes, Status> {
-    let container = task.spec.as_ref().and_then(|spec| spec.container.clone());
+    let container = task.container().cloned();
     let mut container = container.unwrap_or_default();
     if !files_of(&container, kind).iter().any(|file| file.id == id) {
         return Err(Status::permission_denied(

@@ -68,8 +68,7 @@ macro_rules! verbs {
                 let page = Page::of(request.page_size, &request.page_token)?;
                 let state = self.state().await?;
                 let found = state.$after(page.after()).filter(|one| {
-                    let spec = one.spec.as_ref().and_then(|spec| spec.annotations.as_ref());
-                    let labels = spec.map(|spec| &spec.labels);
+                    let labels = Some(one.labels());
                     let filters = request.filters.as_ref();
                     passes(filters, NameMatch::Substring, &one.id, one.name(), labels)
                 });

@@ -75,10 +75,8 @@ impl Control {
             since: service.revised_at,
             unconverged: false,
         });
-        let login = |revision: &ServiceRevision| {
-            let task = revision.spec.as_ref()?.task.as_ref()?;
-            task.container.as_ref()?.pull_auth.clone()
-        };
+        let login =
+            |revision: &ServiceRevision| revision.spec.as_ref()?.container()?.pull_auth.clone();
         let first_like = |revision| revisions.iter().find(|it| login(it) == login(revision));
         let firsts = revisions.iter().filter_map(first_like);
         let credentials_of = firsts.map(|first| first.number).collect();

@@ -280,15 +280,12 @@ fn listed(network: &Network, request: &ListNetworksRequest) -> bool {
         return false;
     }
     let spec = network.spec.as_ref();
-    let labels = spec
-        .and_then(|spec| spec.annotations.as_ref())
-        .map(|annotations| &annotations.labels);
     passes(
         request.filters.as_ref(),
         NameMatch::Substring,
         &network.id,
         network.name(),
-        labels,
+        Some(network.labels()),
     ) && any_of(&request.drivers, |driver| {
         spec.is_some_and(|spec| spec.driver == *driver)
     })

@@ -5,8 +5,8 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use swarm_proto::actions::{remove, update};
 use swarm_proto::v1::{
-    Cluster, GetNodeRequest, ListNodesRequest, ListNodesResponse, Node, NodeRole, NodeSpec,
-    NodeState, ObjectKind, Reachability, RemoveNodeRequest, RemoveNodeResponse, UpdateNodeRequest,
+    Cluster, GetNodeRequest, ListNodesRequest, ListNodesResponse, Node, NodeRole, NodeState,
+    ObjectKind, Reachability, RemoveNodeRequest, RemoveNodeResponse, UpdateNodeRequest,
 };
 use swarm_store::{Member, State};
 use tonic::Status;
@@ -65,9 +65,7 @@ impl Control {
             return Err(error::out_of_sequence());
         }
         let mut actions = Vec::new();
-        if desired_role(old.spec.as_ref()) == NodeRole::Manager
-            && spec.desired_role() == NodeRole::Worker
-        {
+        if old.desired_role() == NodeRole::Manager && spec.desired_role() == NodeRole::Worker {
             let members = self
                 .consensus
                 .members_from_leader()
@@ -195,10 +193,6 @@ fn node_id(state: &State, reference: &str) -> Result<String, Status> {
         .map_err(error::resolve)
 }
 
-fn desired_role(spec: Option<&NodeSpec>) -> NodeRole {
-    spec.map_or(NodeRole::Worker, NodeSpec::desired_role)
-}
-
 fn hostname(node: &Node) -> &str {
     node.description
         .as_ref()
@@ -210,11 +204,6 @@ fn hostname(node: &Node) -> &str {
 fn listed(node: &Node, request: &ListNodesRequest) -> bool {
     let engine: Option<&BTreeMap<String, String>> =
         node.description.as_ref().map(|d| &d.engine_labels);
-    let own = node
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.annotations.as_ref())
-        .map(|annotations| &annotations.labels);
     passes(
         request.filters.as_ref(),
         NameMatch::Prefix,
@@ -222,14 +211,14 @@ fn listed(node: &Node, request: &ListNodesRequest) -> bool {
         hostname(node),
         engine,
     ) && any_of(&request.roles, |role| *role == node.role)
-        && has_labels(&request.node_labels, own)
+        && has_labels(&request.node_labels, Some(node.labels()))
 }
 
 /// Checks that the cluster keeps a manager and a quorum without the node `id`.
 fn may_demote(state: &State, members: &[Member], id: &str) -> Result<(), String> {
     let other_managers = state
         .nodes()
-        .filter(|node| node.id != id && desired_role(node.spec.as_ref()) == NodeRole::Manager)
+        .filter(|node| node.id != id && node.desired_role() == NodeRole::Manager)
         .count();
     if other_managers == 0 {
         return Err("attempting to demote the last manager of the swarm".to_owned());
@@ -270,17 +259,14 @@ fn may_demote(state: &State, members: &[Member], id: &str) -> Result<(), String>
 fn may_remove(node: &Node, reference: &str, force: bool) -> Result<(), String> {
     if node.manager_status.is_some()
         || node.role() == NodeRole::Manager
-        || desired_role(node.spec.as_ref()) == NodeRole::Manager
+        || node.desired_role() == NodeRole::Manager
     {
         return Err(format!(
             "node {reference} is a cluster manager and is a member of the raft cluster. \
              It must be demoted to worker before removal"
         ));
     }
-    let state = node
-        .status
-        .as_ref()
-        .map_or(NodeState::Unknown, |status| status.state());
+    let state = node.state();
     let gone = matches!(state, NodeState::Down | NodeState::Disconnected);
     if !gone && !force {
         return Err(format!("node {reference} is not down and can't be removed"));
@@ -291,7 +277,7 @@ fn may_remove(node: &Node, reference: &str, force: bool) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use swarm_proto::NodeId;
-    use swarm_proto::v1::{ManagerStatus, NodeAvailability, NodeStatus};
+    use swarm_proto::v1::{ManagerStatus, NodeAvailability, NodeSpec, NodeStatus};
     use swarm_store::Consensus as _;
     use swarm_store::testing::{self, create};
     use tonic::Code;

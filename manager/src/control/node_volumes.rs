@@ -22,7 +22,6 @@ use self::watchers::Watchers;
 use super::Control;
 use super::attachment::node_of;
 use crate::dispatcher::Relay;
-use crate::scheduler::volume_affinity::hostname;
 use crate::volumes::bind::{Bind, Verdict};
 use crate::volumes::copy::awaits_report;
 use crate::volumes::report::Report;
@@ -96,7 +95,7 @@ impl NodeVolumes {
             tracing::warn!(
                 volume = volume.name(),
                 recorded_on = volume.hostname,
-                also_on = hostname(&state, node_id),
+                also_on = state.hostname_of(node_id),
                 count = ids.len(),
                 "two nodes have a volume with the same identity; both are kept, and tasks stay with \
                  the recorded one unless you run `swarm volume adopt`"

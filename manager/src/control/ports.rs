@@ -18,12 +18,6 @@ use swarm_proto::v1::{
 use swarm_store::State;
 use tonic::Status;
 
-fn ports(spec: &ServiceSpec) -> &[PortConfig] {
-    spec.endpoint
-        .as_ref()
-        .map_or(&[], |endpoint| &endpoint.ports)
-}
-
 fn requested(ports: &[PortConfig]) -> Vec<PortConfig> {
     ports.iter().map(PortConfig::as_requested).collect()
 }
@@ -34,7 +28,7 @@ fn is_ingress(port: &PortConfig) -> bool {
 
 /// Returns the action that creates the ingress network, if the service is the first to need it.
 pub(super) fn ingress_network(state: &State, spec: &ServiceSpec) -> Option<StoreAction> {
-    let needed = (ports(spec).iter().any(is_ingress) || !spec.routes().is_empty())
+    let needed = (spec.ports().iter().any(is_ingress) || !spec.routes().is_empty())
         && state.ingress_network().is_none();
     // An ordinary network may already have the default name.
     let names = (1..).map(|number| match number {
@@ -73,8 +67,8 @@ pub(super) fn check(
     old: Option<&ServiceSpec>,
     spec: &ServiceSpec,
 ) -> Result<(), Status> {
-    let before = requested(old.map_or(&[], ports));
-    let new: Vec<PortConfig> = (requested(ports(spec)).into_iter())
+    let before = requested(old.map_or(&[], ServiceSpec::ports));
+    let new: Vec<PortConfig> = (requested(spec.ports()).into_iter())
         .filter(|port| !before.contains(port))
         .collect();
     check_wildcards(state, id, &new)?;
@@ -150,7 +144,7 @@ fn check_wildcards(state: &State, id: &str, new: &[PortConfig]) -> Result<(), St
 /// Returns a warning for each port that no node can open yet: its host address is in no node's
 /// network, or no node has the label that supplies the address.
 pub(super) fn unreachable_port_warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
-    let closed = ports(spec).iter().filter_map(|port| {
+    let closed = spec.ports().iter().filter_map(|port| {
         let reason = match port.address.strip_prefix("node.labels.") {
             Some(label) => {
                 let mut nodes = state.nodes();
@@ -228,7 +222,7 @@ fn check_host_ports(state: &State, id: &str, spec: &ServiceSpec) -> Result<(), S
 
 /// Returns the host-mode ports with their protocols.
 fn host_ports(spec: &ServiceSpec) -> Vec<(u32, i32)> {
-    let wanted = ports(spec).iter();
+    let wanted = spec.ports().iter();
     wanted
         .filter(|port| !is_ingress(port) && port.published_port != 0)
         .map(|port| (port.published_port, port.protocol))
@@ -238,7 +232,7 @@ fn host_ports(spec: &ServiceSpec) -> Vec<(u32, i32)> {
 /// Whether both specs publish the same ports, and either both or neither run on every node. If so,
 /// the port conflict checks need not be repeated.
 pub(super) fn same_references(old: &ServiceSpec, new: &ServiceSpec) -> bool {
-    requested(ports(old)) == requested(ports(new)) && is_everywhere(old) == is_everywhere(new)
+    requested(old.ports()) == requested(new.ports()) && is_everywhere(old) == is_everywhere(new)
 }
 
 fn is_everywhere(spec: &ServiceSpec) -> bool {
@@ -247,8 +241,7 @@ fn is_everywhere(spec: &ServiceSpec) -> bool {
         .as_ref()
         .and_then(|task| task.placement.as_ref())
         .is_none_or(|placement| placement.constraints.is_empty() && placement.platforms.is_empty());
-    let mode = spec.mode.as_ref().and_then(|mode| mode.mode.as_ref());
-    matches!(mode, Some(service_mode::Mode::Global(_))) && unconstrained
+    matches!(spec.mode(), service_mode::Mode::Global(_)) && unconstrained
 }
 
 #[cfg(test)]

@@ -6,14 +6,10 @@
 
 use swarm_proto::image::ImageRef;
 use swarm_proto::level::PULL_POLICY;
-use swarm_proto::v1::{ContainerSpec, Rights, Service, ServiceSpec, TaskSpec};
+use swarm_proto::v1::{Rights, Service, ServiceSpec, TaskSpec};
 use swarm_store::State;
 
 use crate::images;
-
-fn container(spec: &ServiceSpec) -> Option<&ContainerSpec> {
-    spec.task.as_ref()?.container.as_ref()
-}
 
 /// Pins the task's image if it is one of the cluster's, and returns whether it is.
 fn pin(state: &State, rights: &Rights, task: &mut TaskSpec) -> bool {
@@ -41,8 +37,8 @@ pub(super) fn assign(
     old: Option<&Service>,
     spec: &mut ServiceSpec,
 ) {
-    let old = old.and_then(|old| container(old.spec.as_ref()?));
-    let unchanged = old.filter(|old| container(spec).is_some_and(|new| old.image == new.image));
+    let old = old.and_then(|old| old.container());
+    let unchanged = old.filter(|old| spec.container().is_some_and(|new| old.image == new.image));
     let Some(task) = &mut spec.task else { return };
     let in_cluster = unchanged.map_or_else(|| pin(state, rights, task), |old| old.image_in_cluster);
     let Some(new) = &mut task.container else {
@@ -60,7 +56,7 @@ pub(super) fn assign(
 
 /// Returns a warning for each field of `spec` that an older manager or node makes ineffective.
 pub(super) fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
-    let Some(container) = container(spec) else {
+    let Some(container) = spec.container() else {
         return Vec::new();
     };
     let has_policy = container.pull_policy != 0;

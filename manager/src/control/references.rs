@@ -36,8 +36,7 @@ impl Budget {
         if self.spent >= WORK_MAX {
             return Ok(());
         }
-        let container = spec.task.as_ref().and_then(|task| task.container.clone());
-        let mut container = container.unwrap_or_default();
+        let mut container = spec.container().cloned().unwrap_or_default();
         let sample = Placeholders::sample(spec.annotations.as_ref());
         // Only a spec stored by an earlier release fails here, and its tasks get no files.
         if template::expand(&mut container, sample).is_err() {
@@ -58,7 +57,7 @@ pub(super) fn resolve(
     budget: &mut Budget,
 ) -> Result<(), Status> {
     // Mutating the shared task spec copies it, so return early if there are no references.
-    let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
+    let container = spec.container();
     if container.is_none_or(|spec| spec.secrets.is_empty() && spec.configs.is_empty()) {
         return Ok(());
     }

@@ -393,14 +393,13 @@ impl Deployer<'_> {
     /// Checks that `spec` adds no published port that would take the requests of routes on one
     /// address of a node.
     fn may_publish(&self, old: Option<&Service>, spec: &ServiceSpec) -> Result<(), Denial> {
-        fn ports(spec: &ServiceSpec) -> &[PortConfig] {
-            spec.endpoint.as_ref().map_or(&[], |it| &it.ports)
-        }
-        let before = old.and_then(|old| old.spec.as_ref()).map_or(&[][..], ports);
+        let before = old
+            .and_then(|old| old.spec.as_ref())
+            .map_or(&[][..], ServiceSpec::ports);
         let takes_routes = |port: &PortConfig| {
             is_route_port(port) && !port.address.is_empty() && !before.contains(port)
         };
-        match ports(spec).iter().any(takes_routes) && self.state.routes().next().is_some() {
+        match spec.ports().iter().any(takes_routes) && self.state.routes().next().is_some() {
             true => for_admins("publishing port 80 or 443 in a cluster with routes"),
             false => Ok(()),
         }

@@ -342,18 +342,13 @@ fn mode(spec: Option<&ServiceSpec>) -> &'static str {
 }
 
 fn listed(service: &Service, request: &ListServicesRequest) -> bool {
-    let labels = service
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.annotations.as_ref())
-        .map(|annotations| &annotations.labels);
     let mode = mode(service.spec.as_ref());
     passes(
         request.filters.as_ref(),
         NameMatch::Prefix,
         &service.id,
         service.name(),
-        labels,
+        Some(service.labels()),
     ) && any_of(&request.modes, |wanted| wanted == mode)
 }
 
@@ -363,8 +358,8 @@ fn status(state: &State, service: &Arc<Service>) -> ServiceStatus {
     let (mut running, mut desired, mut completed) = (0, 0, 0);
     let mut nodes = HashSet::new();
     // The job's total may have been lowered since the run began.
-    let last = match service.spec.as_ref().and_then(|spec| spec.mode?.mode) {
-        Some(service_mode::Mode::ReplicatedJob(job)) => job.total(),
+    let last = match service.mode() {
+        service_mode::Mode::ReplicatedJob(job) => job.total(),
         _ => u64::MAX,
     };
     for task in state
@@ -384,13 +379,11 @@ fn status(state: &State, service: &Arc<Service>) -> ServiceStatus {
         completed += u64::from(run > 0 && observed == Some(TaskState::Complete));
         nodes.insert(&task.node_id);
     }
-    let mode = service.spec.as_ref().and_then(|spec| spec.mode);
-    let desired_tasks = match mode.and_then(|mode| mode.mode) {
-        Some(service_mode::Mode::Global(_)) => desired,
-        Some(service_mode::Mode::GlobalJob(_)) => nodes.len() as u64,
-        Some(service_mode::Mode::Replicated(replicated)) => replicated.replicas.unwrap_or(1),
-        Some(service_mode::Mode::ReplicatedJob(job)) => job.at_once(),
-        None => 1,
+    let desired_tasks = match service.mode() {
+        service_mode::Mode::Global(_) => desired,
+        service_mode::Mode::GlobalJob(_) => nodes.len() as u64,
+        service_mode::Mode::Replicated(replicated) => replicated.replicas.unwrap_or(1),
+        service_mode::Mode::ReplicatedJob(job) => job.at_once(),
     };
     ServiceStatus {
         running_tasks: running,
@@ -473,12 +466,11 @@ fn same_references(old: Option<&ServiceSpec>, new: &ServiceSpec) -> bool {
         networks.iter().map(|n| n.target.clone()).collect()
     };
     let files = |spec: &ServiceSpec| {
-        let container = (spec.task.as_ref()).and_then(|task| task.container.clone());
-        let container = container.unwrap_or_default();
+        let container = spec.container().cloned().unwrap_or_default();
         (container.secrets, container.configs)
     };
     fn image(spec: &ServiceSpec) -> Option<&String> {
-        Some(&spec.task.as_ref()?.container.as_ref()?.image)
+        Some(&spec.container()?.image)
     }
     old.is_some_and(|old| {
         networks(old) == networks(new)
@@ -492,9 +484,7 @@ fn same_references(old: Option<&ServiceSpec>, new: &ServiceSpec) -> bool {
 /// Keeps the stored registry credentials in an update that has none, unless the image moves to
 /// another registry.
 pub(super) fn keep_credentials(old: Option<&ServiceSpec>, new: &mut ServiceSpec) {
-    let old = old
-        .and_then(|spec| spec.task.as_ref())
-        .and_then(|task| task.container.as_ref());
+    let old = old.and_then(ServiceSpec::container);
     let new = new.task.as_mut().and_then(|task| task.container.as_mut());
     if let (Some(old), Some(new)) = (old, new)
         && new.pull_auth.is_none()

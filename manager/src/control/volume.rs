@@ -166,7 +166,7 @@ impl VolumeControl for Control {
                 warnings.extend(warnings::of_service(&state, service));
                 let spec = service.spec.iter();
                 warnings.extend(spec.flat_map(|spec| super::binds::warnings(&state, spec)));
-                let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+                let task = service.task_spec();
                 let image = task.and_then(|task| Some(&task.container.as_ref()?.image));
                 let mut known = request.get_ref().images.iter().take(SERVICES_MAX);
                 let declared = known.find(|known| Some(&known.image) == image);

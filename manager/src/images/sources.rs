@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use swarm_proto::task_state::is_terminal;
-use swarm_proto::v1::{ContainerSpec, Task, TaskState};
+use swarm_proto::v1::TaskState;
 use swarm_store::State;
 
 use super::upkeep::is_reachable;
@@ -26,10 +26,6 @@ pub struct Source {
     pub wait: bool,
 }
 
-fn container(task: &Task) -> Option<&ContainerSpec> {
-    task.spec.as_ref()?.container.as_ref()
-}
-
 fn rank(seed: &str, node_id: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     (seed, node_id).hash(&mut hasher);
@@ -42,7 +38,7 @@ fn rank(seed: &str, node_id: &str) -> u64 {
 pub fn of(state: &State, node_id: &str, image: &str) -> Option<Vec<Source>> {
     let live = (state.tasks_on_node(node_id)).filter(|task| !is_terminal(task.state()));
     let own = live
-        .filter_map(|task| container(task))
+        .filter_map(|task| task.container())
         .filter(|it| it.image == image);
     let keeps =
         (state.images()).any(|it| it.copies.contains_key(node_id) && it.reference() == image);
@@ -59,7 +55,9 @@ pub fn of(state: &State, node_id: &str, image: &str) -> Option<Vec<Source>> {
     let (mut have, mut pulling) = (BTreeSet::new(), BTreeSet::new());
     for task in state.tasks() {
         let other = task.node_id.as_str();
-        if container(task).is_none_or(|it| it.image != image || it.image_in_cluster != in_cluster)
+        if task
+            .container()
+            .is_none_or(|it| it.image != image || it.image_in_cluster != in_cluster)
             || !is_usable(other)
             || architecture(other) != architecture(node_id)
         {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use swarm_proto::actions::update;
 use swarm_proto::level::IMAGES;
 use swarm_proto::time::{since_epoch, timestamp};
-use swarm_proto::v1::{ClusterImage, ImageCopy, Node, NodeAvailability, NodeState, StoreAction};
+use swarm_proto::v1::{ClusterImage, ImageCopy, Node, NodeAvailability, StoreAction};
 use swarm_store::State;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -23,15 +23,13 @@ const SUPERSEDED_TTL: Duration = Duration::from_secs(3600);
 /// Whether a copy on this node counts. A drained node may be about to leave.
 #[must_use]
 pub fn can_keep(node: &Node) -> bool {
-    is_reachable(node)
-        && (node.spec.iter()).all(|spec| spec.availability() != NodeAvailability::Drain)
+    is_reachable(node) && node.availability() != NodeAvailability::Drain
 }
 
 /// Whether the node can send and receive images now.
 #[must_use]
 pub fn is_reachable(node: &Node) -> bool {
-    (node.status.as_ref()).is_some_and(|status| status.state() == NodeState::Ready)
-        && (node.description.as_ref()).is_some_and(|known| known.feature_level >= IMAGES)
+    node.is_ready() && node.feature_level() >= IMAGES
 }
 
 /// Adds nodes to the image's copies until enough have it or are getting it. Drops the others only

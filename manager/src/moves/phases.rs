@@ -24,7 +24,7 @@ use tonic::Status;
 
 use super::plan;
 use crate::orchestrator::view::{has_ended, is_live, is_lost, is_shutting_down};
-use crate::scheduler::volume_affinity::{hostname, mounts_volume};
+use crate::scheduler::volume_affinity::mounts_volume;
 use crate::volumes::record::MOVE_CUT_OFF;
 
 /// Maximum size in bytes of a target's addresses.
@@ -82,7 +82,7 @@ pub(crate) fn report(
         }
         (_, Update::Failure(reason)) => {
             let reason: String = reason.chars().take(MESSAGE_MAX).collect();
-            let host = hostname(state, caller);
+            let host = state.hostname_of(caller);
             return Ok(vec![fail(moving, format!("node {host}: {reason}"))]);
         }
         (MovePhase::Copying, Update::CaughtUp(true)) => return stop_tasks(state, moving),
@@ -265,7 +265,7 @@ fn switch(state: &State, moving: &VolumeMove) -> Vec<StoreAction> {
         bindings.retain(|binding| binding.slot != 0);
         update(ClusterVolume {
             node_id: moving.target.clone(),
-            hostname: hostname(state, &moving.target).to_owned(),
+            hostname: state.hostname_of(&moving.target).to_owned(),
             generation: volume.generation.saturating_add(1),
             epoch: state.epoch(),
             superseded,

@@ -7,15 +7,12 @@ use std::time::Duration;
 
 use swarm_proto::level;
 use swarm_proto::v1::{
-    ClusterVolume, Departure, MovedVolume, Node, NodeAvailability, NodeState, VolumeMove,
-    VolumeScope,
+    ClusterVolume, Departure, MovedVolume, Node, NodeAvailability, VolumeMove, VolumeScope,
 };
 use swarm_store::State;
 
 use super::users::{MoveSet, Users};
-use crate::orchestrator::view::availability;
 use crate::scheduler::reservations::Reservations;
-use crate::scheduler::volume_affinity::hostname;
 use crate::scheduler::volume_affinity::mounts::is_plain;
 
 /// Maximum number of active moves in the cluster. Each writes its progress to the Raft log.
@@ -161,7 +158,7 @@ impl<'a> Planner<'a> {
             }
             (_, Some(moving)) => format!(
                 "is already moving to {}: wait, or run `swarm volume move --cancel {}`",
-                hostname(self.state, &moving.target),
+                self.state.hostname_of(&moving.target),
                 volume.name()
             ),
             (_, None) => return Ok(()),
@@ -174,7 +171,7 @@ impl<'a> Planner<'a> {
             return Err(format!("it is already on {host}"));
         }
         check_node(target)?;
-        let closed = match availability(target) {
+        let closed = match target.availability() {
             NodeAvailability::Active => None,
             NodeAvailability::Pause => Some("paused"),
             NodeAvailability::Drain => Some("drained"),
@@ -268,12 +265,10 @@ fn source_of<'a>(state: &'a State, volume: &ClusterVolume) -> Result<&'a Node, S
 /// Checks that the node can take part in a move.
 pub(super) fn check_node(node: &Node) -> Result<(), String> {
     let host = node.hostname();
-    if node.status.as_ref().map(|status| status.state()) != Some(NodeState::Ready)
-        || node.departure() == Departure::Shutdown
-    {
+    if !node.is_ready() || node.departure() == Departure::Shutdown {
         return Err(format!("node {host} is not ready"));
     }
-    let has = node.description.as_ref().map_or(0, |one| one.feature_level);
+    let has = node.feature_level();
     if has < level::VOLUMES {
         return Err(format!(
             "node {host} is too old to move volumes: upgrade its swarmd"

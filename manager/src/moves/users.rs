@@ -171,6 +171,5 @@ impl User<'_> {
 }
 
 fn is_global(service: &Service) -> bool {
-    let mode = service.spec.as_ref().and_then(|spec| spec.mode?.mode);
-    matches!(mode, Some(Mode::Global(_) | Mode::GlobalJob(_)))
+    matches!(service.mode(), Mode::Global(_) | Mode::GlobalJob(_))
 }

@@ -87,7 +87,7 @@ fn has_completed_cleanly(service: &Service) -> bool {
 
 /// Whether `task` is outdated only by a forced update, such as the one for a changed secret.
 fn differs_only_by_force(task: &Task, service: &Service) -> bool {
-    let new = service.spec.as_ref().and_then(|spec| spec.task.as_deref());
+    let new = service.task_spec();
     (task.spec.as_deref().zip(new)).is_some_and(|(old, new)| {
         let mut forced = old.clone();
         forced.force_update = new.force_update;

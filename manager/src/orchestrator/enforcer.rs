@@ -8,14 +8,13 @@ use swarm_proto::v1::{Node, NodeAvailability, RestartCondition, Service, Task, T
 use swarm_store::State;
 
 use super::node_down::awaits_reboot_until;
-use super::view::{availability, is_draining_gradually, is_live, is_lost, is_shutting_down};
+use super::view::{is_draining_gradually, is_live, is_lost, is_shutting_down};
 use crate::scheduler::constraint::Constraint;
 use crate::scheduler::volume_affinity::{Affinity, affinity, stopping_move};
 
 /// Parses the service's current constraints; a task's own copy may be older.
 pub(crate) fn constraints(service: &Service) -> Vec<Constraint> {
-    let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-    let placement = task.and_then(|task| task.placement.as_ref());
+    let placement = service.placement();
     // Ignore a constraint that does not parse; the scheduler reports it. Validation normally
     // rejects such constraints.
     placement
@@ -27,7 +26,7 @@ pub(crate) fn constraints(service: &Service) -> Vec<Constraint> {
 
 /// Whether the node may keep tasks with these constraints.
 pub(crate) fn may_stay(node: &Node, constraints: &[Constraint]) -> bool {
-    availability(node) != NodeAvailability::Drain && is_suitable(node, constraints)
+    node.availability() != NodeAvailability::Drain && is_suitable(node, constraints)
 }
 
 /// Like [`may_stay`], ignoring a drain.
@@ -45,7 +44,7 @@ fn meets(node: &Node, constraints: &[Constraint]) -> bool {
 pub(crate) fn is_stranded(state: &State, task: &Task, constraints: &[Constraint]) -> bool {
     let could_stay = |node: &Node| {
         let is_replica = task.slot > 0 && task.run == 0;
-        (availability(node) != NodeAvailability::Drain
+        (node.availability() != NodeAvailability::Drain
             || (is_replica && is_draining_gradually(node)))
             && meets(node, constraints)
     };
@@ -89,7 +88,7 @@ pub(crate) fn is_moving(state: &State, task: &Task, constraints: &[Constraint]) 
     let is_replica = task.slot > 0 && task.run == 0 && task.state() == TaskState::Running;
     is_replica
         && state.node(&task.node_id).is_some_and(|node| {
-            let should_move = match availability(node) {
+            let should_move = match node.availability() {
                 NodeAvailability::Drain if !is_draining_gradually(node) => false,
                 // A task with a local volume stops at once, and its successor follows the volume.
                 _ if is_shutting_down(node) => {

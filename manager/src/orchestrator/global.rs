@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use swarm_proto::v1::{Node, NodeAvailability, NodeState, Service, Task, TaskState};
+use swarm_proto::v1::{Node, NodeAvailability, Service, Task, TaskState};
 
 use super::CREATE_MAX;
 use super::enforcer::may_stay;
 use super::slot::{Pass, Slot, SlotKey};
-use super::view::{availability, desire, is_shutting_down, is_wanted};
+use super::view::{desire, is_shutting_down, is_wanted};
 use crate::scheduler::platform_fits;
 
 /// Keeps one task on each eligible node and none on the others.
@@ -60,13 +60,11 @@ fn stop(pass: &mut Pass<'_>, tasks: &[&Arc<Task>]) {
 
 /// Whether the node accepts new tasks.
 pub(crate) fn takes_new(node: &Node) -> bool {
-    let ready = node.status.as_ref().map(|status| status.state()) == Some(NodeState::Ready);
-    ready && !is_shutting_down(node) && availability(node) == NodeAvailability::Active
+    node.is_ready() && !is_shutting_down(node) && node.availability() == NodeAvailability::Active
 }
 
 /// Whether the node's platform matches the service's image, as far as is known.
 pub(crate) fn fits(node: &Node, service: &Service) -> bool {
-    let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-    let placement = task.and_then(|task| task.placement.as_ref());
+    let placement = service.placement();
     placement.is_none_or(|placement| platform_fits(node, &placement.platforms))
 }

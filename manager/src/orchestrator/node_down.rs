@@ -8,7 +8,7 @@ use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::{Departure, Node, NodeAvailability, SilenceAction, Task, TaskState};
 use swarm_store::State;
 
-use super::view::{availability, created_at, has_ended, is_live, is_lost, is_shutting_down};
+use super::view::{created_at, has_ended, is_live, is_lost, is_shutting_down};
 use crate::timing::{RESTART_MAX, STOP_MARGIN};
 
 /// Returns the Unix time until which the node is expected to be down for a planned restart.
@@ -21,7 +21,7 @@ pub(crate) fn excused_until(node: &Node, task: &Task) -> Duration {
     let is_announced = node.departure() == Departure::Restart
         && !task.stranded
         && task.state() >= TaskState::Starting
-        && availability(node) != NodeAvailability::Drain;
+        && node.availability() != NodeAvailability::Drain;
     let announced = down_since(node).filter(|_| is_announced);
     let announced = announced.map(|since| since + RESTART_MAX);
     until.map(since_epoch).max(announced).unwrap_or_default()
@@ -103,15 +103,9 @@ pub(crate) fn down_since(node: &Node) -> Option<Duration> {
 
 fn by_policy(state: &State, node: &Node, task: &Task) -> Option<Duration> {
     let since = down_since(node).filter(|_| task.state() >= TaskState::Assigned)?;
-    let policy = state
-        .service(&task.service_id)?
-        .spec
-        .as_ref()?
-        .task
-        .as_ref()?
-        .silence?;
+    let policy = state.service(&task.service_id)?.task_spec()?.silence?;
     match policy.action() {
-        _ if availability(node) == NodeAvailability::Drain => None,
+        _ if node.availability() == NodeAvailability::Drain => None,
         SilenceAction::Keep => Some(Duration::MAX),
         SilenceAction::Replace | SilenceAction::Stop => Some(since + policy.delay()),
     }

@@ -10,7 +10,7 @@ use swarm_proto::backoff::Backoff;
 use swarm_proto::defaults::RESTART_DELAY;
 use swarm_proto::task_restart::{STABLE_AFTER, default_delay};
 use swarm_proto::time::{since_epoch, span};
-use swarm_proto::v1::{RestartCondition, RestartPolicy, Service, ServiceSpec, Task, TaskState};
+use swarm_proto::v1::{RestartCondition, RestartPolicy, Service, Task, TaskState};
 
 use super::view::{created_at, ended_by_itself, ended_by_program, ran_for, updated_at};
 use crate::clock::CLOCK_SKEW_MAX;
@@ -37,10 +37,9 @@ pub(crate) enum Next {
 
 /// Returns the service's restart policy. A job's completed task is never restarted.
 pub(crate) fn policy(service: &Service) -> RestartPolicy {
-    let spec = service.spec.as_ref();
-    let task = spec.and_then(|spec| spec.task.as_ref());
+    let task = service.task_spec();
     let mut policy = task.and_then(|task| task.restart).unwrap_or_default();
-    if spec.is_some_and(ServiceSpec::is_job) && policy.condition() == RestartCondition::Any {
+    if service.is_job() && policy.condition() == RestartCondition::Any {
         policy.set_condition(RestartCondition::OnFailure);
     }
     policy

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::decide;
 use super::enforcer::blocks_volume_move;
 use super::throttle::Throttle;
-use super::view::{availability, is_good, is_lost, on_departing_node};
+use super::view::{is_good, is_lost, on_departing_node};
 use crate::leader::{ActionGroup, Feed, LoopContext, YieldBudget, sleep_until, weight};
 use crate::timing::{RETRY, TIMER_MAX};
 
@@ -262,9 +262,8 @@ impl WorkQueue {
             self.dirty.insert(ServiceId::from(&task.service_id));
         }
         for service in state.services() {
-            let mode = service.spec.as_ref().and_then(|spec| spec.mode.as_ref());
-            let mode = mode.and_then(|mode| mode.mode);
-            if let Some(service_mode::Mode::Global(_) | service_mode::Mode::GlobalJob(_)) = mode {
+            if let service_mode::Mode::Global(_) | service_mode::Mode::GlobalJob(_) = service.mode()
+            {
                 self.dirty.insert(ServiceId::from(&service.id));
             }
         }
@@ -348,12 +347,11 @@ fn is_normal_progress(state: &State, old: Option<&Task>, new: Option<&Task>) -> 
         && !blocks_volume_move(state, new)
         && state
             .node(&new.node_id)
-            .is_some_and(|node| !is_lost(node) && availability(node) == NodeAvailability::Active)
+            .is_some_and(|node| !is_lost(node) && node.availability() == NodeAvailability::Active)
 }
 
 fn is_constrained(service: &Service) -> bool {
-    let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-    let placement = task.and_then(|task| task.placement.as_ref());
+    let placement = service.placement();
     placement.is_some_and(|placement| !placement.constraints.is_empty())
 }
 

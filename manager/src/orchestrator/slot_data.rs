@@ -56,9 +56,7 @@ pub(super) fn used_last(state: &State, service: &Service, now: Duration) -> BTre
 }
 
 fn stop_grace(service: &Service) -> Duration {
-    let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-    let grace = task.and_then(|task| task.container.as_ref()?.stop_grace_period);
-    (grace.and_then(|grace| grace.try_into().ok())).unwrap_or(STOP_GRACE)
+    service.container().map_or(STOP_GRACE, |it| it.stop_grace())
 }
 
 /// Returns the slots with original volumes that precede the first slot with a further empty copy;

@@ -58,10 +58,7 @@ fn note(due: &mut BTreeSet<String>, state: &State, event: &Event) {
         Event::Service {
             new: Some(service), ..
         } => {
-            let vips = service
-                .endpoint
-                .iter()
-                .flat_map(|endpoint| &endpoint.virtual_ips);
+            let vips = service.virtual_ips().iter();
             due.extend(vips.map(|vip| vip.network_id.clone()));
         }
         Event::Network { old: Some(_), .. } => *due = all(state),

@@ -77,8 +77,7 @@ pub fn ran_for(task: &Task) -> Option<Duration> {
 /// Whether the node is down or disconnected, so that its tasks count as lost.
 #[must_use]
 pub fn is_lost(node: &Node) -> bool {
-    let state = node.status.as_ref().map(|status| status.state());
-    matches!(state, Some(NodeState::Down | NodeState::Disconnected))
+    matches!(node.state(), NodeState::Down | NodeState::Disconnected)
 }
 
 /// Whether the node's host has announced its shutdown.
@@ -96,30 +95,20 @@ pub(crate) fn on_departing_node(state: &State, task: &Task) -> bool {
 
 /// Whether the scheduler has found no node for the task.
 pub(crate) fn has_no_place(task: &Task) -> bool {
-    let reason = task
-        .status
-        .as_ref()
-        .and_then(|status| status.reason.as_ref());
+    let reason = task.reason();
     let held = [RESTART_DELAYED, WAITS_FOR_SERVICE];
     task.node_id.is_empty() && reason.is_some_and(|reason| !held.contains(&reason.code.as_str()))
 }
 
 /// Whether the node is in a rolling drain: its tasks run on until others have replaced them.
 pub(crate) fn is_draining_gradually(node: &Node) -> bool {
-    availability(node) == NodeAvailability::Drain && node.spec.iter().any(|spec| spec.rolling_drain)
+    node.availability() == NodeAvailability::Drain
+        && node.spec.iter().any(|spec| spec.rolling_drain)
 }
 
 /// Whether the task's node is removed, down or disconnected.
 pub(crate) fn on_lost_node(state: &State, task: &Task) -> bool {
     !task.node_id.is_empty() && state.node(&task.node_id).is_none_or(|node| is_lost(node))
-}
-
-/// Returns the availability set in the node's spec.
-#[must_use]
-pub fn availability(node: &Node) -> NodeAvailability {
-    node.spec
-        .as_ref()
-        .map_or(NodeAvailability::Active, |spec| spec.availability())
 }
 
 /// Whether the task may still be running, and so blocks its successor.

@@ -180,11 +180,7 @@ impl Constraint {
             Subject::Arch(value) => {
                 platform.is_some_and(|p| same(canonical_arch(&p.architecture), value))
             }
-            Subject::NodeLabel { name, value } => node
-                .spec
-                .as_ref()
-                .and_then(|spec| spec.annotations.as_ref())
-                .is_some_and(|annotations| holds(&annotations.labels, name, value)),
+            Subject::NodeLabel { name, value } => holds(node.labels(), name, value),
             Subject::EngineLabel { name, value } => {
                 description.is_some_and(|d| holds(&d.engine_labels, name, value))
             }

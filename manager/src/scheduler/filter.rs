@@ -6,7 +6,7 @@ use std::sync::Arc;
 use swarm_proto::architecture::canonical_arch;
 use swarm_proto::level;
 use swarm_proto::v1::{
-    Departure, Node, NodeAvailability, NodeState, Platform, PublishMode, Task, placement_preference,
+    Departure, Node, NodeAvailability, Platform, PublishMode, Task, placement_preference,
 };
 
 use super::HashMap;
@@ -111,7 +111,7 @@ impl Needs {
     pub(crate) fn room_if_open(&self, info: &NodeInfo, of_service: u32) -> Result<u32, Obstacle> {
         let node = info.node.as_deref().ok_or(Obstacle::Down)?;
         // A node that has not reported its level counts as level 1.
-        let level = node.description.as_ref().map_or(0, |d| d.feature_level);
+        let level = node.feature_level();
         if level.max(1) < self.level {
             return Err(Obstacle::Old);
         }
@@ -178,12 +178,11 @@ impl Needs {
 
 /// Returns the reason why the node accepts no new tasks at all, if there is one.
 pub(crate) fn closed(node: &Node) -> Option<Obstacle> {
-    let ready = node.status.as_ref().map(|status| status.state()) == Some(NodeState::Ready);
-    match node.spec.as_ref().map(|spec| spec.availability()) {
-        _ if !ready || node.departure() == Departure::Shutdown => Some(Obstacle::Down),
-        Some(NodeAvailability::Pause) => Some(Obstacle::Paused),
-        Some(NodeAvailability::Drain) => Some(Obstacle::Drained),
-        Some(NodeAvailability::Active) | None => None,
+    match node.availability() {
+        _ if !node.is_ready() || node.departure() == Departure::Shutdown => Some(Obstacle::Down),
+        NodeAvailability::Pause => Some(Obstacle::Paused),
+        NodeAvailability::Drain => Some(Obstacle::Drained),
+        NodeAvailability::Active => None,
     }
 }
 

@@ -90,7 +90,7 @@ impl InUse {
 pub(crate) fn allow_devices(cluster: Option<&Cluster>, node: &Node, given: &mut Given) {
     let has_names = given.values().any(|what| names(what).next().is_some());
     // An older agent would take the entry for a resource.
-    let is_supported = (node.description.iter()).any(|d| d.feature_level >= level::PULL_POLICY);
+    let is_supported = node.feature_level() >= level::PULL_POLICY;
     if has_names && is_supported && privileges::is_allowed(cluster, "gpus") {
         given.insert(DEVICES_ALLOWED.to_owned(), String::new());
     }

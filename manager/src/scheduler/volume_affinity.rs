@@ -292,15 +292,10 @@ fn replace_advice(state: &State, volume: &ClusterVolume) -> String {
 
 fn describe(state: &State, moving: &VolumeMove) -> String {
     let name = moving.volumes.first().map_or("", |volume| &volume.name);
-    let [source, target] = [&moving.source, &moving.target].map(|id| hostname(state, id));
+    let [source, target] = [&moving.source, &moving.target].map(|id| state.hostname_of(id));
     format!(
         "volume {name} is being moved from {source} to {target}: wait, or run `swarm volume move --cancel {name}`"
     )
-}
-
-/// Returns a node's hostname, or its ID if it was removed.
-pub(crate) fn hostname<'a>(state: &'a State, node_id: &'a str) -> &'a str {
-    state.node(node_id).map_or(node_id, |node| node.hostname())
 }
 
 #[cfg(test)]

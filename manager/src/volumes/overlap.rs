@@ -139,8 +139,7 @@ fn shared_by_replicas(service: &Service) -> impl Iterator<Item = &Mount> {
     spec.flat_map(mounts)
         .filter(|mount| mount.is_undecided())
         .filter(|mount| {
-            let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-            let placement = task.and_then(|task| task.placement.as_ref());
+            let placement = service.placement();
             let is_apart = placement.is_some_and(|placement| placement.max_replicas == 1)
                 && mount.volume_scope() != Some(VolumeScope::Shared);
             !is_apart && !mount.depends_on(Input::Slot) && !mount.depends_on(Input::Task)

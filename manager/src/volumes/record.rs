@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 use swarm_proto::v1::store_action::Action;
-use swarm_proto::v1::{ClusterVolume, Node, NodeState, Rights, StoreAction, VolumeAccess};
+use swarm_proto::v1::{ClusterVolume, Node, Rights, StoreAction, VolumeAccess};
 use swarm_store::State;
 
 /// Maximum size of one transaction in bytes, unless a single action is larger.
@@ -43,8 +43,7 @@ pub(super) fn batches(actions: impl IntoIterator<Item = StoreAction>) -> Vec<Vec
 
 /// Whether the node is a member of the cluster and Ready.
 pub(super) fn is_ready(state: &State, node_id: &str) -> bool {
-    let status = state.node(node_id).and_then(|node| node.status.as_ref());
-    status.is_some_and(|status| status.state() == NodeState::Ready)
+    state.node(node_id).is_some_and(|node| node.is_ready())
 }
 
 /// Whether a Ready node has the volume's data.

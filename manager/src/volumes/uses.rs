@@ -7,11 +7,10 @@ use crate::scheduler::platform_fits;
 
 /// Returns the number of the service's slots, or `None` if it has one on each node.
 pub(super) fn slot_count(service: &Service) -> Option<u64> {
-    match service.spec.as_ref().and_then(|spec| spec.mode?.mode) {
-        Some(service_mode::Mode::Global(_) | service_mode::Mode::GlobalJob(_)) => None,
-        Some(service_mode::Mode::Replicated(mode)) => Some(mode.replicas.unwrap_or(1)),
-        Some(service_mode::Mode::ReplicatedJob(job)) => Some(job.total()),
-        None => Some(1),
+    match service.mode() {
+        service_mode::Mode::Global(_) | service_mode::Mode::GlobalJob(_) => None,
+        service_mode::Mode::Replicated(mode) => Some(mode.replicas.unwrap_or(1)),
+        service_mode::Mode::ReplicatedJob(job) => Some(job.total()),
     }
 }
 

@@ -77,7 +77,7 @@ fn conflict(state: &State, name: &str, named: &Named<'_>) -> Option<String> {
             .filter(|node| may_run_on(node))?;
         let is_bound = |task: &&Task| volume.is_bound_to(task.service_name(), task.slot);
         let user = named.tasks.iter().find(is_bound);
-        if volume.missing || (user.is_none() && availability(node) == NodeAvailability::Drain) {
+        if volume.missing || (user.is_none() && node.availability() == NodeAvailability::Drain) {
             return None;
         }
         let details = volume.details.as_ref()?;
@@ -256,15 +256,11 @@ impl Copies<'_> {
     }
 }
 
-fn availability(node: &Node) -> NodeAvailability {
-    (node.spec.as_ref()).map_or(NodeAvailability::Active, |spec| spec.availability())
-}
-
 /// Whether the node accepts new tasks, and reports its volumes.
 fn takes_tasks(state: &State, node: &Node) -> bool {
     let mut described = node.description.iter();
     record::is_ready(state, &node.id)
-        && availability(node) == NodeAvailability::Active
+        && node.availability() == NodeAvailability::Active
         && !described.any(|known| is_older_than(known, level::VOLUMES))
 }
 

@@ -110,8 +110,7 @@ impl State {
             .tasks()
             .filter(|task| task.node_id == old.id && task.slot != 0)
         {
-            let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
-            if container.is_some_and(level::has_volumes) {
+            if task.container().is_some_and(level::has_volumes) {
                 draft.put(Task {
                     meta: draft.updated_meta(&task.meta),
                     node_id: new.id.clone(),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::defaults::STOP_GRACE;
 use crate::v1::{
-    ContainerSpec, Node, NodeAvailability, NodeRole, NodeState, PortConfig, Service, ServiceSpec,
-    Task, TaskSpec, service_mode,
+    ContainerSpec, Node, NodeAvailability, NodeRole, NodeState, Placement, PortConfig, Reason,
+    Service, ServiceSpec, Task, TaskSpec, VirtualIp, service_mode,
 };
 
 impl Node {
@@ -55,9 +55,30 @@ impl ServiceSpec {
 }
 
 impl Service {
+    /// The service's mode; replicated by default.
+    pub fn mode(&self) -> service_mode::Mode {
+        let given = self.spec.as_ref().map(ServiceSpec::mode);
+        given.unwrap_or(service_mode::Mode::Replicated(Default::default()))
+    }
+
+    /// Whether the service runs its tasks to completion.
+    pub fn is_job(&self) -> bool {
+        self.spec.as_ref().is_some_and(ServiceSpec::is_job)
+    }
+
+    /// The placement rules in the current spec.
+    pub fn placement(&self) -> Option<&Placement> {
+        self.task_spec()?.placement.as_ref()
+    }
+
     /// The current spec of the service's tasks.
     pub fn task_spec(&self) -> Option<&TaskSpec> {
         self.spec.as_ref()?.task.as_deref()
+    }
+
+    /// The allocated virtual IPs.
+    pub fn virtual_ips(&self) -> &[VirtualIp] {
+        self.endpoint.as_ref().map_or(&[], |it| &it.virtual_ips)
     }
 
     /// The container in the current spec.
@@ -67,6 +88,11 @@ impl Service {
 }
 
 impl Task {
+    /// Why the task is waiting or has failed.
+    pub fn reason(&self) -> Option<&Reason> {
+        self.status.as_ref()?.reason.as_ref()
+    }
+
     /// The task's container; `None` for a network attachment.
     pub fn container(&self) -> Option<&ContainerSpec> {
         self.spec.as_ref()?.container.as_ref()

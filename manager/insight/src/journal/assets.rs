@@ -3,8 +3,6 @@
 use swarm_proto::v1::{Certificate, ClusterImage};
 use swarm_store::State;
 
-use crate::display;
-
 /// Returns the action and its detail.
 pub(super) fn of_certificate(
     old: Option<&Certificate>,
@@ -31,7 +29,7 @@ pub(super) fn of_image(
     let Some(old) = old.filter(|old| old.push_index == new.push_index) else {
         return Some(("push".to_owned(), new.digest.clone()));
     };
-    let hosts: Vec<&str> = new.holders().map(|id| display::host(state, id)).collect();
+    let hosts: Vec<&str> = new.holders().map(|id| state.hostname_of(id)).collect();
     let has_moved = !old.holders().eq(new.holders());
     has_moved.then(|| ("update".to_owned(), format!("kept on {}", hosts.join(", "))))
 }

@@ -84,7 +84,9 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
         happening.service_id.clone_from(&task.service_id);
         happening.node_id.clone_from(&task.node_id);
         if !task.node_id.is_empty() {
-            display::host(state, &task.node_id).clone_into(&mut happening.node);
+            state
+                .hostname_of(&task.node_id)
+                .clone_into(&mut happening.node);
         }
     }
     if let AnyObject::ClusterVolume(volume) = subject {
@@ -202,15 +204,14 @@ fn made(event: &Event, state: &State) -> String {
             display::short_list(&rules, CHANGES_SHOWN)
         }
         Event::Task { new: Some(new), .. } if !new.node_id.is_empty() => {
-            format!("for {}", display::host(state, &new.node_id))
+            format!("for {}", state.hostname_of(&new.node_id))
         }
         _ => String::new(),
     }
 }
 
 fn image(service: &Service) -> &str {
-    let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
-    let container = task.and_then(|task| task.container.as_ref());
+    let container = service.container();
     container.map_or("", |container| display::image(&container.image))
 }
 
@@ -228,7 +229,7 @@ fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
             true if new.state() != swarm_proto::v1::TaskState::Shutdown => ending(new).1,
             false if err(old) != err(new) && !err(new).is_empty() => err(new),
             _ if old.node_id.is_empty() && !new.node_id.is_empty() => {
-                format!("on {}", display::host(state, &new.node_id))
+                format!("on {}", state.hostname_of(&new.node_id))
             }
             _ => new_volume_warning(old, new).unwrap_or_default(),
         };

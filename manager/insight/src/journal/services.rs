@@ -38,7 +38,7 @@ fn force_update(spec: &ServiceSpec) -> u64 {
 
 /// Says why all tasks are replaced. New data of a secret or config is in the same transaction.
 fn restart_cause(spec: &ServiceSpec, change: &Change) -> String {
-    let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
+    let container = spec.container();
     let renewed = change.events.iter().filter_map(|event| {
         let (files, old, new) = match event {
             Event::Secret { old, new } => (

@@ -162,7 +162,7 @@ pub(super) fn of_move(
         MovePhase::Failed => "failed",
         MovePhase::Cancelled => "cancelled",
     };
-    let [source, target] = [&new.source, &new.target].map(|id| display::host(state, id));
+    let [source, target] = [&new.source, &new.target].map(|id| state.hostname_of(id));
     let mut detail = format!("from {source} to {target}");
     if !new.message.is_empty() {
         detail.push_str(&format!(": {}", new.message));

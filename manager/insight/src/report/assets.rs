@@ -12,7 +12,7 @@ use swarm_store::State;
 use super::code::Code;
 use super::findings::Findings;
 use super::objects;
-use crate::display::{self, format_duration};
+use crate::display::format_duration;
 use crate::view::View;
 
 /// How long before its expiry a certificate from a secret is reported.
@@ -134,6 +134,6 @@ fn of_image(state: &State, image: &ClusterImage, found: &mut Findings) {
         } else {
             &copy.error
         };
-        found[finding].detail(format!("{}: {why}", display::host(state, id)));
+        found[finding].detail(format!("{}: {why}", state.hostname_of(id)));
     }
 }

@@ -70,10 +70,7 @@ pub(super) fn of_replica(
     let Some(task) = current(&replica.tasks).filter(|_| !state.is_transient()) else {
         return in_transition(view, facts, replica, found);
     };
-    let reason = task
-        .status
-        .as_ref()
-        .and_then(|status| status.reason.as_ref());
+    let reason = task.reason();
     let node = view.state.node(&task.node_id).filter(|node| is_lost(node));
     let external = (node.and_then(|node| found.outage(&node.id)))
         .or_else(|| address_pool(view.state, reason?, found));

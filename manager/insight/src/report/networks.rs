@@ -72,7 +72,7 @@ fn overlap(state: &State, network: &Network, found: &mut Findings) {
     if let Some((subnet, route, node)) = state.overlapping_route(network) {
         let text = format!(
             "subnet {subnet} overlaps the route {route} of node {}: containers on this network cannot reach external hosts in that range",
-            display::host(state, node)
+            state.hostname_of(node)
         );
         let advice = "if the containers need those hosts, move the services to a new network, which gets a non-overlapping subnet";
         found.add(Code::SubnetOverlap, objects::network(network), text, advice);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use swarm_manager::orchestrator::view::{availability, is_lost, is_shutting_down};
+use swarm_manager::orchestrator::view::{is_lost, is_shutting_down};
 use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
 use swarm_proto::defaults::LEFT;
 use swarm_proto::names::is_attachment;
@@ -37,7 +37,7 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
         if is_lost(node) {
             continue;
         }
-        match availability(node) {
+        match node.availability() {
             NodeAvailability::Active => {}
             NodeAvailability::Pause => paused(node, found),
             NodeAvailability::Drain => drained(state, node, found),
@@ -149,7 +149,7 @@ pub(super) fn down(state: &State, node: &Node, found: &mut Findings) -> Handle {
     let finding = found.add(Code::NodeDown, objects::node(node), text, advice);
     // A drained worker is usually off for maintenance. A replica that needs the node makes this an
     // error again.
-    let is_expected = has_rejoined || availability(node) == NodeAvailability::Drain;
+    let is_expected = has_rejoined || node.availability() == NodeAvailability::Drain;
     if is_expected && node.manager_status.is_none() {
         found[finding].set_severity(Severity::Warning);
     }

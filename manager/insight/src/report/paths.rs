@@ -112,7 +112,7 @@ fn group_by_cause(mut reports: Vec<PathReport<'_>>) -> Vec<Fault<'_>> {
 
 fn add(state: &State, code: Code, fault: &Fault<'_>, found: &mut Findings) {
     let names = |ids: &[&str]| {
-        let names = ids.iter().map(|id| display::host(state, id).to_owned());
+        let names = ids.iter().map(|id| state.hostname_of(id).to_owned());
         let mut names: Vec<String> = names.collect();
         names.sort();
         display::short_list(&names, NODES_SHOWN)
@@ -165,7 +165,7 @@ fn ports(state: &State, fault: &Fault<'_>) -> String {
 fn route_advice(state: &State, fault: &Fault<'_>) -> Option<String> {
     let report = (fault.reports.iter())
         .find(|one| one.hop.kind() == HopKind::Route && fault.suspects.contains(&one.from))?;
-    let host = display::host(state, report.from);
+    let host = state.hostname_of(report.from);
     Some(format!("on {host}: {}", report.hop.advice))
 }
 
@@ -179,7 +179,7 @@ fn describe(state: &State, fault: &Fault<'_>, draft: &mut Draft) {
     let mut ends: BTreeSet<&str> = BTreeSet::new();
     for PathReport { from, hop } in &fault.reports {
         ends.extend([*from, hop.peer_id.as_str()]);
-        draft.detail(format!("{}: {}", display::host(state, from), hop.text));
+        draft.detail(format!("{}: {}", state.hostname_of(from), hop.text));
         networks.extend(&hop.network_ids);
     }
     for network in networks.into_iter().filter_map(|id| state.network(id)) {

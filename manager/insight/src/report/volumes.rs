@@ -183,12 +183,10 @@ fn has_diverged(state: &State, idle: &ClusterVolume, used: &ClusterVolume) -> bo
 /// Reports each volume of a job or single-replica service that was created empty while another
 /// node had, and still has, a volume of that name. With several replicas, such copies are expected.
 fn empty_copies(state: &State, service: &Service, found: &mut Findings) {
-    let mode = service.spec.as_ref().and_then(|spec| spec.mode?.mode);
-    let is_single = match mode {
-        Some(Mode::Replicated(mode)) => mode.replicas.unwrap_or(1) == 1 && mode.autoscale.is_none(),
-        Some(Mode::ReplicatedJob(job)) => job.at_once() == 1,
-        Some(Mode::Global(_) | Mode::GlobalJob(_)) => false,
-        None => true,
+    let is_single = match service.mode() {
+        Mode::Replicated(mode) => mode.replicas.unwrap_or(1) == 1 && mode.autoscale.is_none(),
+        Mode::ReplicatedJob(job) => job.at_once() == 1,
+        Mode::Global(_) | Mode::GlobalJob(_) => false,
     };
     let is_suspect = |volume: &&ClusterVolume| !volume.created_beside.is_empty();
     let mut volumes = state.volumes_of_service(service.name());

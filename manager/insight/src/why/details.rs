@@ -49,7 +49,7 @@ pub(super) fn details(
         let ago = format_duration(view.now.saturating_sub(updated_at(task)));
         let on = match task.node_id.as_str() {
             "" => String::new(),
-            node => format!(" on {}", display::host(view.state, node)),
+            node => format!(" on {}", view.state.hostname_of(node)),
         };
         format!("{ago} ago{on}: {}", ending(task).1)
     }));

@@ -28,10 +28,7 @@ pub(super) fn explain(view: &View<'_>, network: &Network, cause: Option<&Finding
     let tasks: Vec<_> = state.tasks_on_network(&network.id).collect();
     let waiting: Vec<String> = (state.tasks())
         .filter(|task| {
-            let reason = task
-                .status
-                .as_ref()
-                .and_then(|status| status.reason.as_ref());
+            let reason = task.reason();
             reason.is_some_and(|reason| {
                 reason.code == "address-pool-exhausted" && reason.object.ends_with(&network.id)
             })
@@ -74,7 +71,7 @@ pub(super) fn explain(view: &View<'_>, network: &Network, cause: Option<&Finding
     }
     let hosts: BTreeSet<&str> = (tasks.iter())
         .filter(|task| !task.node_id.is_empty() && !has_ended(task))
-        .map(|task| display::host(state, &task.node_id))
+        .map(|task| state.hostname_of(&task.node_id))
         .collect();
     let hosts: Vec<String> = hosts.into_iter().map(str::to_owned).collect();
     explanation.parts.push(match hosts.is_empty() {

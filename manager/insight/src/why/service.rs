@@ -45,7 +45,7 @@ fn summary(service: &Service, health: &ServiceHealth<'_>, cause: Option<&Finding
     let name = service.name();
     let Some(cause) = cause else {
         return match health.wanted {
-            _ if is_job(service) => {
+            _ if service.is_job() => {
                 format!("healthy: {name} is a job, and has no unresolved failure")
             }
             0 => format!("{name} has 0 desired tasks"),
@@ -66,10 +66,6 @@ fn summary(service: &Service, health: &ServiceHealth<'_>, cause: Option<&Finding
         (Some(one), _) => format!("{}; {} {}", health.counts(), one.name, one.state.text),
         (None, None) => headline(name, &service.id, cause),
     }
-}
-
-fn is_job(service: &Service) -> bool {
-    service.spec.as_ref().is_some_and(|spec| spec.is_job())
 }
 
 /// Adds a section for each group of replicas that have the same problem, worst first.
@@ -94,7 +90,7 @@ fn add_problems(
     for (first, names) in groups.iter().take(PROBLEMS_SHOWN) {
         let (lines, log) = details(view, &first.tasks, &first.state);
         // The finding of a failed job already has the log.
-        if explained.log_source.is_none() && !is_job(service) {
+        if explained.log_source.is_none() && !service.is_job() {
             explained.log_source = log.map(|(node_id, task_id)| LogSource {
                 node_id,
                 task_id,

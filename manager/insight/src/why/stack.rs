@@ -29,8 +29,7 @@ impl Members<'_> {
 
 /// Returns the name of the stack that a service belongs to.
 pub(super) fn stack_of(service: &Service) -> Option<&str> {
-    let labels = &service.spec.as_ref()?.annotations.as_ref()?.labels;
-    labels.get(STACK_LABEL).map(String::as_str)
+    service.labels().get(STACK_LABEL).map(String::as_str)
 }
 
 /// Returns the objects of the stack `name`, or `None` if it has no service.
@@ -39,8 +38,7 @@ pub(super) fn members<'a>(state: &'a State, name: &str) -> Option<Members<'a>> {
     let mut services: Vec<_> = services.filter(|one| stack_of(one) == Some(name)).collect();
     services.sort_by_key(|service| service.name());
     let networks = state.networks().filter_map(|network| {
-        let labels = &network.spec.as_ref()?.annotations.as_ref()?.labels;
-        (labels.get(STACK_LABEL)? == name).then_some(network.id.as_str())
+        (network.labels().get(STACK_LABEL)? == name).then_some(network.id.as_str())
     });
     let networks = networks.collect();
     (!services.is_empty()).then_some(Members { services, networks })
@@ -58,7 +56,7 @@ pub(super) fn explain(
     let explanation = &mut explained.explanation;
     for service in &members.services {
         let health = service_health(view, service);
-        let is_job = service.spec.as_ref().is_some_and(|spec| spec.is_job());
+        let is_job = service.is_job();
         let mut part = match health.wanted {
             0 if is_job => good(service.name(), "job, no run in progress"),
             _ => good(service.name(), health.counts()),

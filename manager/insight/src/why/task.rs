@@ -63,7 +63,7 @@ pub(super) fn explain<'a>(
         };
     } else {
         let ago = format_duration(view.now.saturating_sub(updated_at(task)));
-        let host = display::host(view.state, &task.node_id);
+        let host = view.state.hostname_of(&task.node_id);
         explanation.summary = match ended_by_itself(task) {
             true => format!("{name} on {host} ended {ago} ago: {}", ending(task).1),
             false => format!("{name} on {host} was stopped {ago} ago: another task replaced it"),
@@ -89,7 +89,7 @@ fn placement(view: &View<'_>, task: &Task) -> Option<ExplanationPart> {
         return None;
     }
     let created = task.meta.as_ref().and_then(|meta| meta.created_at.as_ref());
-    let host = display::host(view.state, &task.node_id);
+    let host = view.state.hostname_of(&task.node_id);
     let mut placed = good("node", format!("{host}{}", for_duration(created, view.now)));
     // Use the service's newest spec, because its placement constraints may have changed without the
     // task being replaced.

@@ -74,7 +74,7 @@ pub(super) fn explain(
     };
     explanation.parts.push(good("scope", scope));
     if let Some(moving) = view.state.active_move_of(&volume.id) {
-        let target = display::host(view.state, &moving.target);
+        let target = view.state.hostname_of(&moving.target);
         let mut part = good("move", format!("to {target}"));
         part.lines
             .extend(Some(moving.message.clone()).filter(|text| !text.is_empty()));

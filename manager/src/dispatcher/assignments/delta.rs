@@ -89,7 +89,7 @@ impl Delta {
                 }
                 Event::Service { old, new } => {
                     for service in old.iter().chain(new) {
-                        let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+                        let spec = service.task_spec();
                         let named = spec.into_iter().flat_map(|spec| &spec.networks);
                         let endpoint = service.endpoint.iter();
                         let ingress = endpoint.map(|endpoint| &endpoint.ingress_network);

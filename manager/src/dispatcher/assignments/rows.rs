@@ -37,11 +37,7 @@ pub(super) fn node_fields(node: &Node, encrypted: bool) -> Option<EndpointEntry>
     let public = public.filter(|addr| can_translate(addr, &vtep));
     peer.tunnel_endpoints.extend(public.cloned());
     if encrypted {
-        let labels = node
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.annotations.as_ref());
-        let configured = labels.and_then(|named| named.labels.get(TUNNEL_ENDPOINT));
+        let configured = node.labels().get(TUNNEL_ENDPOINT);
         // Also list the address from which the managers see the node connect. Behind NAT, it
         // differs from the node's own address.
         let seen = node.status.as_ref().map(|status| &status.addr);
@@ -180,11 +176,7 @@ fn node_endpoint(network: &Network, node: &Node) -> Option<EndpointEntry> {
     if place.network_id != network.id {
         return None;
     }
-    let labels = node
-        .spec
-        .iter()
-        .filter_map(|spec| spec.annotations.as_ref());
-    let labels = labels.flat_map(|annotations| &annotations.labels);
+    let labels = node.labels().iter();
     let addresses = labels.filter(|(_, value)| value.parse::<IpAddr>().is_ok());
     Some(EndpointEntry {
         network_id: network.id.clone(),
@@ -200,10 +192,7 @@ fn node_endpoint(network: &Network, node: &Node) -> Option<EndpointEntry> {
 pub(super) fn ingress_of_node(state: &State, node: &str) -> Option<NetworkId> {
     let node = state.node(node)?;
     let place = node.ingress.as_ref()?;
-    let level = node
-        .description
-        .as_ref()
-        .map_or(0, |known| known.feature_level);
+    let level = node.feature_level();
     (state.publishes() && level >= place.level).then(|| NetworkId::from(&place.network_id))
 }
 

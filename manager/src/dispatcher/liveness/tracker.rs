@@ -194,10 +194,7 @@ impl Tracker {
             let Some(known) = self.nodes.get_mut(node.id.as_str()) else {
                 continue;
             };
-            let stored = node
-                .status
-                .as_ref()
-                .map_or(NodeState::Unknown, NodeStatus::state);
+            let stored = node.state();
             // A node gets extra time if the manager that it was connected to is unreachable, unless
             // the node is itself that manager.
             let lost_manager = silent.iter().any(|manager| {

@@ -82,11 +82,7 @@ impl Pass<'_> {
     }
 
     pub(super) fn has_slot_addresses(&self) -> bool {
-        let task = self
-            .service
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.task.as_ref());
+        let task = self.service.task_spec();
         let mut networks = task.into_iter().flat_map(|task| &task.networks);
         networks.any(|network| network.slot_addresses().next().is_some())
     }

@@ -252,10 +252,9 @@ impl Scheduler {
             chosen,
             &mut generic,
         );
-        let version = task.meta.as_ref().and_then(|meta| meta.version);
         pass.assignments.push(TaskAssignment {
             task_id: task.id.clone(),
-            expected_version: version.map_or(0, |version| version.index),
+            expected_version: task.version(),
             node_id: chosen.id.clone(),
             generic_resources: generic.clone(),
         });

@@ -164,10 +164,7 @@ impl Draft {
 
     /// Queues the task for an address. It stays NEW, with the reason in its status.
     pub(crate) fn keep_waiting(&mut self, task: &mut Task, network: NetworkId) {
-        let since = task
-            .status
-            .as_ref()
-            .and_then(|status| status.reason.as_ref()?.since);
+        let since = task.reason().and_then(|reason| reason.since);
         let reason = self.exhausted_reason(&network, since);
         let status = task.status.get_or_insert_default();
         status.err.clone_from(&reason.message);
@@ -318,14 +315,14 @@ pub(crate) fn wants_addresses(task: &Task) -> bool {
 
 /// Returns the IDs of the networks in the service's task spec.
 pub(crate) fn networks_of_service(service: &Service) -> impl Iterator<Item = &str> {
-    let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+    let task = service.task_spec();
     let networks = task.into_iter().flat_map(|task| task.networks.iter());
     networks.map(|network| network.target.as_str())
 }
 
 /// Returns the static addresses of a service's slots as (network, address, slot).
 pub(crate) fn slot_addresses(service: &Service) -> impl Iterator<Item = (&str, &str, Slot<&str>)> {
-    let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+    let task = service.task_spec();
     task.into_iter()
         .flat_map(|task| &task.networks)
         .flat_map(move |network| {

@@ -241,6 +241,5 @@ fn needs_ingress_attachment(state: &State, task: &Task) -> bool {
 /// Returns whether the task is unassigned or its node supports ingress ports (feature level 2).
 fn node_supports_ingress(state: &State, task: &Task) -> bool {
     let node = state.node(&task.node_id);
-    let description = node.and_then(|node| node.description.as_ref());
-    task.node_id.is_empty() || description.is_some_and(|known| known.feature_level >= 2)
+    task.node_id.is_empty() || node.is_some_and(|node| node.feature_level() >= 2)
 }

@@ -108,8 +108,7 @@ pub fn files_of(container: &ContainerSpec, kind: ObjectKind) -> &[FileReference]
 /// Returns whether the service spec references the secret or config.
 #[must_use]
 pub fn uses(spec: Option<&ServiceSpec>, kind: ObjectKind, id: &str) -> bool {
-    let task = spec.and_then(|spec| spec.task.as_ref());
-    let container = task.and_then(|task| task.container.as_ref());
+    let container = spec.and_then(ServiceSpec::container);
     container.is_some_and(|container| files_of(container, kind).iter().any(|file| file.id == id))
 }
 
@@ -133,8 +132,7 @@ impl Draft {
         new: &Service,
         old: Option<&Service>,
     ) -> Result<(), Rejection> {
-        let task = new.spec.as_ref().and_then(|spec| spec.task.as_ref());
-        let Some(container) = task.and_then(|task| task.container.as_ref()) else {
+        let Some(container) = new.container() else {
             return Ok(());
         };
         for kind in [ObjectKind::Secret, ObjectKind::Config] {

@@ -93,6 +93,12 @@ impl State {
         self.objects.nodes.get(id)
     }
 
+    /// Returns a node's hostname, or `id` if the node or its hostname is unknown.
+    #[must_use]
+    pub fn hostname_of<'a>(&'a self, id: &'a str) -> &'a str {
+        self.node(id).map_or(id, |node| node.hostname())
+    }
+
     /// Returns all nodes in ID order.
     pub fn nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.objects.nodes.values()

@@ -92,7 +92,7 @@ impl Kind for Service {
 
     fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
         let old = draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
-        for vip in old.endpoint.iter().flat_map(|held| &held.virtual_ips) {
+        for vip in old.virtual_ips() {
             draft.release_address(&vip.network_id, &vip.addr);
         }
         draft.hold_slot_addresses(Some(&old), None)?;
@@ -125,7 +125,7 @@ impl Kind for Service {
     }
 
     fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
-        let vips = (self.endpoint.iter()).flat_map(|endpoint| &endpoint.virtual_ips);
+        let vips = self.virtual_ips().iter();
         for vip in vips.filter(|_| !Bug::RestoreForgets.enabled()) {
             state.restore_address("service", &self.id, &vip.network_id, &vip.addr)?;
         }
