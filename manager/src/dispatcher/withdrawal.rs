@@ -38,16 +38,12 @@ async fn run(context: LoopContext, liveness: Liveness) {
         let verdict = waiting.decide(feed.state(), |node| liveness.acknowledged(node), begun);
         let rest = BATCH_DELAY.max(begun.elapsed() * PAUSE_FACTOR);
         if !verdict.groups.is_empty() {
-            let proposed = tokio::select! {
-                () = context.cancel.cancelled() => return,
-                proposed = context.propose_groups(verdict.groups) => proposed,
+            let Some(proposed) = context.submit(verdict.groups).await else {
+                return;
             };
             // A rejected write needs no retry here: its task has changed meanwhile, and the change
             // feed will deliver that change.
-            if let Some(error) = proposed.failed {
-                if !context.settle(&error).await {
-                    return;
-                }
+            if proposed.failed.is_some() {
                 feed = Feed::new(&context);
                 waiting.propose_again();
                 waiting.observe_all(feed.state(), Instant::now());

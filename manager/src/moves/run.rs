@@ -39,15 +39,11 @@ pub(crate) async fn run(context: LoopContext) {
         deadlines.update(feed.state(), now);
         let groups = decide(feed.state(), |moving| deadlines.has_passed(moving, now));
         if !groups.is_empty() {
-            let proposed = tokio::select! {
-                () = context.cancel.cancelled() => return,
-                proposed = context.propose_groups(groups) => proposed,
+            let Some(proposed) = context.submit(groups).await else {
+                return;
             };
             // A rejected write needs no retry: its move has changed, which triggers another pass.
-            if let Some(error) = proposed.failed {
-                if !context.settle(&error).await {
-                    return;
-                }
+            if proposed.failed.is_some() {
                 feed = Feed::new(&context);
                 continue;
             }

@@ -37,14 +37,10 @@ pub(crate) async fn run(context: LoopContext) {
     queue.add_all(feed.state());
     loop {
         if let Some((seen, groups)) = queue.work(&context, &mut budget).await {
-            let proposed = tokio::select! {
-                () = context.cancel.cancelled() => return,
-                proposed = context.propose_groups(groups) => proposed,
+            let Some(proposed) = context.submit(groups).await else {
+                return;
             };
-            if let Some(error) = proposed.failed {
-                if !context.settle(&error).await {
-                    return;
-                }
+            if proposed.failed.is_some() {
                 feed = Feed::new(&context);
                 queue.add_all(feed.state());
             }

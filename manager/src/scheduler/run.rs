@@ -18,14 +18,10 @@ pub(crate) async fn run(context: LoopContext) {
             .spent(groups.iter().flatten().map(weight).sum())
             .await;
         if !groups.is_empty() {
-            let Proposed { refused, failed } = tokio::select! {
-                () = context.cancel.cancelled() => return,
-                proposed = context.propose_groups(groups) => proposed,
+            let Some(Proposed { refused, failed }) = context.submit(groups).await else {
+                return;
             };
-            if let Some(error) = failed {
-                if !context.settle(&error).await {
-                    return;
-                }
+            if failed.is_some() {
                 feed = Feed::new(&context);
                 scheduler = Scheduler::new(feed.state());
                 continue;
