@@ -17,7 +17,7 @@ use futures::stream::FuturesUnordered;
 use jiff::Timestamp;
 use swarm_backup::directory::{Series, Stored};
 use swarm_backup::encryption::ScheduleKey;
-use swarm_backup::selection::{is_ready, select};
+use swarm_backup::selection::select;
 use swarm_backup::terms::Terms;
 use swarm_backup::turns::{Turn, Turns};
 use swarm_manager::Relay;
@@ -266,7 +266,7 @@ impl Scheduler {
 /// Returns the manager that keeps the backups of volumes on the node `holder`: the first Ready one
 /// by hostname, and the holder itself only if there is no other.
 fn keeper<'a>(nodes: impl Iterator<Item = &'a Node>, holder: &str) -> Option<&'a Node> {
-    let managers = nodes.filter(|node| node.role() == NodeRole::Manager && is_ready(node));
+    let managers = nodes.filter(|node| node.role() == NodeRole::Manager && node.is_ready());
     managers.min_by_key(|&node| (node.id == holder, node.hostname(), &node.id))
 }
 
