@@ -242,7 +242,9 @@ impl<R: Read> Archive<R> {
                 Step::Take(consumed, entry, size, pieces) => {
                     self.buffer.drain(..consumed);
                     self.left = size;
-                    self.padding = size.next_multiple_of(HEADER_SIZE as u64) - size;
+                    let padded = size.checked_next_multiple_of(HEADER_SIZE as u64);
+                    let too_large = || io::Error::other("a file in the tar archive is too large");
+                    self.padding = padded.ok_or_else(too_large)? - size;
                     self.pieces = pieces;
                     return Ok(Some(entry));
                 }
@@ -398,6 +400,7 @@ fn parse_time(text: &str) -> Option<TimeSpec> {
     let digits = part.get(..part.len().min(9))?;
     let nanoseconds: i64 = match digits {
         "" => 0,
+        digits if digits.starts_with(['+', '-']) => return None,
         digits => format!("{digits:0<9}").parse().ok()?,
     };
     match text.starts_with('-') && nanoseconds > 0 {
@@ -435,6 +438,22 @@ mod tests {
     }
 
     #[test]
+    fn the_largest_size_is_an_error() {
+        let size = ("size", "18446744073709551615");
+        let sparse = [size, ("GNU.sparse.size", "1"), ("GNU.sparse.map", "0,1")];
+        for records in [&[size][..], &sparse] {
+            let mut builder = tar::Builder::new(Vec::new());
+            let records = records.iter().map(|(key, value)| (*key, value.as_bytes()));
+            builder.append_pax_extensions(records).unwrap();
+            let mut header = tar::Header::new_ustar();
+            header.set_size(0);
+            builder.append_data(&mut header, "a", io::empty()).unwrap();
+            let bytes = builder.into_inner().unwrap();
+            assert!(Archive::new(&*bytes).next_entry().is_err());
+        }
+    }
+
+    #[test]
     fn times_are_read_to_the_nanosecond() {
         for (text, expected) in [
             ("1700000000", Some((1_700_000_000, 0))),
@@ -445,6 +464,7 @@ mod tests {
             ("-9223372036854775808.5", None),
             ("noon", None),
             ("1.x", None),
+            ("1.-5", None),
             ("", None),
         ] {
             let found = parse_time(text).map(|time| (time.tv_sec(), time.tv_nsec()));

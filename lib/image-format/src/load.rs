@@ -26,6 +26,8 @@ use crate::platform::Platforms;
 
 /// Maximum number of files in one archive.
 const MAX_FILES: usize = 20_000;
+/// Maximum length of a path or a link's target in bytes. All of them are kept in memory.
+const MAX_PATH: usize = 1024;
 
 /// The extracted files of an archive, by their path in the archive.
 #[derive(Debug, Default)]
@@ -107,6 +109,14 @@ impl Files {
         while let Some(entry) = archive.next_entry()? {
             if count + links.len() >= MAX_FILES {
                 return Err(io::Error::other("the archive contains too many files"));
+            }
+            let is_long = |path: &Path| path.as_os_str().len() > MAX_PATH;
+            if is_long(&entry.path)
+                || matches!(&entry.kind, Kind::Symlink(to) | Kind::Link(to) if is_long(to))
+            {
+                return Err(io::Error::other(format!(
+                    "the archive contains a path of more than {MAX_PATH} bytes: create it with `docker save`"
+                )));
             }
             let path = plain(&entry.path);
             match entry.kind {
@@ -349,5 +359,20 @@ mod tests {
         );
         let (_dir, large) = files(&[("a", &[0; 20_000])]);
         assert!(large.unwrap_err().to_string().contains("too large"));
+    }
+
+    #[test]
+    fn long_paths_are_not_kept_in_memory() {
+        let long = "a".repeat(1 << 20);
+        for (path, target) in [(&*long, "b"), ("b", &long)] {
+            let mut builder = tar::Builder::new(Vec::new());
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(tar::EntryType::Symlink);
+            header.set_size(0);
+            builder.append_link(&mut header, path, target).unwrap();
+            let (archive, dir) = (builder.into_inner().unwrap(), tempfile::tempdir().unwrap());
+            let error = Files::collect(&*archive, dir.path(), 0).unwrap_err();
+            assert!(error.to_string().contains("1024 bytes"), "{error}");
+        }
     }
 }
