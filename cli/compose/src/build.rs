@@ -120,7 +120,10 @@ fn flags(build: &Fields<'_>) -> Vec<String> {
             for pair in field.pairs() {
                 // An argument without a value takes it from the variables.
                 let scope = field.context.scope_of(field.node.location);
-                let inherited = || field.context.variable(scope, &pair.name);
+                let inherited = || {
+                    let value = field.context.variable(scope, &pair.name)?;
+                    field.context.counted(field.node.location, value)
+                };
                 flags.push(
                     match pair.value.or_else(|| inherited().filter(|_| key == "args")) {
                         Some(value) => format!("{flag}={}={value}", pair.name),

@@ -134,6 +134,17 @@ impl<'a> Context<'a> {
         left.is_some()
     }
 
+    /// Counts a variable's value towards [`VALUES_MAX`], and returns it unless that is exceeded.
+    pub fn counted(&self, location: Location, value: String) -> Option<String> {
+        if !self.take(1 + value.len() / TEXT_UNIT) {
+            let message =
+                "the stack is too large with the values of its variables: the limit is 64 MB";
+            self.problem(location, "", message);
+            return None;
+        }
+        Some(value)
+    }
+
     /// Registers a source file and returns its index.
     pub fn source(&self, path: &Path, dir: &Path, scope: usize) -> u32 {
         let mut sources = self.sources.borrow_mut();

@@ -20,7 +20,10 @@ pub fn environment(service: &Fields<'_>) -> Environment {
         if pair.value.as_deref() == Some("") {
             warn_if_in_shell(&pair.field, location, &pair.name);
         }
-        let inherited = || context.inherit(location, &pair.field.key, &pair.name);
+        let inherited = || {
+            let value = context.inherit(location, &pair.field.key, &pair.name)?;
+            context.counted(location, value)
+        };
         let value = pair.value.clone().or_else(inherited);
         sources.insert(pair.name.clone(), location.source);
         given.insert(pair.name, value);
@@ -159,7 +162,9 @@ impl<'a> File<'a> {
         }
         for Variable { name, value, .. } in variables {
             let inherited = || context.inherit(self.path.node.location, &self.path.key, &name);
-            if let Some(value) = value.or_else(inherited) {
+            if let Some(value) = value.or_else(inherited)
+                && let Some(value) = context.counted(self.path.node.location, value)
+            {
                 all.insert(name, Some(value));
             }
         }

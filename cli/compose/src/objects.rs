@@ -376,7 +376,8 @@ impl File<'_> {
             if value.is_none() {
                 variable.invalid("must name a variable that is set");
             }
-            return Some((variable, value?.into()));
+            let value = context.counted(variable.node.location, value?)?;
+            return Some((variable, value.into()));
         }
         let file = self.fields.get("file")?;
         let path = context.path(file.node.location, file.text()?);

@@ -66,7 +66,8 @@ fn load(
     let earlier = |name: &str| variables.get(name).cloned();
     let warn = |line, message| context.warn(Location::new(source, line), "", message);
     let found = dotenv::read(&text, &outer, &earlier, warn)?.into_iter();
-    variables.extend(found.filter_map(|variable| Some((variable.name, variable.value?))));
+    let counted = |value| context.counted(Location::new(source, 0), value);
+    variables.extend(found.filter_map(|it| Some((it.name, counted(it.value?)?))));
     Ok(true)
 }
 

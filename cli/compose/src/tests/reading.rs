@@ -225,3 +225,29 @@ fn invisible_characters_are_named() {
         "{problems:?}"
     );
 }
+
+#[test]
+fn the_values_of_variables_count_towards_the_size_of_the_stack() {
+    // Expands to 4 MiB.
+    let env = "A=a\n".to_owned() + &"A=$A$A\n".repeat(22);
+    let others = [
+        (".env", &*env),
+        ("b.env", "B=$A"),
+        ("empty.yaml", "services: {}"),
+    ];
+    for (section, entry) in [
+        ("services", "sN: {image: a, env_file: b.env}"),
+        ("services", "sN: {image: a, label_file: b.env}"),
+        ("services", "sN: {image: a, environment: [A]}"),
+        ("services", "sN: {build: {args: [A]}}"),
+        ("include", "- {path: empty.yaml, env_file: b.env}"),
+    ] {
+        let entries = (0..20).map(|n| format!("\n  {}", entry.replace('N', &n.to_string())));
+        let text = format!("{section}:{}", String::from_iter(entries));
+        let problems = loaded(&text, &others, &[]).err().unwrap_or_default();
+        assert!(
+            problems.concat().contains("too large"),
+            "{entry}: {problems:?}"
+        );
+    }
+}
