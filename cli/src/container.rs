@@ -1,7 +1,7 @@
 //! Commands for the containers on this node (`run`, `ps`, `stop` …), as clients of the Docker API.
 
 mod body;
-mod cp;
+pub mod cp;
 mod diff;
 mod flags;
 mod inspect;

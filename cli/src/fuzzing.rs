@@ -1,4 +1,4 @@
-//! Fuzzing entry points for templates, registry credentials and flag values.
+//! Fuzzing entry points for templates, registry credentials, flag values and `cp`.
 //!
 //! Each function panics if an invariant is violated; `seeds` provides valid inputs. Built only
 //! with the `fuzzing` feature.
@@ -9,6 +9,7 @@ use serde_json::json;
 use swarm_flag_values as flag_values;
 use swarm_proto::v1::{NetworkSpec, ServiceSpec};
 
+pub use crate::container::cp::extract::extract;
 use crate::output::human;
 use crate::output::template::Template;
 use crate::{ClusterCommand, Command, auth, filter, network, service};
@@ -55,6 +56,7 @@ pub fn flag_value(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(rest) else {
         return;
     };
+    let _ = text.parse::<crate::ssh::Destination>();
     match kind % 12 {
         0 => durations(text),
         1 => sizes(text),
@@ -256,6 +258,7 @@ pub mod seeds {
             (7, "spread=node.labels.zone"),
             (8, "sh -c 'echo \"a b\"' \\x"),
             (9, "key=value"),
+            (9, "ssh://me@[fd00::1]:22"),
             (10, "name=web\nlabel=a=b"),
             (11, "web=3"),
         ]

@@ -1,4 +1,4 @@
-//! Fuzzing entry points for Docker API requests and attached streams.
+//! Fuzzing entry points for Docker API requests, attached streams and WebSockets.
 //!
 //! Each function takes untrusted input and panics if an invariant is violated. `seeds` provides
 //! valid inputs. Only built with the `fuzzing` feature.
@@ -15,6 +15,7 @@ use swarm_proto::ContainerId;
 use swarm_proto::v1::{Container, ServiceSpec};
 use swarm_sys::owner::Owner;
 
+use crate::cluster::rules::{Rule, RuleKind};
 use crate::filters::Filters;
 use crate::node::{attach, create, show};
 use crate::request::Query;
@@ -22,6 +23,7 @@ use crate::response::ApiError;
 use crate::swarm::logs::LogQuery;
 use crate::swarm::registry_auth;
 use crate::version::ApiVersion;
+pub use crate::websocket::fuzzing::websocket;
 use crate::{router, routes};
 
 /// Fuzzes a request. The first byte selects a container, a service, or a path with its query.
@@ -102,7 +104,7 @@ fn service(given: Value) -> Option<ServiceSpec> {
 }
 
 /// Fuzzes a target such as "/v1.43/containers/json?filters=…". The `auth` parameter is also tried
-/// as a header value.
+/// as a header value, and `rule` as a placement rule.
 fn path(text: &str) {
     let (path, query) = text.split_once('?').unwrap_or((text, ""));
     let path = path.trim_start_matches('/');
@@ -134,6 +136,11 @@ fn path(text: &str) {
         }
         Err(error) => check_error(&error),
     }
+    for kind in [RuleKind::Constraint, RuleKind::Affinity] {
+        if let Err(error) = Rule::parse(kind, query.get("rule")) {
+            check_error(&error);
+        }
+    }
     if let Ok(value) = query.get("auth").parse() {
         let mut headers = HeaderMap::new();
         headers.insert("x-registry-auth", value);
@@ -146,6 +153,7 @@ fn path(text: &str) {
 /// Valid inputs for each target.
 pub mod seeds {
     pub use crate::node::attach::fuzzing::seeds::docker_stream;
+    pub use crate::websocket::fuzzing::seeds as websocket;
 
     /// Returns seeds for [`super::docker_request`].
     #[must_use]
@@ -181,6 +189,7 @@ pub mod seeds {
                 2,
                 "/images/docker.io/library/nginx/json?filters={\"until\":{\"24h\":true}}",
             ),
+            (2, "/containers/create?rule=node==~/h[12]/"),
         ];
         let bytes = |(kind, text): (u8, &str)| [&[kind], text.as_bytes()].concat();
         texts.map(bytes).to_vec()

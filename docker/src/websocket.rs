@@ -3,6 +3,9 @@
 //! Message boundaries have no meaning on that stream, so payloads are relayed as they arrive and a
 //! frame of any length needs only a small buffer.
 
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+
 use std::io;
 
 use base64::Engine as _;

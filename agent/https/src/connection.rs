@@ -103,7 +103,7 @@ async fn serve(client: Arc<Client>, stream: TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-async fn serve_http1(
+pub async fn serve_http1(
     client: &Arc<Client>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) {
@@ -120,7 +120,7 @@ async fn serve_http1(
     .await;
 }
 
-async fn serve_http2(
+pub async fn serve_http2(
     client: &Arc<Client>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) {

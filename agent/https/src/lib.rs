@@ -15,6 +15,8 @@ mod body;
 mod certificates;
 mod connection;
 mod forward;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod headers;
 pub mod limits;
 mod request;

@@ -20,10 +20,9 @@ use crate::{pull, reference, registry};
 const LAYER_MAX: u64 = 1 << 20;
 
 /// Fuzzes layer unpacking. The first byte selects how the rest is used: unchanged, or with
-/// corrected header checksums and then plain, gzip or zstd. Checks that unpacking stays inside its
-/// directory and its size limit.
-pub fn layer(data: &[u8]) {
-    thread_local!(static SCRATCH: Scratch = Scratch::new());
+/// corrected header checksums and then plain, gzip or zstd. Checks that unpacking into `target`
+/// keeps to its size limit.
+pub fn layer(data: &[u8], target: &Path) {
     let Some((&form, rest)) = data.split_first() else {
         return;
     };
@@ -33,69 +32,20 @@ pub fn layer(data: &[u8]) {
         2 => gzip(&with_checksums(rest)),
         _ => zstd::encode_all(&*with_checksums(rest), 1).expect("writing to memory cannot fail"),
     };
-    SCRATCH.with(|scratch| {
-        if let Err(LayerError::WrongContents { found, .. }) = scratch.unpack(&archive, "sha256:0") {
-            // Only the digest was wrong, so unpacking with the right digest must succeed.
-            scratch
-                .unpack(&archive, &found)
-                .expect("the same archive again");
-        }
-    });
-}
-
-/// A scratch directory for layers, with sibling files that unpacking must not touch.
-struct Scratch {
-    dir: tempfile::TempDir,
-}
-
-impl Scratch {
-    fn new() -> Self {
-        // Use tmpfs unless `TMPDIR` is set.
-        let memory = Path::new("/dev/shm");
-        let dir = match memory.is_dir() && std::env::var_os("TMPDIR").is_none() {
-            true => tempfile::tempdir_in(memory),
-            false => tempfile::tempdir(),
-        };
-        let dir = dir.expect("a directory can be made");
-        fs::create_dir(dir.path().join("victim")).expect("it is empty");
-        fs::write(dir.path().join("victim/file"), "untouched")
+    let unpack = |diff_id: &str| {
+        remove_tree(target)
+            .and_then(|()| fs::create_dir(target))
             .expect("the scratch directory is accessible");
-        Self { dir }
-    }
-
-    fn unpack(&self, archive: &[u8], diff_id: &str) -> Result<(), LayerError> {
-        let path = |name: &str| self.dir.path().join(name);
-        fs::File::create(path("archive"))
-            .and_then(|mut file| file.write_all(archive))
-            .expect("the scratch directory is accessible");
-        fs::create_dir(path("fs")).expect("it was removed before");
-        let file = fs::File::open(path("archive")).expect("just written");
-        let result = layer::unpack(file, &path("fs"), diff_id, LAYER_MAX).map(drop);
-        let mut left = LAYER_MAX;
-        check_tree(&path("fs"), &mut left);
-        let mut names: Vec<_> = fs::read_dir(self.dir.path())
-            .and_then(Iterator::collect::<std::io::Result<Vec<_>>>)
-            .expect("the scratch directory is accessible")
-            .iter()
-            .map(fs::DirEntry::file_name)
-            .collect();
-        names.sort();
-        assert_eq!(names, ["archive", "fs", "victim"]);
-        assert_eq!(
-            fs::read_dir(path("victim"))
-                .expect("the scratch directory is accessible")
-                .count(),
-            1
+        let (result, mut left) = (
+            layer::unpack(&*archive, target, diff_id, LAYER_MAX),
+            LAYER_MAX,
         );
-        let victim = path("victim/file");
-        assert_eq!(
-            fs::read(&victim).expect("the scratch directory is accessible"),
-            b"untouched"
-        );
-        let meta = fs::symlink_metadata(&victim).expect("the scratch directory is accessible");
-        assert_eq!((meta.nlink(), meta.mode() & 0o7777 & 0o111), (1, 0));
-        remove_tree(&path("fs")).expect("the scratch directory is accessible");
+        check_tree(target, &mut left);
         result
+    };
+    if let Err(LayerError::WrongContents { found, .. }) = unpack("sha256:0") {
+        // Only the digest was wrong, so unpacking with the right digest must succeed.
+        unpack(&found).expect("the same archive again");
     }
 }
 
@@ -123,7 +73,7 @@ fn check_tree(dir: &Path, left: &mut u64) {
 
 /// Returns the archive with every header checksum corrected, so that mutated headers reach the
 /// parser.
-fn with_checksums(data: &[u8]) -> Vec<u8> {
+pub fn with_checksums(data: &[u8]) -> Vec<u8> {
     let mut archive = data.to_vec();
     let mut at = 0;
     while let Some(header) = archive.get_mut(at..at + 512) {

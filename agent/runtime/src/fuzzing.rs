@@ -1,5 +1,5 @@
 //! Fuzzing entry points for layers, registry responses, image configurations, passwd and group
-//! files, and logs.
+//! files, logs and host files.
 //!
 //! Each function takes untrusted input and panics if an invariant is violated; `seeds` provides
 //! valid inputs. Built only with the `fuzzing` feature. Layers are really unpacked, which needs
@@ -7,7 +7,7 @@
 
 use std::path::Path;
 
-pub use swarm_image::fuzzing::{image_urls, layer};
+pub use swarm_image::fuzzing::{image_urls, layer, with_checksums};
 use swarm_image::{ImageConfig, ImageProcess};
 use swarm_proto::v1::{ContainerSpec, HostOptions};
 use swarm_sys::owner::Owner;
@@ -17,7 +17,9 @@ use crate::logs::file;
 use crate::shim::exec;
 use crate::spec::bundle::{self, NodeFacts};
 use crate::spec::host::HostFacts;
+use crate::spec::seccomp::profile;
 use crate::spec::user::{self, UserSpec};
+use crate::spec::{cdi, resources};
 
 /// Fuzzes the parsers of registry responses: manifests, indexes, image configurations, challenges,
 /// tokens and errors. Every accepted image configuration must yield either a valid OCI spec or a
@@ -143,11 +145,35 @@ pub fn log_and_exec(data: &[u8]) {
     assert_eq!(pending, data[taken..]);
 }
 
+/// Fuzzes the parsers of seccomp profiles, CDI specs, device rules and the mount table.
+pub fn host_file(data: &[u8]) {
+    let text = String::from_utf8_lossy(data);
+    if let Ok(filter) = profile::parse(&text, &Default::default(), "x86_64") {
+        let json = serde_json::to_string(&filter).expect("plain data");
+        assert_eq!(serde_json::from_str(&json).ok(), Some(filter));
+    }
+    let _ = (cdi::parse(&text), resources::parse_device_rule(&text));
+    assert!(swarm_sys::mount_table::parse(data).count() <= text.lines().count());
+}
+
 /// Valid inputs that seed the fuzzer.
 pub mod seeds {
     pub use swarm_image::fuzzing::seeds::{layer, registry_answer};
 
     use super::*;
+
+    /// Seeds for [`super::host_file`].
+    #[must_use]
+    pub fn host_file() -> Vec<Vec<u8>> {
+        [
+            r#"{"defaultAction":"SCMP_ACT_ERRNO","syscalls":[{"names":["read"],"action":"SCMP_ACT_ALLOW","args":[{"index":0,"value":1,"op":"SCMP_CMP_EQ"}],"includes":{"minKernel":"4.8","arches":["amd64"]}}]}"#,
+            "kind: a.example/gpu\ndevices:\n- name: '0'\n  containerEdits: {env: [A=b], deviceNodes: [{path: /dev/a}]}\n",
+            "c 1:* rwm",
+            "36 35 98:0 /a /b\\040c rw master:1 - ext4 /dev/a rw\n",
+        ]
+        .map(Vec::from)
+        .to_vec()
+    }
 
     /// Seeds for [`super::users`].
     #[must_use]

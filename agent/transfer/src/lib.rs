@@ -39,6 +39,8 @@ mod blocks;
 mod digest;
 mod error;
 mod frame;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod hash;
 mod receive;
 mod send;

@@ -1,7 +1,7 @@
 //! The receiving side of a pass. Nothing else may use its tree or its scratch directory meanwhile.
 
 mod contents;
-mod index;
+pub(crate) mod index;
 mod log;
 mod metadata;
 mod names;

@@ -35,8 +35,8 @@ mod variables;
 mod write;
 mod yaml;
 
-#[cfg(test)]
-mod test_files;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod test_files;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

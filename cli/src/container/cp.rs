@@ -1,6 +1,6 @@
 //! `swarm cp`: copies files between a container and the local file system.
 
-mod extract;
+pub mod extract;
 mod pack;
 
 use std::ffi::OsStr;

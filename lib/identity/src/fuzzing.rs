@@ -131,6 +131,7 @@ fn signed_request(attributes: &[u8]) -> Vec<u8> {
 /// Fuzzes the parsers of certificates, chains, private keys and the node's key file.
 pub fn certificate(data: &[u8]) {
     let _ = Leaf::from_der(data);
+    let _ = crate::host_certificate::check(data, "shop.example");
     let _ = cert::key_from_pem(data);
     let _ = RootDigest::of_pem(data);
     if let Ok(chain) = cert::chain_from_pem(data) {
@@ -207,6 +208,7 @@ pub mod seeds {
         let file = keystore::encode(&stored).expect("whole");
         vec![
             leaf,
+            format!("{chain}{}", key.key_pem).into_bytes(),
             chain.into_bytes(),
             key.key_pem.into_bytes(),
             file.to_vec(),

@@ -1,9 +1,15 @@
 //! The fuzz targets: one function per parser of external input, which takes bytes and panics if an
 //! invariant is violated.
 //!
-//! Most targets live in the crate that they test (`fuzzing.rs`, behind the `fuzzing` feature). This
-//! file has the targets that span two crates, and the list of all targets. Both `tests/replay.rs`
-//! (the corpus and mutations of it, on any toolchain) and libFuzzer (`libfuzzer/`, `run`) use it.
+//! A target that needs the internals of a crate lives there (`fuzzing.rs`, behind the `fuzzing`
+//! feature). This crate has the others, and the list of all targets. Both `tests/replay.rs` (the
+//! corpus and mutations of it, on any toolchain) and libFuzzer (`libfuzzer/`, `run`) use it.
+
+mod archives;
+mod compose;
+mod scratch;
+mod transfer;
+mod values;
 
 /// A fuzz target.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +43,7 @@ use swarm_agent::fuzzing as agent;
 use swarm_cli::fuzzing as cli;
 use swarm_daemon::fuzzing as daemon;
 use swarm_docker::fuzzing as docker;
+use swarm_https::fuzzing as https;
 use swarm_identity::fuzzing as identity;
 use swarm_manager::fuzzing as manager;
 use swarm_network::fuzzing as network;
@@ -47,20 +54,27 @@ use swarm_store::fuzzing as store;
 
 targets! {
     assignments: agent::assignments, agent::seeds::assignments;
+    backup_archive: archives::backup, archives::backup_seeds;
     certificate: identity::certificate, identity::seeds::certificate;
     certificate_request: identity::certificate_request, identity::seeds::certificate_request;
+    compose_file: compose::compose_file, compose::compose_seeds;
     constraint: manager::constraint, manager::seeds::constraint;
     control_requests: control_requests, manager::seeds::control_requests;
+    copy_archive: archives::copy, archives::copy_seeds;
     daemon_config: daemon::daemon_config, daemon::seeds::daemon_config;
     dns_answer: network::dns_answer, network::seeds::dns_answer;
     dns_query: network::dns_query, network::seeds::dns_query;
     docker_config: cli::docker_config, cli::seeds::docker_config;
     docker_request: docker_request, docker::seeds::docker_request;
     docker_stream: docker::docker_stream, docker::seeds::docker_stream;
+    env_file: compose::env_file, compose::env_seeds;
     flag_value: cli::flag_value, cli::seeds::flag_value;
+    host_file: runtime::host_file, runtime::seeds::host_file;
+    https_request: https_request, https::seeds;
+    image_archive: archives::image, archives::image_seeds;
     image_reference: image_reference, image_references;
     join_token: identity::join_token, identity::seeds::join_token;
-    layer: runtime::layer, runtime::seeds::layer;
+    layer: archives::layer, runtime::seeds::layer;
     local_store: agent::local_store, agent::seeds::local_store;
     log_and_exec: runtime::log_and_exec, runtime::seeds::log_and_exec;
     log_record: raft::log_record, raft::seeds::log_record;
@@ -73,10 +87,14 @@ targets! {
     service_create: service_create, cli::seeds::service_spec;
     snapshot_file: raft::snapshot_file, raft::seeds::snapshot_file;
     snapshot_state: store::snapshot_state, store::seeds::snapshot_state;
+    spec_value: values::spec_value, values::seeds;
     template: cli::template, cli::seeds::template;
     transactions: store::transactions, store::seeds::transactions;
+    transfer_receiver: transfer::receiver, transfer::receiver_seeds;
+    transfer_sender: transfer::sender, transfer::sender_seeds;
     tunnel_frame: network::tunnel_frame, network::seeds::tunnel_frame;
     users: runtime::users, runtime::seeds::users;
+    websocket: docker::websocket, docker::seeds::websocket;
 }
 
 /// Looks up a target by name.
@@ -106,6 +124,15 @@ pub fn docker_request(data: &[u8]) {
     if let Some(spec) = docker::docker_request(data) {
         let _ = manager::check_service(&spec);
     }
+}
+
+/// Sends the bytes of one connection to the HTTPS proxy. Returns how many requests it forwarded.
+pub fn https_request(data: &[u8]) -> usize {
+    thread_local! {
+        static LOG: tempfile::TempDir = scratch::directory();
+        static SITE: https::Site = LOG.with(|log| https::Site::new(log.path()).unwrap());
+    }
+    SITE.with(|site| site.request(data))
 }
 
 /// Parses `network create` arguments, and checks that any spec that passes validation can be

@@ -126,17 +126,26 @@ macro_rules! replay {
 
 replay! {
     assignments
+    #[ignore = "needs root"]
+    backup_archive
     certificate
     certificate_request
+    compose_file
     constraint
     control_requests
+    #[ignore = "needs root"]
+    copy_archive
     daemon_config
     dns_answer
     dns_query
     docker_config
     docker_request
     docker_stream
+    env_file
     flag_value
+    host_file
+    https_request
+    image_archive
     image_reference
     join_token
     #[ignore = "needs root"]
@@ -153,8 +162,23 @@ replay! {
     service_create
     snapshot_file
     snapshot_state
+    spec_value
     template
     transactions
+    #[ignore = "needs root"]
+    transfer_receiver
+    transfer_sender
     tunnel_frame
     users
+    websocket
+}
+
+#[test]
+fn the_https_seeds_reach_the_backend() {
+    // The first three are answered by the proxy itself. An input gets a fixed number of turns, which
+    // a busy kernel may not keep up with.
+    for seed in &swarm_fuzz::seeds::https_request()[3..] {
+        let is_forwarded = (0..1000).any(|_| swarm_fuzz::https_request(seed) > 0);
+        assert!(is_forwarded, "{}", seed.escape_ascii());
+    }
 }

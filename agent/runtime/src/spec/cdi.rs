@@ -24,7 +24,7 @@ const LENGTH_MAX: u64 = 8 << 20;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct Description {
+pub(crate) struct Description {
     /// The device class, such as "nvidia.com/gpu".
     kind: String,
     devices: Vec<Device>,
@@ -121,7 +121,7 @@ fn spec_files(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Parses a CDI spec in JSON or YAML.
-fn parse(text: &str) -> Result<Description, String> {
+pub(crate) fn parse(text: &str) -> Result<Description, String> {
     serde_saphyr::from_str(text).map_err(|err| err.to_string())
 }
 
