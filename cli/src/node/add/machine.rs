@@ -16,7 +16,10 @@ use crate::failure::{Failure, Result};
 use crate::output::{self, activity, human};
 use crate::ssh::{self, Destination};
 
-const INSTALL: &str = include_str!("install.sh");
+const INSTALL: &str = concat!(
+    "set -- --stdin\n",
+    include_str!("../../../../deploy/install.sh")
+);
 const START: &str = include_str!("start.sh");
 
 /// A machine that is reached by SSH.
