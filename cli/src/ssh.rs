@@ -76,7 +76,10 @@ fn command(to: &Destination, script: &str) -> Command {
     unsafe {
         command.pre_exec(|| {
             signal::signal(Signal::SIGINT, SigHandler::SigIgn)?;
-            Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?)
+            // On other systems, `ssh` ends when the remote command finds its streams closed.
+            #[cfg(target_os = "linux")]
+            nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?;
+            Ok(())
         })
     };
     command
