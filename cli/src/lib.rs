@@ -36,6 +36,7 @@ mod output;
 mod passphrase;
 mod pretty;
 mod recovery;
+mod release;
 mod removal;
 mod retry;
 mod secret_config;

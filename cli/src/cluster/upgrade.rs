@@ -4,13 +4,12 @@
 //! one unless the CLI confirms the new one in time. This command can therefore be interrupted at
 //! any point and run again.
 
+mod builds;
+
 use std::cell::RefCell;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
 use serde_json::json;
-use sha2::{Digest as _, Sha256};
 use swarm_proto::level;
 use swarm_proto::v1::{
     BeginTrialRequest, BuildChunk, BuildStatus, CheckNetworksRequest, EndTrialRequest,
@@ -19,6 +18,7 @@ use swarm_proto::v1::{
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status};
 
+use self::builds::{Binary, Source};
 use crate::daemon::{Daemon, chunks};
 use crate::failure::{Failure, Result};
 use crate::output::DryRunFormat;
@@ -36,9 +36,8 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// health check
 #[derive(clap::Args, Debug)]
 pub struct Upgrade {
-    /// Path to the new swarmd binary; a swarm-shim in the same directory is sent with it
-    #[arg(long)]
-    binary: PathBuf,
+    #[command(flatten)]
+    source: Source,
     /// Only check that the swarm is ready and that the binary runs on every node
     #[arg(long)]
     dry_run: bool,
@@ -119,48 +118,23 @@ async fn select_nodes(daemon: &Daemon, named: &[String]) -> Result<Vec<Node>> {
     Ok(in_order(all.into_iter().filter(is_chosen).collect()))
 }
 
-/// A program to upload.
-struct Binary {
-    /// The SHA-256 in hex, which is the name of a build.
-    digest: String,
-    contents: Bytes,
-}
-
-impl Binary {
-    fn read(path: &Path) -> Result<Self> {
-        let contents = std::fs::read(path)
-            .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        Ok(Self {
-            digest: hex::encode(Sha256::digest(&contents)),
-            contents: contents.into(),
-        })
-    }
-}
-
 pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
-    let swarmd = Binary::read(&flags.binary)?;
-    let build = swarmd.digest.clone();
-    let shim = flags.binary.with_file_name("swarm-shim");
-    let shim = shim.exists().then(|| Binary::read(&shim)).transpose()?;
     // Fail early if the user lacks the permission.
     daemon.upgrade().probe(ProbeRequest::default()).await?;
     let nodes = select_nodes(daemon, &flags.nodes).await?;
+    let unchanged = |cause| Failure::Lines(vec![cause, "Nothing was changed.".to_owned()]);
+    let (title, builds) = flags.source.load(&nodes).await.map_err(unchanged)?;
     let rollout = Rollout {
         daemon,
         local_node_id: daemon.info().await?.node_id,
-
         flags,
     };
     let mut pending = Vec::new();
-    for node in &nodes {
-        let staged = rollout.stage(node, &swarmd).await;
-        let before = staged.map_err(|failure| {
-            Failure::Lines(vec![
-                format!("{}: {}", node.hostname(), text(failure)),
-                "Nothing was changed.".to_owned(),
-            ])
-        })?;
-        let (name, is_current) = (node.hostname(), before == build);
+    for (node, build) in nodes.iter().zip(&builds) {
+        let staged = rollout.stage(node, &build.swarmd).await;
+        let before = staged
+            .map_err(|failure| unchanged(format!("{}: {}", node.hostname(), text(failure))))?;
+        let (name, is_current) = (node.hostname(), before == build.swarmd.digest);
         output::line(&match is_current {
             _ if rollout.flags.format.is_json(rollout.flags.dry_run) => {
                 json!({"Node": name, "UpToDate": is_current}).to_string()
@@ -168,21 +142,25 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
             true => format!("{name}: already up to date"),
             false => format!("{name}: checked"),
         })?;
-        pending.extend((before != build).then_some((node, before)));
+        pending.extend((!is_current).then_some((node, build, before)));
     }
     if rollout.flags.dry_run {
         return Ok(());
     }
-    for (at, (node, _)) in pending.iter().enumerate() {
-        if let Err(failure) = rollout.replace(node, &build, shim.as_ref()).await {
+    let mut begun = Vec::new();
+    for (node, build, before) in pending {
+        begun.push((node, before));
+        if let Err(failure) = rollout
+            .replace(node, &build.swarmd.digest, build.shim.as_ref())
+            .await
+        {
             output::warn(&format!("{}: {}", node.hostname(), text(failure)));
-            return rollout.roll_back(&pending[..=at]).await;
+            return rollout.roll_back(&begun).await;
         }
         output::line(&format!("{}: upgraded", node.hostname()))?;
     }
     output::line(&format!(
-        "Build {} runs on {} of the swarm's nodes.",
-        output::short(&build),
+        "{title} runs on {} of the swarm's nodes.",
         if rollout.flags.nodes.is_empty() {
             "all"
         } else {

@@ -22,6 +22,7 @@ use crate::daemon::Daemon;
 use crate::engine::Target;
 use crate::failure::Result;
 use crate::output::{self, list};
+use crate::release::Location;
 use crate::ssh::Destination;
 
 /// Number of machines that are installed at the same time.
@@ -30,8 +31,10 @@ const PARALLEL: usize = 8;
 /// Install swarm on machines by SSH, and make them nodes of a new or existing swarm
 #[derive(clap::Args, Debug)]
 pub struct Add {
-    /// Archive to install, from deploy/archive; one for each architecture (default: the programs of
-    /// this machine)
+    /// Release directory to install from (default: the programs of this machine)
+    #[arg(long, value_name = "URL|PATH", conflicts_with = "archive", value_hint = clap::ValueHint::DirPath)]
+    release: Option<Location>,
+    /// Archive to install, from deploy/archive; one for each architecture
     #[arg(long, value_name = "FILE")]
     archive: Vec<PathBuf>,
     /// Role of the new nodes (default: in a new swarm of three or more, the first three are managers)
@@ -57,7 +60,7 @@ pub async fn run(flags: Add, target: &Target) -> Result {
     if is_address && flags.machines.len() > 1 {
         return Err("--advertise-addr must name an interface if several machines are added".into());
     }
-    let mut archives = Archives::open(&flags.archive)?;
+    let mut archives = Archives::open(&flags.archive, flags.release.as_ref()).await?;
     let selected = selected_manager(target).await?;
     let mut machines = examine(&flags.machines).await?;
     check_members(&machines, plan(&flags, &machines, selected.as_ref())?.0).await?;
@@ -207,12 +210,14 @@ async fn check(
         for text in warnings {
             output::warn(&format!("WARNING: {}", machine.about(&text)));
         }
-        let archive =
-            (!facts.is_installed && !facts.is_running).then(|| archives.get(&facts.architecture));
-        let archive = archive
-            .transpose()
-            .map_err(|text| errors.push(machine.about(&text)));
-        needed.push(archive.unwrap_or_default());
+        if facts.is_installed || facts.is_running {
+            needed.push(None);
+            continue;
+        }
+        match archives.get(&facts.architecture).await {
+            Ok(archive) => needed.push(Some(archive)),
+            Err(text) => errors.push(machine.about(&text)),
+        }
     }
     if !errors.is_empty() {
         errors.push("No machine was changed.".to_owned());

@@ -48,6 +48,7 @@ mod production;
 mod pull_policy;
 mod pushed_images;
 mod registries;
+mod release;
 mod remote_tasks;
 mod resource_limits;
 mod restart_policy;

@@ -10,9 +10,12 @@ use swarm_tests::visitor::Visitor;
 use crate::support::Commands as _;
 use crate::tutorial::{LAPTOP, TUTORIAL, commands};
 
-#[test]
-fn the_tutorial_leads_from_fresh_machines_to_an_https_site() -> Result<()> {
-    let mut lab = Machines::up()?;
+/// Runs the laptop's commands of the tutorial, with `add_flags` for `node add`, and checks the site.
+/// Returns the CA, the laptop's Docker, and the command that deploys.
+pub(crate) fn follow_tutorial(
+    lab: &mut Machines,
+    add_flags: &str,
+) -> Result<(Ca, Engine, &'static str)> {
     let ca = Ca::start(&lab.cluster, "h2", 86_400)?;
     let docker = Engine::start(&lab.cluster, "h4")?;
     docker.docker(&["pull", &busybox()])?;
@@ -47,9 +50,16 @@ fn the_tutorial_leads_from_fresh_machines_to_an_https_site() -> Result<()> {
                 ca.flags()
             ))?;
         }
-        output = lab.run(step)?;
+        output = lab.run(&step.replace("node add", &format!("node add {add_flags}")))?;
     }
     ensure!(output.ends_with("Hello"), "{output}");
+    Ok((ca, docker, deploy))
+}
+
+#[test]
+fn the_tutorial_leads_from_fresh_machines_to_an_https_site() -> Result<()> {
+    let mut lab = Machines::up()?;
+    let (ca, _docker, deploy) = follow_tutorial(&mut lab, "")?;
     lab.prints(
         "swarm -H ssh://b.example node ls | grep -cE 'Ready.*(Leader|Reachable)'",
         "3",
