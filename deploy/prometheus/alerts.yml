@@ -5,63 +5,63 @@ groups:
         expr: max by (code) (swarm_health_findings{severity="error"}) > 0
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "`swarm status` reports {{ $labels.code }}"}
+        annotations: {summary: "The cluster reports the error {{ $labels.code }}. Run `swarm status` on a manager."}
       - alert: SwarmHealthWarning
         expr: max by (code) (swarm_health_findings{severity="warning"}) > 0
         for: 15m
         labels: {severity: warning}
-        annotations: {summary: "`swarm status` reports {{ $labels.code }}"}
+        annotations: {summary: "The cluster reports the warning {{ $labels.code }}. Run `swarm status` on a manager."}
       - alert: SwarmNodeSilent
         expr: up{job="swarm"} == 0
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "swarmd on {{ $labels.instance }} does not answer"}
+        annotations: {summary: "Prometheus cannot scrape swarmd on {{ $labels.instance }}. Run `systemctl status swarmd` on that node."}
       - alert: SwarmNodeDown
         expr: max(swarm_manager_nodes{state="down"}) > 0
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "{{ $value }} nodes are down: `swarm node ls`"}
+        annotations: {summary: "{{ $value }} node(s) are down. Run `swarm status` on a manager."}
       - alert: SwarmNodeNotReady
         expr: swarm_node_ready == 0
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} takes no part in the swarm: `swarm info` there"}
+        annotations: {summary: "Node {{ $labels.instance }} is not ready. Run `swarm info` on that node."}
       - alert: SwarmWithoutLeader
         expr: max(swarm_raft_has_leader) == 0
         for: 30s
         labels: {severity: critical}
-        annotations: {summary: "the managers have no leader: nothing can be changed"}
+        annotations: {summary: "The managers have no leader, so the cluster accepts no changes. Run `swarm status` on a manager."}
       - alert: SwarmManagerSilent
         expr: max(swarm_raft_members{reachable="false"}) > 0
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "{{ $value }} managers are silent: `swarm status`"}
+        annotations: {summary: "{{ $value }} manager(s) are unreachable. Run `swarm status` on a manager."}
       - alert: SwarmServiceShort
         expr: max by (service) (swarm_service_tasks_desired) - max by (service) (swarm_service_tasks_running) > 0
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "{{ $value }} tasks of {{ $labels.service }} do not run: `swarm why service {{ $labels.service }}`"}
+        annotations: {summary: "Service {{ $labels.service }} is missing {{ $value }} task(s). Run `swarm why service {{ $labels.service }}`."}
       - alert: SwarmServiceFailing
         expr: max by (service) (increase(swarm_service_failures_total[10m])) > 3
         labels: {severity: warning}
-        annotations: {summary: "tasks of {{ $labels.service }} end again and again"}
+        annotations: {summary: "More than 3 tasks of service {{ $labels.service }} failed in 10 minutes. Run `swarm why service {{ $labels.service }}`."}
       - alert: SwarmNetworkFull
         expr: max by (network) (swarm_network_addresses_used / swarm_network_addresses) > 0.8
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "network {{ $labels.network }} has few addresses left"}
+        annotations: {summary: "Network {{ $labels.network }} uses more than 80% of its addresses. Run `swarm network update --subnet-add auto {{ $labels.network }}`."}
       - alert: SwarmNetworkBroken
         expr: swarm_network_faults > 0
         for: 1m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} has found a broken path: swarm net check"}
+        annotations: {summary: "Node {{ $labels.instance }} reports a network fault. Run `swarm net check` on a manager."}
       - alert: SwarmDiskFull
         expr: 1 - swarm_disk_free_bytes / swarm_disk_bytes > 0.8
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "the disk of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"}
+        annotations: {summary: "The data disk of {{ $labels.instance }} is {{ $value | humanizePercentage }} full. Run `swarm status` to see what uses the space."}
       - alert: SwarmCertificateEnds
         expr: swarm_certificate_expiry_timestamp_seconds - time() < 7 * 86400
         for: 1h
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} gets no new certificate: its log says why"}
+        annotations: {summary: "The node certificate of {{ $labels.instance }} expires within 7 days. Look for renewal errors in `journalctl -u swarmd` on that node."}

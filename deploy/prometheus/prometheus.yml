@@ -1,6 +1,6 @@
-# Prometheus for a cluster. Each node says in /etc/swarm/swarmd.toml where it is scraped:
+# Example scrape configuration. Enable metrics in /etc/swarm/swarmd.toml on each node:
 #     metrics-listen = "0.0.0.0:9323"
-# These figures need no password: let only Prometheus reach the port.
+# The endpoint has no authentication, so allow only Prometheus to reach the port.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
