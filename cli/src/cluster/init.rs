@@ -23,14 +23,14 @@ pub struct Init {
     /// Address or interface to use for data path traffic
     #[arg(long, default_value = "")]
     data_path_addr: String,
-    /// Port number to use for data path traffic (1024 - 49151)
-    #[arg(long, default_value_t = 0)]
+    /// Port number to use for data path traffic (1024 - 49151) (default 4789, or another beside Docker Swarm)
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
     data_path_port: u32,
     /// Default address pool in CIDR format
     #[arg(long)]
     default_addr_pool: Vec<String>,
-    /// Default address pool subnet mask length
-    #[arg(long, default_value_t = 0)]
+    /// Default address pool subnet mask length (default 24)
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
     default_addr_pool_mask_length: u32,
     /// Availability of the node ("active", "pause", "drain")
     #[arg(long, default_value = "active")]

@@ -23,7 +23,7 @@ pub struct Push {
     /// Name for the image in the cluster (default: its name in Docker or in the archive)
     #[arg(short, long, value_name = "NAME")]
     tag: Option<String>,
-    /// Set metadata on the image; a user with limits can use it if the labels match
+    /// Set metadata on the image; a limited user can use it if the labels match
     #[arg(short, long)]
     label: Vec<String>,
     /// Platform to take from a multi-platform image (default: that of most nodes)
