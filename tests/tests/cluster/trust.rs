@@ -111,7 +111,7 @@ fn a_worker_finds_a_manager_that_was_replaced_while_it_was_offline() -> Result<(
     cluster.wait_ready_nodes("h2", 3)
 }
 
-/// Follows "Going back to a retained log" in docs/recovery.md.
+/// Follows "Going back to a retained log" in docs/reference/recovery.md.
 #[test]
 fn an_expelled_manager_keeps_its_log_and_can_go_back_to_it() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;

@@ -5,7 +5,7 @@ use swarm_proto::v1::{Finding, Severity};
 /// Defines [`Code`] from each variant's string and usual severity.
 macro_rules! codes {
     ($($(#[$doc:meta])* $variant:ident = $text:literal, $severity:ident;)*) => {
-        /// The kind of a finding's root cause. docs/troubleshooting.md has an entry for each.
+        /// The kind of a finding's root cause. docs/reference/findings.md has an entry for each.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Code {
             $($(#[$doc])* $variant,)*
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn the_manual_has_exactly_one_entry_for_each_code() {
-        let manual = include_str!("../../../../docs/troubleshooting.md");
+        let manual = include_str!("../../../../docs/reference/findings.md");
         let (_, section) = manual.split_once("\n## Finding codes\n").unwrap();
         let section = section.split("\n## ").next().unwrap();
         let entries = section.lines().filter_map(|line| line.strip_prefix("| `"));
