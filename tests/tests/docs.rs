@@ -1,4 +1,4 @@
-//! Checks the manual: links resolve, and the README is short and lists every page.
+//! Checks the manual: links resolve, releases have numbers, and the README is short and lists every page.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
@@ -52,6 +52,21 @@ fn readme_links_every_page() {
     let mut missing = pages();
     missing.retain(|page| page.starts_with(&docs) && !linked.contains(page));
     assert!(missing.is_empty(), "README.md does not link {missing:#?}");
+}
+
+#[test]
+fn only_the_compatibility_page_names_the_commits_of_releases() {
+    let compatibility = root().join("docs/reference/compatibility.md");
+    let text = read(&compatibility);
+    let commit = Regex::new("`([0-9a-f]{7})[0-9a-f]*`").unwrap();
+    let commits: Vec<_> = commit.captures_iter(&text).collect();
+    assert!(!commits.is_empty(), "no commits found");
+    let mut found = pages();
+    found.retain(|page| {
+        let text = read(page);
+        *page != compatibility && commits.iter().any(|commit| text.contains(&commit[1]))
+    });
+    assert!(found.is_empty(), "use release numbers in {found:#?}");
 }
 
 #[test]
