@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use rand::seq::SliceRandom as _;
+use swarm_proto::backoff::Backoff;
 use swarm_proto::v1::dispatcher_server::SERVICE_NAME as DISPATCHER;
 use tonic::transport::Channel;
 use tonic_health::pb::HealthCheckRequest;
@@ -39,7 +40,7 @@ pub(super) async fn find_manager_with_leader(
             Some((addr, HealthClient::new(channel)))
         })
         .collect();
-    let mut wait = SESSION_RETRY;
+    let mut backoff = Backoff::new(SESSION_RETRY, LEADER_PROBE_RETRY_MAX);
     loop {
         others.shuffle(&mut rand::rng());
         for (addr, client) in &mut others {
@@ -53,7 +54,7 @@ pub(super) async fn find_manager_with_leader(
                 return addr.clone();
             }
         }
+        let wait = backoff.next_delay();
         tokio::time::sleep(wait.mul_f64(rand::random_range(0.5..1.0))).await;
-        wait = (wait * 2).min(LEADER_PROBE_RETRY_MAX);
     }
 }

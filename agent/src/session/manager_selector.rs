@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use swarm_proto::backoff::Backoff;
 use swarm_proto::v1::SessionInfo;
 
 use crate::timing::{REGISTER_TIMEOUT, REGISTER_TIMEOUT_MAX, SESSION_RETRY, SESSION_RETRY_MAX};
@@ -80,10 +81,8 @@ impl ManagerSelector {
     /// Returns the registration timeout, which doubles each time all managers have failed.
     pub(crate) fn register_timeout(&self) -> Duration {
         let rounds = self.failures.values().map(|(count, _)| *count).min();
-        let factor = 1 << rounds.unwrap_or(0).min(10);
-        REGISTER_TIMEOUT
-            .saturating_mul(factor)
-            .min(REGISTER_TIMEOUT_MAX)
+        let attempt = rounds.unwrap_or(0).saturating_add(1);
+        Backoff::new(REGISTER_TIMEOUT, REGISTER_TIMEOUT_MAX).delay_after(attempt)
     }
 
     /// Returns the delay before the next attempt: zero while some manager has not failed, then
@@ -96,9 +95,7 @@ impl ManagerSelector {
             // No manager is known: check again later.
             None => SESSION_RETRY_MAX,
             Some(rounds) => {
-                let full = SESSION_RETRY
-                    .saturating_mul(1 << (rounds - 1).min(10))
-                    .min(SESSION_RETRY_MAX);
+                let full = Backoff::new(SESSION_RETRY, SESSION_RETRY_MAX).delay_after(rounds);
                 full.mul_f64(rng.random_range(0.5..1.0))
             }
         }

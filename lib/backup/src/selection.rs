@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::defaults::{BACKUP_AFTER_LABEL, BACKUP_BEFORE_LABEL, BACKUP_PAUSE_LABEL};
 use swarm_proto::level;
-use swarm_proto::v1::{BackupConsistency, ClusterVolume, Node, NodeState, Service, VolumeScope};
+use swarm_proto::v1::{BackupConsistency, ClusterVolume, Node, Service, VolumeScope};
 
 /// With the value "false" on a volume or a service, excludes the volume unless it is named.
 const INCLUDE_LABEL: &str = "swarm.backup";
@@ -24,18 +24,6 @@ pub fn consistency(labels: &Labels) -> Option<BackupConsistency> {
         no_pause: is_false(labels, BACKUP_PAUSE_LABEL),
     };
     (asked != BackupConsistency::default()).then_some(asked)
-}
-
-/// Returns a service's own labels, as opposed to those of its containers.
-#[must_use]
-pub fn labels_of(service: &Service) -> Option<&Labels> {
-    Some(&service.spec.as_ref()?.annotations.as_ref()?.labels)
-}
-
-/// Whether the node is connected to a manager.
-#[must_use]
-pub fn is_ready(node: &Node) -> bool {
-    (node.status.as_ref()).is_some_and(|status| status.state() == NodeState::Ready)
 }
 
 /// Returns why the volume's data cannot be read at present. `node` is its node, if still a member.
@@ -118,7 +106,8 @@ pub fn select<'a>(
 #[cfg(test)]
 mod tests {
     use swarm_proto::v1::{
-        Annotations, NodeDescription, NodeStatus, ServiceSpec, VolumeBinding, VolumeDetails,
+        Annotations, NodeDescription, NodeState, NodeStatus, ServiceSpec, VolumeBinding,
+        VolumeDetails,
     };
 
     use super::*;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use swarm_backup::selection::{consistency, labels_of};
+use swarm_backup::selection::consistency;
 use swarm_node_client::{Nodes, channel, needing};
 use swarm_proto::v1::BackupConsistency;
 use swarm_proto::v1::volume_backups_client::VolumeBackupsClient;
@@ -26,7 +26,7 @@ pub fn explained(status: Status) -> Status {
 /// Returns what the current labels ask for, for each service with a task on the node.
 pub fn service_labels(state: &State, node_id: &str) -> BTreeMap<String, BackupConsistency> {
     let asked = state.tasks_on_node(node_id).filter_map(|task| {
-        let labels = labels_of(state.service(&task.service_id)?)?;
+        let labels = state.service(&task.service_id)?.labels();
         let asked = consistency(labels).unwrap_or_default();
         Some((task.service_id.clone(), asked))
     });

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use swarm_proto::backoff::Backoff;
 use tokio::time::Instant;
 
 use crate::timing::BACKUP_RETRY;
@@ -29,6 +30,8 @@ struct Entry {
     wait: Duration,
     /// Why the last attempt failed, if it did.
     failure: Option<String>,
+    /// Grows with each failure, because each attempt pauses containers.
+    backoff: Backoff,
 }
 
 impl Entry {
@@ -52,17 +55,14 @@ impl Agenda {
     pub fn update(&mut self, volumes: Vec<(String, String)>, obstacles: Vec<String>, now: Instant) {
         let mut known = std::mem::take(&mut self.volumes);
         for (id, subject) in volumes {
-            let (since, wait, failure) = match known.remove(&id) {
-                Some(entry) => (entry.since, entry.wait, entry.failure),
-                None => (now, Duration::ZERO, None),
-            };
-            let entry = Entry {
-                subject,
-                since,
-                wait,
-                failure,
-            };
-            self.volumes.insert(id, entry);
+            let entry = known.remove(&id).unwrap_or(Entry {
+                subject: String::new(),
+                since: now,
+                wait: Duration::ZERO,
+                failure: None,
+                backoff: Backoff::new(BACKUP_RETRY, self.every),
+            });
+            self.volumes.insert(id, Entry { subject, ..entry });
         }
         self.obstacles = obstacles;
     }
@@ -92,12 +92,12 @@ impl Agenda {
             return;
         };
         entry.since = now;
-        entry.wait = match (&result, &entry.failure) {
-            (Ok(wait), _) => *wait,
-            (Err(_), None) => BACKUP_RETRY.min(self.every),
-            // The delay grows, because each attempt pauses containers.
-            (Err(_), Some(_)) => entry.wait.saturating_mul(2).min(self.every),
-        };
+        if result.is_ok() {
+            entry.backoff.reset();
+        }
+        entry.wait = result
+            .clone()
+            .unwrap_or_else(|_| entry.backoff.next_delay());
         entry.failure = result.err();
     }
 
