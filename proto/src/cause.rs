@@ -32,7 +32,9 @@ pub fn of_status(status: &tonic::Status) -> Cause {
 /// Whether a node's request has failed because the peer's release lacks the method.
 #[must_use]
 pub fn is_unknown_method(status: &tonic::Status) -> bool {
-    status.code() == tonic::Code::Unimplemented || legacy::is_unknown_method(status)
+    status.code() == tonic::Code::Unimplemented
+        || of_status(status) == Cause::UnknownEndpoint
+        || legacy::is_unknown_method(status)
 }
 
 impl Diagnosis {

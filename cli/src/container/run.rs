@@ -237,7 +237,11 @@ impl Attachment<'_> {
 
 /// Maps a start failure to the exit status that a shell would use.
 fn not_started(failure: Failure) -> Failure {
-    let code = failure.cause().exit_code().unwrap_or(EXIT_DAEMON_ERROR);
+    let code = match failure.cause() {
+        // Docker's CLI and its engine disagree about this one.
+        Cause::PathNotDirectory => EXIT_DAEMON_ERROR,
+        cause => cause.exit_code().unwrap_or(EXIT_DAEMON_ERROR),
+    };
     with_code(failure, code)
 }
 
@@ -312,6 +316,7 @@ mod tests {
     #[test]
     fn start_failures_use_shell_exit_statuses() {
         let code = |text: &str| not_started(tonic::Status::unknown(text).into()).code();
+        assert_eq!(code("error mounting /a: not a directory"), 125);
         assert_eq!(
             code("exec: \"x\": executable file not found in $PATH: unknown"),
             127

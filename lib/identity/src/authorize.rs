@@ -9,7 +9,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use swarm_proto::v1::NodeRole;
+use swarm_proto::metadata::with_cause;
+use swarm_proto::v1::{Cause, NodeRole};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 use tower::{Layer, Service};
@@ -370,6 +371,8 @@ pub enum AuthError {
     Unauthenticated(String),
     /// The caller is authenticated but not authorized.
     Denied(String),
+    /// This release has no such method.
+    Unknown(String),
     /// The caller's node was permanently removed from the cluster.
     Removed(String),
 }
@@ -395,9 +398,10 @@ pub fn is_removed(status: &Status) -> bool {
 impl fmt::Display for AuthError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unauthenticated(text) | Self::Denied(text) | Self::Removed(text) => {
-                f.write_str(text)
-            }
+            Self::Unauthenticated(text)
+            | Self::Denied(text)
+            | Self::Unknown(text)
+            | Self::Removed(text) => f.write_str(text),
         }
     }
 }
@@ -407,6 +411,9 @@ impl From<AuthError> for Status {
         match error {
             AuthError::Unauthenticated(text) => Self::unauthenticated(text),
             AuthError::Denied(text) => Self::permission_denied(text),
+            AuthError::Unknown(text) => {
+                with_cause(Self::permission_denied(text), Cause::UnknownEndpoint)
+            }
             AuthError::Removed(text) => removed(text),
         }
     }
@@ -426,7 +433,7 @@ pub fn authorize(path: &str, caller: &Caller) -> Result<(), AuthError> {
         let text = format!("{caller} is not allowed to call {path}");
         return Err(match caller {
             Caller::Anonymous => AuthError::Unauthenticated(text),
-            Caller::Peer(_) | Caller::Local => AuthError::Denied(text),
+            Caller::Peer(_) | Caller::Local => AuthError::Unknown(text),
         });
     };
     let manager = |peer: &PeerIdentity| peer.role == NodeRole::Manager;

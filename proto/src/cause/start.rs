@@ -25,6 +25,7 @@ pub fn of_start_error(message: &str) -> Cause {
     match parts.any(|step| step == "exec") {
         true if is_any(MISSING) => Cause::CommandNotFound,
         true if is_any(UNUSABLE) => Cause::CommandNotExecutable,
+        false if error.starts_with("not a directory") => Cause::PathNotDirectory,
         false if is_any(MISSING) => Cause::PathNotFound,
         false if is_any(UNUSABLE) => Cause::PathUnusable,
         _ => Cause::Other,
@@ -36,7 +37,7 @@ impl Cause {
     #[must_use]
     pub fn exit_code(self) -> Option<u8> {
         match self {
-            Self::CommandNotFound | Self::PathNotFound => Some(127),
+            Self::CommandNotFound | Self::PathNotFound | Self::PathNotDirectory => Some(127),
             Self::CommandNotExecutable | Self::PathUnusable => Some(126),
             _ => None,
         }

@@ -147,3 +147,10 @@ fn a_demoted_manager_keeps_only_worker_methods_and_raft_join() {
         assert_eq!(admitted, expected, "{path}");
     }
 }
+
+#[test]
+fn a_newer_node_learns_from_the_cause_that_a_method_is_unknown() {
+    let refused = authorize("/swarm.v1.Future/Call", &Caller::Local).unwrap_err();
+    let cause = swarm_proto::cause::of_status(&refused.into());
+    assert_eq!(cause, Cause::UnknownEndpoint);
+}
