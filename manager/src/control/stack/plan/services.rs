@@ -55,7 +55,9 @@ impl Planner<'_> {
         let old_spec = old.spec.clone().unwrap_or_default();
         self.check_owner(kind, name, old_spec.annotations.as_ref())?;
         // A stack file cannot state these fields, which an import or a Docker client has left.
-        if spec.docker_extra.is_empty() {
+        // They also tell the CLI to keep an import's pull policy, so a file's own policy ends them.
+        let pull_policy = |spec: &ServiceSpec| spec.container().map(|it| it.pull_policy);
+        if spec.docker_extra.is_empty() && pull_policy(&spec) == pull_policy(&old_spec) {
             spec.docker_extra.clone_from(&old_spec.docker_extra);
         }
         // Keep the replica count that the autoscaler chose.
