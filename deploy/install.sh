@@ -7,11 +7,12 @@ usage() {
     cat <<'USAGE'
 Installs swarm from a release directory, after verifying its checksum.
 
-  install.sh [--prefix DIRECTORY | --package] [URL | PATH]     default: the directory of this script
+  install.sh [--prefix DIRECTORY | --package] [--no-restart] [URL | PATH]     default: the directory of this script
   curl -fsSL URL/install.sh | sh -s -- URL
 
   --prefix DIRECTORY   unpack the static archive there (default: /usr/local)
   --package            install the Debian package (default if it is already installed)
+  --no-restart         leave a running swarmd alone, as after `swarm upgrade` (archive only)
   --stdin              unpack an archive that the caller has verified, from standard input
 
 Restarts swarmd if systemd runs it, but does not start it. Containers keep running.
@@ -26,11 +27,12 @@ fail() {
 has() { command -v "$1" >/dev/null; }
 
 parse_arguments() {
-    method='' prefix=/usr/local release=''
+    method='' prefix=/usr/local release='' restart=yes
     while [ $# -gt 0 ]; do
         case $1 in
         -h | --help) usage && exit ;;
         --package | --stdin) set_method "${1#--}" ;;
+        --no-restart) restart='' ;;
         --prefix=*) set_method archive && prefix=${1#*=} ;;
         --prefix)
             set_method archive
@@ -72,7 +74,9 @@ fetch() {
         if has curl; then
             curl -fsSL --globoff --proto-redir "=https,${release%%:*}" --connect-timeout 30 --speed-time 60 -o "$downloads/$1" "$from"
         elif has wget; then
-            wget -q -T 60 -O "$downloads/$1" "$from"
+            # wget would follow a redirect from HTTPS to HTTP.
+            case $release in https:*) option=--max-redirect=0 ;; *) option=-q ;; esac
+            wget -q "$option" -T 60 -O "$downloads/$1" "$from"
         else
             fail "cannot download $from: install curl or wget"
         fi
@@ -131,13 +135,14 @@ install_archive() {
     # The units name this prefix.
     if [ "$prefix" = /usr/local ] && [ -d /run/systemd/system ] && [ "$(id -u)" -eq 0 ]; then
         systemctl daemon-reload
-        [ -z "$is_daemon_new" ] || systemctl try-restart swarmd
+        [ -z "$is_daemon_new" ] || [ -z "$restart" ] || systemctl try-restart swarmd
     fi
     echo "Installed $("$prefix/bin/swarm" --version) in $prefix."
     case :$PATH: in *":$prefix/bin:"*) ;; *) echo "Add $prefix/bin to your PATH." ;; esac
 }
 
 install_package() {
+    [ -n "$restart" ] || fail "the package always restarts swarmd: omit --no-restart, and upgrade one node at a time"
     has apt-get || fail "the package needs Debian or Ubuntu: omit --package"
     [ "$(id -u)" -eq 0 ] || fail "installing the package needs root: run as root, or pass --prefix ~/.local"
     [ ! -e /usr/local/bin/swarmd ] || fail "/usr/local/bin/swarmd would hide the package's programs: pass --prefix /usr/local to replace it"

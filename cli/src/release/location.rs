@@ -85,14 +85,14 @@ async fn download(url: &str, limit: u64) -> io::Result<Vec<u8>> {
 
 /// Starts the first downloader that is installed. A transfer times out if it stalls for a minute.
 fn start_download(url: &str) -> io::Result<Child> {
-    let redirects = if url.starts_with("https:") {
-        "=https"
-    } else {
-        "=https,http"
+    // HTTPS must not be redirected to HTTP, and wget cannot limit the protocols.
+    let (redirects, wget) = match url.starts_with("https:") {
+        true => ("=https", "-q -T 60 -O - --max-redirect=0"),
+        false => ("=https,http", "-q -T 60 -O -"),
     };
     let curl =
         format!("-fsSL --globoff --proto-redir {redirects} --connect-timeout 30 --speed-time 60");
-    for (program, options) in [("curl", curl.as_str()), ("wget", "-q -T 60 -O -")] {
+    for (program, options) in [("curl", curl.as_str()), ("wget", wget)] {
         let mut command = Command::new(program);
         command.args(options.split(' ')).arg(url).kill_on_drop(true);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
