@@ -20,7 +20,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::fs::statvfs;
 
 use crate::guard::is_full;
 
@@ -119,7 +119,15 @@ pub fn is_running_out() -> bool {
     })
 }
 
+/// Only nodes have spare space, but the command-line client uses this crate on other systems too.
+#[cfg(not(target_os = "linux"))]
+fn allocate(_: impl AsFd, _: Range<u64>) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+#[cfg(target_os = "linux")]
 fn allocate(file: impl AsFd, Range { start, end }: Range<u64>) -> io::Result<()> {
+    use rustix::fs::{FallocateFlags, fallocate};
     Ok(fallocate(
         file,
         FallocateFlags::KEEP_SIZE,
