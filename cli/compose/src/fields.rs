@@ -350,13 +350,20 @@ impl<'a> Field<'a> {
     /// Reads pairs as labels, where a missing value is the empty string. Ignores a label whose key
     /// the managers would reject.
     pub fn labels(&self) -> BTreeMap<String, String> {
-        let label = |pair: Pair<'_>| {
-            let key = BTreeMap::from([(pair.name.clone(), String::new())]);
-            let check = || pair.field.check(validate::text::labels("the", &key));
-            self.context.tolerate(check)?;
-            Some((pair.name, pair.value.unwrap_or_default()))
-        };
-        self.pairs().into_iter().filter_map(label).collect()
+        let valid = self
+            .pairs()
+            .into_iter()
+            .filter(|pair| pair.field.is_label(&pair.name));
+        valid
+            .map(|pair| (pair.name, pair.value.unwrap_or_default()))
+            .collect()
+    }
+
+    /// Whether `name` is a valid label. Warns at this field if it is not.
+    pub fn is_label(&self, name: &str) -> bool {
+        let key = BTreeMap::from([(name.to_owned(), String::new())]);
+        let check = || self.check(validate::text::labels("the", &key));
+        self.context.tolerate(check).is_some()
     }
 }
 
