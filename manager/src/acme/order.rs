@@ -264,7 +264,8 @@ fn is_final(error: &Error) -> bool {
     match error {
         Error::Api(problem) => !matches!(
             failure::kind(problem),
-            "badNonce" | "serverInternal" | "rateLimited"
+            // A former leader may have just finalized an order that is no longer ready.
+            "orderNotReady" | "badNonce" | "serverInternal" | "rateLimited"
         ),
         other => matches!(other, Error::Str(_)),
     }
@@ -305,4 +306,19 @@ fn signing_request(host: &str, key_pem: &[u8]) -> Result<Vec<u8>, rcgen::Error> 
     params.distinguished_name = DistinguishedName::new();
     let key = KeyPair::from_pem(&String::from_utf8_lossy(key_pem))?;
     Ok(params.serialize_request(&key)?.der().to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_order_that_another_leader_has_finalized_is_kept() {
+        let is_dropped = |kind: &str| {
+            let json = format!(r#"{{"type": "urn:ietf:params:acme:error:{kind}"}}"#);
+            is_final(&Error::Api(serde_json::from_str(&json).unwrap()))
+        };
+        assert!(!is_dropped("orderNotReady"));
+        assert!(is_dropped("unauthorized"));
+    }
 }
