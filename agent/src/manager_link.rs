@@ -189,3 +189,6 @@ async fn with_timeout<T>(work: impl Future<Output = Result<T, Status>>) -> Resul
     let done = timeout(REQUEST_TIMEOUT, work).await;
     done.unwrap_or_else(|_| Err(Status::deadline_exceeded("no manager responded in time")))
 }
+
+#[cfg(test)]
+mod tests;
