@@ -254,9 +254,8 @@ fn kill_all(group: &str) -> io::Result<()> {
 
 /// Removes the cgroup and its descendants. Their processes must have exited.
 pub(super) fn remove(group: &str) -> Result<(), RuntimeError> {
-    let failed = |dir: &Path, err: io::Error| RuntimeError::Failed {
-        step: "remove cgroup",
-        reason: format!("{}: {err}", dir.display()),
+    let failed = |dir: &Path, err: io::Error| {
+        RuntimeError::failed("remove cgroup", format!("{}: {err}", dir.display()))
     };
     let all = directories(group).map_err(|err| failed(Path::new(group), err))?;
     for dir in all {

@@ -56,6 +56,11 @@ pub enum RuntimeError {
 }
 
 impl RuntimeError {
+    pub(crate) fn failed(step: &'static str, reason: impl std::fmt::Display) -> Self {
+        let reason = reason.to_string();
+        Self::Failed { step, reason }
+    }
+
     /// Returns the typed cause.
     #[must_use]
     pub fn cause(&self) -> Cause {
@@ -91,10 +96,7 @@ impl From<ImageError> for RuntimeError {
             },
             ImageError::Invalid(reason) => Self::InvalidConfig(reason),
             ImageError::Conflict(reason) => Self::Conflict(reason),
-            ImageError::NoSpace(reason) => Self::Failed {
-                step: "cannot store the image",
-                reason,
-            },
+            ImageError::NoSpace(reason) => Self::failed("cannot store the image", reason),
             ImageError::Failed { step, reason } => Self::Failed { step, reason },
         }
     }
@@ -119,10 +121,7 @@ impl From<RuntimeError> for tonic::Status {
 
 /// Returns a function that reports an I/O error as a failure of `step`.
 pub(crate) fn failed(step: &'static str) -> impl Fn(io::Error) -> RuntimeError {
-    move |err| RuntimeError::Failed {
-        step,
-        reason: err.to_string(),
-    }
+    move |err| RuntimeError::failed(step, err)
 }
 
 /// Reports a failure to create a container.

@@ -35,10 +35,7 @@ const PIECE_MIN: usize = 8 << 10;
 const DRAIN_MAX: usize = 1 << 20;
 
 fn failed(reason: impl std::fmt::Display) -> RuntimeError {
-    RuntimeError::Failed {
-        step: "exec",
-        reason: reason.to_string(),
-    }
+    RuntimeError::failed("exec", reason)
 }
 
 /// Starts a process in the container. Fails only if the request is invalid or the exec shim cannot

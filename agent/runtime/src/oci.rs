@@ -157,9 +157,8 @@ pub struct OciRuntime {
 impl OciRuntime {
     /// Opens the directories, creating them if necessary, and adopts the containers in them.
     pub fn new(config: RuntimeConfig) -> Result<Self, RuntimeError> {
-        let failed = |path: &Path, err: &dyn std::fmt::Display| RuntimeError::Failed {
-            step: "open runtime",
-            reason: format!("{}: {err}", path.display()),
+        let failed = |path: &Path, err: &dyn std::fmt::Display| {
+            RuntimeError::failed("open runtime", format!("{}: {err}", path.display()))
         };
         for path in [&config.root, &config.run] {
             if !path.is_absolute() {
@@ -392,25 +391,23 @@ impl Runtime for OciRuntime {
         // forwarding loop stops when it finds an exit status.
         self.send_log(owner, &dir);
         match started? {
-            Some(pid) => pid.parse().map_err(|_| RuntimeError::Failed {
-                step: "start container",
-                reason: format!("the shim returned the invalid PID {pid:?}"),
+            Some(pid) => pid.parse().map_err(|_| {
+                RuntimeError::failed(
+                    "start container",
+                    format!("the shim returned the invalid PID {pid:?}"),
+                )
             }),
             // The container started, but exited so quickly that its shim is already gone.
             None if self.run_dir(owner).join(names::STARTED).exists() => {
-                let bytes = fs::read_to_string(self.run_dir(owner).join(names::INIT_PID));
-                Ok(bytes
-                    .ok()
-                    .and_then(|pid| pid.trim().parse().ok())
-                    .unwrap_or(0))
+                Ok(engine_pid(&self.run_dir(owner)).unwrap_or(0))
             }
-            None => Err(RuntimeError::Failed {
-                step: "start container",
-                reason: format!(
+            None => Err(RuntimeError::failed(
+                "start container",
+                format!(
                     "the container's shim has exited (container directory: {})",
                     dir.display()
                 ),
-            }),
+            )),
         }
     }
 
@@ -513,10 +510,7 @@ impl Runtime for OciRuntime {
     async fn exec(&self, owner: &Owner, config: ExecConfig) -> Result<ExecSession, RuntimeError> {
         let dir = self.existing(owner)?;
         if !matches!(self.state(owner, &dir), ContainerState::Running { .. }) {
-            return Err(RuntimeError::Failed {
-                step: "exec",
-                reason: "the container is not running".to_owned(),
-            });
+            return Err(RuntimeError::failed("exec", "the container is not running"));
         }
         exec::start(&self.shims, &dir, self.cgroup(owner), config).await
     }

@@ -53,10 +53,7 @@ pub(crate) struct Follower {
 }
 
 fn failed(err: impl std::fmt::Display) -> RuntimeError {
-    RuntimeError::Failed {
-        step: "read log",
-        reason: err.to_string(),
-    }
+    RuntimeError::failed("read log", err)
 }
 
 /// Watches the log directory and the container directory.

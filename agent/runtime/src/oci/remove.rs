@@ -25,10 +25,7 @@ impl OciRuntime {
         let group = self.cgroup(owner);
         let kill = group.clone();
         blocking("kill container", move || cgroup::kill(&kill)).await?;
-        let failed = |err: io::Error| RuntimeError::Failed {
-            step: "wait for container",
-            reason: err.to_string(),
-        };
+        let failed = |err: io::Error| RuntimeError::failed("wait for container", err);
         let shim = self.process(owner, names::SHIM);
         // If the container was never completely created, the shim and its children do not exit by
         // themselves.
@@ -37,24 +34,18 @@ impl OciRuntime {
         {
             kill_family(shim, all_pids).map_err(failed)?;
         }
-        let gone = async {
+        let all_gone = move || async move {
             for process in self.init(owner).into_iter().chain(shim) {
                 wait_for_process(process).await?;
             }
             io::Result::Ok(())
         };
-        if let Ok(result) = tokio::time::timeout(SHIM_TIMEOUT, gone).await {
+        if let Ok(result) = tokio::time::timeout(SHIM_TIMEOUT, all_gone()).await {
             result.map_err(failed)?;
         } else if let Some(shim) = shim {
             // The wait timed out. Kill the shim, which may be suspended and thus unable to exit.
             shim.kill().map_err(failed)?;
-            let gone = async {
-                for process in self.init(owner).into_iter().chain([shim]) {
-                    wait_for_process(process).await?;
-                }
-                io::Result::Ok(())
-            };
-            let gone = tokio::time::timeout(SHIM_TIMEOUT, gone).await;
+            let gone = tokio::time::timeout(SHIM_TIMEOUT, all_gone()).await;
             gone.unwrap_or_else(|_| Err(unkillable_error()))
                 .map_err(failed)?;
         } else {
@@ -77,10 +68,10 @@ impl OciRuntime {
                 // and its state is deleted below.
                 Err(err) if err.kind() == io::ErrorKind::NotFound => {}
                 Err(err) => {
-                    return Err(RuntimeError::Failed {
-                        step: "delete container",
-                        reason: format!("{}: {err}", program.display()),
-                    });
+                    return Err(RuntimeError::failed(
+                        "delete container",
+                        format!("{}: {err}", program.display()),
+                    ));
                 }
             }
         }
@@ -111,10 +102,7 @@ impl OciRuntime {
             return Ok(());
         }
         self.end(owner).await?;
-        let failed = |err: io::Error| RuntimeError::Failed {
-            step: "remove container files",
-            reason: err.to_string(),
-        };
+        let failed = |err: io::Error| RuntimeError::failed("remove container files", err);
         let doomed = self.images.store().temporary();
         let (store, target) = (self.images.store().clone(), doomed.clone());
         blocking("remove container files", move || {

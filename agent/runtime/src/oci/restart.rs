@@ -63,7 +63,7 @@ impl OciRuntime {
         }
         let known = record::load(&dir);
         let known =
-            known.map_err(|reason| failed("prepare container start")(io::Error::other(reason)))?;
+            known.map_err(|reason| RuntimeError::failed("prepare container start", reason))?;
         // Kill any leftover shim before the container. Otherwise the shim would record that kill
         // and overwrite the exit status of the container's last run.
         if let Some(shim) = self.process(owner, names::SHIM) {

@@ -40,10 +40,7 @@ impl OciRuntime {
         owner: &Owner,
         line: &str,
     ) -> Result<Option<String>, RuntimeError> {
-        let failed = |reason: String| RuntimeError::Failed {
-            step: "send command to shim",
-            reason,
-        };
+        let failed = |reason: String| RuntimeError::failed("send command to shim", reason);
         let Ok(mut stream) = self.connect(owner).await else {
             return Ok(None);
         };
@@ -92,10 +89,7 @@ impl OciRuntime {
             Some(handle) => handle.signal(signal),
             None => Ok(()),
         });
-        sent.map_err(|err| RuntimeError::Failed {
-            step: "signal container",
-            reason: err.to_string(),
-        })
+        sent.map_err(|err| RuntimeError::failed("signal container", err))
     }
 
     /// Waits until the container's init process is ready to handle `signal`, because a starting
@@ -127,10 +121,7 @@ impl OciRuntime {
 
     /// Waits until the container has exited and its exit status is recorded.
     pub(super) async fn ended(&self, owner: &Owner, dir: &Path) -> Result<Exit, RuntimeError> {
-        let failed = |err: io::Error| RuntimeError::Failed {
-            step: "wait for container",
-            reason: err.to_string(),
-        };
+        let failed = |err: io::Error| RuntimeError::failed("wait for container", err);
         if let Some(exit) = read_exit(dir) {
             return Ok(exit);
         }

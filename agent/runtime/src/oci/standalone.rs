@@ -103,7 +103,7 @@ impl OciRuntime {
             return Ok((View::Running(init.pid), None));
         }
         let config = record::load(&dir)
-            .map_err(|reason| failed("access container files")(io::Error::other(reason)))?;
+            .map_err(|reason| RuntimeError::failed("access container files", reason))?;
         Ok((View::Stopped(Box::new(config), dir), Some(guard)))
     }
 }
@@ -350,7 +350,7 @@ impl StandaloneRuntime for OciRuntime {
     ) -> Result<(), RuntimeError> {
         let dir = self.existing(owner)?;
         let config = record::load(&dir);
-        let config = config.map_err(|err| failed("copy into container")(io::Error::other(err)))?;
+        let config = config.map_err(|err| RuntimeError::failed("copy into container", err))?;
         let path_in = format!("{}/", path.trim_end_matches('/'));
         let in_mount = (config.mounts.iter())
             .any(|mount| path_in.starts_with(&format!("{}/", mount.trim_end_matches('/'))));
@@ -393,7 +393,7 @@ impl StandaloneRuntime for OciRuntime {
                         err @ (LayerError::Refused { .. } | LayerError::Damaged { .. }) => {
                             RuntimeError::InvalidConfig(err.to_string())
                         }
-                        err => failed("copy into container")(io::Error::other(err)),
+                        err => RuntimeError::failed("copy into container", err),
                     },
                 ),
             )

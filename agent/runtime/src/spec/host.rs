@@ -32,10 +32,7 @@ pub(crate) struct HostFacts {
 
 impl HostFacts {
     pub fn read() -> Result<Self, RuntimeError> {
-        let failed = |reason: String| RuntimeError::Failed {
-            step: "open runtime",
-            reason,
-        };
+        let failed = |reason: String| RuntimeError::failed("open runtime", reason);
         let capabilities = capabilities().map_err(failed)?;
         Ok(Self {
             open_files: open_files()
