@@ -142,6 +142,6 @@ impl Tunnel {
             }
             made => made?,
         }
-        Ok(netns.route.link(LINK)?.ok_or(io::ErrorKind::NotFound)?)
+        netns.route.existing_link(LINK)
     }
 }

@@ -185,10 +185,10 @@ impl Bridge {
                 plan.mtu,
             )?;
         }
-        let near = host.route.link(&port)?.ok_or(io::ErrorKind::NotFound)?;
+        let near = host.route.existing_link(&port)?;
         let (isolated, hairpin) = port_settings(host, plan.icc_disabled)?;
         host.route.set_port(near.index, isolated, hairpin)?;
-        let far = sandbox.route.link(name)?.ok_or(io::ErrorKind::NotFound)?;
+        let far = sandbox.route.existing_link(name)?;
         let with_prefix = IpNet::new(lease.addr.into(), plan.addr.prefix_len())
             .map_err(|_| io::ErrorKind::InvalidInput)?;
         sandbox.route.add_address(far.index, with_prefix)?;
@@ -219,10 +219,7 @@ pub fn create_bridge(host: &Host, plan: &BridgePlan) -> io::Result<u32> {
     host.route
         .add_bridge_to(group, &plan.link, plan.mtu, Some(mac))?;
     let set_up = || -> io::Result<u32> {
-        let link = host
-            .route
-            .link(&plan.link)?
-            .ok_or(io::ErrorKind::NotFound)?;
+        let link = host.route.existing_link(&plan.link)?;
         // A kernel without IPv6 has no such setting.
         let _ = host.run(|| netns::sysctl(&format!("ipv6/conf/{}/disable_ipv6", plan.link), "1"));
         host.route.add_address(link.index, IpNet::V4(plan.addr))?;

@@ -308,11 +308,7 @@ pub fn set_default_route(
     source: Option<IpAddr>,
 ) -> io::Result<()> {
     sandbox.allow_ipv6(&[link])?;
-    let link = sandbox
-        .route
-        .link(link)?
-        .ok_or(io::ErrorKind::NotFound)?
-        .index;
+    let link = sandbox.route.existing_link(link)?.index;
     sandbox.route.add_address(link, embed(GATEWAY_IPV6, own))?;
     let gateway = Some(embed(GATEWAY_IPV6, host).addr());
     sandbox.route.write_route(

@@ -206,7 +206,7 @@ impl GatewayState {
         bridge: &NetworkId,
     ) -> Result<(), NetworkError> {
         let route = || -> io::Result<()> {
-            let link = sandbox.route.link(name)?.ok_or(io::ErrorKind::NotFound)?;
+            let link = sandbox.route.existing_link(name)?;
             let gateway = self.host_addr(bridge);
             sandbox.route.set_route(link.index, FAMILY.all(), gateway)
         };

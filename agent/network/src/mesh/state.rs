@@ -288,7 +288,7 @@ impl MeshState {
                     .route
                     .add_vxlan(PROBES, vxlan, underlay.max_payload(), netns.fd())?;
             }
-            let link = route.link(PROBES)?.ok_or(io::ErrorKind::NotFound)?.index;
+            let link = route.existing_link(PROBES)?.index;
             if !is_right {
                 route.set_mac(link, own)?;
                 route.add_address(link, IpAddr::V4(underlay.mesh).into())?;

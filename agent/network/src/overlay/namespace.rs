@@ -228,11 +228,7 @@ impl Overlay {
                     _ => error,
                 })?;
             // Look up the index in the overlay's namespace, where it may differ from the host's.
-            let link = self
-                .netns
-                .route
-                .link(&name)?
-                .ok_or(io::ErrorKind::NotFound)?;
+            let link = self.netns.route.existing_link(&name)?;
             if config.ipv6 {
                 // IPv6 neighbour entries require IPv6 on the device.
                 self.netns.allow_ipv6(&[&name])?;
@@ -325,16 +321,12 @@ impl Overlay {
                 self.mtu,
             )?;
         }
-        let near = self
-            .netns
-            .route
-            .link(&port)?
-            .ok_or(io::ErrorKind::NotFound)?;
+        let near = self.netns.route.existing_link(&port)?;
         self.netns.route.stop_learning(near.index)?;
         self.netns.route.set_bridge_fdb(near.index, mac)?;
         self.fast_path.set(mac, near.index, true);
         self.attach_programs(self.anti_spoofing)?;
-        Ok(route.link(name)?.ok_or(io::ErrorKind::NotFound)?)
+        route.existing_link(name)
     }
 
     /// Registers sandboxes that a previous process attached.

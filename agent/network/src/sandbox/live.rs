@@ -154,7 +154,7 @@ impl LiveSandbox {
         }
         let name = self.overlay_link(network)?;
         let route = &self.netns.route;
-        let link = route.link(&name)?.ok_or(io::ErrorKind::NotFound)?.index;
+        let link = route.existing_link(&name)?.index;
         if old.is_some_and(|old| old.mtu != wanted.mtu || !old.written)
             && view.network.kind() != Driver::Macvlan
         {

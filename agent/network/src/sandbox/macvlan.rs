@@ -45,7 +45,7 @@ pub fn plug(
             network.name()
         ))
     })?;
-    let plug = || {
+    let plug = || -> io::Result<Link> {
         if sandbox.route.link(name)?.is_none() {
             let end = VethEnd {
                 name,
@@ -69,16 +69,10 @@ pub fn plug(
                     network.mtu
                 },
             )?;
-            sandbox.route.rename(
-                sandbox
-                    .route
-                    .link(temporary.name)?
-                    .ok_or(io::ErrorKind::NotFound)?
-                    .index,
-                name,
-            )?;
+            let link = sandbox.route.existing_link(temporary.name)?;
+            sandbox.route.rename(link.index, name)?;
         }
-        io::Result::Ok(sandbox.route.link(name)?.ok_or(io::ErrorKind::NotFound)?)
+        sandbox.route.existing_link(name)
     };
     plug().map_err(failed_to(format!(
         "create a macvlan interface on {}",

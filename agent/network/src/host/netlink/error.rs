@@ -22,24 +22,12 @@ pub fn kernel_error(code: i32, extended_ack: &[u8]) -> io::Error {
 }
 
 /// An errno with the kernel's extended ACK message.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{} ({text})", io::Error::from_raw_os_error(self.code))]
 struct ExtAckError {
     code: i32,
     text: String,
 }
-
-impl std::fmt::Display for ExtAckError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "{} ({})",
-            io::Error::from_raw_os_error(self.code),
-            self.text
-        )
-    }
-}
-
-impl std::error::Error for ExtAckError {}
 
 /// Returns the errno of an error, including one that carries an extended ACK message.
 #[must_use]

@@ -72,6 +72,11 @@ impl Route {
         }
     }
 
+    /// Like [`Self::link`], but a missing link is an error.
+    pub fn existing_link(&self, name: &str) -> io::Result<Link> {
+        Ok(self.link(name)?.ok_or(io::ErrorKind::NotFound)?)
+    }
+
     /// Makes an interface a port of a bridge, and brings it up.
     pub fn enslave(&self, index: u32, master: u32) -> io::Result<()> {
         self.change_link(LinkUnspec::new_with_index(index).controller(master).up())
