@@ -24,15 +24,9 @@ pub(crate) async fn collect_garbage(
         // The first pass collects what a previous run left behind.
         let mut next = Some(GARBAGE_RETRY);
         loop {
-            let due = async {
-                match next {
-                    Some(wait) => tokio::time::sleep(wait).await,
-                    None => std::future::pending().await,
-                }
-            };
             tokio::select! {
                 () = wanted.notified() => {}
-                () = due => {}
+                () = tokio::time::sleep(next.unwrap_or_default()), if next.is_some() => {}
             }
             let logs = drop_forgotten_logs(&deps).await;
             let guard = loop {
@@ -63,10 +57,7 @@ pub(crate) async fn collect_garbage(
             drop(guard);
         }
     };
-    tokio::select! {
-        () = cancel.cancelled() => {}
-        () = collect => {}
-    }
+    cancel.run_until_cancelled(collect).await;
 }
 
 /// Deletes the retained logs of tasks that are no longer in the cluster state.

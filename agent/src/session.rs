@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use swarm_identity::identity::trust::Distrust;
 use swarm_proto::SessionId;
 use swarm_proto::defaults::{HEARTBEAT, MESSAGE_MAX};
@@ -405,7 +405,7 @@ impl Live {
                     }
                 }
                 next = self.inbox.next(), if self.applying.is_none() => self.take(next, at)?,
-                result = taken(&mut self.applying) => {
+                Some(result) = OptionFuture::from(self.applying.as_mut()) => {
                     self.applying = None;
                     match result {
                         Ok(Ok(())) => self.applied = true,
@@ -415,7 +415,7 @@ impl Live {
                     }
                     self.acknowledge(at);
                 }
-                other = found(&mut self.leader_search) => {
+                Some(other) = OptionFuture::from(self.leader_search.as_mut()) => {
                     return Err(SessionError::Leaderless { addr: self.addr.clone(), other });
                 }
                 Some(_) = self.opening.join_next() => {}
@@ -571,22 +571,6 @@ async fn has_room(outbox: &mpsc::Sender<AgentMessage>) {
     if outbox.reserve().await.is_err() {
         // The outbox is closed. Never resolve, because reading the stream will report the error.
         std::future::pending::<()>().await;
-    }
-}
-
-async fn taken(
-    applying: &mut Option<oneshot::Receiver<Result<(), ApplyError>>>,
-) -> Result<Result<(), ApplyError>, oneshot::error::RecvError> {
-    match applying {
-        Some(result) => result.await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn found(search: &mut Option<BoxFuture<'static, String>>) -> String {
-    match search {
-        Some(search) => search.await,
-        None => std::future::pending().await,
     }
 }
 

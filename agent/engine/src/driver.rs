@@ -288,10 +288,7 @@ impl Driver {
                 let (snapshot, events) = (self.snapshot.subscribe(), self.probes.0.clone());
                 self.step(async move {
                     let check = health::watch(&*shared.runtime, &owner, &container, snapshot, events);
-                    tokio::select! {
-                        () = alive.cancelled() => {}
-                        () = check => {}
-                    }
+                    alive.run_until_cancelled(check).await;
                     Done::Nothing
                 });
             }

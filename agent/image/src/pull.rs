@@ -344,11 +344,7 @@ fn verdict_of(error: &RegistryError) -> Verdict {
 /// Truncates an error message to 500 bytes, because it may be stored in a task's status.
 fn truncated(mut reason: String) -> String {
     if reason.len() > 500 {
-        let end = (0..=500)
-            .rev()
-            .find(|at| reason.is_char_boundary(*at))
-            .unwrap_or(0);
-        reason.truncate(end);
+        reason.truncate(reason.floor_char_boundary(500));
         reason.push('…');
     }
     reason

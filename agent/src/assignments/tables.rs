@@ -67,12 +67,6 @@ pub(crate) async fn run(
         }
         forget(dataplane.as_ref(), &goal, &programmed, &mut leaving).await;
         let complete = succeeded && leaving.is_empty();
-        let retry = async {
-            if complete {
-                std::future::pending::<()>().await;
-            }
-            tokio::time::sleep(RETRY).await;
-        };
         let settled = async {
             match settling.front() {
                 Some((_, at)) => sleep_until(*at).await,
@@ -82,7 +76,7 @@ pub(crate) async fn run(
         tokio::select! {
             () = cancel.cancelled() => return,
             changed = goal.changed() => if changed.is_err() { return },
-            () = retry => {}
+            () = tokio::time::sleep(RETRY), if !complete => {}
             () = settled => {}
         }
     }
