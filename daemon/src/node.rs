@@ -54,6 +54,15 @@ const NOT_A_MEMBER: &str = "This node is not part of a swarm";
 /// An exclusive lock on the node's membership.
 pub struct NodeGuard(OwnedRwLockWriteGuard<Option<Membership>>);
 
+impl NodeGuard {
+    /// Stops the node's agent and manager, if they are running.
+    async fn stop_member(&mut self) {
+        if let Some(member) = self.0.take() {
+            member.stop().await;
+        }
+    }
+}
+
 /// The node that this process runs, in or outside a swarm.
 pub struct Node {
     env: Environment,
@@ -215,9 +224,7 @@ impl Node {
 
     /// Like [`Self::restart`]. The agent tries the manager address `given` first.
     async fn restart_at(&self, mut guard: NodeGuard, given: Option<String>) -> Result<(), Status> {
-        if let Some(member) = guard.0.take() {
-            member.stop().await;
-        }
+        guard.stop_member().await;
         self.resume_at(guard, given).await.map_err(|error| {
             let _ = self.fatal.try_send(format!("{error:#}"));
             failed(error)
@@ -298,9 +305,7 @@ impl Node {
 
     /// Stops the node's components. Containers, connections and DNS keep working.
     pub async fn stop(&self) {
-        if let Some(member) = self.member.write().await.take() {
-            member.stop().await;
-        }
+        self.lock().await.stop_member().await;
     }
 
     /// Calls `f` on the membership. Returns `None` if the node is not in a swarm, or is joining

@@ -6,7 +6,7 @@ use swarm_proto::metadata::with_cause;
 use swarm_proto::v1::{Cause, NodeAddresses};
 use tonic::Status;
 
-use super::{Node, NodeGuard, failed};
+use super::{Node, failed};
 use crate::member::Membership;
 use crate::settings::{Nat, Settings};
 use crate::{address, address_flags};
@@ -166,8 +166,8 @@ impl Node {
         if new_location(&*self.member.read().await).is_none() {
             return Ok(());
         }
-        let NodeGuard(mut member) = self.lock().await;
-        let Some(now) = new_location(&member) else {
+        let mut guard = self.lock().await;
+        let Some(now) = new_location(&guard.0) else {
             return Ok(());
         };
         tracing::info!(
@@ -175,9 +175,7 @@ impl Node {
             data_path_addr = %now.settings.data_path_addr,
             "this machine's addresses have changed"
         );
-        if let Some(member) = member.take() {
-            member.stop().await;
-        }
-        self.resume(NodeGuard(member)).await
+        guard.stop_member().await;
+        self.resume(guard).await
     }
 }

@@ -107,9 +107,7 @@ impl Node {
         let new = initial_transaction(&params, system_clock()()).map_err(failed)?;
         let identity =
             Identity::on(new.material.clone(), Arc::clone(&self.env.net)).map_err(failed)?;
-        if let Some(member) = guard.0.take() {
-            member.stop().await;
-        }
+        guard.stop_member().await;
         let started = async {
             context
                 .inventories()

@@ -60,11 +60,9 @@ impl Node {
             return;
         }
         tracing::error!("{REPLACED}");
-        let NodeGuard(mut member) = self.lock().await;
+        let mut guard = self.lock().await;
         self.claim.send_replace(None);
-        if let Some(member) = member.take() {
-            member.stop().await;
-        }
+        guard.stop_member().await;
         self.slot.close(REPLACED);
     }
 }

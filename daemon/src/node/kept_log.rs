@@ -89,9 +89,7 @@ impl Node {
         self.check_data_dir(guard.0.as_ref())?;
         swarm_raft::found(&config, &state).await.map_err(failed)?;
 
-        if let Some(member) = guard.0.take() {
-            member.stop().await;
-        }
+        guard.stop_member().await;
         let switch = async {
             self.raft_dir.retire(Reason::Replaced).await?;
             self.keys.seal_with(UnlockKey::parse(&cluster.unlock_key))?;

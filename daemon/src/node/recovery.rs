@@ -142,9 +142,7 @@ impl Node {
             .settings
             .advertise_addr
             .to_string();
-        if let Some(member) = guard.0.take() {
-            member.stop().await;
-        }
+        guard.stop_member().await;
         let result = async {
             let before = source(context.clone()).await?;
             let founder = v1::Node {
