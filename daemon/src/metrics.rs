@@ -229,8 +229,7 @@ impl MetricsServer {
         let info = self.node.info();
         let role = match info.role() {
             _ if info.node_id.is_empty() => "none",
-            NodeRole::Manager => "manager",
-            NodeRole::Worker => "worker",
+            role => role.word(),
         };
         let labels = vec![
             ("node", info.hostname.clone()),

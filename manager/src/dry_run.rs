@@ -9,8 +9,8 @@ use swarm_proto::TaskId;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
-    ContainerStatus, NodeState, StoreAction, Task, TaskState, TaskStatus, TaskStatusUpdate,
-    Transaction, store_action,
+    ContainerStatus, StoreAction, Task, TaskState, TaskStatus, TaskStatusUpdate, Transaction,
+    store_action,
 };
 use swarm_store::State;
 
@@ -132,8 +132,7 @@ impl DryRun {
     pub fn step_agents(&mut self, next: SimulatedAgent<'_>) -> Result<bool, String> {
         let ready = |task: &Task| {
             let node = self.state.node(&task.node_id);
-            let status = node.and_then(|node| node.status.as_ref());
-            status.is_some_and(|status| status.state() == NodeState::Ready)
+            node.is_some_and(|node| node.is_ready())
         };
         let tasks = self.state.tasks();
         let steps = tasks.filter_map(|task| Some((task.id.clone(), next(task)?, ready(task))));

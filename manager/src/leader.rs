@@ -189,10 +189,8 @@ impl LoopContext {
     /// Proposes the groups, and settles a failure, after which the caller must read the state anew.
     /// Returns `None` if the loop must end.
     pub(crate) async fn submit(&self, groups: Vec<ActionGroup>) -> Option<Proposed> {
-        let proposed = tokio::select! {
-            () = self.cancel.cancelled() => return None,
-            proposed = self.propose_groups(groups) => proposed,
-        };
+        let proposing = self.propose_groups(groups);
+        let proposed = self.cancel.run_until_cancelled(proposing).await?;
         if let Some(error) = &proposed.failed
             && !self.settle(error).await
         {

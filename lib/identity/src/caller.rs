@@ -29,11 +29,7 @@ pub struct PeerIdentity {
 
 impl fmt::Display for PeerIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let role = match self.role {
-            NodeRole::Manager => "manager",
-            NodeRole::Worker => "worker",
-        };
-        write!(f, "{role} {}", self.node_id)
+        write!(f, "{} {}", self.role.word(), self.node_id)
     }
 }
 

@@ -298,9 +298,9 @@ fn on_network(
     tasks: &[&Arc<Task>],
 ) -> NetworkService {
     let endpoint = of.endpoint.as_ref();
-    let vip = endpoint
-        .into_iter()
-        .flat_map(|endpoint| &endpoint.virtual_ips)
+    let vip = of
+        .virtual_ips()
+        .iter()
         .find(|vip| vip.network_id == network_id)
         .map_or("", |vip| without_prefix(&vip.addr));
     let mut tasks: Vec<(u64, NetworkTask)> = tasks

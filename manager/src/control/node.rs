@@ -66,11 +66,7 @@ impl Control {
         }
         let mut actions = Vec::new();
         if old.desired_role() == NodeRole::Manager && spec.desired_role() == NodeRole::Worker {
-            let members = self
-                .consensus
-                .members_from_leader()
-                .await
-                .map_err(error::read)?;
+            let members = self.members().await?;
             may_demote(&state, &members, &id).map_err(Status::failed_precondition)?;
             // Two concurrent demotions could each pass the check and together remove the last
             // manager. Make each demotion rewrite the cluster object, so that the second fails with
@@ -126,14 +122,15 @@ impl Control {
         Ok(RemoveNodeResponse { id })
     }
 
+    async fn members(&self) -> Result<Vec<Member>, Status> {
+        let members = self.consensus.members_from_leader().await;
+        members.map_err(error::read)
+    }
+
     /// Returns a hash of which manager leads and which managers are reachable, so that clients can
     /// detect a change in either.
     pub(super) async fn members_mark(&self) -> Result<u64, Status> {
-        let members = self
-            .consensus
-            .members_from_leader()
-            .await
-            .map_err(error::read)?;
+        let members = self.members().await?;
         let leader = self.consensus.leadership().borrow().leader.clone();
         let mut hasher = DefaultHasher::new();
         leader.map(|leader| leader.raft_id).hash(&mut hasher);
@@ -150,11 +147,7 @@ impl Control {
         if nodes.iter().all(|node| node.manager_status.is_none()) {
             return Ok(());
         }
-        let members = self
-            .consensus
-            .members_from_leader()
-            .await
-            .map_err(error::read)?;
+        let members = self.members().await?;
         let leader = self.consensus.leadership().borrow().leader.clone();
         let leader = leader.map(|leader| leader.raft_id);
         for status in nodes.iter_mut().filter_map(|n| n.manager_status.as_mut()) {

@@ -147,12 +147,7 @@ pub(super) fn unreachable_port_warnings(state: &State, spec: &ServiceSpec) -> Ve
     let closed = spec.ports().iter().filter_map(|port| {
         let reason = match port.address.strip_prefix("node.labels.") {
             Some(label) => {
-                let mut nodes = state.nodes();
-                let labelled = nodes.any(|node| {
-                    let spec = node.spec.as_ref();
-                    let annotations = spec.and_then(|spec| spec.annotations.as_ref());
-                    annotations.is_some_and(|known| known.labels.contains_key(label))
-                });
+                let labelled = state.nodes().any(|node| node.labels().contains_key(label));
                 (!labelled).then(|| format!("no node has the label {label}"))
             }
             None => {

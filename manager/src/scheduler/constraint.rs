@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use swarm_proto::architecture::canonical_arch;
-use swarm_proto::v1::{Node, NodeRole};
+use swarm_proto::v1::Node;
 use swarm_proto::validate::CONSTRAINT_KEYS;
 
 /// Longest constraint that is accepted, in bytes.
@@ -169,13 +169,7 @@ impl Constraint {
                 .as_ref()
                 .and_then(|status| address(&status.addr))
                 .is_some_and(|addr| net.contains(&addr)),
-            Subject::Role(value) => {
-                let role = match NodeRole::try_from(node.role) {
-                    Ok(NodeRole::Manager) => "manager",
-                    _ => "worker",
-                };
-                role == value
-            }
+            Subject::Role(value) => node.role().word() == value,
             Subject::Os(value) => platform.is_some_and(|p| same(&p.os, value)),
             Subject::Arch(value) => {
                 platform.is_some_and(|p| same(canonical_arch(&p.architecture), value))
@@ -230,7 +224,7 @@ fn address(text: &str) -> Option<IpAddr> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use swarm_proto::v1::{Annotations, NodeDescription, NodeSpec, NodeStatus, Platform};
+    use swarm_proto::v1::{Annotations, NodeDescription, NodeRole, NodeSpec, NodeStatus, Platform};
 
     use super::*;
 

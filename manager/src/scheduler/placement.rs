@@ -10,7 +10,7 @@ use std::time::Duration;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{ClusterVolume, Node, Task, TaskState, TaskStatus};
+use swarm_proto::v1::{ClusterVolume, Node, Task, TaskState};
 use swarm_proto::{NodeId, ServiceId, TaskId};
 use swarm_store::{Event, State};
 
@@ -197,10 +197,10 @@ impl Scheduler {
         if task.node_id.is_empty() {
             return;
         }
-        let state = observed(task);
+        let state = task.state();
         if is_terminal(state) {
             let failed = matches!(state, TaskState::Failed | TaskState::Rejected);
-            if failed && old.is_none_or(|old| observed(old) != state) {
+            if failed && old.is_none_or(|old| old.state() != state) {
                 self.note_failure(task);
             }
         } else if state >= TaskState::Assigned {
@@ -228,8 +228,8 @@ impl Scheduler {
         held.active == is_active(task)
             && (node.is_some_and(|node| node.id == task.node_id)
                 || self.by_id.get(task.node_id.as_str()) == Some(&held.node))
-            && observed(task) >= TaskState::Assigned
-            && !is_terminal(observed(task))
+            && task.state() >= TaskState::Assigned
+            && !is_terminal(task.state())
     }
 
     /// Queues a pending task, and marks its group to be tried again.
@@ -376,12 +376,6 @@ fn waits(tasks: &HashMap<TaskId, TaskSeen>, queued: &Arc<Task>) -> bool {
     }
 }
 
-fn observed(task: &Task) -> TaskState {
-    task.status
-        .as_ref()
-        .map_or(TaskState::New, TaskStatus::state)
-}
-
 fn is_active(task: &Task) -> bool {
     task.desired_state() <= TaskState::Running
 }
@@ -395,11 +389,11 @@ fn is_free(task: &Task) -> bool {
 }
 
 fn is_pending(task: &Task) -> bool {
-    if Bug::PlacedTwice.enabled() && observed(task) == TaskState::Assigned && is_active(task) {
+    if Bug::PlacedTwice.enabled() && task.state() == TaskState::Assigned && is_active(task) {
         return true;
     }
     let placed_now = task.desired_state() > TaskState::Pending;
-    observed(task) == TaskState::Pending && is_active(task) && placed_now
+    task.state() == TaskState::Pending && is_active(task) && placed_now
 }
 
 fn group_key(task: &Task) -> GroupKey {
@@ -415,6 +409,8 @@ fn group_key(task: &Task) -> GroupKey {
 
 #[cfg(test)]
 mod tests {
+    use swarm_proto::v1::TaskStatus;
+
     use super::*;
 
     #[test]

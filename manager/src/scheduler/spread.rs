@@ -58,10 +58,7 @@ impl Spread {
                 let description = node.description.as_ref();
                 description.and_then(|description| description.engine_labels.get(name))
             }
-            Self::NodeLabel(name) => {
-                let annotations = node.spec.as_ref().and_then(|s| s.annotations.as_ref());
-                annotations.and_then(|annotations| annotations.labels.get(name))
-            }
+            Self::NodeLabel(name) => node.labels().get(name),
         };
         value.map_or("", String::as_str)
     }

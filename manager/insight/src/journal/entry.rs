@@ -198,7 +198,7 @@ fn made(event: &Event, state: &State) -> String {
     match event {
         Event::Service { new: Some(new), .. } => image(new).to_owned(),
         Event::Network { new: Some(new), .. } => {
-            let policy = new.spec.as_ref().and_then(|spec| spec.policy.as_ref());
+            let policy = new.policy();
             let rules = policy.iter().flat_map(|policy| &policy.allow);
             let rules: Vec<String> = rules.map(|rule| format!("rule {rule}")).collect();
             display::short_list(&rules, CHANGES_SHOWN)

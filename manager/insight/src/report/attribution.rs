@@ -99,7 +99,7 @@ pub(super) fn address_pool(state: &State, reason: &Reason, found: &mut Findings)
 
 /// Returns the service that a replica is waiting for because of `depends_on`.
 pub(super) fn dependency<'a>(state: &'a State, replica: &Replica<'_>) -> Option<&'a Service> {
-    let reason = replica.task()?.status.as_ref()?.reason.as_ref()?;
+    let reason = replica.task()?.reason()?;
     let service = state.service(reason.object.strip_prefix("service ")?)?;
     (reason.code == WAITS_FOR_SERVICE).then_some(&**service)
 }

@@ -234,10 +234,7 @@ fn service_row(network: &str, service: &Service) -> Option<ServiceEntry> {
         network_id: network.to_owned(),
         service_id: service.id.clone(),
         routes: Vec::new(),
-        name: spec
-            .annotations
-            .as_ref()
-            .map_or_else(String::new, |named| named.name.clone()),
+        name: spec.name().to_owned(),
         vip: vips.next().unwrap_or_default(),
         vip6: vips.next().unwrap_or_default(),
         aliases: attachment.aliases.clone(),

@@ -109,8 +109,5 @@ impl Session {
 
 /// Shortens a text to at most `max` bytes.
 fn cut(text: &mut String, max: usize) {
-    if text.len() > max {
-        let end = (0..=max).rev().find(|&at| text.is_char_boundary(at));
-        text.truncate(end.unwrap_or(0));
-    }
+    text.truncate(text.floor_char_boundary(max));
 }

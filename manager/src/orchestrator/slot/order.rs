@@ -70,11 +70,8 @@ impl Pass<'_> {
     /// Whether a slot's old and new task may conflict over a fixed IP address, a host port or the
     /// per-node replica limit.
     pub(super) fn conflicts_with_old_task(&self) -> bool {
-        let spec = self.service.spec.as_ref();
-        let task = spec.and_then(|spec| spec.task.as_ref());
-        let placement = task.and_then(|task| task.placement.as_ref());
-        let ports = spec.and_then(|spec| spec.endpoint.as_ref());
-        let mut ports = ports.into_iter().flat_map(|endpoint| &endpoint.ports);
+        let placement = self.service.placement();
+        let mut ports = self.service.spec.iter().flat_map(|spec| spec.ports());
         self.has_slot_addresses()
             || placement.is_some_and(|placement| placement.max_replicas > 0)
             || ports
