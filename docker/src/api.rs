@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use http::StatusCode;
 use swarm_docker_http::{Services, on_behalf_of};
 use swarm_engine::Containers;
 use swarm_identity::Principal;
@@ -14,6 +13,9 @@ use swarm_proto::v1::insight_client::InsightClient;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::recovery_client::RecoveryClient;
 use swarm_proto::v1::volume_control_client::VolumeControlClient;
+use swarm_proto::v1::{
+    Cluster, GetClusterRequest, GetNetworkRequest, InfoRequest, InfoResponse, NetworkDetail,
+};
 
 use crate::cache::ResponseCache;
 use crate::declared_volumes::DeclaredVolumes;
@@ -147,8 +149,7 @@ impl Api {
     /// Fails with 403 if there is no handle, because the caller lacks the required role.
     pub fn require_containers(&self) -> Result<&Containers, ApiError> {
         self.containers().ok_or_else(|| {
-            ApiError::new(
-                StatusCode::FORBIDDEN,
+            ApiError::forbidden(
                 "permission denied: standalone containers and local networks require the admin role; use services and overlay networks",
             )
         })
@@ -189,6 +190,26 @@ impl Api {
     #[must_use]
     pub fn events(&self) -> &EventLog {
         &self.events
+    }
+
+    /// Returns this node's state and its place in the cluster.
+    pub(crate) async fn node_info(&self) -> Result<InfoResponse, ApiError> {
+        Ok(self.local().info(InfoRequest {}).await?.into_inner())
+    }
+
+    /// Returns the cluster object.
+    pub(crate) async fn cluster(&self) -> Result<Cluster, ApiError> {
+        let cluster = self.control().get_cluster(GetClusterRequest {}).await?;
+        Ok(cluster.into_inner())
+    }
+
+    /// Returns a swarm network with its services and peers.
+    pub(crate) async fn network_detail(&self, id: &str) -> Result<NetworkDetail, ApiError> {
+        let request = GetNetworkRequest {
+            r#ref: id.to_owned(),
+            verbose: true,
+        };
+        Ok(self.control().get_network(request).await?.into_inner())
     }
 
     swarm_proto::list_methods! {

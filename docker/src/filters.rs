@@ -5,7 +5,9 @@ use std::sync::OnceLock;
 
 use regex::bytes::{Regex, RegexBuilder};
 use serde_json::Value;
+use swarm_docker_api::common::has_label;
 use swarm_docker_api::time::parse_time;
+use swarm_proto::v1;
 
 use crate::response::ApiError;
 
@@ -177,6 +179,15 @@ impl Filters {
         self.of(name).to_vec()
     }
 
+    /// Returns the filters that the managers apply to every kind of object.
+    pub(crate) fn common(&self) -> v1::Filters {
+        v1::Filters {
+            ids: self.owned("id"),
+            names: self.owned("name"),
+            labels: self.owned("label"),
+        }
+    }
+
     /// Returns true if the filter is not given or any of its values satisfies `passes`.
     pub fn any(&self, name: &str, passes: impl FnMut(&String) -> bool) -> bool {
         let values = self.of(name);
@@ -247,13 +258,6 @@ impl Filters {
                 values.join(" ")
             ))),
         }
-    }
-}
-
-fn has_label(labels: &BTreeMap<String, String>, wanted: &str) -> bool {
-    match wanted.split_once('=') {
-        Some((key, value)) => labels.get(key).is_some_and(|found| found == value),
-        None => labels.contains_key(wanted),
     }
 }
 

@@ -51,6 +51,21 @@ impl ApiError {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
+    /// Creates a 403 error.
+    pub fn forbidden(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::FORBIDDEN, message)
+    }
+
+    /// Creates a 409 error.
+    pub fn conflict(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::CONFLICT, message)
+    }
+
+    /// Creates a 503 error.
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
     /// Creates a 501 error for a Docker feature that this engine lacks.
     pub fn unsupported(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_IMPLEMENTED, message)
@@ -132,6 +147,16 @@ pub fn json(status: StatusCode, value: &impl Serialize) -> ApiResponse {
 /// Never fails; it returns a `Result` so that handlers can end with it.
 pub fn ok(value: &impl Serialize) -> ApiResult {
     Ok(json(StatusCode::OK, value))
+}
+
+/// Returns a 201 response with a JSON body.
+pub(crate) fn created(value: &impl Serialize) -> ApiResult {
+    Ok(json(StatusCode::CREATED, value))
+}
+
+/// Returns a 204 response.
+pub(crate) fn done() -> ApiResult {
+    Ok(empty(StatusCode::NO_CONTENT))
 }
 
 #[cfg(test)]

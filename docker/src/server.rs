@@ -9,7 +9,7 @@ use std::{fmt, io};
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use http::header::{HeaderName, HeaderValue, SERVER};
-use http::{Method, Request, StatusCode};
+use http::{Method, Request};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -245,7 +245,7 @@ fn authorize(
     let what = format!("{method} /{path}");
     if let Err(reason) = principal.check(route.need, &what) {
         principal.log(&format!("{what}: refused"));
-        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+        return Err(ApiError::forbidden(reason));
     }
     if !method.is_safe() || route.need == Permission::Admin {
         principal.log(&what);

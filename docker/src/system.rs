@@ -16,9 +16,7 @@ use swarm_docker_api::serialize::to_json;
 use swarm_engine::Containers;
 use swarm_proto::architecture::canonical_arch;
 use swarm_proto::id::docker_id;
-use swarm_proto::v1::{
-    ContainerPhase, InfoRequest, InfoResponse, LocalState, NodeRole, ResolveImageRequest,
-};
+use swarm_proto::v1::{ContainerPhase, LocalState, NodeRole, ResolveImageRequest};
 use swarm_runtime::ResolvedImage;
 
 use crate::api::Api;
@@ -29,7 +27,7 @@ use crate::version::{ApiVersion, NEWEST, OLDEST};
 
 /// `/_ping`. Describes the engine mostly in response headers.
 pub async fn ping(req: ApiRequest) -> ApiResult {
-    let info = info_of(&req.api).await?;
+    let info = req.api.node_info().await?;
     let swarm = match (info.state(), info.role()) {
         (LocalState::Inactive, _) => "inactive",
         (LocalState::Pending, _) => "pending",
@@ -61,10 +59,6 @@ pub async fn ping(req: ApiRequest) -> ApiResult {
 /// `OPTIONS`, which succeeds for every path.
 pub async fn options(_: ApiRequest) -> ApiResult {
     Ok(empty(StatusCode::OK))
-}
-
-async fn info_of(api: &Api) -> Result<InfoResponse, ApiError> {
-    Ok(api.local().info(InfoRequest {}).await?.into_inner())
 }
 
 /// Returns the kernel release; empty if it is unavailable.
@@ -130,7 +124,7 @@ pub async fn info(req: ApiRequest) -> ApiResult {
 /// # Errors
 /// Fails if the node's info or images cannot be read.
 pub async fn described(api: &Api, version: ApiVersion) -> Result<Info, ApiError> {
-    let info = info_of(api).await?;
+    let info = api.node_info().await?;
     let memory = sysinfo().map_or(0, |system| system.ram_total());
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let unified = std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists();

@@ -71,6 +71,15 @@ pub fn is_unset(value: &Value) -> bool {
     }
 }
 
+/// Returns whether `labels` satisfies a label filter, "key" or "key=value".
+#[must_use]
+pub fn has_label(labels: &BTreeMap<String, String>, wanted: &str) -> bool {
+    match wanted.split_once('=') {
+        Some((key, value)) => labels.get(key).is_some_and(|found| found == value),
+        None => labels.contains_key(wanted),
+    }
+}
+
 /// Rejects a field of an unsupported feature unless it is empty, which is how clients send it when
 /// the feature is not used.
 ///

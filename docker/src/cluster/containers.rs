@@ -2,7 +2,6 @@
 //! one container to its node.
 
 use http::StatusCode;
-use serde::Serialize;
 use swarm_docker_api::engine::container::{ContainerInspect, ContainerNode, ContainerSummary};
 use swarm_docker_api::engine::prune::{ContainerPruneReport, PruneReport};
 use swarm_docker_api::lossless::Lossless;
@@ -17,7 +16,7 @@ use crate::api::Api;
 use crate::filters::Filters;
 use crate::node::tasks::TASK_ID_PARAMETER;
 use crate::request::ApiRequest;
-use crate::response::{ApiError, ApiResult, empty, json as json_response, ok};
+use crate::response::{ApiError, ApiResult, ok};
 
 /// Filters that the manager applies, because a single node cannot evaluate them.
 const MANAGER_FILTERS: [&str; 4] = ["name", "node", "before", "since"];
@@ -60,10 +59,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         .filter(|member| !member.is_ready() && of_node(member))
         .collect();
     for (member, reply) in replies {
-        let here = entries
-            .iter()
-            .filter(|entry| entry.node_id == member.node.id);
-        let mut here: Vec<_> = here.cloned().collect();
+        let mut here = member.entries(&entries);
         let mut found: Vec<Lossless<ContainerSummary>> = match reply {
             Ok(found) => found,
             Err(error) if error.status == StatusCode::BAD_REQUEST => return Err(error),
@@ -84,10 +80,10 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         );
     }
     for member in unresponsive {
-        let here = entries
+        let here = member.entries(&entries);
+        let here = here
             .iter()
-            .filter(|entry| entry.node_id == member.node.id);
-        let here = here.filter(|entry| !entry.docker_id.is_empty() && may_match(&filters, entry));
+            .filter(|entry| !entry.docker_id.is_empty() && may_match(&filters, entry));
         lines.extend(here.map(|entry| names::unreachable_line(entry, &member.name).into()));
     }
     lines.retain(|line| {
@@ -140,9 +136,8 @@ async fn created_at(api: &Api, reference: &[String]) -> Result<Option<i64>, ApiE
 pub fn of_member(member: &Member) -> ContainerNode {
     let described = member.node.description.clone().unwrap_or_default();
     let resources = described.resources.unwrap_or_default();
-    let given = member.node.spec.clone().unwrap_or_default();
     let mut labels = described.engine_labels;
-    labels.extend(given.annotations.unwrap_or_default().labels);
+    labels.extend(member.node.labels().clone());
     ContainerNode {
         id: member.node.id.clone(),
         ip: member.ip().to_owned(),
@@ -211,15 +206,8 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
     let path = format!("containers/{}", found.reference);
     let response = forward(req, &found.member, &path).await?;
     let gone = response.status().is_success() || response.status() == StatusCode::NOT_FOUND;
-    if let Some(entry) = found.entry.filter(|_| gone)
-        && let Err(status) = entries::remove(&api, &entry).await
-    {
-        // A failed removal is harmless: the next `docker ps` removes the stale store entry.
-        tracing::debug!(
-            name = entry.name,
-            reason = status.message(),
-            "cannot remove the container's record from the cluster store"
-        );
+    if let Some(entry) = found.entry.filter(|_| gone) {
+        entries::forget(&api, &entry).await;
     }
     Ok(response)
 }
@@ -306,14 +294,4 @@ pub fn pruned<R: PruneReport>(
         Some(error) if !done => Err(error),
         _ => Ok((removed, freed)),
     }
-}
-
-/// Builds a 201 response for a created object.
-pub fn created(made: &impl Serialize) -> ApiResult {
-    Ok(json_response(StatusCode::CREATED, made))
-}
-
-/// Builds a 204 response.
-pub fn done() -> ApiResult {
-    Ok(empty(StatusCode::NO_CONTENT))
 }

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::{FutureExt as _, StreamExt as _, stream};
-use http::header::HeaderName;
 use http::{HeaderMap, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -17,8 +16,7 @@ use swarm_proto::v1::{ClusterContainer, ListNetworksRequest};
 use tonic::Code;
 
 use super::container_config::{ReferenceKind, Summary, references, summary};
-use super::containers::created;
-use super::images::fetch;
+use super::images::{credentials, fetch};
 use super::members::{
     ACTION_TIMEOUT, CONCURRENCY_MAX, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_json,
 };
@@ -29,10 +27,8 @@ use super::{entries, find, networks};
 use crate::api::Api;
 use crate::filters::Filters;
 use crate::request::{ApiRequest, Query};
-use crate::response::{ApiError, ApiResult};
+use crate::response::{ApiError, ApiResult, created};
 
-/// Header with the client's registry credentials.
-const AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
 /// The HTTP status of a failure that the node itself reported. Unlike a timeout, it means that the
 /// container was not created.
 const INTERNAL: StatusCode = StatusCode::INTERNAL_SERVER_ERROR;
@@ -62,8 +58,7 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
         networks,
         image: None,
     };
-    let auth = req.headers.get(AUTH).cloned();
-    let auth: HeaderMap = auth.into_iter().map(|value| (AUTH, value)).collect();
+    let auth = credentials(&req);
     let query = req.query.clone();
     let api = Arc::clone(&req.api);
     // Spawned, so that creation completes or is undone even if the client disconnects.
@@ -161,10 +156,8 @@ impl Creation<'_> {
         let queries = stream::iter(queries).buffered(CONCURRENCY_MAX);
         let mut candidates: Vec<Candidate<'_>> = queries.collect().await;
         for candidate in candidates.iter().filter(|candidate| candidate.responded) {
-            let here = known
-                .iter()
-                .filter(|entry| entry.node_id == candidate.member.node.id);
-            entries::reconcile(self.api, here.cloned().collect(), &candidate.containers).await;
+            let here = candidate.member.entries(&known);
+            entries::reconcile(self.api, here, &candidate.containers).await;
         }
         loop {
             let (member, entry) = self.reserve(&needs, &mut candidates).await?;
@@ -177,7 +170,7 @@ impl Creation<'_> {
                 // would not pull it unless the create failed with "No such image".
                 let fetched = fetch(self.api, member, &self.about.image, &self.auth).await;
                 if let Err(error) = fetched {
-                    self.forget(&entry).await;
+                    entries::forget(self.api, &entry).await;
                     tracing::debug!(
                         node = member.name,
                         reason = error.message,
@@ -201,17 +194,15 @@ impl Creation<'_> {
         let _turn = self.api.placing().lock().await;
         let known = entries::all(self.api).await?;
         for candidate in &mut *candidates {
-            let here = known
-                .iter()
-                .filter(|entry| entry.node_id == candidate.member.node.id);
+            let here = candidate.member.entries(&known);
             let listed = |entry: &&ClusterContainer| {
                 let mut lines = candidate.containers.iter();
                 lines.any(|line| line.id == entry.docker_id)
             };
-            candidate.pending = here.clone().filter(|entry| !listed(entry)).count();
+            candidate.pending = here.iter().filter(|entry| !listed(entry)).count();
             if !candidate.responded {
                 // The node did not respond, so take its volumes from its containers' store entries.
-                candidate.volumes = here.flat_map(|entry| entry.volumes.clone()).collect();
+                candidate.volumes = here.into_iter().flat_map(|entry| entry.volumes).collect();
             }
         }
         let member = choose(needs, candidates)?.member;
@@ -252,7 +243,7 @@ impl Creation<'_> {
                     // the node may still create the container; a later `docker ps` reconciles the
                     // entry.
                     if !error.status.is_server_error() || error.status == INTERNAL {
-                        self.forget(&entry).await;
+                        entries::forget(self.api, &entry).await;
                     }
                     return Err(error);
                 }
@@ -274,10 +265,7 @@ impl Creation<'_> {
                 match entries::create(self.api, self.members, again).await {
                     Ok(_) => created(&made),
                     Err(error) => {
-                        let gone = NodeRequest {
-                            method: http::Method::DELETE,
-                            ..NodeRequest::get(format!("/containers/{docker_id}"))
-                        };
+                        let gone = NodeRequest::delete(format!("/containers/{docker_id}"));
                         let _ = fetch_json::<Value>(self.api, member, gone, ACTION_TIMEOUT).await;
                         Err(error)
                     }
@@ -293,16 +281,6 @@ impl Creation<'_> {
                 created(&made)
             }
             Ok(_) => created(&made),
-        }
-    }
-
-    async fn forget(&self, entry: &ClusterContainer) {
-        if let Err(status) = entries::remove(self.api, entry).await {
-            tracing::debug!(
-                name = entry.name,
-                reason = status.message(),
-                "cannot remove the container's record from the cluster store"
-            );
         }
     }
 

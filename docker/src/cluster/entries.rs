@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use http::StatusCode;
 use swarm_docker_api::engine::container::ContainerSummary;
 use swarm_docker_api::lossless::Lossless;
 use swarm_proto::v1::{
@@ -112,13 +111,10 @@ fn name_conflict(holder: &ClusterContainer) -> ApiError {
         "" => "that is being created".to_owned(),
         id => format!("\"{id}\""),
     };
-    ApiError::new(
-        StatusCode::CONFLICT,
-        format!(
-            "Conflict. The container name \"/{}\" is already in use by container {by}. You have to remove (or rename) that container to be able to reuse that name.",
-            holder.name
-        ),
-    )
+    ApiError::conflict(format!(
+        "Conflict. The container name \"/{}\" is already in use by container {by}. You have to remove (or rename) that container to be able to reuse that name.",
+        holder.name
+    ))
 }
 
 /// Returns whether the node confirms that the container is gone. False if the node is unreachable.
@@ -153,10 +149,10 @@ pub async fn rename(
 ) -> Result<ClusterContainer, ApiError> {
     let name = name.to_owned();
     match update(api, ClusterContainer { name, ..entry }).await {
-        Err(status) if status.code() == Code::AlreadyExists => Err(ApiError::new(
-            StatusCode::CONFLICT,
-            format!("Conflict. {}", status.message()),
-        )),
+        Err(status) if status.code() == Code::AlreadyExists => Err(ApiError::conflict(format!(
+            "Conflict. {}",
+            status.message()
+        ))),
         renamed => Ok(renamed?),
     }
 }
@@ -173,4 +169,15 @@ pub async fn remove(api: &Api, entry: &ClusterContainer) -> Result<(), Status> {
     };
     api.control().remove_cluster_container(request).await?;
     Ok(())
+}
+
+/// Removes the record of a container that does not exist. After a failure, [`reconcile`] does so.
+pub async fn forget(api: &Api, entry: &ClusterContainer) {
+    if let Err(status) = remove(api, entry).await {
+        tracing::debug!(
+            name = entry.name,
+            reason = status.message(),
+            "cannot remove the container's record from the cluster store"
+        );
+    }
 }

@@ -13,7 +13,6 @@ use futures::{FutureExt as _, StreamExt as _};
 use jiff::Timestamp;
 use serde_json::Value;
 use swarm_docker_api::time::parse_time;
-use swarm_proto::v1::InfoRequest;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -225,7 +224,7 @@ pub async fn stream(req: ApiRequest) -> ApiResult {
     let members = Members::of(&api).await?;
     let wanted = Subscription {
         filters: req.filters()?,
-        local_node_id: api.local().info(InfoRequest {}).await?.into_inner().node_id,
+        local_node_id: api.node_info().await?.node_id,
     };
     let now = Timestamp::now().as_nanosecond();
     // Past events are left out only if the request has neither time.

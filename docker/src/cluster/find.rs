@@ -49,10 +49,7 @@ pub async fn container(api: &Api, reference: &str) -> Result<Found, ApiError> {
         return of_entry(&members, entry, reference);
     }
     if let (Some(member), name) = members.split(wanted) {
-        let here = entries
-            .iter()
-            .filter(|entry| entry.node_id == member.node.id);
-        let here: Vec<_> = here.cloned().collect();
+        let here = member.entries(&entries);
         return match known(&here, name) {
             Some(entry) => of_entry(&members, entry, reference),
             None => Ok(Found {
@@ -105,13 +102,10 @@ fn of_entry(
     let member = members.by_id(&entry.node_id);
     let member = member.ok_or_else(|| missing(reference, &[]))?;
     if !member.is_ready() {
-        return Err(ApiError::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            format!(
-                "container {} is on node {}, which is unreachable",
-                entry.name, member.name
-            ),
-        ));
+        return Err(ApiError::unavailable(format!(
+            "container {} is on node {}, which is unreachable",
+            entry.name, member.name
+        )));
     }
     let reference = match entry.docker_id.as_str() {
         "" => &entry.name,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::StreamExt as _;
 use futures::future::join_all;
-use http::{HeaderMap, HeaderName, Method, StatusCode};
+use http::{HeaderMap, HeaderName, StatusCode};
 use serde_json::Value;
 use swarm_docker_api::engine::image::{ImageDeleteItem, ImageSummary};
 use swarm_docker_api::engine::prune::{ImagePruneReport, PruneReport as _};
@@ -113,11 +113,16 @@ fn missing(image: &str) -> ApiError {
 
 /// `docker save`, from a node that has all requested images.
 pub async fn save(req: ApiRequest) -> ApiResult {
-    let members = Members::of(&req.api).await?;
-    let mut refused = missing(req.variable("name"));
+    let request = NodeRequest::get(format!("/{}", req.path)).with(req.query.clone());
+    relay_from_holder(&req.api, req.variable("name"), request).await
+}
+
+/// Asks one node after another, and relays the response of the first that accepts the request.
+async fn relay_from_holder(api: &Api, image: &str, request: NodeRequest) -> ApiResult {
+    let members = Members::of(api).await?;
+    let mut refused = missing(image);
     for member in members.ready() {
-        let request = NodeRequest::get(format!("/{}", req.path)).with(req.query.clone());
-        match send(&req.api, member, request, ACTION_TIMEOUT).await {
+        match send(api, member, request.clone(), ACTION_TIMEOUT).await {
             Ok(response) => return Ok(relay_response(response)),
             Err(error) => refused = error,
         }
@@ -126,7 +131,7 @@ pub async fn save(req: ApiRequest) -> ApiResult {
 }
 
 /// Returns the client's registry credentials header.
-fn credentials(req: &ApiRequest) -> HeaderMap {
+pub(super) fn credentials(req: &ApiRequest) -> HeaderMap {
     let name = HeaderName::from_static("x-registry-auth");
     let given = req.headers.get(&name).cloned();
     given
@@ -137,17 +142,9 @@ fn credentials(req: &ApiRequest) -> HeaderMap {
 
 /// `docker push`, from any node that has the image.
 pub async fn push(req: ApiRequest) -> ApiResult {
-    let members = Members::of(&req.api).await?;
-    let mut refused = missing(req.variable("name"));
-    for member in members.ready() {
-        let mut request = NodeRequest::post(format!("/{}", req.path), None).with(req.query.clone());
-        request.headers = credentials(&req);
-        match send(&req.api, member, request, ACTION_TIMEOUT).await {
-            Ok(response) => return Ok(relay_response(response)),
-            Err(error) => refused = error,
-        }
-    }
-    Err(refused)
+    let mut request = NodeRequest::post(format!("/{}", req.path), None).with(req.query.clone());
+    request.headers = credentials(&req);
+    relay_from_holder(&req.api, req.variable("name"), request).await
 }
 
 /// Pulls an image on one node.
@@ -257,10 +254,7 @@ fn done_by_holders<T>(
 /// `docker rmi`, on every node that has the image
 pub async fn remove(req: ApiRequest) -> ApiResult {
     let members = Members::of(&req.api).await?;
-    let request = NodeRequest {
-        method: Method::DELETE,
-        ..NodeRequest::get(format!("/{}", req.path)).with(req.query.clone())
-    };
+    let request = NodeRequest::delete(format!("/{}", req.path)).with(req.query.clone());
     let replies = fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await;
     let steps: Vec<Vec<Lossless<ImageDeleteItem>>> =
         done_by_holders(replies, req.variable("name"))?;
@@ -309,7 +303,7 @@ mod tests {
             done_by_holders(replies, "nginx").map_err(|error| error.message)
         };
         let absent = || Err(ApiError::not_found("No such image"));
-        let used = || Err(ApiError::new(StatusCode::CONFLICT, "it is in use"));
+        let used = || Err(ApiError::conflict("it is in use"));
         assert_eq!(
             outcome([absent(), absent(), absent()]),
             Err("No such image: nginx".to_owned())

@@ -14,7 +14,7 @@ use serde_json::Value;
 use swarm_docker_api::decode::decode;
 use swarm_docker_api::engine::system::ErrorResponse;
 use swarm_proto::cause;
-use swarm_proto::v1::{ListNodesRequest, Node, NodeAvailability, NodeRole};
+use swarm_proto::v1::{ClusterContainer, ListNodesRequest, Node, NodeAvailability};
 
 use crate::api::Api;
 use crate::nodes::send_request;
@@ -46,6 +46,12 @@ impl Member {
         self.node.status.as_ref().map_or("", |status| &status.addr)
     }
 
+    /// Returns the records of the containers on this node.
+    pub fn entries(&self, all: &[ClusterContainer]) -> Vec<ClusterContainer> {
+        let here = all.iter().filter(|entry| entry.node_id == self.node.id);
+        here.cloned().collect()
+    }
+
     /// Returns why the node accepts no containers, or `None` if it accepts them.
     #[must_use]
     pub fn unavailable_reason(&self) -> Option<&'static str> {
@@ -61,12 +67,6 @@ impl Member {
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.node.is_ready()
-    }
-
-    /// Returns the node's role.
-    #[must_use]
-    pub fn role(&self) -> NodeRole {
-        self.node.role()
     }
 }
 
@@ -172,6 +172,14 @@ impl NodeRequest {
         Self {
             method: Method::POST,
             body,
+            ..Self::get(path)
+        }
+    }
+
+    /// Creates a `DELETE` request.
+    pub fn delete(path: impl Into<String>) -> Self {
+        Self {
+            method: Method::DELETE,
             ..Self::get(path)
         }
     }
@@ -305,10 +313,10 @@ fn timed_out(member: &Member) -> ApiError {
 
 /// Wraps a connection error in a 503 error that names the node.
 pub(super) fn unreachable(member: &Member, error: ApiError) -> ApiError {
-    ApiError::new(
-        StatusCode::SERVICE_UNAVAILABLE,
-        format!("node {} is unreachable: {}", member.name, error.message),
-    )
+    ApiError::unavailable(format!(
+        "node {} is unreachable: {}",
+        member.name, error.message
+    ))
 }
 
 async fn json<T: DeserializeOwned>(response: http::Response<Incoming>) -> Result<T, ApiError> {

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use http::StatusCode;
 use swarm_docker_api::engine::container::ContainerSummary;
 use swarm_docker_api::engine::port::ANY_ADDRESS;
 use swarm_docker_api::lossless::Lossless;
@@ -188,12 +187,9 @@ pub fn best_match<T>(
     let mut chosen = found.into_iter().filter(|found| rank(found) == best);
     match (chosen.next(), chosen.next()) {
         (Some((found, ..)), None) => Ok(Some(found)),
-        (_, Some(_)) if best == 1 => Err(ApiError::new(
-            StatusCode::BAD_REQUEST,
-            format!(
-                "multiple containers found with name: {reference} (specify the node: node/{reference})"
-            ),
-        )),
+        (_, Some(_)) if best == 1 => Err(ApiError::bad_request(format!(
+            "multiple containers found with name: {reference} (specify the node: node/{reference})"
+        ))),
         _ => Err(ApiError::bad_request(format!(
             "multiple IDs found with provided prefix: {reference}"
         ))),

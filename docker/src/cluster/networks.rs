@@ -1,7 +1,7 @@
 //! `docker network` for the cluster. Lists overlays, the built-in networks (once each), and each
 //! node's user-defined bridges (as "h2/mine").
 
-use http::{Method, StatusCode};
+use http::StatusCode;
 use serde_json::Value;
 use swarm_docker_api::swarm::network::{Network, NetworkCreated, NetworksPruned};
 use swarm_proto::defaults::GATEWAY_BRIDGE;
@@ -16,7 +16,7 @@ use crate::api::Api;
 use crate::filters::Filters;
 use crate::node::networks::BALANCER_PREFIX;
 use crate::request::{ApiRequest, Query};
-use crate::response::{ApiError, ApiResult, empty, json as json_response, ok};
+use crate::response::{ApiError, ApiResult, created, done, empty, ok};
 use crate::swarm::networks as overlays;
 
 /// Returns whether every node has a built-in network with this name.
@@ -124,7 +124,7 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
         put(&mut given, "Name", local_name);
         let request = NodeRequest::post("/networks/create", Some(given));
         let made: NetworkCreated = fetch_json(&req.api, member, request, ACTION_TIMEOUT).await?;
-        return Ok(json_response(StatusCode::CREATED, &made));
+        return created(&made);
     }
     // Clients send "" or "bridge" when the user gives no driver, so treat both as "overlay".
     if matches!(driver.as_str(), "" | "bridge") {
@@ -142,20 +142,16 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
     let network = overlays::find(&networks, req.variable("id"))?;
     let name = &network.name;
     if is_builtin(name) {
-        return Err(ApiError::new(
-            StatusCode::FORBIDDEN,
-            format!("{name} is a pre-defined network and cannot be removed"),
-        ));
+        return Err(ApiError::forbidden(format!(
+            "{name} is a pre-defined network and cannot be removed"
+        )));
     }
     let (Some(member), _) = members.split(name) else {
         return overlays::remove::remove_overlay(&req.api, &network.id).await;
     };
-    let request = NodeRequest {
-        method: Method::DELETE,
-        ..NodeRequest::get(format!("/networks/{}", network.id))
-    };
+    let request = NodeRequest::delete(format!("/networks/{}", network.id));
     fetch_json::<Value>(&req.api, member, request, ACTION_TIMEOUT).await?;
-    Ok(empty(StatusCode::NO_CONTENT))
+    done()
 }
 
 /// `docker network prune`

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use http::StatusCode;
 use swarm_docker_api::engine::container::ContainerSummary;
 use swarm_docker_api::engine::image::ImageSummary;
 use swarm_docker_api::engine::system::Info;
@@ -96,13 +95,10 @@ pub fn choose<'a, 'b>(
             && !named.iter().any(is_pinned)
             && needs.rules.iter().all(|rule| rule.soft)
         {
-            return Err(ApiError::new(
-                StatusCode::CONFLICT,
-                format!(
-                    "volume {volume} is ambiguous: specify one of {}",
-                    named.join(", ")
-                ),
-            ));
+            return Err(ApiError::conflict(format!(
+                "volume {volume} is ambiguous: specify one of {}",
+                named.join(", ")
+            )));
         }
     }
     let mut excluded: BTreeMap<String, Vec<&str>> = BTreeMap::new();
@@ -129,10 +125,7 @@ pub fn choose<'a, 'b>(
         let reasons = excluded.iter();
         let reasons = reasons.map(|(why, nodes)| format!("{}: {why}", nodes.join(", ")));
         let reasons = reasons.collect::<Vec<_>>().join("; ");
-        ApiError::new(
-            StatusCode::CONFLICT,
-            format!("no suitable node ({reasons})"),
-        )
+        ApiError::conflict(format!("no suitable node ({reasons})"))
     })
 }
 
@@ -224,7 +217,7 @@ fn of_node(candidate: &Candidate<'_>, key: &str) -> Vec<String> {
         "node.id" => vec![node.id.clone()],
         "node.hostname" | "node.name" => vec![described.hostname],
         "node.ip" => vec![member.ip().to_owned()],
-        "node.role" => vec![member.role().word().to_owned()],
+        "node.role" => vec![node.role().word().to_owned()],
         "node.platform.os" => vec![platform.os],
         "node.platform.arch" => vec![
             canonical_arch(&platform.architecture).to_owned(),

@@ -147,9 +147,7 @@ pub fn respond(
 ) -> ApiResult {
     if begun.iter().all(|(_, response)| response.is_err()) {
         let refused = begun.into_iter().find_map(|(_, response)| response.err());
-        return Err(refused.unwrap_or_else(|| {
-            ApiError::new(http::StatusCode::SERVICE_UNAVAILABLE, "no node is ready")
-        }));
+        return Err(refused.unwrap_or_else(|| ApiError::unavailable("no node is ready")));
     }
     let down = members.iter().filter(|member| !member.is_ready());
     let down = down.map(|member| outcome(doing, &member.name, "skipped, the node is down"));

@@ -1,7 +1,6 @@
 //! Requests for the container of a task on any node, which `swarm exec`, `cp`, `attach`, `stats`
 //! and `top` send to a manager's own socket. Not part of Docker's API.
 
-use http::StatusCode;
 use swarm_proto::names::task_short_name;
 use swarm_proto::v1::GetTaskRequest;
 
@@ -34,13 +33,12 @@ async fn locate(req: &ApiRequest) -> Result<(String, Member), ApiError> {
     let name = task_short_name(&task);
     match Members::of(&req.api).await?.by_id(&task.node_id) {
         Some(member) if member.is_ready() => Ok((task.id, member.clone())),
-        Some(member) => Err(ApiError::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            format!("task {name} is on node {}, which is down", member.name),
-        )),
-        None => Err(ApiError::new(
-            StatusCode::CONFLICT,
-            format!("task {name} is not assigned to a node"),
-        )),
+        Some(member) => Err(ApiError::unavailable(format!(
+            "task {name} is on node {}, which is down",
+            member.name
+        ))),
+        None => Err(ApiError::conflict(format!(
+            "task {name} is not assigned to a node"
+        ))),
     }
 }

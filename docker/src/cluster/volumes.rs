@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use http::{Method, StatusCode};
+use http::StatusCode;
 use serde_json::Value;
 use swarm_docker_api::engine::prune::{PruneReport as _, VolumePruneReport};
 use swarm_docker_api::engine::volume::{Volume, VolumeList};
 use swarm_docker_api::lossless::Lossless;
 use swarm_proto::v1::ClusterContainer;
 
-use super::containers::{created, done, pruned};
+use super::containers::pruned;
 use super::members::{
     ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all, fetch_json,
 };
@@ -18,7 +18,7 @@ use super::placement::{Candidate, Requirements, choose};
 use super::{entries, rules};
 use crate::api::Api;
 use crate::request::ApiRequest;
-use crate::response::{ApiError, ApiResult, ok};
+use crate::response::{ApiError, ApiResult, created, done, ok};
 
 /// Merges the nodes' volume lists, prefixing names that are not unique.
 #[must_use]
@@ -101,13 +101,10 @@ async fn holders<'a>(
         true => Ok(found),
         // The volume may be on an unreachable node. Do not report it as missing, or the client
         // could create an empty duplicate on another node.
-        false => Err(ApiError::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            format!(
-                "cannot locate volume {name}: it may be on an unreachable node ({})",
-                unresponsive.join(", ")
-            ),
-        )),
+        false => Err(ApiError::unavailable(format!(
+            "cannot locate volume {name}: it may be on an unreachable node ({})",
+            unresponsive.join(", ")
+        ))),
     }
 }
 
@@ -128,13 +125,10 @@ async fn find<'a>(
             let names = others
                 .chain([last])
                 .map(|member| format!("{}/{reference}", member.name));
-            Err(ApiError::new(
-                StatusCode::CONFLICT,
-                format!(
-                    "volume {reference} is ambiguous: specify one of {}",
-                    names.collect::<Vec<_>>().join(", ")
-                ),
-            ))
+            Err(ApiError::conflict(format!(
+                "volume {reference} is ambiguous: specify one of {}",
+                names.collect::<Vec<_>>().join(", ")
+            )))
         }
     }
 }
@@ -216,10 +210,7 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
         }
         found => found?,
     };
-    let request = NodeRequest {
-        method: Method::DELETE,
-        ..NodeRequest::get(format!("/volumes/{}", volume.name)).with(req.query.clone())
-    };
+    let request = NodeRequest::delete(format!("/volumes/{}", volume.name)).with(req.query.clone());
     fetch_json::<Value>(&req.api, member, request, ACTION_TIMEOUT).await?;
     done()
 }

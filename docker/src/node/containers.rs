@@ -31,7 +31,7 @@ use super::prune_event::emit_prune;
 use super::show;
 use super::tasks::{self, TASK_ID_PARAMETER};
 use crate::request::ApiRequest;
-use crate::response::{self, ApiError, ApiResult, empty, ok};
+use crate::response::{self, ApiError, ApiResult, done, empty, ok};
 use crate::version::ApiVersion;
 
 /// First API version in which an update can change the PID limit.
@@ -45,10 +45,6 @@ const START_BODY_MAX: u64 = 7;
 
 fn handle(req: &ApiRequest) -> Result<&Containers, ApiError> {
     req.api.require_containers()
-}
-
-fn done() -> ApiResult {
-    Ok(empty(StatusCode::NO_CONTENT))
 }
 
 /// `docker inspect`

@@ -164,10 +164,7 @@ pub async fn exec_create(mut req: ApiRequest) -> ApiResult {
         .require_containers()?
         .exec_create(req.variable("id"), new)
         .await?;
-    Ok(response::json(
-        StatusCode::CREATED,
-        &ExecCreateResponse { id },
-    ))
+    response::created(&ExecCreateResponse { id })
 }
 
 /// Returns the request that created an exec instance.
@@ -190,10 +187,9 @@ pub async fn exec_start(mut req: ApiRequest) -> ApiResult {
     let handle = req.api.require_containers()?.clone();
     let exec = handle.exec_inspect(&id)?;
     if exec.running || exec.exit_code.is_some() {
-        return Err(ApiError::new(
-            StatusCode::CONFLICT,
-            format!("exec command {id} has already been started"),
-        ));
+        return Err(ApiError::conflict(format!(
+            "exec command {id} has already been started"
+        )));
     }
     handle.check_exec(&exec)?;
     // Without a size here, the one from the create request applies.

@@ -4,12 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use http::StatusCode;
 use swarm_docker_api::engine::volume::{VolumeAssignment, VolumeOwners};
 use swarm_proto::v1::{VolumeAccess, VolumeOwner, VolumeOwnership};
 
 use crate::request::ApiRequest;
-use crate::response::{ApiError, ApiResult, empty, ok};
+use crate::response::{ApiError, ApiResult, done, ok};
 
 /// Maximum number of owners per volume, and maximum bytes of labels per owner. The labels that
 /// limit a user's access in a client certificate always fit these limits.
@@ -31,7 +30,7 @@ pub async fn assign(mut req: ApiRequest) -> ApiResult {
     handle
         .assign_volume(req.variable("name"), ownership)
         .await?;
-    Ok(empty(StatusCode::NO_CONTENT))
+    done()
 }
 
 fn ownership(owners: Vec<BTreeMap<String, String>>) -> Result<VolumeOwnership, ApiError> {

@@ -1,6 +1,5 @@
 //! `docker volume` for this node's volumes.
 
-use http::StatusCode;
 use swarm_docker_api::common::reject_if_set;
 use swarm_docker_api::engine::prune::{PruneReport as _, VolumePruneReport};
 use swarm_docker_api::engine::volume::{Volume, VolumeCreateRequest, VolumeList};
@@ -9,7 +8,7 @@ use swarm_proto::v1;
 
 use super::prune_event::emit_prune;
 use crate::request::ApiRequest;
-use crate::response::{self, ApiError, ApiResult, empty, ok};
+use crate::response::{self, ApiError, ApiResult, done, ok};
 use crate::version::ApiVersion;
 
 fn handle(req: &ApiRequest) -> Result<&Containers, ApiError> {
@@ -61,7 +60,7 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
         ..v1::Volume::default()
     };
     let made = handle(&req)?.create_volume(volume).await?;
-    Ok(response::json(StatusCode::CREATED, &convert(&made)))
+    response::created(&convert(&made))
 }
 
 /// `docker volume rm`
@@ -70,14 +69,14 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
     handle(&req)?
         .remove_volume(req.variable("name"), force)
         .await?;
-    Ok(empty(StatusCode::NO_CONTENT))
+    done()
 }
 
 /// `swarm volume revive`. Not part of Docker's API.
 pub async fn revive(req: ApiRequest) -> ApiResult {
     let handle = req.api.require_containers()?;
     handle.revive_volume(req.variable("name")).await?;
-    Ok(empty(StatusCode::NO_CONTENT))
+    done()
 }
 
 /// `docker volume prune`

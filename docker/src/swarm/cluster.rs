@@ -11,10 +11,10 @@ use swarm_docker_api::swarm::info::SwarmInfo;
 use swarm_docker_api::swarm::node::initial_availability;
 use swarm_proto::defaults::API_PORT;
 use swarm_proto::v1::{
-    ClusterSpec, GetClusterRequest, GetJoinTokensRequest, GetNodeRequest, GetUnlockKeyRequest,
-    InfoRequest, InfoResponse, InitRequest, JoinClusterRequest, LeaveClusterRequest,
-    ListNodesRequest, LocalState, NodeAddresses, NodeRole, RecoverRequest, RotateJoinTokenRequest,
-    RotateRootRequest, UnlockRequest, UpdateClusterRequest,
+    ClusterSpec, GetJoinTokensRequest, GetNodeRequest, GetUnlockKeyRequest, InfoResponse,
+    InitRequest, JoinClusterRequest, LeaveClusterRequest, ListNodesRequest, LocalState,
+    NodeAddresses, NodeRole, RecoverRequest, RotateJoinTokenRequest, RotateRootRequest,
+    UnlockRequest, UpdateClusterRequest,
 };
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
@@ -50,7 +50,7 @@ fn membership_error(status: Status) -> ApiError {
 /// `swarm init`
 pub async fn init(mut req: ApiRequest) -> ApiResult {
     let given: Init = req.json().await?;
-    let info = req.api.local().info(InfoRequest {}).await?.into_inner();
+    let info = req.api.node_info().await?;
     if given.force_new_cluster && info.state() != LocalState::Inactive {
         return force_new_cluster(&req.api, given, info.node_id).await;
     }
@@ -78,8 +78,7 @@ pub async fn init(mut req: ApiRequest) -> ApiResult {
     let node_id = made.into_inner().node_id;
     // Wait until the manager is ready, because clients query the new cluster immediately.
     ready(&api, &node_id).await?;
-    let cluster = api.control().get_cluster(GetClusterRequest {}).await?;
-    let cluster = cluster.into_inner();
+    let cluster = api.cluster().await?;
     let update = UpdateClusterRequest {
         version: cluster.version(),
         spec: Some(spec),
@@ -111,11 +110,7 @@ async fn force_new_cluster(api: &Api, given: Init, node_id: String) -> ApiResult
         .map_err(membership_error)?;
     ready(api, &node_id).await?;
     if given.auto_lock_managers {
-        let cluster = api
-            .control()
-            .get_cluster(GetClusterRequest {})
-            .await?
-            .into_inner();
+        let cluster = api.cluster().await?;
         let update = UpdateClusterRequest {
             version: cluster.version(),
             spec: cluster.spec.map(|spec| ClusterSpec {
@@ -166,15 +161,12 @@ pub async fn join(mut req: ApiRequest) -> ApiResult {
     let deadline = Instant::now() + READY_TIMEOUT;
     // Wait until a new manager serves requests, because clients check the node's role immediately.
     while joined.get_ref().role() == NodeRole::Manager {
-        let info = req.api.local().info(InfoRequest {}).await?.into_inner();
+        let info = req.api.node_info().await?;
         if info.control_available {
             break;
         }
         if Instant::now() > deadline {
-            return Err(ApiError::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                JOIN_TIMEOUT_MESSAGE,
-            ));
+            return Err(ApiError::unavailable(JOIN_TIMEOUT_MESSAGE));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -208,14 +200,14 @@ pub async fn info(api: &Api, info: &InfoResponse) -> SwarmInfo {
         .nodes(ListNodesRequest::default())
         .await
         .unwrap_or_default();
-    let cluster = api.control().get_cluster(GetClusterRequest {}).await.ok();
-    SwarmInfo::new(info, &nodes, cluster.as_ref().map(tonic::Response::get_ref))
+    let cluster = api.cluster().await.ok();
+    SwarmInfo::new(info, &nodes, cluster.as_ref())
 }
 
 /// Returns the cluster with its join tokens.
 pub async fn inspect(req: ApiRequest) -> ApiResult {
     let mut control = req.api.control();
-    let cluster = control.get_cluster(GetClusterRequest {}).await?;
+    let cluster = req.api.cluster().await?;
     let tokens = match control.get_join_tokens(GetJoinTokensRequest {}).await {
         // Read-only users may inspect the cluster but not see its join tokens, so omit those.
         Err(status) if status.code() == Code::PermissionDenied => Default::default(),
@@ -226,7 +218,7 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
             worker: tokens.worker,
             manager: tokens.manager,
         }),
-        ..cluster.get_ref().into()
+        ..Cluster::from(&cluster)
     })
 }
 
@@ -247,11 +239,7 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     ];
     let mut control = req.api.control();
     // Preserve settings that Docker clients cannot express, such as the allowed privileges.
-    let old = control
-        .get_cluster(GetClusterRequest {})
-        .await?
-        .into_inner();
-    let old = old.spec.unwrap_or_default();
+    let old = req.api.cluster().await?.spec.unwrap_or_default();
     let rotates = root != RotateRootRequest::default()
         || (!is_unset(&force_rotate(&spec)) && force_rotate(&spec) != force_rotate(&old));
     let rotates_key = spec.autolock && wants_new_key;
@@ -259,7 +247,7 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     spec.allowed = old.allowed;
     // Managers of older releases cannot store `docker_extra`. Clear that field until all managers
     // are upgraded, so that the rest of the spec can still be updated.
-    let info = req.api.local().info(InfoRequest {}).await?.into_inner();
+    let info = req.api.node_info().await?;
     if info.feature_level < DOCKER_EXTRA_LEVEL {
         spec.docker_extra.clear();
     }
@@ -309,7 +297,7 @@ pub async fn unlock(mut req: ApiRequest) -> ApiResult {
     let UnlockKey { unlock_key: key } = req.json().await?;
     match req.api.recovery().unlock(UnlockRequest { key }).await {
         Err(status) if status.code() == Code::FailedPrecondition => {
-            Err(ApiError::new(StatusCode::CONFLICT, status.message()))
+            Err(ApiError::conflict(status.message()))
         }
         Err(status) => Err(status.into()),
         Ok(_) => Ok(empty(StatusCode::OK)),

@@ -10,7 +10,7 @@ use swarm_proto::v1::{
 
 use crate::filters::Filters;
 use crate::request::ApiRequest;
-use crate::response::{ApiError, ApiResult, empty, json, ok};
+use crate::response::{ApiError, ApiResult, created, done, empty, ok};
 
 async fn spec(req: &mut ApiRequest) -> Result<FileSpec, ApiError> {
     Ok(req.json::<file::FileSpec>().await?.try_into()?)
@@ -67,7 +67,7 @@ macro_rules! nouns {
                 let spec = Some(spec(&mut req).await?);
                 let made = req.api.control().$create(CreateFileRequest { spec }).await;
                 let made = made.map_err(ApiError::from_write_status)?.into_inner();
-                Ok(json(StatusCode::CREATED, &Created { id: made.id }))
+                created(&Created { id: made.id })
             }
 
             /// `update`. As in Docker, only labels can change; the `swarm` CLI can also update the
@@ -104,7 +104,7 @@ macro_rules! nouns {
                 };
                 let removed = req.api.control().$remove(request).await;
                 removed.map_err(ApiError::from_write_status)?;
-                Ok(empty(StatusCode::NO_CONTENT))
+                done()
             }
         }
     )*};

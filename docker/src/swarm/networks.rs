@@ -6,7 +6,7 @@ pub mod remove;
 use std::time::Duration;
 
 use swarm_docker_api::swarm::network::Network;
-use swarm_proto::v1::{GetNetworkRequest, ListLocalNetworksRequest, ListNetworksRequest};
+use swarm_proto::v1::{ListLocalNetworksRequest, ListNetworksRequest};
 use tokio::time::timeout;
 use tonic::Code;
 
@@ -109,11 +109,7 @@ async fn is_unused(api: &Api, network: &Network) -> Result<bool, ApiError> {
     if network.ingress {
         return Ok(false);
     }
-    let request = GetNetworkRequest {
-        r#ref: network.id.clone(),
-        verbose: true,
-    };
-    let detail = api.control().get_network(request).await?.into_inner();
+    let detail = api.network_detail(&network.id).await?;
     Ok(detail.services.is_empty() && detail.peers.is_empty())
 }
 
@@ -162,17 +158,13 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
         let balancer = node::networks::balancer(&found);
         found.containers.append(balancer);
     }
-    if found.driver == "overlay" && found.containers.iter().next().is_some() {
-        let request = GetNetworkRequest {
-            r#ref: found.id.clone(),
-            verbose: true,
-        };
-        // Only managers know the peers.
-        if found.peers.is_empty()
-            && let Ok(detail) = req.api.control().get_network(request).await
-        {
-            found.peers = Network::verbose(detail.get_ref()).peers;
-        }
+    // Only managers know the peers.
+    if found.driver == "overlay"
+        && found.containers.iter().next().is_some()
+        && found.peers.is_empty()
+        && let Ok(detail) = req.api.network_detail(&found.id).await
+    {
+        found.peers = Network::verbose(&detail).peers;
     }
     ok(&found)
 }
@@ -203,12 +195,8 @@ pub async fn inspected(req: &ApiRequest, mut networks: Vec<Network>) -> Result<N
     if !network.is_swarm_scoped() || !verbose || is_host(network) {
         return Ok(network.clone());
     }
-    let request = GetNetworkRequest {
-        r#ref: network.id.clone(),
-        verbose,
-    };
-    let detail = req.api.control().get_network(request).await?;
-    Ok(Network::verbose(detail.get_ref()))
+    let detail = req.api.network_detail(&network.id).await?;
+    Ok(Network::verbose(&detail))
 }
 
 #[cfg(test)]

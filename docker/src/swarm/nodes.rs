@@ -4,8 +4,8 @@ use http::StatusCode;
 use swarm_docker_api::swarm::node::{self, Node};
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::{
-    self, Filters as Common, GetClusterRequest, GetNodeRequest, ListNodesRequest, NodeAvailability,
-    NodeRole, NodeSpec, ObjectKind, RemoveNodeRequest, UpdateNodeRequest, WatchRequest, object,
+    self, GetNodeRequest, ListNodesRequest, NodeAvailability, NodeRole, NodeSpec, ObjectKind,
+    RemoveNodeRequest, UpdateNodeRequest, WatchRequest, object,
 };
 
 use crate::api::Api;
@@ -35,11 +35,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         )));
     }
     let request = ListNodesRequest {
-        filters: Some(Common {
-            ids: filters.owned("id"),
-            names: filters.owned("name"),
-            labels: filters.owned("label"),
-        }),
+        filters: Some(filters.common()),
         roles: roles?,
         node_labels: filters.owned("node.label"),
         ..ListNodesRequest::default()
@@ -49,10 +45,10 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     if !filters.any("membership", |text| !text.eq_ignore_ascii_case("pending")) {
         nodes.clear();
     }
-    let cluster = req.api.control().get_cluster(GetClusterRequest {}).await?;
+    let cluster = req.api.cluster().await?;
     let nodes = nodes
         .iter()
-        .map(|node| Node::new(node, cluster.get_ref().root_ca.as_ref()));
+        .map(|node| Node::new(node, cluster.root_ca.as_ref()));
     ok(&nodes.collect::<Vec<_>>())
 }
 
@@ -61,11 +57,8 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
     let r#ref = req.variable("id").to_owned();
     let mut control = req.api.control();
     let node = control.get_node(GetNodeRequest { r#ref }).await?;
-    let cluster = control.get_cluster(GetClusterRequest {}).await?;
-    ok(&Node::new(
-        node.get_ref(),
-        cluster.get_ref().root_ca.as_ref(),
-    ))
+    let cluster = req.api.cluster().await?;
+    ok(&Node::new(node.get_ref(), cluster.root_ca.as_ref()))
 }
 
 /// `node update`, `promote` and `demote`

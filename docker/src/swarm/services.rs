@@ -7,15 +7,14 @@ use swarm_docker_api::swarm::service::{self, ServiceCreated, ServiceUpdated};
 use swarm_docker_api::swarm::{service_spec, shown};
 use swarm_proto::metadata;
 use swarm_proto::v1::{
-    CreateServiceRequest, Filters as Common, GetServiceRequest, InfoRequest, ListServicesRequest,
-    PortConfig, RemoveServiceRequest, RollbackServiceRequest, Service, ServiceSpec,
-    UpdateServiceRequest,
+    CreateServiceRequest, GetServiceRequest, ListServicesRequest, PortConfig, RemoveServiceRequest,
+    RollbackServiceRequest, Service, ServiceSpec, UpdateServiceRequest,
 };
 use tonic::{Code, Status};
 
 use super::registry_auth;
 use crate::request::ApiRequest;
-use crate::response::{ApiError, ApiResult, empty, json, ok};
+use crate::response::{ApiError, ApiResult, created, empty, ok};
 
 /// Lowest cluster feature level (protocol version) at which managers store a service spec's
 /// `docker_extra` field, which holds Docker settings that have no protobuf field.
@@ -39,11 +38,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         .collect();
     let nothing = known.is_empty() && !modes.is_empty();
     let request = ListServicesRequest {
-        filters: Some(Common {
-            ids: filters.owned("id"),
-            names: filters.owned("name"),
-            labels: filters.owned("label"),
-        }),
+        filters: Some(filters.common()),
         modes: known,
         with_status: req.query.strict_flag("status")?,
         ..ListServicesRequest::default()
@@ -83,7 +78,7 @@ async fn spec(req: &mut ApiRequest) -> Result<ServiceSpec, ApiError> {
         container.pull_auth = auth;
     }
     shown::mark_as_sent(&mut spec);
-    let info = req.api.local().info(InfoRequest {}).await?.into_inner();
+    let info = req.api.node_info().await?;
     if info.feature_level < DOCKER_EXTRA_LEVEL {
         spec.docker_extra.clear();
     }
@@ -107,7 +102,7 @@ async fn write_error(req: &ApiRequest, status: Status) -> ApiError {
              such as those created with the overlay driver.",
             bridge.network.name
         );
-        return ApiError::new(StatusCode::FORBIDDEN, text);
+        return ApiError::forbidden(text);
     }
     // Clients take status 404 to mean that the service is missing.
     if status.code() == Code::NotFound && !field.is_empty() && !is_of_network {
@@ -127,7 +122,7 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
     let service = made.service.unwrap_or_default();
     let warnings = warnings::collect(&req.api, &service, made.warnings).await;
     let id = service.id;
-    Ok(json(StatusCode::CREATED, &ServiceCreated { id, warnings }))
+    created(&ServiceCreated { id, warnings })
 }
 
 /// `service update`, `scale` and `rollback`

@@ -58,11 +58,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         "runtime",
     ])?;
     let request = ListTasksRequest {
-        filters: Some(Common {
-            ids: filters.owned("id"),
-            names: filters.owned("name"),
-            labels: filters.owned("label"),
-        }),
+        filters: Some(filters.common()),
         services: filters.owned("service"),
         nodes: filters.owned("node"),
         desired_states: desired_states(filters.of("desired-state"))?,

@@ -1,6 +1,5 @@
 //! Endpoints of unsupported features. Lists are empty, and other requests fail with an explanation.
 
-use http::StatusCode;
 use serde_json::json;
 
 use crate::request::ApiRequest;
@@ -42,8 +41,7 @@ pub async fn checkpoint(_: ApiRequest) -> ApiResult {
 
 /// `build`
 pub async fn build(_: ApiRequest) -> ApiResult {
-    Err(ApiError::new(
-        StatusCode::NOT_IMPLEMENTED,
+    Err(ApiError::unsupported(
         "building images is not supported by this engine: build elsewhere, and push or load the image",
     ))
 }

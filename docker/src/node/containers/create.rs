@@ -1,6 +1,5 @@
 //! `docker create`: finds the image, checks the request against this host, and creates the container.
 
-use http::StatusCode;
 use swarm_docker_api::engine::create::{CreateRequest, CreateResponse};
 
 use super::processors::check_processors;
@@ -30,5 +29,5 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
         id: made.docker_id,
         warnings: warnings::of(&request.host_config),
     };
-    Ok(response::json(StatusCode::CREATED, &created))
+    response::created(&created)
 }

@@ -1,6 +1,7 @@
 //! Matches events against a client's filters. Pure.
 
 use swarm_docker_api::swarm::event::Event;
+use swarm_runtime::image_service::repository_of;
 
 use crate::filters::Filters;
 
@@ -15,7 +16,7 @@ pub(super) fn passes(event: &Event, filters: &Filters) -> bool {
         };
         let names = event.actor.attributes.get(key).into_iter();
         let mut names = names.chain((event.kind == "image").then_some(&event.actor.id));
-        names.any(|image| image == wanted || without_tag(image) == wanted)
+        names.any(|image| image == wanted || repository_of(image) == wanted)
     };
     if filters.of("image").iter().any(of_image) {
         return passes(event, &filters.without(&["image"]));
@@ -52,13 +53,6 @@ pub(super) fn passes(event: &Event, filters: &Filters) -> bool {
         && filters.labels(&event.actor.attributes)
         && (about.is_empty()
             || (about.iter().any(|kind| **kind == event.kind) && filters.any(event.kind, named)))
-}
-
-/// Strips the tag and the digest from an image reference.
-fn without_tag(image: &str) -> &str {
-    let image = image.split_once('@').map_or(image, |(name, _)| name);
-    let split = image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
-    split.map_or(image, |(name, _)| name)
 }
 
 #[cfg(test)]

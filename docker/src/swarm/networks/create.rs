@@ -1,6 +1,5 @@
 //! `docker network create`: validates the request and creates a swarm-scoped network or a bridge.
 
-use http::StatusCode;
 use serde_json::{Value, json};
 use swarm_docker_api::serialize::non_default;
 use swarm_docker_api::swarm::network::{CreateNetwork, NetworkCreated};
@@ -10,11 +9,11 @@ use swarm_proto::v1::{BridgeNetwork, CreateNetworkRequest};
 use super::{PREDEFINED, list_all};
 use crate::node;
 use crate::request::{ApiRequest, read};
-use crate::response::{ApiError, ApiResult, json};
+use crate::response::{self, ApiError, ApiResult};
 
 fn created(id: String, warnings: &[String]) -> ApiResult {
     let warning = warnings.join("; ");
-    Ok(json(StatusCode::CREATED, &NetworkCreated { id, warning }))
+    response::created(&NetworkCreated { id, warning })
 }
 
 /// Creates a node-local bridge.
@@ -53,20 +52,17 @@ pub async fn create_from(req: &ApiRequest, given: Value) -> ApiResult {
     let mut given: CreateNetwork = read(given)?;
     // As a network mode, "default" means the default bridge.
     if PREDEFINED.contains(&given.name.as_str()) || given.name == "default" {
-        return Err(ApiError::new(
-            StatusCode::FORBIDDEN,
-            format!(
-                "operation is not permitted on predefined {} network",
-                given.name
-            ),
-        ));
+        return Err(ApiError::forbidden(format!(
+            "operation is not permitted on predefined {} network",
+            given.name
+        )));
     }
     let networks = list_all(&req.api).await?;
     if networks.iter().any(|network| network.name == given.name) {
-        return Err(ApiError::new(
-            StatusCode::CONFLICT,
-            format!("network with name {} already exists", given.name),
-        ));
+        return Err(ApiError::conflict(format!(
+            "network with name {} already exists",
+            given.name
+        )));
     }
     let has_no_family = given.enable_ipv4 == Some(false) && given.enable_ipv6 != Some(true);
     match given.driver.as_str() {
@@ -85,10 +81,9 @@ pub async fn create_from(req: &ApiRequest, given: Value) -> ApiResult {
         }
         "" | "bridge" => return create_bridge(req, given).await,
         driver @ ("host" | "null") => {
-            return Err(ApiError::new(
-                StatusCode::FORBIDDEN,
-                format!("only one instance of {driver:?} network is allowed"),
-            ));
+            return Err(ApiError::forbidden(format!(
+                "only one instance of {driver:?} network is allowed"
+            )));
         }
         driver => {
             return Err(ApiError::not_found(format!(

@@ -1,41 +1,36 @@
 //! `docker network rm` and `docker network prune`.
 
-use http::StatusCode;
 use swarm_docker_api::swarm::network::NetworksPruned;
 use swarm_engine::{EventKind, NetworkView};
 use swarm_proto::defaults::GATEWAY_BRIDGE;
-use swarm_proto::v1::{InfoRequest, ListNetworksRequest, RemoveNetworkRequest};
+use swarm_proto::v1::{ListNetworksRequest, RemoveNetworkRequest};
 use tonic::Code;
 
 use super::{PREDEFINED, find, list_all};
 use crate::api::Api;
 use crate::node::prune_event::emit_prune;
 use crate::request::ApiRequest;
-use crate::response::{ApiError, ApiResult, empty, ok};
+use crate::response::{ApiError, ApiResult, done, ok};
 
 /// `network rm`
 pub async fn remove(req: ApiRequest) -> ApiResult {
     let networks = list_all(&req.api).await?;
     let reference = req.variable("id");
     if PREDEFINED.contains(&reference) {
-        return Err(ApiError::new(
-            StatusCode::FORBIDDEN,
-            format!("{reference} is a pre-defined network and cannot be removed"),
-        ));
+        return Err(ApiError::forbidden(format!(
+            "{reference} is a pre-defined network and cannot be removed"
+        )));
     }
     let network = find(&networks, reference)?;
     if network.name == GATEWAY_BRIDGE {
-        return Err(ApiError::new(
-            StatusCode::FORBIDDEN,
-            format!(
-                "{GATEWAY_BRIDGE} is the egress gateway of this node's tasks and cannot be removed"
-            ),
-        ));
+        return Err(ApiError::forbidden(format!(
+            "{GATEWAY_BRIDGE} is the egress gateway of this node's tasks and cannot be removed"
+        )));
     }
     if !network.is_swarm_scoped() {
         let handle = req.api.require_containers()?;
         handle.remove_network(&network.id).await?;
-        return Ok(empty(StatusCode::NO_CONTENT));
+        return done();
     }
     remove_overlay(&req.api, &network.id).await
 }
@@ -49,7 +44,7 @@ pub async fn remove_overlay(api: &Api, id: &str) -> ApiResult {
     (api.control())
         .remove_network(RemoveNetworkRequest { r#ref })
         .await?;
-    Ok(empty(StatusCode::NO_CONTENT))
+    done()
 }
 
 /// `network prune`
@@ -65,7 +60,7 @@ pub async fn remove_unused(req: &ApiRequest) -> Result<Vec<String>, ApiError> {
     let filters = req.filters()?;
     filters.only(&["label", "label!", "until"])?;
     let until = filters.until()?;
-    let info = req.api.local().info(InfoRequest {}).await?.into_inner();
+    let info = req.api.node_info().await?;
     let mut removed: Vec<String> = Vec::new();
     if let Some(handle) = req.api.containers() {
         let chosen = |view: &NetworkView| {
