@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use swarm_proto::v1::{
-    ClientCertificate, CreateClientCertificateRequest, GetClusterRequest, PersonRole,
-    RevokeClientCertificateRequest, Rights,
+    ClientCertificate, CreateClientCertificateRequest, PersonRole, RevokeClientCertificateRequest,
+    Rights,
 };
 
 use crate::daemon::Daemon;
@@ -95,13 +95,9 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
         Command::Create(flags) => create(flags, daemon).await,
         Command::Ls(flags) => ls(&flags, daemon).await,
         Command::Revoke(flags) => {
-            crate::removal::each(&flags.names, async |name| {
-                let request = RevokeClientCertificateRequest { name };
-                daemon
-                    .control()
-                    .revoke_client_certificate(request)
-                    .await
-                    .map(drop)
+            list::each(&flags.names, async |name| {
+                let request = RevokeClientCertificateRequest { name: name.into() };
+                Ok(daemon.control().revoke_client_certificate(request).await?)
             })
             .await
         }
@@ -196,8 +192,7 @@ fn write(path: &Path, text: &[u8], mode: u32) -> io::Result<()> {
 }
 
 async fn ls(flags: &Ls, daemon: &Daemon) -> Result {
-    let cluster = daemon.control().get_cluster(GetClusterRequest {}).await?;
-    let mut known = cluster.into_inner().client_certificates;
+    let mut known = daemon.cluster().await?.client_certificates;
     known.sort_by(|a, b| a.name.cmp(&b.name));
     let rows: Vec<Row> = known.iter().map(|one| row(one, flags.no_trunc)).collect();
     list::show(&flags.format, COLUMNS, &rows)
@@ -214,11 +209,7 @@ fn row(one: &ClientCertificate, no_trunc: bool) -> Row {
         Some(left) => format!("in {}", human::duration(left).to_lowercase()),
         None => "expired".to_owned(),
     };
-    let mut fingerprint: String = one
-        .fingerprint
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let mut fingerprint = hex::encode(&one.fingerprint);
     if !no_trunc {
         fingerprint.truncate(FINGERPRINT_SHOWN);
     }

@@ -15,15 +15,12 @@ mod stats;
 mod top;
 mod update;
 
-use serde_json::Value;
-
 pub use self::body::endpoint_settings;
 pub use self::diff::changes;
 pub use self::ls::filters;
 pub use self::run::EXIT_DAEMON_ERROR;
 use crate::engine::Engine;
 use crate::failure::Result;
-use crate::output::{self, list};
 
 /// The container commands.
 #[derive(clap::Subcommand, Debug)]
@@ -79,16 +76,4 @@ pub async fn run(command: Command, engine: &Engine) -> Result {
         Command::Port(flags) => flags.run(engine).await,
         Command::Top(flags) => flags.run(engine).await,
     }
-}
-
-/// Applies `act` to each name and prints the name on success. Errors are reported at the end.
-pub async fn each(containers: &[String], act: impl AsyncFn(&str) -> Result<Value>) -> Result {
-    let mut errors = Vec::new();
-    for container in containers {
-        match act(container).await {
-            Ok(_) => output::line(container)?,
-            Err(failure) => errors.push(failure),
-        }
-    }
-    list::finish(&errors)
 }

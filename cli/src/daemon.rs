@@ -19,8 +19,8 @@ use swarm_proto::v1::volume_backups_client::VolumeBackupsClient;
 use swarm_proto::v1::volume_control_client::VolumeControlClient;
 use swarm_proto::v1::volume_moves_client::VolumeMovesClient;
 use swarm_proto::v1::{
-    Cluster, GetClusterRequest, InfoRequest, InfoResponse, NodeRole, ObjectKind, WatchMessage,
-    WatchRequest,
+    Cluster, GetClusterRequest, GetNetworkRequest, InfoRequest, InfoResponse, NetworkDetail,
+    NodeRole, ObjectKind, WatchMessage, WatchRequest,
 };
 use tokio::net::UnixStream;
 use tokio_util::either::Either;
@@ -136,6 +136,13 @@ impl Daemon {
             .get_cluster(GetClusterRequest {})
             .await?
             .into_inner())
+    }
+
+    /// Returns a network by name or ID; if `verbose`, with its services and peers.
+    pub async fn network(&self, reference: &str, verbose: bool) -> Result<NetworkDetail> {
+        let r#ref = reference.to_owned();
+        let request = GetNetworkRequest { r#ref, verbose };
+        Ok(self.control().get_network(request).await?.into_inner())
     }
 
     /// Fails if the managers do not answer a small read within `limit`, as without a quorum. A

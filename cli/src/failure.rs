@@ -80,6 +80,14 @@ impl Failure {
         }
     }
 
+    /// Returns the message for use within a sentence.
+    pub fn reason(&self) -> String {
+        match self {
+            Self::Daemon(status) => status.message().to_owned(),
+            other => other.text().unwrap_or_default(),
+        }
+    }
+
     /// Returns the lines of the message.
     pub fn lines(&self) -> Vec<String> {
         match self {

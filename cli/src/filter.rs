@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use swarm_docker_api::common::has_label;
 use swarm_proto::v1::Filters;
 
 /// The values of `--filter`, grouped by key.
@@ -30,6 +31,18 @@ impl ParsedFilters {
     /// Returns the values of one key.
     pub fn values(&self, key: &str) -> Vec<String> {
         self.0.get(key).cloned().unwrap_or_default()
+    }
+
+    /// Returns whether the filter `key` is absent, or one of its values passes.
+    pub fn any(&self, key: &str, passes: impl Fn(&str) -> bool) -> bool {
+        let values = self.values(key);
+        values.is_empty() || values.iter().any(|value| passes(value))
+    }
+
+    /// Returns whether `labels` satisfies every `label` filter.
+    pub fn labels(&self, labels: &BTreeMap<String, String>) -> bool {
+        let wanted = self.values("label");
+        wanted.iter().all(|label| has_label(labels, label))
     }
 
     /// Returns the filters that every list supports: `id`, `name` and `label`.

@@ -43,32 +43,27 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
     }
 }
 
-/// The object kinds, by their names on the command line.
-const KINDS: [(&str, ObjectKind); 12] = [
-    ("service", ObjectKind::Service),
-    ("task", ObjectKind::Task),
-    ("node", ObjectKind::Node),
-    ("network", ObjectKind::Network),
-    ("secret", ObjectKind::Secret),
-    ("config", ObjectKind::Config),
-    ("container", ObjectKind::ClusterContainer),
-    ("volume", ObjectKind::ClusterVolume),
-    ("volume_move", ObjectKind::VolumeMove),
-    ("certificate", ObjectKind::Certificate),
-    ("image", ObjectKind::ClusterImage),
-    ("cluster", ObjectKind::Cluster),
+/// The object kinds that the command line accepts.
+const KINDS: [ObjectKind; 12] = [
+    ObjectKind::Service,
+    ObjectKind::Task,
+    ObjectKind::Node,
+    ObjectKind::Network,
+    ObjectKind::Secret,
+    ObjectKind::Config,
+    ObjectKind::ClusterContainer,
+    ObjectKind::ClusterVolume,
+    ObjectKind::VolumeMove,
+    ObjectKind::Certificate,
+    ObjectKind::ClusterImage,
+    ObjectKind::Cluster,
 ];
 
 /// Parses the name of an object kind.
 fn kind(word: &str) -> std::result::Result<ObjectKind, String> {
-    let found = KINDS.iter().find(|(known, _)| *known == word);
-    found.map(|(_, kind)| *kind).ok_or_else(|| {
-        let all: Vec<&str> = KINDS.iter().map(|(word, _)| *word).collect();
+    let found = KINDS.into_iter().find(|kind| kind.word() == word);
+    found.ok_or_else(|| {
+        let all = KINDS.map(ObjectKind::word);
         format!("unknown kind {word:?}: must be one of {}", all.join(", "))
     })
-}
-
-/// Returns the name of an object kind for output, e.g. "service".
-fn word(kind: ObjectKind) -> &'static str {
-    kind.word()
 }

@@ -37,7 +37,6 @@ mod passphrase;
 mod pretty;
 mod recovery;
 mod release;
-mod removal;
 mod retry;
 mod secret_config;
 mod service;

@@ -177,8 +177,7 @@ async fn search(reference: &str, target: &Target, scope: Scope) -> Result<Matche
         Ok(Ok(tasks)) => return reachable(tasks),
         Ok(Err(unknown)) => unknown,
         Err(failure) if failure.has_code(Code::InvalidArgument) => return Err(failure),
-        Err(Failure::Daemon(status)) => Unknown::Unavailable(status.message().to_owned()),
-        Err(failure) => Unknown::Unavailable(failure.text().unwrap_or_default()),
+        Err(failure) => Unknown::Unavailable(failure.reason()),
     };
     if !local.found.is_empty() {
         unknown.warn();

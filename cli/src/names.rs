@@ -153,9 +153,7 @@ async fn list(kind: Kind, target: &Target) -> Result<Vec<String>> {
     Ok(match kind {
         Kind::Service => map(services().await?, |one| one.name().to_owned()),
         Kind::Stack => map(services().await?, |one| {
-            let annotations = one.spec.and_then(|spec| spec.annotations);
-            let stack = annotations.and_then(|mut all| all.labels.remove(NAMESPACE));
-            stack.unwrap_or_default()
+            one.labels().get(NAMESPACE).cloned().unwrap_or_default()
         }),
         Kind::Task => {
             let tasks = daemon().await?.tasks(ListTasksRequest::default()).await?;

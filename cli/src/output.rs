@@ -131,3 +131,8 @@ pub fn confirmed(warning: &str) -> Result<bool> {
 pub fn short(id: &str) -> &str {
     id.get(..12).unwrap_or(id)
 }
+
+/// Returns an ID as a table shows it: shortened, unless `no_trunc` is set.
+pub fn shown_id(id: &str, no_trunc: bool) -> &str {
+    if no_trunc { id } else { short(id) }
+}

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Read as _;
 
 use swarm_docker_api::swarm::file;
-use swarm_flag_values::key_value;
+use swarm_flag_values::key_values;
 use swarm_proto::v1::{
     Annotations, Config, CreateFileRequest, FileSpec, GetFileRequest, ListFilesRequest,
     ListServicesRequest, Meta, ObjectKind, RemoveFileRequest, Secret, Service, UpdateFileRequest,
@@ -14,10 +14,10 @@ use tonic::{Code, Status};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::filter::ParsedFilters;
+use crate::output;
 use crate::output::human;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::pretty::Pretty;
-use crate::{output, removal};
 
 const COLUMNS: Columns = &[
     ("ID", "ID"),
@@ -178,12 +178,10 @@ fn read(file: &str, kind: ObjectKind) -> Result<Vec<u8>> {
 }
 
 async fn create(flags: Create, kind: ObjectKind, daemon: &Daemon) -> Result {
-    let labels: std::result::Result<_, String> =
-        flags.label.iter().map(|one| key_value(one)).collect();
     let spec = FileSpec {
         annotations: Some(Annotations {
             name: flags.name,
-            labels: labels?,
+            labels: key_values(&flags.label)?,
         }),
         data: read(flags.file.as_deref().unwrap_or("-"), kind)?.into(),
         template_driver: flags.template_driver.unwrap_or_default(),
@@ -208,9 +206,7 @@ async fn change(flags: Update, kind: ObjectKind, daemon: &Daemon) -> Result {
     let old = find(daemon, kind, &flags.name).await?;
     let mut labels = old.spec.annotations.unwrap_or_default().labels;
     labels.retain(|key, _| !flags.label_rm.contains(key));
-    for label in &flags.label_add {
-        labels.extend([key_value(label)?]);
-    }
+    labels.extend(key_values(&flags.label_add)?);
     let data = match &flags.file {
         Some(file) => read(file, kind)?,
         None if flags.label_add.is_empty() && flags.label_rm.is_empty() => {
@@ -265,13 +261,14 @@ fn uses(service: &Service, kind: ObjectKind, id: &str) -> bool {
 }
 
 async fn rm(flags: Rm, kind: ObjectKind, daemon: &Daemon) -> Result {
-    removal::each(&flags.files, async |name| {
-        let request = RemoveFileRequest { r#ref: name };
+    list::each(&flags.files, async |name| {
+        let request = RemoveFileRequest { r#ref: name.into() };
         let mut control = daemon.control();
-        match kind {
+        let removed = match kind {
             ObjectKind::Secret => control.remove_secret(request).await.map(drop),
             _ => control.remove_config(request).await.map(drop),
-        }
+        };
+        removed.map_err(Failure::from)
     })
     .await
 }

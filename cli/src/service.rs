@@ -26,7 +26,7 @@ use tonic::Code;
 
 use crate::daemon::Daemon;
 use crate::engine::Target;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::output;
 
 /// Manage services
@@ -73,6 +73,20 @@ pub(crate) async fn get(daemon: &Daemon, reference: &str) -> Result<Service> {
         r#ref: reference.to_owned(),
     };
     Ok(daemon.control().get_service(request).await?.into_inner())
+}
+
+/// Returns the services that exist, and a failure for each one that does not.
+async fn get_all(daemon: &Daemon, references: &[String]) -> Result<(Vec<Service>, Vec<Failure>)> {
+    let (mut found, mut missing) = (Vec::new(), Vec::new());
+    for reference in references {
+        match get(daemon, reference).await {
+            Err(failure) if failure.has_code(Code::NotFound) => {
+                missing.push(Failure::Missing(format!("no such service: {reference}")));
+            }
+            service => found.push(service?),
+        }
+    }
+    Ok((found, missing))
 }
 
 /// Updates a service's spec by read-modify-write, retrying on a version conflict.

@@ -17,7 +17,7 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::filter::ParsedFilters;
 use crate::output::list::{self, Columns, Format, Row};
-use crate::output::{self, human, short};
+use crate::output::{self, human, shown_id};
 use crate::volume_warnings::TaskWarnings;
 
 /// Number of characters of an error shown in the table.
@@ -193,6 +193,17 @@ pub fn is_wanted(task: &Task) -> bool {
         && !task.stranded
 }
 
+/// Identifies a task's place in its service: its slot, or its node if the service is global.
+pub fn slot_key(task: &Task) -> (u64, &str) {
+    (task.slot, if task.slot == 0 { &task.node_id } else { "" })
+}
+
+/// Returns a key that orders tasks from oldest to newest.
+pub fn created(task: &Task) -> (i64, i32, u64) {
+    let at = task.meta.unwrap_or_default().created_at.unwrap_or_default();
+    (at.seconds, at.nanos, task.version())
+}
+
 /// Strips the digest from an image reference, unless `no_trunc` is set.
 pub fn shown_image(image: &str, no_trunc: bool) -> String {
     match image.split_once('@') {
@@ -240,37 +251,15 @@ fn rows(
     no_trunc: bool,
     now: Duration,
 ) -> Vec<Row> {
-    let slot_key = |task: &Task| {
-        let name = task
-            .service_annotations
-            .as_ref()
-            .map(|annotations| annotations.name.clone());
-        (
-            name.unwrap_or_default(),
-            task.service_id.clone(),
-            task.slot,
-            if task.slot == 0 {
-                task.node_id.clone()
-            } else {
-                String::new()
-            },
-        )
-    };
-    let created = |task: &Task| {
-        let meta = task.meta.unwrap_or_default();
-        let at = meta.created_at.unwrap_or_default();
-        (at.seconds, at.nanos, meta.version.unwrap_or_default().index)
-    };
-    tasks.sort_by(|a, b| {
-        slot_key(a)
-            .cmp(&slot_key(b))
-            .then(created(b).cmp(&created(a)))
-    });
+    fn place(task: &Task) -> (&str, &str, (u64, &str)) {
+        (task.service_name(), &task.service_id, slot_key(task))
+    }
+    tasks.sort_by(|a, b| place(a).cmp(&place(b)).then(created(b).cmp(&created(a))));
     let mut before = None;
     tasks
         .iter()
         .map(|task| {
-            let here = slot_key(task);
+            let here = place(task);
             let older = before.as_ref() == Some(&here);
             before = Some(here);
             row(task, hosts, no_trunc, older, now)
@@ -305,7 +294,7 @@ fn row(
     if !error.is_empty() {
         error = format!("\"{error}\"");
     }
-    let id = if no_trunc { &task.id } else { short(&task.id) };
+    let id = shown_id(&task.id, no_trunc);
     Row::new([
         (
             "CurrentState",

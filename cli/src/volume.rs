@@ -12,11 +12,9 @@ mod owners;
 mod restore;
 mod revive;
 
-use std::collections::BTreeMap;
-
 use swarm_docker_api::engine::prune::{PruneReport as _, VolumePruneReport};
 use swarm_docker_api::engine::volume::{Volume, VolumeCreateRequest, VolumeList};
-use swarm_flag_values::key_value;
+use swarm_flag_values::key_values;
 
 use self::all_nodes::with_location;
 use crate::container::filters;
@@ -148,16 +146,12 @@ pub async fn run(command: Command, target: &Target) -> Result {
     }
 }
 
-fn pairs(given: &[String]) -> Result<BTreeMap<String, String>> {
-    given.iter().map(|text| Ok(key_value(text)?)).collect()
-}
-
 async fn create(flags: Create, engine: &Engine) -> Result {
     let volume = VolumeCreateRequest {
         name: flags.volume.unwrap_or_default(),
         driver: flags.driver,
-        driver_opts: pairs(&flags.opt)?,
-        labels: pairs(&flags.label)?,
+        driver_opts: key_values(&flags.opt)?,
+        labels: key_values(&flags.label)?,
         ..VolumeCreateRequest::default()
     };
     let call = ApiRequest::post(&["volumes", "create"]);
@@ -241,5 +235,5 @@ async fn rm(flags: Rm, target: &Target) -> Result {
             removed => removed,
         }
     };
-    crate::container::each(&flags.volumes, remove).await
+    list::each(&flags.volumes, remove).await
 }

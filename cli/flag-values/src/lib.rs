@@ -28,7 +28,7 @@ pub use keyword::{keyword, one_of};
 pub use lines::{lines, numbered_lines};
 pub use mount::mount;
 pub use network::{NetworkField, extra_host, network, network_fields};
-pub use pairs::{env, env_file, key_value};
+pub use pairs::{env, env_file, key_value, key_values};
 pub use placement::{generic_resources, preference};
 pub use port::{protocol, publish};
 pub use restart::{restart_policy, silence};
@@ -36,6 +36,14 @@ pub use route::route;
 pub use text_file::{Decoded, text_file};
 pub use units::{parse_cpus, parse_duration, parse_size};
 pub use words::words;
+
+/// Parses every value of a repeated flag.
+pub fn each<T>(
+    texts: &[String],
+    parse: impl Fn(&str) -> Result<T, String>,
+) -> Result<Vec<T>, String> {
+    texts.iter().map(|text| parse(text)).collect()
+}
 
 #[cfg(test)]
 mod tests;

@@ -1,5 +1,7 @@
 //! Parses labels, environment variables and the files that list them.
 
+use std::collections::BTreeMap;
+
 /// Parses "key=value" or "key".
 pub fn key_value(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
@@ -7,6 +9,11 @@ pub fn key_value(text: &str) -> Result<(String, String), String> {
         return Err(format!("invalid argument {text:?}: the key is empty"));
     }
     Ok((key.to_owned(), value.to_owned()))
+}
+
+/// Parses the values of a repeated "key=value" flag. The last value of a key wins.
+pub fn key_values(texts: &[String]) -> Result<BTreeMap<String, String>, String> {
+    texts.iter().map(|text| key_value(text)).collect()
 }
 
 /// Parses an environment variable. A bare name takes its value from the local environment, if set.

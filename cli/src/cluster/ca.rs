@@ -97,13 +97,9 @@ async fn progress(daemon: &Daemon) -> Result<Vec<String>> {
             nodes.len()
         ),
     ];
-    let down = nodes.iter().filter(|node| {
-        node.roots()[1] != digest
-            && node
-                .status
-                .iter()
-                .any(|status| status.state() == NodeState::Down)
-    });
+    let down = nodes
+        .iter()
+        .filter(|node| node.roots()[1] != digest && node.state() == NodeState::Down);
     lines.extend(down.map(|node| {
         format!(
             "  waiting for {}, which is down: restart it, or remove it with `swarm node rm`. The rotation \

@@ -8,7 +8,7 @@ use swarm_proto::v1::{InfoResponse, ListNodesRequest, NodeRole};
 use tokio::time::timeout;
 
 use crate::daemon::Daemon;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::output;
 use crate::output::human::rfc3339;
 use crate::output::template::Template;
@@ -45,12 +45,8 @@ pub async fn run(flags: Info, daemon: &Daemon) -> Result {
         }
         Some("json") => output::line(&value(&info, daemon).await.to_string()),
         Some(template) => {
-            let template = Template::parse(template, false).map_err(Failure::Plain)?;
-            output::value(
-                &template
-                    .render(&value(&info, daemon).await)
-                    .map_err(Failure::Plain)?,
-            )
+            let template = Template::parse(template, false)?;
+            output::value(&template.render(&value(&info, daemon).await)?)
         }
     }
 }
@@ -92,17 +88,10 @@ fn text(info: &InfoResponse) -> output::Text {
     }
     put("NodeID", &info.node_id);
     let manager = info.role() == NodeRole::Manager;
-    put("Is Manager", if manager { "true" } else { "false" });
+    put("Is Manager", &manager.to_string());
     put("ClusterID", &info.cluster_id);
     if manager {
-        put(
-            "Control Available",
-            if info.control_available {
-                "true"
-            } else {
-                "false"
-            },
-        );
+        put("Control Available", &info.control_available.to_string());
     }
     if info.control_available {
         put("Managers", &info.manager_count.to_string());

@@ -1,6 +1,7 @@
 //! `swarm join-token`
 
 use serde_json::json;
+use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::{GetJoinTokensRequest, NodeRole, RotateJoinTokenRequest};
 
 use crate::daemon::Daemon;
@@ -25,11 +26,8 @@ pub struct JoinToken {
 
 /// Prints the join token of a role, after rotating it if `--rotate` is given.
 pub async fn run(flags: JoinToken, daemon: &Daemon) -> Result {
-    let role = match flags.role.as_str() {
-        "worker" => NodeRole::Worker,
-        "manager" => NodeRole::Manager,
-        other => return Err(format!("unknown role {other}").into()),
-    };
+    let role =
+        NodeRole::from_word(&flags.role).ok_or_else(|| format!("unknown role {}", flags.role))?;
     let mut control = daemon.control();
     let response = if flags.rotate {
         let request = RotateJoinTokenRequest { role: role.into() };

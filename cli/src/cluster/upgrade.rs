@@ -13,7 +13,7 @@ use serde_json::json;
 use swarm_proto::level;
 use swarm_proto::v1::{
     BeginTrialRequest, BuildChunk, BuildStatus, CheckNetworksRequest, EndTrialRequest,
-    GetTaskRequest, Hop, HopState, Node, NodeRole, NodeSpec, NodeState, ProbeRequest, TaskState,
+    GetTaskRequest, Hop, HopState, Node, NodeRole, NodeSpec, ProbeRequest, TaskState,
 };
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status};
@@ -53,19 +53,6 @@ pub struct Upgrade {
     nodes: Vec<String>,
 }
 
-fn text(failure: impl Into<Failure>) -> String {
-    match failure.into() {
-        Failure::Daemon(status) => status.message().to_owned(),
-        other => other.text().unwrap_or_default(),
-    }
-}
-
-fn is_ready(node: &Node) -> bool {
-    node.status
-        .iter()
-        .any(|status| status.state() == NodeState::Ready)
-}
-
 /// Sorts nodes for the upgrade: one canary worker, the managers (leader last), the other workers.
 fn in_order(mut nodes: Vec<Node>) -> Vec<Node> {
     let canary = nodes
@@ -96,7 +83,7 @@ async fn select_nodes(daemon: &Daemon, named: &[String]) -> Result<Vec<Node>> {
         .filter(|node| is_chosen(node) || node.role() == NodeRole::Manager)
     {
         let name = node.hostname();
-        if !is_ready(node) {
+        if !node.is_ready() {
             return Err(format!(
                 "{name} is not ready: restart or remove the node; to skip a worker, list the \
                  other nodes as arguments"
@@ -133,7 +120,7 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
     for (node, build) in nodes.iter().zip(&builds) {
         let staged = rollout.stage(node, &build.swarmd).await;
         let before = staged
-            .map_err(|failure| unchanged(format!("{}: {}", node.hostname(), text(failure))))?;
+            .map_err(|failure| unchanged(format!("{}: {}", node.hostname(), failure.reason())))?;
         let (name, is_current) = (node.hostname(), before == build.swarmd.digest);
         output::line(&match is_current {
             _ if rollout.flags.format.is_json(rollout.flags.dry_run) => {
@@ -154,7 +141,7 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
             .replace(node, &build.swarmd.digest, build.shim.as_ref())
             .await
         {
-            output::warn(&format!("{}: {}", node.hostname(), text(failure)));
+            output::warn(&format!("{}: {}", node.hostname(), failure.reason()));
             return rollout.roll_back(&begun).await;
         }
         output::line(&format!("{}: upgraded", node.hostname()))?;
@@ -266,7 +253,7 @@ impl Rollout<'_> {
     async fn check_ready(&self, node: &Node, status: &BuildStatus) -> Result {
         match status.troubles.first() {
             Some(trouble) => Err(trouble.as_str().into()),
-            None if is_ready(&node::get(self.daemon, &node.id).await?) => Ok(()),
+            None if node::get(self.daemon, &node.id).await?.is_ready() => Ok(()),
             None => Err("the node is down".into()),
         }
     }
@@ -300,7 +287,7 @@ impl Rollout<'_> {
     async fn upload_shim(&self, node: &Node, shim: &Binary) {
         let reason = match timeout(REQUEST_TIMEOUT, self.upload(node, shim)).await {
             Ok(Ok(())) => return,
-            Ok(Err(failure)) => text(failure),
+            Ok(Err(failure)) => failure.reason(),
             Err(_) => "the upload timed out".to_owned(),
         };
         output::warn(&format!(
@@ -408,7 +395,7 @@ impl Rollout<'_> {
         let why = match last.await {
             Ok(now) if now.on_trial => return Ok(()),
             Ok(now) => now.last_trial,
-            Err(failure) => text(failure),
+            Err(failure) => failure.reason(),
         };
         Err(format!(
             "the new swarmd failed its health check: {why}; see the swarmd log on that node"
@@ -463,7 +450,7 @@ impl Rollout<'_> {
                 ));
                 continue;
             };
-            output::warn(&format!("{}: {}", node.hostname(), text(failure)));
+            output::warn(&format!("{}: {}", node.hostname(), failure.reason()));
             left.push(node.hostname());
             // Do not restart another manager while this one may be down.
             if node.role() == NodeRole::Manager {

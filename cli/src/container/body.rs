@@ -15,6 +15,7 @@ use swarm_docker_api::engine::endpoint::NetworkingConfig;
 use swarm_docker_api::engine::host_config::{DeviceMapping, HostConfig, LogConfig, RestartPolicy};
 use swarm_docker_api::serialize::non_default;
 use swarm_flag_values as flag_values;
+use swarm_flag_values::each;
 
 pub use self::network::endpoint_settings;
 use super::flags::{Create, Limits, Process};
@@ -80,7 +81,7 @@ fn host_config(given: &Create, here: &Path) -> Result<HostConfig, String> {
     Ok(HostConfig {
         log_config: LogConfig {
             r#type: given.log_driver.clone().unwrap_or_default(),
-            config: each(&given.log_opt, flag_values::key_value)?,
+            config: flag_values::key_values(&given.log_opt)?,
         },
         auto_remove: given.rm,
         volumes_from: Some(files.volumes_from.clone()),
@@ -105,7 +106,7 @@ fn host_config(given: &Create, here: &Path) -> Result<HostConfig, String> {
         ipc_mode: Some(security.ipc.clone()),
         tmpfs: Some(mounts::tmpfs(&files.tmpfs)),
         shm_size: Some(files.shm_size.unwrap_or_default()),
-        sysctls: Some(each(&security.sysctl, flag_values::key_value)?),
+        sysctls: Some(flag_values::key_values(&security.sysctl)?),
         device_cgroup_rules: Some(security.device_cgroup_rule.clone()),
         oom_score_adj: Some(security.oom_score_adj),
         mounts: Some(each(&files.mount, |text| mounts::mount(text, here))?),
@@ -134,14 +135,6 @@ pub fn limits(limits: &Limits) -> HostConfig {
     }
 }
 
-/// Parses each value of a repeated flag.
-fn each<T, C: FromIterator<T>>(
-    texts: &[String],
-    parse: impl Fn(&str) -> Result<T, String>,
-) -> Result<C, String> {
-    texts.iter().map(|text| parse(text)).collect()
-}
-
 fn environment(process: &Process) -> Result<Vec<String>, String> {
     let mut env = Vec::new();
     for file in &process.env_file {
@@ -160,7 +153,7 @@ fn labels(given: &Create) -> Result<BTreeMap<String, String>, String> {
         texts.extend(flag_values::lines(&text).map(str::to_owned));
     }
     texts.extend_from_slice(&given.label);
-    each(&texts, flag_values::key_value)
+    flag_values::key_values(&texts)
 }
 
 /// Returns whether to attach stdin, stdout and stderr: the streams in `--attach`, by default all.

@@ -168,10 +168,9 @@ async fn stat(container: &str, path: &str, engine: &Engine) -> Result<Option<Pat
         }
         // A response to HEAD has no message. This status means that the path uses a file as a
         // directory.
-        Err(Failure::Engine {
-            status: http::StatusCode::BAD_REQUEST,
-            ..
-        }) if !path.is_empty() => return Err(format!("{path}: not a directory").into()),
+        Err(failure) if failure.has_status(http::StatusCode::BAD_REQUEST) && !path.is_empty() => {
+            return Err(format!("{path}: not a directory").into());
+        }
         Err(failure) => return Err(failure),
     };
     let text = response

@@ -2,7 +2,6 @@
 
 use swarm_docker_api::engine::container::WaitResponse;
 
-use super::each;
 use crate::engine::{ApiRequest, Engine, JsonLines};
 use crate::failure::{Failure, Result};
 use crate::output;
@@ -45,7 +44,7 @@ impl Stop {
     /// Stops or restarts each container; `verb` is "stop" or "restart".
     pub async fn run(self, verb: &str, engine: &Engine) -> Result {
         let seconds = self.timeout.map(|seconds| seconds.to_string());
-        each(&self.containers, async |container| {
+        list::each(&self.containers, async |container| {
             let call = ApiRequest::post(&["containers", container, verb])
                 .some("signal", self.signal.as_deref())
                 .some("t", seconds.as_deref());
@@ -58,7 +57,7 @@ impl Stop {
 impl Kill {
     /// Sends the signal to each container.
     pub async fn run(self, engine: &Engine) -> Result {
-        each(&self.containers, async |container| {
+        list::each(&self.containers, async |container| {
             let call = ApiRequest::post(&["containers", container, "kill"]);
             engine
                 .call(call.some("signal", self.signal.as_deref()))
@@ -71,7 +70,7 @@ impl Kill {
 impl Containers {
     /// Pauses or unpauses each container; `verb` is "pause" or "unpause".
     pub async fn run(self, verb: &str, engine: &Engine) -> Result {
-        each(&self.containers, async |container| {
+        list::each(&self.containers, async |container| {
             engine
                 .call(ApiRequest::post(&["containers", container, verb]))
                 .await

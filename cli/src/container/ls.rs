@@ -10,7 +10,8 @@ use swarm_docker_api::engine::port::{ANY_ADDRESS, Port};
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 use crate::output::list::{self, Columns, Format, Row};
-use crate::output::{human, short};
+use crate::output::{human, shown_id};
+use crate::tasks::shown_image;
 
 /// Number of characters of a command shown in a table.
 const COMMAND_SHOWN: usize = 20;
@@ -81,11 +82,7 @@ impl Ps {
     }
 
     fn row(&self, one: ContainerSummary) -> Row {
-        let id = if self.no_trunc {
-            &one.id
-        } else {
-            short(&one.id)
-        };
+        let id = shown_id(&one.id, self.no_trunc);
         let command = match one.command.chars().count() > COMMAND_SHOWN && !self.no_trunc {
             true => one
                 .command
@@ -114,10 +111,7 @@ impl Ps {
                 human::show_bytes(whole)
             )
         });
-        let image = match one.image.split_once('@') {
-            Some((name, _)) if !self.no_trunc => name.to_owned(),
-            _ => one.image.clone(),
-        };
+        let image = shown_image(&one.image, self.no_trunc);
         Row::new([
             ("ID", id.to_owned()),
             ("Image", one.image),

@@ -2,10 +2,10 @@
 
 use serde_json::Value;
 
-use super::each;
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 use crate::output;
+use crate::output::list;
 
 /// Remove one or more containers from this node
 #[derive(clap::Args, Clone, Debug)]
@@ -24,7 +24,7 @@ pub struct Rm {
 impl Rm {
     /// Removes each container.
     pub async fn run(self, engine: &Engine) -> Result {
-        each(&self.containers, async |container| {
+        list::each(&self.containers, async |container| {
             let call = ApiRequest::delete(&["containers", container])
                 .flag("force", self.force)
                 .flag("v", self.volumes);

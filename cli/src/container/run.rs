@@ -15,6 +15,7 @@ use crate::exec::exit;
 use crate::failure::{Failure, Result};
 use crate::image::pull;
 use crate::locate::{self, Container};
+use crate::output::list;
 use crate::{output, terminal};
 
 /// Exit status when the CLI or the daemon fails, as with `docker run`.
@@ -118,7 +119,7 @@ pub async fn run(flags: Run, engine: &Engine) -> Result {
 /// Starts containers, or starts one container and attaches to it.
 pub async fn start(flags: Start, engine: &Engine) -> Result {
     if !flags.attach && !flags.interactive {
-        return super::each(&flags.containers, async |container| {
+        return list::each(&flags.containers, async |container| {
             engine
                 .call(ApiRequest::post(&["containers", container, "start"]))
                 .await

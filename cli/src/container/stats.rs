@@ -15,7 +15,7 @@ use crate::failure::Result;
 use crate::locate::{self, Container};
 use crate::output;
 use crate::output::list::{self, Columns, Format, Row};
-use crate::output::{human, short};
+use crate::output::{human, shown_id};
 
 /// Maximum number of concurrent requests, each of which needs a file descriptor.
 const REQUESTS_MAX: usize = 512;
@@ -150,11 +150,7 @@ impl Stats {
     }
 
     fn row(&self, one: &stats::Stats) -> Row {
-        let id = if self.no_trunc {
-            &one.id
-        } else {
-            short(&one.id)
-        };
+        let id = shown_id(&one.id, self.no_trunc);
         let (used, limit) = memory(&one.memory_stats);
         let percent = if limit > 0.0 {
             used / limit * 100.0

@@ -2,10 +2,11 @@
 
 use swarm_docker_api::engine::host_config::HostConfig;
 
+use super::body;
 use super::flags::Limits;
-use super::{body, each};
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
+use crate::output::list;
 
 /// Update configuration of one or more containers on this node
 #[derive(clap::Args, Clone, Debug)]
@@ -28,7 +29,7 @@ impl Update {
         if change == HostConfig::default() {
             return Err("you must provide one or more flags when using this command".into());
         }
-        each(&self.containers, async |container| {
+        list::each(&self.containers, async |container| {
             let call = ApiRequest::post(&["containers", container, "update"]);
             engine.call_json(call, &change).await
         })

@@ -60,10 +60,9 @@ impl Push {
     pub async fn run(self, daemon: &Daemon) -> Result {
         let source = Source::named(&self.source)?;
         let own_name = matches!(source, Source::Docker(_)).then_some(self.source);
-        let labels = self.label.iter().map(|text| flag_values::key_value(text));
         let options = Options {
             name: self.tag.or(own_name),
-            labels: labels.collect::<std::result::Result<_, _>>()?,
+            labels: flag_values::key_values(&self.label)?,
             platform: self.platform,
             quiet: self.quiet,
         };

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use swarm_proto::v1::{ClusterImage, ListImagesRequest, ListNodesRequest, RemoveImageRequest};
+use swarm_proto::v1::{ClusterImage, ListImagesRequest, Node, RemoveImageRequest};
 
 use super::push::Push;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{self, human, short};
+use crate::volume::inventory;
 
 const COLUMNS: Columns = &[
     ("Name", "NAME"),
@@ -72,22 +73,13 @@ async fn ls(format: &Format, daemon: &Daemon) -> Result {
         );
     }
     // A user who may not list the nodes sees their IDs.
-    let nodes = daemon
-        .nodes(ListNodesRequest::default())
-        .await
-        .unwrap_or_default();
-    let hosts = nodes
-        .iter()
-        .map(|node| (node.id.as_str(), node.hostname()))
-        .collect();
+    let hosts = inventory::nodes(daemon).await.unwrap_or_default();
     let rows: Vec<Row> = images.iter().map(|image| row(image, &hosts)).collect();
     list::show(format, COLUMNS, &rows)
 }
 
-fn row(image: &ClusterImage, hosts: &BTreeMap<&str, &str>) -> Row {
-    let nodes = image
-        .holders()
-        .map(|id| hosts.get(id).copied().unwrap_or(id));
+fn row(image: &ClusterImage, hosts: &BTreeMap<String, Node>) -> Row {
+    let nodes = image.holders().map(|id| inventory::hostname(hosts, id));
     let mut nodes: Vec<&str> = nodes.collect();
     nodes.sort_unstable();
     let (platform, is_used) = (

@@ -11,7 +11,7 @@ use swarm_proto::v1::{
 };
 
 use super::batch::{Batch, Pull, Volume};
-use super::docker::{Place, reason};
+use super::docker::Place;
 use super::report::{say, without_digest};
 use crate::daemon::Daemon;
 use crate::engine::{ApiRequest, JsonLines};
@@ -141,7 +141,7 @@ pub async fn discard(daemon: &Daemon, batch: &Batch) {
         if let Err(failure) = volume(daemon, one, ImportPass::Discard, |_| {}).await {
             output::warn(&format!(
                 "an unfinished copy remains until the next import or start of swarmd: {}",
-                reason(&failure)
+                failure.reason()
             ));
         }
     }

@@ -13,7 +13,6 @@ use swarm_proto::v1::{
 
 use super::batch::{Batch, NodeLabels};
 use super::copy;
-use super::docker::reason;
 use super::report::say;
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -38,7 +37,7 @@ pub async fn check(daemon: &Daemon, nodes: &[Node], batch: &mut Batch) {
                 let name = format!("volume {} on {}", volume.name, volume.place.hostname);
                 (batch.warnings).extend(found.warnings.iter().map(|it| format!("{name}: {it}")));
             }
-            Err(failure) => batch.refuse(reason(&failure)),
+            Err(failure) => batch.refuse(failure.reason()),
         }
     }
     batch.volumes = volumes;
@@ -49,7 +48,7 @@ pub async fn check(daemon: &Daemon, nodes: &[Node], batch: &mut Batch) {
                     .iter()
                     .map(|it| format!("node {}: {it}", place.hostname)),
             ),
-            Err(failure) => batch.refuse(reason(&failure)),
+            Err(failure) => batch.refuse(failure.reason()),
         }
     }
     let problems = try_deployment(daemon, nodes, batch).await;
@@ -84,7 +83,7 @@ async fn try_deployment(daemon: &Daemon, nodes: &[Node], batch: &Batch) -> Vec<S
         (send(daemon, stack, parts.cloned().collect(), true)
             .await
             .err())
-        .map(|it| reason(&it))
+        .map(|it| it.reason())
     };
     let Some(first) = objection(&services).await else {
         return Vec::new();

@@ -31,17 +31,9 @@ impl Place {
             Failure::Daemon(status) if status.code() == Code::Unimplemented => {
                 "the node's swarmd is too old for imports; upgrade it".to_owned()
             }
-            other => reason(&other),
+            other => other.reason(),
         };
         format!("{what} on {}: {why}", self.hostname).into()
-    }
-}
-
-/// Returns a failure's message, for use within a sentence.
-pub fn reason(failure: &Failure) -> String {
-    match failure {
-        Failure::Daemon(status) => status.message().to_owned(),
-        other => other.text().unwrap_or_default(),
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use swarm_proto::v1::{FileSpec, ImportOutcome, ImportPass};
 
 use super::batch::Batch;
-use super::docker::{Docker, reason};
+use super::docker::Docker;
 use super::interrupt::Interrupts;
 use super::report::{WRITES_ARE_LOST, say};
 use super::snapshot::Snapshot;
@@ -58,7 +58,7 @@ impl Run<'_> {
         converged.await.map_err(|failure| {
             let why = format!(
                 "deployed {title}, but it has not converged: {}",
-                reason(&failure)
+                failure.reason()
             );
             Failure::Lines(vec![why, format!("See `swarm status`. {way_back}")])
         })
@@ -142,12 +142,12 @@ impl Run<'_> {
             Ok(()) => "The services stay in Docker.".to_owned(),
             Err(failure) => format!(
                 "The services may be stopped in Docker, and were not started again: {}. Continue with `swarm import {arguments}`, or go back with `swarm import --revert {arguments}`.",
-                reason(&failure)
+                failure.reason()
             ),
         };
         copy::discard(self.docker.daemon, self.batch).await;
         Failure::Lines(vec![
-            format!("cannot import {title}: {}", reason(failure)),
+            format!("cannot import {title}: {}", failure.reason()),
             state,
         ])
     }

@@ -11,7 +11,7 @@ use swarm_proto::v1::{NodeState, ObjectKind, RemoveServiceRequest, TaskState};
 use tonic::Code;
 
 use super::batch::Batch;
-use super::docker::{Docker, poll, reason};
+use super::docker::{Docker, poll};
 use super::hosts::Host;
 use super::model::{Node, Task};
 use super::report::say;
@@ -59,8 +59,8 @@ async fn update(docker: Docker<'_>, source: &Source, spec: &Value) -> Result {
         {
             // Docker's managers also change a service's version, to record the progress of an update.
             // Docker has no status code for this conflict.
-            Err(failure) if reason(&failure).ends_with("update out of sequence") => {
-                Ok(Err(reason(&failure)))
+            Err(failure) if failure.reason().ends_with("update out of sequence") => {
+                Ok(Err(failure.reason()))
             }
             done => done.map(|_| Ok(())),
         }
@@ -181,7 +181,7 @@ async fn restart(docker: Docker<'_>, nodes: &[Node], source: &Source) -> Result 
         if let Err(failure) = poll(SCHEDULE_TIMEOUT, placed).await {
             output::warn(&format!(
                 "{name}.{replicas} may start with other data or none: {}",
-                reason(&failure)
+                failure.reason()
             ));
             break;
         }

@@ -10,7 +10,7 @@ use bytes::{Buf as _, Bytes};
 use serde_json::{Value, json};
 use swarm_proto::v1::FileSpec;
 
-use super::docker::{Docker, poll, reason};
+use super::docker::{Docker, poll};
 use super::hosts::Host;
 use super::model::Task;
 use super::snapshot::{SECRET_READER, Snapshot};
@@ -153,7 +153,7 @@ pub async fn clean_up(manager: Docker<'_>, hosts: &[Host]) -> Result {
     for host in hosts.iter().filter(|host| host.unavailable.is_none()) {
         let docker = manager.at(&host.place);
         // Docker refuses until the task's container is gone.
-        let remove = async || Ok((docker.delete(&image).await).map_err(|it| reason(&it)));
+        let remove = async || Ok((docker.delete(&image).await).map_err(|it| it.reason()));
         poll(TIMEOUT, remove).await?;
     }
     Ok(())

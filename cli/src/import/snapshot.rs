@@ -11,7 +11,7 @@ use swarm_proto::v1::{
     self, DockerEngine, GetStackHistoryRequest, RegistryAuth, ResolveImageRequest,
 };
 
-use super::docker::{Docker, Place, reason};
+use super::docker::{Docker, Place};
 use super::hosts::{self, Host};
 use super::model::{File, Service, Task};
 use super::options::Import;
@@ -145,7 +145,7 @@ impl Snapshot {
         let mut hosts = hosts::pair(nodes, &here.nodes, &docker.place.node_id, flags)?;
         let available = hosts.iter_mut().filter(|host| host.unavailable.is_none());
         let reading = stream::iter(available).for_each_concurrent(CONCURRENCY, |host| async {
-            host.unavailable = read_host(daemon, host).await.err().map(|it| reason(&it));
+            host.unavailable = read_host(daemon, host).await.err().map(|it| it.reason());
         });
         reading.await;
         let (services, tasks) = services(docker).await?;

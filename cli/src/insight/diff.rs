@@ -76,12 +76,11 @@ pub async fn run(flags: Diff, daemon: &Daemon) -> Result {
     let to = to
         .map(|text| period::end("to", text, Some(&from), now))
         .transpose()?;
-    let kinds: std::result::Result<Vec<_>, _> =
-        flags.kinds.iter().map(|word| super::kind(word)).collect();
+    let kinds = swarm_flag_values::each(&flags.kinds, super::kind)?;
     let request = GetChangesRequest {
         from: Some(from),
         to,
-        kinds: kinds?.into_iter().map(Into::into).collect(),
+        kinds: kinds.into_iter().map(Into::into).collect(),
     };
     let mut stream = daemon.insight().get_changes(request).await?.into_inner();
     // The journal needs no leader, but the list does. Without it, networks are shown by ID.
@@ -103,7 +102,7 @@ pub async fn run(flags: Diff, daemon: &Daemon) -> Result {
     }
     let what = if is_empty { "No changes" } else { "Changes" };
     let to = to.as_ref().map_or_else(|| "now".to_owned(), period::local);
-    period::note(&format!(
+    output::warn(&format!(
         "{what} between {} and {to}.",
         period::local(&from)
     ));
@@ -181,7 +180,7 @@ impl<'a> Change<'a> {
     fn text(&self) -> Text {
         let title = match self.object.kind() {
             ObjectKind::Cluster => "the cluster".to_owned(),
-            kind => format!("{} {}", super::word(kind), name(self.object)),
+            kind => format!("{} {}", kind.word(), name(self.object)),
         };
         let title = match self.action {
             "create" => format!("+ {title}"),
@@ -207,7 +206,7 @@ impl<'a> Change<'a> {
         let fields = self.spec_fields.iter().chain(&self.fields);
         let fields = fields.map(|one| json!({"Field": one.field, "Old": one.old, "New": one.new}));
         json!({
-            "Type": super::word(self.object.kind()),
+            "Type": self.object.kind().word(),
             "ID": self.object.id(),
             "Name": name(self.object),
             "Action": self.action,

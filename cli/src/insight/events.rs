@@ -57,16 +57,12 @@ pub async fn run(flags: Events, by_users: bool, daemon: &Daemon) -> Result {
     let until = until
         .map(|text| period::end("until", text, since.as_ref(), now))
         .transpose()?;
-    let kinds: std::result::Result<Vec<_>, _> = given
-        .values("type")
-        .iter()
-        .map(|word| super::kind(word))
-        .collect();
+    let kinds = swarm_flag_values::each(&given.values("type"), super::kind)?;
     let objects = OBJECT_FILTERS.map(|key| given.values(key));
     let request = EventsRequest {
         since,
         until,
-        kinds: kinds?.into_iter().map(Into::into).collect(),
+        kinds: kinds.into_iter().map(Into::into).collect(),
         refs: objects.concat(),
         actions: given.values("event"),
         by_people: by_users,
@@ -112,7 +108,7 @@ pub(super) fn is_json(format: Option<&str>) -> Result<bool> {
 fn as_json(event: &Happening) -> serde_json::Value {
     json!({
         "Time": rfc3339(event.at.as_ref()),
-        "Type": super::word(event.kind()),
+        "Type": event.kind().word(),
         "ID": event.id,
         "Name": event.name,
         "Action": event.action,
@@ -134,7 +130,7 @@ fn line(event: &Happening, with_author: bool) -> String {
     let at = period::local(&event.at.unwrap_or_default());
     let subject = match event.kind() {
         ObjectKind::Cluster => "cluster".to_owned(),
-        kind => format!("{} {}", super::word(kind), event.name),
+        kind => format!("{} {}", kind.word(), event.name),
     };
     let mut text = format!("{at}  {author}{subject} {}", event.action);
     if !event.node.is_empty() {

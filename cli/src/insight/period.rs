@@ -5,8 +5,8 @@ use std::time::Duration;
 use jiff::tz::TimeZone;
 use prost_types::Timestamp;
 
+use crate::output;
 use crate::output::human::{parse_time, since_epoch};
-use crate::output::{self, Text};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -15,7 +15,7 @@ pub fn start(flag: &str, text: &str, now: Duration) -> Result<Timestamp, String>
     let at = parse(flag, text, now)?;
     let today = zoned(now).date();
     if is_time_of_day(text) && zoned(since_epoch(&at)).date() != today {
-        note(&format!(
+        output::warn(&format!(
             "{text} is still to come today, so --{flag} is {}.",
             local(&at)
         ));
@@ -42,11 +42,6 @@ pub fn end(
 /// Formats a time in the local zone: "2026-12-24 19:40:01".
 pub fn local(at: &Timestamp) -> String {
     zoned(since_epoch(at)).strftime("%F %T").to_string()
-}
-
-/// Prints a remark on standard error, where it does not disturb scripts.
-pub fn note(line: &str) {
-    output::eprint(&Text::from_iter([line]));
 }
 
 fn parse(flag: &str, text: &str, now: Duration) -> Result<Timestamp, String> {

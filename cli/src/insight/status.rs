@@ -3,6 +3,7 @@
 use serde_json::json;
 use swarm_proto::v1::{Finding, GetReportRequest, ObjectKind, Report, Severity};
 
+use super::events::is_json;
 use super::findings::{self, word};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
@@ -24,12 +25,9 @@ const EXIT_ERROR: u8 = 2;
 /// Prints the status report, which has only three lines for a healthy cluster.
 pub async fn run(flags: Status, daemon: &Daemon) -> Result {
     let report = findings::fetch(daemon, GetReportRequest::default()).await?;
-    match flags.format.as_deref() {
-        None => output::print(&text(&report))?,
-        Some("json") => output::line(&as_json(&report).to_string())?,
-        Some(other) => {
-            return Err(format!("unknown format {other:?}: only json is supported").into());
-        }
+    match is_json(flags.format.as_deref())? {
+        true => output::json(&as_json(&report))?,
+        false => output::print(&text(&report))?,
     }
     let is_error = |finding: &Finding| finding.severity() == Severity::Error;
     match report.findings.iter().any(is_error) {

@@ -77,10 +77,9 @@ fn request(flags: &Whatif) -> std::result::Result<ForecastRequest, String> {
             replicas: Some(replicas),
         });
     }
-    let add: std::result::Result<_, _> = flags.add.iter().map(|text| new_nodes(text)).collect();
     Ok(ForecastRequest {
         down: flags.down.clone(),
-        add: add?,
+        add: swarm_flag_values::each(&flags.add, new_nodes)?,
         services,
     })
 }

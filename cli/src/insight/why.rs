@@ -4,6 +4,7 @@ use serde_json::json;
 use swarm_proto::v1::{ExplainRequest, Explanation, ObjectKind};
 use swarm_text::escape;
 
+use super::events::is_json;
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output::{self, Text};
@@ -34,10 +35,9 @@ pub async fn run(flags: Why, daemon: &Daemon) -> Result {
     };
     let mut insight = daemon.insight().max_decoding_message_size(usize::MAX);
     let explanation = insight.explain(request).await?.into_inner();
-    match flags.format.as_deref() {
-        None => output::print(&text(&explanation)),
-        Some("json") => output::line(&as_json(&explanation).to_string()),
-        Some(other) => Err(format!("unknown format {other:?}: only json is supported").into()),
+    match is_json(flags.format.as_deref())? {
+        true => output::json(&as_json(&explanation)),
+        false => output::print(&text(&explanation)),
     }
 }
 
@@ -54,7 +54,7 @@ fn as_json(explanation: &Explanation) -> serde_json::Value {
     });
     let kind = match explanation.kind() {
         ObjectKind::Unspecified => "stack",
-        kind => super::word(kind),
+        kind => kind.word(),
     };
     json!({
         "Kind": kind,

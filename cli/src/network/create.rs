@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use swarm_flag_values::key_values;
 use swarm_proto::v1::{
     Annotations, CreateNetworkRequest, IpamOptions, IpamPool, NetworkPolicy, NetworkSpec,
 };
@@ -79,18 +80,6 @@ pub(crate) fn spec(flags: &Create) -> std::result::Result<NetworkSpec, String> {
             "invalid scope {scope:?}: only the scope \"swarm\" is supported"
         ));
     }
-    let pairs = |texts: &[String]| -> std::result::Result<_, String> {
-        texts
-            .iter()
-            .map(|text| {
-                let (key, value) = text.split_once('=').unwrap_or((text, ""));
-                if key.is_empty() {
-                    return Err(format!("invalid argument {text:?}: the key is empty"));
-                }
-                Ok((key.to_owned(), value.to_owned()))
-            })
-            .collect()
-    };
     let mut ipam = ipam(&flags.subnet, &flags.ip_range, &flags.gateway)?;
     for text in &flags.aux_address {
         let given = text
@@ -112,10 +101,10 @@ pub(crate) fn spec(flags: &Create) -> std::result::Result<NetworkSpec, String> {
     Ok(NetworkSpec {
         annotations: Some(Annotations {
             name: flags.network.clone(),
-            labels: pairs(&flags.label)?,
+            labels: key_values(&flags.label)?,
         }),
         driver: flags.driver.clone(),
-        driver_opts: pairs(&flags.opt)?,
+        driver_opts: key_values(&flags.opt)?,
         internal: flags.internal,
         attachable: flags.attachable,
         ingress: flags.ingress,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use swarm_docker_api::common::read;
 use swarm_docker_api::swarm::network::Network;
-use swarm_proto::v1::{GetNetworkRequest, LocalNetwork};
+use swarm_proto::v1::LocalNetwork;
 use tokio::time::timeout;
 use tonic::Code;
 
@@ -39,13 +39,8 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
     let worker = daemon.is_worker().await?;
     for reference in &flags.networks {
         if !worker {
-            let request = GetNetworkRequest {
-                r#ref: reference.clone(),
-                verbose: flags.verbose,
-            };
-            match daemon.control().get_network(request).await {
+            match daemon.network(reference, flags.verbose).await {
                 Ok(detail) => {
-                    let detail = detail.into_inner();
                     let network = match flags.verbose {
                         true => Network::extended_verbose(&detail),
                         false => Network::extended(&detail.network.unwrap_or_default()),
@@ -53,8 +48,8 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
                     found.push(with_containers(network, daemon).await);
                     continue;
                 }
-                Err(status) if status.code() == Code::NotFound => {}
-                Err(status) => return Err(status.into()),
+                Err(failure) if failure.has_code(Code::NotFound) => {}
+                Err(failure) => return Err(failure),
             }
         }
         match pick(&held, reference) {

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use swarm_proto::all_pages;
 use swarm_proto::paging::PAGE_SIZE;
-use swarm_proto::v1::{GetNetworkRequest, ListNetworksRequest, LocalNetwork, Network};
+use swarm_proto::v1::{ListNetworksRequest, LocalNetwork, Network};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::filter::ParsedFilters;
 use crate::output::list::{self, Columns, Format, Row};
-use crate::output::{human, short};
+use crate::output::{human, shown_id};
 
 /// List networks
 #[derive(clap::Args, Debug)]
@@ -154,33 +154,20 @@ async fn swarm_networks(daemon: &Daemon) -> Result<Vec<Line>> {
 }
 
 fn matches(line: &Line, given: &ParsedFilters) -> bool {
-    let any = |key: &str, ok: &dyn Fn(&str) -> bool| {
-        let values = given.values(key);
-        values.is_empty() || values.iter().any(|value| ok(value))
-    };
-    let labels = given.values("label");
-    let label = |text: &String| match text.split_once('=') {
-        Some((key, value)) => line.labels.get(key).is_some_and(|have| have == value),
-        None => line.labels.contains_key(text),
-    };
-    any("id", &|value| line.id.starts_with(value))
-        && any("name", &|value| line.name.contains(value))
-        && any("driver", &|value| line.driver == value)
-        && any("scope", &|value| line.scope == value)
-        && labels.iter().all(label)
+    given.any("id", |value| line.id.starts_with(value))
+        && given.any("name", |value| line.name.contains(value))
+        && given.any("driver", |value| line.driver == value)
+        && given.any("scope", |value| line.scope == value)
+        && given.labels(&line.labels)
 }
 
 async fn unused(daemon: &Daemon, id: &str) -> Result<bool> {
-    let request = GetNetworkRequest {
-        r#ref: id.to_owned(),
-        verbose: true,
-    };
-    let detail = daemon.control().get_network(request).await?.into_inner();
+    let detail = daemon.network(id, true).await?;
     Ok(detail.services.is_empty() && detail.peers.is_empty())
 }
 
 fn row(line: Line, no_trunc: bool) -> Row {
-    let id = if no_trunc { &line.id } else { short(&line.id) };
+    let id = shown_id(&line.id, no_trunc);
     Row::new([
         ("CreatedAt", line.created.clone()),
         ("Driver", line.driver.clone()),

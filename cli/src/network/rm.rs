@@ -4,7 +4,7 @@ use swarm_proto::v1::RemoveNetworkRequest;
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::removal;
+use crate::output::list;
 
 /// Remove one or more networks
 #[derive(clap::Args, Debug)]
@@ -19,11 +19,11 @@ pub struct Rm {
 
 /// Removes each network, continuing after errors.
 pub async fn run(flags: Rm, daemon: &Daemon) -> Result {
-    removal::each(&flags.networks, async |reference: String| {
-        let request = RemoveNetworkRequest { r#ref: reference };
+    list::each(&flags.networks, async |name| {
+        let request = RemoveNetworkRequest { r#ref: name.into() };
         match daemon.control().remove_network(request).await {
             Err(status) if flags.force && status.code() == tonic::Code::NotFound => Ok(()),
-            other => other.map(drop),
+            other => other.map(drop).map_err(Into::into),
         }
     })
     .await

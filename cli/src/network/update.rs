@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::policy::Rule;
-use swarm_proto::v1::{GetNetworkRequest, IpamPool, UpdateNetworkRequest};
+use swarm_proto::v1::{IpamPool, UpdateNetworkRequest};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -68,14 +68,7 @@ pub async fn run(flags: Update, daemon: &Daemon) -> Result {
     // Warn about rules that name an unknown service. Such rules are valid, but probably typos.
     let mut unknown: BTreeSet<&str> = rules.iter().flat_map(Rule::services).collect();
     if !unknown.is_empty() {
-        let detail = daemon
-            .control()
-            .get_network(GetNetworkRequest {
-                r#ref: network.id,
-                verbose: true,
-            })
-            .await?
-            .into_inner();
+        let detail = daemon.network(&network.id, true).await?;
         unknown.retain(|name| {
             !detail
                 .services

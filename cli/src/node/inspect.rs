@@ -5,7 +5,7 @@ use swarm_proto::v1::Node;
 use tonic::Code;
 
 use crate::daemon::Daemon;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::output;
 use crate::output::human::{rfc3339, show_size};
 use crate::output::list;
@@ -32,11 +32,8 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
     let mut missing = Vec::new();
     for reference in &flags.nodes {
         match super::get(daemon, reference).await {
-            Ok(node) => found.push(node),
-            Err(Failure::Daemon(status)) if status.code() == Code::NotFound => {
-                missing.push(Failure::Daemon(status));
-            }
-            Err(failure) => return Err(failure),
+            Err(failure) if failure.has_code(Code::NotFound) => missing.push(failure),
+            node => found.push(node?),
         }
     }
     if !flags.pretty {
@@ -55,22 +52,18 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
 }
 
 fn pretty(node: &Node) -> output::Text {
-    let spec = node.spec.clone().unwrap_or_default();
     let status = node.status.clone().unwrap_or_default();
     let description = node.description.clone().unwrap_or_default();
     let mut out = Pretty::new();
     out.put("ID", &node.id);
-    out.labels(
-        "Labels",
-        &spec.annotations.clone().unwrap_or_default().labels,
-    );
+    out.labels("Labels", node.labels());
     out.put("Hostname", &description.hostname);
     let created = node.meta.and_then(|meta| meta.created_at);
     out.put("Joined at", &rfc3339(created.as_ref()));
     out.head("Status");
     out.indented("State", &capitalize(status.state().word()));
     out.indented_some("Message", &status.message);
-    out.indented("Availability", &capitalize(spec.availability().word()));
+    out.indented("Availability", &capitalize(node.availability().word()));
     out.indented("Address", &status.addr);
     if let Some(manager) = &node.manager_status {
         out.head("Manager Status");

@@ -1,7 +1,8 @@
 //! `swarm node ls`
 
 use serde_json::Value;
-use swarm_proto::v1::{ListNodesRequest, Node, NodeRole, Reachability};
+use swarm_proto::keyword::Keyword as _;
+use swarm_proto::v1::{ListNodesRequest, Node, NodeRole};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -32,10 +33,7 @@ const COLUMNS: Columns = &[
 pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
     let known = ["id", "label", "node.label", "membership", "role", "name"];
     let given = ParsedFilters::parse(&flags.filter, &known)?;
-    let roles = given.choices(
-        "role",
-        &[("worker", NodeRole::Worker), ("manager", NodeRole::Manager)],
-    )?;
+    let roles = given.choices("role", NodeRole::WORDS)?;
     // Every node with a certificate is a member, so the filter "membership=pending" matches none.
     let members = given.choices("membership", &[("accepted", true), ("pending", false)])?;
     let own = daemon.info().await?.node_id;
@@ -74,32 +72,22 @@ fn hostname(node: &Node) -> String {
 }
 
 fn row(node: &Node, own: &str) -> Row {
-    let spec = node.spec.clone().unwrap_or_default();
-    let status = node.status.clone().unwrap_or_default();
     let description = node.description.clone().unwrap_or_default();
-    let manager = node
-        .manager_status
-        .as_ref()
-        .map_or(String::new(), |manager| {
-            if manager.leader {
-                "Leader".to_owned()
-            } else {
-                match manager.reachability() {
-                    Reachability::Unknown => "Unknown".to_owned(),
-                    other => capitalize(other.word()),
-                }
-            }
-        });
+    let manager = match &node.manager_status {
+        Some(manager) if manager.leader => "Leader".to_owned(),
+        Some(manager) => capitalize(manager.reachability().word()),
+        None => String::new(),
+    };
     Row::new([
-        ("Availability", capitalize(spec.availability().word())),
+        ("Availability", capitalize(node.availability().word())),
         ("EngineVersion", description.engine_version.clone()),
         ("Hostname", description.hostname.clone()),
         ("ID", node.id.clone()),
         ("ManagerStatus", manager),
     ])
     .with("Self", Value::Bool(node.id == own))
-    .with("Status", capitalize(status.state().word()).into())
-    .with_labels(spec.annotations.unwrap_or_default().labels)
+    .with("Status", capitalize(node.state().word()).into())
+    .with_labels(node.labels().clone())
 }
 
 /// Returns a key for natural sort order, in which "h2" comes before "h10".

@@ -6,8 +6,9 @@ use swarm_proto::v1::{
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
+use crate::output;
+use crate::output::list;
 use crate::volume::inventory::{self, slot_names};
-use crate::{output, removal};
 
 /// Remove one or more nodes from the swarm
 #[derive(clap::Args, Debug)]
@@ -23,12 +24,12 @@ pub struct Rm {
 
 /// Removes each node, continuing after errors.
 pub async fn run(flags: Rm, daemon: &Daemon) -> Result {
-    removal::each(&flags.nodes, async |reference: String| {
+    list::each(&flags.nodes, async |name| {
         // The lists are only for the warnings, so a manager that cannot provide them is no obstacle.
-        let volumes = inventory::volumes(daemon, inventory::on_node(&reference)).await;
-        let images = only_on(daemon, &reference).await;
+        let volumes = inventory::volumes(daemon, inventory::on_node(name)).await;
+        let images = only_on(daemon, name).await;
         let request = RemoveNodeRequest {
-            r#ref: reference,
+            r#ref: name.into(),
             force: flags.force,
         };
         daemon.control().remove_node(request).await?;

@@ -1,5 +1,6 @@
 //! `swarm node update`
 
+use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::{NodeAvailability, NodeRole, NodeSpec};
 
 use super::change;
@@ -28,24 +29,14 @@ pub struct Update {
 
 /// Parses "active", "pause" or "drain".
 pub fn availability(text: &str) -> std::result::Result<NodeAvailability, String> {
-    match text {
-        "active" => Ok(NodeAvailability::Active),
-        "pause" => Ok(NodeAvailability::Pause),
-        "drain" => Ok(NodeAvailability::Drain),
-        other => Err(format!(
-            "invalid availability {other:?}, only active, pause and drain are supported"
-        )),
-    }
+    NodeAvailability::from_word(text).ok_or_else(|| {
+        format!("invalid availability {text:?}, only active, pause and drain are supported")
+    })
 }
 
 fn role(text: &str) -> std::result::Result<NodeRole, String> {
-    match text {
-        "worker" => Ok(NodeRole::Worker),
-        "manager" => Ok(NodeRole::Manager),
-        other => Err(format!(
-            "invalid role {other:?}, only worker and manager are supported"
-        )),
-    }
+    NodeRole::from_word(text)
+        .ok_or_else(|| format!("invalid role {text:?}, only worker and manager are supported"))
 }
 
 /// Updates the settings named by the flags.

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use swarm_text::escape;
 
 use super::template::{LABELS, Template};
-use super::{Text, print, value};
+use super::{Text, line, print, value};
 use crate::failure::{Failure, Result};
 
 /// The output flags of list commands.
@@ -218,6 +218,18 @@ pub fn inspected(format: Option<&str>, found: &[impl Serialize], missing: &[Fail
         }
     }
     finish(missing)
+}
+
+/// Acts on each object and prints its reference. Errors are reported at the end.
+pub async fn each<T>(references: &[String], act: impl AsyncFn(&str) -> Result<T>) -> Result {
+    let mut errors = Vec::new();
+    for reference in references {
+        match act(reference).await {
+            Ok(_) => line(reference)?,
+            Err(failure) => errors.push(failure),
+        }
+    }
+    finish(&errors)
 }
 
 /// Fails with one line for each error, if there are any.

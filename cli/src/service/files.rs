@@ -2,14 +2,13 @@
 
 use std::collections::HashSet;
 
-use swarm_flag_values::file_reference;
+use swarm_flag_values::{each, file_reference};
 use swarm_proto::v1::FileReference;
 
 /// Parses the `--secret` or `--config` values of a new service, and rejects duplicate target paths.
 /// `kind` is "secret" or "config".
 pub fn references(texts: &[String], kind: &str) -> Result<Vec<FileReference>, String> {
-    let files: Result<Vec<_>, _> = texts.iter().map(|text| file_reference(text)).collect();
-    let files = files?;
+    let files = each(texts, file_reference)?;
     let mut targets = HashSet::new();
     let target = |file: &FileReference| match file.target.as_str() {
         "" => file.id.clone(),
@@ -31,9 +30,7 @@ pub fn change(
     gone: &[String],
 ) -> Result<(), String> {
     files.retain(|file| !gone.contains(&file.name) && !gone.contains(&file.id));
-    for text in add {
-        files.push(file_reference(text)?);
-    }
+    files.extend(each(add, file_reference)?);
     Ok(())
 }
 

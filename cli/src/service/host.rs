@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use swarm_flag_values::{generic_resources, gpus, key_value, keyword, service_device, ulimit};
+use swarm_flag_values::{
+    each, generic_resources, gpus, key_values, keyword, service_device, ulimit,
+};
 use swarm_proto::cron::CronSchedule;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
@@ -45,9 +47,7 @@ pub(super) fn set(
                 ..LogDriver::default()
             };
         }
-        for option in &flags.log_opt {
-            driver.options.extend([key_value(option)?]);
-        }
+        driver.options.extend(key_values(&flags.log_opt)?);
     }
     change(task, |host| {
         if let Some(score) = flags.oom_score_adj {
@@ -160,16 +160,8 @@ pub(crate) fn next(schedule: &JobSchedule, now: Duration) -> String {
 pub(super) fn create(task: &mut TaskSpec, flags: &Create) -> Result<(), String> {
     task.generic_resources = generic_resources(&flags.generic_resource)?;
     change(task, |host| {
-        host.sysctls = flags
-            .sysctl
-            .iter()
-            .map(|text| key_value(text))
-            .collect::<Result<_, _>>()?;
-        host.ulimits = flags
-            .ulimit
-            .iter()
-            .map(|text| ulimit(text))
-            .collect::<Result<_, _>>()?;
+        host.sysctls = key_values(&flags.sysctl)?;
+        host.ulimits = each(&flags.ulimit, ulimit)?;
         host.devices = flags
             .device
             .iter()
@@ -192,9 +184,7 @@ pub(super) fn update(task: &mut TaskSpec, flags: &Update) -> Result<(), String> 
     change(task, |host| {
         host.sysctls
             .retain(|name, _| !flags.sysctl_rm.contains(name));
-        for text in &flags.sysctl_add {
-            host.sysctls.extend([key_value(text)?]);
-        }
+        host.sysctls.extend(key_values(&flags.sysctl_add)?);
         host.ulimits
             .retain(|limit| !flags.ulimit_rm.contains(&limit.name));
         for text in &flags.ulimit_add {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use http::StatusCode;
 use swarm_proto::image::ImageRef;
 use swarm_proto::image_volumes;
 use swarm_proto::v1::{
@@ -15,7 +14,8 @@ use tonic::{Code, Status};
 use super::flags::Common;
 use crate::daemon::Daemon;
 use crate::engine::ApiRequest;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
+use crate::image::pull::tagged;
 use crate::{auth, output};
 
 /// Timeout for resolving a tag to a digest. If it expires, each node resolves the tag on its own.
@@ -154,13 +154,7 @@ async fn is_on_no_node(daemon: &Daemon, image: &str) -> bool {
         cluster.call(ApiRequest::get(&["images", image, "json"])),
     )
     .await;
-    matches!(
-        found,
-        Ok(Err(Failure::Engine {
-            status: StatusCode::NOT_FOUND,
-            ..
-        }))
-    )
+    matches!(found, Ok(Err(failure)) if failure.is_missing())
 }
 
 /// Stores the user's credentials for the image's registry in the spec, or warns if there are none.
@@ -254,12 +248,7 @@ async fn pushed_instead(daemon: &Daemon, image: &str) -> Option<String> {
 
 /// Appends ":latest" to an untagged image. An invalid reference is left for the manager to reject.
 fn with_tag(image: &str) -> String {
-    let bare = ImageRef::parse(image).is_ok() && !image.contains('@');
-    let name = image.rsplit('/').next().unwrap_or(image);
-    match bare && !name.contains(':') {
-        true => format!("{image}:latest"),
-        false => image.to_owned(),
-    }
+    ImageRef::parse(image).map_or_else(|_| image.to_owned(), |_| tagged(image))
 }
 
 /// Copies the image, registry credentials and platforms into `spec` from `pinned`, a spec whose

@@ -7,14 +7,13 @@ use swarm_proto::names::file_path;
 use swarm_proto::ports::IPV6_LABEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    GetNetworkRequest, HealthConfig, HostOptions, ObjectKind, Resources, Service, UpdateConfig,
-    UpdateState, placement_preference,
+    HealthConfig, HostOptions, ObjectKind, Resources, Service, UpdateConfig, UpdateState,
+    placement_preference,
 };
-use tonic::Code;
 
 use super::common;
 use crate::daemon::Daemon;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::output;
 use crate::output::human::{ago, now, show_duration, show_size};
 use crate::output::list;
@@ -37,17 +36,7 @@ pub struct Inspect {
 
 /// Prints the services found, then an error for each missing one.
 pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
-    let mut found = Vec::new();
-    let mut missing = Vec::new();
-    for reference in &flags.services {
-        match super::get(daemon, reference).await {
-            Ok(service) => found.push(service),
-            Err(Failure::Daemon(status)) if status.code() == Code::NotFound => {
-                missing.push(Failure::Missing(format!("no such service: {reference}")));
-            }
-            Err(failure) => return Err(failure),
-        }
-    }
+    let (found, missing) = super::get_all(daemon, &flags.services).await?;
     if !flags.pretty {
         let objects: Vec<_> = found.into_iter().map(service::Service::inspected).collect();
         return list::inspected(flags.format.as_deref(), &objects, &missing);
@@ -57,12 +46,7 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
             output::line("")?;
         }
         let mut networks = Vec::new();
-        for network in service
-            .spec
-            .iter()
-            .filter_map(|spec| spec.task.as_ref())
-            .flat_map(|task| &task.networks)
-        {
+        for network in service.task_spec().iter().flat_map(|task| &task.networks) {
             networks.push(network_name(daemon, &network.target).await);
         }
         output::print(&pretty(service, &networks))?;
@@ -71,13 +55,9 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
 }
 
 async fn network_name(daemon: &Daemon, id: &str) -> String {
-    let request = GetNetworkRequest {
-        r#ref: id.to_owned(),
-        verbose: false,
-    };
-    let response = daemon.control().get_network(request).await.ok();
+    let response = daemon.network(id, false).await.ok();
     response
-        .and_then(|detail| detail.into_inner().network?.spec?.annotations)
+        .and_then(|detail| detail.network?.spec?.annotations)
         .map_or_else(|| id.to_owned(), |annotations| annotations.name)
 }
 

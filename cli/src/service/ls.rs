@@ -16,7 +16,7 @@ use crate::failure::Result;
 use crate::filter::ParsedFilters;
 use crate::insight::findings;
 use crate::output::list::{self, Columns, Format, Row};
-use crate::output::{self, short};
+use crate::output::{self, shown_id};
 use crate::tasks::shown_image;
 
 /// List services
@@ -48,15 +48,8 @@ const FINDINGS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Prints the list of services.
 pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
     let given = ParsedFilters::parse(&flags.filter, &["id", "name", "label", "mode", "runtime"])?;
-    let modes = given.choices(
-        "mode",
-        &[
-            ("replicated", "replicated"),
-            ("global", "global"),
-            ("replicated-job", "replicated-job"),
-            ("global-job", "global-job"),
-        ],
-    )?;
+    let modes = ["replicated", "global", "replicated-job", "global-job"];
+    let modes = given.choices("mode", &modes.map(|mode| (mode, mode)))?;
     let request = ListServicesRequest {
         filters: Some(given.common()),
         modes: modes.into_iter().map(str::to_owned).collect(),
@@ -162,11 +155,7 @@ fn row(service: &Service, no_trunc: bool) -> Row {
         let done = status.completed_tasks;
         replicas.push_str(&format!(" ({done}/{wanted} completed)"));
     }
-    let id = if no_trunc {
-        &service.id
-    } else {
-        short(&service.id)
-    };
+    let id = shown_id(&service.id, no_trunc);
     let image = task.container.as_ref();
     let image = image.map_or("", |container| &container.image);
     let annotations = spec.annotations.unwrap_or_default();

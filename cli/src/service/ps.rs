@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use swarm_proto::v1::ListTasksRequest;
-use tonic::Code;
 
 use crate::daemon::Daemon;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::filter::ParsedFilters;
 use crate::output::list;
 use crate::tasks::{self, TaskList};
@@ -24,19 +23,8 @@ pub struct Ps {
 /// Prints the tasks, then an error for each missing service.
 pub async fn run(flags: Ps, daemon: &Daemon) -> Result {
     let given = ParsedFilters::parse(&flags.list.filter, tasks::FILTERS)?;
-    let mut services = BTreeMap::new();
-    let mut errors = Vec::new();
-    for reference in &flags.services {
-        match super::get(daemon, reference).await {
-            Ok(service) => {
-                services.insert(service.id.clone(), service);
-            }
-            Err(Failure::Daemon(status)) if status.code() == Code::NotFound => {
-                errors.push(Failure::Missing(format!("no such service: {reference}")));
-            }
-            Err(failure) => return Err(failure),
-        }
-    }
+    let (found, errors) = super::get_all(daemon, &flags.services).await?;
+    let services: BTreeMap<_, _> = found.into_iter().map(|one| (one.id.clone(), one)).collect();
     if !services.is_empty() {
         let request = ListTasksRequest {
             services: services.keys().cloned().collect(),

@@ -4,7 +4,7 @@ use swarm_proto::v1::RemoveServiceRequest;
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::removal;
+use crate::output::list;
 
 /// Remove one or more services
 #[derive(clap::Args, Debug)]
@@ -16,9 +16,9 @@ pub struct Rm {
 
 /// Removes each service, continuing after errors.
 pub async fn run(flags: Rm, daemon: &Daemon) -> Result {
-    removal::each(&flags.services, async |reference: String| {
-        let request = RemoveServiceRequest { r#ref: reference };
-        daemon.control().remove_service(request).await.map(drop)
+    list::each(&flags.services, async |name| {
+        let request = RemoveServiceRequest { r#ref: name.into() };
+        Ok(daemon.control().remove_service(request).await?)
     })
     .await
 }

@@ -9,7 +9,7 @@ use swarm_proto::v1::{JobRun, JobSchedule, ListTasksRequest, RunState, Task};
 use super::host;
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output::human::{ago, now, rfc3339, show_duration};
+use crate::output::human::{ago, now, rfc3339, show_duration, since_epoch};
 use crate::output::list::{self, Columns, Format, Row};
 
 /// List the runs of a job, newest first
@@ -96,10 +96,6 @@ fn with_cause(row: Row, schedule: Option<&str>) -> Row {
 
 /// Builds the table row for one run of a job. `tasks` holds the job's tasks that still exist.
 fn row(run: &JobRun, schedule: &str, tasks: &[Task]) -> Row {
-    let since_epoch = |at: &Timestamp| {
-        let seconds = u64::try_from(at.seconds).unwrap_or(0);
-        Duration::new(seconds, u32::try_from(at.nanos).unwrap_or(0))
-    };
     let (start, end) = (run.started_at.as_ref(), run.ended_at.as_ref());
     let took = start.map(|start| {
         let end = end.map_or_else(now, since_epoch);

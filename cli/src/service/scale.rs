@@ -35,11 +35,7 @@ pub(crate) fn parse(text: &str) -> std::result::Result<(String, u64), String> {
 /// Scales each service and, unless detached, waits for each to converge.
 pub async fn run(flags: Scale, daemon: &Daemon) -> Result {
     // Parse all arguments before changing any service.
-    let wanted = flags
-        .services
-        .iter()
-        .map(|text| parse(text))
-        .collect::<std::result::Result<Vec<_>, _>>()?;
+    let wanted = swarm_flag_values::each(&flags.services, parse)?;
     let mut errors = Vec::new();
     let mut waiting = Vec::new();
     for (name, replicas) in &wanted {

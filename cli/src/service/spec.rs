@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use swarm_flag_values as flag_values;
+use swarm_flag_values::each;
 use swarm_proto::v1::{
     Annotations, ContainerSpec, EndpointSpec, GlobalJob, GlobalMode, PortConfig, PortProtocol,
     ReplicatedJob, ReplicatedMode, Route, ServiceMode, ServiceSpec, TaskSpec, service_mode,
@@ -45,7 +46,7 @@ pub fn create(flags: &Create) -> Result<ServiceSpec, String> {
     let container = ContainerSpec {
         image: image.clone(),
         args: args.to_vec(),
-        labels: pairs(&flags.container_label)?,
+        labels: flag_values::key_values(&flags.container_label)?,
         env: unique_env(env),
         groups: flags.group.clone(),
         mounts: each(&flags.mount, flag_values::mount)?,
@@ -62,7 +63,7 @@ pub fn create(flags: &Create) -> Result<ServiceSpec, String> {
     let mut spec = ServiceSpec {
         annotations: Some(Annotations {
             name: flags.name.clone().unwrap_or_default(),
-            labels: pairs(&flags.label)?,
+            labels: flag_values::key_values(&flags.label)?,
         }),
         task: Some(
             TaskSpec {
@@ -340,24 +341,13 @@ fn removed(text: &str) -> Result<Removed, String> {
     })
 }
 
-fn each<T>(texts: &[String], read: impl Fn(&str) -> Result<T, String>) -> Result<Vec<T>, String> {
-    texts.iter().map(|text| read(text)).collect()
-}
-
-fn pairs(texts: &[String]) -> Result<BTreeMap<String, String>, String> {
-    texts
-        .iter()
-        .map(|text| flag_values::key_value(text))
-        .collect()
-}
-
 fn change_pairs(
     map: &mut BTreeMap<String, String>,
     add: &[String],
     remove: &[String],
 ) -> Result<(), String> {
     map.retain(|key, _| !remove.contains(key));
-    map.extend(pairs(add)?);
+    map.extend(flag_values::key_values(add)?);
     Ok(())
 }
 

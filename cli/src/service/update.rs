@@ -1,6 +1,6 @@
 //! `swarm service update`
 
-use swarm_proto::v1::{GetNetworkRequest, Service, ServiceSpec};
+use swarm_proto::v1::{Service, ServiceSpec};
 
 use super::flags::Common;
 pub use super::flags::Update;
@@ -17,20 +17,12 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
     // Resolve network names to IDs, because the spec refers to networks by ID.
     let others = |name: &&mut String| !["host", "bridge"].contains(&name.as_str());
     for name in flags.network_rm.iter_mut().filter(others) {
-        let request = GetNetworkRequest {
-            r#ref: name.clone(),
-            verbose: false,
-        };
-        let found = daemon.control().get_network(request).await?.into_inner();
+        let found = daemon.network(name, false).await?;
         *name = found.network.unwrap_or_default().id;
     }
     for text in flags.network_add.iter_mut().filter(others) {
         let target = swarm_flag_values::network(text)?.target;
-        let request = GetNetworkRequest {
-            r#ref: target.clone(),
-            verbose: false,
-        };
-        let found = daemon.control().get_network(request).await?.into_inner();
+        let found = daemon.network(&target, false).await?;
         let id = found.network.unwrap_or_default().id;
         *text = if text.contains('=') {
             text.replacen(&format!("name={target}"), &format!("name={id}"), 1)

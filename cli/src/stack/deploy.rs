@@ -9,8 +9,8 @@ use swarm_compose as compose;
 use swarm_proto::difference::REPLACES_TASKS;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
-    GetNetworkRequest, ObjectKind, PullPolicy, ServiceSpec, StackAction, StackHead, StackPart,
-    StackPlan, StackStep, UndoStackRequest, WatchAction, WatchRequest,
+    ObjectKind, PullPolicy, ServiceSpec, StackAction, StackHead, StackPart, StackPlan, StackStep,
+    UndoStackRequest, WatchAction, WatchRequest,
 };
 use tonic::Code;
 
@@ -155,12 +155,8 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
         .load(|input| compose::load(&flags.stack, input))?;
     let mut missing = Vec::new();
     for (name, problem) in stack.external {
-        let request = GetNetworkRequest {
-            r#ref: name,
-            verbose: false,
-        };
-        let found = daemon.control().get_network(request).await;
-        if found.is_err_and(|status| status.code() == Code::NotFound) {
+        let found = daemon.network(&name, false).await;
+        if found.is_err_and(|failure| failure.has_code(Code::NotFound)) {
             missing.push(problem);
         }
     }

@@ -30,9 +30,8 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
     };
     let mut stacks: BTreeMap<String, u64> = BTreeMap::new();
     for service in daemon.services(request).await? {
-        let annotations = service.spec.and_then(|spec| spec.annotations);
-        if let Some(stack) = annotations.and_then(|known| known.labels.get(NAMESPACE).cloned()) {
-            *stacks.entry(stack).or_default() += 1;
+        if let Some(stack) = service.labels().get(NAMESPACE) {
+            *stacks.entry(stack.clone()).or_default() += 1;
         }
     }
     let rows: Vec<Row> = stacks

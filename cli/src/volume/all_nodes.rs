@@ -133,27 +133,18 @@ fn parse_filters(given: &[String]) -> Result<ParsedFilters> {
 fn matches(copy: &VolumeCopy<'_>, filters: &ParsedFilters) -> bool {
     let unknown = VolumeDetails::default();
     let details = copy.volume.details.as_ref().unwrap_or(&unknown);
-    let any = |key, test: &dyn Fn(&str) -> bool| {
-        let values = filters.values(key);
-        values.is_empty() || values.iter().any(|value| test(value))
-    };
-    let has_label = |label: &String| match label.split_once('=') {
-        Some((key, value)) => details.labels.get(key).is_some_and(|has| has == value),
-        None => details.labels.contains_key(label),
-    };
     let dangles = copy.state == VolumeState::Superseded || !details.in_use;
-    any("dangling", &|value| {
-        matches!(value, "true" | "1") == dangles
-    }) && any("driver", &|driver| details.driver == driver)
-        && any("id", &|prefix| copy.volume.id.starts_with(prefix))
-        && any("name", &|part| details.name.contains(part))
-        && any("node", &|node| copy.is_on(node))
-        && any("scope", &|scope| copy.volume.scope().word() == scope)
-        && any("service", &|service| {
+    filters.any("dangling", |value| matches!(value, "true" | "1") == dangles)
+        && filters.any("driver", |driver| details.driver == driver)
+        && filters.any("id", |prefix| copy.volume.id.starts_with(prefix))
+        && filters.any("name", |part| details.name.contains(part))
+        && filters.any("node", |node| copy.is_on(node))
+        && filters.any("scope", |scope| copy.volume.scope().word() == scope)
+        && filters.any("service", |service| {
             (copy.bindings().iter()).any(|binding| binding.service_name == service)
         })
-        && any("state", &|state| copy.state.word() == state)
-        && filters.values("label").iter().all(has_label)
+        && filters.any("state", |state| copy.state.word() == state)
+        && filters.labels(&details.labels)
 }
 
 /// Returns the names of the services that are bound to one of the copies but no longer exist.

@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 
 use swarm_backup::selection::unavailable;
-use swarm_proto::v1::{
-    ClusterVolume, GetNodeRequest, InfoResponse, ListVolumesRequest, Node, ObjectKind,
-};
+use swarm_proto::v1::{ClusterVolume, GetNodeRequest, InfoResponse, Node, ObjectKind};
 use tonic::Code;
 
 use super::inventory;
@@ -87,11 +85,7 @@ impl Locations {
 
 /// Fetches the records of the volumes with this name; none if the cluster does not keep any yet.
 pub async fn records(daemon: &Daemon, name: &str) -> Result<Vec<ClusterVolume>> {
-    let request = ListVolumesRequest {
-        r#ref: name.to_owned(),
-        ..ListVolumesRequest::default()
-    };
-    match inventory::volumes(daemon, request).await {
+    match inventory::volumes(daemon, inventory::named(name)).await {
         Err(error) if error.has_code(Code::NotFound) || error.has_code(Code::Unimplemented) => {
             Ok(Vec::new())
         }

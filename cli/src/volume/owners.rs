@@ -8,7 +8,7 @@ use swarm_docker_api::engine::volume::{VolumeAssignment, VolumeOwners};
 use super::all_nodes::with_location;
 use crate::engine::{ApiRequest, Engine, Target};
 use crate::failure::Result;
-use crate::output::list::table;
+use crate::output::list::{each, table};
 use crate::output::{self, JsonFlag};
 
 /// Set which deployers (users with the "deploy" role) may mount a volume on this node
@@ -57,7 +57,7 @@ pub async fn assign(flags: Assign, target: &Target) -> Result {
             assigned => assigned,
         }
     };
-    crate::container::each(&flags.volumes, assign).await
+    each(&flags.volumes, assign).await
 }
 
 /// Prints a row for each owner of each volume.

@@ -7,14 +7,14 @@ use std::time::Duration;
 use swarm_proto::replace::is_up_to_date;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    Cause, Object, RestartCondition, RunState, Service, ServiceSpec, Task, TaskState, UpdateState,
-    UpdateStatus, WatchAction, WatchEvent, object,
+    Cause, Object, RestartCondition, RunState, Service, Task, TaskState, UpdateState, UpdateStatus,
+    WatchAction, WatchEvent, object,
 };
 use swarm_proto::{defaults, task_state};
 
 use crate::output;
 use crate::service::{common, host};
-use crate::tasks::{is_wanted, task_error};
+use crate::tasks::{created, is_wanted, slot_key, task_error};
 
 /// Maximum number of slots for which individual progress bars are shown.
 const BARS_MAX: u64 = 20;
@@ -125,11 +125,7 @@ impl Progress {
     }
 
     pub(super) fn is_job(&self) -> bool {
-        let spec = self
-            .service
-            .as_ref()
-            .and_then(|service| service.spec.as_ref());
-        spec.is_some_and(ServiceSpec::is_job)
+        self.service.as_ref().is_some_and(Service::is_job)
     }
 
     /// Fails if waiting is pointless: the service was removed, its job failed or its update paused.
@@ -374,16 +370,6 @@ impl Progress {
             " ".repeat(BAR - done)
         )
     }
-}
-
-fn slot_key(task: &Task) -> (u64, &str) {
-    (task.slot, if task.slot == 0 { &task.node_id } else { "" })
-}
-
-fn created(task: &Task) -> (i64, i32, u64) {
-    let meta = task.meta.unwrap_or_default();
-    let at = meta.created_at.unwrap_or_default();
-    (at.seconds, at.nanos, meta.version.unwrap_or_default().index)
 }
 
 #[cfg(test)]

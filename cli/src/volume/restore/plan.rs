@@ -197,7 +197,7 @@ fn candidates<'a>(known: &'a Locations, host: &str, chosen: Option<&str>) -> Vec
     let fits = |node: &&Node| chosen.map_or(node.is_ready(), |chosen| node.id == chosen);
     let mut nodes: Vec<&Node> = known.nodes.values().filter(fits).collect();
     nodes.sort_by_key(|&node| {
-        let is_active = (node.spec.iter()).all(|s| s.availability() == NodeAvailability::Active);
+        let is_active = node.availability() == NodeAvailability::Active;
         let is_own = node.id == known.own.node_id;
         (
             node.hostname() != host,
