@@ -6,13 +6,13 @@ use serde_json::{Value, json};
 use swarm_docker_http::Services;
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::image::ImageRef;
+use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
-use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     GetNodeRequest, GetServiceRequest, NodeAvailability, RegistryAuth, RemoveServiceRequest,
-    ReplicatedMode, ResolveImageRequest, RollbackServiceRequest, ServiceMode, ServiceSpec,
-    UndoStackRequest, UpdateNodeRequest, UpdateServiceRequest,
+    ResolveImageRequest, RollbackServiceRequest, ServiceSpec, UndoStackRequest, UpdateNodeRequest,
+    UpdateServiceRequest,
 };
 use swarm_store::State;
 use tonic::Status;
@@ -50,18 +50,12 @@ async fn change(
 /// Sets a fixed number of replicas, which turns autoscaling off.
 pub async fn scale(services: &Services, id: &str, replicas: u64) -> Result<(), Status> {
     change(services, id, |spec| {
-        let mode = spec.mode.and_then(|mode| mode.mode);
-        if !matches!(mode, None | Some(Mode::Replicated(_))) {
+        if spec.replicated().is_none() {
             return Err(Status::invalid_argument(
                 "scale can only be used with replicated mode",
             ));
         }
-        spec.mode = Some(ServiceMode {
-            mode: Some(Mode::Replicated(ReplicatedMode {
-                replicas: Some(replicas),
-                autoscale: None,
-            })),
-        });
+        spec.replicate(replicas, None);
         Ok(())
     })
     .await
@@ -165,16 +159,8 @@ pub async fn set_availability(
     id: &str,
     availability: &str,
 ) -> Result<(), Status> {
-    let availability = match availability {
-        "active" => NodeAvailability::Active,
-        "pause" => NodeAvailability::Pause,
-        "drain" => NodeAvailability::Drain,
-        _ => {
-            return Err(Status::invalid_argument(
-                "availability must be active, pause or drain",
-            ));
-        }
-    };
+    let availability = NodeAvailability::from_word(availability)
+        .ok_or_else(|| Status::invalid_argument("availability must be active, pause or drain"))?;
     let mut control = control(services);
     let request = GetNodeRequest {
         r#ref: id.to_owned(),

@@ -108,7 +108,7 @@ fn node(node: &Node, leader: Option<&NodeId>) -> Value {
     let known = node.description.clone().unwrap_or_default();
     let resources = known.resources.unwrap_or_default();
     json!({
-        "name": if known.hostname.is_empty() { &node.id } else { &known.hostname },
+        "name": node.hostname(),
         "up": !is_lost(node),
         "availability": node.availability().word(),
         "manager": node.manager_status.is_some(),
