@@ -296,6 +296,15 @@ fn keep_client_defaults(old: &ServiceSpec, new: &mut ServiceSpec, names: &dyn Ne
             new.configs.clone_from(&old.configs);
         }
     });
+    // `docker service update` sorts the mounts, and `docker stack deploy` does not.
+    respell(new, names, |new| {
+        let task = new.task.get_or_insert_default();
+        if let (Some(old), Some(new)) = (&old.container, &mut task.container)
+            && new.mounts.iter().all(|mount| old.mounts.contains(mount))
+        {
+            new.mounts.clone_from(&old.mounts);
+        }
+    });
 }
 
 pub(super) fn service_id(state: &State, reference: &str) -> Result<String, Status> {

@@ -334,3 +334,23 @@ async fn a_service_that_is_missing_is_named() {
     assert_eq!(removed.id, web.id);
     assert!(fixture.consensus.store().state().service(&web.id).is_none());
 }
+
+#[test]
+fn reordering_the_mounts_replaces_no_task() {
+    let with = |targets: &[&str]| {
+        let mut spec = service_spec("web");
+        let mount = |target: &&str| swarm_proto::v1::Mount {
+            target: (*target).to_owned(),
+            ..Default::default()
+        };
+        container(&mut spec).mounts = targets.iter().map(mount).collect();
+        spec
+    };
+    let old = with(&["/z", "/a"]);
+    let updated = |mut new| {
+        keep_client_defaults(&old, &mut new, &Vec::new());
+        new
+    };
+    assert_eq!(updated(with(&["/a", "/z"])), old);
+    assert_eq!(updated(with(&["/a"])), with(&["/a"]));
+}
