@@ -62,7 +62,9 @@ pub fn labels(service: &Fields<'_>) -> BTreeMap<String, String> {
     let mut all = Environment::new();
     for file in files(service, "label_file") {
         file.read_into(&mut all, &Environment::new(), |_, _, _| {});
-        all.retain(|name, _| file.path.is_label(name));
+    }
+    if let Some(field) = service.get("label_file") {
+        all.retain(|name, _| field.accepts_label(name));
     }
     let all = all.into_iter();
     all.filter_map(|(name, value)| Some((name, value?)))

@@ -350,17 +350,15 @@ impl<'a> Field<'a> {
     /// Reads pairs as labels, where a missing value is the empty string. Ignores a label whose key
     /// the managers would reject.
     pub fn labels(&self) -> BTreeMap<String, String> {
-        let valid = self
-            .pairs()
-            .into_iter()
-            .filter(|pair| pair.field.is_label(&pair.name));
+        let pairs = self.pairs().into_iter();
+        let valid = pairs.filter(|pair| pair.field.accepts_label(&pair.name));
         valid
             .map(|pair| (pair.name, pair.value.unwrap_or_default()))
             .collect()
     }
 
-    /// Whether `name` is a valid label. Warns at this field if it is not.
-    pub fn is_label(&self, name: &str) -> bool {
+    /// Returns whether the managers accept a label with the key `name`, and warns if not.
+    pub fn accepts_label(&self, name: &str) -> bool {
         let key = BTreeMap::from([(name.to_owned(), String::new())]);
         let check = || self.check(validate::text::labels("the", &key));
         self.context.tolerate(check).is_some()

@@ -8,6 +8,9 @@ use super::yaml::{Node, Value, scalar};
 /// Stands for the stack's name, which is unknown until deployment. No valid value contains it.
 pub const STACK_PLACEHOLDER: &str = "\0stack\0";
 
+/// The length from which YAML needs a "?" before a key.
+const IMPLICIT_KEY_MAX: usize = 1024;
+
 /// Serialises a document, with a trailing newline.
 pub fn yaml(node: &Node) -> String {
     let mut text = String::new();
@@ -63,7 +66,14 @@ fn value(text: &mut String, node: &Node, depth: usize) {
             for (key, item) in map {
                 indent(text);
                 let is_typed = key.eq_ignore_ascii_case("null") || scalar::canonical(key).is_some();
-                let _ = write!(text, "{}:", format_scalar(key, is_typed));
+                let key = format_scalar(key, is_typed);
+                if key.len() < IMPLICIT_KEY_MAX {
+                    text.push_str(&key);
+                } else {
+                    let _ = write!(text, "? {key}");
+                    indent(text);
+                }
+                text.push(':');
                 value(text, item, depth + 1);
             }
         }

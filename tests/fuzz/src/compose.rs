@@ -39,6 +39,10 @@ fn check(files: &[(&str, &[u8])]) {
     for service in &first.services {
         let _ = swarm_manager::fuzzing::check_service(service);
     }
+    // `stack config` uses this text, which no valid value contains, for the name of the stack.
+    if format!("{first:?}").contains(r"\0stack\0") {
+        return;
+    }
     let yaml = config.expect("a valid stack can be shown").yaml;
     let again = stack(&[&[("compose.yaml", yaml.as_bytes())], files].concat());
     let specs = |it: Stack| (it.services, it.networks, it.secrets, it.configs);

@@ -251,3 +251,17 @@ fn the_values_of_variables_count_towards_the_size_of_the_stack() {
         );
     }
 }
+
+#[test]
+fn config_gives_the_same_stack_for_unusual_names_in_files() {
+    for (key, name) in [
+        ("label_file", "a\u{16}".to_owned()),
+        ("env_file", "A".repeat(2000)),
+    ] {
+        let (text, pairs) = (file(&format!("{key}: pairs")), format!("{name}=1"));
+        let others = [("pairs", &*pairs)];
+        let config = read(&text, &others, &[], merged).unwrap().yaml;
+        let services = |text| loaded(text, &others, &[]).unwrap().services;
+        assert_eq!(services(&config), services(&text));
+    }
+}
