@@ -205,7 +205,13 @@ fn host_port_is_reachable_and_allocated_once_per_node() -> Result<()> {
     )?;
     for addr in ["172.30.99.1", "172.30.99.2"] {
         for host in ["h1", "h2"] {
-            let page = cluster.host_sh(host, &format!("curl -sSf -m 5 http://{addr}:8080/"))?;
+            let page = cluster.host_sh(host, &format!("curl -vsSf -m 5 http://{addr}:8080/"));
+            let page = page.with_context(|| {
+                let tasks = cluster.cli("h1", "service ps --no-trunc web");
+                [tasks, cluster.log("h1"), cluster.log("h2")]
+                    .map(Result::unwrap_or_default)
+                    .concat()
+            })?;
             ensure!(page.contains("Welcome to nginx!"), "{page}");
         }
     }
