@@ -4,11 +4,13 @@
 //! values: the last acknowledged write, or a later write with an unknown outcome. A read that
 //! starts after an acknowledged write must see that write, on any manager.
 
+mod nodes;
 mod secrets;
 mod sites;
 mod spec;
 mod stacks;
 mod volumes;
+mod watch;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,10 +21,8 @@ use swarm_identity::Identity;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::{
     Annotations, CreateNetworkRequest, CreateServiceRequest, GetNetworkRequest, GetServiceRequest,
-    IpamOptions, IpamPool, ListNodesRequest, NetworkSpec, Node, NodeAvailability, NodeRole,
-    NodeSpec, RemoveNetworkRequest, RemoveNodeRequest, RemoveServiceRequest,
-    RollbackServiceRequest, RotateJoinTokenRequest, Service, ServiceSpec, UpdateNodeRequest,
-    UpdateServiceRequest, WatchRequest,
+    IpamOptions, IpamPool, NetworkSpec, RemoveNetworkRequest, RemoveServiceRequest,
+    RollbackServiceRequest, RotateJoinTokenRequest, Service, ServiceSpec, UpdateServiceRequest,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -31,7 +31,7 @@ use self::spec::ServiceKind;
 use crate::machine::addr_of;
 use crate::rng::Rng;
 use crate::seams::SimNet;
-use crate::units::{HostId, SECOND};
+use crate::units::HostId;
 use crate::{check, scenario, world};
 
 /// Timeout of one request.
@@ -299,146 +299,6 @@ impl Client {
         }
         DONE.with(|done| done.borrow_mut().insert(self.name.clone(), true));
         std::future::pending::<()>().await;
-    }
-
-    /// Acts as the administrator: changes roles and availability, and removes stale nodes.
-    pub async fn administer(mut self) {
-        loop {
-            let healing = scenario::healing();
-            let outcome =
-                self.call(|mut client| async move {
-                    client.list_nodes(ListNodesRequest::default()).await
-                })
-                .await;
-            if let Outcome::Done(list) = outcome {
-                let busy = self.remove_stale_nodes(&list.nodes).await;
-                self.remove_worker(&list.nodes).await;
-                if healing {
-                    let open = self.activate(&list.nodes).await;
-                    let done = !open && !busy;
-                    DONE.with(|known| known.borrow_mut().insert(self.name.clone(), done));
-                } else if !busy {
-                    self.change_node(&list.nodes).await;
-                }
-            }
-            let pause = if healing { SECOND } else { 2 * SECOND };
-            let pause = self.rng.around(pause);
-            world::sleep(pause).await;
-        }
-    }
-
-    /// Demotes and removes nodes whose machine has rejoined under a new ID. Returns whether any
-    /// exist.
-    async fn remove_stale_nodes(&mut self, nodes: &[Node]) -> bool {
-        let Some(state) = check::newest() else {
-            return false;
-        };
-        let stale = scenario::stale(&state);
-        for node in &stale {
-            let Some(listed) = nodes.iter().find(|listed| listed.id == node.id) else {
-                continue;
-            };
-            let spec = listed.spec.clone().unwrap_or_default();
-            if spec.desired_role() == NodeRole::Manager {
-                let spec = NodeSpec {
-                    desired_role: NodeRole::Worker.into(),
-                    ..spec
-                };
-                self.update_node(listed, spec).await;
-            } else {
-                let request = RemoveNodeRequest {
-                    r#ref: listed.id.clone(),
-                    force: true,
-                };
-                self.write(|mut client| async move { client.remove_node(request).await })
-                    .await;
-            }
-        }
-        !stale.is_empty()
-    }
-
-    /// Removes the running worker that the scenario selected, if any.
-    async fn remove_worker(&mut self, nodes: &[Node]) {
-        let Some(id) = scenario::node_to_remove() else {
-            return;
-        };
-        let worker = nodes.iter().find(|node| {
-            let spec = node.spec.as_ref();
-            node.id == id && spec.is_some_and(|spec| spec.desired_role() == NodeRole::Worker)
-        });
-        if worker.is_some() {
-            let request = RemoveNodeRequest {
-                r#ref: id,
-                force: true,
-            };
-            self.write(|mut client| async move { client.remove_node(request).await })
-                .await;
-        }
-    }
-
-    async fn update_node(&mut self, node: &Node, spec: NodeSpec) {
-        let version = node.meta.as_ref().and_then(|meta| meta.version.as_ref());
-        let request = UpdateNodeRequest {
-            node_id: node.id.clone(),
-            version: version.map_or(0, |version| version.index),
-            spec: Some(spec),
-        };
-        self.write(|mut client| async move { client.update_node(request).await })
-            .await;
-    }
-
-    /// Sets all nodes to active, and returns whether any was not.
-    async fn activate(&mut self, nodes: &[Node]) -> bool {
-        let mut open = false;
-        for node in nodes {
-            let spec = node.spec.clone().unwrap_or_default();
-            if spec.availability() != NodeAvailability::Active {
-                open = true;
-                let spec = NodeSpec {
-                    availability: NodeAvailability::Active.into(),
-                    ..spec
-                };
-                self.update_node(node, spec).await;
-            }
-        }
-        open
-    }
-
-    async fn change_node(&mut self, nodes: &[Node]) {
-        let Some(node) = self.rng.pick(nodes).cloned() else {
-            return;
-        };
-        let mut spec = node.spec.clone().unwrap_or_default();
-        let managers = nodes.iter().filter(|node| {
-            let spec = node.spec.as_ref();
-            spec.is_some_and(|spec| spec.desired_role() == NodeRole::Manager)
-        });
-        let managers = managers.count();
-        match self.rng.below(100) {
-            0..40 => {
-                let all = [
-                    NodeAvailability::Active,
-                    NodeAvailability::Active,
-                    NodeAvailability::Pause,
-                    NodeAvailability::Drain,
-                ];
-                let chosen = self.rng.pick(&all).copied().unwrap_or_default();
-                spec.set_availability(chosen);
-            }
-            40..55 => {
-                let value = self.rng.below(3).to_string();
-                let annotations = spec.annotations.get_or_insert_default();
-                annotations.labels.insert("zone".to_owned(), value);
-            }
-            55..75 if spec.desired_role() == NodeRole::Worker && managers < 5 => {
-                spec.set_desired_role(NodeRole::Manager);
-            }
-            75..95 if spec.desired_role() == NodeRole::Manager && managers > 3 => {
-                spec.set_desired_role(NodeRole::Worker);
-            }
-            _ => return,
-        }
-        self.update_node(&node, spec).await;
     }
 
     fn control(&mut self) -> Option<ControlClient<Channel>> {
@@ -965,71 +825,5 @@ impl Client {
             check::report_violation(format!("network {name}: {reason}"));
         }
         true
-    }
-
-    /// Watches all objects on random managers, resuming each watch where the previous one ended.
-    pub async fn watch(mut self) {
-        DONE.with(|done| done.borrow_mut().remove(&self.name));
-        let mut from = 0;
-        loop {
-            let request = WatchRequest {
-                resume_from: from,
-                ..Default::default()
-            };
-            let Outcome::Done(mut stream) = (match self
-                .call(|mut client| async move { client.watch(request).await })
-                .await
-            {
-                Outcome::Refused(status) if status.code() == Code::OutOfRange => {
-                    // The index is compacted or not reached yet, so restart from a snapshot.
-                    from = 0;
-                    continue;
-                }
-                outcome => outcome,
-            }) else {
-                tokio::time::sleep(Duration::from_millis(200)).await;
-                continue;
-            };
-            if from > 0 {
-                count(|counts| counts.resumed += 1);
-            }
-            let mut complete = from > 0;
-            let mut part = Vec::new();
-            let ends = self.rng.between(1, 60);
-            for _ in 0..ends {
-                let message = tokio::time::timeout(Duration::from_secs(20), stream.message());
-                let Ok(Ok(Some(message))) = message.await else {
-                    break;
-                };
-                count(|counts| counts.watched += 1);
-                if message.snapshot_done {
-                    complete = true;
-                    from = message.index;
-                    continue;
-                }
-                if !complete {
-                    continue;
-                }
-                let events = message
-                    .events
-                    .into_iter()
-                    .filter_map(|event| Some((event.action() as i32, event.object?)));
-                part.extend(events);
-                if message.index == from {
-                    continue;
-                }
-                // A partial message carries the index below its entry's, so more events follow.
-                if let Some(whole) = check::watched(from, message.index, &part) {
-                    from = message.index;
-                    part.clear();
-                    if let Err(reason) = whole {
-                        check::report_violation(format!("{}: {reason}", self.name));
-                    }
-                }
-            }
-            if self.rng.once_in(20) {
-                from = 0;
-            }
-        }
     }
 }
