@@ -469,7 +469,6 @@ impl MetricsServer {
     }
 }
 
-/// Adds the cluster-wide metrics, which are the same on every manager.
 fn collect_https(scrape: &mut Scrape, proxy: &ProxyMetrics) {
     let requests = scrape.counter(
         "swarm_https_requests",
@@ -500,6 +499,7 @@ fn collect_https(scrape: &mut Scrape, proxy: &ProxyMetrics) {
     add(&dropped, &Vec::new(), proxy.dropped_log_lines);
 }
 
+/// Adds the cluster-wide metrics, which are the same on every manager.
 fn collect_cluster(scrape: &mut Scrape, cluster: &Cluster) {
     let by = |name: &'static str, key: &str| vec![(name, key.to_owned())];
     let nodes = scrape.gauge("swarm_manager_nodes", "Nodes by state");

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use swarm_proto::NetworkId;
-use swarm_proto::v1::{BridgeNetwork, Denial, HostCertificates, IpamPool, Network};
+use swarm_proto::v1::{BridgeNetwork, Denial, HostCertificates, IpamPool, Network, ProxyMetrics};
 use swarm_sys::fuse::Fuse;
 use swarm_sys::owner::Owner;
 use tokio::sync::watch;
@@ -45,6 +45,8 @@ pub struct FakeDataplaneState {
     pub conflicts: Vec<String>,
     /// Connections that network policies have denied.
     pub denials: Vec<Denial>,
+    /// The metrics of the HTTPS proxy, if it runs.
+    pub https_metrics: Option<ProxyMetrics>,
     /// The certificates of routes.
     pub certificates: HostCertificates,
 }
@@ -157,6 +159,10 @@ impl Dataplane for FakeDataplane {
 
     async fn set_certificates(&self, certificates: HostCertificates) {
         self.change(|state| state.certificates = certificates);
+    }
+
+    async fn https_metrics(&self) -> Option<ProxyMetrics> {
+        self.look(|state| state.https_metrics.clone())
     }
 
     async fn denials(&self) -> Result<Vec<Denial>, NetworkError> {

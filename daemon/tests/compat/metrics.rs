@@ -143,11 +143,15 @@ impl Host for Loopback {
     }
 }
 
-/// Starts a manager with a network, a service and a denied connection. Returns the address of its metrics.
+/// Starts a manager with a network, a service, a denied connection and a proxied request.
+/// Returns the address of its metrics.
 async fn start_manager(dir: &Path, runtime: &Arc<FakeRuntime>) -> SocketAddr {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let dataplane = FakeDataplane::new(Arc::default());
-    dataplane.change(|state| state.denials.push(Denial::default()));
+    dataplane.change(|state| {
+        state.denials.push(Denial::default());
+        state.https_metrics.get_or_insert_default().requests = vec![Default::default()];
+    });
     let attachments = Attachments::default();
     let containers = Containers::open(ContainersConfig {
         attachments: attachments.clone(),
