@@ -4,6 +4,8 @@ use std::time::Duration;
 
 /// Permissions of a secret or config in its container, as with Docker.
 pub const FILE_MODE: u32 = 0o444;
+/// Size of a container's `/dev/shm`, as with Docker.
+pub const SHM_SIZE: i64 = 64 << 20;
 /// Name of the bridge that provides egress for a node's containers.
 pub const GATEWAY_BRIDGE: &str = "swarm_gwbridge";
 

@@ -148,6 +148,7 @@ mod tests {
         let task = new.task.get_or_insert_default();
         task.placement.get_or_insert_default();
         task.resources.get_or_insert_default();
+        task.host.get_or_insert_default().shm_size = 64 << 20;
         assert!(replaces_tasks(&old, &new));
         keep_spelling(&old, &mut new, &Vec::new());
         assert!(!replaces_tasks(&old, &new));

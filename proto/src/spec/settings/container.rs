@@ -1,7 +1,7 @@
 //! Lists the settings of a service's containers. Pure.
 
 use super::{Form, Settings};
-use crate::defaults::{FILE_MODE, STOP_GRACE};
+use crate::defaults::{FILE_MODE, SHM_SIZE, STOP_GRACE};
 use crate::names::file_path;
 use crate::v1::{
     ContainerSpec, CpuMemoryOptions, FileReference, HealthConfig, HostDevice, HostOptions, Mount,
@@ -244,7 +244,7 @@ pub(super) fn list_host(settings: &mut Settings, options: HostOptions) {
     settings.value("IPC mode", ipc_mode);
     settings.value("UTS mode", uts_mode);
     settings.value("cgroup namespace", cgroupns_mode);
-    settings.bytes("shm size", shm_size);
+    settings.bytes("shm size", if shm_size == SHM_SIZE { 0 } else { shm_size });
     settings.keyed_items("security option", &security_options);
     let ulimits = ulimits.into_iter();
     let ulimits = ulimits.map(|Ulimit { name, soft, hard }| (name, format!("{soft}:{hard}")));
