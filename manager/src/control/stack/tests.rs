@@ -497,3 +497,25 @@ async fn an_invalid_template_is_refused_unless_it_is_already_stored() {
         deploy(&fixture, vec![head(true)]).await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn a_files_own_pull_policy_ends_the_fields_of_an_import() {
+    let fixture = Fixture::new();
+    let extra_after = async |spec: &ServiceSpec| {
+        let parts = vec![head(false), Part::Service(spec.clone())];
+        deploy(&fixture, parts).await.unwrap();
+        let state = fixture.consensus.store().state();
+        let stored = state.service_by_name("shop_web").unwrap();
+        stored.spec.clone().unwrap().docker_extra
+    };
+    let mut file = service_spec("shop_web");
+    let imported = ServiceSpec {
+        docker_extra: r#"{"TaskTemplate":{"Runtime":"container"}}"#.to_owned(),
+        ..file.clone()
+    };
+    extra_after(&imported).await;
+    assert_eq!(extra_after(&file).await, imported.docker_extra);
+    let container = file.task.as_mut().unwrap().container.as_mut().unwrap();
+    container.set_pull_policy(swarm_proto::v1::PullPolicy::Never);
+    assert_eq!(extra_after(&file).await, "");
+}
