@@ -377,8 +377,9 @@ fn owned(entry: &ParsedEntry<'_>, size: u64) -> Entry {
 /// Returns the mtime with nanosecond precision. Supports times before 1970.
 fn mtime(entry: &ParsedEntry<'_>) -> TimeSpec {
     let precise = entry.pax.and_then(|pax| {
-        let mut all = PaxExtensions::new(pax).filter_map(Result::ok);
-        let found = all.find(|extension| extension.key_bytes() == b"mtime")?;
+        let all = PaxExtensions::new(pax).filter_map(Result::ok);
+        // POSIX gives precedence to the last of repeated records.
+        let found = all.filter(|it| it.key_bytes() == b"mtime").last()?;
         parse_time(std::str::from_utf8(found.value_bytes()).ok()?)
     });
     precise.unwrap_or_else(|| {
