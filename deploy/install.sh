@@ -73,12 +73,15 @@ fetch() {
     http://* | https://*)
         if has curl; then
             curl -fsSL --globoff --proto-redir "=https,${release%%:*}" --connect-timeout 30 --speed-time 60 -o "$downloads/$1" "$from"
-        elif has wget; then
+        elif wget --version >/dev/null 2>&1; then
             # wget would follow a redirect from HTTPS to HTTP.
             case $release in https:*) option=--max-redirect=0 ;; *) option=-q ;; esac
             wget -q "$option" -T 60 -O "$downloads/$1" "$from"
+        elif has wget && [ "${release%%:*}" = http ]; then
+            # BusyBox's wget may not verify certificates, and Debian's build crashes with -T.
+            wget -q -O "$downloads/$1" "$from"
         else
-            fail "cannot download $from: install curl or wget"
+            fail "cannot download $from: install curl or GNU wget"
         fi
         ;;
     *) cp -- "$from" "$downloads/$1" ;;

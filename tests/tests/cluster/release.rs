@@ -79,10 +79,21 @@ fn install_on_the_laptop(lab: &Machines) -> Result<()> {
         .map(drop)
 }
 
+/// Installs with nothing but BusyBox, which has wget and no curl.
+fn install_with_busybox(lab: &Machines) -> Result<()> {
+    lab.run("mkdir tools && busybox --install -s tools")?;
+    let install = "PATH=$PWD/tools tools/sh www/good/install.sh --prefix minimal";
+    refuses_damaged(lab, install)?;
+    lab.run("[ ! -e minimal ]")?;
+    lab.prints(&format!("{install} {URL}/good"), "Installed swarm")?;
+    lab.run("rm -r minimal").map(drop)
+}
+
 #[test]
 fn a_release_leads_to_the_tutorials_site_and_a_damaged_one_installs_nothing() -> Result<()> {
     let mut lab = Machines::up()?;
     serve_releases(&mut lab)?;
+    install_with_busybox(&lab)?;
     install_on_the_laptop(&lab)?;
 
     lab.prints("! swarm node add a.example", "pass --release")?;
