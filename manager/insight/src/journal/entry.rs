@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use swarm_manager::control::shown;
 use swarm_manager::orchestrator::view::is_wanted;
+use swarm_proto::difference::REPLACES_TASKS;
 use swarm_proto::task_state;
 use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{Happening, JournalEntry, Meta, Object, ObjectKind, Service, Task, object};
@@ -138,9 +139,19 @@ fn of_update(event: &Event, change: &Change) -> Option<(String, String)> {
     let by_user = change.author.is_some() && !is_side_effect(event);
     let detail = match parts.is_empty() && action == "update" && by_user {
         true => "no settings changed".to_owned(),
-        false => display::short_list(&parts, CHANGES_SHOWN),
+        false => listed(parts),
     };
     Some((action.to_owned(), detail))
+}
+
+/// Joins the first changes. The mark of replaced tasks comes last, and is never cut off.
+fn listed(parts: Vec<String>) -> String {
+    let (mut marks, changes): (Vec<_>, Vec<_>) =
+        parts.into_iter().partition(|part| part == REPLACES_TASKS);
+    if !changes.is_empty() {
+        marks.insert(0, display::short_list(&changes, CHANGES_SHOWN));
+    }
+    marks.join(", ")
 }
 
 /// Whether the event only gives a node its address on the ingress network, or takes it away. That

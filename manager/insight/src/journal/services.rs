@@ -1,6 +1,6 @@
 //! Describes updates of services for the journal. Pure.
 
-use swarm_proto::difference::Difference;
+use swarm_proto::difference::{Difference, REPLACES_TASKS};
 use swarm_proto::settings::FORCED_UPDATES;
 use swarm_proto::v1::{
     FileReference, FileSpec, JobRun, RunState, Service, ServiceSpec, UpdateState, UpdateStatus,
@@ -13,12 +13,18 @@ pub(super) fn changes(old: &Service, new: &Service, change: &Change) -> Vec<Stri
     if let (Some(before), Some(after)) = (&old.spec, &new.spec) {
         let is_rollback = new.rolled_back && old.revision != new.revision;
         parts.extend(is_rollback.then(|| "rollback".to_owned()));
-        let mut changes = Difference::between(before, after, &*change.state).changes;
+        let Difference {
+            mut changes,
+            replaces_tasks,
+        } = Difference::between(before, after, &*change.state);
         // The counter's value means nothing. The entry says why it was raised instead.
         changes.retain(|one| one.label != FORCED_UPDATES);
         parts.extend(changes.iter().map(|one| one.redacted()));
         if !is_rollback && !after.is_job() && force_update(after) > force_update(before) {
             parts.push(restart_cause(after, change));
+        } else if replaces_tasks && !after.is_job() {
+            // A job's entry names the new run instead.
+            parts.push(REPLACES_TASKS.to_owned());
         }
     }
     let state = |service: &Service| service.update_status.as_ref().map(UpdateStatus::state);

@@ -95,7 +95,7 @@ fn a_service_update_has_the_old_and_new_values() {
     });
     let expected = "update: mount type=bind,source=/etc,target=/host,readonly added, \
         privileged off → on, memory limit none → 512MiB, on-silence replace → stop:10s, \
-        replicas 1 → 2, autoscaling off → 2..10, port 8080:80/tcp (ingress) added";
+        replicas 1 → 2, autoscaling off → 2..10, port 8080:80/tcp (ingress) added, replaces tasks";
     assert_eq!(lines([event]), [expected]);
 }
 
@@ -109,7 +109,11 @@ fn an_event_names_every_field_in_its_own_words() {
             lines([updated!(Service, old, |new| new.spec = Some(case.new.clone()))]).concat();
         match case.field.as_str() {
             "task.force_update" => assert_eq!(line, "update: forced restart"),
-            _ => case.assert_named(&line),
+            _ => {
+                case.assert_named(&line);
+                let is_marked = case.difference().replaces_tasks && !case.new.is_job();
+                assert_eq!(line.ends_with(", replaces tasks"), is_marked, "{line}");
+            }
         }
         if !case.field.contains("pull_auth") {
             assert_eq!(
@@ -339,5 +343,5 @@ fn a_step_with_an_error_is_shown() {
 #[test]
 fn a_huge_update_has_a_short_description() {
     let event = web(|spec| container(spec).env = (0..5000).map(|n| format!("V{n}=1")).collect());
-    assert!(lines([event])[0].ends_with("env V49=1 added and 4950 more"));
+    assert!(lines([event])[0].ends_with("env V49=1 added and 4950 more, replaces tasks"));
 }
