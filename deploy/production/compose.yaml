@@ -44,6 +44,8 @@ services:
     image: postgres
     environment:
       POSTGRES_PASSWORD_FILE: /run/secrets/db_password
+      # The image's default is outside this volume from version 18.
+      PGDATA: /var/lib/postgresql/data
     secrets: [db_password]
     volumes: ["db:/var/lib/postgresql/data"]
     healthcheck:
