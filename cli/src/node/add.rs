@@ -41,7 +41,7 @@ pub struct Add {
     #[arg(long, value_parser = ["manager", "worker"])]
     role: Option<String>,
     /// Interface, or for one machine the address, that it advertises to the other nodes
-    #[arg(long, default_value = "")]
+    #[arg(long, default_value = "", hide_default_value = true)]
     advertise_addr: String,
     /// Only warn if a machine fails a check
     #[arg(short, long)]
