@@ -87,7 +87,10 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
                 service_mode::Mode::Global(_) => Some(global::decide(&mut pass)),
                 service_mode::Mode::Replicated(mode) => {
                     let replicas = mode.replicas.unwrap_or(1);
-                    Some(replicated::decide(&mut pass, replicas))
+                    Some((
+                        replicated::decide(&mut pass, replicas),
+                        global::Retiring::default(),
+                    ))
                 }
                 job => {
                     job::decide(&mut pass, job);
@@ -96,8 +99,8 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
             };
             pass.create_new();
             // Jobs get no rolling update; a change starts a new run, unless the job is scheduled.
-            if let Some(slots) = slots {
-                update::decide(&mut pass, &slots);
+            if let Some((slots, retiring)) = slots {
+                update::decide(&mut pass, &slots, &retiring);
                 moves::decide(&mut pass, &slots);
                 moves::sideline(&mut pass, &slots);
             }

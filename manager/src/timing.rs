@@ -87,6 +87,9 @@ pub(crate) const RESTART_MAX: Duration = Duration::from_secs(30);
 pub(crate) const JOB_OUTAGE_MAX: Duration = Duration::from_secs(60);
 /// Time for which the run of a global job waits for a host that has announced its shutdown.
 pub(crate) const REBOOT_MAX: Duration = Duration::from_secs(10 * 60);
+/// Least time for which a new task may find no node before it fails its update. A shorter time
+/// fails updates that wait for other tasks to stop; a longer one delays the rollback.
+pub(crate) const PLACEMENT_GRACE: Duration = Duration::from_secs(15);
 /// Default time for which the load must stay low before the autoscaler scales a service down.
 pub(crate) const SCALE_DOWN_DELAY: Duration = Duration::from_secs(60);
 /// Time without progress after which a move that has stopped its tasks lets them run again. A

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use swarm_manager::orchestrator::node_down::kept_until;
 use swarm_manager::orchestrator::view::{
-    created_at, ended_by_itself, has_ended, is_good, is_lost, is_wanted, ran_for,
+    WAITS_FOR_ROOM, created_at, ended_by_itself, has_ended, is_good, is_lost, is_wanted, ran_for,
 };
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
 use swarm_proto::task_restart::STABLE_AFTER;
@@ -266,8 +266,8 @@ fn waiting(view: &View<'_>, task: &Task, failure: Option<&Failure>) -> ReplicaSt
     let message = &reason.message;
     match (reason.code.as_str(), failure) {
         (RESTART_DELAYED, Some(last)) => delayed(view, task, last),
-        // The previous task still has the slot's fixed address.
-        (RESTART_DELAYED, None) => {
+        // The previous task still has the slot's fixed address, or its room.
+        (RESTART_DELAYED | WAITS_FOR_ROOM, _) => {
             ReplicaState::problem("replacing", message, format!("is waiting: {message}"))
         }
         (WAITS_FOR_SERVICE, _) => ReplicaState::problem(&reason.code, message, message.clone()),

@@ -14,6 +14,7 @@ use swarm_proto::v1::{FailureAction, Service, ServiceRevision, Task, TaskState, 
 use swarm_store::State;
 
 use super::dirty::{SpecCache, config, is_dirty};
+use super::enforcer::{constraints, is_displaced};
 use super::view::{is_good, is_live, ran_for};
 
 /// Returns the `history` of an update that replaces the spec of `old` with a new revision. The state
@@ -34,10 +35,12 @@ fn has_converged(state: &State, service: &Service, now: Duration) -> bool {
     if service.spec.as_ref().is_none_or(|spec| spec.is_job()) || has_completed_cleanly(service) {
         return true;
     }
+    let constraints = constraints(service.placement());
     let compared = SpecCache::default();
     let tasks = state.tasks_of_service(&service.id).map(|task| &**task);
-    let (dirty, current): (Vec<&Task>, Vec<&Task>) =
-        tasks.partition(|task| is_dirty(task, service, &compared));
+    let (dirty, current): (Vec<&Task>, Vec<&Task>) = tasks.partition(|task| {
+        is_dirty(task, service, &compared) || is_displaced(state, service, task, &constraints)
+    });
     let (forced_out, outdated): (Vec<&Task>, Vec<&Task>) =
         (dirty.into_iter()).partition(|task| differs_only_by_force(task, service));
     if outdated

@@ -8,6 +8,8 @@ use swarm_proto::defaults::UPDATE_PARALLELISM;
 use swarm_proto::replace::{same_container, same_host_ports};
 use swarm_proto::v1::{MountType, Service, Task, TaskSpec, UpdateConfig, UpdateOrder};
 
+use super::view::has_slot_addresses;
+
 /// Returns the service's update config, its rollback config during a rollback, or the default.
 pub(crate) fn config(service: &Service) -> UpdateConfig {
     let spec = service.spec.as_ref();
@@ -38,10 +40,7 @@ pub(crate) fn move_order(service: &Service) -> UpdateOrder {
                 .flat_map(|container| &container.mounts);
             task.stops_after().is_some()
                 || mounts.any(|mount| !mount.read_only && mount.r#type() != MountType::Tmpfs)
-                || task
-                    .networks
-                    .iter()
-                    .any(|network| network.slot_addresses().next().is_some())
+                || has_slot_addresses(task)
         });
     if is_alone {
         UpdateOrder::StopFirst

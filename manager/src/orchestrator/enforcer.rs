@@ -4,7 +4,9 @@
 //! longer meets the service's constraints. A task also leaves when its volume moves to another node.
 
 use swarm_proto::level;
-use swarm_proto::v1::{Node, NodeAvailability, RestartCondition, Service, Task, TaskState};
+use swarm_proto::v1::{
+    Node, NodeAvailability, Placement, RestartCondition, Service, Task, TaskState,
+};
 use swarm_store::State;
 
 use super::node_down::awaits_reboot_until;
@@ -12,9 +14,8 @@ use super::view::{is_draining_gradually, is_live, is_lost, is_shutting_down};
 use crate::scheduler::constraint::Constraint;
 use crate::scheduler::volume_affinity::{Affinity, affinity, stopping_move};
 
-/// Parses the service's current constraints; a task's own copy may be older.
-pub(crate) fn constraints(service: &Service) -> Vec<Constraint> {
-    let placement = service.placement();
+/// Parses the constraints of a service or a task.
+pub(crate) fn constraints(placement: Option<&Placement>) -> Vec<Constraint> {
     // Ignore a constraint that does not parse; the scheduler reports it. Validation normally
     // rejects such constraints.
     placement
@@ -22,6 +23,40 @@ pub(crate) fn constraints(service: &Service) -> Vec<Constraint> {
         .flat_map(|placement| &placement.constraints)
         .filter_map(|text| Constraint::parse(text).ok())
         .collect()
+}
+
+fn placement_of(task: &Task) -> Option<&Placement> {
+    task.spec.as_ref()?.placement.as_ref()
+}
+
+/// Whether the service has constraints that the task was not created with, and no update has
+/// applied them yet. From then on they are enforced at once.
+pub(crate) fn has_new_constraints(service: &Service, task: &Task) -> bool {
+    let own = placement_of(task).map_or(&[][..], |it| &it.constraints);
+    let mut current = service
+        .placement()
+        .into_iter()
+        .flat_map(|it| &it.constraints);
+    let mut status = service.update_status.iter();
+    task.run == 0
+        && current.any(|constraint| !own.contains(constraint))
+        && !status.any(|it| it.spec_version == service.spec_version && it.completed_at.is_some())
+}
+
+/// Whether only a change of the service's constraints, to `current`, excludes the task's node. A
+/// rolling update replaces such a task.
+pub(crate) fn is_displaced(
+    state: &State,
+    service: &Service,
+    task: &Task,
+    current: &[Constraint],
+) -> bool {
+    has_new_constraints(service, task)
+        && state.node(&task.node_id).is_some_and(|node| {
+            let mut still_required = constraints(placement_of(task));
+            still_required.retain(|own| current.iter().any(|it| it.as_str() == own.as_str()));
+            !meets(node, current) && meets(node, &still_required)
+        })
 }
 
 /// Whether the node may keep tasks with these constraints.
@@ -34,7 +69,8 @@ fn is_suitable(node: &Node, constraints: &[Constraint]) -> bool {
     !is_lost(node) && !is_shutting_down(node) && meets(node, constraints)
 }
 
-fn meets(node: &Node, constraints: &[Constraint]) -> bool {
+/// Whether the node meets all these constraints.
+pub(crate) fn meets(node: &Node, constraints: &[Constraint]) -> bool {
     constraints
         .iter()
         .all(|constraint| constraint.matches(node))

@@ -3,16 +3,26 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use swarm_proto::v1::{Node, NodeAvailability, Service, Task, TaskState};
+use swarm_proto::v1::{Node, NodeAvailability, Service, Task, TaskState, UpdateOrder};
 
 use super::CREATE_MAX;
+use super::dirty::config;
 use super::enforcer::may_stay;
 use super::slot::{Pass, Slot, SlotKey};
 use super::view::{desire, is_shutting_down, is_wanted};
 use crate::scheduler::platform_fits;
 
+/// The tasks on nodes that new constraints exclude. The rolling update stops them.
+#[derive(Default)]
+pub(crate) struct Retiring<'a> {
+    /// Those that are running or stopping.
+    pub(crate) tasks: Vec<&'a Arc<Task>>,
+    /// Whether the service would be left without a node.
+    pub(crate) are_last: bool,
+}
+
 /// Keeps one task on each eligible node and none on the others.
-pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> Vec<Slot<'a>> {
+pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> (Vec<Slot<'a>>, Retiring<'a>) {
     let mut by_node: HashMap<&str, Vec<&Arc<Task>>> = HashMap::new();
     for task in pass.state.tasks_of_service(&pass.service.id) {
         if task.slot != 0 && task.desired_state() != TaskState::Remove {
@@ -22,14 +32,16 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> Vec<Slot<'a>> {
             by_node.entry(&task.node_id).or_default().push(task);
         }
     }
-    let mut slots = Vec::new();
-    let mut made = 0;
+    let (mut slots, mut empty, mut retiring) = (Vec::new(), Vec::new(), Retiring::default());
     for node in pass.state.nodes() {
-        let tasks = by_node.remove(node.id.as_str()).unwrap_or_default();
+        let mut tasks = by_node.remove(node.id.as_str()).unwrap_or_default();
         let is_awaited = tasks
             .iter()
-            .any(|task| pass.keeps(task) || pass.is_stranded(task));
+            .any(|task| pass.keeps(task) || (pass.is_stranded(task) && !pass.is_displaced(task)));
         if !(is_awaited || may_stay(node, &pass.constraints)) || !fits(node, pass.service) {
+            retiring.tasks.extend(tasks.extract_if(.., |task| {
+                task.state() == TaskState::Running && may_stay(node, &[]) && pass.is_displaced(task)
+            }));
             stop(pass, &tasks);
             continue;
         }
@@ -40,16 +52,22 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> Vec<Slot<'a>> {
             .any(|task| task.desired_state() != TaskState::Remove);
         if kept {
             slots.push(pass.settle(place, tasks, may_start));
-        } else if may_start && made < CREATE_MAX {
-            made += 1;
-            slots.push(pass.fill(place, tasks));
+        } else if may_start {
+            empty.push((place, tasks));
         }
+    }
+    retiring.are_last = !retiring.tasks.is_empty() && slots.is_empty() && empty.is_empty();
+    if config(pass.service).order() == UpdateOrder::StopFirst {
+        empty.truncate(empty.len().saturating_sub(retiring.tasks.len()));
+    }
+    for (place, tasks) in empty.into_iter().take(CREATE_MAX) {
+        slots.push(pass.fill(place, tasks));
     }
     // The remaining tasks belong to removed nodes.
     for tasks in by_node.into_values() {
         stop(pass, &tasks);
     }
-    slots
+    (slots, retiring)
 }
 
 fn stop(pass: &mut Pass<'_>, tasks: &[&Arc<Task>]) {

@@ -20,7 +20,9 @@ use tokio::time::Instant;
 use super::decide;
 use super::enforcer::blocks_volume_move;
 use super::throttle::Throttle;
-use super::view::{is_good, is_lost, on_departing_node};
+use super::view::{
+    NO_SUITABLE_NODE, WAITS_FOR_ROOM, is_good, is_lost, is_pending_with, on_departing_node,
+};
 use crate::leader::{ActionGroup, Feed, LoopContext, YieldBudget, sleep_until, weight};
 use crate::timing::{RETRY, TIMER_MAX};
 
@@ -306,6 +308,7 @@ fn task_differs(old: Option<&Task>, new: Option<&Task>) -> bool {
             (task.stranded, task.restart_policy),
             milestone,
             waits,
+            [NO_SUITABLE_NODE, WAITS_FOR_ROOM].map(|code| is_pending_with(task, code)),
             is_good(task),
         )
     };

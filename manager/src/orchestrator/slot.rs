@@ -19,7 +19,8 @@ use swarm_store::State;
 
 use super::restart::{self, Next};
 use super::view::{
-    created_at, desire, ended_by_itself, is_good, is_live, is_wanted, occupies, report,
+    created_at, desire, ended_by_itself, has_slot_addresses, is_good, is_live, is_wanted, occupies,
+    report,
 };
 use super::{Decision, Ids, dirty, enforcer, node_down};
 use crate::leader::ActionGroup;
@@ -126,7 +127,7 @@ impl<'a> Pass<'a> {
             state,
             service,
             now,
-            constraints: enforcer::constraints(service),
+            constraints: enforcer::constraints(service.placement()),
             order: dirty::config(service).order(),
             protection: overlap::protection(state, service),
             policy: restart::policy(service),
@@ -142,6 +143,21 @@ impl<'a> Pass<'a> {
     /// Whether the task must be replaced; see [`dirty::is_dirty`].
     pub(crate) fn is_dirty(&self, task: &Task) -> bool {
         dirty::is_dirty(task, self.service, &self.compared)
+            || (is_live(task) && self.is_displaced(task))
+    }
+
+    /// See [`enforcer::is_displaced`].
+    pub(crate) fn is_displaced(&self, task: &Task) -> bool {
+        enforcer::is_displaced(self.state, self.service, task, &self.constraints)
+    }
+
+    /// Returns the constraints to enforce on the task: none if an update is about to replace it.
+    fn constraints_of(&self, task: &Task) -> &[Constraint] {
+        if self.is_displaced(task) {
+            &[]
+        } else {
+            &self.constraints
+        }
     }
 
     /// Whether the task is a job's, is outdated, and still waits to start. No rolling update reaches
@@ -244,11 +260,11 @@ impl<'a> Pass<'a> {
         for &task in tasks.iter().filter(|task| is_wanted(task)) {
             if Bug::SlotTwice.enabled()
                 && is_live(task)
-                && enforcer::must_leave(self.state, task, &self.constraints)
+                && enforcer::must_leave(self.state, task, self.constraints_of(task))
             {
                 continue;
             }
-            let is_moving = enforcer::is_moving(self.state, task, &self.constraints);
+            let is_moving = enforcer::is_moving(self.state, task, self.constraints_of(task));
             let is_kept = self.keeps(task);
             // While a task keeps its slot on a down node, start no other task in the slot, not even
             // for an update.
@@ -259,7 +275,8 @@ impl<'a> Pass<'a> {
                     .is_none_or(|old| !is_wanted(old))
                     && !self.is_obsolete(task)
                     && !enforcer::blocks_volume_move(self.state, task)
-                    && (is_moving || !enforcer::must_leave(self.state, task, &self.constraints)));
+                    && (is_moving
+                        || !enforcer::must_leave(self.state, task, self.constraints_of(task))));
             if !is_live(task) || !stays {
                 stopped_now.push(task);
             } else if is_moving || self.is_dirty(task) {
@@ -274,7 +291,7 @@ impl<'a> Pass<'a> {
         stopped_now.append(&mut clean);
         stopped_now.append(&mut dirty);
         if let (Some(new), Some(old)) = (keep_clean, keep_dirty)
-            && self.old_may_go(old, new)
+            && self.old_may_go(old, new, &tasks)
         {
             stopped_now.push(old);
             keep_dirty = None;
@@ -349,12 +366,7 @@ impl<'a> Pass<'a> {
         {
             // Stop a running task only once its successor is ready: the image pull may take
             // minutes, or fail.
-            let in_the_way = if slot.moves {
-                self.has_slot_addresses()
-            } else {
-                self.conflicts_with_old_task()
-            };
-            let runs_on = old.state() == TaskState::Running && !in_the_way;
+            let runs_on = old.state() == TaskState::Running;
             if !runs_on {
                 group.push(desire(old, TaskState::Shutdown));
             }
@@ -513,7 +525,7 @@ impl<'a> Pass<'a> {
         // Preparing a task configures its IP address, so a task with a fixed address must not be
         // prepared while the old task runs.
         let refused = refused.or_else(|| {
-            (waits && self.has_slot_addresses()).then(|| Reason {
+            (waits && self.service.task_spec().is_some_and(has_slot_addresses)).then(|| Reason {
                 code: RESTART_DELAYED.to_owned(),
                 message: "the previous task keeps the slot's address until it stops or its node is removed".to_owned(),
                 since: Some(timestamp(self.now)),

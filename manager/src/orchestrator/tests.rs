@@ -5,3 +5,4 @@ mod moves;
 mod outages;
 mod rollback;
 mod rules;
+mod updater;

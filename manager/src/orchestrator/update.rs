@@ -4,26 +4,27 @@
 //! Level-triggered: progress is derived from the tasks themselves (outdated, starting or failed),
 //! so a new leader continues where the old one stopped.
 
+mod failures;
+mod rollback;
+
 use std::collections::HashSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::actions::update;
 use swarm_proto::defaults::UPDATE_MONITOR;
-use swarm_proto::privileges::check_allowed;
+use swarm_proto::level;
 use swarm_proto::time::{since_epoch, span, timestamp};
+use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    FailureAction, ObjectKind, RestartCondition, Service, ServiceRevision, ServiceSpec, Task,
-    TaskState, Transaction, UpdateConfig, UpdateState, UpdateStatus,
+    FailureAction, Service, Task, TaskState, UpdateOrder, UpdateState, UpdateStatus,
 };
-use swarm_store::{State, files_of};
 
-use super::convergence::history_mark;
+use self::failures::{had_no_place, is_on_closed_node, too_many};
 use super::dirty::config;
-use super::restart;
+use super::enforcer::has_new_constraints;
+use super::global::Retiring;
 use super::slot::{Pass, Slot};
-use super::view::{created_at, ended_by_program, is_good, on_departing_node, ran_for};
-use crate::certificates::secret_named;
+use super::view::{desire, ended_by_itself, is_good, is_wanted, on_departing_node};
 use crate::clock::CLOCK_SKEW_MAX;
 
 /// The name and status values of an update or of a rollback.
@@ -49,7 +50,7 @@ const ROLLBACK: Operation = Operation {
 };
 
 /// Advances the update of a service whose slots have been reconciled.
-pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
+pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>], retiring: &Retiring<'a>) {
     let service = pass.service;
     let config = config(service);
     let operation = if service.rolled_back {
@@ -66,6 +67,11 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
         .filter(|slot| !pass.has_given_up(slot))
         .collect();
     let done = needs.is_empty()
+        && retiring.tasks.is_empty()
+        && !slots
+            .iter()
+            .flat_map(|slot| slot.dirty)
+            .any(|task| pass.is_displaced(task))
         && !slots
             .iter()
             .any(|slot| has_old_and_new(slot) && !slot.moves);
@@ -79,6 +85,22 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
         slot.dirty
             .is_some_and(|task| on_departing_node(state, task))
     };
+    let mut kept = slots.iter().flat_map(|slot| slot.clean);
+    let is_constrained_anew = kept.any(|task| has_new_constraints(service, task));
+    if let Some(status) = status
+        .filter(|it| it.state() == operation.paused && has_found_node(pass, slots, retiring, it))
+    {
+        let status = UpdateStatus {
+            failed_task_id: String::new(),
+            ..status.clone()
+        };
+        return set_status(
+            pass,
+            &status,
+            operation.begun,
+            format!("{} in progress", operation.what),
+        );
+    }
     match status.map(UpdateStatus::state) {
         Some(state) if state == operation.paused => {
             for slot in needs
@@ -88,33 +110,26 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
                 pass.renew(slot);
             }
         }
-        Some(state) if state == operation.begun => {
-            let mut status = status.cloned().unwrap_or_default();
+        Some(current) if current == operation.begun => {
+            let status = status.cloned().unwrap_or_default();
             let started = status
                 .started_at
                 .as_ref()
                 .map_or(Duration::ZERO, since_epoch);
             let monitor = span(config.monitor.as_ref(), UPDATE_MONITOR);
-            let failed = failures(slots, service, started, monitor);
-            let stop = config.failure_action() != FailureAction::Continue;
-            if let (Some(first), true) = (failed.first(), stop && too_many(&failed, slots, &config))
-            {
-                let why = format!("due to failure or early termination of task {}", first.id);
-                status.failed_task_id.clone_from(&first.id);
-                if config.failure_action() == FailureAction::Rollback
-                    && !service.rolled_back
-                    && let Some(earlier) = service.rollback_revision()
-                {
-                    let message = format!("update rolled back {why}");
-                    let Err(reason) = roll_back(pass, earlier, &first.id, message) else {
-                        return;
-                    };
-                    let message =
-                        format!("update paused {why}, and cannot be rolled back: {reason}");
-                    return set_status(pass, &status, operation.paused, message);
+            let mut failed = failures::ended_early(slots, service, started, monitor);
+            let is_start_first = config.order() == UpdateOrder::StartFirst;
+            if config.failure_action() != FailureAction::Continue {
+                failed.extend(failures::unplaced(pass, slots, started, monitor));
+                if let Some(first) = failed.first().filter(|_| too_many(&failed, slots, &config)) {
+                    return fail(pass, slots, &operation, status, Some(first));
                 }
-                let message = format!("{} paused {why}", operation.what);
-                return set_status(pass, &status, operation.paused, message);
+                // With the default settings, a constraint that no node meets turns a global service off.
+                if retiring.are_last
+                    && (is_start_first || config.failure_action() == FailureAction::Rollback)
+                {
+                    return fail(pass, slots, &operation, status, None);
+                }
             }
             // Failures within the allowed failure ratio must not block the update of the other
             // slots.
@@ -123,14 +138,22 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
                 let mut tasks = slot.tasks.iter();
                 tasks.any(|task| failed.contains(task.id.as_str()))
             };
-            let in_progress = slots
+            let placed: Vec<_> = slots
+                .iter()
+                .filter(|slot| !had_no_place(pass, slot, started))
+                .collect();
+            let in_progress = placed
                 .iter()
                 .filter(|slot| is_in_progress(slot) && !has_failed(slot))
                 .count();
             let newest = newest_start(slots, started, pass.now);
             if done {
                 let watched = newest.map_or(Duration::ZERO, |at| at + monitor);
-                if in_progress > 0 {
+                if in_progress > 0
+                    || (!slots.is_empty()
+                        && placed.is_empty()
+                        && !slots.iter().any(|slot| slot.moves))
+                {
                 } else if watched > pass.now {
                     pass.decision.wake(watched);
                 } else {
@@ -148,18 +171,26 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
                 pass.decision.wake(pause);
                 waiting.retain(|slot| departs(slot));
             }
-            // Replace unhealthy tasks before healthy ones, because that costs no capacity.
-            waiting
-                .sort_by_key(|slot| (!departs(slot), slot.dirty.is_some_and(|task| is_good(task))));
+            // Replace unhealthy tasks first, because that costs no capacity, and last those whose
+            // successors need another node, because they may find none.
+            waiting.sort_by_key(|slot| {
+                let old = slot
+                    .dirty
+                    .map(|task| (is_on_closed_node(state, task), is_good(task)));
+                (!departs(slot), old)
+            });
             let at_once = match usize::try_from(config.parallelism).unwrap_or(usize::MAX) {
                 0 => usize::MAX,
                 limit => limit.saturating_sub(in_progress),
             };
+            if waiting.is_empty() && pause <= pass.now && !(is_start_first && in_progress > 0) {
+                retire(pass, retiring, at_once);
+            }
             for slot in waiting.into_iter().take(at_once) {
                 pass.renew(slot);
             }
         }
-        _ if done && !is_rolling_back(service) => {}
+        _ if done && !is_rolling_back(service) && !is_constrained_anew => {}
         _ => {
             let mut fresh = UpdateStatus {
                 started_at: Some(timestamp(pass.now)),
@@ -180,75 +211,91 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
     }
 }
 
+/// Stops tasks of a global service on excluded nodes, so that at most `at_once` are stopping.
+fn retire(pass: &mut Pass<'_>, retiring: &Retiring<'_>, at_once: usize) {
+    let (running, stopping): (Vec<&Task>, Vec<&Task>) = retiring
+        .tasks
+        .iter()
+        .map(|task| &***task)
+        .partition(|task| is_wanted(task));
+    for task in running
+        .into_iter()
+        .take(at_once.saturating_sub(stopping.len()))
+    {
+        pass.decision.push(vec![desire(task, TaskState::Shutdown)]);
+    }
+}
+
+/// Applies the failure action. Without a `task`, the cause is that a global service has no node.
+fn fail(
+    pass: &mut Pass<'_>,
+    slots: &[Slot<'_>],
+    operation: &Operation,
+    mut status: UpdateStatus,
+    task: Option<&Task>,
+) {
+    let service = pass.service;
+    let mut may_roll_back =
+        config(service).failure_action() == FailureAction::Rollback && !service.rolled_back;
+    let mut why = match task {
+        None => "because no node meets the constraints".to_owned(),
+        Some(task) if ended_by_itself(task) => {
+            format!("due to failure or early termination of task {}", task.id)
+        }
+        Some(task) => {
+            // The previous spec could not be placed on a drained or paused node either.
+            let slot = slots
+                .iter()
+                .find(|slot| slot.clean.is_some_and(|new| new.id == task.id));
+            may_roll_back &= !slot
+                .and_then(|slot| slot.dirty)
+                .is_some_and(|old| is_on_closed_node(pass.state, old));
+            // A rollback deletes the task, so the message must carry its reason.
+            let reason = task.reason().map_or("", |reason| &reason.message);
+            format!("because task {} cannot be placed: {reason}", task.id)
+        }
+    };
+    status.failed_task_id = task.map_or_else(String::new, |task| task.id.clone());
+    if let Some(earlier) = service.rollback_revision().filter(|_| may_roll_back) {
+        let message = format!("update rolled back {why}");
+        match rollback::roll_back(pass, earlier, &status.failed_task_id, message) {
+            Ok(()) => return,
+            Err(reason) => why = format!("{why}, and cannot be rolled back: {reason}"),
+        }
+    }
+    set_status(
+        pass,
+        &status,
+        operation.paused,
+        format!("{} paused {why}", operation.what),
+    );
+}
+
+/// Whether the task that has paused the update lacked only a node, and its slot has one now. That
+/// may be the old task's node, if it has come to meet the constraints.
+fn has_found_node(
+    pass: &Pass<'_>,
+    slots: &[Slot<'_>],
+    retiring: &Retiring<'_>,
+    status: &UpdateStatus,
+) -> bool {
+    if status.failed_task().is_none() {
+        // A global service had no node. Below this level, other pauses may lack their task too.
+        let is_global = matches!(pass.service.mode(), Mode::Global(_));
+        return is_global && !retiring.are_last && pass.state.feature_level() >= level::OUTAGES;
+    }
+    slots.iter().any(|slot| {
+        (slot.tasks.iter()).any(|task| task.id == status.failed_task_id && !ended_by_itself(task))
+            && slot
+                .clean
+                .is_some_and(|task| task.state() >= TaskState::Assigned)
+    })
+}
+
 /// Whether an update has failed and the previous spec has just been restored.
 fn is_rolling_back(service: &Service) -> bool {
     let status = service.update_status.as_ref();
     service.rolled_back && status.map(UpdateStatus::state) == Some(UpdateState::RollbackStarted)
-}
-
-/// Restores an earlier spec, keeping the number of replicas.
-///
-/// # Errors
-/// Fails with the reason if that spec is no longer allowed or possible.
-fn roll_back(
-    pass: &mut Pass<'_>,
-    earlier: &ServiceRevision,
-    failed_task_id: &str,
-    message: String,
-) -> Result<(), String> {
-    let service = pass.service;
-    let spec = earlier.spec.as_deref().cloned().map(|spec| ServiceSpec {
-        mode: service.spec.as_ref().and_then(|spec| spec.mode),
-        ..spec
-    });
-    if let Some(spec) = &spec {
-        let cluster = pass.state.cluster().map(|cluster| &**cluster);
-        check_allowed(cluster, service.spec.as_ref(), spec).map_err(|(_, message)| message)?;
-        check_files_exist(pass.state, spec)?;
-    }
-    let service = Service {
-        spec,
-        revision: service.revision + 1,
-        rolled_back: true,
-        previous_spec: None,
-        history: history_mark(pass.state, service, pass.now),
-        update_status: Some(UpdateStatus {
-            state: UpdateState::RollbackStarted.into(),
-            failed_task_id: failed_task_id.to_owned(),
-            message,
-            ..UpdateStatus::default()
-        }),
-        ..Service::clone(service)
-    };
-    let actions = vec![update(service)];
-    // Try the rollback on a copy of the state: another service may have taken a port of the old
-    // spec, or a network may be gone.
-    let trial = Transaction {
-        actions: actions.clone(),
-        ..Transaction::default()
-    };
-    let tried = pass.state.apply(pass.state.index() + 1, &trial);
-    tried.map_err(|rejection| rejection.message)?;
-    pass.decision.push(actions);
-    Ok(())
-}
-
-/// Fails if a secret or config of `spec` has been removed, so that its tasks could not start or
-/// its routes would have no certificate.
-fn check_files_exist(state: &State, spec: &ServiceSpec) -> Result<(), String> {
-    for container in spec.task.iter().flat_map(|task| &task.container) {
-        for kind in [ObjectKind::Secret, ObjectKind::Config] {
-            let mut files = files_of(container, kind).iter();
-            if let Some(gone) = files.find(|file| state.file(kind, &file.id).is_none()) {
-                return Err(format!("{} {} has been removed", kind.word(), gone.name));
-            }
-        }
-    }
-    let mut names = spec.routes().iter().map(|route| &route.tls_secret);
-    match names.find(|name| !name.is_empty() && secret_named(state, name).is_none()) {
-        Some(gone) => Err(format!("secret {gone} has been removed")),
-        None => Ok(()),
-    }
 }
 
 fn set_status(pass: &mut Pass<'_>, before: &UpdateStatus, state: UpdateState, message: String) {
@@ -294,34 +341,4 @@ fn newest_start(slots: &[Slot<'_>], started: Duration, now: Duration) -> Option<
         .map(since_epoch)
         .filter(|&at| at >= started && at <= now + CLOCK_SKEW_MAX)
         .max()
-}
-
-/// Returns each slot's first task of this update that failed to start or ended within the monitor
-/// period.
-fn failures<'a>(
-    slots: &[Slot<'a>],
-    service: &Service,
-    started: Duration,
-    monitor: Duration,
-) -> Vec<&'a Arc<Task>> {
-    let condition = restart::policy(service).condition();
-    let failed = |task: &&&'a Arc<Task>| {
-        // A successful exit is no failure, unless the restart condition is `any`.
-        let succeeded = task.state() == TaskState::Complete && condition != RestartCondition::Any;
-        task.spec_version == service.spec_version
-            && ended_by_program(task)
-            && !succeeded
-            && created_at(task) >= started
-            && ran_for(task).is_none_or(|ran| ran < monitor)
-    };
-    slots
-        .iter()
-        .filter_map(|slot| slot.tasks.iter().find(failed).copied())
-        .collect()
-}
-
-fn too_many(failed: &[&Arc<Task>], slots: &[Slot<'_>], config: &UpdateConfig) -> bool {
-    #[allow(clippy::cast_precision_loss)] // a ratio of counts
-    let ratio = failed.len() as f32 / slots.len().max(1) as f32;
-    ratio > config.max_failure_ratio
 }

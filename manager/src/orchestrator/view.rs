@@ -8,10 +8,15 @@ use swarm_proto::network::Driver;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
-    Departure, Node, NodeAvailability, NodeState, StoreAction, Task, TaskState, TaskStatus,
-    TaskStatusUpdate, store_action,
+    Departure, Node, NodeAvailability, NodeState, StoreAction, Task, TaskSpec, TaskState,
+    TaskStatus, TaskStatusUpdate, store_action,
 };
 use swarm_store::State;
+
+/// Reason code of a task for which the scheduler has found no node.
+pub(crate) const NO_SUITABLE_NODE: &str = "no-suitable-node";
+/// Reason code of a task that gets a node once the previous task of its slot has stopped.
+pub const WAITS_FOR_ROOM: &str = "waits-for-room";
 
 /// Whether the task has neither ended nor been told to stop.
 #[must_use]
@@ -100,6 +105,11 @@ pub(crate) fn has_no_place(task: &Task) -> bool {
     task.node_id.is_empty() && reason.is_some_and(|reason| !held.contains(&reason.code.as_str()))
 }
 
+/// Whether the scheduler has left the task pending with this reason code.
+pub(crate) fn is_pending_with(task: &Task, code: &str) -> bool {
+    task.state() == TaskState::Pending && task.reason().is_some_and(|reason| reason.code == code)
+}
+
 /// Whether the node is in a rolling drain: its tasks run on until others have replaced them.
 pub(crate) fn is_draining_gradually(node: &Node) -> bool {
     node.availability() == NodeAvailability::Drain
@@ -114,6 +124,11 @@ pub(crate) fn on_lost_node(state: &State, task: &Task) -> bool {
 /// Whether the task may still be running, and so blocks its successor.
 pub(crate) fn occupies(state: &State, task: &Task) -> bool {
     !has_ended(task) && (!on_lost_node(state, task) || keeps_address(state, task))
+}
+
+/// Whether the spec gives its slots fixed IP addresses.
+pub(crate) fn has_slot_addresses(spec: &TaskSpec) -> bool {
+    (spec.networks.iter()).any(|network| network.slot_addresses().next().is_some())
 }
 
 /// Whether the task has its slot's fixed IP address on a macvlan network. The task may still

@@ -61,6 +61,9 @@ pub(crate) struct Needs {
     pub(crate) max_replicas: u64,
     /// The IDs of the only nodes that can provide the task's volumes; `None` means all nodes.
     pub(crate) nodes: Option<BTreeSet<String>>,
+    /// The number of the service's tasks that are being replaced, by node index. They take up room,
+    /// but do not count for the spread.
+    pub(crate) replaced: HashMap<u32, u32>,
 }
 
 impl Needs {

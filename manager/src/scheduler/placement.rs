@@ -2,6 +2,7 @@
 
 mod holders;
 mod pass;
+mod predecessors;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -26,8 +27,6 @@ use super::volume_affinity::mounts::{lacks_plugin, local_names};
 const FAILURES_MAX: u32 = 5;
 /// Maximum number of failures remembered per service.
 const FAILURES_KEPT: usize = 4096;
-/// The reason code of an unschedulable task.
-pub(crate) const NO_SUITABLE_NODE: &str = "no-suitable-node";
 
 /// The resources that a task holds on its node.
 #[derive(Debug)]

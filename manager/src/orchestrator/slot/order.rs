@@ -1,11 +1,15 @@
 //! Decides in which order a slot's old task stops and its new task starts.
 
+use std::sync::Arc;
+
 use swarm_proto::level;
-use swarm_proto::v1::{PublishMode, Task, TaskState, UpdateOrder};
+use swarm_proto::v1::{Task, TaskState, UpdateOrder};
 use swarm_store::is_older_than;
 
 use super::Pass;
-use crate::orchestrator::view::{has_no_place, is_good, on_departing_node};
+use crate::orchestrator::view::{
+    WAITS_FOR_ROOM, has_no_place, is_good, is_pending_with, is_wanted, on_departing_node,
+};
 use crate::orchestrator::{dirty, enforcer};
 use crate::volumes::overlap::Protection;
 
@@ -45,42 +49,37 @@ impl Pass<'_> {
             || (self.protection == Protection::DependsOnImage && new.state() < TaskState::Ready)
     }
 
-    /// Whether the old task may be stopped: the new task can take over, or cannot be scheduled
-    /// while the old one runs.
-    pub(super) fn old_may_go(&self, old: &Task, new: &Task) -> bool {
-        if has_no_place(new) && on_departing_node(self.state, old) {
+    /// Whether the old task may be stopped: it has no node, the new task can take over, or the
+    /// scheduler needs its room. `tasks` are all of the slot's.
+    pub(super) fn old_may_go(&self, old: &Task, new: &Task, tasks: &[&Arc<Task>]) -> bool {
+        if old.state() < TaskState::Assigned
+            || (has_no_place(new) && on_departing_node(self.state, old))
+        {
             return true;
         }
-        // Stop the old task early if the new one cannot be scheduled. That does not help if the old
-        // task is leaving its node, because it would free room only there.
-        let needs_room =
-            has_no_place(new) && !enforcer::is_moving(self.state, old, &self.constraints);
+        if is_pending_with(new, WAITS_FOR_ROOM) {
+            // The scheduler means a task that is already stopping, if there is one.
+            return !tasks
+                .iter()
+                .any(|task| !is_wanted(task) && self.occupies(task));
+        }
         match self.order_for(old, Some(new)) {
-            UpdateOrder::StartFirst => {
-                is_good(new) || (needs_room && self.conflicts_with_old_task())
-            }
+            UpdateOrder::StartFirst => is_good(new),
             UpdateOrder::StopFirst => {
                 new.desired_state() >= TaskState::Running
                     || new.state() >= TaskState::Ready
-                    || needs_room
+                    || (frees_address_for(old, new)
+                        && !enforcer::is_moving(self.state, old, self.constraints_of(old)))
             }
         }
     }
+}
 
-    /// Whether a slot's old and new task may conflict over a fixed IP address, a host port or the
-    /// per-node replica limit.
-    pub(super) fn conflicts_with_old_task(&self) -> bool {
-        let placement = self.service.placement();
-        let mut ports = self.service.spec.iter().flat_map(|spec| spec.ports());
-        self.has_slot_addresses()
-            || placement.is_some_and(|placement| placement.max_replicas > 0)
-            || ports
-                .any(|port| port.publish_mode() == PublishMode::Host && port.published_port != 0)
-    }
-
-    pub(super) fn has_slot_addresses(&self) -> bool {
-        let task = self.service.task_spec();
-        let mut networks = task.into_iter().flat_map(|task| &task.networks);
-        networks.any(|network| network.slot_addresses().next().is_some())
-    }
+/// Whether `new` waits for an address of a full network on which `old` has one.
+fn frees_address_for(old: &Task, new: &Task) -> bool {
+    let reason = new.reason().filter(|_| new.state() == TaskState::New);
+    let full = reason.and_then(|reason| reason.object.strip_prefix("network "));
+    old.networks
+        .iter()
+        .any(|held| Some(&*held.network_id) == full)
 }

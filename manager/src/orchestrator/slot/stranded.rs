@@ -18,7 +18,7 @@ use crate::timing::JOB_OUTAGE_MAX;
 impl<'a> Pass<'a> {
     /// See [`enforcer::is_stranded`].
     pub(crate) fn is_stranded(&self, task: &Task) -> bool {
-        enforcer::is_stranded(self.state, task, &self.constraints)
+        enforcer::is_stranded(self.state, task, self.constraints_of(task))
     }
 
     /// Returns the slot's stranded task, unless it may not be replaced yet, or already is.

@@ -593,8 +593,8 @@ fn a_task_that_cannot_be_placed_blocks_the_update() {
         });
     });
     world.settle_for(1000);
-    assert_eq!(world.running("s").len(), 2);
-    assert_eq!(update_state(&world, "s").unwrap().0, UpdateState::Updating);
+    assert_eq!(world.running("s").len(), 3);
+    assert_eq!(update_state(&world, "s").unwrap().0, UpdateState::Paused);
     world.set_image("s", "v1");
     world.change_service("s", |s| task_spec(s).resources = None);
     world.settle_for(100);

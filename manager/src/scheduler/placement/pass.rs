@@ -11,11 +11,12 @@ use swarm_proto::v1::{AssignTasks, Node, Reason, Task, TaskAssignment, TaskStatu
 use swarm_proto::{ServiceId, TaskId};
 use swarm_store::State;
 
-use super::{FAILURES_MAX, GroupKey, Holding, NO_SUITABLE_NODE, Scheduler, is_active};
+use super::{FAILURES_MAX, GroupKey, Holding, Scheduler, is_active};
 use crate::leader::ActionGroup;
+use crate::orchestrator::view::{WAITS_FOR_ROOM, is_pending_with};
 use crate::scheduler::explain;
 use crate::scheduler::explain::{Tally, Unplaced};
-use crate::scheduler::filter::{Needs, NodeInfo, host_ports};
+use crate::scheduler::filter::{Needs, NodeInfo, Obstacle, host_ports};
 use crate::scheduler::generic::allow_devices;
 use crate::scheduler::load::{Load, Measured};
 use crate::scheduler::spread::{Candidate, SpreadTree};
@@ -72,7 +73,14 @@ impl Scheduler {
         if !keys.is_empty() {
             self.measure(state);
         }
-        keys.sort_by_cached_key(|key| self.waiting.get(key)?.queue.front().map(|task| turn(task)));
+        keys.sort_by_cached_key(|key| {
+            let queue = &self.waiting.get(key)?.queue;
+            // The room that an old task has freed belongs to its successor.
+            let has_claim = queue
+                .iter()
+                .any(|task| is_pending_with(task, WAITS_FOR_ROOM));
+            Some((!has_claim, turn(queue.front()?)))
+        });
         let mut pass = Pass::default();
         self.was_cut = false;
         for key in keys {
@@ -167,16 +175,20 @@ impl Scheduler {
         for (at, info) in self.nodes.iter().enumerate() {
             #[allow(clippy::cast_possible_truncation)] // indexes are made as u32
             let node = at as u32;
+            let replaced = needs.replaced.get(&node).copied().unwrap_or(0);
+            let staying = of_service[at].saturating_sub(replaced);
             match needs.room(info, of_service[at]) {
                 Ok(room) => candidates.push(Candidate {
                     node,
                     room,
                     failing: failing[at] >= FAILURES_MAX
                         || info.load.is_too_high(info.node.as_deref()),
-                    of_service: of_service[at],
-                    total: info.weight(),
+                    of_service: staying,
+                    total: info.weight().saturating_sub(replaced),
                 }),
-                Err(_) if of_service[at] > 0 => others.push((node, of_service[at])),
+                // The tasks on these nodes are leaving them.
+                Err(Obstacle::Drained | Obstacle::Constraint(_)) => {}
+                Err(_) if staying > 0 => others.push((node, staying)),
                 Err(_) => {}
             }
         }
@@ -288,15 +300,12 @@ fn turn(task: &Task) -> [bool; 3] {
 }
 
 /// Writes the reason why no node can run the task to its status, unless it is already there.
-fn explain_to(task: &Task, error: Unplaced, now: Duration, out: &mut Vec<ActionGroup>) {
+fn explain_to(task: &Task, code: &str, error: Unplaced, now: Duration, out: &mut Vec<ActionGroup>) {
     let status = task.status.clone().unwrap_or_default();
     if status.err == error.message {
         return;
     }
-    let known = status
-        .reason
-        .as_ref()
-        .filter(|reason| reason.code == NO_SUITABLE_NODE);
+    let known = status.reason.as_ref().filter(|reason| reason.code == code);
     let since = known
         .and_then(|reason| reason.since)
         .unwrap_or_else(|| timestamp(now));
@@ -305,7 +314,7 @@ fn explain_to(task: &Task, error: Unplaced, now: Duration, out: &mut Vec<ActionG
         status: Some(TaskStatus {
             err: error.message.clone(),
             reason: Some(Reason {
-                code: NO_SUITABLE_NODE.to_owned(),
+                code: code.to_owned(),
                 object: String::new(),
                 message: error.message,
                 diagnosis: Some(error.diagnosis),

@@ -1,6 +1,8 @@
 //! Places one group of pending tasks, which have the same service and spec: first those that are
 //! tied to a node, then those that prefer the holder of a volume, and the rest by spreading.
 
+mod successors;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +12,13 @@ use swarm_store::State;
 
 use super::{PASS_MAX, Pass, explain_to};
 use crate::orchestrator::node_down::awaited_nodes;
-use crate::orchestrator::view::{is_live, is_wanted};
+use crate::orchestrator::view::{
+    NO_SUITABLE_NODE, WAITS_FOR_ROOM, has_slot_addresses, is_live, is_pending_with, is_wanted,
+};
 use crate::scheduler::HashMap;
 use crate::scheduler::explain::{self, Tally, Unplaced};
 use crate::scheduler::filter::{Needs, Obstacle};
+use crate::scheduler::placement::predecessors::Predecessors;
 use crate::scheduler::placement::{GroupKey, Scheduler, is_free, waits};
 use crate::scheduler::volume_affinity::{Affinities, Affinity, Holder, mounts};
 
@@ -36,6 +41,7 @@ struct Group<'a> {
     now: Duration,
     pass: &'a mut Pass,
     needs: Needs,
+    predecessors: Predecessors<'a>,
     unplaced: Tasks,
 }
 
@@ -59,11 +65,13 @@ impl Scheduler {
                 tasks.push(task);
             }
         }
+        tasks.sort_by_key(|task| !is_pending_with(task, WAITS_FOR_ROOM));
         let more = !waiting.queue.is_empty();
         let Some(first) = tasks.first() else { return };
         let (count, affinities) = (tasks.len(), Affinities::of(state, first));
         let mut group = Group {
             needs: Needs::of(first),
+            predecessors: Predecessors::of(state, &key.0),
             scheduler: self,
             key,
             state,
@@ -71,6 +79,7 @@ impl Scheduler {
             pass,
             unplaced: Vec::new(),
         };
+        group.discount_succeeded();
         let free = group.place_tied(tasks, &affinities);
         let tied = group.unplaced.len();
         for (shared, tasks) in free {
@@ -138,6 +147,10 @@ impl Group<'_> {
             }
             room => room,
         };
+        let despite_drain = holder.is_some_and(|one| one.keeps_during_drain(&task));
+        if room.is_err() && self.needs_room_of_predecessor(&task, node, despite_drain) {
+            return self.wait_for_room(task);
+        }
         let error = match (room, holder) {
             (Ok(_), _) if self.needs.invalid.is_none() => return self.assign(&task, node),
             (Ok(_), _) => explain::unplaced(&self.needs, &Tally::new()),
@@ -221,8 +234,14 @@ impl Group<'_> {
             // A slot's current task may be about to create its volume, so its successor joins it.
             tasks.retain(|task| {
                 let node = current.get(&task.slot).copied();
-                let node = node.filter(|node| holders.contains(node) && self.room(*node).is_ok());
-                node.inspect(|node| self.assign(task, *node)).is_none()
+                match node.filter(|node| holders.contains(node)) {
+                    Some(node) if self.room(node).is_ok() => self.assign(task, node),
+                    Some(node) if self.needs_room_of_predecessor(task, node, false) => {
+                        self.wait_for_room(task.clone())
+                    }
+                    _ => return true,
+                }
+                false
             });
             let mut tasks = tasks.into_iter().peekable();
             for node in holders {
@@ -252,6 +271,7 @@ impl Group<'_> {
 
     /// Spreads the tasks over the nodes that fit. Returns those for which no node has room.
     fn spread(&mut self, mut tasks: Tasks) -> Tasks {
+        tasks.retain(|task| !self.place_successor(task));
         if tasks.is_empty() {
             return tasks;
         }
@@ -269,11 +289,23 @@ impl Group<'_> {
     }
 
     fn assign(&mut self, task: &Arc<Task>, node: u32) {
+        // Preparing a task configures its address, which the previous task must have given up.
+        if task.spec.as_deref().is_some_and(has_slot_addresses)
+            && self.predecessors.get(task).is_some()
+        {
+            return self.wait_for_room(task.clone());
+        }
         (self.scheduler).assign(self.key, &self.needs, self.state, task, node, self.pass);
     }
 
     fn leave_pending(&mut self, task: Arc<Task>, error: Unplaced) {
-        explain_to(&task, error, self.now, &mut self.pass.groups);
+        explain_to(
+            &task,
+            NO_SUITABLE_NODE,
+            error,
+            self.now,
+            &mut self.pass.groups,
+        );
         self.unplaced.push(task);
     }
 }

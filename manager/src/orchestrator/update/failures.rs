@@ -1,0 +1,104 @@
+//! Finds the tasks that fail an update: those that end early, and those that get no node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use swarm_proto::time::since_epoch;
+use swarm_proto::v1::{RestartCondition, Service, Task, TaskState, UpdateConfig};
+use swarm_store::State;
+
+use crate::orchestrator::enforcer::{constraints, meets};
+use crate::orchestrator::global::takes_new;
+use crate::orchestrator::restart;
+use crate::orchestrator::slot::{Pass, Slot};
+use crate::orchestrator::view::{
+    NO_SUITABLE_NODE, created_at, ended_by_itself, ended_by_program, is_pending_with, ran_for,
+    updated_at,
+};
+use crate::timing::PLACEMENT_GRACE;
+
+/// Returns each slot's first task of this update that failed to start or ended within the monitor
+/// period.
+pub(super) fn ended_early<'a>(
+    slots: &[Slot<'a>],
+    service: &Service,
+    started: Duration,
+    monitor: Duration,
+) -> Vec<&'a Arc<Task>> {
+    let condition = restart::policy(service).condition();
+    let failed = |task: &&&'a Arc<Task>| {
+        // A successful exit is no failure, unless the restart condition is `any`.
+        let succeeded = task.state() == TaskState::Complete && condition != RestartCondition::Any;
+        task.spec_version == service.spec_version
+            && ended_by_program(task)
+            && !succeeded
+            && created_at(task) >= started
+            && ran_for(task).is_none_or(|ran| ran < monitor)
+    };
+    slots
+        .iter()
+        .filter_map(|slot| slot.tasks.iter().find(failed).copied())
+        .collect()
+}
+
+pub(super) fn too_many(failed: &[&Arc<Task>], slots: &[Slot<'_>], config: &UpdateConfig) -> bool {
+    #[allow(clippy::cast_precision_loss)] // a ratio of counts
+    let ratio = failed.len() as f32 / slots.len().max(1) as f32;
+    ratio > config.max_failure_ratio
+}
+
+/// Returns the new tasks that have found no node for too long, in slots that had one.
+pub(super) fn unplaced<'a>(
+    pass: &mut Pass<'a>,
+    slots: &[Slot<'a>],
+    started: Duration,
+    monitor: Duration,
+) -> Vec<&'a Arc<Task>> {
+    let overdue = |slot: &Slot<'a>| {
+        let task =
+            without_node(slot).filter(|_| !slot.moves && !had_no_place(pass, slot, started))?;
+        let due =
+            since_epoch(task.reason()?.since.as_ref()?).max(started) + monitor.max(PLACEMENT_GRACE);
+        if due > pass.now {
+            pass.decision.wake(due);
+        }
+        (due <= pass.now).then_some(task)
+    };
+    slots.iter().filter_map(overdue).collect()
+}
+
+/// Whether the slot lacks a node for a reason other than the update that began at `started`.
+pub(super) fn had_no_place(pass: &Pass<'_>, slot: &Slot<'_>, started: Duration) -> bool {
+    let state = pass.state;
+    let was_stopped_for_it = |task: &&Arc<Task>| {
+        task.running_since.is_some()
+            && !ended_by_itself(task)
+            && updated_at(task) >= started
+            && !is_on_closed_node(state, task)
+    };
+    without_node(slot).is_some_and(|task| !is_on_added_node(pass, task))
+        && (slot.moves || (slot.dirty.is_none() && !slot.tasks.iter().any(was_stopped_for_it)))
+}
+
+/// Whether the task is a global service's, on a node that the previous constraints excluded.
+fn is_on_added_node(pass: &Pass<'_>, task: &Task) -> bool {
+    let previous = pass.service.previous_spec.as_ref();
+    let placement = previous.and_then(|spec| spec.task.as_ref()?.placement.as_ref());
+    pass.state
+        .node(&task.node_id)
+        .is_some_and(|node| !meets(node, &constraints(placement)))
+}
+
+/// Whether the task's node takes no new task, whatever its spec.
+pub(super) fn is_on_closed_node(state: &State, task: &Task) -> bool {
+    !task.node_id.is_empty()
+        && !state
+            .node(&task.node_id)
+            .is_some_and(|node| takes_new(node))
+}
+
+/// Returns the slot's new task if it gets no node, or stays New for lack of an address.
+fn without_node<'a>(slot: &Slot<'a>) -> Option<&'a Arc<Task>> {
+    slot.clean
+        .filter(|task| is_pending_with(task, NO_SUITABLE_NODE) || task.state() == TaskState::New)
+}
