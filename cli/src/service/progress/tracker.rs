@@ -152,7 +152,27 @@ impl Progress {
                 "service rollback paused: {}",
                 self.with_cause(update)
             )),
+            Some(update)
+                if update.state() == UpdateState::Completed
+                    && update
+                        .spec_version
+                        .is_some_and(|it| it.index == self.version) =>
+            {
+                self.check_placed()
+            }
             _ => Ok(()),
+        }
+    }
+
+    /// Fails if an update has completed without a slot for which there is no node.
+    fn check_placed(&self) -> Result<(), String> {
+        let mut reasons = self.current_tasks().into_iter().filter_map(Task::reason);
+        match reasons.find(|reason| reason.code == "no-suitable-node") {
+            Some(reason) => Err(format!(
+                "the running tasks are updated, but a task is still pending: {}",
+                reason.message
+            )),
+            None => Ok(()),
         }
     }
 
@@ -161,6 +181,8 @@ impl Progress {
         let mut tasks = self.tasks.values();
         let cause = tasks
             .find(|task| update.failed_task() == Some(&task.id))
+            // The message already says why a task is pending.
+            .filter(|task| task.state() != TaskState::Pending)
             .map(task_error);
         match cause.filter(|cause| !cause.is_empty()) {
             Some(cause) => format!("{}: {cause}", update.message),

@@ -215,3 +215,31 @@ fn a_paused_update_and_a_removed_service_end_the_wait() {
     ));
     assert!(removed.end().is_err());
 }
+
+#[test]
+fn an_update_does_not_wait_for_a_slot_without_a_node_but_scaling_does() {
+    let mut pending = task("b", 2, 5, TaskState::Pending);
+    let reason = pending
+        .status
+        .get_or_insert_default()
+        .reason
+        .get_or_insert_default();
+    reason.code = "no-suitable-node".to_owned();
+    reason.message = "1 node is drained".to_owned();
+    let [updated, scaled] = [5, 6].map(|version| {
+        let mut service = service(version, Some(2));
+        service.spec_version = Some(Version { index: 5 });
+        service.update_status = Some(UpdateStatus {
+            state: UpdateState::Completed.into(),
+            spec_version: service.spec_version,
+            ..UpdateStatus::default()
+        });
+        progress(
+            service,
+            vec![task("a", 1, 5, TaskState::Running), pending.clone()],
+        )
+        .end()
+    });
+    assert!(updated.unwrap_err().ends_with("1 node is drained"));
+    assert_eq!(scaled, Ok(()));
+}
