@@ -144,7 +144,9 @@ def busy_log(page, busybox):
     assert page.eval("getSelection().toString()") == selected
 
     follow = "document.querySelector('.check input')"
-    for pause in [f"{follow}.click()", f"{log}.scrollTop = 100"]:
+    # A busy browser redraws the log before it delivers the scroll event.
+    withhold = "addEventListener('scroll', event => event.stopPropagation(), true)"
+    for pause in [f"{follow}.click()", f"{log}.scrollTop = 100", f"{withhold}, {log}.scrollTop = 100"]:
         page.eval(pause)
         page.shows(".toolbar", "Paused")
         view = f"[{log}.scrollTop, {log}.textContent]"

@@ -141,14 +141,22 @@ export function Logs({ service, name, task = "", picker }) {
   const shown = wanted ? lines.filter((line) => line.text.toLowerCase().includes(wanted)) : lines;
   const box = useRef();
   const wasAtEnd = useRef(true);
-  useLayoutEffect(() => {
-    if (!paused) box.current.scrollTop = box.current.scrollHeight;
-  }, [lines, typed, paused]);
+  const followedTo = useRef(0);
+  const isAtEnd = () => box.current.scrollTop + box.current.clientHeight > box.current.scrollHeight - 40;
   const scrolled = () => {
-    const atEnd = box.current.scrollTop + box.current.clientHeight > box.current.scrollHeight - 40;
+    const atEnd = isAtEnd();
     if (atEnd !== wasAtEnd.current) pause(atEnd ? null : lines);
     wasAtEnd.current = atEnd;
   };
+  // New lines can arrive between the user's scrolling and its event, and must not undo it.
+  const hasScrolledUp = wasAtEnd.current && box.current?.scrollTop < followedTo.current && !isAtEnd();
+  useLayoutEffect(() => {
+    if (paused) return;
+    if (hasScrolledUp) return scrolled();
+    box.current.scrollTop = box.current.scrollHeight;
+    followedTo.current = box.current.scrollTop;
+    wasAtEnd.current = true;
+  }, [lines, typed, paused]);
   const type = (/** @type {FieldEvent} */ { currentTarget: { value } }) => {
     setTyped(value);
     if (!value.includes(search)) setParameter("search", "");
