@@ -10,20 +10,24 @@
 //! [`slot`] decides for one slot, and [`update`] across all slots of a service.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::TaskId;
-use swarm_proto::v1::{StoreAction, object, service_mode, store_action};
+use swarm_proto::v1::{Service, StoreAction, TaskState, object, service_mode, store_action};
 use swarm_store::State;
 
 use crate::leader::ActionGroup;
 
+pub(crate) mod admission;
 pub mod autoscale;
+mod budget;
 pub(crate) mod convergence;
 mod dependencies;
 mod dirty;
 mod enforcer;
 mod global;
+mod hold;
 mod job;
 mod moves;
 pub mod node_down;
@@ -79,32 +83,7 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
     }
     match state.service(service_id) {
         None => replicated::remove_all(state, service_id, &mut decision),
-        Some(service) => {
-            let held = dependencies::missing(state, service, now, &mut decision);
-            let mut pass = slot::Pass::new(state, service, now, ids, &mut decision);
-            pass.held = held;
-            let slots = match service.mode() {
-                service_mode::Mode::Global(_) => Some(global::decide(&mut pass)),
-                service_mode::Mode::Replicated(mode) => {
-                    let replicas = mode.replicas.unwrap_or(1);
-                    Some((
-                        replicated::decide(&mut pass, replicas),
-                        global::Retiring::default(),
-                    ))
-                }
-                job => {
-                    job::decide(&mut pass, job);
-                    None
-                }
-            };
-            pass.create_new();
-            // Jobs get no rolling update; a change starts a new run, unless the job is scheduled.
-            if let Some((slots, retiring)) = slots {
-                update::decide(&mut pass, &slots, &retiring);
-                moves::decide(&mut pass, &slots);
-                moves::sideline(&mut pass, &slots);
-            }
-        }
+        Some(service) => reconcile(state, service, now, ids, &mut decision),
     }
     let touched = decision
         .groups
@@ -115,6 +94,62 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
     let touched: HashSet<String> = touched.collect();
     reaper::decide(state, service_id, now, &touched, &mut decision);
     decision
+}
+
+/// Reconciles a service with its current version or, while that is held back, the serving one.
+fn reconcile(
+    state: &State,
+    service: &Arc<Service>,
+    now: Duration,
+    ids: Ids<'_>,
+    decision: &mut Decision,
+) {
+    let hold = dependencies::unmet(state, service, decision);
+    let serving = hold
+        .as_ref()
+        .and_then(|_| hold::serving_version(state, service));
+    if let (Some(hold), Some(_)) = (&hold, &serving) {
+        update::held::decide(
+            &mut slot::Pass::new(state, service, now, ids, decision),
+            hold,
+        );
+        if hold.needs_volumes {
+            let tasks = state
+                .tasks_of_service(&service.id)
+                .filter(|task| view::is_wanted(task));
+            return decision.push(
+                tasks
+                    .map(|task| view::desire(task, TaskState::Shutdown))
+                    .collect(),
+            );
+        }
+    }
+    let mut pass = slot::Pass::new(
+        state,
+        serving.as_ref().unwrap_or(service),
+        now,
+        ids,
+        decision,
+    );
+    match &serving {
+        Some(serving) => pass.endpoint = serving.endpoint.as_ref(),
+        None => pass.held = hold.map(|hold| hold.reason(now)),
+    }
+    let (slots, retiring) = match service.mode() {
+        service_mode::Mode::Global(_) => global::decide(&mut pass),
+        service_mode::Mode::Replicated(mode) => {
+            let slots = replicated::decide(&mut pass, mode.replicas.unwrap_or(1));
+            (slots, global::Retiring::default())
+        }
+        // Jobs get no rolling update; a change starts a new run, unless the job is scheduled.
+        job => return job::decide(&mut pass, job),
+    };
+    pass.create_new();
+    if serving.is_none() {
+        update::decide(&mut pass, &slots, &retiring);
+    }
+    moves::decide(&mut pass, &slots);
+    moves::sideline(&mut pass, &slots);
 }
 
 fn task_id(action: &StoreAction) -> Option<&str> {

@@ -46,6 +46,8 @@ pub const RESTART_BACKOFF_MAX: u32 = 6;
 pub const RESTART_DELAYED: &str = "restart-delayed";
 /// Reason code of a new service's tasks while they wait for a service that they depend on.
 pub const WAITS_FOR_SERVICE: &str = "waits-for-service";
+/// Reason code of a task for which the scheduler has found no node.
+pub const NO_SUITABLE_NODE: &str = "no-suitable-node";
 /// Time between the stop signal and SIGKILL.
 pub const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Number of earlier specs of a service that are retained for rollbacks.

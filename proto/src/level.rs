@@ -35,8 +35,12 @@ use crate::v1::{
 ///   converge.
 /// - 12: routes and their certificates; images in the cluster, and layers from other nodes.
 /// - 13: one writer per slot; stranded tasks; restarts without a manager; announced restarts and
-///   shutdowns; copies of nodes; typed causes.
+///   shutdowns; copies of nodes; typed causes; everything under [`DEPLOYMENTS`].
 pub const LEVEL: u32 = 13;
+
+/// First feature level that supports outcomes of deployments, one-off tasks and hooks, HTTP and TCP
+/// health checks, secrets in the environment, and retained logs.
+pub const DEPLOYMENTS: u32 = 13;
 
 /// First feature level that supports routes and their certificates.
 pub const ROUTES: u32 = 12;
@@ -477,6 +481,7 @@ pub fn omit_unsupported_causes(transaction: &mut Transaction, level: impl FnOnce
                     if let Some(update) = service.update_status.as_mut().filter(|_| *is_unsupported)
                     {
                         update.failed_task_id.clear();
+                        update.blocked = false;
                     }
                     None
                 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use swarm_manager::dry_run::{DryRun, healthy_agent};
 use swarm_manager::orchestrator::view::{is_lost, is_wanted};
 use swarm_proto::actions::{create, update};
+use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::store_action::Action;
@@ -362,7 +363,7 @@ fn already_stranded(state: &State) -> Option<String> {
     let has_no_node = |task: &Task| match state.node(&task.node_id) {
         Some(node) => task.slot != 0 && is_lost(node),
         None => (task.status.iter().flat_map(|status| &status.reason))
-            .any(|reason| reason.code == "no-suitable-node"),
+            .any(|reason| reason.code == NO_SUITABLE_NODE),
     };
     let replicas = slots(state).into_values().flat_map(BTreeMap::into_values);
     let stranded =

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::task_state;
 use swarm_proto::v1::{NodeState, ObjectKind, Severity, VolumeScope};
 use swarm_proto::volume_state::VolumeState;
@@ -60,7 +61,7 @@ pub fn cluster(state: &State, now: Duration, facts: &Facts) -> Cluster {
             .entry(task_state::name(task.state()))
             .or_default() += 1;
         let reason = task.reason();
-        let waits = reason.is_some_and(|reason| reason.code == "no-suitable-node");
+        let waits = reason.is_some_and(|reason| reason.code == NO_SUITABLE_NODE);
         counted.waiting += u64::from(waits && task.node_id.is_empty());
     }
     for kind in [

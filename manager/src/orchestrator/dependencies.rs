@@ -1,88 +1,157 @@
-//! Holds back a service's first tasks until its dependencies (`depends_on`) are met.
+//! Holds back each version of a service until its dependencies (`depends_on`) are met.
 //!
-//! Once a service has run, it is restarted and updated regardless of its dependencies.
+//! Once a version has started, it is restarted and scaled regardless of them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_proto::defaults::WAITS_FOR_SERVICE;
-use swarm_proto::time::timestamp;
-use swarm_proto::v1::{
-    Dependency, DependencyCondition, Reason, RunState, Service, Task, TaskState,
-};
+use prost_types::Timestamp;
+use swarm_proto::defaults::NO_SUITABLE_NODE;
+use swarm_proto::replace::is_up_to_date;
+use swarm_proto::time::since_epoch;
+use swarm_proto::v1::service_mode::Mode;
+use swarm_proto::v1::{DependencyCondition, RunState, Service, Task, TaskState, UpdateState};
 use swarm_store::State;
 
 use super::Decision;
+use super::hold::{Hold, is_released, runs_revision, serving_task};
 use super::restart::was_rejected;
-use super::view::{created_at, is_good};
+use super::update::status::current;
+use super::view::{created_at, is_good, is_pending_with, is_wanted};
 
-/// Returns the reason why the service must still wait, or `None` if its tasks may start.
-pub(crate) fn missing(
-    state: &State,
-    service: &Service,
-    now: Duration,
-    decision: &mut Decision,
-) -> Option<Reason> {
+/// Returns the dependency that holds back the service's current version, preferring a failed one.
+pub(super) fn unmet(state: &State, service: &Service, decision: &mut Decision) -> Option<Hold> {
     let wanted = &service.spec.as_ref()?.depends_on;
-    let has_run = |task: &Task| task.running_since.is_some();
-    if wanted.is_empty()
-        || state
-            .tasks_of_service(&service.id)
-            .any(|task| has_run(task))
-    {
+    if wanted.is_empty() || is_released(state, service) {
         return None;
     }
-    let missing = wanted.iter().filter_map(|dependency| {
+    let serving = serving_task(state, service);
+    if serving.is_some() && service.rolled_back {
+        return None;
+    }
+    let deployed = serving.and_then(|task| deployed_at(state, service, task));
+    let since = deployed.unwrap_or_else(|| time(service.revised_at));
+    let holds = wanted.iter().filter_map(|dependency| {
+        let condition = dependency.condition();
+        // An operator must be able to change one service while another is down.
+        if serving.is_some() && deployed.is_none() && condition != DependencyCondition::Completed {
+            return None;
+        }
         let other = state.service_by_name(&dependency.service)?;
-        (!is_met(state, other, dependency)).then_some((other, dependency))
+        let hold = check(state, other, condition, since, serving.is_some())?;
+        decision.waits_for.push(dependency.service.clone());
+        Some(hold)
     });
-    let missing: Vec<_> = missing.collect();
-    let (other, first) = missing.first()?;
-    let until = match first.condition() {
-        DependencyCondition::Started => "to start",
-        DependencyCondition::Healthy => "to be healthy",
-        DependencyCondition::Completed => "to complete",
-    };
-    let reason = Reason {
-        code: WAITS_FOR_SERVICE.to_owned(),
-        object: format!("service {}", other.id),
-        message: format!("waits for service {} {until}", first.service),
-        since: Some(timestamp(now)),
-        diagnosis: None,
-    };
-    let names = missing
-        .iter()
-        .map(|(_, dependency)| dependency.service.clone());
-    decision.waits_for = names.collect();
-    Some(reason)
+    holds.min_by_key(|hold| hold.failed_task.is_none())
 }
 
-fn is_met(state: &State, other: &Service, dependency: &Dependency) -> bool {
-    if dependency.condition() == DependencyCondition::Completed {
+fn time(at: Option<Timestamp>) -> Duration {
+    at.as_ref().map_or(Duration::ZERO, since_epoch)
+}
+
+/// Returns when a stack deployment last wrote a revision that is newer than the `serving` task.
+fn deployed_at(state: &State, service: &Service, serving: &Task) -> Option<Duration> {
+    let skipped = service
+        .history
+        .iter()
+        .rev()
+        .take_while(|it| !runs_revision(serving, it));
+    let mut times = [service.revised_at]
+        .into_iter()
+        .chain(skipped.map(|it| it.since));
+    // A deployment and its record are one transaction, and so have the same time.
+    let is_recorded = |at: &Option<Timestamp>| {
+        (state.stack_revisions())
+            .any(|record| record.meta.is_some_and(|meta| meta.created_at == *at))
+    };
+    times.find(is_recorded).map(time)
+}
+
+/// Checks the condition on `other` for a version that was written at `since`.
+fn check(
+    state: &State,
+    other: &Service,
+    condition: DependencyCondition,
+    since: Duration,
+    is_update: bool,
+) -> Option<Hold> {
+    let name = other.name();
+    let named_task = || other.update_status.as_ref().and_then(|it| it.failed_task());
+    let failure = |what: &str, task: Option<&str>| {
+        (
+            format!("service {name} {what}"),
+            Some(task.unwrap_or_default().to_owned()),
+        )
+    };
+    let (message, failed_task) = if other.rolled_back && time(other.revised_at) > since {
+        failure("was rolled back", named_task())
+    } else if is_met(state, other, condition, is_update) {
+        return None;
+    } else if let Some(run) = other
+        .current_run()
+        .filter(|run| run.state() == RunState::Failed)
+    {
+        let tasks = state.tasks_of_service(&other.id);
+        let failed =
+            tasks.filter(|task| task.run == run.number && task.state() != TaskState::Complete);
+        failure(
+            "has failed",
+            failed
+                .max_by_key(|task| created_at(task))
+                .map(|task| &*task.id),
+        )
+    } else if current(other).is_some_and(|it| it.state() == UpdateState::Paused) {
+        failure("could not be updated", named_task())
+    } else {
+        let until = match condition {
+            DependencyCondition::Started => "start",
+            DependencyCondition::Healthy => "be healthy",
+            DependencyCondition::Completed => "complete",
+        };
+        (format!("waits for service {name} to {until}"), None)
+    };
+    Some(Hold {
+        object: format!("service {}", other.id),
+        message,
+        failed_task,
+        needs_volumes: false,
+    })
+}
+
+/// Whether the current version of `other` meets the condition.
+fn is_met(state: &State, other: &Service, condition: DependencyCondition, is_update: bool) -> bool {
+    if condition == DependencyCondition::Completed {
         return match other.current_run() {
+            // A stack's rollback restores a job's spec without running it again.
+            Some(run) if other.rolled_back && time(run.started_at) < time(other.revised_at) => true,
             Some(run) => run.state() == RunState::Complete,
             None => has_completed(state, other),
         };
     }
-    let mut wanted = state
-        .tasks_of_service(&other.id)
-        .filter(|task| task.desired_state() <= TaskState::Running && !task.stranded)
-        .peekable();
-    if wanted.peek().is_none() {
-        // The other service has no task that should be running. The dependency is still met if that
-        // service is scaled to 0 or has run before.
-        let spec = other.spec.as_ref();
-        let mode = spec.and_then(|spec| spec.mode).and_then(|mode| mode.mode);
-        let none = matches!(mode, Some(swarm_proto::v1::service_mode::Mode::Replicated(mode)) if mode.replicas == Some(0));
-        return none
-            || state
-                .tasks_of_service(&other.id)
-                .any(|task| task.running_since.is_some());
+    // A completed update has left only the tasks that it cannot replace, as on a paused node.
+    let is_updated = current(other).is_some_and(|it| it.completed_at.is_some());
+    let is_current = |task: &Task| is_updated || is_up_to_date(task, other);
+    let tasks = || state.tasks_of_service(&other.id).map(|task| &**task);
+    let wanted = || tasks().filter(|task| is_wanted(task) && !task.stranded);
+    if wanted().next().is_none() {
+        // The dependency is still met if that service is scaled to 0 or has run before.
+        return matches!(other.mode(), Mode::Replicated(mode) if mode.replicas == Some(0))
+            || tasks().any(|task| {
+                is_current(task)
+                    && (task.running_since.is_some() || task.state() == TaskState::Complete)
+            });
     }
-    match dependency.condition() {
-        DependencyCondition::Started => wanted.any(|task| has_started(task)),
-        _ => wanted.all(|task| is_good(task)),
+    if condition == DependencyCondition::Started {
+        return wanted().any(|task| {
+            is_current(task)
+                && has_started(task)
+                && (!is_update || task.state() != TaskState::Failed)
+        });
     }
+    // A replica without a node must not prevent every further deployment.
+    let is_excused = |task: &Task| is_update && is_pending_with(task, NO_SUITABLE_NODE);
+    wanted().any(is_good)
+        && wanted().all(|task| is_current(task) && (is_good(task) || is_excused(task)))
 }
 
 /// Whether the task is running, or has ended after it started. A task that is still Starting does
@@ -104,5 +173,5 @@ fn has_completed(state: &State, service: &Service) -> bool {
     !last.is_empty()
         && last
             .values()
-            .all(|task| task.state() == TaskState::Complete)
+            .all(|task| task.state() == TaskState::Complete && is_up_to_date(task, service))
 }

@@ -2,15 +2,15 @@
 //! nodes out of load balancing.
 //!
 //! A task itself never moves: its slot gets a new task, as in an update and with the same
-//! parallelism.
+//! parallelism and failure action.
 
 use swarm_proto::actions::update;
 use swarm_proto::v1::Task;
 
+use super::budget;
 use super::dirty::config;
 use super::node_down::excused_until;
 use super::slot::{Pass, Slot};
-use super::update::{has_old_and_new, is_in_progress};
 use super::view::{has_no_place, is_good, is_lost, on_departing_node};
 
 /// Starts as many moves as the service's parallelism allows.
@@ -35,35 +35,32 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
             })]);
         }
     }
-    let busy = match pass.moves_overlap() {
-        true => slots.iter().filter(|slot| has_old_and_new(slot)).count(),
-        // The parallelism limits how many replicas may be unavailable, so count every replica that
-        // is missing for any reason or that a rolling update may stop.
-        false => slots
-            .iter()
-            .filter(|slot| {
-                is_in_progress(slot) || !slot.may_start || (slot.dirty.is_some() && !slot.moves)
-            })
-            .count(),
-    };
-    let at_once = match usize::try_from(config(pass.service).parallelism) {
-        Ok(0) | Err(_) => usize::MAX,
-        Ok(limit) => limit.saturating_sub(busy),
+    let overlaps = pass.moves_overlap();
+    let obstacles = budget::obstacles(pass, slots, |slot| match overlaps {
+        true => slot.has_old_and_new(),
+        // The parallelism limits how many replicas may be unavailable, for whatever reason.
+        false => slot.is_in_progress() || !slot.may_start,
+    });
+    let at_once = match obstacles.is_paused {
+        true => 0,
+        false => budget::remaining(&config(pass.service), obstacles.busy + pass.begun),
     };
     let due = slots.iter().filter(|slot| {
         slot.moves && slot.clean.is_none() && !slot.touched && !pass.has_given_up(slot)
     });
     // A host that shuts down waits for one task after another only if that keeps replicas serving.
-    let hurries = pass.moves_overlap()
+    let hurries = overlaps
+        || obstacles.is_paused
         || slots
             .iter()
             .flat_map(|slot| slot.clean)
             .any(|task| has_no_place(task));
     let (urgent, others): (Vec<_>, Vec<_>) = due.partition(|slot| {
-        hurries
-            && slot
-                .dirty
-                .is_some_and(|task| on_departing_node(pass.state, task))
+        let departs = slot
+            .dirty
+            .is_some_and(|task| on_departing_node(pass.state, task));
+        // A failed replacement is tried again, since only that can end a pause.
+        (hurries && departs) || pass.failed_beside(slot).is_some()
     });
     for slot in urgent.into_iter().chain(others.into_iter().take(at_once)) {
         pass.renew(slot);

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
@@ -20,9 +21,7 @@ use tokio::time::Instant;
 use super::decide;
 use super::enforcer::blocks_volume_move;
 use super::throttle::Throttle;
-use super::view::{
-    NO_SUITABLE_NODE, WAITS_FOR_ROOM, is_good, is_lost, is_pending_with, on_departing_node,
-};
+use super::view::{WAITS_FOR_ROOM, is_good, is_lost, is_pending_with, on_departing_node};
 use crate::leader::{ActionGroup, Feed, LoopContext, YieldBudget, sleep_until, weight};
 use crate::timing::{RETRY, TIMER_MAX};
 

@@ -1,6 +1,7 @@
 //! Reconciles one slot: which of its tasks to keep, which to stop, and which to create.
 
 mod order;
+mod outcome;
 mod stranded;
 
 use std::sync::Arc;
@@ -11,12 +12,13 @@ use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::RESTART_DELAYED;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
-    Cause, CreateTasks, Diagnosis, NewTask, Reason, RestartPolicy, Service, StoreAction, Task,
-    TaskState, TaskStatus, UpdateOrder, store_action,
+    Cause, CreateTasks, Diagnosis, Endpoint, NewTask, Reason, RestartPolicy, Service, StoreAction,
+    Task, TaskState, TaskStatus, UpdateOrder, store_action,
 };
 use swarm_proto::{Shared, level};
 use swarm_store::State;
 
+pub(crate) use self::outcome::{Slot, SlotKey};
 use super::restart::{self, Next};
 use super::view::{
     created_at, desire, ended_by_itself, has_slot_addresses, is_good, is_live, is_wanted, occupies,
@@ -29,15 +31,6 @@ use crate::volumes::overlap::{self, Protection};
 
 /// Maximum number of tasks that one action creates atomically.
 const CREATE_TOGETHER: usize = 500;
-
-/// The identity of a slot within its service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SlotKey<'a> {
-    /// The replica's number, from 1.
-    Number(u64),
-    /// The node of a global service's task.
-    Node(&'a str),
-}
 
 /// The restart parameters of a successor task.
 #[derive(Clone, Debug, Default)]
@@ -61,6 +54,10 @@ pub(crate) struct Pass<'a> {
     policy: RestartPolicy,
     /// The unmet dependency that the service's first tasks are waiting for.
     pub(crate) held: Option<Reason>,
+    /// The endpoint of new tasks, if it is not that of the stored service.
+    pub(crate) endpoint: Option<&'a Endpoint>,
+    /// The number of slots whose replacement this pass has begun.
+    pub(crate) begun: usize,
     /// For a job, the run that new tasks belong to.
     pub(crate) run: u64,
     compared: dirty::SpecCache,
@@ -69,50 +66,6 @@ pub(crate) struct Pass<'a> {
     /// creates them in batches.
     new: Vec<NewTask>,
     pub(crate) decision: &'a mut Decision,
-}
-
-/// The outcome of reconciling one slot.
-#[derive(Debug)]
-pub(crate) struct Slot<'a> {
-    pub(crate) place: SlotKey<'a>,
-    /// All the slot's tasks, oldest first.
-    pub(crate) tasks: Vec<&'a Arc<Task>>,
-    /// The live, up-to-date task that stays.
-    pub(crate) clean: Option<&'a Arc<Task>>,
-    /// The live task that stays until it is replaced: it has an older spec, or is moving.
-    pub(crate) dirty: Option<&'a Arc<Task>>,
-    /// The task on a down node that stays until a replacement is assigned.
-    pub(crate) stranded: Option<&'a Arc<Task>>,
-    /// Whether the task in `dirty` has the newest spec and is being replaced only to move it to
-    /// another node.
-    pub(crate) moves: bool,
-    /// Whether a successor was created in this pass.
-    pub(crate) renewed: bool,
-    /// Whether a new task may start in this slot. False for a global service's slot on a paused
-    /// node.
-    pub(crate) may_start: bool,
-    /// Whether this pass writes any of the slot's tasks. If so, a rolling update skips the slot
-    /// until the next pass.
-    pub(crate) touched: bool,
-    /// Whether the slot has no live task and the restart policy forbids another.
-    pub(crate) finished: bool,
-}
-
-impl<'a> Slot<'a> {
-    fn new(place: SlotKey<'a>, tasks: Vec<&'a Arc<Task>>) -> Self {
-        Self {
-            place,
-            tasks,
-            clean: None,
-            dirty: None,
-            stranded: None,
-            moves: false,
-            renewed: false,
-            may_start: true,
-            touched: false,
-            finished: false,
-        }
-    }
 }
 
 impl<'a> Pass<'a> {
@@ -132,6 +85,8 @@ impl<'a> Pass<'a> {
             protection: overlap::protection(state, service),
             policy: restart::policy(service),
             held: None,
+            endpoint: None,
+            begun: 0,
             run: service.current_run().map_or(0, |run| run.number),
             compared: dirty::SpecCache::default(),
             ids,
@@ -356,6 +311,7 @@ impl<'a> Pass<'a> {
 
     /// Replaces the slot's task with one of the newest spec.
     pub(crate) fn renew(&mut self, slot: &Slot<'a>) {
+        self.begun += 1;
         let mut group: ActionGroup = Vec::new();
         let mut waits = slot
             .tasks
@@ -388,7 +344,7 @@ impl<'a> Pass<'a> {
 
     /// Returns the most recent replacement task that failed while the old task kept running
     /// (start-first). The replacement is retried after the restart delay.
-    fn failed_beside(&self, slot: &Slot<'a>) -> Option<&'a Arc<Task>> {
+    pub(crate) fn failed_beside(&self, slot: &Slot<'a>) -> Option<&'a Arc<Task>> {
         // When the current task is being moved to another node, consider only newer tasks. Older
         // ones have the same spec too, but are not failed replacements.
         let is_later =
@@ -582,6 +538,7 @@ impl<'a> Pass<'a> {
             spec_version: self.service.spec_version,
             not_before: not_before.map(timestamp),
             restarts,
+            endpoint: self.endpoint.cloned(),
             run: self.run,
             volume_claims: self.service.task_claims(),
             ..Task::default()

@@ -1,5 +1,6 @@
 //! Tests that span the files of this module.
 
+mod dependencies;
 mod job;
 mod moves;
 mod outages;

@@ -5,21 +5,22 @@
 //! so a new leader continues where the old one stopped.
 
 mod failures;
+pub(super) mod held;
 mod rollback;
+pub(super) mod status;
 
 use std::collections::HashSet;
 use std::time::Duration;
 
-use swarm_proto::actions::update;
 use swarm_proto::defaults::UPDATE_MONITOR;
-use swarm_proto::level;
 use swarm_proto::time::{since_epoch, span, timestamp};
-use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     FailureAction, Service, Task, TaskState, UpdateOrder, UpdateState, UpdateStatus,
 };
 
-use self::failures::{had_no_place, is_on_closed_node, too_many};
+use self::failures::{had_no_place, is_on_closed_node, lacks_node};
+use self::status::{Operation, current, set_status};
+use super::budget;
 use super::dirty::config;
 use super::enforcer::has_new_constraints;
 use super::global::Retiring;
@@ -27,188 +28,196 @@ use super::slot::{Pass, Slot};
 use super::view::{desire, ended_by_itself, is_good, is_wanted, on_departing_node};
 use crate::clock::CLOCK_SKEW_MAX;
 
-/// The name and status values of an update or of a rollback.
-struct Operation {
-    what: &'static str,
-    begun: UpdateState,
-    paused: UpdateState,
-    completed: UpdateState,
-}
-
-const UPDATE: Operation = Operation {
-    what: "update",
-    begun: UpdateState::Updating,
-    paused: UpdateState::Paused,
-    completed: UpdateState::Completed,
-};
-
-const ROLLBACK: Operation = Operation {
-    what: "rollback",
-    begun: UpdateState::RollbackStarted,
-    paused: UpdateState::RollbackPaused,
-    completed: UpdateState::RollbackCompleted,
-};
-
 /// Advances the update of a service whose slots have been reconciled.
 pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>], retiring: &Retiring<'a>) {
     let service = pass.service;
-    let config = config(service);
-    let operation = if service.rolled_back {
-        ROLLBACK
-    } else {
-        UPDATE
-    };
-    // The slots that still need a new task. Excludes slots whose new task already runs alongside
-    // the old one.
-    let needs: Vec<&Slot<'_>> = slots
-        .iter()
-        .filter(|slot| slot.may_start && !slot.renewed && !slot.moves && slot.clean.is_none())
-        .filter(|slot| slot.dirty.is_some() || is_finished_dirty(pass, slot))
-        .filter(|slot| !pass.has_given_up(slot))
-        .collect();
-    let done = needs.is_empty()
-        && retiring.tasks.is_empty()
-        && !slots
-            .iter()
-            .flat_map(|slot| slot.dirty)
-            .any(|task| pass.is_displaced(task))
-        && !slots
-            .iter()
-            .any(|slot| has_old_and_new(slot) && !slot.moves);
-    let status = service
-        .update_status
-        .as_ref()
-        .filter(|status| status.spec_version == service.spec_version);
-    // A host that shuts down waits for neither a delay nor a pause.
-    let state = pass.state;
-    let departs = |slot: &Slot<'_>| {
-        slot.dirty
-            .is_some_and(|task| on_departing_node(state, task))
-    };
-    let mut kept = slots.iter().flat_map(|slot| slot.clean);
-    let is_constrained_anew = kept.any(|task| has_new_constraints(service, task));
-    if let Some(status) = status
-        .filter(|it| it.state() == operation.paused && has_found_node(pass, slots, retiring, it))
-    {
-        let status = UpdateStatus {
-            failed_task_id: String::new(),
-            ..status.clone()
-        };
-        return set_status(
-            pass,
-            &status,
-            operation.begun,
-            format!("{} in progress", operation.what),
-        );
-    }
-    match status.map(UpdateStatus::state) {
-        Some(state) if state == operation.paused => {
-            for slot in needs
-                .into_iter()
-                .filter(|slot| !slot.touched && departs(slot))
-            {
-                pass.renew(slot);
+    let operation = Operation::of(service);
+    match current(service) {
+        Some(status) if status.blocked && !is_blocked(pass, slots, retiring, status) => {
+            let status = UpdateStatus {
+                failed_task_id: String::new(),
+                blocked: false,
+                ..status.clone()
+            };
+            let message = format!("{} in progress", operation.what);
+            set_status(pass, &status, operation.begun, message);
+        }
+        Some(status) if status.state() == operation.paused => {
+            for slot in slots {
+                if !slot.touched && departs(pass, slot) && needs_task(pass, slot) {
+                    pass.renew(slot);
+                }
             }
         }
-        Some(current) if current == operation.begun => {
-            let status = status.cloned().unwrap_or_default();
-            let started = status
-                .started_at
-                .as_ref()
-                .map_or(Duration::ZERO, since_epoch);
-            let monitor = span(config.monitor.as_ref(), UPDATE_MONITOR);
-            let mut failed = failures::ended_early(slots, service, started, monitor);
-            let is_start_first = config.order() == UpdateOrder::StartFirst;
-            if config.failure_action() != FailureAction::Continue {
-                failed.extend(failures::unplaced(pass, slots, started, monitor));
-                if let Some(first) = failed.first().filter(|_| too_many(&failed, slots, &config)) {
-                    return fail(pass, slots, &operation, status, Some(first));
-                }
-                // With the default settings, a constraint that no node meets turns a global service off.
-                if retiring.are_last
-                    && (is_start_first || config.failure_action() == FailureAction::Rollback)
-                {
-                    return fail(pass, slots, &operation, status, None);
-                }
-            }
-            // Failures within the allowed failure ratio must not block the update of the other
-            // slots.
-            let failed: HashSet<&str> = failed.iter().map(|task| task.id.as_str()).collect();
-            let has_failed = |slot: &Slot<'_>| {
-                let mut tasks = slot.tasks.iter();
-                tasks.any(|task| failed.contains(task.id.as_str()))
-            };
-            let placed: Vec<_> = slots
-                .iter()
-                .filter(|slot| !had_no_place(pass, slot, started))
-                .collect();
-            let in_progress = placed
-                .iter()
-                .filter(|slot| is_in_progress(slot) && !has_failed(slot))
-                .count();
-            let newest = newest_start(slots, started, pass.now);
-            if done {
-                let watched = newest.map_or(Duration::ZERO, |at| at + monitor);
-                if in_progress > 0
-                    || (!slots.is_empty()
-                        && placed.is_empty()
-                        && !slots.iter().any(|slot| slot.moves))
-                {
-                } else if watched > pass.now {
-                    pass.decision.wake(watched);
-                } else {
-                    let message = format!("{} completed", operation.what);
-                    set_status(pass, &status, operation.completed, message);
-                }
-                return;
-            }
-            let pause = newest.map_or(Duration::ZERO, |at| {
-                at + span(config.delay.as_ref(), Duration::ZERO)
-            });
-            let mut waiting: Vec<&Slot<'_>> =
-                needs.into_iter().filter(|slot| !slot.touched).collect();
-            if pause > pass.now {
-                pass.decision.wake(pause);
-                waiting.retain(|slot| departs(slot));
-            }
-            // Replace unhealthy tasks first, because that costs no capacity, and last those whose
-            // successors need another node, because they may find none.
-            waiting.sort_by_key(|slot| {
-                let old = slot
-                    .dirty
-                    .map(|task| (is_on_closed_node(state, task), is_good(task)));
-                (!departs(slot), old)
-            });
-            let at_once = match usize::try_from(config.parallelism).unwrap_or(usize::MAX) {
-                0 => usize::MAX,
-                limit => limit.saturating_sub(in_progress),
-            };
-            if waiting.is_empty() && pause <= pass.now && !(is_start_first && in_progress > 0) {
-                retire(pass, retiring, at_once);
-            }
-            for slot in waiting.into_iter().take(at_once) {
-                pass.renew(slot);
-            }
-        }
-        _ if done && !is_rolling_back(service) && !is_constrained_anew => {}
+        Some(status) if status.state() == operation.begun => advance(pass, slots, retiring, status),
         _ => {
-            let mut fresh = UpdateStatus {
-                started_at: Some(timestamp(pass.now)),
-                spec_version: service.spec_version,
-                ..UpdateStatus::default()
-            };
-            // Keep the status message of an automatic rollback, because it states the cause.
-            let known = service.update_status.as_ref();
-            let known = known.filter(|_| is_rolling_back(service));
-            fresh.failed_task_id = known.map_or_else(String::new, |it| it.failed_task_id.clone());
-            let message = match (known, service.rolled_back) {
-                (Some(known), _) => known.message.clone(),
-                (None, true) => "manually requested rollback".to_owned(),
-                (None, false) => "update in progress".to_owned(),
-            };
-            set_status(pass, &fresh, operation.begun, message);
+            let mut kept = slots.iter().flat_map(|slot| slot.clean);
+            if !is_replaced(pass, slots, retiring)
+                || is_rolling_back(service)
+                || kept.any(|task| has_new_constraints(service, task))
+            {
+                begin(pass);
+            }
         }
     }
+}
+
+fn begin(pass: &mut Pass<'_>) {
+    let service = pass.service;
+    // Keep the status message of an automatic rollback, because it states the cause.
+    let known = service.update_status.as_ref();
+    let known = known.filter(|_| is_rolling_back(service));
+    let fresh = UpdateStatus {
+        started_at: Some(timestamp(pass.now)),
+        spec_version: service.spec_version,
+        failed_task_id: known.map_or_else(String::new, |it| it.failed_task_id.clone()),
+        ..UpdateStatus::default()
+    };
+    let message = match (known, service.rolled_back) {
+        (Some(known), _) => known.message.clone(),
+        (None, true) => "manually requested rollback".to_owned(),
+        (None, false) => "update in progress".to_owned(),
+    };
+    set_status(pass, &fresh, Operation::of(service).begun, message);
+}
+
+/// Fails, continues or completes an update that has begun.
+fn advance<'a>(
+    pass: &mut Pass<'a>,
+    slots: &[Slot<'a>],
+    retiring: &Retiring<'a>,
+    status: &UpdateStatus,
+) {
+    let (config, started) = (config(pass.service), started_at(status));
+    let monitor = span(config.monitor.as_ref(), UPDATE_MONITOR);
+    let mut failed = failures::ended_early(slots, pass.service, started, monitor);
+    if config.failure_action() != FailureAction::Continue {
+        failed.extend(failures::unplaced(pass, slots, started, monitor));
+    }
+    if budget::is_exceeded(&config, failed.len(), slots.len()) {
+        return fail(pass, slots, status, failed.first().map(|task| &***task));
+    }
+    if has_no_node(pass.service, retiring) {
+        return fail(pass, slots, status, None);
+    }
+    // Failures within the allowed failure ratio must not block the update of the other slots.
+    let failed: HashSet<&str> = failed.iter().map(|task| task.id.as_str()).collect();
+    let has_failed = |slot: &Slot<'_>| slot.tasks.iter().any(|task| failed.contains(&*task.id));
+    let placed = Vec::from_iter(
+        slots
+            .iter()
+            .filter(|slot| !had_no_place(pass, slot, started)),
+    );
+    let busy = placed
+        .iter()
+        .filter(|slot| slot.is_in_progress() && !has_failed(slot))
+        .count();
+    let newest = newest_start(slots, started, pass.now);
+    let after = |span| newest.map_or(Duration::ZERO, |at| at + span);
+    if !is_replaced(pass, slots, retiring) {
+        let due = after(span(config.delay.as_ref(), Duration::ZERO));
+        return replace_next(pass, slots, retiring, busy, due);
+    }
+    let runs_nowhere =
+        !slots.is_empty() && placed.is_empty() && !slots.iter().any(|slot| slot.moves);
+    if busy > 0 || runs_nowhere {
+        return;
+    }
+    if after(monitor) > pass.now {
+        return pass.decision.wake(after(monitor));
+    }
+    let operation = Operation::of(pass.service);
+    let message = format!("{} completed", operation.what);
+    set_status(pass, status, operation.completed, message);
+}
+
+/// Begins as many replacements as fit beside `busy` unfinished ones, once the delay ends at `due`.
+fn replace_next<'a>(
+    pass: &mut Pass<'a>,
+    slots: &[Slot<'a>],
+    retiring: &Retiring<'a>,
+    busy: usize,
+    due: Duration,
+) {
+    let config = config(pass.service);
+    let mut waiting = Vec::from_iter(
+        slots
+            .iter()
+            .filter(|slot| !slot.touched && needs_task(pass, slot)),
+    );
+    if due > pass.now {
+        pass.decision.wake(due);
+        waiting.retain(|slot| departs(pass, slot));
+    }
+    // Replace unhealthy tasks first, because that costs no capacity, and last those whose
+    // successors need another node, because they may find none.
+    waiting.sort_by_key(|slot| {
+        let old = slot
+            .dirty
+            .map(|task| (is_on_closed_node(pass.state, task), is_good(task)));
+        (!departs(pass, slot), old)
+    });
+    let at_once = budget::remaining(&config, busy);
+    let awaits_start = config.order() == UpdateOrder::StartFirst && busy > 0;
+    if waiting.is_empty() && due <= pass.now && !awaits_start {
+        retire(pass, retiring, at_once);
+    }
+    for slot in waiting.into_iter().take(at_once) {
+        pass.renew(slot);
+    }
+}
+
+/// Whether the slot is outdated and has no new task yet.
+fn needs_task<'a>(pass: &Pass<'a>, slot: &Slot<'a>) -> bool {
+    (slot.may_start && !slot.renewed && !slot.moves && slot.clean.is_none())
+        && (slot.dirty.is_some() || is_finished_dirty(pass, slot))
+        && !pass.has_given_up(slot)
+}
+
+/// Whether no old task is left that the update could replace.
+fn is_replaced<'a>(pass: &Pass<'a>, slots: &[Slot<'a>], retiring: &Retiring<'_>) -> bool {
+    retiring.tasks.is_empty()
+        && !slots.iter().any(|slot| {
+            needs_task(pass, slot)
+                || slot.dirty.is_some_and(|task| pass.is_displaced(task))
+                || (slot.has_old_and_new() && !slot.moves)
+        })
+}
+
+/// Whether the old task's host shuts down. It waits for neither a delay nor a pause.
+fn departs(pass: &Pass<'_>, slot: &Slot<'_>) -> bool {
+    slot.dirty
+        .is_some_and(|task| on_departing_node(pass.state, task))
+}
+
+/// Whether the update still lacks a node.
+fn is_blocked(
+    pass: &Pass<'_>,
+    slots: &[Slot<'_>],
+    retiring: &Retiring<'_>,
+    status: &UpdateStatus,
+) -> bool {
+    has_no_node(pass.service, retiring)
+        || (slots.iter()).any(|slot| lacks_node(pass, slot, started_at(status)).is_some())
+}
+
+/// Whether the update fails because it would leave a global service without a node. With the
+/// default settings, a constraint that no node meets turns the service off instead.
+fn has_no_node(service: &Service, retiring: &Retiring<'_>) -> bool {
+    let config = config(service);
+    retiring.are_last
+        && match config.failure_action() {
+            FailureAction::Continue => false,
+            FailureAction::Pause => config.order() == UpdateOrder::StartFirst,
+            FailureAction::Rollback => true,
+        }
+}
+
+fn started_at(status: &UpdateStatus) -> Duration {
+    status
+        .started_at
+        .as_ref()
+        .map_or(Duration::ZERO, since_epoch)
 }
 
 /// Stops tasks of a global service on excluded nodes, so that at most `at_once` are stopping.
@@ -227,17 +236,9 @@ fn retire(pass: &mut Pass<'_>, retiring: &Retiring<'_>, at_once: usize) {
 }
 
 /// Applies the failure action. Without a `task`, the cause is that a global service has no node.
-fn fail(
-    pass: &mut Pass<'_>,
-    slots: &[Slot<'_>],
-    operation: &Operation,
-    mut status: UpdateStatus,
-    task: Option<&Task>,
-) {
-    let service = pass.service;
-    let mut may_roll_back =
-        config(service).failure_action() == FailureAction::Rollback && !service.rolled_back;
-    let mut why = match task {
+fn fail(pass: &mut Pass<'_>, slots: &[Slot<'_>], status: &UpdateStatus, task: Option<&Task>) {
+    let mut may_roll_back = true;
+    let why = match task {
         None => "because no node meets the constraints".to_owned(),
         Some(task) if ended_by_itself(task) => {
             format!("due to failure or early termination of task {}", task.id)
@@ -247,7 +248,7 @@ fn fail(
             let slot = slots
                 .iter()
                 .find(|slot| slot.clean.is_some_and(|new| new.id == task.id));
-            may_roll_back &= !slot
+            may_roll_back = !slot
                 .and_then(|slot| slot.dirty)
                 .is_some_and(|old| is_on_closed_node(pass.state, old));
             // A rollback deletes the task, so the message must carry its reason.
@@ -255,41 +256,12 @@ fn fail(
             format!("because task {} cannot be placed: {reason}", task.id)
         }
     };
-    status.failed_task_id = task.map_or_else(String::new, |task| task.id.clone());
-    if let Some(earlier) = service.rollback_revision().filter(|_| may_roll_back) {
-        let message = format!("update rolled back {why}");
-        match rollback::roll_back(pass, earlier, &status.failed_task_id, message) {
-            Ok(()) => return,
-            Err(reason) => why = format!("{why}, and cannot be rolled back: {reason}"),
-        }
-    }
-    set_status(
-        pass,
-        &status,
-        operation.paused,
-        format!("{} paused {why}", operation.what),
-    );
-}
-
-/// Whether the task that has paused the update lacked only a node, and its slot has one now. That
-/// may be the old task's node, if it has come to meet the constraints.
-fn has_found_node(
-    pass: &Pass<'_>,
-    slots: &[Slot<'_>],
-    retiring: &Retiring<'_>,
-    status: &UpdateStatus,
-) -> bool {
-    if status.failed_task().is_none() {
-        // A global service had no node. Below this level, other pauses may lack their task too.
-        let is_global = matches!(pass.service.mode(), Mode::Global(_));
-        return is_global && !retiring.are_last && pass.state.feature_level() >= level::OUTAGES;
-    }
-    slots.iter().any(|slot| {
-        (slot.tasks.iter()).any(|task| task.id == status.failed_task_id && !ended_by_itself(task))
-            && slot
-                .clean
-                .is_some_and(|task| task.state() >= TaskState::Assigned)
-    })
+    let status = UpdateStatus {
+        failed_task_id: task.map_or_else(String::new, |task| task.id.clone()),
+        blocked: !task.is_some_and(ended_by_itself),
+        ..status.clone()
+    };
+    rollback::roll_back_or_pause(pass, &status, why, may_roll_back);
 }
 
 /// Whether an update has failed and the previous spec has just been restored.
@@ -298,39 +270,10 @@ fn is_rolling_back(service: &Service) -> bool {
     service.rolled_back && status.map(UpdateStatus::state) == Some(UpdateState::RollbackStarted)
 }
 
-fn set_status(pass: &mut Pass<'_>, before: &UpdateStatus, state: UpdateState, message: String) {
-    // Omit the spec history: the state machine maintains it, and it may not fit into a transaction.
-    let mut service = Service {
-        previous_spec: None,
-        history: Vec::new(),
-        ..Service::clone(pass.service)
-    };
-    let completed_at = match state {
-        UpdateState::Completed | UpdateState::RollbackCompleted => Some(timestamp(pass.now)),
-        _ => None,
-    };
-    service.update_status = Some(UpdateStatus {
-        state: state.into(),
-        message,
-        completed_at,
-        ..before.clone()
-    });
-    pass.decision.push(vec![update(service)]);
-}
-
 /// Whether the slot's last task has an outdated spec, has ended, and may not be restarted under the
 /// restart policy.
 fn is_finished_dirty(pass: &Pass<'_>, slot: &Slot<'_>) -> bool {
     slot.finished && slot.tasks.last().is_some_and(|task| pass.is_dirty(task))
-}
-
-/// Whether the slot's replacement has started but is not yet healthy.
-pub(super) fn is_in_progress(slot: &Slot<'_>) -> bool {
-    slot.renewed || slot.clean.is_some_and(|task| !is_good(task)) || has_old_and_new(slot)
-}
-
-pub(super) fn has_old_and_new(slot: &Slot<'_>) -> bool {
-    slot.clean.is_some() && slot.dirty.is_some()
 }
 
 /// Returns when the update's latest task began to run, ignoring implausible timestamps.

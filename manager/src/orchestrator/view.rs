@@ -13,8 +13,6 @@ use swarm_proto::v1::{
 };
 use swarm_store::State;
 
-/// Reason code of a task for which the scheduler has found no node.
-pub(crate) const NO_SUITABLE_NODE: &str = "no-suitable-node";
 /// Reason code of a task that gets a node once the previous task of its slot has stopped.
 pub const WAITS_FOR_ROOM: &str = "waits-for-room";
 

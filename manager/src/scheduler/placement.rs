@@ -48,6 +48,8 @@ struct ServiceInfo {
     active: HashMap<u32, u32>,
     /// The node index and time of each task failure, oldest first.
     failures: VecDeque<(u32, Duration)>,
+    /// The spec version whose tasks have failed. Its faults say nothing about another version.
+    failed_version: u64,
 }
 
 /// The key of tasks with the same requirements: service ID and spec version.
@@ -323,6 +325,10 @@ impl Scheduler {
             .services
             .entry(ServiceId::from(&task.service_id))
             .or_default();
+        let version = task.spec_version.unwrap_or_default().index;
+        if std::mem::replace(&mut info.failed_version, version) != version {
+            info.failures.clear();
+        }
         // Another try on a node without the plugin would only use up the task's restart attempts.
         let weight = if lacks_plugin(task) { FAILURES_MAX } else { 1 };
         for _ in 0..weight {

@@ -80,7 +80,10 @@ pub(crate) fn stopping_move<'a>(
 }
 
 /// Returns the moves that stop the users of a volume that the task would mount on their source.
-fn stopping_moves<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = &'a Arc<VolumeMove>> {
+pub(crate) fn stopping_moves<'a>(
+    state: &'a State,
+    task: &Task,
+) -> impl Iterator<Item = &'a Arc<VolumeMove>> {
     state.volume_moves().filter(move |moving| {
         let mut volumes = moving
             .volumes

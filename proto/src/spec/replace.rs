@@ -1,8 +1,8 @@
 //! Decides which changes to a service's spec require new containers.
 //!
 //! Containers are kept across changes to the restart policy, registry credentials, pull rules,
-//! names, labels, ingress ports and constraints (the constraint enforcer moves a task that violates
-//! them). The Raft state machine also uses these functions, so changing them needs a new feature level.
+//! names, labels, ingress ports and constraints (an update replaces only the tasks whose nodes they
+//! exclude). The Raft state machine also uses these functions, so changing them needs a new feature level.
 
 use crate::v1::service_mode::Mode;
 use crate::v1::{EndpointSpec, PortConfig, PublishMode, Service, ServiceSpec, Task, TaskSpec};

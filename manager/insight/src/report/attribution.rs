@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use swarm_manager::orchestrator::view::{has_ended, is_lost, is_wanted, updated_at};
 use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
-use swarm_proto::defaults::WAITS_FOR_SERVICE;
+use swarm_proto::defaults::{NO_SUITABLE_NODE, WAITS_FOR_SERVICE};
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{Reason, Service, Severity, Task};
 use swarm_proto::volume_state::WAITS_FOR_VOLUME;
@@ -84,7 +84,7 @@ pub(super) fn of_replica(
         return (Cause::External(finding), severity);
     }
     match state.code.as_str() {
-        "no-suitable-node" => unplaced(view, replica, task, severity, found),
+        NO_SUITABLE_NODE => unplaced(view, replica, task, severity, found),
         WAITS_FOR_VOLUME => (Cause::Own(Code::WaitingForVolume), severity),
         code => (Cause::Own(Code::of_failure(code)), severity),
     }

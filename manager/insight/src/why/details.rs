@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use swarm_manager::orchestrator::view::updated_at;
 use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
+use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::v1::Task;
 
 use crate::display::{self, format_duration};
@@ -26,7 +27,7 @@ pub(super) fn details(
         return Default::default();
     }
     let task = current(tasks);
-    if let Some(task) = task.filter(|_| replica_state.code == "no-suitable-node") {
+    if let Some(task) = task.filter(|_| replica_state.code == NO_SUITABLE_NODE) {
         // If the task's volumes leave it no choice of nodes, its message says all there is to say.
         return match affinity(view.state, task) {
             Affinity::Node(_) | Affinity::Waits(_) => Default::default(),

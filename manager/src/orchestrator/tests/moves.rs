@@ -1,10 +1,12 @@
 //! Tests of draining, rebalancing, down nodes and autoscaling in an in-memory cluster.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use swarm_proto::v1::{
-    Autoscale, NodeAvailability, NodeState, Resources, ServiceUsage, SilenceAction, SilencePolicy,
-    StoreAction, UpdateConfig, Usage, UsageReport, store_action,
+    Autoscale, FailureAction, NodeAvailability, NodeState, Resources, ServiceUsage, SilenceAction,
+    SilencePolicy, StoreAction, TaskState, UpdateConfig, UpdateOrder, Usage, UsageReport,
+    store_action,
 };
 
 use crate::orchestrator::autoscale::Autoscaler;
@@ -109,6 +111,44 @@ fn a_drain_keeps_to_the_order_and_parallelism_of_updates() {
         assert_eq!(serving(&mut world), expected);
         assert_eq!(count_on(&world, "web", &nodes[1]), 10);
         assert_eq!(world.state().service("web").unwrap().update_status, None);
+    }
+}
+
+#[test]
+fn a_drain_obeys_the_failure_action_and_resumes_after_a_recovery() {
+    for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
+        for (action, tried) in [
+            (FailureAction::Pause, 2),
+            (FailureAction::Rollback, 2),
+            (FailureAction::Continue, 5),
+        ] {
+            let (mut world, nodes) = cluster(2);
+            world.service("web", 10, |service| {
+                service.spec.as_mut().unwrap().update = Some(UpdateConfig {
+                    parallelism: 2,
+                    order: order.into(),
+                    failure_action: action.into(),
+                    ..UpdateConfig::default()
+                });
+            });
+            world.settle();
+            world.rejects_tasks = true;
+            drain(&mut world, &nodes[0]);
+            world.settle_for(60);
+            let rejected = world
+                .tasks("web")
+                .into_iter()
+                .filter(|task| task.state() == TaskState::Rejected);
+            let slots = BTreeSet::from_iter(rejected.map(|task| task.slot));
+            assert_eq!(
+                (slots.len(), world.running("web").len()),
+                (tried, 10),
+                "{order:?} {action:?}"
+            );
+            world.rejects_tasks = false;
+            world.settle_for(60);
+            assert_eq!(count_on(&world, "web", &nodes[1]), 10);
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use swarm_proto::v1::{
     UpdateOrder, UpdateState,
 };
 
-use crate::test_cluster::{TestCluster, global, placement, task_spec};
+use crate::test_cluster::{BAD_IMAGE, TestCluster, global, placement, task_spec};
 
 const ORDERS: [UpdateOrder; 2] = [UpdateOrder::StopFirst, UpdateOrder::StartFirst];
 /// The memory of each node.
@@ -241,6 +241,29 @@ fn a_removed_constraint_does_not_affect_a_later_update() {
         update(&mut world, |s| constrain(s, "node.id==typo")),
         (2, 2)
     );
+}
+
+#[test]
+fn two_successors_do_not_count_on_the_same_spare_room() {
+    let mut world = cluster(1);
+    world.service("s", 2, |s| {
+        configure(s, UpdateOrder::StartFirst, 2, FailureAction::Pause);
+        reserve(s, 30);
+    });
+    assert_eq!(update(&mut world, |s| reserve(s, 60)), (1, 2));
+    assert_eq!(per_node(&world), [2]);
+}
+
+#[test]
+fn a_crashing_version_does_not_skew_the_spread_of_the_next() {
+    let mut world = cluster(3);
+    world.service("s", 3, |_| {});
+    world.settle();
+    world.set_image("s", BAD_IMAGE);
+    world.settle_for(20);
+    world.set_image("s", "v2");
+    world.settle_for(60);
+    assert_eq!(per_node(&world), [1, 1, 1]);
 }
 
 proptest! {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{RestartCondition, Service, Task, TaskState, UpdateConfig};
+use swarm_proto::v1::{RestartCondition, Service, Task, TaskState};
 use swarm_store::State;
 
 use crate::orchestrator::enforcer::{constraints, meets};
@@ -12,8 +12,7 @@ use crate::orchestrator::global::takes_new;
 use crate::orchestrator::restart;
 use crate::orchestrator::slot::{Pass, Slot};
 use crate::orchestrator::view::{
-    NO_SUITABLE_NODE, created_at, ended_by_itself, ended_by_program, is_pending_with, ran_for,
-    updated_at,
+    created_at, ended_by_itself, ended_by_program, ran_for, updated_at,
 };
 use crate::timing::PLACEMENT_GRACE;
 
@@ -41,12 +40,6 @@ pub(super) fn ended_early<'a>(
         .collect()
 }
 
-pub(super) fn too_many(failed: &[&Arc<Task>], slots: &[Slot<'_>], config: &UpdateConfig) -> bool {
-    #[allow(clippy::cast_precision_loss)] // a ratio of counts
-    let ratio = failed.len() as f32 / slots.len().max(1) as f32;
-    ratio > config.max_failure_ratio
-}
-
 /// Returns the new tasks that have found no node for too long, in slots that had one.
 pub(super) fn unplaced<'a>(
     pass: &mut Pass<'a>,
@@ -55,8 +48,7 @@ pub(super) fn unplaced<'a>(
     monitor: Duration,
 ) -> Vec<&'a Arc<Task>> {
     let overdue = |slot: &Slot<'a>| {
-        let task =
-            without_node(slot).filter(|_| !slot.moves && !had_no_place(pass, slot, started))?;
+        let task = lacks_node(pass, slot, started)?;
         let due =
             since_epoch(task.reason()?.since.as_ref()?).max(started) + monitor.max(PLACEMENT_GRACE);
         if due > pass.now {
@@ -65,6 +57,16 @@ pub(super) fn unplaced<'a>(
         (due <= pass.now).then_some(task)
     };
     slots.iter().filter_map(overdue).collect()
+}
+
+/// Returns the slot's new task if the update that began at `started` has left it without a node.
+pub(super) fn lacks_node<'a>(
+    pass: &Pass<'_>,
+    slot: &Slot<'a>,
+    started: Duration,
+) -> Option<&'a Arc<Task>> {
+    slot.without_node(pass.state)
+        .filter(|_| !slot.moves && !had_no_place(pass, slot, started))
 }
 
 /// Whether the slot lacks a node for a reason other than the update that began at `started`.
@@ -76,7 +78,8 @@ pub(super) fn had_no_place(pass: &Pass<'_>, slot: &Slot<'_>, started: Duration) 
             && updated_at(task) >= started
             && !is_on_closed_node(state, task)
     };
-    without_node(slot).is_some_and(|task| !is_on_added_node(pass, task))
+    slot.without_node(state)
+        .is_some_and(|task| !is_on_added_node(pass, task))
         && (slot.moves || (slot.dirty.is_none() && !slot.tasks.iter().any(was_stopped_for_it)))
 }
 
@@ -95,10 +98,4 @@ pub(super) fn is_on_closed_node(state: &State, task: &Task) -> bool {
         && !state
             .node(&task.node_id)
             .is_some_and(|node| takes_new(node))
-}
-
-/// Returns the slot's new task if it gets no node, or stays New for lack of an address.
-fn without_node<'a>(slot: &Slot<'a>) -> Option<&'a Arc<Task>> {
-    slot.clean
-        .filter(|task| is_pending_with(task, NO_SUITABLE_NODE) || task.state() == TaskState::New)
 }

@@ -3,19 +3,47 @@
 use swarm_proto::actions::update;
 use swarm_proto::privileges::check_allowed;
 use swarm_proto::v1::{
-    ObjectKind, Service, ServiceRevision, ServiceSpec, Transaction, UpdateState, UpdateStatus,
+    FailureAction, ObjectKind, Service, ServiceRevision, ServiceSpec, Transaction, UpdateState,
+    UpdateStatus,
 };
 use swarm_store::{State, files_of};
 
+use super::status::{Operation, set_status};
 use crate::certificates::secret_named;
 use crate::orchestrator::convergence::history_mark;
+use crate::orchestrator::dirty::config;
 use crate::orchestrator::slot::Pass;
+
+/// Rolls a failed update back if its failure action and `may_roll_back` say so, or else pauses it.
+pub(super) fn roll_back_or_pause(
+    pass: &mut Pass<'_>,
+    status: &UpdateStatus,
+    mut why: String,
+    may_roll_back: bool,
+) {
+    let service = pass.service;
+    let is_wanted =
+        config(service).failure_action() == FailureAction::Rollback && !service.rolled_back;
+    if let Some(earlier) = service
+        .rollback_revision()
+        .filter(|_| is_wanted && may_roll_back)
+    {
+        let message = format!("update rolled back {why}");
+        match roll_back(pass, earlier, &status.failed_task_id, message) {
+            Ok(()) => return,
+            Err(reason) => why = format!("{why}, and cannot be rolled back: {reason}"),
+        }
+    }
+    let operation = Operation::of(service);
+    let message = format!("{} paused {why}", operation.what);
+    set_status(pass, status, operation.paused, message);
+}
 
 /// Restores an earlier spec, keeping the number of replicas.
 ///
 /// # Errors
 /// Fails with the reason if that spec is no longer allowed or possible.
-pub(super) fn roll_back(
+fn roll_back(
     pass: &mut Pass<'_>,
     earlier: &ServiceRevision,
     failed_task_id: &str,

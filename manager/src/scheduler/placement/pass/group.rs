@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::v1::{Task, TaskState};
 use swarm_store::State;
 
 use super::{PASS_MAX, Pass, explain_to};
 use crate::orchestrator::node_down::awaited_nodes;
 use crate::orchestrator::view::{
-    NO_SUITABLE_NODE, WAITS_FOR_ROOM, has_slot_addresses, is_live, is_pending_with, is_wanted,
+    WAITS_FOR_ROOM, has_slot_addresses, is_live, is_pending_with, is_wanted,
 };
 use crate::scheduler::HashMap;
 use crate::scheduler::explain::{self, Tally, Unplaced};
@@ -42,6 +43,8 @@ struct Group<'a> {
     pass: &'a mut Pass,
     needs: Needs,
     predecessors: Predecessors<'a>,
+    /// The CPUs and memory that waiting successors need beyond their predecessors', by node index.
+    promised: HashMap<u32, (i64, i64)>,
     unplaced: Tasks,
 }
 
@@ -68,10 +71,18 @@ impl Scheduler {
         tasks.sort_by_key(|task| !is_pending_with(task, WAITS_FOR_ROOM));
         let more = !waiting.queue.is_empty();
         let Some(first) = tasks.first() else { return };
+        if let Some(info) = self
+            .services
+            .get_mut(&key.0)
+            .filter(|it| it.failed_version < key.1)
+        {
+            info.failures.clear();
+        }
         let (count, affinities) = (tasks.len(), Affinities::of(state, first));
         let mut group = Group {
             needs: Needs::of(first),
             predecessors: Predecessors::of(state, &key.0),
+            promised: HashMap::default(),
             scheduler: self,
             key,
             state,

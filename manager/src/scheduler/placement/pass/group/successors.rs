@@ -11,7 +11,7 @@ use swarm_proto::v1::{Cause, Task, TaskState};
 use super::{Group, explain_to};
 use crate::orchestrator::view::{WAITS_FOR_ROOM, is_wanted};
 use crate::scheduler::explain::Unplaced;
-use crate::scheduler::filter::Obstacle;
+use crate::scheduler::filter::{Needs, Obstacle};
 
 impl Group<'_> {
     /// Excludes from the spread the tasks whose successors were assigned in earlier passes.
@@ -73,14 +73,25 @@ impl Group<'_> {
                 .is_some_and(|it| !is_up_to_date(&old, it))
         };
         let is_admitted = despite_drain && obstacle == Obstacle::Drained && is_update();
+        let (cpus, memory) = self.promised.get(&node).copied().unwrap_or_default();
+        let needs = Needs {
+            cpus: self.needs.cpus.saturating_add(cpus),
+            memory: self.needs.memory.saturating_add(memory),
+            ..self.needs.clone()
+        };
         self.scheduler.without(&old, |scheduler| {
             let (info, of_service) = scheduler.node_with(node, &self.key.0);
-            (is_admitted || info.closed.is_none())
-                && self.needs.room_if_open(info, of_service).is_ok()
+            (is_admitted || info.closed.is_none()) && needs.room_if_open(info, of_service).is_ok()
         })
     }
 
     pub(super) fn wait_for_room(&mut self, task: Arc<Task>) {
+        if let Some(old) = self.predecessors.get(&task) {
+            let (node, freed) = (self.scheduler.index(&old.node_id), Needs::of(&old));
+            let (cpus, memory) = self.promised.entry(node).or_default();
+            *cpus = cpus.saturating_add((self.needs.cpus - freed.cpus).max(0));
+            *memory = memory.saturating_add((self.needs.memory - freed.memory).max(0));
+        }
         let why = Unplaced::new(
             Cause::Other,
             "",

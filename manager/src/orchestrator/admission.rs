@@ -1,0 +1,64 @@
+//! Tells a volume move whether it may stop a service's tasks now.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use swarm_proto::TaskId;
+use swarm_proto::v1::service_mode::Mode;
+use swarm_proto::v1::{Service, Task};
+use swarm_store::State;
+
+use super::dirty::config;
+use super::slot::{Pass, Slot};
+use super::view::is_good;
+use super::{Decision, budget, global, replicated};
+
+/// The reason why tasks may not stop yet.
+#[derive(Debug)]
+pub(crate) struct Wait {
+    pub(crate) message: String,
+    /// When to ask again, even if no task has changed.
+    pub(crate) until: Option<Duration>,
+}
+
+/// Checks that the service's parallelism and failure action allow `tasks` to stop. Tasks that must
+/// stop together may exceed the parallelism if no other slot is being replaced.
+pub(crate) fn may_stop(
+    state: &State,
+    service: &Arc<Service>,
+    tasks: &[&Task],
+    now: Duration,
+) -> Result<(), Wait> {
+    // The pass only classifies the slots. Its actions are discarded.
+    let (mut decision, mut ids) = (Decision::default(), || TaskId::from(""));
+    let mut pass = Pass::new(state, service, now, &mut ids, &mut decision);
+    let slots = match service.mode() {
+        Mode::Replicated(mode) => replicated::decide(&mut pass, mode.replicas.unwrap_or(1)),
+        Mode::Global(_) => global::decide(&mut pass).0,
+        Mode::ReplicatedJob(_) | Mode::GlobalJob(_) => return Ok(()),
+    };
+    let (own, others): (Vec<&Slot<'_>>, Vec<_>) = (slots.iter()).partition(|slot| {
+        slot.tasks
+            .iter()
+            .any(|task| tasks.iter().any(|it| it.id == task.id))
+    });
+    let obstacles = budget::obstacles(&mut pass, others, |slot| {
+        // A drained task serves on while its successor waits for the volumes.
+        let serves =
+            slot.dirty.is_some_and(|task| is_good(task)) && slot.without_node(state).is_some();
+        !serves && (slot.is_in_progress() || slot.dirty.is_some_and(|task| !is_good(task)))
+    });
+    let name = service.name();
+    let message = if obstacles.is_paused {
+        format!("another task of service {name} is failing")
+    } else if obstacles.busy > 0 && own.len() > budget::remaining(&config(service), obstacles.busy)
+    {
+        format!("another task of service {name} is not healthy yet")
+    } else {
+        return Ok(());
+    };
+    Err(Wait {
+        message,
+        until: pass.decision.wake_at,
+    })
+}
