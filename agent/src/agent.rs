@@ -397,7 +397,12 @@ impl Agent {
         );
         Ok(Holdings {
             info,
-            ..crate::recovery_inventory::collect(&held, &self.status_cache, &containers)
+            ..crate::recovery_inventory::collect(
+                &held,
+                &self.status_cache,
+                &containers,
+                &*self.runtime,
+            )
         })
     }
 

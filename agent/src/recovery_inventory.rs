@@ -1,19 +1,12 @@
 //! Collects this node's tasks, networks, secrets and configs for `swarm recover --from-agents`.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, Read as _};
-use std::os::fd::AsRawFd as _;
 
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
-use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
-use nix::sys::statvfs::FsFlags;
-use swarm_proto::defaults::{MESSAGE_MAX, STACK_LABEL};
-use swarm_proto::names::file_path;
+use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::v1::{
     Annotations, Config, FileSpec, HeldNetwork, Holdings, ObjectKind, Secret, Task,
 };
-use swarm_runtime::{Container, ContainerState};
+use swarm_runtime::{Container, ContainerState, Runtime};
 use swarm_sys::owner::Owner;
 
 use crate::assignments::state::AssignmentState;
@@ -24,6 +17,7 @@ pub(crate) fn collect(
     held: &AssignmentState,
     status_cache: &StatusCache,
     containers: &[Container],
+    runtime: &dyn Runtime,
 ) -> Holdings {
     let tasks = held.tasks.iter().map(|(id, task)| Task {
         status: status_cache.status(id).or_else(|| task.status.clone()),
@@ -42,11 +36,11 @@ pub(crate) fn collect(
     };
     let mut found = BTreeSet::new();
     for container in containers {
-        if let (Owner::Task(id), ContainerState::Running { pid }) =
+        if let (Owner::Task(id), ContainerState::Running { .. }) =
             (&container.owner, &container.state)
             && let Some(task) = held.tasks.get(id)
         {
-            add_files(&mut holdings, task, *pid, &mut found);
+            add_files(&mut holdings, task, runtime, &mut found);
         }
     }
     holdings
@@ -55,7 +49,12 @@ pub(crate) fn collect(
 /// Adds the task's secrets and configs to `holdings`, skipping IDs that are already in `found`. A
 /// secret or config whose name starts with the service's stack name is labelled as part of that
 /// stack.
-fn add_files(holdings: &mut Holdings, task: &Task, pid: i32, found: &mut BTreeSet<String>) {
+fn add_files(
+    holdings: &mut Holdings,
+    task: &Task,
+    runtime: &dyn Runtime,
+    found: &mut BTreeSet<String>,
+) {
     let Some(container) = task.container() else {
         return;
     };
@@ -63,13 +62,13 @@ fn add_files(holdings: &mut Holdings, task: &Task, pid: i32, found: &mut BTreeSe
         .secrets
         .iter()
         .map(|file| (ObjectKind::Secret, file));
-    for (kind, file) in secrets.chain(
-        container
-            .configs
-            .iter()
-            .map(|file| (ObjectKind::Config, file)),
-    ) {
-        let data = match read(pid, &file_path(kind, file)) {
+    let configs = container
+        .configs
+        .iter()
+        .map(|file| (ObjectKind::Config, file));
+    let owner = Owner::Task(task.id.as_str().into());
+    for (number, (kind, file)) in secrets.chain(configs).enumerate() {
+        let data = match runtime.file_data(&owner, number) {
             Ok(data) if found.insert(file.id.clone()) => data.into(),
             Ok(_) => continue,
             Err(error) => {
@@ -104,29 +103,4 @@ fn add_files(holdings: &mut Holdings, task: &Task, pid: i32, found: &mut BTreeSe
             _ => holdings.configs.push(Config { id, meta, spec }),
         }
     }
-}
-
-/// Reads a secret or config from inside a container. Symlinks cannot escape the container's root,
-/// and only a read-only tmpfs is accepted, so files that the container wrote are never read.
-fn read(pid: i32, path: &str) -> io::Result<Vec<u8>> {
-    let root = File::open(format!("/proc/{pid}/root"))?;
-    let how = OpenHow::new()
-        .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
-        .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-    // Open with `O_PATH` first: the path could be a device, which must not be opened for reading.
-    let place = File::from(openat2(&root, path, how)?);
-    let mount = fstatfs(&place)?;
-    if !place.metadata()?.is_file()
-        || mount.filesystem_type() != TMPFS_MAGIC
-        || !mount.flags().contains(FsFlags::ST_RDONLY)
-    {
-        return Err(io::Error::other(
-            "the path is not a regular file on a read-only tmpfs",
-        ));
-    }
-    let mut data = Vec::new();
-    File::open(format!("/proc/self/fd/{}", place.as_raw_fd()))?
-        .take(MESSAGE_MAX as u64)
-        .read_to_end(&mut data)?;
-    Ok(data)
 }

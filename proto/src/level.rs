@@ -90,6 +90,9 @@ pub const RELAY: u32 = 3;
 /// Returns the feature level that a node must have to run this task.
 #[must_use]
 pub fn to_run(task: &Task) -> u32 {
+    if task.spec.as_deref().is_some_and(has_secret_env) {
+        return DEPLOYMENTS;
+    }
     // Routes need no level here: an older agent opens their ports like published ones.
     if task.spec.as_deref().is_some_and(has_cluster_image) {
         return IMAGES;
@@ -339,6 +342,14 @@ fn uses_level_12(object: &object::Object) -> bool {
     }
 }
 
+fn has_secret_env(spec: &TaskSpec) -> bool {
+    let mut secrets = spec
+        .container
+        .iter()
+        .flat_map(|container| &container.secrets);
+    secrets.any(|secret| secret.variable().is_some())
+}
+
 fn has_consistency(spec: &TaskSpec) -> bool {
     spec.mounts().iter().any(|mount| mount.consistency != 0)
 }
@@ -361,6 +372,11 @@ fn uses_outages(object: &object::Object) -> bool {
 
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
+    // An older leader would place the tasks on older agents.
+    let sets_variables = |spec: &ServiceSpec| spec.task.as_deref().is_some_and(has_secret_env);
+    if object.object.iter().any(|it| any_spec(it, sets_variables)) {
+        return DEPLOYMENTS;
+    }
     if object.object.as_ref().is_some_and(uses_outages) {
         return OUTAGES;
     }
@@ -586,6 +602,24 @@ mod tests {
             }));
             assert_eq!(of_action(&StoreAction { action }), PULL_POLICY);
         }
+    }
+
+    #[test]
+    fn a_secret_variable_needs_new_managers_and_a_new_agent() {
+        let mut spec = TaskSpec::default();
+        spec.container.get_or_insert_default().secrets = vec![crate::v1::FileReference {
+            target: crate::secret_env::target("KEY"),
+            ..Default::default()
+        }];
+        let task = Task {
+            spec: Some(spec.into()),
+            ..Task::default()
+        };
+        assert_eq!(to_run(&task), DEPLOYMENTS);
+        let mut service = Service::default();
+        service.spec.get_or_insert_default().task = task.spec;
+        let object = Some(object::Object::Service(service));
+        assert_eq!(of_object(&Object { object }), DEPLOYMENTS);
     }
 
     #[test]

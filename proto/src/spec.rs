@@ -14,6 +14,7 @@ pub mod ports;
 pub mod privileges;
 pub mod replace;
 pub mod routes;
+pub mod secret_env;
 pub mod settings;
 pub mod signal;
 pub mod task_restart;

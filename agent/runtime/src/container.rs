@@ -70,7 +70,7 @@ impl Fill {
 /// A read-only, in-memory file of a container: a secret or a config.
 #[derive(Clone)]
 pub struct ContainerFile {
-    /// Absolute path in the container.
+    /// Absolute path in the container, or a [variable](swarm_proto::secret_env::target).
     pub target: String,
     /// User ID of the file's owner.
     pub uid: u32,

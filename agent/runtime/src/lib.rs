@@ -107,6 +107,12 @@ pub trait Runtime: Send + Sync + 'static {
         true
     }
 
+    /// Returns the data that a running container got at index `number` of
+    /// [`ContainerConfig::files`].
+    fn file_data(&self, _owner: &Owner, _number: usize) -> std::io::Result<Vec<u8>> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+
     /// Returns [`Container::interrupted`] for one container.
     fn is_interrupted(&self, _owner: &Owner) -> bool {
         false

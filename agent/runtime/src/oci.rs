@@ -38,7 +38,7 @@ use self::directory::private_dir;
 pub use self::hold::Hold;
 use self::hold::Holds;
 use self::in_use::InUse;
-use self::restart::KeptFiles;
+use self::restart::{KeptFiles, read_kept};
 use super::attach::Attachment;
 use super::logs::file::LogLimits;
 use super::logs::follow;
@@ -370,6 +370,12 @@ impl Runtime for OciRuntime {
     fn can_recreate(&self, owner: &Owner) -> bool {
         let has_files = self.dir(owner).join(names::FILES).exists();
         !has_files || self.kept_files.lock().contains_key(owner.as_str())
+    }
+
+    fn file_data(&self, owner: &Owner, number: usize) -> std::io::Result<Vec<u8>> {
+        self.keep_files(owner, &self.dir(owner));
+        let root = self.kept_files.lock().get(owner.as_str()).cloned();
+        read_kept(root.as_deref(), number)
     }
 
     fn is_interrupted(&self, owner: &Owner) -> bool {

@@ -15,4 +15,5 @@ pub mod program;
 pub(crate) mod record;
 pub(crate) mod reexec;
 pub(crate) mod rootfs;
+pub(crate) mod secret_env;
 pub(crate) mod stdio;

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use swarm_proto::secret_env;
+
 use super::yaml::{Map, Mark, Node, Value};
 
 /// Selects the merge rule for a value.
@@ -40,7 +42,7 @@ pub enum Identity {
     Host,
     /// Items have the form "source:target" and are identified by the target.
     Target,
-    /// Items are secret or config references, identified by their target, or else their source.
+    /// Items are secrets or configs, identified by their variable or target, or else their source.
     File,
     /// Items are IPAM pools, identified by their `subnet` key.
     Subnet,
@@ -201,6 +203,9 @@ impl Identity {
         let Some(text) = node.text() else {
             if self == Self::Subnet {
                 return of_map("subnet").map(str::to_owned);
+            }
+            if let (Self::File, Some(variable)) = (self, of_map("x-env")) {
+                return Some(secret_env::target(variable));
             }
             let file = || (self == Self::File).then(|| of_map("source")).flatten();
             return of_map("target").or_else(file).map(str::to_owned);

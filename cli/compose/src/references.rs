@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use swarm_proto::names::file_path;
+use swarm_proto::secret_env;
 use swarm_proto::v1::{FileReference, ObjectKind};
 
 use super::context::clean;
@@ -46,6 +47,13 @@ fn file(field: &Field<'_>, key: &str, declared: &Files<'_>) -> Option<FileRefere
         mode: long.non_empty("mode").and_then(|mode| mode.mode()),
         ..FileReference::default()
     };
+    if let Some(variable) = long.get("x-env") {
+        if long.non_empty("target").is_some() {
+            variable.problem("cannot be combined with `target`: list the secret twice to get a variable and a file");
+        }
+        reference.target = secret_env::target(variable.text()?);
+        return Some(reference);
+    }
     // Managers accept only normalized paths, while Docker resolves "./key" or "key/" on the node.
     let path = file_path(file.kind, &reference);
     if path.ends_with('/') || path.split('/').any(|part| matches!(part, "." | "..")) {

@@ -189,7 +189,7 @@ pub struct Create {
     /// Attach a filesystem mount to the service
     #[arg(long)]
     pub mount: Vec<String>,
-    /// Specify secrets to expose to the service
+    /// Specify secrets to expose to the service, as files or as variables (source=NAME,env=VARIABLE)
     #[arg(long)]
     pub secret: Vec<String>,
     /// Specify configurations to expose to the service

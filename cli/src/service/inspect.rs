@@ -181,7 +181,10 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
             out.head(head);
         }
         for file in files {
-            out.indented("Target", &file_path(kind, file));
+            match file.variable() {
+                Some(name) => out.indented("Variable", name),
+                None => out.indented("Target", &file_path(kind, file)),
+            }
             out.indented("\tSource", &file.name);
         }
     }

@@ -68,7 +68,7 @@ fn data(state: &State, task: &Task, kind: ObjectKind, id: &str) -> Result<bytes:
     }
     let contents = Contents::new(&container, place, |kind, id| state.file(kind, id));
     if is_first {
-        contents.check_sizes().map_err(Status::invalid_argument)?;
+        contents.check().map_err(Status::invalid_argument)?;
     }
     if is_plain {
         return Ok(spec.data.clone());

@@ -26,8 +26,8 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// Checks the size of the secrets and configs that a task of the service would get. Does
-    /// nothing once the request has reached its work limit.
+    /// Checks the size of the secrets and configs that a task of the service would get, and the
+    /// values of its secret variables. Does nothing once the request has reached its work limit.
     pub(super) fn check_sizes<'a>(
         &mut self,
         spec: &ServiceSpec,
@@ -43,7 +43,7 @@ impl Budget {
             self.spent += template::SPEC_MAX;
             return Ok(());
         }
-        let measured = Contents::new(&container, sample, lookup).check_sizes()?;
+        let measured = Contents::new(&container, sample, lookup).check()?;
         self.spent += spec.encoded_len() + container.encoded_len() + measured;
         Ok(())
     }

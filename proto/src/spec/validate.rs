@@ -6,6 +6,7 @@
 
 pub mod container;
 pub mod host;
+mod secret_env;
 pub mod text;
 
 use std::time::Duration;

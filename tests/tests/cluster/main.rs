@@ -54,6 +54,7 @@ mod resource_limits;
 mod restart_policy;
 mod runtime_options;
 mod scheduling;
+mod secret_env;
 mod secrets;
 mod service_parity;
 mod situations;

@@ -10,7 +10,7 @@ use swarm_tests::lab::{host_dir, wait_until};
 use crate::support::Commands as _;
 
 /// Searches the hosts' disks and logs, and process arguments and environments, for `value`.
-fn places_with(value: &str, hosts: &[String]) -> Result<String> {
+pub fn places_with(value: &str, hosts: &[String]) -> Result<String> {
     // Pass the pattern in a file: as an argument it would match itself.
     let mut pattern = tempfile::NamedTempFile::new()?;
     write!(pattern, "{value}")?;

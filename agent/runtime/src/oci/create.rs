@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
 use swarm_image::{ImageConfig, ImageProcess, ImageRecord, ImageStore};
+use swarm_proto::secret_env;
 use swarm_proto::v1::{HostOptions, LogDriver};
 use swarm_sys::owner::Owner;
 
@@ -109,6 +110,11 @@ impl OciRuntime {
             .then(|| engine::take_deferred_setup(&mut bundle.spec));
         let (filter, aside) = deferred.unzip();
         let log = log_limits(config.log.as_ref(), self.config.log);
+        let secret_env = secret_variables(config);
+        let engine_root = match secret_env.is_empty() {
+            true => self.config.run.join("engine"),
+            false => self.dir(owner).join(names::PRIVATE_BUNDLE),
+        };
         let shim = ShimConfig {
             id: owner.to_string(),
             standalone: matches!(owner, Owner::Container(_)),
@@ -120,7 +126,7 @@ impl OciRuntime {
                 .map(|id| ImageStore::layer_name(id).to_owned())
                 .collect(),
             engine,
-            engine_root: self.config.run.join("engine"),
+            engine_root,
             cgroup: self.cgroup(owner),
             tty: config.spec.tty,
             open_stdin: config.host.open_stdin,
@@ -130,6 +136,7 @@ impl OciRuntime {
             read_only: config.spec.read_only,
             init: config.spec.init,
             has_files: !config.files.is_empty(),
+            secret_env,
             user: bundle.user,
             aside,
             swap: resources::swap(
@@ -196,6 +203,9 @@ impl OciRuntime {
             &dir.join(names::SHM).to_string_lossy(),
         )?;
         for (number, file) in config.files.iter().enumerate() {
+            if secret_env::name(&file.target).is_some() {
+                continue;
+            }
             let source = dir.join(names::FILES).join(number.to_string());
             bundle
                 .spec
@@ -249,6 +259,13 @@ impl OciRuntime {
             }
         }
     }
+}
+
+/// Returns the name of each secret variable, with the index of its data in `config.files`.
+fn secret_variables(config: &ContainerConfig) -> Vec<(String, usize)> {
+    (config.files.iter().enumerate())
+        .filter_map(|(number, file)| Some((secret_env::name(&file.target)?.to_owned(), number)))
+        .collect()
 }
 
 /// Returns the log limits from the driver options, with the node's limits as defaults.

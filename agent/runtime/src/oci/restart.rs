@@ -21,6 +21,13 @@ use crate::{ContainerConfig, ContainerState, RuntimeError};
 /// keeps the tmpfs alive after the shim has exited, without a second copy of the data.
 pub(super) type KeptFiles = Mutex<HashMap<String, Arc<File>>>;
 
+/// Reads a secret or config from an entry of [`KeptFiles`].
+pub(super) fn read_kept(root: Option<&File>, number: usize) -> io::Result<Vec<u8>> {
+    let lost = || io::Error::other("the container exited while swarmd was not running");
+    let root = root.ok_or_else(lost)?.as_raw_fd();
+    fs::read(format!("/proc/self/fd/{root}/{number}"))
+}
+
 impl OciRuntime {
     /// Keeps the secrets and configs of a container whose shim is running, if it has any.
     pub(super) fn keep_files(&self, owner: &Owner, dir: &Path) {
@@ -44,9 +51,7 @@ impl OciRuntime {
         let mut config = config.clone();
         blocking("restore secrets and configs", move || {
             for (number, file) in config.files.iter_mut().enumerate() {
-                let lost = || io::Error::other("the container exited while swarmd was not running");
-                let root = root.as_ref().ok_or_else(lost)?.as_raw_fd();
-                file.data = fs::read(format!("/proc/self/fd/{root}/{number}"))?.into();
+                file.data = read_kept(root.as_deref(), number)?.into();
             }
             Ok(config)
         })

@@ -1,8 +1,8 @@
 //! The agent's client for shims: sends commands and signals, and waits for containers to exit.
 
+use std::io;
 use std::path::Path;
 use std::time::Duration;
-use std::{fs, io};
 
 use swarm_proto::backoff::Backoff;
 use swarm_sys::owner::Owner;
@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 use super::{OciRuntime, UNKNOWN_EXIT, never_started};
-use crate::shim::record::{names, read_exit, write_exit};
+use crate::shim::record::{live_process, names, read_exit, write_exit};
 use crate::signal_readiness::{SignalEffect, signal_effect};
 use crate::timing::{SHIM_TIMEOUT, SIGNAL_READY_POLL, SIGNAL_READY_POLL_MAX};
 use crate::{Exit, RuntimeError};
@@ -24,10 +24,7 @@ impl OciRuntime {
     }
 
     pub(super) fn process(&self, owner: &Owner, file: &str) -> Option<Process> {
-        let bytes = fs::read(self.run_dir(owner).join(file)).ok()?;
-        serde_json::from_slice::<Process>(&bytes)
-            .ok()
-            .filter(Process::is_alive)
+        live_process(&self.run_dir(owner).join(file))
     }
 
     pub(super) async fn connect(&self, owner: &Owner) -> io::Result<UnixStream> {

@@ -28,6 +28,7 @@ use super::children::{exit_now, reap};
 use super::entry::{self, DeferredSetup, Entry};
 use super::error_reports::{self, Reports};
 use super::record::{ShimConfig, names};
+use super::secret_env::private_bundle;
 use super::stdio::resize;
 use crate::cgroup;
 use crate::spec::capabilities::capabilities;
@@ -55,11 +56,12 @@ pub(crate) fn create(
     pid_file: &Path,
     stdio: Stdio3,
 ) -> Result<(), String> {
+    let bundle = private_bundle(config, dir).unwrap_or_else(|| dir.to_owned());
     if let Some(program) = &config.engine {
         let mut command = engine_command(program, config);
         command
             .args(["create", "--bundle"])
-            .arg(dir)
+            .arg(bundle)
             .arg("--pid-file")
             .arg(pid_file);
         attach(&mut command, stdio);
@@ -76,7 +78,7 @@ pub(crate) fn create(
             first: Some(aside.read_only),
         });
     attach_builder(builder, stdio)
-        .as_init(dir)
+        .as_init(bundle)
         .with_systemd(false)
         .with_detach(true)
         .build()

@@ -27,7 +27,7 @@ use swarm_sys::tree::remove_tree;
 
 use super::engine::{self, Stdio3};
 use super::record::{self, names};
-use super::{children, rootfs, stdio};
+use super::{children, rootfs, secret_env, stdio};
 use crate::cgroup;
 use crate::spec::bundle::merge_env;
 use crate::spec::parts::{self, SpecExt};
@@ -188,16 +188,17 @@ impl ExecProcess {
         let signals = children::become_reaper()?;
         let request = request(agent)?;
         let config = record::load(dir)?;
+        let init = record::live_process(&config.run_dir.join(names::INIT))
+            .ok_or("the container is not running")?;
+        let private = secret_env::private_bundle(&config, dir);
+        if private.is_some() {
+            secret_env::join_shim(&config)?;
+        }
         if config.engine.is_some() {
             rootfs::unshare_mounts(Vec::new())?;
             engine::hide_hybrid_cgroups()?;
         }
-        let mut spec = parts::read(dir)?;
-        let init: Process = fs::read(config.run_dir.join(names::INIT))
-            .ok()
-            .and_then(|bytes| serde_json::from_slice(&bytes).ok())
-            .filter(Process::is_alive)
-            .ok_or("the container is not running")?;
+        let mut spec = parts::read(private.as_deref().unwrap_or(dir))?;
 
         let mut user = config.user.clone();
         if !request.user.is_empty() {
@@ -213,7 +214,8 @@ impl ExecProcess {
 
         let privileged = request.privileged;
         let own = std::process::id();
-        let scratch = config.run_dir.join(format!("exec-{own}.json"));
+        let scratch_dir = private.as_ref().unwrap_or(&config.run_dir);
+        let scratch = scratch_dir.join(format!("exec-{own}.json"));
         let console_path = config.run_dir.join(format!("exec-{own}.sock"));
         let detached = request.detached;
         let entered = |pid| Self {

@@ -61,16 +61,21 @@ fn tmpfs_size(lengths: impl Iterator<Item = usize>, page: usize) -> usize {
     (pages.sum::<usize>() + 1) * page
 }
 
-fn write(target: &Path, files: &[WireFile<'_>]) -> io::Result<()> {
+/// Mounts a tmpfs of `size` bytes that only root can access.
+pub(crate) fn mount_tmpfs(target: &Path, size: usize) -> io::Result<()> {
     fs::create_dir_all(target)?;
-    let lengths = files.iter().map(|file| file.data.len());
-    let size = tmpfs_size(lengths, rustix::param::page_size());
     let plain = format!("mode=700,size={size}");
     // Do not set `noexec`, because a config may be a script that the container runs.
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     let make = |options: &str| mount(Some("tmpfs"), target, Some("tmpfs"), flags, Some(options));
     // Kernels before 6.4 lack `noswap` and may swap the files out.
     make(&format!("{plain},noswap")).or_else(|_| make(&plain))?;
+    Ok(())
+}
+
+fn write(target: &Path, files: &[WireFile<'_>]) -> io::Result<()> {
+    let lengths = files.iter().map(|file| file.data.len());
+    mount_tmpfs(target, tmpfs_size(lengths, rustix::param::page_size()))?;
     for (number, sent) in files.iter().enumerate() {
         let mut file = File::create_new(target.join(number.to_string()))?;
         file.write_all(sent.data)?;

@@ -10,6 +10,7 @@ use oci_spec::runtime::LinuxCapabilities;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use swarm_sys::owner::Owner;
+use swarm_sys::process::Process;
 
 use super::entry::DeferredSetup;
 use crate::Exit;
@@ -56,6 +57,9 @@ pub(crate) struct ShimConfig {
     /// Whether the shim receives secrets and configs on standard input.
     #[serde(default)]
     pub has_files: bool,
+    /// The secrets that are environment variables, as (variable, index among the received files).
+    #[serde(default)]
+    pub secret_env: Vec<(String, usize)>,
     pub user: UserSpec,
     /// The settings that the shim applies itself instead of passing them to libcontainer.
     pub aside: Option<DeferredSetup>,
@@ -119,6 +123,8 @@ pub(crate) mod names {
     pub const PARTS: &str = "parts";
     /// Mount point of the secrets and configs, visible only to the shim.
     pub const FILES: &str = "files";
+    /// Mount point of the OCI bundle that has the secret variables, visible only to the shim.
+    pub const PRIVATE_BUNDLE: &str = "bundle";
     pub const ROOTFS: &str = "rootfs";
     pub const SOCKET: &str = "shim.sock";
     pub const SHIM: &str = "shim.pid";
@@ -170,6 +176,14 @@ fn migrate_deferred_setup(dir: &Path) -> Result<DeferredSetup, String> {
 fn read_json<T: serde::de::DeserializeOwned>(dir: &Path, name: &str) -> Result<T, String> {
     let bytes = fs::read(dir.join(name)).map_err(|err| format!("cannot read {name}: {err}"))?;
     serde_json::from_slice(&bytes).map_err(|err| format!("cannot read {name}: {err}"))
+}
+
+/// Returns the process that is recorded at `path`, if it is alive.
+pub(crate) fn live_process(path: &Path) -> Option<Process> {
+    let bytes = fs::read(path).ok()?;
+    serde_json::from_slice(&bytes)
+        .ok()
+        .filter(Process::is_alive)
 }
 
 /// Allocates the file for the exit status, which can then be recorded on a full disk.

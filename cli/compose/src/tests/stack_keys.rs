@@ -115,6 +115,19 @@ fn a_job_restarts_only_on_failure_and_has_no_rollback() {
 }
 
 #[test]
+fn a_secret_is_a_variable_with_x_env_and_merges_by_that_name() {
+    let text = "services:
+  base: {image: nginx, secrets: [a, {source: a, x-env: A}, {source: a, x-env: B}]}
+  web: {extends: {service: base}, secrets: [{source: b, x-env: B}]}
+secrets: {a: {external: true}, b: {external: true}}";
+    let stack = loaded(text, &[], &[]).unwrap();
+    let secrets = stack.services[1].container().unwrap().secrets.iter();
+    let secrets: Vec<_> = secrets.map(|one| (&*one.id, one.variable())).collect();
+    assert_eq!(secrets, [("a", None), ("a", Some("A")), ("b", Some("B"))]);
+    assert!(loaded(&text.replace("x-env: A", "x-env: A, target: c"), &[], &[]).is_err());
+}
+
+#[test]
 fn references_take_decimal_modes_and_any_other_key() {
     let stack = stack(
         "secrets: [{source: a, mode: 256, uid: ''}, {source: a, target: ./b, mode: 440, note: x}]",

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
 use swarm_proto::names::file_path;
+use swarm_proto::secret_env;
 use swarm_proto::template::{self, Placeholders, TASK_FILES_MAX, TASK_TEMPLATES_MAX};
 use swarm_proto::v1::{ContainerSpec, FileReference, FileSpec, ObjectKind};
 
@@ -38,7 +39,8 @@ impl<'a> Contents<'a> {
         }
         for &(kind, file, spec) in &files {
             let by_name = values.entry(kind.word()).or_default();
-            for name in [file.target.as_str().into(), file_path(kind, file).into()] {
+            let target = file.variable().unwrap_or(&file.target);
+            for name in [target.into(), file_path(kind, file).into()] {
                 by_name.entry(name).or_insert(&spec.data[..]);
             }
         }
@@ -64,12 +66,41 @@ impl<'a> Contents<'a> {
         })
     }
 
-    /// Checks the size of each file and the total size, without expanding any template. Returns the
-    /// number of template bytes measured; a file that is mounted several times is measured once.
+    /// Checks the sizes of all files, and the values of secret variables. Returns the number of
+    /// bytes processed.
     ///
     /// # Errors
-    /// Fails if a size limit is exceeded; the message names the file.
-    pub fn check_sizes(&self) -> Result<usize, String> {
+    /// Fails if the task cannot get one of them; the message names it.
+    pub fn check(&self) -> Result<usize, String> {
+        Ok(self.check_sizes()? + self.check_variables()?)
+    }
+
+    /// Checks that the environment can hold the secret variables, and returns their total size.
+    fn check_variables(&self) -> Result<usize, String> {
+        let mut all = 0;
+        for (_, file, spec) in &self.files {
+            let Some(name) = file.variable() else {
+                continue;
+            };
+            let named = |reason: String| format!("secret {}: {reason}", file.name);
+            let data = match spec.template_driver.is_empty() {
+                true => spec.data.clone(),
+                false => self.expand(spec).map_err(named)?.into(),
+            };
+            all += secret_env::value(name, &data).map_err(named)?.len();
+            if all > secret_env::TASK_MAX {
+                return Err(named(format!(
+                    "the secret variables of one task add up to more than {} MiB: mount some secrets as files",
+                    secret_env::TASK_MAX >> 20
+                )));
+            }
+        }
+        Ok(all)
+    }
+
+    /// Checks the size of each file and the total size, without expanding any template. Returns the
+    /// number of template bytes measured; a file that is mounted several times is measured once.
+    fn check_sizes(&self) -> Result<usize, String> {
         let (mut templates, mut all) = (0, 0);
         let mut measured: HashMap<(ObjectKind, &str), usize> = HashMap::new();
         // A missing file is reported when its template is expanded.
@@ -109,4 +140,37 @@ impl<'a> Contents<'a> {
 
 fn text_of(spec: &FileSpec) -> Result<&str, String> {
     std::str::from_utf8(&spec.data).map_err(|_| "a template must be text (valid UTF-8)".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks a task that gets one templated secret as `count` variables.
+    fn check(template: &str, count: usize) -> Result<usize, String> {
+        let spec = FileSpec {
+            data: template.to_owned().into(),
+            template_driver: "golang".to_owned(),
+            ..FileSpec::default()
+        };
+        let secrets = (0..count).map(|number| FileReference {
+            target: secret_env::target(&format!("V{number}")),
+            ..FileReference::default()
+        });
+        let container = ContainerSpec {
+            env: vec![format!("A={}", "x".repeat(64 << 10))],
+            secrets: secrets.collect(),
+            ..ContainerSpec::default()
+        };
+        Contents::new(&container, Placeholders::sample(None), |_, _| Some(&spec)).check()
+    }
+
+    #[test]
+    fn variables_are_limited_singly_and_together_after_expansion() {
+        let template = r#"{{env "A"}}"#;
+        check(template, 16).unwrap();
+        assert!(check(template, 17).unwrap_err().contains("1 MiB"));
+        let error = check(&template.repeat(2), 1).unwrap_err();
+        assert!(error.contains("127 KiB"), "{error}");
+    }
 }

@@ -107,8 +107,12 @@ fn file(settings: &mut Settings, kind: ObjectKind, file: &FileReference) {
         ..file.clone()
     };
     let is_elsewhere = path != file_path(kind, &untargeted);
+    let place = match file.variable() {
+        Some(variable) => format!("env={variable}"),
+        None => format!("target={path}"),
+    };
     let options = given([
-        (is_elsewhere, format!("target={path}")),
+        (is_elsewhere, place),
         (*uid != 0, format!("uid={uid}")),
         (*gid != 0, format!("gid={gid}")),
         (mode != FILE_MODE, format!("mode={mode:04o}")),

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::{Component, Path};
 use std::time::Duration;
 
-use super::{InField as _, Invalid, PARTS_MAX, VALUES_MAX, duration, text};
+use super::{InField as _, Invalid, PARTS_MAX, VALUES_MAX, duration, secret_env, text};
 use crate::image::ImageRef;
 use crate::mount::{PROPAGATIONS, RECURSIVE_MODES, absolute};
 use crate::names::{file_path, is_container_name};
@@ -58,6 +58,7 @@ pub fn container_spec(container: &ContainerSpec) -> Result<(), Invalid> {
         text::line("group", group)
     })
     .in_field("groups")?;
+    secret_env::variables(container)?;
     for (kind, field, files) in [
         (ObjectKind::Secret, "secrets", &container.secrets),
         (ObjectKind::Config, "configs", &container.configs),

@@ -12,7 +12,7 @@ use swarm_sys::tree::remove_tree;
 use crate::shim::children::{self, in_child};
 use crate::shim::engine::{self, Stdio3};
 use crate::shim::record::{ShimConfig, names};
-use crate::shim::{bound_dev, mount_points, rootfs};
+use crate::shim::{bound_dev, mount_points, rootfs, secret_env};
 use crate::spec::devices;
 use crate::spec::parts::{self, SpecExt};
 use crate::spec::user::Credentials;
@@ -58,6 +58,7 @@ fn create_in_child(
     let path = dir.join(parts::FILE);
     spec.save(&path)
         .map_err(|err| format!("cannot write {}: {err}", path.display()))?;
+    secret_env::write_bundle(config, dir, &spec)?;
     engine::create(config, dir, identity, pid_file, stdio)?;
     if let (None, Some(group)) = (&config.engine, cgroup::unified(&config.cgroup)) {
         let rules = spec.edit_resources().devices().as_deref();
