@@ -10,6 +10,17 @@ use swarm_proto::defaults::SESSION_BACKOFF_MAX;
 
 // Tasks.
 
+/// Delays between connections to a routed port that is still closed; the kernel has no notification
+/// of a new listener. The maximum is the longest that a listening task waits to become ready.
+pub(crate) const LISTEN_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
+
+/// Time limit for one such connection. It stays inside the sandbox, so only a firewall delays it.
+pub(crate) const LISTEN_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time after which a task reports the port that it waits for. A quicker start costs no extra write.
+pub(crate) const LISTEN_REPORT_DELAY: Duration = Duration::from_secs(1);
+
 /// How long a task waits for the lock that lets one task at a time load secrets, configs or a large
 /// environment. If longer, a lock holder stuck on a mount delays the other tasks more. If shorter,
 /// tasks on a slow node give up on the lock and all load their data at once.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use swarm_proto::port_check::{HTTP, PortCheck, TCP};
 use swarm_proto::v1::HealthConfig;
 
 use crate::output::human;
@@ -12,6 +13,12 @@ pub struct Health {
     /// Command to run to check health
     #[arg(long)]
     pub health_cmd: Option<String>,
+    /// Check health with an HTTP request from the node, which must return 2xx ("" removes the check)
+    #[arg(long, value_name = "PORT[/PATH]", conflicts_with_all = ["health_cmd", "health_tcp"])]
+    pub health_http: Option<String>,
+    /// Check health with a TCP connection from the node ("" removes the check)
+    #[arg(long, value_name = "PORT", conflicts_with = "health_cmd")]
+    pub health_tcp: Option<String>,
     /// Time between running the check (ms|s|m|h)
     #[arg(long, value_parser = human::parse_duration)]
     pub health_interval: Option<Duration>,
@@ -42,6 +49,8 @@ impl Health {
             self.health_start_interval,
         ];
         let given = self.health_cmd.is_some()
+            || self.health_http.is_some()
+            || self.health_tcp.is_some()
             || self.health_retries.is_some()
             || times.iter().any(Option::is_some);
         if self.no_healthcheck {
@@ -64,6 +73,14 @@ impl Health {
         if let Some(command) = &self.health_cmd {
             config.test = vec!["CMD-SHELL".to_owned(), command.clone()];
         }
+        let has = |kind: &str| config.test.first().is_some_and(|first| first == kind);
+        match (self.health_http.as_deref(), self.health_tcp.as_deref()) {
+            (Some(""), _) if has(HTTP) => config.test.clear(),
+            (_, Some("")) if has(TCP) => config.test.clear(),
+            (Some(""), _) | (_, Some("")) | (None, None) => {}
+            (Some(text), _) => config.test = PortCheck::http(text)?.to_test(),
+            (_, Some(text)) => config.test = PortCheck::tcp(text)?.to_test(),
+        }
         let [interval, timeout, start, start_interval] = times;
         for (given, field) in [
             (interval, &mut config.interval),
@@ -79,5 +96,29 @@ impl Health {
             config.retries = retries;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_check_replaces_the_check_and_an_empty_one_removes_only_its_kind() {
+        let mut check = None;
+        for (http, tcp, expected) in [
+            (None, Some("5432"), "TCP 5432"),
+            (Some("80/up"), None, "HTTP 80/up"),
+            (None, Some(""), "HTTP 80/up"),
+            (Some(""), None, ""),
+        ] {
+            let flags = Health {
+                health_http: http.map(str::to_owned),
+                health_tcp: tcp.map(str::to_owned),
+                ..Health::default()
+            };
+            flags.apply(&mut check).unwrap();
+            assert_eq!(check.as_ref().unwrap().test.join(" "), expected);
+        }
     }
 }

@@ -50,6 +50,10 @@ pub const WAITS_FOR_SERVICE: &str = "waits-for-service";
 pub const NO_SUITABLE_NODE: &str = "no-suitable-node";
 /// Time between the stop signal and SIGKILL.
 pub const STOP_GRACE: Duration = Duration::from_secs(10);
+
+/// Time that a routed task without a health check has to begin listening. A program that needs longer
+/// never runs; a higher value delays the rollback of one that never listens.
+pub const LISTEN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Number of earlier specs of a service that are retained for rollbacks.
 pub const REVISIONS: usize = 10;
 /// Maximum total encoded size of a service's retained specs; equal to the size limit of one spec.

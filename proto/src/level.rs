@@ -90,7 +90,7 @@ pub const RELAY: u32 = 3;
 /// Returns the feature level that a node must have to run this task.
 #[must_use]
 pub fn to_run(task: &Task) -> u32 {
-    if task.spec.as_deref().is_some_and(has_secret_env) {
+    if task.spec.as_deref().is_some_and(needs_deployments) {
         return DEPLOYMENTS;
     }
     // Routes need no level here: an older agent opens their ports like published ones.
@@ -370,11 +370,16 @@ fn uses_outages(object: &object::Object) -> bool {
     }
 }
 
+/// Whether an agent below [`DEPLOYMENTS`] would run the spec wrongly.
+fn needs_deployments(spec: &TaskSpec) -> bool {
+    has_secret_env(spec) || spec.has_port_check()
+}
+
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
     // An older leader would place the tasks on older agents.
-    let sets_variables = |spec: &ServiceSpec| spec.task.as_deref().is_some_and(has_secret_env);
-    if object.object.iter().any(|it| any_spec(it, sets_variables)) {
+    let needs_agent = |spec: &ServiceSpec| spec.task.as_deref().is_some_and(needs_deployments);
+    if object.object.iter().any(|it| any_spec(it, needs_agent)) {
         return DEPLOYMENTS;
     }
     if object.object.as_ref().is_some_and(uses_outages) {
@@ -611,6 +616,18 @@ mod tests {
             target: crate::secret_env::target("KEY"),
             ..Default::default()
         }];
+        assert_needs_deployments(spec);
+    }
+
+    #[test]
+    fn a_port_check_needs_new_managers_and_a_new_agent() {
+        let mut spec = TaskSpec::default();
+        let check = &mut spec.container.get_or_insert_default().healthcheck;
+        check.get_or_insert_default().test = vec!["TCP".to_owned(), "80".to_owned()];
+        assert_needs_deployments(spec);
+    }
+
+    fn assert_needs_deployments(spec: TaskSpec) {
         let task = Task {
             spec: Some(spec.into()),
             ..Task::default()

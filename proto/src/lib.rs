@@ -44,8 +44,8 @@ pub use id::{
 pub use kinds::KINDS;
 pub use spec::{
     capability, cron, difference, docker_paths, extra_host, host, keyword, log_driver, mount,
-    policy, ports, privileges, replace, routes, secret_env, settings, signal, task_restart,
-    template, validate,
+    policy, port_check, ports, privileges, replace, routes, secret_env, settings, signal,
+    task_restart, template, validate,
 };
 pub use storage::{image_volumes, volume_record, volume_state, volumes, writers};
 pub use wire::assignments::{ChangesError, pack};

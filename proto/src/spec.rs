@@ -10,6 +10,7 @@ pub mod keyword;
 pub mod log_driver;
 pub mod mount;
 pub mod policy;
+pub mod port_check;
 pub mod ports;
 pub mod privileges;
 pub mod replace;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use swarm_proto::ContainerId;
+use swarm_proto::port_check::NEEDS_OWN_NETWORK;
 use swarm_proto::v1::{
     Container, ContainerSpec, HealthConfig, Mount, MountType, Volume, VolumeRole,
 };
@@ -17,7 +18,7 @@ use crate::error::ContainerError;
 use crate::machine::Machine;
 use crate::registry::view;
 use crate::request::NewContainer;
-use crate::sandbox::{config_without_network, owner};
+use crate::sandbox::{Mode, config_without_network, mode, owner};
 use crate::shared::Shared;
 use crate::steps::runtime_error;
 use crate::view::ContainerView;
@@ -52,6 +53,12 @@ pub(crate) async fn create(
     }
     let networking = container.networking.take().unwrap_or_default();
     container.networking = Some(resolve_networking(shared, networking).await?);
+    if let Some(check) = spec_mut(&mut container).port_check() {
+        check.map_err(ContainerError::invalid)?;
+        if mode(container.networking.as_ref()) != Mode::Own {
+            return Err(ContainerError::invalid(NEEDS_OWN_NETWORK));
+        }
+    }
     if let Some(host) = &mut container.host {
         namespaces::resolve(&shared.registry, host)?;
     }

@@ -29,6 +29,7 @@ use crate::connect::missing_manager;
 use crate::error::ContainerError;
 use crate::machine::{Action, Event, LifecycleEvent, Machine, RequestId};
 use crate::pending_request::{PendingRequest, Response};
+use crate::probe::Prober;
 use crate::registry::{Entry, Snapshot};
 use crate::request::Change;
 use crate::sandbox::{clear_sandbox, owner};
@@ -287,7 +288,12 @@ impl Driver {
             Action::CheckHealth => {
                 let (snapshot, events) = (self.snapshot.subscribe(), self.probes.0.clone());
                 self.step(async move {
-                    let check = health::watch(&*shared.runtime, &owner, &container, snapshot, events);
+                    let prober = Prober {
+                        runtime: &*shared.runtime,
+                        dataplane: &*shared.dataplane,
+                        owner: &owner,
+                    };
+                    let check = health::watch(prober, &container, snapshot, events);
                     alive.run_until_cancelled(check).await;
                     Done::Nothing
                 });

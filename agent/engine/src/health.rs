@@ -1,20 +1,18 @@
 //! Runs a standalone container's health check. [`super::machine`] interprets the results.
 
 use swarm_proto::v1::{Container, ContainerPhase, ContainerProgress};
-use swarm_runtime::Runtime;
-use swarm_runtime::health::{health_check, probe};
-use swarm_sys::owner::Owner;
+use swarm_runtime::health::health_check;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::machine::Event;
+use crate::probe::Prober;
 use crate::registry::Snapshot;
 
 /// Runs the health check until cancelled and sends each result as an event. Returns immediately if
 /// the container has no health check.
 pub(crate) async fn watch(
-    runtime: &dyn Runtime,
-    owner: &Owner,
+    prober: Prober<'_>,
     container: &Container,
     mut snapshot: watch::Receiver<Snapshot>,
     events: mpsc::Sender<Event>,
@@ -43,7 +41,7 @@ pub(crate) async fn watch(
             return;
         }
         let counts = passed || begin.elapsed() >= check.start_period;
-        let result = probe(runtime, owner, &check).await;
+        let result = prober.probe(&check).await;
         passed |= result.exit_code == 0;
         let event = Event::Probed {
             result,

@@ -28,6 +28,7 @@ mod networks;
 mod ownership;
 mod pending_request;
 mod port_ranges;
+pub mod probe;
 mod reattach;
 mod registry;
 mod request;

@@ -3,6 +3,7 @@
 //! As in the real data plane, an agent restart keeps the sandboxes but loses the endpoint lists.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,7 +17,9 @@ use swarm_sys::owner::Owner;
 use tokio::sync::watch;
 
 use super::failover::EndpointStates;
-use super::{Dataplane, Endpoint, NetworkError, NetworkView, Sandbox, SandboxSpec};
+use super::{
+    Connection, Dataplane, Endpoint, Families, NetworkError, NetworkView, Sandbox, SandboxSpec,
+};
 
 /// The recorded state of the fake, and the faults it injects.
 #[derive(Clone, Debug, Default)]
@@ -41,6 +44,8 @@ pub struct FakeDataplaneState {
     pub broken_teardown: bool,
     /// Makes `ensure_sandbox` fail because this port is in use.
     pub port_taken: Option<u32>,
+    /// Ports on which `connect` is refused.
+    pub closed_ports: BTreeSet<u16>,
     /// Addresses that were assigned to two sandboxes at the same time.
     pub conflicts: Vec<String>,
     /// Connections that network policies have denied.
@@ -319,6 +324,13 @@ impl Dataplane for FakeDataplane {
             host_ports: spec.host_ports.clone(),
             resolver: Default::default(),
         })
+    }
+
+    async fn connect(&self, _: &Owner, port: u16, _: Families) -> io::Result<Box<dyn Connection>> {
+        if self.look(|state| state.closed_ports.contains(&port)) {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        Ok(Box::new(tokio::io::empty()))
     }
 
     async fn drain_sandbox(&self, owner: &Owner, _: Duration, _: &(dyn Fn(usize) + Sync)) {

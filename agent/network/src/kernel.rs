@@ -21,6 +21,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
@@ -52,12 +53,12 @@ use crate::host::watcher::HostWatcher;
 use crate::https::Https;
 use crate::ingress::Ingress;
 use crate::mesh::Meshes;
-use crate::model::{NetworkView, Sandbox, SandboxSpec};
+use crate::model::{Connection, Families, NetworkView, Sandbox, SandboxSpec};
 use crate::naming::{NetnsDir, is_standalone};
 use crate::overlay::Overlays;
 use crate::proxy::Proxy;
 use crate::reconcile::{Adopter, Repairer, Targets, Updater};
-use crate::sandbox::{Drains, SandboxBuilder, SandboxPlan, Sandboxes};
+use crate::sandbox::{Drains, SandboxBuilder, SandboxPlan, Sandboxes, connect};
 use crate::sync::blocking;
 use crate::tables::Tables;
 use crate::underlay::DataPath;
@@ -415,6 +416,17 @@ impl Dataplane for KernelDataplane {
             tracing::warn!(%owner, %error, "cannot update the networks after the WireGuard handshakes; will retry");
         }
         Ok(ensured.sandbox)
+    }
+
+    async fn connect(
+        &self,
+        owner: &Owner,
+        port: u16,
+        families: Families,
+    ) -> io::Result<Box<dyn Connection>> {
+        let netns = self.sandboxes.netns_path(owner);
+        let stream = connect(netns, port, families).await?;
+        Ok(Box::new(stream))
     }
 
     async fn drain_sandbox(

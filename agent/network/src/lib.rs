@@ -64,6 +64,7 @@ mod tunnel;
 mod underlay;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -78,7 +79,9 @@ use swarm_sys::owner::Owner;
 use tokio::sync::watch;
 
 pub use self::error::NetworkError;
-pub use self::model::{Endpoint, NetworkView, Sandbox, SandboxAttachment, SandboxSpec};
+pub use self::model::{
+    Connection, Endpoint, Families, NetworkView, Sandbox, SandboxAttachment, SandboxSpec,
+};
 pub use self::naming::mac_of;
 pub use self::sandbox::parse_mac;
 use failover::EndpointStates;
@@ -137,6 +140,15 @@ pub trait Dataplane: Send + Sync + 'static {
     /// Updates an existing sandbox by adding and removing attachments and ports; unchanged ones
     /// are not interrupted.
     async fn ensure_sandbox(&self, spec: &SandboxSpec) -> Result<Sandbox, NetworkError>;
+
+    /// Connects to a TCP port at one of the sandbox's own addresses. Tries loopback only if it has
+    /// no other. Fails if `owner` has no sandbox. The caller sets the time limit.
+    async fn connect(
+        &self,
+        owner: &Owner,
+        port: u16,
+        families: Families,
+    ) -> io::Result<Box<dyn Connection>>;
 
     /// Waits until no inbound connection of a sandbox is in use. If `limit` expires first, briefly
     /// delays the container's responses and returns; the caller must then stop the container at

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use swarm_proto::v1::{EndpointEntry, Network, NetworkSpec, PortConfig, ServiceEntry};
 use swarm_proto::{NetworkId, ServiceId, TaskId};
 use swarm_sys::owner::Owner;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::dns::resolvconf::ResolvConf;
 
@@ -130,6 +131,20 @@ pub struct Endpoint {
     /// The interface name inside the sandbox, such as "eth0".
     pub link: String,
 }
+
+/// The address families over which to connect to a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Families {
+    /// Only IPv4.
+    Ipv4,
+    /// IPv4 and IPv6.
+    Both,
+}
+
+/// A connection to a container's port.
+pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
 /// A fully configured network namespace, ready for its container to start in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

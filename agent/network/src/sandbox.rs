@@ -5,6 +5,7 @@
 //! inside the namespace, and [`live`] writes them.
 
 mod builder;
+mod connect;
 mod describe;
 mod drain;
 mod egress;
@@ -26,6 +27,7 @@ use swarm_proto::NetworkId;
 use swarm_sys::owner::Owner;
 
 pub use self::builder::SandboxBuilder;
+pub use self::connect::connect;
 pub use self::drain::Drains;
 pub use self::live::LiveSandbox;
 pub use self::plan::{SandboxPlan, parse_mac};

@@ -1,13 +1,14 @@
-//! Health checks: merges the settings of the spec and the image, and runs a check.
+//! Health checks: merges the settings of the spec and the image, and runs a check's command.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
+use swarm_proto::port_check::PortCheck;
 use swarm_proto::v1::{HealthConfig, HealthResult};
 use swarm_sys::owner::Owner;
 use tokio::sync::watch;
 
-use crate::timing::HEALTH_START_INTERVAL;
+use crate::timing::{HEALTH_START_INTERVAL, PORT_CHECK_START_INTERVAL};
 use crate::{ExecConfig, ExecOutput, Runtime};
 
 /// Pseudo exit code of a check that timed out or could not be started.
@@ -15,11 +16,35 @@ pub const NO_EXIT_CODE: i32 = -1;
 /// Maximum bytes of output retained per result, as in Docker.
 const OUTPUT_MAX: usize = 4096;
 
+/// What a health check does.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Test {
+    /// Runs a program with its arguments in the container.
+    Command(Vec<String>),
+    /// Connects to a port of the container.
+    Port(PortCheck),
+}
+
+impl Test {
+    /// Parses a `HealthConfig::test`. As in Docker, an unknown form means no check.
+    fn parse(test: &[String]) -> Option<Self> {
+        match test {
+            [kind, _, ..] if kind == "CMD" => Some(Self::Command(test[1..].to_vec())),
+            [kind, line, ..] if kind == "CMD-SHELL" => Some(Self::Command(vec![
+                "/bin/sh".to_owned(),
+                "-c".to_owned(),
+                line.clone(),
+            ])),
+            _ => PortCheck::from_test(test)?.ok().map(Self::Port),
+        }
+    }
+}
+
 /// A health check with all defaults applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthCheck {
-    /// Program and arguments.
-    pub command: Vec<String>,
+    /// What the check does.
+    pub test: Test,
     /// Time between checks.
     pub interval: Duration,
     /// Time after which a check counts as failed.
@@ -44,12 +69,10 @@ pub fn health_check(
         .flatten()
         .map(|config| &config.test)
         .find(|test| !test.is_empty())?;
-    let command = match test[0].as_str() {
-        "CMD" if test.len() > 1 => test[1..].to_vec(),
-        "CMD-SHELL" if test.len() > 1 => {
-            vec!["/bin/sh".to_owned(), "-c".to_owned(), test[1].clone()]
-        }
-        _ => return None,
+    let test = Test::parse(test)?;
+    let start_interval = match test {
+        Test::Command(_) => HEALTH_START_INTERVAL,
+        Test::Port(_) => PORT_CHECK_START_INTERVAL,
     };
     let period = |field: fn(&HealthConfig) -> Option<prost_types::Duration>| {
         [spec, image]
@@ -66,27 +89,38 @@ pub fn health_check(
         .find(|&retries| retries > 0);
     let interval = period(|c| c.interval).unwrap_or(Duration::from_secs(30));
     Some(HealthCheck {
-        command,
+        test,
         interval,
         timeout: period(|c| c.timeout).unwrap_or(Duration::from_secs(30)),
         retries: retries.unwrap_or(3),
         start_period: period(|c| c.start_period).unwrap_or_default(),
-        start_interval: period(|c| c.start_interval).unwrap_or(interval.min(HEALTH_START_INTERVAL)),
+        start_interval: period(|c| c.start_interval).unwrap_or(interval.min(start_interval)),
     })
 }
 
-/// Runs the check once. While a backup has paused the container, the check waits. If the pause
-/// interrupts it, it starts again afterwards.
-pub async fn probe(runtime: &dyn Runtime, owner: &Owner, check: &HealthCheck) -> HealthResult {
-    let run = || async {
-        match run_within(runtime, owner, &check.command, check.timeout).await {
-            Ok(result) => result,
-            Err(late) => HealthResult {
-                output: timeout_message(check.timeout, &late.output),
-                ..late
-            },
-        }
-    };
+/// Runs the command of a check once.
+pub async fn probe_command(
+    runtime: &dyn Runtime,
+    owner: &Owner,
+    command: &[String],
+    timeout: Duration,
+) -> HealthResult {
+    match run_within(runtime, owner, command, timeout).await {
+        Ok(result) => result,
+        Err(late) => HealthResult {
+            output: timeout_message(timeout, &late.output),
+            ..late
+        },
+    }
+}
+
+/// Runs a check. While a backup has paused the container, the check waits. If the pause interrupts
+/// it, it starts again afterwards.
+pub async fn outside_pauses<F: Future>(
+    runtime: &dyn Runtime,
+    owner: &Owner,
+    run: impl Fn() -> F,
+) -> F::Output {
     match runtime.paused_for_backup() {
         Some(paused) => between_pauses(paused, owner, run).await,
         None => run().await,
@@ -94,7 +128,8 @@ pub async fn probe(runtime: &dyn Runtime, owner: &Owner, check: &HealthCheck) ->
 }
 
 /// Returns Docker's output for a check that timed out after it had written `output`.
-fn timeout_message(timeout: Duration, output: &str) -> String {
+#[must_use]
+pub fn timeout_message(timeout: Duration, output: &str) -> String {
     let (hours, minutes) = (timeout.as_secs() / 3600, timeout.as_secs() / 60 % 60);
     let seconds = Duration::new(timeout.as_secs() % 60, timeout.subsec_nanos());
     // Go's format for durations, such as "500ms", "1.5s" and "1m0s".
@@ -224,7 +259,8 @@ mod tests {
             ..Default::default()
         };
         let check = health_check(Some(&spec), Some(&image)).unwrap();
-        assert_eq!(check.command, ["/bin/sh", "-c", "curl -f /"]);
+        let command = ["/bin/sh", "-c", "curl -f /"].map(str::to_owned);
+        assert_eq!(check.test, Test::Command(command.into()));
         assert_eq!((check.interval.as_secs(), check.retries), (2, 7));
         let none = HealthConfig {
             test: vec!["NONE".to_owned()],

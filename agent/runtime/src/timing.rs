@@ -17,6 +17,9 @@ pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// programs from starting.
 pub(crate) const HEALTH_START_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Like [`HEALTH_START_INTERVAL`], for HTTP and TCP checks, which start no process.
+pub(crate) const PORT_CHECK_START_INTERVAL: Duration = Duration::from_millis(250);
+
 // Containers.
 
 /// Timeout for a shim's response. A shim responds immediately unless it is stopped or hung.

@@ -17,6 +17,7 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use swarm_engine::probe::Prober;
 use swarm_engine::tasks::expanded::{Expanded, expand};
 use swarm_engine::tasks::view::TaskView;
 use swarm_engine::tasks::volumes::TaskVolumes;
@@ -395,8 +396,15 @@ impl Driver {
                 let notes = self.notes.0.clone();
                 // The receiver is gone when the agent stops.
                 let notify = move |event| drop(notes.send(event));
+                let wanted = self.wanted.clone();
+                let assigned = move || wanted.borrow().task.clone();
                 self.step("health", async move {
-                    let watch = health::watch(&*deps.runtime, &task, passed, notify);
+                    let prober = Prober {
+                        runtime: &*deps.runtime,
+                        dataplane: &*deps.dataplane,
+                        owner: &owner,
+                    };
+                    let watch = health::watch(prober, assigned, passed, notify);
                     tokio::select! {
                         () = running.cancelled() => Done::Nothing,
                         event = watch => Done::Event(event),

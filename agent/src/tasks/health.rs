@@ -1,30 +1,36 @@
-//! Runs a task's health check, as defined by its spec or its image.
+//! Runs a task's health check, as defined by its spec or its image. A task without one waits for the
+//! ports of its [`routes`].
 
-use swarm_engine::tasks::spec::container_spec;
+mod routes;
+
+use std::sync::Arc;
+
+use swarm_engine::probe::Prober;
 use swarm_proto::v1::{HealthResult, Task};
-use swarm_runtime::Runtime;
-use swarm_runtime::health::{HealthCheck, health_check, probe};
-use swarm_sys::owner::Owner;
+use swarm_runtime::health::{HealthCheck, health_check};
 use tokio::time::Instant;
 
 use super::machine::Event;
 
 /// Number of health check results retained, as in Docker.
 const RESULTS: usize = 5;
+/// Number of different failures reported during startup. The first is often only a closed port, and
+/// each report costs the managers a write.
+const REPORTS: usize = 3;
 
 /// Runs the health check until the task becomes healthy or has failed too often. If `passed` is
 /// set, the task is already healthy, and the check runs until it turns unhealthy. Calls `notify`
-/// once if a check fails before the first success.
+/// with what the task waits for. `assigned` returns the latest form of the task.
 pub(crate) async fn watch(
-    runtime: &dyn Runtime,
-    task: &Task,
+    prober: Prober<'_>,
+    assigned: impl Fn() -> Arc<Task> + Send,
     passed: bool,
-    notify: impl FnOnce(Event) + Send,
+    notify: impl Fn(Event) + Send,
 ) -> Event {
-    let owner = task.into();
-    let spec = container_spec(task).ok();
+    let task = assigned();
+    let spec = task.container();
     let image = match spec {
-        Some(spec) => runtime.image_health(&spec.image).await,
+        Some(spec) => prober.runtime.image_health(&spec.image).await,
         None => Ok(None),
     };
     let image = image.unwrap_or_else(|error| {
@@ -35,37 +41,34 @@ pub(crate) async fn watch(
         spec.and_then(|spec| spec.healthcheck.as_ref()),
         image.as_ref(),
     );
-    let Some(check) = check else {
-        if passed {
-            std::future::pending::<()>().await;
-        }
-        return Event::Healthy;
-    };
-    if passed {
-        stay_healthy(runtime, &owner, &check).await
-    } else {
-        become_healthy(runtime, &owner, &check, notify).await
+    match (check, passed) {
+        (Some(check), true) => stay_healthy(prober, &check).await,
+        (Some(check), false) => become_healthy(prober, &check, notify).await,
+        (None, true) => std::future::pending().await,
+        (None, false) => routes::wait_until_listening(prober.dataplane, assigned, notify).await,
     }
 }
 
 /// Probes at the shorter start interval, so that the container gets traffic soon. Counts at most
 /// one failure per regular interval, so that frequent probes do not use up the retries early.
 async fn become_healthy(
-    runtime: &dyn Runtime,
-    owner: &Owner,
+    prober: Prober<'_>,
     check: &HealthCheck,
-    notify: impl FnOnce(Event) + Send,
+    notify: impl Fn(Event) + Send,
 ) -> Event {
-    let mut notify = Some(notify);
+    let mut reported = Vec::new();
     let mut counts_from = Instant::now() + check.start_period + check.interval;
     let mut results = Results::default();
     let mut failures = 0;
     loop {
         tokio::time::sleep(check.start_interval).await;
-        if results.add(probe(runtime, owner, check).await) {
+        let result = prober.probe(check).await;
+        let output = result.output.clone();
+        if results.add(result) {
             return Event::Healthy;
         }
-        if let Some(notify) = notify.take() {
+        if reported.len() < REPORTS && !reported.contains(&output) {
+            reported.push(output);
             notify(Event::NotHealthyYet(results.0.clone()));
         }
         let now = Instant::now();
@@ -79,12 +82,12 @@ async fn become_healthy(
     }
 }
 
-async fn stay_healthy(runtime: &dyn Runtime, owner: &Owner, check: &HealthCheck) -> Event {
+async fn stay_healthy(prober: Prober<'_>, check: &HealthCheck) -> Event {
     let mut results = Results::default();
     let mut failures = 0;
     loop {
         tokio::time::sleep(check.interval).await;
-        if results.add(probe(runtime, owner, check).await) {
+        if results.add(prober.probe(check).await) {
             failures = 0;
             continue;
         }

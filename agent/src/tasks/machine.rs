@@ -357,14 +357,18 @@ impl Machine {
                 }
                 self.status.healthy = true;
             }
+            Event::NotHealthyYet(_) | Event::WaitingForPort(_)
+                if self.ending.is_some() || self.has_been_healthy() => {}
             Event::NotHealthyYet(results) => {
-                if self.ending.is_none() && !self.has_been_healthy() {
-                    let why = describe_last_check(&results).unwrap_or_default();
-                    let text = format!("the container is not healthy yet: {why}");
-                    self.status.reason = Some(reason("not-healthy-yet", &self.id, &text));
-                    self.status.err = text;
-                    return vec![Action::Report(self.status.clone())];
-                }
+                let why = describe_last_check(&results).unwrap_or_default();
+                return self.report_not_ready(format!("the container is not healthy yet: {why}"));
+            }
+            Event::WaitingForPort(port) => {
+                self.status.message = format!("waiting for port {port} to accept connections");
+                return self.report_not_ready(self.status.message.clone());
+            }
+            Event::NeverListened(text) => {
+                self.fail(TaskState::Failed, StepFailure::new("unhealthy", text));
             }
             Event::Unhealthy(results) => {
                 let was_fine = self.ending.is_none()
@@ -437,6 +441,12 @@ impl Machine {
             return Vec::new();
         }
         self.status.reason = waiting;
+        vec![Action::Report(self.status.clone())]
+    }
+
+    fn report_not_ready(&mut self, text: String) -> Vec<Action> {
+        self.status.reason = Some(reason("not-healthy-yet", &self.id, &text));
+        self.status.err = text;
         vec![Action::Report(self.status.clone())]
     }
 

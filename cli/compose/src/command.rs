@@ -1,6 +1,7 @@
 //! Converts a service's `entrypoint`, `command` and `healthcheck`.
 
 use swarm_flag_values as flag_values;
+use swarm_proto::port_check::PortCheck;
 use swarm_proto::v1::HealthConfig;
 use swarm_proto::validate::container as validate;
 
@@ -71,6 +72,8 @@ pub fn health(field: &Field<'_>) -> Option<HealthConfig> {
         "start_period",
         "test",
         "timeout",
+        "x-http",
+        "x-tcp",
     ]);
     if fields.boolean("disable") {
         return Some(HealthConfig {
@@ -78,7 +81,9 @@ pub fn health(field: &Field<'_>) -> Option<HealthConfig> {
             ..HealthConfig::default()
         });
     }
-    let test = fields.get("test").map(|test| health_test(&test));
+    // `test` may stay beside an extension key, for Docker.
+    let test = port_check(&fields).map(|check| check.to_test());
+    let test = test.or_else(|| fields.get("test").map(|test| health_test(&test)));
     let span = |key: &str| {
         let span = fields.get(key).and_then(|field| field.duration());
         span.filter(|span| span.seconds != 0 || span.nanos != 0)
@@ -92,6 +97,20 @@ pub fn health(field: &Field<'_>) -> Option<HealthConfig> {
         start_period: span("start_period"),
         start_interval: span("start_interval"),
     })
+}
+
+/// Reads `healthcheck.x-http` or `healthcheck.x-tcp`.
+fn port_check(fields: &Fields<'_>) -> Option<PortCheck> {
+    let (check, field) = match (fields.get("x-http"), fields.get("x-tcp")) {
+        (None, None) => return None,
+        (Some(http), None) => (PortCheck::http(http.text()?), http),
+        (None, Some(tcp)) => (PortCheck::tcp(tcp.text()?), tcp),
+        (Some(_), Some(tcp)) => {
+            tcp.problem("a service has one health check: remove `x-http` or `x-tcp`");
+            return None;
+        }
+    };
+    check.inspect_err(|rule| field.invalid(rule)).ok()
 }
 
 /// Reads `healthcheck.test`. Converts the irregular lists that Docker runs into regular ones that

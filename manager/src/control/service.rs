@@ -9,6 +9,7 @@ use swarm_proto::difference::respell;
 use swarm_proto::id::random_id;
 use swarm_proto::image::ImageRef;
 use swarm_proto::metadata::{with_field, with_warnings};
+use swarm_proto::port_check::NEEDS_OWN_NETWORK;
 use swarm_proto::settings::NetworkNames;
 use swarm_proto::v1::{
     CreateServiceRequest, CreateServiceResponse, GetServiceRequest, ListServicesRequest,
@@ -438,6 +439,9 @@ fn resolve_networks(state: &State, spec: &mut ServiceSpec) -> Result<(), Status>
             "host networking cannot be combined with other networks: remove network {}",
             other.target
         )));
+    }
+    if uses_host && task.has_port_check() {
+        return Err(Status::invalid_argument(NEEDS_OWN_NETWORK));
     }
     // Drop "bridge" from the list: every task is implicitly attached to its node's bridge.
     task.networks.retain(|network| network.target != "bridge");

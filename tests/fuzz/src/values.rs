@@ -5,6 +5,7 @@ use std::time::Duration;
 use swarm_flag_values as flags;
 use swarm_proto::cron::CronSchedule;
 use swarm_proto::policy::Rule;
+use swarm_proto::port_check::PortCheck;
 use swarm_proto::v1::{JobSchedule, Route};
 use swarm_proto::{capability, extra_host, signal, template};
 
@@ -18,6 +19,9 @@ pub fn spec_value(data: &[u8]) {
         && route.validate().is_ok()
     {
         assert!(Route::at(&route.address()).has_address_of(&route));
+    }
+    if let Ok(check) = PortCheck::http(text) {
+        assert_eq!(PortCheck::from_test(&check.to_test()), Some(Ok(check)));
     }
     let schedule = JobSchedule {
         cron: text.to_owned(),
@@ -51,6 +55,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         "source=a,target=/b,uid=1,mode=0400",
         "replace:5m",
         "gpu=2",
+        "8000/healthz?a=%20",
         r#"{{.Task.Slot}} {{index .Service.Labels "a"}} {{env "B"}}"#,
     ]
     .map(Vec::from)

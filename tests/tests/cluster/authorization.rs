@@ -276,7 +276,7 @@ fn a_team_gets_neither_the_image_nor_the_host_name_of_another() -> Result<()> {
     let image = shop.run(&format!("swarm image push -q {archive}"))?;
     let create = |name: &str, rest: &str| {
         format!(
-            "swarm service create -d --name {name} --label team={name} --init {rest} sh -c 'cat /version; sleep 600'"
+            "swarm service create -d --name {name} --label team={name} --init {rest} sh -c 'cat /version; exec httpd -f'"
         )
     };
     shop.run(&create(

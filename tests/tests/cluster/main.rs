@@ -47,6 +47,7 @@ mod ports;
 mod production;
 mod pull_policy;
 mod pushed_images;
+mod readiness;
 mod registries;
 mod release;
 mod remote_tasks;

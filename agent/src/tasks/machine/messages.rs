@@ -113,9 +113,13 @@ pub enum Event {
     Started(i32),
     /// The container failed to start.
     StartFailed(StepFailure),
-    /// The health check passed, or there is none.
+    /// The health check passed, or there is none and all routed ports accept connections.
     Healthy,
-    /// The first health check during startup has failed, which is not fatal.
+    /// The task has no health check, and this routed port accepts no connection yet.
+    WaitingForPort(u16),
+    /// A routed port has accepted no connection in time. Carries the message for the user.
+    NeverListened(String),
+    /// A health check during startup has failed, which is not fatal.
     NotHealthyYet(Vec<HealthResult>),
     /// The health check has failed too often. Carries the latest results.
     Unhealthy(Vec<HealthResult>),
@@ -178,7 +182,8 @@ pub enum Action {
     Start,
     /// Wait for the container to exit.
     Watch,
-    /// Run the health check until it yields [`Event::Healthy`] or [`Event::Unhealthy`].
+    /// Run the health check until it yields [`Event::Healthy`], [`Event::Unhealthy`] or
+    /// [`Event::NeverListened`].
     CheckHealth {
         /// Whether the check has passed before, in which case only `Unhealthy` is reported.
         passed: bool,

@@ -274,6 +274,24 @@ fn mounts_keep_their_paths_and_skip_unknown_options() {
 }
 
 #[test]
+fn extension_keys_select_an_http_or_tcp_check() {
+    for (keys, expected) in [
+        ("x-http: 8000/up, test: curl", ["HTTP", "8000/up"]),
+        ("x-tcp: 5432", ["TCP", "5432"]),
+    ] {
+        let stack = stack(&format!("healthcheck: {{{keys}}}"), "");
+        assert_eq!(
+            container(&stack).healthcheck.as_ref().unwrap().test,
+            expected
+        );
+    }
+    for keys in ["x-http: /up", "x-tcp: [80]", "x-http: 80, x-tcp: 80"] {
+        let text = format!("services: {{web: {{image: nginx, healthcheck: {{{keys}}}}}}}");
+        assert!(loaded(&text, &[], &[]).is_err(), "{keys}");
+    }
+}
+
+#[test]
 fn irregular_health_checks_behave_as_in_docker() {
     for (test, expected, warnings) in [
         (

@@ -9,6 +9,7 @@ use super::{InField as _, Invalid, PARTS_MAX, VALUES_MAX, duration, secret_env, 
 use crate::image::ImageRef;
 use crate::mount::{PROPAGATIONS, RECURSIVE_MODES, absolute};
 use crate::names::{file_path, is_container_name};
+use crate::port_check::PortCheck;
 use crate::v1::{ContainerSpec, FileReference, HealthConfig, Mount, MountType, ObjectKind};
 use crate::volume_record::{check_scope_label, is_built_in, is_plugin_name};
 
@@ -333,10 +334,13 @@ pub fn health_test(test: &[String]) -> Result<(), Invalid> {
     for part in test {
         text::short("health check", part)?;
     }
+    if let Some(check) = PortCheck::from_test(test) {
+        return check.map(drop).map_err(Invalid::argument);
+    }
     match (test.first().map(String::as_str), test.len()) {
         (None, _) | (Some("NONE"), 1) | (Some("CMD"), 2..) | (Some("CMD-SHELL"), 2) => Ok(()),
         _ => Err(Invalid::argument(
-            "health check must be NONE, or CMD with a command, or CMD-SHELL with one line",
+            "health check must be NONE, or CMD with a command, or CMD-SHELL with one line, or HTTP or TCP with a port",
         )),
     }
 }

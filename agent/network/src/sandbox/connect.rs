@@ -1,0 +1,87 @@
+//! Connects to a container's port from inside its sandbox, for health checks.
+//!
+//! The sockets belong to the sandbox and go to its own addresses, so they reach no other program and
+//! depend on no endpoint table. Like the rules in [`super::listeners`], which deliver the requests
+//! of routes, this tries each address except loopback.
+
+use std::fs::File;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::AsFd as _;
+use std::path::PathBuf;
+
+use nix::ifaddrs::getifaddrs;
+use tokio::net::{TcpSocket, TcpStream};
+
+use crate::host::netns::run_in;
+use crate::model::Families;
+
+/// Maximum number of addresses tried. A privileged container can add any number.
+const ADDRS_MAX: usize = 32;
+
+/// Connects to `port` at the first address of the namespace `netns` that accepts the connection.
+pub async fn connect(netns: PathBuf, port: u16, families: Families) -> io::Result<TcpStream> {
+    let open = move || {
+        let netns = File::open(netns)?;
+        run_in(Some(netns.as_fd()), || open_sockets(families))
+    };
+    let mut first_error = None;
+    for (socket, addr) in tokio::task::spawn_blocking(open).await?? {
+        let target = SocketAddr::new(addr, port);
+        match socket.connect(target).await {
+            // A socket that gets `port` as its source port connects to itself.
+            Ok(stream) if stream.local_addr()? == target => {}
+            Ok(stream) => return Ok(stream),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    Err(first_error.unwrap_or_else(|| io::ErrorKind::ConnectionRefused.into()))
+}
+
+/// Opens a socket for each address to try in the calling thread's namespace.
+fn open_sockets(families: Families) -> io::Result<Vec<(TcpSocket, IpAddr)>> {
+    let addrs = getifaddrs()?.filter_map(|interface| {
+        let addr = interface.address?;
+        let ipv4 = addr.as_sockaddr_in().map(|addr| IpAddr::V4(addr.ip()));
+        ipv4.or_else(|| addr.as_sockaddr_in6().map(|addr| IpAddr::V6(addr.ip())))
+    });
+    let open = |addr: IpAddr| {
+        let socket = match addr {
+            IpAddr::V4(_) => TcpSocket::new_v4(),
+            IpAddr::V6(_) => TcpSocket::new_v6(),
+        };
+        socket.map(|socket| (socket, addr))
+    };
+    candidates(addrs, families).into_iter().map(open).collect()
+}
+
+/// Selects the addresses that clients can reach, or loopback in a sandbox without any network.
+fn candidates(addrs: impl Iterator<Item = IpAddr>, families: Families) -> Vec<IpAddr> {
+    let reachable = addrs.filter(|addr| match addr {
+        _ if addr.is_loopback() => false,
+        IpAddr::V4(_) => true,
+        IpAddr::V6(addr) => families == Families::Both && !addr.is_unicast_link_local(),
+    });
+    let mut addrs: Vec<IpAddr> = reachable.take(ADDRS_MAX).collect();
+    if addrs.is_empty() {
+        addrs.push(Ipv4Addr::LOCALHOST.into());
+    }
+    addrs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loopback_is_tried_only_without_any_network() {
+        let all: [IpAddr; 5] = ["127.0.0.1", "::1", "fe80::1", "10.0.0.2", "fd00::2"]
+            .map(|addr| addr.parse().unwrap());
+        assert_eq!(candidates(all.into_iter(), Families::Both), all[3..]);
+        assert_eq!(candidates(all.into_iter(), Families::Ipv4), [all[3]]);
+        assert_eq!(
+            candidates(all.into_iter().take(2), Families::Both),
+            [all[0]]
+        );
+    }
+}
