@@ -167,22 +167,28 @@ impl Copies<'_> {
     /// Describes the empty copies that were created for the service's current tasks.
     fn created(&self, name: &str) -> Option<String> {
         let created_at = |meta: Option<Meta>| meta?.created_at.as_ref().map(since_epoch);
-        let is_for_task = |volume: &ClusterVolume| {
-            let mut tasks = self.tasks.iter();
-            tasks.any(|task| {
+        let first_user = |volume: &ClusterVolume| {
+            self.tasks.iter().copied().find(|task| {
                 task.node_id == volume.node_id && created_at(task.meta) <= created_at(volume.meta)
             })
         };
         let (empty, older): (Vec<_>, Vec<_>) = (self.known(name).into_iter())
-            .partition(|volume| !volume.created_beside.is_empty() && is_for_task(volume));
-        (!empty.is_empty() && !older.is_empty()).then(|| {
-            format!(
-                "a new, empty volume {name} was created on {}; it does not share the data of the \
-                 volume of that name on {}",
-                self.hosts(&empty),
-                self.hosts(&older)
-            )
-        })
+            .partition(|volume| !volume.created_beside.is_empty() && first_user(volume).is_some());
+        if empty.is_empty() || older.is_empty() {
+            return None;
+        }
+        // A copy whose task has started may stem from any earlier command, and may hold data.
+        let is_new = (empty.iter().filter_map(|volume| first_user(volume)))
+            .all(|task| task.state() < TaskState::Running);
+        let hosts = self.hosts(&empty);
+        let copy = match is_new {
+            true => format!("a new, empty volume {name} was created on {hosts}"),
+            false => format!("volume {name} on {hosts} is a separate copy that started empty"),
+        };
+        Some(format!(
+            "{copy}; it does not share the data of the volume of that name on {}",
+            self.hosts(&older)
+        ))
     }
 
     /// Describes the empty copies that the service's tasks will or may get.

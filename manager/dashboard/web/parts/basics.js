@@ -61,7 +61,10 @@ export const tags = (labels) => labels.map((label) => html`<span class="tag">${l
  */
 export function link(section, reference, fallback = "–") {
   const object = section && reference && find(section, reference);
-  return object ? html`<a href=${href(section, object)}>${object.name}</a>` : fallback;
+  if (!object) return fallback;
+  // Volumes on different nodes may have the same name.
+  const host = section === "volumes" && !find(section, object.name) && find("volumes", object.id)?.hostname;
+  return html`<a href=${href(section, object)}>${object.name}${host && ` on ${host}`}</a>`;
 }
 
 /**

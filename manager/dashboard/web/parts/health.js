@@ -43,6 +43,13 @@ export function marked(section, object, shown = tone(object.id)) {
 /** Shows the lines of a finding or explanation. Those that quote a log start with "|", and stay as they are. @param {string[]} lines */
 const detailLines = (lines) => lines.length > 0 && html`<pre>${lines.map((line) => [/^\s*\|/.test(line) ? line : prose(line), "\n"])}</pre>`;
 
+/** Shows advice, with its steps "(1) …; (2) …" as a list. @param {string} advice @param {import("/core/preact.js").Content} [extra] */
+function nextStep(advice, extra) {
+  const [lead = "", ...steps] = advice.split(/;? \(\d\) /);
+  return html`<p class="soft"><b>Next step:</b> ${prose(lead)}${extra}</p>
+    ${steps.length > 0 && html`<ol class="soft advice">${steps.map((step) => html`<li>${prose(capitalized(step))}</li>`)}</ol>`}`;
+}
+
 /** The codes of the findings whose next step is to read the service's log. */
 const EXPLAINED_BY_LOG = ["non-zero-exit", "unhealthy", "job-failed", "job-overdue"];
 
@@ -55,8 +62,7 @@ function findingItem({ id, code, severity, subject, text, advice, details, affec
     <div class="row"><span class="badge ${severity}">${capitalized(severity)}</span><h3>${subject}</h3><code class="code">${code}</code></div>
     <p>${prose(text)}</p>
     ${detailLines(details)}
-    ${advice && html`<p class="soft"><b>Next step:</b> ${prose(advice)}
-      ${logged && html` · <a class="links" href="${href("services", logged)}/logs">Open the log</a>`}</p>`}
+    ${advice && nextStep(advice, logged && html` · <a class="links" href="${href("services", logged)}/logs">Open the log</a>`)}
     ${links.length > 0 && html`<p class="soft"><b>Affects:</b> ${joined(links)}${more > 0 && ` and ${more} more`}</p>`}
   </li>`;
 }
@@ -76,7 +82,7 @@ export function Diagnosis({ section, id }) {
   const advice = why?.advice.filter((step) => !findingsOf(id).some((finding) => finding.advice === step)) ?? [];
   return html`<${Card} title="Diagnosis">${!why ? pending(polled) : html`<div class="body diagnosis">
     <p class="summary">${prose(why.summary)}</p>
-    ${advice.map((step) => html`<p class="soft"><b>Next step:</b> ${prose(step)}</p>`)}
+    ${advice.map((step) => nextStep(step))}
     <dl class="pairs">${why.parts.map((part) => html`
       <dt class=${part.well ? undefined : "flagged"}>${part.subject}</dt>
       <dd>${prose(part.text)}${detailLines(part.lines)}</dd>`)}</dl>

@@ -165,7 +165,8 @@ fn has_joined_since(new: &Node, old: &Node) -> bool {
     joined.as_ref().map(since_epoch) > changed.as_ref().map(since_epoch)
 }
 
-/// Says how to remove a node that is down, after replacing the volumes that its slots need.
+/// Says how to remove a node that is down, after replacing the volumes that its slots need. The
+/// dashboard shows steps that are numbered "(1)", "(2)" as a list.
 fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
     let is_manager = node.manager_status.is_some()
         || (node.spec.iter()).any(|spec| spec.desired_role() == NodeRole::Manager);
@@ -181,7 +182,7 @@ fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
     };
     let names: Vec<String> = needed.iter().map(|one| one.name().to_owned()).collect();
     format!(
-        "first replace its volumes ({}): {}. Then {remove}; adding `--force` gives up the data of the volumes not replaced, and their tasks start empty",
+        "take these steps: (1) replace its volumes ({}): {}; (2) {remove}; adding `--force` gives up the data of the volumes not replaced, and their tasks start empty",
         display::short_list(&names, NAMES_SHOWN),
         volumes::replace_advice(state, example)
     )
@@ -263,8 +264,13 @@ fn drained(state: &State, node: &Node, found: &mut Findings) {
 
 /// Returns the advice for a drained node whose volumes hold tasks back.
 pub(super) fn move_advice(state: &State, node: &Node) -> String {
-    let mut moves = state.volume_moves();
-    if moves.any(|moving| moving.is_active() && moving.source == node.id) {
+    let moves: Vec<_> = (state.volume_moves())
+        .filter(|moving| moving.is_active() && moving.source == node.id)
+        .collect();
+    if let Some(held) = moves.iter().find(|moving| !moving.message.is_empty()) {
+        return format!("wait for the move of {} ({})", held.names(), held.message);
+    }
+    if !moves.is_empty() {
         return "wait: volumes are moving off the node; `swarm volume ls --all-nodes` shows which"
             .to_owned();
     }

@@ -1,6 +1,6 @@
 //! Tests of `warnings.rs`.
 
-use swarm_store::testing::create;
+use swarm_store::testing::{create, report};
 
 use super::*;
 use crate::volumes::testing::{World, constrained, copy, mounts, pairs, service, task, with};
@@ -25,6 +25,8 @@ fn an_empty_copy_is_predicted_and_then_stated() {
     world.write([create(job.clone()), create(task("t2", &job, 1, "n2"))]);
     world.bind("t2", Some(copy("b", "data")), true).unwrap();
     assert!(warnings(&world, &job).contains("a new, empty volume data was created on n2"));
+    world.write([report("t2", TaskState::Running, 1)]);
+    assert!(warnings(&world, &job).contains("volume data on n2 is a separate copy"));
 }
 
 #[test]
