@@ -105,7 +105,8 @@ impl DryRun {
     pub fn run_managers(&mut self) -> Result<(), String> {
         for _ in 0..ROUNDS_MAX {
             let mut quiet = true;
-            for group in moves::run::decide(&self.state, |_| false) {
+            let moves = moves::run::decide(&self.state, self.now, |_| false);
+            for group in moves.groups {
                 self.write(group)?;
                 quiet = false;
             }
@@ -113,6 +114,7 @@ impl DryRun {
                 self.write(group)?;
                 quiet = false;
             }
+            self.wake_at = self.wake_at.into_iter().chain(moves.wake_at).min();
             let groups = self.scheduler.decide(&self.state, self.now);
             quiet &= groups.is_empty() && !self.scheduler.was_cut();
             for group in groups {

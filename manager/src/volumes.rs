@@ -16,6 +16,8 @@ pub(crate) mod options;
 pub mod overlap;
 pub(crate) mod record;
 pub(crate) mod report;
+pub(crate) mod restore;
+pub mod spread;
 #[cfg(test)]
 pub(crate) mod testing;
 mod uses;

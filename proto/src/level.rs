@@ -385,6 +385,9 @@ fn of_object(object: &Object) -> u32 {
     if object.object.as_ref().is_some_and(uses_outages) {
         return OUTAGES;
     }
+    if matches!(&object.object, Some(object::Object::VolumeMove(moving)) if moving.caught_up) {
+        return DEPLOYMENTS;
+    }
     if object.object.as_ref().is_some_and(uses_level_12) {
         return ROUTES;
     }

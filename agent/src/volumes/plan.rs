@@ -131,15 +131,21 @@ pub(super) fn fate(
 }
 
 /// Returns the moves that this node may start. All nodes prefer the oldest moves, so the oldest of
-/// all runs on both its nodes. A move whose tasks are stopped never waits.
+/// all runs on both its nodes. A move whose tasks are stopped never waits. Nor does one that awaits
+/// its turn, which sorts last so that it holds up no other service.
 pub(super) fn startable(moves: &[VolumeMove]) -> Vec<&VolumeMove> {
     let mut moves: Vec<&VolumeMove> = moves.iter().collect();
     moves.sort_by_key(|moving| {
         let created = moving.meta.as_ref().and_then(|meta| meta.created_at);
-        (created.map(|at| (at.seconds, at.nanos)), &moving.id)
+        (
+            moving.awaits_turn(),
+            created.map(|at| (at.seconds, at.nanos)),
+            &moving.id,
+        )
     });
     let moves = moves.into_iter().enumerate();
-    let startable = moves.filter(|(rank, moving)| *rank < MOVES_MAX || moving.stops_tasks());
+    let startable = moves
+        .filter(|(rank, moving)| *rank < MOVES_MAX || moving.stops_tasks() || moving.awaits_turn());
     startable.map(|(_, moving)| moving).collect()
 }
 
@@ -379,5 +385,16 @@ mod tests {
         assert!(!caught_up(&[1000, 300, 100]));
         assert!(caught_up(&[1000, 300, 290]));
         assert!(caught_up(&[12800, 6400, 3200, 1600, 800, 400, 200, 100]));
+    }
+
+    #[test]
+    fn moves_that_await_their_turn_hold_up_no_others() {
+        let numbered = |number: usize| VolumeMove {
+            id: number.to_string(),
+            caught_up: number < MOVES_MAX,
+            ..VolumeMove::default()
+        };
+        let moves: Vec<_> = (0..=2 * MOVES_MAX).map(numbered).collect();
+        assert_eq!(startable(&moves).len(), 2 * MOVES_MAX);
     }
 }

@@ -2,6 +2,7 @@
 //! requests passes over them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use swarm_engine::copies::Staged;
 use swarm_identity::net::BoxStream;
@@ -9,12 +10,16 @@ use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::move_update::Update;
 use swarm_proto::v1::{MoveProgress, TransferOffer, TransferRequest, Volume};
 use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::attempt::Attempt;
 use super::plan::{has_caught_up, staged_record};
 use super::transfer::{Mode, Pass, Retries, TransferError};
 use super::wire;
+
+/// Pause between two rounds while a move awaits its turn.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The state of one attempt's reception, which outlasts connections.
 pub(super) struct Receiver<'a> {
@@ -75,6 +80,7 @@ impl<'a> Receiver<'a> {
         if !attempt.stops_tasks() {
             self.check_space().await?;
         }
+        let stopping = || attempt.wait_for(|state| state.moving.stops_tasks().then_some(()));
         while !attempt.stops_tasks() {
             let round;
             (round, peer) = self.round(peer, Mode::Live).await?;
@@ -83,9 +89,13 @@ impl<'a> Receiver<'a> {
             if has_caught_up(&self.rounds) {
                 tokio::select! {
                     _ = attempt.update(Update::CaughtUp(true)) => break,
-                    () = attempt.wait_for(|state| state.moving.stops_tasks().then_some(())) => {}
+                    () = stopping() => {}
                 }
             }
+        }
+        // Changes that pile up during a long wait would add to the downtime.
+        while timeout(REFRESH_INTERVAL, stopping()).await.is_err() {
+            (_, peer) = self.round(peer, Mode::Live).await?;
         }
         if Bug::FinalPassSkipped.enabled() {
             return Ok(());

@@ -133,6 +133,7 @@ impl Directory {
             own: daemon.info().await?,
             volumes: inventory::volumes(daemon, ListVolumesRequest::default()).await?,
             nodes: inventory::nodes(daemon).await?,
+            ..Locations::default()
         };
         warn_of_unreported(known.nodes.values());
         let services = daemon.services(ListServicesRequest::default()).await?;

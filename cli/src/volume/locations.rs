@@ -1,9 +1,11 @@
 //! The nodes and volumes among which a backup or restore chooses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_backup::selection::unavailable;
-use swarm_proto::v1::{ClusterVolume, GetNodeRequest, InfoResponse, Node, ObjectKind};
+use swarm_proto::v1::{
+    ClusterVolume, GetNodeRequest, InfoResponse, Node, ObjectKind, VolumeBinding,
+};
 use tonic::Code;
 
 use super::inventory;
@@ -17,6 +19,8 @@ pub struct Locations {
     pub volumes: Vec<ClusterVolume>,
     /// By ID.
     pub nodes: BTreeMap<String, Node>,
+    /// The names in the volumes' bindings that no service has; see [`Self::find_removed_services`].
+    pub removed_services: BTreeSet<String>,
 }
 
 impl Locations {
@@ -37,6 +41,25 @@ impl Locations {
             true => Ok(known),
             false => Self::fetch(daemon, name).await,
         }
+    }
+
+    /// Fills in `removed_services`.
+    pub async fn find_removed_services(&mut self, daemon: &Daemon) -> Result {
+        let bindings = self.volumes.iter().flat_map(|volume| &volume.bindings);
+        self.removed_services = bindings.map(|one| one.service_name.clone()).collect();
+        if !self.removed_services.is_empty() {
+            for service in daemon.services(Default::default()).await? {
+                self.removed_services.remove(service.name());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the volume's slots whose services exist.
+    pub fn users(&self, volume: &ClusterVolume) -> Vec<VolumeBinding> {
+        let mut slots = volume.bindings.clone();
+        slots.retain(|slot| !self.removed_services.contains(&slot.service_name));
+        slots
     }
 
     async fn local(daemon: &Daemon) -> Result<Self> {

@@ -3,6 +3,7 @@
 //! The managers and nodes carry out a move. The CLI only starts it and shows its progress, so it
 //! may exit and attach again at any time.
 
+mod failures;
 mod progress;
 mod restart;
 
@@ -86,7 +87,7 @@ pub async fn run(flags: Move, daemon: &Daemon) -> Result {
 }
 
 /// Moves all volumes that tie tasks to the node, and waits until those tasks run again. Returns the
-/// reasons why the remaining volumes cannot move.
+/// reasons why the remaining ones cannot move.
 pub async fn evacuate(daemon: &Daemon, node_id: &str) -> Result<Vec<String>> {
     let mut display = Display::new(inventory::nodes(daemon).await?, false);
     let mut moved = Vec::new();
@@ -100,6 +101,7 @@ pub async fn evacuate(daemon: &Daemon, node_id: &str) -> Result<Vec<String>> {
         })
         .await?;
         if batch.moves.is_empty() {
+            batch.unused.iter().for_each(|text| output::warn(text));
             restart::wait(daemon, &moved, false).await?;
             return Ok(batch.skipped);
         }

@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use swarm_backup::directory;
 use swarm_proto::v1::{
-    AdoptVolumeRequest, ClusterVolume, RestoreVolumeRequest, RestoredVolume, VolumeRef,
+    AdoptVolumeRequest, ClusterVolume, PlaceVolumeRequest, RestoreVolumeRequest, RestoredVolume,
+    VolumeRef,
 };
+use tonic::Code;
 
 use self::plan::{Choice, Target};
-use super::inventory::slot_names;
+use super::inventory::{hostname, slot_names};
 use super::locations::{Locations, wait_for_record};
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -29,7 +31,8 @@ pub struct Restore {
     /// has written
     #[arg(long, value_name = "DIR", conflicts_with_all = ["volume", "file", "from"])]
     all: Option<PathBuf>,
-    /// The node that gets the volume (default: the node that had it if that is Ready, or this node)
+    /// The node that gets the volume (default: the node that had it if that is Ready, or one that
+    /// keeps its services spread)
     #[arg(long)]
     node: Option<String>,
     /// The node whose volume the restored one stands in for; required if several are lost
@@ -50,7 +53,8 @@ pub struct Restore {
 
 pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     let name = flags.volume.unwrap_or_default();
-    let known = Locations::fetch(daemon, &name).await?;
+    let mut known = Locations::fetch(daemon, &name).await?;
+    known.find_removed_services(daemon).await?;
     let node = match &flags.node {
         Some(node) => Some(known.resolve(daemon, node).await?),
         None => None,
@@ -62,11 +66,12 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     let job = Job {
         daemon,
         known: &known,
+        node: node.as_deref(),
         replace: flags.replace,
         passphrase: flags.passphrase.get(false)?,
     };
     if let Some(dir) = flags.all {
-        return job.restore_all(&dir, node.as_deref()).await;
+        return job.restore_all(&dir).await;
     }
     let target = plan::one(&known, &name, node.as_deref(), flags.from.as_deref())?;
     job.restore(&name, &file, target).await
@@ -75,20 +80,22 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
 struct Job<'a> {
     daemon: &'a Daemon,
     known: &'a Locations,
+    /// The ID of the node that the user has chosen.
+    node: Option<&'a str>,
     replace: bool,
     passphrase: String,
 }
 
 impl Job<'_> {
     /// Continues after a failure, and reports all at the end.
-    async fn restore_all(&self, dir: &Path, node: Option<&str>) -> Result {
+    async fn restore_all(&self, dir: &Path) -> Result {
         let shown = dir.display();
         let files = directory::newest(dir)
             .map_err(|error| format!("cannot read the backups of volumes in {shown}: {error}"))?;
         if files.is_empty() {
             return Err(format!("{shown} has no backups of volumes").into());
         }
-        let choices = plan::all(self.known, &files, node, self.replace);
+        let choices = plan::all(self.known, &files, self.node, self.replace);
         for lost in plan::without_backup(self.known, &choices) {
             let (name, host) = (lost.name(), &lost.hostname);
             output::warn(&format!(
@@ -112,10 +119,41 @@ impl Job<'_> {
         output::list::finish(&errors)
     }
 
+    /// Returns the ID of the node that gets the volume. The managers may overrule a planned node that
+    /// is only a default: they know where the slots fit, and where the other replicas are.
+    async fn place(&self, target: &Target<'_>) -> Result<String> {
+        let planned = target.node_id.clone();
+        let is_default = |lost: &&ClusterVolume| {
+            let mut copies = self.known.named(lost.name());
+            let replaces = self.replace && copies.any(|one| one.node_id == planned);
+            self.node.is_none()
+                && !replaces
+                && lost.hostname != hostname(&self.known.nodes, &planned)
+        };
+        let Some(lost) = target.stands_in_for.filter(is_default) else {
+            return Ok(planned);
+        };
+        let request = PlaceVolumeRequest {
+            id: lost.id.clone(),
+            preferred_node_id: planned.clone(),
+        };
+        let placed = self.daemon.volume_control().place_volume(request).await;
+        match placed.map(|response| response.into_inner().node_id) {
+            Ok(chosen) if chosen.is_empty() => Ok(planned),
+            // An older manager does not know the method.
+            Err(status)
+                if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
+            {
+                Ok(planned)
+            }
+            chosen => Ok(chosen?),
+        }
+    }
+
     async fn restore(&self, name: &str, file: &Path, target: Target<'_>) -> Result {
         let first = RestoreVolumeRequest {
             name: name.to_owned(),
-            node_id: self.known.address(&target.node_id),
+            node_id: self.known.address(&self.place(&target).await?),
             replace: self.replace,
             ..RestoreVolumeRequest::default()
         };
@@ -139,10 +177,10 @@ impl Job<'_> {
             )
             .into());
         }
-        output::line(&format!(
-            "It is now used by {}.",
-            slot_names(&lost.bindings)
-        ))
+        match &self.known.users(lost)[..] {
+            [] => output::line("Its services were removed; they use it if they are created again."),
+            users => output::line(&format!("It is now used by {}.", slot_names(users))),
+        }
     }
 
     /// Waits for the record of the restored volume, and gives it the slots of `lost`.

@@ -286,6 +286,10 @@ pub const TABLE: &[(&str, Allowed)] = &[
         Allowed::ManagerOrLocal(Admin),
     ),
     (
+        "/swarm.v1.VolumeControl/PlaceVolume",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
         "/swarm.v1.VolumeControl/ForgetVolume",
         Allowed::ManagerOrLocal(Admin),
     ),

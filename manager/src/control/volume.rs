@@ -9,14 +9,14 @@ use swarm_proto::v1::volume_control_server::{VolumeControl, VolumeControlServer}
 use swarm_proto::v1::{
     AdoptVolumeRequest, ClusterVolume, ForgetVolumeRequest, ForgetVolumeResponse,
     GetVolumeWarningsRequest, GetVolumeWarningsResponse, ListVolumesRequest, ListVolumesResponse,
-    Object, ObjectKind, Service, StoreAction, object,
+    Object, ObjectKind, PlaceVolumeRequest, PlaceVolumeResponse, Service, StoreAction, object,
 };
 use swarm_store::State;
 use tonic::{Code, Request, Response, Status};
 
 use super::page::Page;
 use super::{Control, bounded, error, found, rights, service, written};
-use crate::volumes::{admin, lookup, options, overlap, warnings};
+use crate::volumes::{admin, lookup, options, overlap, restore, warnings};
 
 /// Maximum attempts of a write that conflicts with concurrent changes to volume records.
 const ATTEMPTS: usize = 10;
@@ -201,6 +201,18 @@ impl VolumeControl for Control {
         let state = self.consensus.store().state();
         let volume = written(state.volume(&id), "volume", &id)?;
         Ok(Response::new(shown(volume)))
+    }
+
+    async fn place_volume(
+        &self,
+        request: Request<PlaceVolumeRequest>,
+    ) -> Result<Response<PlaceVolumeResponse>, Status> {
+        let state = self.seen_by(&request).state().await?;
+        let request = request.into_inner();
+        let lost = found(state.volume(&request.id), "volume", &request.id)?;
+        let chosen = restore::place(&state, &lost, &request.preferred_node_id, (self.clock)());
+        let node_id = chosen.unwrap_or_default();
+        Ok(Response::new(PlaceVolumeResponse { node_id }))
     }
 
     async fn forget_volume(

@@ -99,15 +99,16 @@ impl Control {
                 actions.push(create_move(moving, id.clone()));
                 ids.push(id);
             }
-            Ok((actions, (ids, plan.skipped)))
+            Ok((actions, (ids, plan.skipped, plan.unused)))
         };
-        let (state, (ids, skipped)) = self.change_moves(decide).await?;
+        let (state, (ids, skipped, unused)) = self.change_moves(decide).await?;
         let moves = ids
             .iter()
             .map(|id| written(state.volume_move(id), "move", id));
         Ok(EvacuateVolumesResponse {
             moves: moves.collect::<Result<_, _>>()?,
             skipped,
+            unused,
         })
     }
 

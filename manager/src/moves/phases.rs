@@ -1,7 +1,7 @@
 //! The transitions of a move. Each function returns the actions of one transaction. Pure.
 //!
 //! ```text
-//!            caught_up            tasks have ended            verified
+//!       caught_up, its turn       tasks have ended            verified
 //! COPYING ────────────▶ STOPPING ─────────────────▶ FINISHING ─────────▶ COMPLETE
 //!    ▲                     │                            │
 //!    └─────────────────────┴────────────────────────────┘ a node is down, or no progress
@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use swarm_proto::actions::update;
+use swarm_proto::level;
 use swarm_proto::v1::move_update::Update;
 use swarm_proto::v1::{
     ClusterVolume, MovePhase, Node, NodeState, StoreAction, SupersededCopy, Task, TaskState,
@@ -78,14 +79,23 @@ pub(crate) fn report(
         (_, Update::Endpoint(endpoint)) => next.endpoint = Some(endpoint.clone()),
         (_, Update::Progress(progress)) => {
             next.progress = Some(*progress);
-            next.message = waiting_message(state, moving).unwrap_or_default();
+            if !moving.awaits_turn() {
+                next.message = waiting_message(state, moving).unwrap_or_default();
+            }
         }
         (_, Update::Failure(reason)) => {
             let reason: String = reason.chars().take(MESSAGE_MAX).collect();
             let host = state.hostname_of(caller);
             return Ok(vec![fail(moving, format!("node {host}: {reason}"))]);
         }
-        (MovePhase::Copying, Update::CaughtUp(true)) => return stop_tasks(state, moving),
+        (MovePhase::Copying, Update::CaughtUp(true)) => {
+            check_nodes(state, moving).map_err(Status::unavailable)?;
+            // An older leader would never end the wait.
+            if state.feature_level() < level::DEPLOYMENTS {
+                return Ok(stop_tasks(state, moving));
+            }
+            next.caught_up = true;
+        }
         (MovePhase::Finishing, Update::Verified(true)) => return Ok(switch(state, moving)),
         (_, Update::Verified(true)) => {
             return Err(Status::failed_precondition(
@@ -126,6 +136,8 @@ pub(super) fn supervise(
         return Some(fail(moving, reason));
     }
     match (moving.phase(), waiting_message(state, moving)) {
+        // The copy falls behind, so the target must catch up again.
+        (MovePhase::Copying, Some(message)) if moving.caught_up => Some(interrupt(moving, message)),
         (MovePhase::Copying, Some(message)) if message != moving.message => {
             Some(update(VolumeMove {
                 message,
@@ -208,17 +220,26 @@ fn waiting_message(state: &State, moving: &VolumeMove) -> Option<String> {
 fn is_in_use(state: &State, moving: &VolumeMove) -> bool {
     let may_run = |task: &&Arc<Task>| task.state() >= TaskState::Assigned && !has_ended(task);
     let mut tasks = state.tasks_on_node(&moving.source).filter(may_run);
-    tasks.any(|task| volumes(state, moving).any(|volume| mounts_volume(state, task, volume)))
+    tasks.any(|task| is_user(state, moving, task))
+}
+
+/// Whether a task on the source mounts one of the move's volumes.
+pub(super) fn is_user(state: &State, moving: &VolumeMove, task: &Task) -> bool {
+    volumes(state, moving).any(|volume| mounts_volume(state, task, volume))
+}
+
+/// Checks that the source and the target can finish the move at present.
+pub(super) fn check_nodes(state: &State, moving: &VolumeMove) -> Result<(), String> {
+    [&moving.source, &moving.target]
+        .into_iter()
+        .filter_map(|id| state.node(id))
+        .try_for_each(|node| plan::check_node(node))
 }
 
 /// Enters STOPPING, and binds the slots of the tasks that will stop, so that they all follow.
-fn stop_tasks(state: &State, moving: &VolumeMove) -> Result<Vec<StoreAction>, Status> {
-    let mut nodes = [&moving.source, &moving.target]
-        .into_iter()
-        .filter_map(|id| state.node(id));
-    (nodes.try_for_each(|node| plan::check_node(node))).map_err(Status::unavailable)?;
+pub(super) fn stop_tasks(state: &State, moving: &VolumeMove) -> Vec<StoreAction> {
     if let Err(reason) = plan::recheck(state, moving) {
-        return Ok(vec![fail(moving, reason)]);
+        return vec![fail(moving, reason)];
     }
     let mut actions = vec![update(VolumeMove {
         phase: MovePhase::Stopping.into(),
@@ -246,7 +267,7 @@ fn stop_tasks(state: &State, moving: &VolumeMove) -> Result<Vec<StoreAction>, St
             actions.push(update(bound));
         }
     }
-    Ok(actions)
+    actions
 }
 
 /// Makes the target's copies authoritative, and completes the move.
@@ -283,6 +304,7 @@ fn interrupt(moving: &VolumeMove, message: String) -> StoreAction {
     update(VolumeMove {
         phase: MovePhase::Copying.into(),
         attempt: moving.attempt + 1,
+        caught_up: false,
         endpoint: None,
         message,
         ..moving.clone()

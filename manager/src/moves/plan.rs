@@ -14,6 +14,7 @@ use swarm_store::State;
 use super::users::{MoveSet, Users};
 use crate::scheduler::reservations::Reservations;
 use crate::scheduler::volume_affinity::mounts::is_plain;
+use crate::volumes::spread::least_crowded;
 
 /// Maximum number of active moves in the cluster. Each writes its progress to the Raft log.
 pub(super) const ACTIVE_MAX: usize = 64;
@@ -27,8 +28,10 @@ const REASONS_SHOWN: usize = 3;
 pub(crate) struct Evacuation {
     /// The moves to create. They have no IDs yet.
     pub(crate) moves: Vec<VolumeMove>,
-    /// One sentence for each volume that stays.
+    /// One sentence for each volume that cannot move.
     pub(crate) skipped: Vec<String>,
+    /// One sentence for each volume that need not move.
+    pub(crate) unused: Vec<String>,
 }
 
 /// Returns the move, without an ID, of the volume and of those that are mounted together with it.
@@ -77,20 +80,16 @@ pub(crate) fn evacuate(state: &State, source: &Node, now: Duration) -> Evacuatio
             continue;
         }
         let (name, set) = (volume.name(), users.set_of(vec![volume]));
-        let planned = match set.followers.is_empty() {
-            true if volume.missing => continue,
-            true => Err(format!(
-                "no service uses it; to move it anyway, run `swarm volume move {name} NODE --from {}`",
-                source.hostname()
-            )),
-            false => source_of(state, volume).and_then(|_| planner.place(&set, source, now)),
-        };
-        match planned {
+        let host = source.hostname();
+        if set.followers.is_empty() {
+            plan.unused.extend((!volume.missing).then(|| format!(
+                "volume {name} stays on {host}: no service uses it; to move it anyway, run `swarm volume move {name} NODE --from {host}`"
+            )));
+            continue;
+        }
+        match source_of(state, volume).and_then(|_| planner.place(&set, source, now)) {
             Ok(moving) => plan.moves.push(moving),
-            Err(reason) => (plan.skipped).push(format!(
-                "volume {name} stays on {}: {reason}",
-                source.hostname()
-            )),
+            Err(reason) => (plan.skipped).push(format!("volume {name} stays on {host}: {reason}")),
         }
     }
     plan
@@ -215,7 +214,7 @@ impl<'a> Planner<'a> {
         Ok(moving)
     }
 
-    /// Plans the move to the node that the scheduler prefers.
+    /// Plans the move to the node that the scheduler prefers among those that spread the slots best.
     fn place(
         &mut self,
         set: &MoveSet<'_>,
@@ -232,7 +231,8 @@ impl<'a> Planner<'a> {
                 Err(_) => {}
             }
         }
-        let chosen = self.reservations.choose(&set.followers, suitable, now);
+        let best = least_crowded(state, &set.followers, &self.moves, suitable);
+        let chosen = self.reservations.choose(&set.followers, best, now);
         match chosen.and_then(|id| state.node(&id)) {
             Some(target) => self.add(set, source, target),
             None if reasons.is_empty() => Err("the cluster has no other node".to_owned()),

@@ -10,24 +10,39 @@ use swarm_store::State;
 use tokio::time::Instant;
 
 use super::phases;
-use crate::leader::{ActionGroup, Feed, LoopContext, sleep_until};
+use super::turn::Turns;
+use crate::leader::{Feed, LoopContext, sleep_until};
+use crate::orchestrator::Decision;
 use crate::timing::{MOVE_STALL_MAX, SLOW_MOVE_STALL_MAX};
 
 /// Number of ended moves that are kept.
 pub(super) const ENDED_KEPT: usize = 20;
 
 /// Returns the transitions that are due, and deletes the oldest ended moves. Pure.
-pub(crate) fn decide(state: &State, is_stalled: impl Fn(&VolumeMove) -> bool) -> Vec<ActionGroup> {
+pub(crate) fn decide(
+    state: &State,
+    now: Duration,
+    is_stalled: impl Fn(&VolumeMove) -> bool,
+) -> Decision {
     let (active, mut ended): (Vec<_>, Vec<_>) =
         state.volume_moves().partition(|moving| moving.is_active());
     ended.sort_by_key(|moving| Reverse(moving.version()));
-    let transitions =
-        (active.iter()).filter_map(|moving| phases::supervise(state, moving, is_stalled(moving)));
-    let removals = ended.iter().skip(ENDED_KEPT).map(|moving| moving.removal());
-    transitions
-        .chain(removals)
-        .map(|action| vec![action])
-        .collect()
+    let mut turns = Turns::new(state, now);
+    let transitions = active.iter().filter_map(|moving| {
+        let due = phases::supervise(state, moving, is_stalled(moving));
+        due.map(|action| vec![action])
+            .or_else(|| turns.decide(moving))
+    });
+    let removals = ended
+        .iter()
+        .skip(ENDED_KEPT)
+        .map(|moving| vec![moving.removal()]);
+    let groups = transitions.chain(removals).collect();
+    Decision {
+        groups,
+        wake_at: turns.wake_at,
+        ..Decision::default()
+    }
 }
 
 /// Supervises moves until the term ends.
@@ -36,8 +51,13 @@ pub(crate) async fn run(context: LoopContext) {
     let mut deadlines = Deadlines::default();
     loop {
         let now = Instant::now();
-        deadlines.update(feed.state(), now);
-        let groups = decide(feed.state(), |moving| deadlines.has_passed(moving, now));
+        // The feed may lag behind this loop's last write, and so hide a move that it has admitted.
+        let (state, time) = (context.consensus.store().state(), context.now());
+        deadlines.update(&state, now);
+        let Decision {
+            groups, wake_at, ..
+        } = decide(&state, time, |moving| deadlines.has_passed(moving, now));
+        let next_turn = wake_at.and_then(|at| now.checked_add(at.saturating_sub(time)));
         if !groups.is_empty() {
             let Some(proposed) = context.submit(groups).await else {
                 return;
@@ -52,6 +72,7 @@ pub(crate) async fn run(context: LoopContext) {
             () = context.cancel.cancelled() => return,
             fed = feed.next(&context) => if fed.is_none() { return },
             () = sleep_until(deadlines.next_after(now)) => {}
+            () = sleep_until(next_turn) => {}
         }
     }
 }
@@ -66,7 +87,7 @@ struct Timing {
     attempt: u64,
     /// When the attempt began.
     begun: Instant,
-    /// How long the attempt took to reach FINISHING, once it has.
+    /// How long the attempt took to catch up, once it has.
     copying: Option<Duration>,
     /// In FINISHING, the move's version and the time by which it must have another.
     deadline: Option<(u64, Instant)>,
@@ -81,6 +102,9 @@ impl Timing {
             copying: None,
             deadline: None,
         });
+        if moving.caught_up {
+            timing.copying.get_or_insert(now - timing.begun);
+        }
         let has_changed = (timing.deadline).is_none_or(|(version, _)| version != moving.version());
         if moving.phase() == MovePhase::Finishing && has_changed {
             let copying = *timing.copying.get_or_insert(now - timing.begun);

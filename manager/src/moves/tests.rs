@@ -1,5 +1,7 @@
 //! Tests of moves, with the real orchestrator and scheduler and simulated agents.
 
+mod turns;
+
 use proptest::prelude::*;
 use swarm_proto::v1::move_update::Update;
 use swarm_proto::v1::{
@@ -283,7 +285,9 @@ fn a_stalled_move_restarts_a_few_times_and_then_fails() {
     for _ in 0..phases::ATTEMPTS_MAX {
         send(&mut world, &id, &Update::CaughtUp(true)).unwrap();
         world.settle();
-        let actions = run::decide(world.state(), |_| true).concat();
+        let actions = run::decide(world.state(), world.now, |_| true)
+            .groups
+            .concat();
         world.write(actions);
         world.settle();
         assert_eq!(world.nodes_of("db"), ["n0"]);
@@ -374,8 +378,8 @@ fn evacuation_spreads_the_volumes_and_reports_those_that_stay() {
     let plan = plan::evacuate(world.state(), world.state.node("n0").unwrap(), world.now);
     let targets: Vec<&str> = plan.moves.iter().map(|one| &*one.target).collect();
     assert_eq!(targets, ["n1", "n2"]);
-    let [full, unused] = &plan.skipped[..] else {
-        panic!("{:?}", plan.skipped);
+    let ([full], [unused]) = (&plan.skipped[..], &plan.unused[..]) else {
+        panic!("{plan:?}");
     };
     assert!(full.starts_with("volume a3 stays on n0") && full.contains("maximum per node"));
     assert!(unused.contains("no service uses it"), "{unused}");
@@ -458,7 +462,9 @@ fn a_task_returns_to_a_draining_source_when_its_move_is_interrupted_or_cancelled
     let mut world = with_db();
     drain_gradually(&mut world);
     let id = finishing(&mut world);
-    let interruption = run::decide(world.state(), |_| true).concat();
+    let interruption = run::decide(world.state(), world.now, |_| true)
+        .groups
+        .concat();
     world.write(interruption);
     world.settle();
     assert_eq!(world.nodes_of("db"), ["n0"]);

@@ -113,11 +113,8 @@ impl<'a> Users<'a> {
             {
                 user.volumes.values().for_each(|other| set.add(other));
                 set.objection = set.objection.or_else(|| user.objection(*slot));
-                let mut tasks = self.state.tasks_of_service(&user.service.id);
-                set.followers.push(Follower {
-                    task: next_task(user.service, *slot),
-                    is_live: tasks.any(|task| task.slot == *slot && is_live(task)),
-                });
+                set.followers
+                    .push(Follower::of(self.state, user.service, *slot));
             }
         }
         set

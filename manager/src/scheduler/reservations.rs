@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use swarm_proto::ServiceId;
 use swarm_proto::names::task_short_name;
-use swarm_proto::v1::{Task, TaskState, TaskStatus};
+use swarm_proto::v1::{Service, Task, TaskState, TaskStatus};
 use swarm_store::State;
 
 use super::explain;
 use super::filter::Needs;
 use super::placement::Scheduler;
 use super::volume_affinity::mounts::{known_undefined_shared, shared_holders};
+use super::volume_affinity::next_task;
+use crate::orchestrator::view::is_live;
 
 /// A slot that must be able to run on the node to which its volumes move.
 #[derive(Debug)]
@@ -21,6 +23,16 @@ pub(crate) struct Follower {
     pub(crate) task: Task,
     /// Whether the slot has a live task. Otherwise it needs no resources at present.
     pub(crate) is_live: bool,
+}
+
+impl Follower {
+    pub(crate) fn of(state: &State, service: &Service, slot: u64) -> Self {
+        let mut tasks = state.tasks_of_service(&service.id);
+        Self {
+            task: next_task(service, slot),
+            is_live: tasks.any(|task| task.slot == slot && is_live(task)),
+        }
+    }
 }
 
 /// A scratch copy of the scheduler, in which followers occupy their future nodes.

@@ -2,8 +2,8 @@
 
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::{
-    ClusterVolume, Mount, MountType, Service, Task, TaskState, VolumeBinding, VolumeDetails,
-    VolumeScope,
+    ClusterVolume, Mount, MountType, NodeAvailability, Service, Task, TaskState, VolumeBinding,
+    VolumeDetails, VolumeScope,
 };
 use swarm_store::testing;
 
@@ -19,6 +19,19 @@ impl TestCluster {
                 node.description.get_or_insert_default().feature_level = LEVEL;
                 node.volumes_recorded = true;
             });
+        }
+        world
+    }
+
+    /// Like [`Self::with_volumes`], with a service "kv" whose replicas all have these volumes on n0.
+    pub(crate) fn gathered(nodes: usize, replicas: u64, names: &[&str]) -> Self {
+        let mut world = Self::with_volumes(nodes);
+        world.service("kv", replicas, mounts(names));
+        for availability in [NodeAvailability::Pause, NodeAvailability::Active] {
+            for at in 1..nodes {
+                world.set_availability(&format!("n{at}"), availability);
+            }
+            world.settle_volumes();
         }
         world
     }

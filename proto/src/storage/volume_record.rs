@@ -193,6 +193,12 @@ impl VolumeMove {
         self.phase() == MovePhase::Copying || self.stops_tasks()
     }
 
+    /// Whether the data is copied, but the leader has not let the tasks stop yet.
+    #[must_use]
+    pub fn awaits_turn(&self) -> bool {
+        self.caught_up && self.phase() == MovePhase::Copying
+    }
+
     /// Whether no task may use the move's volumes at present.
     #[must_use]
     pub fn stops_tasks(&self) -> bool {

@@ -2,6 +2,7 @@
 
 mod moves;
 mod records;
+mod spread;
 mod tasks;
 
 use anyhow::{Result, ensure};

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt as _, stream};
 use swarm_proto::v1::{MovePhase, MoveProgress, MoveRequest, Node, VolumeMove};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tonic::Streaming;
 
+use super::{failures, restart};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output::human::show_bytes;
@@ -89,16 +90,27 @@ impl Display {
         self.screen.line(&text)
     }
 
-    /// Shows the moves until all have ended, and returns their final states.
+    /// Shows the moves until all have ended, and returns their final states. Fails if all that
+    /// remain wait for failing replicas.
     pub(super) async fn follow(
         &mut self,
         daemon: &Daemon,
         moves: Vec<VolumeMove>,
     ) -> Result<Vec<VolumeMove>> {
+        let mut active = moves.clone();
         let each = moves.into_iter().map(|one| Box::pin(watch(daemon, one)));
         let mut updates = stream::select_all(each);
         let mut ended = Vec::new();
-        while let Some(moving) = updates.next().await {
+        let mut since = Instant::now();
+        loop {
+            let Ok(update) = timeout_at(since + failures::GRACE, updates.next()).await else {
+                if active.iter().all(VolumeMove::awaits_turn) {
+                    restart::check_awaited(daemon, &active).await?;
+                }
+                since = Instant::now();
+                continue;
+            };
+            let Some(moving) = update else { break };
             let moving = moving.map_err(|failure| {
                 let advice =
                     "The move continues in the background: run the command again to follow it.";
@@ -106,8 +118,13 @@ impl Display {
                 Failure::Lines(lines.collect())
             })?;
             self.draw(&moving, Instant::now())?;
-            if !moving.is_active() {
-                ended.push(moving);
+            if !moving.awaits_turn() {
+                since = Instant::now();
+            }
+            active.retain(|other| other.id != moving.id);
+            match moving.is_active() {
+                true => active.push(moving),
+                false => ended.push(moving),
             }
         }
         for moving in (ended.iter()).filter(|moving| moving.phase() == MovePhase::Complete) {

@@ -1,23 +1,88 @@
 //! Waits until the tasks that completed moves have stopped are running again.
 
+use std::pin::pin;
+
 use swarm_proto::names::task_short_name;
 use swarm_proto::task_state;
 use swarm_proto::v1::{ListTasksRequest, ObjectKind, Task, TaskState, VolumeBinding, VolumeMove};
+use tokio::time::timeout;
 
+use super::failures;
 use crate::daemon::Daemon;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::retry;
 use crate::tasks::{is_wanted, task_error};
 use crate::volume::inventory;
 
-/// Waits until the tasks of the moved volumes are running and healthy.
+/// Waits until the tasks of the moved volumes are running and healthy. Fails if one has failed for
+/// good, or is failing after [`failures::GRACE`].
 pub(super) async fn wait(daemon: &Daemon, moved: &[VolumeMove], quiet: bool) -> Result {
     let check = async || pending(daemon, moved).await;
-    retry::across_failover(async || daemon.follow(&[ObjectKind::Task], quiet, &check).await).await
+    let follow = async || daemon.follow(&[ObjectKind::Task], quiet, &check).await;
+    let mut running = pin!(retry::across_failover(follow));
+    loop {
+        let ended = timeout(failures::GRACE, &mut running)
+            .await
+            .ok()
+            .transpose()?;
+        let (slots, tasks) = retry::across_failover(async || fetch(daemon, moved).await).await?;
+        let successors = tasks.iter().filter(|task| {
+            slots.iter().any(|(binding, target)| {
+                (binding.service_name.as_str(), binding.slot) == (task.service_name(), task.slot)
+                    && (task.node_id == *target || task.node_id.is_empty())
+            })
+        });
+        let problem = "the data has moved, but not all tasks are running:";
+        check_none_fails(successors, problem, "`swarm why SERVICE` has details.")?;
+        if ended.is_some() {
+            return Ok(());
+        }
+    }
+}
+
+/// Fails if a service for which these moves wait has a failing replica.
+pub(super) async fn check_awaited(daemon: &Daemon, waiting: &[VolumeMove]) -> Result {
+    let (slots, tasks) = retry::across_failover(async || fetch(daemon, waiting).await).await?;
+    let replicas = (tasks.iter()).filter(|task| {
+        slots
+            .iter()
+            .any(|(binding, _)| binding.service_name == task.service_name())
+    });
+    let names: Vec<String> = waiting.iter().map(VolumeMove::names).collect();
+    let problem = format!(
+        "the move of {} is paused, because other replicas are failing:",
+        names.join(", ")
+    );
+    let advice =
+        "It resumes once they are healthy. To cancel it, run `swarm volume move --cancel NAME`.";
+    check_none_fails(replicas, &problem, advice)
+}
+
+fn check_none_fails<'a>(
+    tasks: impl Iterator<Item = &'a Task>,
+    problem: &str,
+    advice: &str,
+) -> Result {
+    let mut lines = failures::describe(tasks);
+    if lines.is_empty() {
+        return Ok(());
+    }
+    lines.insert(0, problem.to_owned());
+    lines.push(advice.to_owned());
+    Err(Failure::Lines(lines))
 }
 
 /// Returns a line for each task of the moved volumes that is not running yet, with the reason.
 pub(super) async fn pending(daemon: &Daemon, moved: &[VolumeMove]) -> Result<Vec<String>> {
+    let (slots, tasks) = fetch(daemon, moved).await?;
+    Ok(not_running(&slots, &tasks))
+}
+
+/// Fetches the slots of the moves' volumes, each with the ID of its target, and the tasks.
+async fn fetch<'a>(
+    daemon: &Daemon,
+    moved: &'a [VolumeMove],
+) -> Result<(Vec<(VolumeBinding, &'a str)>, Vec<Task>)> {
     let mut slots = Vec::new();
     for moving in moved {
         for volume in &moving.volumes {
@@ -27,11 +92,11 @@ pub(super) async fn pending(daemon: &Daemon, moved: &[VolumeMove]) -> Result<Vec
         }
     }
     if slots.is_empty() {
-        return Ok(Vec::new());
+        return Ok((slots, Vec::new()));
     }
     // Do not filter by service: a binding may name one that has been removed.
     let tasks = daemon.tasks(ListTasksRequest::default()).await?;
-    Ok(not_running(&slots, &tasks))
+    Ok((slots, tasks))
 }
 
 /// Describes the tasks that should run in `slots` but do not. Each slot is paired with the ID of its

@@ -135,6 +135,13 @@ pub(super) fn all<'a>(
             }
             (record, successor) => successor.or(record),
         };
+        if lost.is_some_and(|lost| !lost.bindings.is_empty() && known.users(lost).is_empty()) {
+            return Choice::Skip(format!(
+                "its services were removed; to restore it anyway, run `swarm volume restore {} {}`",
+                file.name,
+                file.path.display()
+            ));
+        }
         let host = lost.map_or(&file.hostname, |lost| &lost.hostname);
         let mut nodes = candidates(known, host, node).into_iter();
         let Some(node_id) = nodes.find(|id| taken.insert((&file.name, id))) else {
@@ -184,7 +191,10 @@ pub(super) fn without_backup<'a>(
             Choice::Skip(_) | Choice::NoNode => false,
         })
     };
-    let awaited = known.volumes.iter().filter(|one| !one.bindings.is_empty());
+    let awaited = known
+        .volumes
+        .iter()
+        .filter(|one| !known.users(one).is_empty());
     let lost = awaited.filter(|one| known.problem(one).is_some());
     lost.filter(|one| !is_covered(one)).collect()
 }
@@ -299,6 +309,14 @@ mod tests {
         let created_anew = with_new_volume("h1", "");
         assert_eq!(plan_all(&created_anew, &["h2", "h1"]), ["skip", "id-h2 -"]);
         assert_eq!(plan_all(&created_anew, &["h4"]), ["id-h2 -"]);
+    }
+
+    #[test]
+    fn the_volume_of_a_removed_service_is_neither_restored_nor_missed() {
+        let mut known = cluster(&["h3"]);
+        known.removed_services.insert("db".to_owned());
+        assert_eq!(plan_all(&known, &["h3"]), ["skip"]);
+        assert!(without_backup(&known, &[]).is_empty());
     }
 
     #[test]

@@ -111,6 +111,8 @@ codes! {
     VolumeMoving = "volume-moving", Note;
     /// The updates of a service from an earlier release run two writers on its data.
     WritersOverlap = "writers-overlap", Warning;
+    /// Volumes bind all replicas of a service to one node, although another could run them.
+    ReplicasOnOneNode = "replicas-on-one-node", Warning;
     /// Tasks are being scheduled, pulled or started, or are in their start period.
     Starting = "starting", Note;
     /// An update or a rollback is in progress.
@@ -204,6 +206,7 @@ impl Code {
                 | Self::PolicyUnknownService
                 | Self::RolledBack
                 | Self::WritersOverlap
+                | Self::ReplicasOnOneNode
         )
     }
 

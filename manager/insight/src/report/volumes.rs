@@ -1,7 +1,7 @@
 //! Findings about volumes: data that is out of reach, and tasks that may run on the wrong copy.
 
 use swarm_manager::scheduler::volume_affinity::{Affinity, affinity, has_departed, next_task};
-use swarm_manager::volumes::overlap;
+use swarm_manager::volumes::{overlap, spread};
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{ClusterVolume, Service, Severity, Task, VolumeScope};
 use swarm_proto::volume_state::VolumeState;
@@ -64,6 +64,7 @@ pub(super) fn check(state: &State, found: &mut Findings) {
     for service in state.services() {
         empty_copies(state, service, found);
         diverged_copies(state, service, found);
+        gathered_replicas(state, service, found);
         if let Some(text) = overlap::unprotected(state, service) {
             found.add(
                 Code::WritersOverlap,
@@ -143,6 +144,27 @@ pub(super) fn awaited_by(state: &State, task: &Task, found: &mut Findings) -> Op
         )),
     }
     Some(finding)
+}
+
+/// Reports a service that would lose all its replicas with one node.
+fn gathered_replicas(state: &State, service: &Service, found: &mut Findings) {
+    let Some(gathered) = spread::gathered(state, service) else {
+        return;
+    };
+    let (host, other) = (gathered.node.hostname(), gathered.alternative.hostname());
+    let remedy = match gathered.movable.map(ClusterVolume::name) {
+        Some(name) => format!("spread them with `swarm volume move {name} {other} --from {host}`"),
+        None => "give each replica its own volume, or use shared storage".to_owned(),
+    };
+    let text = format!("all replicas are bound to {host} by their volumes, and stop if it fails");
+    let advice =
+        format!("{remedy}; if one node is intended, add the constraint `node.hostname=={host}`");
+    found.add(
+        Code::ReplicasOnOneNode,
+        objects::service(service),
+        text,
+        advice,
+    );
 }
 
 /// Reports each volume of a service that has a diverged copy on another node.
