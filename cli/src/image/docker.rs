@@ -47,6 +47,8 @@ pub fn build(build: &Build, platform: &str, quiet: bool) -> Result<(), String> {
     if quiet {
         command.arg("--quiet").stdout(Stdio::null());
     }
+    // Podman's default format, OCI, has no `HEALTHCHECK`. Docker ignores the variable.
+    command.env("BUILDAH_FORMAT", "docker");
     // Other builders than the default one keep the result to themselves.
     if std::env::var_os("BUILDX_BUILDER").is_some() {
         command.arg("--load");

@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use swarm_flag_values as flag_values;
-use swarm_image_format::Bundle;
+use swarm_image_format::{Bundle, archive};
 use swarm_proto::architecture::canonical_arch;
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::{ListNodesRequest, PushHead, PushedImage};
@@ -79,13 +79,21 @@ impl Source {
             .any(|it| text.ends_with(it));
         if text == "-" {
             Ok(Self::Archive(Box::new(io::stdin())))
-        } else if (path.exists() && !path.is_dir()) || is_archive || ImageRef::parse(text).is_err()
-        {
+        } else if may_be_archive(path) || is_archive || ImageRef::parse(text).is_err() {
             let file = File::open(path).map_err(|error| format!("open {text}: {error}"))?;
             Ok(Self::Archive(Box::new(file)))
         } else {
             Ok(Self::Docker(tagged(text)))
         }
+    }
+}
+
+/// Whether `path` may hold an archive, unlike a program or a directory with the name of its image.
+fn may_be_archive(path: &Path) -> bool {
+    match path.is_file() {
+        true => File::open(path).map_or(true, archive::is_archive),
+        // A pipe can be read only once.
+        false => path.exists() && !path.is_dir(),
     }
 }
 
@@ -194,6 +202,16 @@ fn select(
         .map(String::as_str)
         .collect();
     let all = all.join(", ");
+    if let [first, second, ..] = &bundles[..]
+        && first.platform != second.platform
+        && bundles.iter().all(|it| it.names == first.names)
+    {
+        let found = Vec::from_iter(bundles.iter().map(|it| it.platform.architecture.as_str()));
+        return Err(format!(
+            "the archive has the image only for {}: choose one with --platform, or build it for the nodes' platform",
+            found.join(", ")
+        ));
+    }
     if bundles.len() > 1 {
         let whole = |text: &str| ImageRef::parse(text).ok().map(|it| it.whole());
         let wanted = name.as_deref().and_then(whole);
@@ -239,6 +257,23 @@ mod tests {
         assert_eq!(selected(two, Some("b")), Ok(("b".into(), 1)));
         for name in [None, Some("c")] {
             assert!(selected(two, name).unwrap_err().contains("(a:1, "));
+        }
+    }
+
+    #[test]
+    fn a_program_with_the_name_of_its_image_is_no_archive() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("shop");
+        assert!(!may_be_archive(&path) && !may_be_archive(dir.path()));
+        assert!(!may_be_archive(&std::env::current_exe().unwrap()));
+        for (start, expected) in [
+            (&b"#!/bin/sh"[..], false),
+            (b"", false),
+            (b"\x1f\x8b", true),
+            (b"BZh9", true),
+        ] {
+            std::fs::write(&path, start).unwrap();
+            assert_eq!(may_be_archive(&path), expected, "{start:?}");
         }
     }
 

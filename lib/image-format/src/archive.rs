@@ -6,7 +6,7 @@
 //! files.
 
 use std::ffi::OsStr;
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufRead as _, BufReader, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
@@ -83,6 +83,14 @@ pub fn decompress<'a>(mut archive: impl Read + 'a) -> io::Result<Box<dyn Read + 
         Compression::Zstd => Box::new(zstd::Decoder::with_buffer(archive)?),
         Compression::None => Box::new(archive),
     })
+}
+
+/// Whether `file` starts like a tar archive, or is compressed in any known format.
+pub fn is_archive(file: impl Read) -> bool {
+    let mut file = BufReader::new(file);
+    let compression = file.fill_buf().and_then(Compression::of_file);
+    !matches!(compression, Ok(Compression::None))
+        || matches!(Archive::new(file).next_entry(), Ok(Some(_)))
 }
 
 /// The metadata of one archive entry.

@@ -74,3 +74,71 @@ impl Bundle {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::digest::digest_of;
+    use crate::document::{Descriptor, Document, TAG_ANNOTATION, layout_path};
+
+    const ARCHITECTURES: [&str; 2] = ["amd64", "arm64"];
+
+    /// Returns an OCI layout whose `index.json` lists each architecture, as `entry` describes it.
+    fn layout(layers: &[Descriptor], entry: impl Fn(&str) -> Value) -> Vec<u8> {
+        let mut archive = tar::Builder::new(Vec::new());
+        let mut add = |path: &str, bytes: &[u8]| {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(bytes.len() as u64);
+            archive.append_data(&mut header, path, bytes).unwrap();
+        };
+        let entries = ARCHITECTURES.map(|architecture| {
+            let config =
+                json!({"os": "linux", "architecture": architecture, "rootfs": {"diff_ids": []}});
+            let config = config.to_string().into_bytes();
+            let manifest = Document::generate(&config, layers);
+            add(&layout_path(&digest_of(&config)), &config);
+            add(&layout_path(&manifest.digest), &manifest.bytes);
+            let mut entry = entry(architecture);
+            entry["digest"] = json!(manifest.digest);
+            entry
+        });
+        add(
+            "index.json",
+            json!({"manifests": entries}).to_string().as_bytes(),
+        );
+        archive.into_inner().unwrap()
+    }
+
+    fn architectures(archive: &[u8], platform: &str) -> Result<Vec<String>, String> {
+        let dir = tempfile::tempdir().unwrap();
+        let bundles = Bundle::read(archive, dir.path(), platform)?.into_iter();
+        Ok(bundles.map(|it| it.platform.architecture).collect())
+    }
+
+    #[test]
+    fn platforms_that_the_top_index_lists_under_one_name_are_one_image() {
+        let named = |name: &str| json!({"annotations": {TAG_ANNOTATION: name}});
+        for archive in [
+            layout(&[], |_| named("shop:1")),
+            layout(&[], |_| named("latest")),
+            layout(&[], |it| json!({"platform": {"architecture": it}})),
+        ] {
+            assert!(crate::archive::is_archive(&*archive));
+            for wanted in ARCHITECTURES {
+                assert_eq!(architectures(&archive, wanted).unwrap(), [wanted]);
+            }
+        }
+        let two_names = layout(&[], named);
+        assert_eq!(architectures(&two_names, "amd64").unwrap(), ARCHITECTURES);
+    }
+
+    /// moby/moby#49473
+    #[test]
+    fn an_archive_without_its_layers_is_refused_with_a_remedy() {
+        let archive = layout(&[Descriptor::new("", &digest_of(b"x"), 1)], |_| json!({}));
+        let error = architectures(&archive, "amd64").unwrap_err();
+        assert!(error.contains("--output type=oci"), "{error}");
+    }
+}

@@ -71,9 +71,13 @@ impl Descriptor {
     /// Returns the image name that an entry of `index.json` carries. Ignores a name that is only a
     /// tag, such as "latest", because it lacks a repository.
     pub fn image_name(&self) -> Option<&String> {
+        self.name_or_tag().filter(|name| name.contains([':', '/']))
+    }
+
+    /// Returns the image name or the bare tag that an entry of `index.json` carries.
+    pub(crate) fn name_or_tag(&self) -> Option<&String> {
         let keys = [NAME_ANNOTATION, TAG_ANNOTATION];
-        let name = keys.iter().find_map(|key| self.annotations.get(*key));
-        name.filter(|name| name.contains([':', '/']))
+        keys.iter().find_map(|key| self.annotations.get(*key))
     }
 }
 

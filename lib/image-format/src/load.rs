@@ -147,7 +147,12 @@ impl Files {
     /// Returns the file at `path` in the archive.
     pub fn file(&self, path: &Path) -> Result<&Extracted, String> {
         let found = self.0.get(path);
-        found.ok_or_else(|| format!("{} is not in the archive", path.display()))
+        found.ok_or_else(|| {
+            format!(
+                "{} is not in the archive; Docker's containerd image store can omit layers that images share: export the image with `docker buildx build --output type=oci,dest=FILE` or `skopeo copy`, and use that archive",
+                path.display()
+            )
+        })
     }
 
     /// Reads a file of at most [`MAX_JSON`] bytes.
@@ -210,7 +215,7 @@ impl Files {
         }
         let index = self.document(Path::new("index.json"))?;
         let mut found: Vec<ArchivedImage> = Vec::new();
-        for entry in index.manifests {
+        for entry in self.best_entries(&index, machine) {
             let name = entry.image_name().cloned();
             let Some(mut image) = self.oci_image(&entry.digest, machine, 0)? else {
                 continue;
@@ -227,6 +232,27 @@ impl Files {
             true => Err("the archive contains no image for this platform".into()),
             false => Ok(found),
         }
+    }
+
+    /// Returns the entries of `index.json`. Where it lists several platforms under one name, leaves
+    /// out those that suit `machine` less than another.
+    fn best_entries<'a>(&self, index: &'a Document, machine: &Platforms) -> Vec<&'a Descriptor> {
+        let rank = |entry: &Descriptor| {
+            let image = self.oci_image(&entry.digest, machine, 0).ok()??;
+            match &entry.platform {
+                Some(it) => machine.rank(&it.os, &it.architecture, &it.variant),
+                None => self.rank(&image.config, machine),
+            }
+        };
+        let (mut ranked, mut best) = (Vec::new(), BTreeMap::new());
+        for entry in &index.manifests {
+            let rank = rank(entry).unwrap_or(usize::MAX);
+            let lowest = best.entry(entry.name_or_tag()).or_insert(rank);
+            *lowest = rank.min(*lowest);
+            ranked.push((entry, rank));
+        }
+        ranked.retain(|(entry, rank)| best[&entry.name_or_tag()] == *rank);
+        ranked.into_iter().map(|(entry, _)| entry).collect()
     }
 
     fn oci_image(

@@ -108,7 +108,9 @@ impl Files {
         let selected = named.into_iter().map(|(names, origin)| {
             let origin = origin.map(|(manifest, origin)| match fits {
                 true => (manifest, origin),
-                false => (self.best(origin, machine).unwrap_or(manifest), origin),
+                false => self
+                    .best(origin, origins, machine)
+                    .unwrap_or((manifest, origin)),
             });
             let files = origin.and_then(|(manifest, _)| files_of(manifest));
             let (config, layers) =
@@ -123,11 +125,21 @@ impl Files {
         Ok(selected.collect())
     }
 
-    /// Returns the manifest in `origin` that suits `machine` best.
-    fn best<'a>(&self, origin: &'a Origin, machine: &Platforms) -> Option<&'a Document> {
-        let ranked = origin.documents.iter().filter_map(|manifest| {
+    /// Returns the manifest that suits `machine` best, in `origin` or another entry with its name.
+    fn best<'a>(
+        &self,
+        origin: &'a Origin,
+        all: &'a [Origin],
+        machine: &Platforms,
+    ) -> Option<(&'a Document, &'a Origin)> {
+        let others = all
+            .iter()
+            .filter(|it| it.name.is_some() && it.name == origin.name);
+        let entries = std::iter::once(origin).chain(others);
+        let manifests = entries.flat_map(|entry| entry.documents.iter().map(move |it| (it, entry)));
+        let ranked = manifests.filter_map(|(manifest, entry)| {
             let (config, _) = files_of(manifest)?;
-            Some((self.rank(&config, machine)?, manifest))
+            Some((self.rank(&config, machine)?, (manifest, entry)))
         });
         ranked.min_by_key(|(rank, _)| *rank).map(|(_, best)| best)
     }
