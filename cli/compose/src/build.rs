@@ -1,9 +1,13 @@
 //! Converts a service's `build` into the arguments of `docker build`.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::path::{Path, PathBuf};
 
+use swarm_proto::image::ImageRef;
+
 use super::context::{Problem, clean};
-use super::fields::{Field, Fields};
+use super::fields::{Field, Fields, Pair};
 
 /// Keys that are lists or maps of pairs, each with the flag for one pair.
 const PAIRS: [(&str, &str); 3] = [
@@ -29,6 +33,8 @@ const OTHERS: [&str; 5] = [
     "dockerfile_inline",
     "platforms",
 ];
+/// The prefix of an additional context that is the image of another service.
+const SERVICE: &str = "service:";
 
 /// How to build the image of a service.
 #[derive(Clone, Debug, PartialEq)]
@@ -37,6 +43,10 @@ pub struct Build {
     pub image: String,
     /// Whether `image` is written in the file, and so may also be in a registry.
     pub is_named: bool,
+    /// Whether the service is enabled. If not, only other builds use the image.
+    pub is_deployed: bool,
+    /// The full names of the services whose images are additional contexts.
+    pub bases: Vec<String>,
     /// An absolute path or a URL.
     pub context: String,
     /// The flags of `docker build`, except for the name and the platform.
@@ -54,6 +64,12 @@ impl Build {
     pub fn directory(&self) -> Option<&Path> {
         Some(Path::new(&self.context)).filter(|path| path.is_absolute())
     }
+
+    /// Returns the path of the Dockerfile, unless the context is a URL.
+    pub fn dockerfile_path(&self) -> Option<PathBuf> {
+        let file = self.flags.iter().find_map(|it| it.strip_prefix("--file="));
+        Some(self.directory()?.join(file.unwrap_or("Dockerfile")))
+    }
 }
 
 /// Whether a context is a path, and not a URL or the address of a Git repository.
@@ -62,12 +78,78 @@ pub fn is_path(context: &str) -> bool {
 }
 
 /// Returns the `build` key of a service, if it is set.
-pub fn given<'a>(service: &Fields<'a>) -> Option<Field<'a>> {
+fn given<'a>(service: &Fields<'a>) -> Option<Field<'a>> {
     service.get("build").filter(|it| !it.is_empty_or_false())
 }
 
-/// Converts the `build` key of a service whose image is `image`.
-pub fn build(service: &Fields<'_>, image: &str) -> Option<Build> {
+/// Returns the image of the service `name`. One that is built is named after it by default.
+pub fn image(fields: &Fields<'_>, name: &str) -> String {
+    let Some(image) = fields.get("image") else {
+        let default = format!("{}:latest", name.to_ascii_lowercase());
+        if given(fields).is_none() || ImageRef::parse(&default).is_err() {
+            let message = "a service must have an image, e.g. image: nginx:1";
+            fields.field.problem(message);
+        }
+        return default;
+    };
+    let text = image.text().unwrap_or_default().to_owned();
+    if image.node.text().is_some() && ImageRef::parse(&text).is_err() {
+        image.invalid("must be an image reference, e.g. nginx:1");
+    }
+    text
+}
+
+/// Returns the `additional_contexts` that are images of services, each with that service's name.
+pub fn service_contexts<'a>(service: &Fields<'a>) -> Vec<(String, Pair<'a>)> {
+    let contexts = given(service).and_then(|it| it.unchecked().get("additional_contexts"));
+    let pairs = contexts.map(|it| it.pairs()).unwrap_or_default();
+    let named = pairs.into_iter().filter_map(|pair| {
+        let name = pair.value.as_deref()?.strip_prefix(SERVICE)?.to_owned();
+        Some((name, pair))
+    });
+    named.collect()
+}
+
+/// Converts the builds of the `enabled` services, and of the `inactive` ones that those use as
+/// contexts. Returns them by the full name of their service.
+pub fn builds<'a>(
+    stack: &str,
+    enabled: &BTreeMap<String, Fields<'a>>,
+    inactive: &BTreeMap<String, Fields<'a>>,
+) -> BTreeMap<String, Build> {
+    let full = |name: &str| format!("{stack}_{name}");
+    let (mut builds, mut pending) = (BTreeMap::new(), Vec::from_iter(enabled));
+    while let Some((name, service)) = pending.pop() {
+        let Entry::Vacant(entry) = builds.entry(full(name)) else {
+            continue;
+        };
+        let Some(mut build) = build(service, &full(name), enabled.contains_key(name)) else {
+            continue;
+        };
+        for (base, pair) in service_contexts(service) {
+            let Some(found) = enabled
+                .get_key_value(&base)
+                .or(inactive.get_key_value(&base))
+            else {
+                pair.field
+                    .problem(format!("there is no service {base:?} in this stack"));
+                continue;
+            };
+            let image = image(found.1, &full(&base));
+            build.flags.push(format!(
+                "--build-context={}=docker-image://{image}",
+                pair.name
+            ));
+            build.bases.push(full(&base));
+            pending.push(found);
+        }
+        entry.insert(build);
+    }
+    builds
+}
+
+/// Converts the `build` key of the service `name`, except for its `service:` contexts.
+fn build(service: &Fields<'_>, name: &str, is_deployed: bool) -> Option<Build> {
     let field = given(service)?;
     let fields = field.unchecked();
     let context = match field.is_map() {
@@ -93,7 +175,9 @@ pub fn build(service: &Fields<'_>, image: &str) -> Option<Build> {
     let only = <[String; 1]>::try_from(platforms).ok();
     let platform = Some(service.text("platform")).filter(|it| !it.is_empty());
     Some(Build {
-        image: image.to_owned(),
+        image: image(service, name),
+        is_deployed,
+        bases: Vec::new(),
         is_named: service.get("image").is_some(),
         context,
         flags,
@@ -142,7 +226,8 @@ fn flags(build: &Fields<'_>) -> Vec<String> {
             flags.extend((field.boolean() == Some(true)).then(|| flag.to_owned()));
         } else if key == "additional_contexts" {
             flags.extend(field.pairs().into_iter().filter_map(|pair| {
-                let context = resolved(&pair.field, &pair.value?)?;
+                let context = pair.value.filter(|it| !it.starts_with(SERVICE))?;
+                let context = resolved(&pair.field, &context)?;
                 Some(format!("--build-context={}={context}", pair.name))
             }));
         } else if !OTHERS.contains(&key) {

@@ -189,7 +189,7 @@ fn stack(model: &Field<'_>) -> Stack {
     let mut services = BTreeMap::new();
     let mut inactive = BTreeMap::new();
     let mut networks = BTreeSet::new();
-    let mut builds = BTreeMap::new();
+    let mut enabled = BTreeMap::new();
     let known = keys::service_keys();
     let section = model.get("services").map(|field| field.entries());
     for (name, field) in section.unwrap_or_default() {
@@ -204,10 +204,7 @@ fn stack(model: &Field<'_>) -> Stack {
         }
         networks.extend(on);
         places.add(ObjectKind::Service, pending.spec.name(), &field);
-        let container = pending.spec.container();
-        if let Some(build) = container.and_then(|it| build::build(&fields, &it.image)) {
-            builds.insert(pending.spec.name().to_owned(), build);
-        }
+        enabled.insert(name.to_owned(), fields);
         services.insert(name.to_owned(), pending);
     }
     let names = inactive.keys().cloned().collect();
@@ -248,7 +245,7 @@ fn stack(model: &Field<'_>) -> Stack {
         }
     });
     Stack {
-        builds,
+        builds: build::builds(model.field.context.stack, &enabled, &inactive),
         networks: networks.collect(),
         external,
         external_volumes,

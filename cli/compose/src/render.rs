@@ -21,7 +21,7 @@ pub fn self_contained(
         (*services, disabled) = std::mem::take(services)
             .into_iter()
             .partition(|(name, node)| is_enabled(&Field::new(context, node, field(name))));
-        for (name, service) in services {
+        for (name, service) in services.iter_mut() {
             inline_files(context, field(name), service);
             remove_dependencies(service, &disabled);
             if let Some(build) = service.get_mut("build") {
@@ -32,6 +32,7 @@ pub fn self_contained(
                 (mounts.iter_mut()).for_each(|mount| resolve_bind(context, mount));
             }
         }
+        keep_bases(context, services, &disabled);
     }
     for section in ["secrets", "configs"] {
         let enabled = model.get("services").and_then(Node::map);
@@ -42,6 +43,33 @@ pub fn self_contained(
             for path in files.values_mut().filter_map(|file| file.get_mut("file")) {
                 resolve_path(context, path);
             }
+        }
+    }
+}
+
+/// Adds the builds of the `disabled` services that others use as contexts. They stay disabled.
+fn keep_bases(context: &Context<'_>, services: &mut Map, disabled: &Map) {
+    let mut pending = Vec::from_iter(services.keys().cloned());
+    while let Some(name) = pending.pop() {
+        let fields = Field::new(context, &services[&name], format!("services.{name}")).unchecked();
+        let bases = super::build::service_contexts(&fields).into_iter();
+        for name in Vec::from_iter(bases.map(|(name, _)| name)) {
+            let base = disabled
+                .get(&name)
+                .filter(|_| !services.contains_key(&name));
+            let Some(mut base) = base.cloned() else {
+                continue;
+            };
+            if let Some(keys) = base.map_mut() {
+                keys.retain(|key, _| {
+                    ["build", "image", "platform", "profiles"].contains(&key.as_str())
+                });
+            }
+            if let Some(build) = base.get_mut("build") {
+                resolve_build(context, build);
+            }
+            services.insert(name.clone(), base);
+            pending.push(name);
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use swarm_flag_values as flag_values;
 use swarm_proto::defaults::STACK_IMAGE_LABEL;
-use swarm_proto::image::ImageRef;
 use swarm_proto::v1::{
     Annotations, ContainerSpec, EndpointMode, EndpointSpec, HostOptions, PullPolicy, ServiceSpec,
     TaskSpec,
@@ -32,7 +31,7 @@ pub fn service<'a>(
         ));
     }
     let deploy = Deploy::of(fields);
-    let image = image(fields, &full_name);
+    let image = build::image(fields, &full_name);
     let mut labels = with_stack(field.context, deploy.deploy.labels("labels"));
     labels.insert(STACK_IMAGE_LABEL.to_owned(), image.clone());
     let (short, mut networks): (Vec<_>, Vec<_>) =
@@ -90,23 +89,6 @@ pub fn service<'a>(
         has_default_mode: deploy.deploy.get("mode").is_none(),
     };
     (pending, short)
-}
-
-/// Returns the image of the service `name`. One that is built is named after it by default.
-fn image(fields: &Fields<'_>, name: &str) -> String {
-    let Some(image) = fields.get("image") else {
-        let default = format!("{}:latest", name.to_ascii_lowercase());
-        if build::given(fields).is_none() || ImageRef::parse(&default).is_err() {
-            let message = "a service must have an image, e.g. image: nginx:1";
-            fields.field.problem(message);
-        }
-        return default;
-    };
-    let text = image.text().unwrap_or_default().to_owned();
-    if image.node.text().is_some() && ImageRef::parse(&text).is_err() {
-        image.invalid("must be an image reference, e.g. nginx:1");
-    }
-    text
 }
 
 fn pull_policy(field: &Field<'_>) -> Option<PullPolicy> {

@@ -1,5 +1,6 @@
 //! Tests of the Compose loader as a whole.
 
+mod builds;
 mod errors;
 mod load;
 mod reading;

@@ -1,8 +1,10 @@
 //! Builds the images of a stack with the user's `docker`, and pushes them to the cluster.
 
+mod order;
+
 use std::collections::BTreeMap;
 
-use swarm_compose::{Build, Problem};
+use swarm_compose::{Build, FILE_MAX, Problem};
 use swarm_proto::v1::{PushedImage, ServiceSpec};
 
 use super::NAMESPACE;
@@ -29,6 +31,7 @@ pub async fn possible(daemon: &Daemon, mut builds: ByService<Build>) -> Result<B
     let is_too_old = daemon.info().await?.feature_level < swarm_proto::level::IMAGES;
     let too_old = is_too_old.then(|| "the managers are too old to store images".to_owned());
     let (obstacle, mut errors) = (too_old.or_else(|| docker::check().err()), Vec::new());
+    builds.retain(|_, build| build.is_deployed || obstacle.is_none());
     builds.retain(|_, build| {
         let missing = build.directory().filter(|path| !path.is_dir());
         let missing = missing.map(|path| format!("the directory {} does not exist", path.display()));
@@ -43,22 +46,37 @@ pub async fn possible(daemon: &Daemon, mut builds: ByService<Build>) -> Result<B
         }
         false
     });
+    // A dry run also reports a cycle.
+    errors.extend(order::sorted(&builds, &[], |_| None).err());
     output::list::finish(&errors).map(|()| builds)
 }
 
-/// Builds and pushes the images. Services that build the same image share one build.
+/// Returns the text of a build's Dockerfile, if it is a local file of at most [`FILE_MAX`] bytes.
+fn dockerfile(build: &Build) -> Option<String> {
+    build.dockerfile.clone().or_else(|| {
+        let path = build.dockerfile_path()?;
+        let is_small = path
+            .metadata()
+            .is_ok_and(|it| it.is_file() && it.len() <= FILE_MAX as u64);
+        is_small.then(|| std::fs::read_to_string(path).ok())?
+    })
+}
+
+/// Builds the images in dependency order, and pushes those that are deployed. Services that build
+/// the same image share one build.
 pub async fn run(
     daemon: &Daemon,
     stack: &str,
+    services: &[ServiceSpec],
     builds: &ByService<Build>,
     quiet: bool,
 ) -> Result<ByService<PushedImage>> {
-    let mut pushed = ByService::new();
+    let mut pushed = ByService::<PushedImage>::new();
     if builds.is_empty() {
         return Ok(pushed);
     }
     let architectures = Architectures::of(daemon).await;
-    for (service, build) in builds {
+    for (service, build) in order::sorted(builds, services, dockerfile)? {
         let is_same = |other: &Build| {
             *build
                 == Build {
@@ -68,12 +86,12 @@ pub async fn run(
         };
         let done = pushed.iter().find(|(other, _)| is_same(&builds[*other]));
         let image = match done {
-            Some((_, image)) => PushedImage::clone(image),
+            Some((_, image)) => Some(PushedImage::clone(image)),
             None => one(daemon, stack, build, &architectures, quiet)
                 .await
                 .map_err(|failure| Failure::Plain(at(build, failure.text().unwrap_or_default())))?,
         };
-        pushed.insert(service.clone(), image);
+        pushed.extend(image.map(|image| (service.clone(), image)));
     }
     Ok(pushed)
 }
@@ -84,7 +102,7 @@ async fn one(
     build: &Build,
     architectures: &Architectures,
     quiet: bool,
-) -> Result<PushedImage> {
+) -> Result<Option<PushedImage>> {
     if !quiet {
         output::warn(&format!("Building {}", build.image));
     }
@@ -94,6 +112,9 @@ async fn one(
     activity::hidden(built)
         .await
         .map_err(|error| error.to_string())??;
+    if !build.is_deployed {
+        return Ok(None);
+    }
     let options = Options {
         name: Some(build.image.clone()),
         labels: [(NAMESPACE.to_owned(), stack.to_owned())].into(),
@@ -107,6 +128,7 @@ async fn one(
         architectures,
     )
     .await
+    .map(Some)
 }
 
 /// Makes a service run the image that was pushed for it.

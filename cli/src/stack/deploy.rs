@@ -171,7 +171,7 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
     };
     let pushed = match flags.dry_run {
         true => BTreeMap::new(),
-        false => build::run(daemon, &flags.stack, &builds, flags.quiet).await?,
+        false => build::run(daemon, &flags.stack, &stack.services, &builds, flags.quiet).await?,
     };
     let known = services_of(daemon, &flags.stack).await?;
     let cluster = daemon.cluster().await?.spec.unwrap_or_default();
