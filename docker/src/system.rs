@@ -261,6 +261,7 @@ pub async fn distribution(req: ApiRequest) -> ApiResult {
         image: req.variable("name").to_owned(),
         auth: registry_auth(&req.headers)?,
         local: false,
+        service: None,
     };
     let (metadata, found, _) = req.api.local().resolve_image(request).await?.into_parts();
     let metadata = |key| metadata.get(key).and_then(|value| value.to_str().ok());

@@ -5,8 +5,9 @@
 
 pub mod blob_relay;
 pub mod sources;
+pub mod tags;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 pub mod upkeep;
 
 use std::collections::BTreeMap;
@@ -27,15 +28,17 @@ pub fn resolve<'a>(
     rights: &Rights,
     named: &ImageRef,
 ) -> Option<&'a Arc<ClusterImage>> {
-    let is_trusted = |image: &ClusterImage| {
-        image.pushed_by.as_ref().is_some_and(|pusher| {
-            pusher.include(PersonRole::Admin)
-                || (!rights.include(PersonRole::Admin) && pusher.cover(&rights.labels))
-        })
-    };
     let found = (state.images()).filter(|it| it.is_named(named) && rights.cover(&it.labels));
-    let found = found.filter(|image| named.digest().is_some() || is_trusted(image));
+    let found = found.filter(|image| named.digest().is_some() || is_trusted(image, rights));
     found.max_by_key(|image| image.push_index)
+}
+
+/// Whether the image was pushed by a user who has at least `rights`.
+pub(crate) fn is_trusted(image: &ClusterImage, rights: &Rights) -> bool {
+    image.pushed_by.as_ref().is_some_and(|pusher| {
+        pusher.include(PersonRole::Admin)
+            || (!rights.include(PersonRole::Admin) && pusher.cover(&rights.labels))
+    })
 }
 
 /// Returns the digest of the spec's image, if that is one of the cluster's.

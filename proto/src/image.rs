@@ -132,6 +132,15 @@ impl ImageRef {
         text
     }
 
+    /// Returns the reference without its digest, or `None` if it has only a digest.
+    #[must_use]
+    pub fn unpinned(&self) -> Option<Self> {
+        self.tag().map(|_| Self {
+            digest: None,
+            ..self.clone()
+        })
+    }
+
     /// Returns the reference as written, with its tag, pinned to `digest`.
     #[must_use]
     pub fn pinned(&self, digest: &str) -> Self {

@@ -382,6 +382,10 @@ fn of_object(object: &Object) -> u32 {
     if object.object.iter().any(|it| any_spec(it, needs_agent)) {
         return DEPLOYMENTS;
     }
+    if matches!(&object.object, Some(object::Object::ClusterImage(image)) if !image.pusher.is_empty())
+    {
+        return DEPLOYMENTS;
+    }
     if object.object.as_ref().is_some_and(uses_outages) {
         return OUTAGES;
     }

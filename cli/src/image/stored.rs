@@ -16,6 +16,7 @@ const COLUMNS: Columns = &[
     ("Name", "NAME"),
     ("ID", "DIGEST"),
     ("PushedSince", "PUSHED"),
+    ("PushedBy", "PUSHED BY"),
     ("Size", "SIZE"),
     ("InUse", "IN USE"),
     ("Nodes", "NODES"),
@@ -66,11 +67,7 @@ async fn ls(format: &Format, daemon: &Daemon) -> Result {
     let found = daemon.images().list_images(ListImagesRequest {}).await?;
     let images = found.into_inner().images;
     if format.quiet {
-        return output::lines(
-            images
-                .iter()
-                .map(|it| format!("{}@{}", it.short_name(), it.digest)),
-        );
+        return output::lines(images.iter().map(ClusterImage::short_reference));
     }
     // A user who may not list the nodes sees their IDs.
     let hosts = inventory::nodes(daemon).await.unwrap_or_default();
@@ -102,6 +99,7 @@ fn row(image: &ClusterImage, hosts: &BTreeMap<String, Node>) -> Row {
             "PushedSince",
             human::ago(image.pushed_at.as_ref(), human::now()),
         ),
+        ("PushedBy", image.shown_pusher()),
         ("Size", human::show_bytes(image.size_bytes)),
         ("Nodes", nodes.join(",")),
     ])

@@ -173,6 +173,7 @@ impl Snapshot {
                 image: image.clone(),
                 auth: auth.clone(),
                 local: false,
+                service: None,
             };
             let mut node = daemon.local();
             let found = tokio::time::timeout(REGISTRY_TIMEOUT, node.resolve_image(request)).await;

@@ -83,7 +83,7 @@ impl Findings {
 pub async fn declared_volumes(daemon: &Daemon, image: &str, registry: bool) -> Option<Vec<String>> {
     match local_volumes(daemon, image).await {
         None if registry => {
-            let found = resolve(daemon, image, auth::for_image(image), VOLUMES_TIMEOUT).await;
+            let found = resolve(daemon, None, image, auth::for_image(image), VOLUMES_TIMEOUT).await;
             found.ok().map(|found| found.volumes)
         }
         found => found,
@@ -96,6 +96,7 @@ async fn local_volumes(daemon: &Daemon, image: &str) -> Option<Vec<String>> {
         image: image.to_owned(),
         auth: None,
         local: true,
+        service: None,
     };
     let found = timeout(VOLUMES_TIMEOUT, daemon.local().resolve_image(request)).await;
     Some(found.ok()?.ok()?.into_inner().volumes)
@@ -104,6 +105,7 @@ async fn local_volumes(daemon: &Daemon, image: &str) -> Option<Vec<String>> {
 /// Queries the image's registry through this node.
 async fn resolve(
     daemon: &Daemon,
+    service: Option<&str>,
     image: &str,
     auth: Option<RegistryAuth>,
     limit: Duration,
@@ -112,6 +114,7 @@ async fn resolve(
         image: image.to_owned(),
         auth,
         local: false,
+        service: service.map(str::to_owned),
     };
     let found = timeout(limit, daemon.local().resolve_image(request)).await;
     let found = found.map_err(|_| Status::deadline_exceeded("the registry did not respond"))?;
@@ -122,10 +125,19 @@ async fn resolve(
 /// user's own; the warning is set if the registry required them.
 async fn resolve_for_nodes(
     daemon: &Daemon,
+    service: &str,
     container: &ContainerSpec,
 ) -> std::result::Result<(ResolveImageResponse, Option<String>), Status> {
-    let image = &container.image;
-    let error = match resolve(daemon, image, container.pull_auth.clone(), REGISTRY_TIMEOUT).await {
+    let (service, image) = (Some(service), &container.image);
+    let error = match resolve(
+        daemon,
+        service,
+        image,
+        container.pull_auth.clone(),
+        REGISTRY_TIMEOUT,
+    )
+    .await
+    {
         Ok(found) => return Ok((found, None)),
         Err(error) if container.pull_auth.is_some() || error.code() == Code::DeadlineExceeded => {
             return Err(error);
@@ -135,7 +147,7 @@ async fn resolve_for_nodes(
     let Some(own) = auth::for_image(image) else {
         return Err(error);
     };
-    let found = resolve(daemon, image, Some(own), REGISTRY_TIMEOUT).await?;
+    let found = resolve(daemon, service, image, Some(own), REGISTRY_TIMEOUT).await?;
     let is_private = error.code() == Code::NotFound
         || swarm_proto::cause::of_status(&error) == Cause::RegistryDenied;
     let warning = is_private.then(|| {
@@ -182,6 +194,7 @@ pub async fn pin(daemon: &Daemon, spec: &mut ServiceSpec, options: Options) -> R
     if options.with_registry_auth {
         attach_credentials(spec);
     }
+    let service = spec.name().to_owned();
     let task = spec.task.get_or_insert_default();
     let container = task.container.get_or_insert_default();
     container.image = with_tag(&container.image);
@@ -192,7 +205,7 @@ pub async fn pin(daemon: &Daemon, spec: &mut ServiceSpec, options: Options) -> R
     if !queries || image.contains('@') {
         return Ok(Findings::look_up(daemon, &image, queries).await);
     }
-    match resolve_for_nodes(daemon, container).await {
+    match resolve_for_nodes(daemon, &service, container).await {
         Ok((found, warning)) => {
             container.image = found.image;
             // A name with a registry or a user may also have been pushed there since.
@@ -206,6 +219,10 @@ pub async fn pin(daemon: &Daemon, spec: &mut ServiceSpec, options: Options) -> R
                 warning: warning.or(hides),
                 volumes: found.volumes,
             })
+        }
+        // Another user has pushed the tag, so the managers choose the image.
+        Err(error) if error.code() == Code::FailedPrecondition => {
+            Ok(Findings::look_up(daemon, &image, false).await)
         }
         Err(error) => {
             if let Some(text) = pushed_instead(daemon, &image).await {
@@ -240,9 +257,9 @@ async fn pushed_instead(daemon: &Daemon, image: &str) -> Option<String> {
     let listed = timeout(VOLUMES_TIMEOUT, client.list_images(ListImagesRequest {})).await;
     let mut images = listed.ok()?.ok()?.into_inner().images.into_iter();
     let found = images.find(|it| repository(&it.name).as_ref() == Some(&wanted))?;
-    let (name, digest) = (found.short_name(), &found.digest);
+    let reference = found.short_reference();
     Some(format!(
-        "the cluster has a pushed image with this name: to use it, specify {name}@{digest}"
+        "the cluster has a pushed image with this name: to use it, specify {reference}"
     ))
 }
 

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use sha2::{Digest as _, Sha256};
 use swarm_agent::{Agent, AgentError};
+use swarm_manager::images::{self, tags::Tag};
 use swarm_proto::defaults::GATEWAY_BRIDGE;
 use swarm_proto::v1::{InfoResponse, LocalNetwork, LocalState, ResolveImageRequest};
 use swarm_proto::{NetworkId, NodeId};
@@ -140,7 +141,8 @@ impl Node {
     /// Describes an image as its registry or, if the request says so, this node has it.
     ///
     /// # Errors
-    /// Fails if the image does not exist or the registry is unreachable.
+    /// Fails if the image does not exist, the registry is unreachable, or the tag
+    /// [is ambiguous](Tag::is_ambiguous).
     pub async fn resolve_image(
         &self,
         request: &ResolveImageRequest,
@@ -149,15 +151,25 @@ impl Node {
         let state = self.query_manager(|manager| manager.raft().store().state());
         if let Some(state) = state.await
             && let Ok(named) = swarm_proto::image::ImageRef::parse(&request.image)
-            && let Some(image) = swarm_manager::images::resolve(&state, rights, &named)
         {
-            return Ok(ResolvedImage {
-                image: named.pinned(&image.digest).to_string(),
-                platforms: Vec::from_iter(image.platform.clone()),
-                volumes: image.volumes.clone(),
-                in_cluster: true,
-                ..ResolvedImage::default()
-            });
+            if !request.local
+                && named.digest().is_none()
+                && let Some(tag) = Tag::of(&state, rights, &named)
+                && tag.is_ambiguous(request.service.as_deref())
+            {
+                return Err(RuntimeError::Conflict(format!(
+                    "the image that {named} means depends on the service, because another user has pushed it: deploy the tag without a digest, or see `swarm image ls`"
+                )));
+            }
+            if let Some(image) = images::resolve(&state, rights, &named) {
+                return Ok(ResolvedImage {
+                    image: named.pinned(&image.digest).to_string(),
+                    platforms: Vec::from_iter(image.platform.clone()),
+                    volumes: image.volumes.clone(),
+                    in_cluster: true,
+                    ..ResolvedImage::default()
+                });
+            }
         }
         let runtime = &self.env.runtime;
         if !request.local {

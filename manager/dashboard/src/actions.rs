@@ -84,6 +84,7 @@ pub async fn update(
     let request = ResolveImageRequest {
         image: image.to_owned(),
         auth: stored.and_then(|spec| credentials(spec, image)),
+        service: stored.map(|spec| spec.name().to_owned()),
         ..ResolveImageRequest::default()
     };
     let mut local = NodeLocalClient::new(services.clone());

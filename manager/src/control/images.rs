@@ -6,7 +6,7 @@ use swarm_identity::Principal;
 use swarm_proto::actions::{create, remove, update};
 use swarm_proto::id::random_id;
 use swarm_proto::image::ImageRef;
-use swarm_proto::level::IMAGES;
+use swarm_proto::level::{DEPLOYMENTS, IMAGES};
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::cluster_images_server::{ClusterImages, ClusterImagesServer};
 use swarm_proto::v1::{
@@ -55,6 +55,7 @@ impl Control {
         mut image: ClusterImage,
     ) -> Result<String, Status> {
         image.pushed_by = Some(user.rights.clone());
+        image.pusher.clone_from(&user.author.name);
         image.pushed_at = Some(timestamp((self.clock)()));
         let control = Self {
             principal: Some(user),
@@ -72,6 +73,9 @@ impl Control {
                 push_index: state.index(),
                 ..image.clone()
             };
+            if state.feature_level() < DEPLOYMENTS {
+                new.pusher.clear();
+            }
             // The earlier copies may all be lost, and failed ones may succeed now.
             new.copies.retain(|_, copy| copy.error.is_empty());
             new.copies.entry(self.node_id.to_string()).or_default();
@@ -131,7 +135,7 @@ impl ClusterImages for Control {
         let found = (state.images()).filter(|it| is_meant(it) && rights.cover(&it.labels));
         let (users, mut actions, mut removed) = (images::users(&state), Vec::new(), Vec::new());
         for image in found {
-            let reference = format!("{}@{}", image.short_name(), image.digest);
+            let reference = image.short_reference();
             if let Some(user) = users.get(image.digest.as_str())
                 && !is_kept_otherwise(&state, image)
             {

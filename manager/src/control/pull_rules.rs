@@ -4,54 +4,154 @@
 //! it was pushed to the cluster. They are stored in the spec, so a rollback or an undo restores them
 //! with the image; the values that a client sends are ignored.
 
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use swarm_proto::actions::update;
+use swarm_proto::difference::Difference;
 use swarm_proto::image::ImageRef;
 use swarm_proto::level::PULL_POLICY;
-use swarm_proto::v1::{Rights, Service, ServiceSpec, TaskSpec};
+use swarm_proto::metadata::with_field;
+use swarm_proto::v1::{ClusterImage, Platform, Rights, Service, ServiceSpec, TaskSpec};
 use swarm_store::State;
+use tonic::Status;
 
-use crate::images;
+use super::rights::deployer_may;
+use crate::images::{self, tags::Tag};
 
-/// Pins the task's image if it is one of the cluster's, and returns whether it is.
-fn pin(state: &State, rights: &Rights, task: &mut TaskSpec) -> bool {
-    let Some(container) = &mut task.container else {
-        return false;
-    };
-    let Ok(named) = ImageRef::parse(&container.image) else {
-        return false;
-    };
-    let Some(image) = images::resolve(state, rights, &named) else {
-        return false;
-    };
-    if named.digest().is_none() {
-        container.image = named.pinned(&image.digest).to_string();
-        task.placement.get_or_insert_default().platforms = Vec::from_iter(image.platform.clone());
+/// The result of choosing a service's image.
+#[derive(Debug, Default)]
+pub(super) struct Choice {
+    /// What the user must know about other users' pushes of the tag.
+    pub warnings: Vec<String>,
+    in_cluster: bool,
+    /// The image that the service keeps, if a user with fewer rights has pushed it.
+    untrusted: Option<Arc<ClusterImage>>,
+}
+
+impl Choice {
+    /// Rejects an update to `new` that gives a kept image more access than its pusher could.
+    pub(super) fn check(&self, state: &State, new: &Service) -> Result<(), Status> {
+        let old = state.service(&new.id).and_then(|old| old.spec.as_ref());
+        let (Some(image), Some(old), Some(spec)) = (&self.untrusted, old, &new.spec) else {
+            return Ok(());
+        };
+        // Nodes would check a new mount against this user's rights, and not the pusher's.
+        let [had, has] = [old, spec].map(|it| it.task.as_deref().map_or(&[][..], TaskSpec::mounts));
+        let adds_no_mount = has.iter().all(|mount| had.contains(mount));
+        let is_permitted = |pusher: &Rights| deployer_may(state, pusher, &update(new.clone()));
+        if Difference::between(old, spec, state).changes.is_empty()
+            || (adds_no_mount && image.pushed_by.as_ref().is_some_and(is_permitted))
+        {
+            return Ok(());
+        }
+        Err(refusal(format!(
+            "this change may give more access to the deployed image, which was pushed by {}, who has fewer rights than you: specify {} to keep it, or push your own",
+            image.shown_pusher(),
+            image.short_reference()
+        )))
     }
-    true
+}
+
+fn refusal(message: String) -> Status {
+    with_field(Status::failed_precondition(message), "task.container.image")
+}
+
+/// Chooses the image that `named` means for a service, and pins `spec` to it if it is the cluster's.
+fn choose(
+    state: &State,
+    rights: &Rights,
+    old: Option<&Service>,
+    named: &ImageRef,
+    spec: &mut ServiceSpec,
+) -> Result<Choice, Status> {
+    let mut choice = Choice::default();
+    let mut image = images::resolve(state, rights, named);
+    let tag = Tag::of(state, rights, named);
+    if let Some(tag) = tag.as_ref().filter(|_| named.digest().is_none()) {
+        if let Some(kept) = old.and_then(|old| tag.deployed(old)) {
+            image = Some(kept);
+            choice.untrusted = image.filter(|it| !images::is_trusted(it, rights)).cloned();
+            choice.warnings.push(format!(
+                "keeping the deployed image {}, pushed by {}, because you have no newer push of the tag: to replace it, push again or specify a digest",
+                kept.short_reference(),
+                kept.shown_pusher()
+            ));
+        } else {
+            tag.check(old, spec).map_err(refusal)?;
+        }
+        choice
+            .warnings
+            .extend(tag.warning(image.map(|it| it.digest.as_str())));
+        if let Some(image) = image {
+            let task = spec.task.get_or_insert_default();
+            task.container.get_or_insert_default().image = named.pinned(&image.digest).to_string();
+            task.placement.get_or_insert_default().platforms = platforms(image, old);
+        }
+    } else if image.is_none() {
+        // The client has pinned the tag to a registry's image.
+        choice
+            .warnings
+            .extend(tag.and_then(|tag| tag.warning(named.digest())));
+    }
+    choice.in_cluster = image.is_some();
+    Ok(choice)
+}
+
+/// Returns the platforms for a service with `image`. One that has the image already keeps its own.
+fn platforms(image: &ClusterImage, old: Option<&Service>) -> Vec<Platform> {
+    match old.and_then(|old| old.spec.as_ref()) {
+        Some(old) if images::digest_in_cluster(old) == Some(image.digest.as_str()) => {
+            let placement = old.task.as_ref().and_then(|task| task.placement.as_ref());
+            placement.map(|it| it.platforms.clone()).unwrap_or_default()
+        }
+        _ => Vec::from_iter(image.platform.clone()),
+    }
 }
 
 /// Sets the managers' fields in `spec`, which a client has sent to create a service or to update
 /// `old`. While a manager is older, removes the fields that it could not store.
+///
+/// # Errors
+/// Fails if the service would get an older image than another of its users has pushed.
 pub(super) fn assign(
     state: &State,
     rights: &Rights,
     old: Option<&Service>,
     spec: &mut ServiceSpec,
-) {
-    let old = old.and_then(|old| old.container());
-    let unchanged = old.filter(|old| spec.container().is_some_and(|new| old.image == new.image));
-    let Some(task) = &mut spec.task else { return };
-    let in_cluster = unchanged.map_or_else(|| pin(state, rights, task), |old| old.image_in_cluster);
-    let Some(new) = &mut task.container else {
-        return;
+) -> Result<Choice, Status> {
+    let current = old.and_then(|old| old.container());
+    let unchanged =
+        current.filter(|old| spec.container().is_some_and(|new| old.image == new.image));
+    let named = spec
+        .container()
+        .and_then(|it| ImageRef::parse(&it.image).ok());
+    let choice = match (unchanged, named) {
+        (_, None) => Choice::default(),
+        (None, Some(named)) => choose(state, rights, old, &named, spec)?,
+        (Some(old), Some(named)) => {
+            let tag = Tag::of(state, rights, &named).filter(|_| named.digest().is_none());
+            Choice {
+                warnings: Vec::from_iter(tag.and_then(|tag| tag.warning(None))),
+                in_cluster: old.image_in_cluster,
+                untrusted: None,
+            }
+        }
     };
-    let unchanged = old.filter(|old| old.image == new.image);
+    let Some(new) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else {
+        return Ok(choice);
+    };
+    let unchanged = current.filter(|old| old.image == new.image);
     new.image_restricted = unchanged.map_or(rights.are_limited(), |old| old.image_restricted);
-    new.image_in_cluster = in_cluster;
+    new.image_in_cluster = choice.in_cluster;
     if state.feature_level() < PULL_POLICY {
         new.image_restricted = false;
         new.pull_policy = 0;
         (new.mounts.iter_mut()).for_each(|mount| mount.tmpfs_options.clear());
     }
+    Ok(choice)
 }
 
 /// Returns a warning for each field of `spec` that an older manager or node makes ineffective.

@@ -108,12 +108,7 @@ pub(super) fn check(
     principal
         .check(Permission::Deploy, "a change")
         .map_err(Status::permission_denied)?;
-    let deployer = Deployer {
-        state,
-        rights: &principal.rights,
-        names: Names::new(state, &principal.rights),
-        volumes: Volumes::new(state, &principal.rights),
-    };
+    let deployer = Deployer::new(state, &principal.rights);
     for action in actions {
         let Err(Denial { why, field }) = deployer.may(action) else {
             continue;
@@ -136,6 +131,11 @@ pub(super) fn check(
         });
     }
     Ok(())
+}
+
+/// Whether a deployer with `rights` could perform `action`.
+pub(super) fn deployer_may(state: &State, rights: &Rights, action: &StoreAction) -> bool {
+    Deployer::new(state, rights).may(action).is_ok()
 }
 
 /// Rejects a stack that has any object outside the user's access scope. Even a dry run would reveal
@@ -195,7 +195,16 @@ fn for_admins<T>(what: &str) -> Result<T, Denial> {
     Err(Denial::new(format!("{what} needs the admin role")))
 }
 
-impl Deployer<'_> {
+impl<'a> Deployer<'a> {
+    fn new(state: &'a State, rights: &'a Rights) -> Self {
+        Self {
+            state,
+            rights,
+            names: Names::new(state, rights),
+            volumes: Volumes::new(state, rights),
+        }
+    }
+
     fn may(&self, action: &StoreAction) -> Result<(), Denial> {
         match &action.action {
             // Allow creating the default ingress network, which publishing the first port does

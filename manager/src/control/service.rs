@@ -110,7 +110,7 @@ impl Control {
         validate::service_spec(&spec).map_err(error::invalid)?;
         let state = self.state().await?;
         warnings.extend(pull_rules::warnings(&state, &spec));
-        pull_rules::assign(&state, &self.rights(), None, &mut spec);
+        warnings.extend(pull_rules::assign(&state, &self.rights(), None, &mut spec)?.warnings);
         dual_stack::assign(&state, None, &mut spec);
         let (new, network) = creation(&state, spec, &mut Budget::default())?;
         let id = new.id.clone();
@@ -151,7 +151,7 @@ impl Control {
             // The client may not know routes, as the `docker` command does not.
             spec.routes = old.spec.as_ref().and_then(|old| old.routes.clone());
         }
-        pull_rules::assign(&state, &self.rights(), Some(&old), &mut spec);
+        let image = pull_rules::assign(&state, &self.rights(), Some(&old), &mut spec)?;
         dual_stack::assign(&state, Some(&old), &mut spec);
         let (new, network) = change(
             &state,
@@ -161,6 +161,8 @@ impl Control {
             (self.clock)(),
             &mut Budget::default(),
         )?;
+        image.check(&state, &new)?;
+        warnings.extend(image.warnings);
         let action = update(new);
         self.check_volume_options(&state, std::slice::from_ref(&action))?;
         let state = self.write_published(network, action).await?;

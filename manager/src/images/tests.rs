@@ -12,13 +12,13 @@ use super::*;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-fn after(state: &State, actions: impl IntoIterator<Item = StoreAction>) -> State {
+pub(crate) fn after(state: &State, actions: impl IntoIterator<Item = StoreAction>) -> State {
     let applied = state.apply(state.index() + 1, &transaction(actions));
     applied.unwrap().state
 }
 
 /// Returns a cluster with the ready nodes n1 to n4.
-fn cluster() -> State {
+pub(crate) fn cluster() -> State {
     (1..=4).fold(State::default(), |state, number| {
         let id = format!("n{number}");
         let mut node = node(&id, "192.0.2.1");
@@ -27,7 +27,7 @@ fn cluster() -> State {
     })
 }
 
-fn rights(role: PersonRole, team: &str) -> Rights {
+pub(crate) fn rights(role: PersonRole, team: &str) -> Rights {
     let label = (!team.is_empty()).then(|| ("team".to_owned(), team.to_owned()));
     Rights {
         role: role.into(),
@@ -36,7 +36,7 @@ fn rights(role: PersonRole, team: &str) -> Rights {
 }
 
 /// Returns version `number` of "app:1", stored on `nodes`.
-fn image(number: u64, pusher: &Rights, nodes: &[&str]) -> ClusterImage {
+pub(crate) fn image(number: u64, pusher: &Rights, nodes: &[&str]) -> ClusterImage {
     let stored = ImageCopy {
         stored: true,
         ..ImageCopy::default()
@@ -53,7 +53,7 @@ fn image(number: u64, pusher: &Rights, nodes: &[&str]) -> ClusterImage {
     }
 }
 
-fn spec(image: &str, image_in_cluster: bool) -> TaskSpec {
+pub(crate) fn spec(image: &str, image_in_cluster: bool) -> TaskSpec {
     TaskSpec {
         container: Some(ContainerSpec {
             image: image.to_owned(),

@@ -9,7 +9,7 @@ use swarm_store::State;
 
 use super::phases;
 use crate::leader::ActionGroup;
-use crate::orchestrator::budget::may_stop;
+use crate::orchestrator::admission::may_stop;
 use crate::orchestrator::view::is_good;
 
 /// The admission of moves in one state.

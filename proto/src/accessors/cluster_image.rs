@@ -19,6 +19,21 @@ impl ClusterImage {
         short.filter(|short| !short.contains('/')).unwrap_or(name)
     }
 
+    /// Returns the [short name](Self::short_name) with the digest.
+    #[must_use]
+    pub fn short_reference(&self) -> String {
+        format!("{}@{}", self.short_name(), self.digest)
+    }
+
+    /// Returns the name of the user who pushed it, or that user's rights if no name is recorded.
+    #[must_use]
+    pub fn shown_pusher(&self) -> String {
+        match &self.pushed_by {
+            Some(rights) if self.pusher.is_empty() => format!("a user ({rights})"),
+            _ => self.pusher.clone(),
+        }
+    }
+
     /// Whether `image` names this image: by its digest if it has one, or else by its tag.
     #[must_use]
     pub fn is_named(&self, image: &ImageRef) -> bool {

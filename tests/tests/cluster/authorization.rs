@@ -7,20 +7,20 @@ use swarm_tests::lab::wait_until;
 const STACK: &str = "com.docker.stack.namespace";
 
 /// A shell on a host, in which `swarm` and `docker` run as one user.
-struct User<'a> {
+pub(crate) struct User<'a> {
     cluster: &'a Cluster,
     host: &'static str,
     env: String,
 }
 
 impl<'a> User<'a> {
-    fn root(cluster: &'a Cluster, host: &'static str) -> Self {
+    pub(crate) fn root(cluster: &'a Cluster, host: &'static str) -> Self {
         let env = "DOCKER_HOST=unix:///run/swarm/docker.sock".to_owned();
         Self { cluster, host, env }
     }
 
     /// Creates a certificate on h1, and uses it at the `docker-listen` of `at`.
-    fn new(cluster: &'a Cluster, at: &str, name: &str, flags: &str) -> Result<Self> {
+    pub(crate) fn new(cluster: &'a Cluster, at: &str, name: &str, flags: &str) -> Result<Self> {
         let dir = format!("/etc/swarm/{name}");
         Self::root(cluster, "h1").wait_for("swarm node ls")?;
         Self::root(cluster, "h1").run(&format!("swarm cert create --out {dir} {flags} {name}"))?;
@@ -37,7 +37,7 @@ impl<'a> User<'a> {
         Ok(user)
     }
 
-    fn run(&self, script: &str) -> Result<String> {
+    pub(crate) fn run(&self, script: &str) -> Result<String> {
         let script = format!("set -e; export {}\n{script}", self.env);
         Ok(self.cluster.host_sh(self.host, &script)?.trim().to_owned())
     }
@@ -46,7 +46,7 @@ impl<'a> User<'a> {
         wait_until(WAIT_TIMEOUT, script, || self.run(script).map(Some))
     }
 
-    fn fails(&self, script: &str, reason: &str) -> Result<()> {
+    pub(crate) fn fails(&self, script: &str, reason: &str) -> Result<()> {
         let output = self.run(&format!("! ({script}) 2>&1"))?;
         ensure!(output.contains(reason), "{script}: {output}");
         Ok(())
@@ -81,7 +81,7 @@ impl<'a> User<'a> {
     }
 }
 
-fn listen(cluster: &mut Cluster, host: &str) -> Result<()> {
+pub(crate) fn listen(cluster: &mut Cluster, host: &str) -> Result<()> {
     cluster.stop(host)?;
     let setting = "echo 'docker-listen = \"0.0.0.0:2376\"' >>/etc/swarm/swarmd.toml";
     cluster.host_sh(host, setting)?;

@@ -28,6 +28,7 @@ mod flags;
 mod full_disks;
 mod grpc_api;
 mod https;
+mod image_versions;
 mod import;
 mod inspect;
 mod invalid_input;

@@ -47,6 +47,7 @@ async fn declared_in_store(api: &Api, image: &str) -> Option<Vec<String>> {
         image: image.to_owned(),
         auth: None,
         local: true,
+        service: None,
     };
     let mut node = api.local();
     let found = tokio::time::timeout(STORE_TIMEOUT, node.resolve_image(request)).await;

@@ -32,13 +32,16 @@ impl Planner<'_> {
             ..spec.clone()
         };
         let old = self.state.service_by_name(name).cloned();
+        let mut image = pull_rules::Choice::default();
         // An undo restores the addresses, ports and pull rules as they were stored.
         if !self.is_undo {
             let id = old.as_ref().map_or("", |old| &old.id);
             let mut warnings = addresses::drop_unavailable(&self.state, id, &mut spec);
             warnings.extend(pull_rules::warnings(&self.state, &spec));
+            image = pull_rules::assign(&self.state, self.rights, old.as_deref(), &mut spec)
+                .map_err(named)?;
+            warnings.append(&mut image.warnings);
             self.planned.warnings.extend(about_service(name, warnings));
-            pull_rules::assign(&self.state, self.rights, old.as_deref(), &mut spec);
             dual_stack::assign(&self.state, old.as_deref(), &mut spec);
         }
         let Some(old) = old else {
@@ -80,6 +83,7 @@ impl Planner<'_> {
             self.budget,
         )
         .map_err(named)?;
+        image.check(&self.state, &new).map_err(named)?;
         for claim in claims {
             if !new
                 .volume_claims
