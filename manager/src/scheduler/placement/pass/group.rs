@@ -281,8 +281,19 @@ impl Group<'_> {
     }
 
     /// Spreads the tasks over the nodes that fit. Returns those for which no node has room.
-    fn spread(&mut self, mut tasks: Tasks) -> Tasks {
-        tasks.retain(|task| !self.place_successor(task));
+    fn spread(&mut self, tasks: Tasks) -> Tasks {
+        // The room that an old task has freed belongs to its own successor, not to another slot's.
+        let (entitled, mut others): (Tasks, Tasks) = tasks.into_iter().partition(|task| {
+            is_pending_with(task, WAITS_FOR_ROOM) && self.predecessors.get(task).is_none()
+        });
+        let mut rest = self.place_on_best_nodes(entitled);
+        others.retain(|task| !self.place_successor(task));
+        rest.extend(self.place_on_best_nodes(others));
+        rest
+    }
+
+    /// Assigns tasks regardless of their predecessors. Returns those for which no node has room.
+    fn place_on_best_nodes(&mut self, mut tasks: Tasks) -> Tasks {
         if tasks.is_empty() {
             return tasks;
         }

@@ -38,7 +38,8 @@ impl Group<'_> {
             .choose(&self.key.0, &self.needs, 1, self.now)
             .pop();
         // In stop-first order the old task stops anyway, so waiting for the better node costs no replica.
-        let stops_first = task.desired_state() < TaskState::Running;
+        // A retry is held for its restart delay in either order.
+        let stops_first = task.desired_state() < TaskState::Running && task.not_before.is_none();
         let waits = self.needs_room_of_predecessor(task, home, false)
             && best.is_none_or(|best| stops_first && self.crowding(home) < self.crowding(best));
         if let Some(best) = best.filter(|_| !waits) {
