@@ -21,11 +21,11 @@ use swarm_store::{
 };
 use tokio::sync::watch;
 
-use crate::nodes;
 use crate::sim::Sim;
 use crate::units::HostId;
 use crate::volumes::ledger;
 use crate::world::{self, digest};
+use crate::{nodes, updates};
 
 /// Number of recent states that the reference log retains for comparison with snapshots.
 const STATES: usize = 4096;
@@ -544,7 +544,7 @@ impl Checker {
         if let Err(reason) = check_state(&change.state, &self.start_first) {
             self.report_violation(format!("after {index}: {reason}"));
         }
-        if let Err(reason) = ledger::follow(change) {
+        if let Err(reason) = ledger::follow(change).and(updates::ledger::follow(&change.state)) {
             self.report_violation(format!("after {index}: {reason}"));
         }
         let entry = Entry {
@@ -689,7 +689,8 @@ fn check_state(state: &State, start_first: &BTreeSet<String>) -> Result<(), Stri
             }
         }
         let endpoint = task.endpoint.as_ref();
-        if !task.node_id.is_empty() && task.desired_state <= TaskState::Running as i32 {
+        // A global service's task names its node before it gets the port.
+        if task.state() >= TaskState::Assigned && task.desired_state <= TaskState::Running as i32 {
             for port in endpoint.iter().flat_map(|endpoint| &endpoint.ports) {
                 let host = port.publish_mode() == swarm_proto::v1::PublishMode::Host;
                 if host

@@ -23,6 +23,8 @@ use crate::{check, world};
 
 /// The image used by jobs. Its containers exit on their own, and succeed four times out of five.
 pub const JOB_IMAGE: &str = "registry.example/job";
+/// An image whose containers fail as soon as they start.
+pub const CRASHING_IMAGE: &str = "registry.example/app:crashing";
 /// Mean run time of a job's container, in nanoseconds.
 const JOB_DURATION: u64 = 800 * MILLI;
 /// Mean time that a slow program takes to pass its health check, or to exit, in nanoseconds.
@@ -59,6 +61,13 @@ impl SimRuntime {
     /// Lets a container write to its volumes.
     fn write(&self, owner: &Owner) {
         ledger::write(self.host, owner.as_str()).unwrap_or_else(check::report_violation);
+    }
+
+    fn has_image(&self, owner: &Owner, image: &str) -> bool {
+        self.inner.look(|state| {
+            let container = state.containers.get(owner.as_str());
+            container.is_some_and(|it| it.config.spec.image.starts_with(image))
+        })
     }
 
     /// Draws the time that a program takes to start or to stop. One in three is slow.
@@ -142,16 +151,15 @@ impl Runtime for SimRuntime {
             .insert(owner.clone(), world::now() + self.program_delay());
         let pid = self.inner.start(owner).await;
         self.write(owner);
+        if self.has_image(owner, CRASHING_IMAGE) {
+            self.inner.exit(owner.as_str(), 1);
+        }
         self.takes(5).await;
         pid
     }
 
     async fn wait(&self, owner: &Owner) -> Result<Exit, RuntimeError> {
-        let is_job = self.inner.look(|state| {
-            let container = state.containers.get(owner.as_str());
-            container.is_some_and(|it| it.config.spec.image.starts_with(JOB_IMAGE))
-        });
-        if is_job {
+        if self.has_image(owner, JOB_IMAGE) {
             let (nanos, fails) = {
                 let mut rng = self.rng.lock();
                 (rng.around(JOB_DURATION), rng.once_in(5))

@@ -22,6 +22,7 @@ mod scenario;
 mod seams;
 mod sim;
 mod units;
+mod updates;
 mod volumes;
 mod workload;
 mod world;
@@ -212,13 +213,14 @@ fn simulate(args: &Args, seed: u64) -> bool {
         scenario::faults(),
     );
     eprintln!(
-        "  {network:?}\n  {:?}\n  {:?}\n  {:?}\n  {:?}\n  {:?}, {} certificates",
+        "  {network:?}\n  {:?}\n  {:?}\n  {:?}\n  {:?}\n  {:?}, {} certificates, {} rollouts",
         workload::counts(),
         check::with(|c| c.counts),
         volumes::ledger::counts(),
         failover::counts(),
         images::ledger::counts(),
         certificates::ledger::count(),
+        updates::ledger::count(),
     );
     let failovers = failover::counts().without_quorum;
     let failure = sim.failure();

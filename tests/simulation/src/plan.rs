@@ -17,7 +17,7 @@ use crate::units::{HostId, MICRO, MILLI, SECOND};
 use crate::volumes::ledger;
 use crate::workload::{self, Client};
 use crate::world::{self, after};
-use crate::{certificates, check, failover, nodes};
+use crate::{certificates, check, failover, nodes, updates};
 
 /// The size of a scenario.
 #[derive(Clone, Copy, Debug)]
@@ -101,7 +101,7 @@ pub fn make(sim: &mut Sim, seed: u64, size: Size) {
         rng,
         healing: false,
         heal_until: 0,
-        next: FinalCheck::Rest,
+        next: FinalCheck::Updates,
         node_to_remove: None,
         fault_duration: size.fault_duration,
         client_pause,
@@ -473,7 +473,7 @@ fn heal(sim: &mut Sim) {
 fn check_convergence(sim: &mut Sim) {
     match not_converged(sim) {
         None => match with(|scenario| scenario.next) {
-            FinalCheck::Rest => after(BACKOFF_RESET, |_| and_then(FinalCheck::Hang)),
+            FinalCheck::Updates => check_updates(sim),
             FinalCheck::Hang => hang(sim),
             FinalCheck::PowerLoss => check_power_loss(sim),
             FinalCheck::Removal => check_removal(sim),
@@ -495,6 +495,13 @@ fn and_then(next: FinalCheck) {
         scenario.heal_until = world::now() + HEAL_LIMIT;
     });
     after(POLL_INTERVAL, check_convergence);
+}
+
+/// Starts the client that updates a generated service. The next convergence check waits for it.
+fn check_updates(sim: &mut Sim) {
+    let client = Client::new(sim.seed(), "updates");
+    sim.spawn(with(|scenario| scenario.clients[0]), client.run_updates());
+    after(BACKOFF_RESET, |_| and_then(FinalCheck::Hang));
 }
 
 /// Picks a random worker and returns its host and node ID.
@@ -624,6 +631,9 @@ fn not_converged(sim: &Sim) -> Option<String> {
     }
     if check::leader().is_none() {
         return Some("there is no leader".to_owned());
+    }
+    if let Some(reason) = check::newest().and_then(|state| updates::ledger::unsettled(&state)) {
+        return Some(reason);
     }
     if !workload::all_verified() {
         return Some(format!(

@@ -31,7 +31,7 @@ use crate::rng::Rng;
 use crate::scenario::{machine_of, manager_addrs, with};
 use crate::seams::SimNet;
 use crate::sim::Sim;
-use crate::units::{HostId, MILLI, SECOND};
+use crate::units::{HostId, MILLI, NODE_MEMORY, SECOND};
 use crate::volumes::transfer::SimTransfer;
 use crate::world::{self, after};
 use crate::{check, nodes};
@@ -80,7 +80,7 @@ impl Host for SimHost {
             }),
             resources: Some(Resources {
                 nano_cpus: 4_000_000_000,
-                memory_bytes: 8 << 30,
+                memory_bytes: NODE_MEMORY,
             }),
             engine_labels: config.engine_labels.into_iter().collect(),
             generic_resources: config.generic_resources,

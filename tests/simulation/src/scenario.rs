@@ -15,8 +15,8 @@ use crate::{check, nodes};
 /// The liveness checks, which run in this order once the cluster has converged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FinalCheck {
-    /// Waits until the agents' reconnect backoff has reset.
-    Rest,
+    /// A generated service is updated, while the agents' reconnect backoff resets.
+    Updates,
     /// A manager hangs.
     Hang,
     /// A worker loses power while the managers' clocks jump.

@@ -11,6 +11,7 @@ mod services;
 mod sites;
 mod spec;
 mod stacks;
+mod updates;
 mod volumes;
 mod watch;
 

@@ -7,7 +7,7 @@ use swarm_proto::v1::{
 
 use super::{Client, DONE, Outcome};
 use crate::units::SECOND;
-use crate::{check, scenario, world};
+use crate::{check, scenario, updates, world};
 
 impl Client {
     /// Acts as the administrator: changes roles and availability, and removes stale nodes.
@@ -23,7 +23,8 @@ impl Client {
                 let busy = self.remove_stale_nodes(&list.nodes).await;
                 self.remove_worker(&list.nodes).await;
                 if healing {
-                    let open = self.activate(&list.nodes).await;
+                    // A drain during the update phase lasts until its end.
+                    let open = updates::ledger::is_active() || self.activate(&list.nodes).await;
                     let done = !open && !busy;
                     DONE.with(|known| known.borrow_mut().insert(self.name.clone(), done));
                 } else if !busy {
@@ -85,7 +86,7 @@ impl Client {
         }
     }
 
-    async fn update_node(&mut self, node: &Node, spec: NodeSpec) {
+    pub(super) async fn update_node(&mut self, node: &Node, spec: NodeSpec) {
         let version = node.meta.as_ref().and_then(|meta| meta.version.as_ref());
         let request = UpdateNodeRequest {
             node_id: node.id.clone(),
