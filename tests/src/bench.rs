@@ -22,11 +22,13 @@ pub mod report;
 mod runc;
 mod services;
 mod streams;
+mod updates;
 mod volumes;
 mod wireguard_go;
 mod writes;
 
 use std::fs;
+use std::path::PathBuf;
 use std::process::Child;
 use std::time::Duration;
 
@@ -48,6 +50,8 @@ pub struct Bench {
     pub stress: Duration,
     /// Whether to also measure Docker Swarm, if it is installed.
     pub with_docker: bool,
+    /// The directory with the programs of another build, which `updates` also measures.
+    pub against: Option<PathBuf>,
 }
 
 /// A named benchmark.
@@ -65,8 +69,13 @@ pub struct Part {
 pub const PARTS: &[Part] = &[
     Part {
         name: "services",
-        about: "services start, change and end, published ports, workers die",
+        about: "services start and end, published ports, workers die",
         run: services::run,
+    },
+    Part {
+        name: "updates",
+        about: "rolling updates with and without a route, against another build with --against",
+        run: updates::run,
     },
     Part {
         name: "engines",

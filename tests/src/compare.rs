@@ -15,6 +15,7 @@ pub mod normalizer;
 pub mod samples;
 pub mod shell_script;
 pub mod tally;
+pub mod updates;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;

@@ -66,15 +66,21 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// Starts the task and all proxies on h1. Returns the processes of Traefik and nginx.
-fn start(cluster: &Cluster) -> Result<Vec<Background>> {
-    let (dir, addr) = (host_dir("h1").display().to_string(), cluster.addr("h1")?);
+/// Creates the secret `pem` for shop.example, from `cert.pem` and `key.pem` in the directory of h1.
+pub(super) fn create_certificate(cluster: &Cluster) -> Result<()> {
+    let dir = host_dir("h1").display().to_string();
     let certificate = format!(
         "cd {dir} && openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=shop \
             -keyout key.pem -out cert.pem -addext subjectAltName=DNS:shop.example &&
         cat cert.pem key.pem | swarm secret create pem -"
     );
-    cluster.host_sh("h1", &certificate)?;
+    cluster.host_sh("h1", &certificate).map(drop)
+}
+
+/// Starts the task and all proxies on h1. Returns the processes of Traefik and nginx.
+fn start(cluster: &Cluster) -> Result<Vec<Background>> {
+    let (dir, addr) = (host_dir("h1").display().to_string(), cluster.addr("h1")?);
+    create_certificate(cluster)?;
     let flags = format!(
         "--constraint node.hostname==h1 --log-driver none --route host=shop.example,port=80,tls-secret=pem \
          --publish mode=host,published={BACKEND_PORT},target=80 {}",

@@ -38,8 +38,7 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
          --detach` (which asks the registry for the digest) to the last task RUNNING in a watch of the API; every \
          host has the image, the overlay is there. An end is from the start of `swarm service rm` to the last sandbox gone. \
          Goals of an end are a quarter of what Docker Swarm 29.7.2 took on such a machine (5.9, 7.6, 11.3 s); \
-         a killed worker's tasks took it 14.7 s, three managers 1.6 s. The update replaces one task after the other, from the start of \
-         `swarm service update --detach` to the last new task RUNNING; it took Docker Swarm 14.1 s. In the same rounds, `runc` and `crun` start the same containers from \
+         a killed worker's tasks took it 14.7 s, three managers 1.6 s. In the same rounds, `runc` and `crun` start the same containers from \
          layers that are unpacked, on one host, two at a time, without network, logs, seccomp filter or cluster.",
     );
     conditions.sample()?;
@@ -81,7 +80,6 @@ fn starts(bench: &Bench, section: &mut Section) -> Result<()> {
     let mut bare = RUNTIMES.map(|_| creates.clone());
     let mut api_creates = Samples::default();
     let mut shims = Samples::default();
-    let mut updates = Samples::default();
     for _ in 0..bench.rounds {
         for (index, &(replicas, ..)) in STARTS.iter().enumerate() {
             let (count, image) = (replicas.to_string(), nginx());
@@ -107,7 +105,6 @@ fn starts(bench: &Bench, section: &mut Section) -> Result<()> {
                 samples[index].push(bundles.start(runtime, replicas)?);
             }
         }
-        updates.push(updated(&cluster)?);
         api_creates.push(by_api()?);
         cluster.swarm("h1", &["service", "rm", "web"])?;
         wait_gone(1)?;
@@ -138,11 +135,6 @@ fn starts(bench: &Bench, section: &mut Section) -> Result<()> {
         );
     }
     section.add_samples(
-        "service update, 10 replicas → all new",
-        &updates,
-        Some(Goal::AtMost(2.8)),
-    );
-    section.add_samples(
         "MiB resident, manager after the load",
         &one(memory_of(cluster.swarmd("h1")?.as_raw(), "Rss:")?),
         None,
@@ -170,30 +162,6 @@ fn started(count: usize, create: impl FnOnce() -> Result<()>) -> Result<f64> {
         tasks.until("web", |nodes| nodes.len() == count).await?;
         Ok(start.elapsed().as_secs_f64())
     })
-}
-
-/// From the call of `update` until ten tasks have been replaced, in s.
-fn updated(cluster: &Cluster) -> Result<f64> {
-    let image = nginx();
-    cluster.service(
-        "h1",
-        "web",
-        10,
-        &["--network", "net", "--replicas", "10", &image],
-    )?;
-    let took = block_on(async {
-        let mut tasks = Api::local("h1").tasks().await?;
-        let start = Instant::now();
-        cluster.swarm(
-            "h1",
-            &["service", "update", "--detach", "--env-add", "A=1", "web"],
-        )?;
-        tasks.until_replaced("web").await?;
-        Ok(start.elapsed().as_secs_f64())
-    })?;
-    cluster.swarm("h1", &["service", "rm", "web"])?;
-    wait_gone(1)?;
-    Ok(took)
 }
 
 fn by_api() -> Result<f64> {

@@ -35,6 +35,9 @@ struct Args {
     /// Also measure Docker Swarm, if dockerd is installed
     #[arg(long)]
     with_docker: bool,
+    /// In the part `updates`, also measure the build whose swarm and swarmd are in this directory
+    #[arg(long, value_name = "DIR", conflicts_with = "record")]
+    against: Option<PathBuf>,
     /// The commit that is measured, for the heading
     #[arg(long, default_value = "unknown")]
     commit: String,
@@ -108,6 +111,13 @@ fn measure(args: Args) -> Result<()> {
         args.seconds >= 2.5,
         "a load of writes takes at least 2.5 seconds"
     );
+    if let Some(dir) = &args.against {
+        ensure!(
+            dir.join("swarm").exists() && dir.join("swarmd").exists(),
+            "no swarm and swarmd in {}; give --against the directory of a release build",
+            dir.display()
+        );
+    }
     let parts: Vec<&Part> = if args.parts.is_empty() {
         PARTS.iter().collect()
     } else {
@@ -125,6 +135,7 @@ fn measure(args: Args) -> Result<()> {
         seconds: args.seconds,
         stress: Duration::from_secs(args.stress_seconds),
         with_docker: args.with_docker,
+        against: args.against,
     };
     let mut report = Report::new(format!(
         "Measured by `tests/bench` at commit {} on {}; servers, agents, containers and clients share the cores.",

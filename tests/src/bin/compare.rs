@@ -11,14 +11,14 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Parser;
 use regex::Regex;
 use serde_json::{from_value, json};
-use swarm_tests::cluster::Cluster;
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
 use swarm_tests::compare::case::{self, Case};
 use swarm_tests::compare::cluster_script::{self, Script};
 use swarm_tests::compare::driver::{Client, Containers, Driver, Services};
 use swarm_tests::compare::facts::{Difference, ENDS, Reason, differences, reasons};
 use swarm_tests::compare::shell_script::{self, Terminal};
 use swarm_tests::compare::tally::Tally;
-use swarm_tests::compare::{Outcome, archive, images, kernel, run, samples};
+use swarm_tests::compare::{Outcome, archive, images, kernel, run, samples, updates};
 use swarm_tests::engine::{self, Engine};
 use swarm_tests::lab::{self, IMAGE_DIR, REGISTRY};
 
@@ -36,6 +36,15 @@ struct Args {
     /// Run the `docker` shell scripts against both engines instead of the cases
     #[arg(long, conflicts_with_all = ["quick", "talks"])]
     docker: bool,
+    /// Run generated service updates against three-node clusters instead of the cases
+    #[arg(long, conflicts_with_all = ["cases", "quick", "talks", "docker", "list"])]
+    updates: bool,
+    /// Number of update sequences
+    #[arg(long, default_value_t = 4, requires = "updates")]
+    sequences: u64,
+    /// Seed of the first update sequence
+    #[arg(long, default_value_t = 1, requires = "updates")]
+    seed: u64,
     /// List the cases and exit
     #[arg(long)]
     list: bool,
@@ -54,6 +63,9 @@ fn main() -> Result<ExitCode> {
     let args = Args::parse();
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let dir = here.join("cases");
+    if args.updates {
+        return compare_updates(&args);
+    }
     if args.talks {
         return compare_cluster_scripts(
             &args,
@@ -143,12 +155,9 @@ fn main() -> Result<ExitCode> {
     Ok(ExitCode::from(u8::from(report.unexplained > 0)))
 }
 
-/// Runs the cluster scripts against Docker Swarm and `swarm`, and prints the differences.
-fn compare_cluster_scripts(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<ExitCode> {
-    let chosen = selected_scripts(args, dir)?;
-    if args.list {
-        return Ok(ExitCode::SUCCESS);
-    }
+/// Forms a `swarm` cluster on the first three of six hosts, and a Docker Swarm on the others. The
+/// first host of each is its manager.
+fn two_clusters() -> Result<(Cluster, Vec<Engine>)> {
     let cluster = Cluster::unformed(6)?;
     let hosts = cluster.hosts();
     let (ours, docker) = hosts.split_at(3);
@@ -177,8 +186,39 @@ fn compare_cluster_scripts(args: &Args, dir: &Path, reasons: &[Reason]) -> Resul
             &format!("{manager}:2377"),
         ])?;
     }
-    let socket = engines[0].socket().to_owned();
-    let theirs: Client = Box::new(move || Ok(engine::client(&socket)));
+    Ok((cluster, engines))
+}
+
+/// Runs generated updates against Docker Swarm and `swarm`, and prints their effects.
+fn compare_updates(args: &Args) -> Result<ExitCode> {
+    let (cluster, engines) = two_clusters()?;
+    // A node that is not ready yet would distort the first spread.
+    lab::wait_until(WAIT_TIMEOUT, "all nodes are ready", || {
+        let nodes = cluster.swarm("h1", &["node", "ls"])? + &engines[0].docker(&["node", "ls"])?;
+        Ok((nodes.matches(" Ready ").count() == cluster.hosts().len()).then_some(()))
+    })?;
+    let (docker, ours) = (client_of(&engines[0]), client_of_ours()?);
+    let mut worse = 0;
+    for offset in 0..args.sequences {
+        worse += updates::run(args.seed.wrapping_add(offset), &docker, &ours)?;
+    }
+    println!(
+        "{} sequences: {worse} steps worse than with Docker",
+        args.sequences
+    );
+    Ok(ExitCode::from(u8::from(worse > 0)))
+}
+
+/// Runs the cluster scripts against Docker Swarm and `swarm`, and prints the differences.
+fn compare_cluster_scripts(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<ExitCode> {
+    let chosen = selected_scripts(args, dir)?;
+    if args.list {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let (cluster, engines) = two_clusters()?;
+    let hosts = cluster.hosts();
+    let (ours, docker) = hosts.split_at(3);
+    let theirs = client_of(&engines[0]);
     let here = client_of_ours()?;
     let mut answers = Tally::new(reasons, args.reasons);
     for script in &chosen {
@@ -307,6 +347,11 @@ fn compare_shell_scripts(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<
     Ok(answers.finish())
 }
 
+fn client_of(engine: &Engine) -> Client {
+    let socket = engine.socket().to_owned();
+    Box::new(move || Ok(engine::client(&socket)))
+}
+
 fn client_of_ours() -> Result<Client> {
     // The CLI only needs the socket, so it runs outside the host's namespaces.
     let swarm = lab::bin_dir()?.join("swarm");
@@ -417,11 +462,7 @@ fn both(cases: &[&Case], probe: &Path) -> Result<(Outcomes, Outcomes)> {
     cluster.swarm("h1", &["init", "--advertise-addr", cluster.addr("h1")?])?;
     let engine = Engine::start(&cluster, "h2")?;
     engine.docker(&["network", "create", NETWORK])?;
-    let socket = engine.socket().to_owned();
-    let client = || -> Client {
-        let socket = socket.clone();
-        Box::new(move || Ok(engine::client(&socket)))
-    };
+    let client = || client_of(&engine);
     let registry = format!("{REGISTRY}/");
     let (services, containers): (Vec<&Case>, Vec<&Case>) =
         cases.iter().partition(|case| case.service);

@@ -63,7 +63,8 @@ pub const PROBE_DIR: &str = "/.probe";
 /// Factory for a CLI command without arguments.
 pub type Client = Box<dyn Fn() -> Result<Command> + Sync + Send>;
 
-fn call(client: &Client, args: &[String]) -> Result<(String, String)> {
+/// Runs a command that must succeed, and returns its standard output and standard error.
+pub(super) fn call(client: &Client, args: &[String]) -> Result<(String, String)> {
     let output = client()?.args(args).stdin(Stdio::null()).output()?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     ensure!(output.status.success(), "{}", text(&output.stderr).trim());
