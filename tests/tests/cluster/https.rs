@@ -9,7 +9,7 @@ use swarm_tests::visitor::Visitor;
 use crate::support::{Commands as _, quote};
 
 /// Returns a curl command that sends the requests for `*.example` to the node `via`.
-pub fn curl(cluster: &Cluster, via: &str, root: &str) -> Result<String> {
+pub(crate) fn curl(cluster: &Cluster, via: &str, root: &str) -> Result<String> {
     let addr = cluster.addr(via)?;
     Ok(format!(
         "curl -sS --max-time 20 --cacert {root} --connect-to ::{addr}:"
@@ -26,7 +26,7 @@ fn echo_server() -> String {
 }
 
 /// Creates the secret `pem` with a certificate for shop.example. Returns the path of that certificate.
-pub fn create_certificate(cluster: &Cluster, verb: &str) -> Result<String> {
+pub(crate) fn create_certificate(cluster: &Cluster, verb: &str) -> Result<String> {
     let dir = host_dir("h1").display().to_string();
     let script = format!(
         "cd {dir}; openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=shop -keyout key.pem -out cert.pem \

@@ -6,6 +6,7 @@ mod attachable_networks;
 mod authentication;
 mod authorization;
 mod bug_injection;
+mod ci_guide;
 mod clients;
 mod clocks;
 mod clones;

@@ -4,17 +4,28 @@ use anyhow::{Result, ensure};
 use swarm_tests::cluster::{Cluster, busybox, nginx};
 use swarm_tests::lab::host_dir;
 
-use crate::support::Commands as _;
+use crate::support::{Commands as _, quote};
 
 /// Writes `own.tar`: busybox with a layer that holds `/version`. Leaves no image on the node.
 pub(crate) fn write_archive(cluster: &Cluster, name: &str, version: &str) -> Result<String> {
+    write_archive_with(cluster, name, "version", version)
+}
+
+/// Like [`write_archive`], with any executable file in the root directory.
+pub(crate) fn write_archive_with(
+    cluster: &Cluster,
+    name: &str,
+    file: &str,
+    text: &str,
+) -> Result<String> {
+    let text = quote(text);
     let (dir, base) = (
         host_dir("h1").join("image").display().to_string(),
         busybox(),
     );
     let script = format!(
         r#"if [ ! -d {dir} ]; then mkdir {dir}; swarm pull -q {base}; swarm save {base} | tar -xC {dir}; swarm rmi {base}; fi
-        cd {dir}; rm -rf own; mkdir own; echo {version} >own/version; tar -C own -cf own/layer.tar version
+        cd {dir}; rm -rf own; mkdir own; echo {text} >own/{file}; chmod +x own/{file}; tar -C own -cf own/layer.tar {file}
         jq --arg id sha256:$(sha256sum <own/layer.tar | cut -c-64) '.rootfs.diff_ids += [$id] | del(.history)' \
             $(jq -r '.[0].Config' manifest.json) >own/config.json
         jq '[.[0] | {{Config: "config.json", RepoTags: ["{name}"], Layers: (.Layers + ["layer.tar"])}}]' manifest.json >own/manifest.json

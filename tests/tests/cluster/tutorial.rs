@@ -9,7 +9,7 @@ pub(crate) const TUTORIAL: &str = include_str!("../../../docs/tutorial.md");
 pub(crate) const LAPTOP: &str = "laptop";
 
 /// The tutorial's placeholder for the address of h1.
-const MANAGER_ADDRESS: &str = "192.0.2.1";
+pub(crate) const MANAGER_ADDRESS: &str = "192.0.2.1";
 
 /// The tutorial's placeholder for the worker join token.
 const JOIN_TOKEN: &str = "TOKEN";
