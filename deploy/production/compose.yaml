@@ -1,4 +1,4 @@
-# A web application with its databases, for three or more nodes. See docs/production.md.
+# A web application with its databases, for three or more nodes. See docs/production.md and docs/ci.md.
 
 x-app: &app
   image: shop:1
@@ -16,13 +16,15 @@ x-checks: &checks
 services:
   web:
     <<: *app
+    configs:
+      - {source: settings, target: /settings.json}
     x-routes:
       - {host: "${DOMAIN:-shop.example}", port: 8000, tls_secret: tls}
     depends_on:
       migrate: {condition: service_completed_successfully}
     healthcheck:
       <<: *checks
-      test: [CMD, wget, -qO-, "http://127.0.0.1:8000/health"]
+      x-http: 8000/health
     stop_grace_period: 30s
     deploy:
       replicas: 2
@@ -38,7 +40,7 @@ services:
       db: {condition: service_healthy}
     deploy:
       mode: replicated-job
-      restart_policy: {condition: on-failure, delay: 2s, max_attempts: 10}
+      restart_policy: {condition: on-failure, delay: 2s, max_attempts: 3}
 
   db:
     image: postgres
@@ -95,6 +97,10 @@ volumes:
   cache:
   etcd:
     name: "{{.Service.Name}}{{.Task.Slot}}"
+
+configs:
+  settings:
+    content: '{"banner": "${BANNER:-Welcome}"}'
 
 secrets:
   db_password: {external: true}

@@ -2,9 +2,9 @@
 """The web application of compose.yaml: stores keys in PostgreSQL, Redis and etcd.
 
     shop migrate    creates the schema, and records $RELEASE
-    shop serve      serves HTTP on port 8000
+    shop serve      serves HTTP on port 8000, with the banner in /settings.json
 
-    POST /STORE/KEY   stores a key in db, cache or etcd, and returns $RELEASE once it is on disk
+    POST /STORE/KEY   stores a key in db, cache or etcd, and returns $RELEASE and the banner once it is on disk
     GET /STORE        lists the keys
     GET /health       succeeds while the process serves, whatever the state of the stores
 
@@ -13,6 +13,7 @@ Requests use pooled connections to the stores, or a new one if the path ends in 
 
 import base64
 import contextlib
+import functools
 import http.client
 import http.server
 import json
@@ -37,6 +38,12 @@ STOP_SECONDS = 2
 DEAD_PEER_SECONDS = 4
 RESPONSE_SECONDS = 20
 ERRORS = (OSError, psycopg2.Error, http.client.HTTPException)
+
+
+@functools.cache
+def version() -> str:
+    settings = json.loads(Path("/settings.json").read_text())
+    return f"release {RELEASE}, banner {settings['banner']}"
 
 
 def detect_dead_peer(connection: socket.socket) -> None:
@@ -184,7 +191,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
                 return 200, "\n".join(POOLS[name].run(lambda store: store.keys(), query != "new"))
             case "POST", [name, key] if name in POOLS and key.isalnum():
                 POOLS[name].run(lambda store: store.add(key), query != "new")
-                return 200, RELEASE
+                return 200, version()
         return 404, "not found"
 
     def respond(self) -> None:
@@ -209,6 +216,8 @@ class Server(http.server.ThreadingHTTPServer):
 
 def serve() -> None:
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
+    # Invalid settings end the task here, before it gets requests.
+    print(f"starting {version()}", flush=True)
     if not stopping.wait(START_SECONDS):
         threading.Thread(target=Server(("", 8000), Handler).serve_forever, daemon=True).start()
         stopping.wait()

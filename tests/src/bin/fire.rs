@@ -68,6 +68,14 @@ enum Part {
         #[arg(long)]
         managers: Option<usize>,
     },
+    /// Deploy good and broken releases of the reference application and check each reported outcome
+    Deployments {
+        /// Number of deployments
+        #[arg(long, default_value_t = 50)]
+        steps: usize,
+        #[command(flatten)]
+        draw: operator::Selection,
+    },
 }
 
 fn main() -> ExitCode {
@@ -127,6 +135,9 @@ fn fire(args: Args) -> Result<()> {
         }) => {
             let managers = managers.unwrap_or(if draw.seed % 2 == 1 { 1 } else { 3 });
             println!("{}", operator::app::run(&draw, steps, managers)?);
+        }
+        Some(Part::Deployments { steps, draw }) => {
+            println!("{}", operator::app::run_deployments(&draw, steps)?);
         }
         Some(Part::Alarms { minutes, stalled }) => {
             let mut cluster = Cluster::up(5, 3)?;

@@ -3,13 +3,15 @@
 //! `clients` write through the route, `world` checks the application after each step, and `verdict`
 //! has the rules. To add an operation, write a function in `changes`, `outages` or `disks` that
 //! performs it, repairs its faults and returns the disruption that it may cause. Then list it in
-//! [`OPERATIONS`].
+//! [`OPERATIONS`]. [`run_deployments`] draws from `releases` instead.
 
 mod changes;
 mod clients;
 mod containers;
+mod deployments;
 mod disks;
 mod outages;
+mod releases;
 mod verdict;
 mod world;
 
@@ -19,6 +21,7 @@ use anyhow::{Context as _, Result, ensure};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
+use self::releases::Release;
 use self::verdict::Allowed;
 use self::world::World;
 use super::steps::{Draw, Selection, Steps, Tally};
@@ -116,15 +119,32 @@ pub fn run(selection: &Selection, count: usize, managers: usize) -> Result<Summa
     ensure!(matches!(managers, 1 | 3), "--managers must be 1 or 3");
     let steps = Steps::<Step>::new(selection.seed, &selection.only)?;
     let mut world = World::start(managers)?;
-    operate(&mut world, steps, count).with_context(|| world.diagnosis())
-}
-
-fn operate(world: &mut World, steps: Steps<Step>, count: usize) -> Result<Summary> {
-    world.install().context("the first deployment")?;
-    let steps = steps.run(count, |step| {
+    let perform = |world: &mut World, step: &Step| {
         let allowed = (step.operation)(world, &mut StdRng::seed_from_u64(step.seed))?;
         world.check(&allowed)
-    })?;
+    };
+    operate(&mut world, steps, count, perform).with_context(|| world.diagnosis())
+}
+
+/// Deploys the application on four hosts with three managers, and then `count` good and broken
+/// releases. The first releases are one of each kind.
+///
+/// # Errors
+/// Fails at the first violation; `docs/internals/testing.md` lists the rules.
+pub fn run_deployments(selection: &Selection, count: usize) -> Result<Summary> {
+    let steps = Steps::<Release>::new(selection.seed, &selection.only)?;
+    let mut world = World::start(3)?;
+    operate(&mut world, steps, count, deployments::perform).with_context(|| world.diagnosis())
+}
+
+fn operate<S: Draw>(
+    world: &mut World,
+    steps: Steps<S>,
+    count: usize,
+    perform: impl Fn(&mut World, &S) -> Result<()>,
+) -> Result<Summary> {
+    world.install().context("the first deployment")?;
+    let steps = steps.run(count, |step| perform(world, step))?;
     let writes = world.finish().context("the final restart")?;
     Ok(Summary { steps, writes })
 }

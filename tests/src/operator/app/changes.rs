@@ -17,7 +17,7 @@ use crate::operator::steps::pick;
 
 /// Deploys a new release of the web application, with its migration.
 pub(super) fn deploy(world: &mut World, _: &mut StdRng) -> Result<Allowed> {
-    world.release += 1;
+    world.version.release += 1;
     world.deploy()?;
     Ok(Allowed::replacing(&[Web]))
 }

@@ -34,7 +34,7 @@ pub(super) struct Request {
     #[serde(skip, default = "Instant::now")]
     pub(super) ended: Instant,
     pub(super) seconds: f64,
-    /// The release that has acknowledged the write, or the error.
+    /// The version that has acknowledged the write, or the error.
     pub(super) result: Result<String, String>,
 }
 
@@ -91,6 +91,11 @@ impl Clients {
             "a client waits for a response"
         );
         Ok(())
+    }
+
+    /// Returns what [`Self::take`] would, without removing it.
+    pub(super) fn peek(&self) -> Vec<Request> {
+        self.requests.lock().clone()
     }
 
     /// Returns the requests that have ended since the last call.

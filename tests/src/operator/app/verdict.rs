@@ -1,6 +1,7 @@
 //! The rules by which a step is judged. No I/O.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::time::Instant;
 
 use anyhow::{Result, bail, ensure};
@@ -9,6 +10,20 @@ use serde_json::Value;
 use super::clients::Request;
 use super::containers::{Container, Service};
 use crate::operator::status::{FAILING_MAX, INTERVAL, is_healthy};
+
+/// The code and the config that serve a request. It is displayed as in the application's responses.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Version {
+    pub(super) release: u64,
+    /// The value in the config `settings`.
+    pub(super) banner: u64,
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "release {}, banner {}", self.release, self.banner)
+    }
+}
 
 /// The disruption that a step may cause. The default is none.
 #[derive(Clone, Debug, Default)]
@@ -114,13 +129,32 @@ pub(super) fn judge_keys(
     Ok(())
 }
 
-/// Fails if another release than `release` has served a request that started after `since`.
-pub(super) fn judge_release(requests: &[Request], release: u64, since: Instant) -> Result<()> {
+/// Fails if another version than `version` has served a request that started after `since`.
+pub(super) fn judge_version(requests: &[Request], version: Version, since: Instant) -> Result<()> {
     for request in requests.iter().filter(|request| request.started() > since) {
         if let Ok(served) = &request.result {
             ensure!(
-                *served == release.to_string(),
-                "release {served} serves, but the commands have reported release {release}"
+                *served == version.to_string(),
+                "{served} serves, but the commands have reported {version}"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Fails unless each response is from `old`, or from `new` and not earlier than `new_from`.
+pub(super) fn judge_transition(
+    requests: &[Request],
+    old: Version,
+    new: Version,
+    new_from: Option<Instant>,
+) -> Result<()> {
+    for request in requests {
+        if let Ok(served) = &request.result {
+            let is_due = new_from.is_some_and(|from| from <= request.ended);
+            ensure!(
+                *served == old.to_string() || (is_due && *served == new.to_string()),
+                "{served} has served instead of {old}: {request:?}"
             );
         }
     }
@@ -158,6 +192,13 @@ mod tests {
     use super::super::clients::Client;
     use super::*;
 
+    fn version(number: u64) -> Version {
+        Version {
+            release: number,
+            banner: number,
+        }
+    }
+
     /// One request to the database per second and character: a release, or '-' for a failure.
     fn requests(begin: Instant, results: &str) -> Vec<Request> {
         let request = |(result, second): (char, u32)| Request {
@@ -169,8 +210,9 @@ mod tests {
             key: second.into(),
             ended: begin + INTERVAL * second,
             seconds: 0.0,
-            result: (result != '-')
-                .then(|| result.to_string())
+            result: result
+                .to_digit(10)
+                .map(|number| version(number.into()).to_string())
                 .ok_or_else(String::new),
         };
         results.chars().zip(0..).map(request).collect()
@@ -190,8 +232,22 @@ mod tests {
     #[test]
     fn the_old_release_may_serve_only_until_the_command_returns() {
         let begin = Instant::now();
-        assert!(judge_release(&requests(begin, "112"), 2, begin + INTERVAL).is_ok());
-        assert!(judge_release(&requests(begin, "121"), 2, begin + INTERVAL).is_err());
+        assert!(judge_version(&requests(begin, "112"), version(2), begin + INTERVAL).is_ok());
+        assert!(judge_version(&requests(begin, "121"), version(2), begin + INTERVAL).is_err());
+    }
+
+    #[test]
+    fn a_new_release_may_serve_only_after_its_migration() {
+        let begin = Instant::now();
+        let passes = |results, from| {
+            judge_transition(&requests(begin, results), version(1), version(2), from).is_ok()
+        };
+        let migrated = Some(begin + INTERVAL * 2);
+        assert!(passes("11212", migrated));
+        assert!(!passes("12122", migrated));
+        assert!(!passes("11232", migrated));
+        assert!(passes("111", None));
+        assert!(!passes("121", None));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::clients::{CERTIFICATE, Clients, stored_keys};
 use super::containers::{self, Container, Service};
-use super::verdict::{Allowed, judge_keys, judge_release, judge_status};
+use super::verdict::{Allowed, Version, judge_keys, judge_status, judge_version};
 use crate::cluster::WAIT_TIMEOUT;
 use crate::lab::{IMAGE_DIR, wait_until};
 use crate::operator::site::{CONSOLE, HOSTS, Site};
@@ -38,8 +38,8 @@ pub(super) struct World {
     site: Site,
     /// The running containers, as of the last check.
     pub(super) containers: Vec<Container>,
-    /// The release that serves, according to the exit status of the commands.
-    pub(super) release: u64,
+    /// The version that serves, according to the exit status of the commands.
+    pub(super) version: Version,
     acknowledged: BTreeMap<Service, BTreeSet<u64>>,
     /// A store that this step has restored, and the period whose writes the backup may lack.
     pub(super) reverted: Option<(Service, Range<Instant>)>,
@@ -71,7 +71,10 @@ impl World {
             })?,
             site,
             containers: Vec::new(),
-            release: 1,
+            version: Version {
+                release: 1,
+                banner: 1,
+            },
             acknowledged: BTreeMap::new(),
             reverted: None,
         })
@@ -98,11 +101,11 @@ impl World {
     /// Runs `swarm ARGS` on the console, once. A valid command must succeed in a healthy cluster.
     pub(super) fn swarm(&self, args: impl Display) -> Result<String> {
         log(format_args!("swarm {args}"));
-        let (dir, release) = (self.path(""), self.release);
+        let (dir, Version { release, banner }) = (self.path(""), self.version);
         self.sh(
             CONSOLE,
             &format!(
-                "cd {}; export RELEASE={release}; swarm {args}",
+                "cd {}; export RELEASE={release} BANNER={banner}; swarm {args}",
                 dir.display()
             ),
         )
@@ -121,8 +124,13 @@ impl World {
     /// Deploys the current release, and checks that its migration has run when the command returns.
     pub(super) fn deploy(&self) -> Result<()> {
         self.swarm("stack deploy -c compose.yaml --detach=false shop")?;
+        self.ensure_migrated()
+    }
+
+    /// Fails unless the migration of the current release has run.
+    pub(super) fn ensure_migrated(&self) -> Result<()> {
         let query = "swarm exec shop_db.1 psql -h /tmp -Atc 'TABLE releases'";
-        let (migrated, release) = (self.sh(CONSOLE, query)?, self.release.to_string());
+        let (migrated, release) = (self.sh(CONSOLE, query)?, self.version.release.to_string());
         ensure!(
             migrated.lines().any(|line| line == release),
             "the deployment has succeeded without the migration of release {release}"
@@ -178,7 +186,7 @@ impl World {
         }
         allowed.judge_requests(&requests)?;
         allowed.judge_restarts(&before, &self.containers)?;
-        judge_release(&requests, self.release, returned)?;
+        judge_version(&requests, self.version, returned)?;
         judge_status(&requests, &self.status.take())
     }
 
