@@ -75,7 +75,9 @@ impl Meter {
             let Ok(stats) = containers.stats_of(&view.owner).await else {
                 continue;
             };
-            let service = view.task.as_ref().map(|task| task.service_id.clone());
+            // The usage of a one-off task must not scale its service.
+            let replica = view.task.as_ref().filter(|task| !task.is_one_off());
+            let service = replica.map(|task| task.service_id.clone());
             let service = service.unwrap_or_default();
             let progress = view.container.progress.as_ref();
             let requests = match progress.filter(|_| count_requests.contains(&service)) {

@@ -18,7 +18,7 @@ mod update;
 pub use self::body::endpoint_settings;
 pub use self::diff::changes;
 pub use self::ls::filters;
-pub use self::run::EXIT_DAEMON_ERROR;
+pub use self::run::{EXIT_DAEMON_ERROR, with_code};
 use crate::engine::Engine;
 use crate::failure::Result;
 

@@ -169,6 +169,7 @@ impl Daemon {
     ) -> Result {
         let request = WatchRequest {
             kinds: kinds.iter().map(|kind| *kind as i32).collect(),
+            with_one_offs: true,
             ..WatchRequest::default()
         };
         let mut changes: Streaming<WatchMessage> =

@@ -274,7 +274,7 @@ async fn in_task(
 }
 
 /// Expands `--env` values. A bare name takes its value from the local environment, or is dropped.
-fn environment(flags: &[String], own: impl Fn(&str) -> Option<String>) -> Vec<String> {
+pub fn environment(flags: &[String], own: impl Fn(&str) -> Option<String>) -> Vec<String> {
     let entry = |flag: &String| match flag.contains('=') {
         true => Some(flag.clone()),
         false => own(flag).map(|value| format!("{flag}={value}")),

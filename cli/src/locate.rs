@@ -270,6 +270,7 @@ async fn search_cluster(
     let list = |filters| {
         daemon.tasks(ListTasksRequest {
             filters: Some(filters),
+            with_one_offs: true,
             ..ListTasksRequest::default()
         })
     };

@@ -16,6 +16,7 @@ pub(crate) mod progress;
 mod ps;
 mod rm;
 mod rollback;
+mod run;
 mod runs;
 pub(crate) mod scale;
 pub(crate) mod spec;
@@ -43,6 +44,7 @@ pub enum Command {
     #[command(alias = "remove")]
     Rm(rm::Rm),
     Rollback(rollback::Rollback),
+    Run(run::Run),
     Runs(runs::Runs),
     Scale(scale::Scale),
     Update(Box<update::Update>),
@@ -59,6 +61,7 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
         Command::Ps(flags) => ps::run(flags, daemon).await,
         Command::Rm(flags) => rm::run(flags, daemon).await,
         Command::Rollback(flags) => rollback::run(flags, daemon).await,
+        Command::Run(flags) => run::run(flags, daemon).await,
         Command::Runs(flags) => runs::run(flags, daemon).await,
         Command::Scale(flags) => scale::run(flags, daemon).await,
         Command::Update(flags) => update::run(*flags, daemon).await,

@@ -5,6 +5,7 @@ mod deploy;
 mod equivalent;
 mod errors;
 mod history;
+mod hooks;
 mod ls;
 
 use std::collections::BTreeMap;

@@ -107,6 +107,7 @@ pub async fn show(
             node.clone_from(&own);
         }
     }
+    request.with_one_offs = true;
     let mut tasks = daemon.tasks(request).await?;
     if !given.values("_up-to-date").is_empty() {
         let wanted = given
@@ -251,8 +252,14 @@ fn rows(
     no_trunc: bool,
     now: Duration,
 ) -> Vec<Row> {
-    fn place(task: &Task) -> (&str, &str, (u64, &str)) {
-        (task.service_name(), &task.service_id, slot_key(task))
+    fn place(task: &Task) -> (&str, &str, Option<String>, (u64, &str)) {
+        let one_off = task.is_one_off().then(|| task_short_name(task));
+        (
+            task.service_name(),
+            &task.service_id,
+            one_off,
+            slot_key(task),
+        )
     }
     tasks.sort_by(|a, b| place(a).cmp(&place(b)).then(created(b).cmp(&created(a))));
     let mut before = None;

@@ -1,7 +1,7 @@
 //! The route tables, with one line per endpoint. The first match wins.
 
 use crate::cluster::containers::{forward_container, forward_exec};
-use crate::cluster::tasks::{connect_exec, forward_task};
+use crate::cluster::tasks::{connect_exec, forward_run, forward_task};
 use crate::node::{
     self, containers, files as archive, images, sessions, stats, volume_owners, volumes,
 };
@@ -178,6 +178,9 @@ fn common() -> impl Iterator<Item = Route> {
         post("/swarm/update", swarm::cluster::update),
         get("/swarm/unlockkey", swarm::cluster::unlock_key),
         post("/swarm/unlock", swarm::cluster::unlock),
+        post("/swarm/runs/{task}/attach", forward_run),
+        post("/swarm/runs/{task}/resize", forward_run),
+        post("/swarm/runs/{task}/wait", forward_run),
         get("/nodes", nodes::list).cached(),
         get("/nodes/{id}", nodes::inspect).cached(),
         post("/nodes/{id}/update", nodes::update),

@@ -35,6 +35,7 @@ mod references;
 mod revisions;
 mod rights;
 mod routes;
+mod run;
 mod service;
 mod stack;
 mod task;

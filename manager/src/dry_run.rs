@@ -215,7 +215,7 @@ pub fn healthy_agent(task: &Task) -> Option<TaskState> {
         return Some(TaskState::Shutdown);
     }
     match state {
-        TaskState::Running => None,
+        TaskState::Running => task.hook().map(|_| TaskState::Complete),
         TaskState::Starting => Some(TaskState::Running),
         TaskState::Ready if task.desired_state() == TaskState::Running => Some(TaskState::Starting),
         TaskState::Ready => None,

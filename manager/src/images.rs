@@ -49,16 +49,23 @@ pub fn digest_in_cluster(spec: &ServiceSpec) -> Option<&str> {
     container.image_in_cluster.then_some(digest)
 }
 
+/// Like [`digest_in_cluster`], including the images of the spec's hooks.
+fn digests_in_cluster(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let hooks = spec.hooks().iter().filter(|hook| hook.image_in_cluster);
+    let digests = hooks.filter_map(|hook| Some(hook.image.rsplit_once('@')?.1));
+    digests.chain(digest_in_cluster(spec))
+}
+
 /// Returns a service or stack for the digest of each image that a spec or a history names.
 #[must_use]
 pub fn users(state: &State) -> BTreeMap<&str, String> {
     let mut users = BTreeMap::new();
     for revision in state.stack_revisions() {
-        let digests = revision.specs().filter_map(digest_in_cluster);
+        let digests = revision.specs().flat_map(digests_in_cluster);
         users.extend(digests.map(|digest| (digest, format!("stack {}", revision.stack))));
     }
     for service in state.services() {
-        let digests = service.specs().filter_map(digest_in_cluster);
+        let digests = service.specs().flat_map(digests_in_cluster);
         users.extend(digests.map(|digest| (digest, format!("service {}", service.name()))));
     }
     users

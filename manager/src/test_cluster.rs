@@ -142,7 +142,8 @@ impl TestCluster {
     fn next(&self) -> impl Fn(&Task) -> Option<TaskState> + use<> {
         let rejects_tasks = self.rejects_tasks;
         move |task| {
-            let next = healthy_agent(task)?;
+            // Each test decides how its hooks end.
+            let next = healthy_agent(task).filter(|next| *next != TaskState::Complete)?;
             let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
             let bad = container.is_some_and(|container| container.image == BAD_IMAGE);
             let wanted = task.desired_state() <= TaskState::Running;

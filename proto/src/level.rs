@@ -90,7 +90,7 @@ pub const RELAY: u32 = 3;
 /// Returns the feature level that a node must have to run this task.
 #[must_use]
 pub fn to_run(task: &Task) -> u32 {
-    if task.spec.as_deref().is_some_and(needs_deployments) {
+    if task.is_one_off() || task.spec.as_deref().is_some_and(needs_deployments) {
         return DEPLOYMENTS;
     }
     // Routes need no level here: an older agent opens their ports like published ones.
@@ -375,15 +375,22 @@ fn needs_deployments(spec: &TaskSpec) -> bool {
     has_secret_env(spec) || spec.has_port_check()
 }
 
+fn uses_deployments(object: &object::Object) -> bool {
+    // An older leader would skip the hooks, and place the tasks on older agents.
+    let is_new = |spec: &ServiceSpec| {
+        !spec.hooks().is_empty() || spec.task.as_deref().is_some_and(needs_deployments)
+    };
+    any_spec(object, is_new)
+        || match object {
+            object::Object::Task(task) => task.is_one_off(),
+            object::Object::ClusterImage(image) => !image.pusher.is_empty(),
+            _ => false,
+        }
+}
+
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
-    // An older leader would place the tasks on older agents.
-    let needs_agent = |spec: &ServiceSpec| spec.task.as_deref().is_some_and(needs_deployments);
-    if object.object.iter().any(|it| any_spec(it, needs_agent)) {
-        return DEPLOYMENTS;
-    }
-    if matches!(&object.object, Some(object::Object::ClusterImage(image)) if !image.pusher.is_empty())
-    {
+    if object.object.as_ref().is_some_and(uses_deployments) {
         return DEPLOYMENTS;
     }
     if object.object.as_ref().is_some_and(uses_outages) {

@@ -44,7 +44,7 @@ pub use id::{
 pub use kinds::KINDS;
 pub use spec::{
     capability, cron, difference, docker_paths, extra_host, host, keyword, log_driver, mount,
-    policy, port_check, ports, privileges, replace, routes, secret_env, settings, signal,
+    one_off, policy, port_check, ports, privileges, replace, routes, secret_env, settings, signal,
     task_restart, template, validate,
 };
 pub use storage::{image_volumes, volume_record, volume_state, volumes, writers};

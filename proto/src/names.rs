@@ -10,7 +10,8 @@ pub fn is_attachment(task: &Task) -> bool {
     task.service_id.is_empty() && task.container().is_none()
 }
 
-/// `web.1` for a slot of a replicated service, `web.<node id>` for a global one.
+/// `web.1` for a slot of a replicated service, `web.<node id>` for a global one, and `web.run` or
+/// `web.pre_start-1` for a one-off task.
 #[must_use]
 pub fn task_short_name(task: &Task) -> String {
     let service = task
@@ -19,11 +20,22 @@ pub fn task_short_name(task: &Task) -> String {
         .map_or(task.service_id.as_str(), |annotations| {
             annotations.name.as_str()
         });
-    if task.slot == 0 {
+    if let Some(hook) = task.hook() {
+        format!("{service}.pre_start-{}", hook.number())
+    } else if task.is_one_off() {
+        format!("{service}.run")
+    } else if task.slot == 0 {
         format!("{service}.{}", task.node_id)
     } else {
         format!("{service}.{}", task.slot)
     }
+}
+
+/// Whether a [`task_short_name`] is that of a one-off task.
+#[must_use]
+pub fn is_one_off_name(name: &str) -> bool {
+    name.rsplit_once('.')
+        .is_some_and(|(_, last)| last == "run" || last.starts_with("pre_start-"))
 }
 
 /// The short name and the task's ID: `web.1.<task id>`. Never the same for two tasks.

@@ -9,6 +9,7 @@ pub mod host;
 pub mod keyword;
 pub mod log_driver;
 pub mod mount;
+pub mod one_off;
 pub mod policy;
 pub mod port_check;
 pub mod ports;

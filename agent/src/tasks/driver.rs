@@ -635,6 +635,7 @@ fn log_owner(task: &Task, status: &TaskStatus) -> Task {
         service_id: task.service_id.clone(),
         service_annotations: task.service_annotations.clone(),
         slot: task.slot,
+        one_off: task.one_off.clone(),
         node_id: task.node_id.clone(),
         status: Some(status.clone()),
         ..Task::default()

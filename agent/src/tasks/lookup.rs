@@ -36,7 +36,7 @@ pub(crate) fn find(tasks: Vec<TaskView>, reference: &str) -> Result<TaskView, Ag
     // A service name is accepted if the service has exactly one slot on this node.
     let of_service = |view: &&TaskView| {
         let named = view.task.service_annotations.as_ref();
-        named.is_some_and(|service| service.name == reference)
+        !view.task.is_one_off() && named.is_some_and(|service| service.name == reference)
     };
     let mut slots = BTreeMap::new();
     for view in tasks.iter().filter(of_service) {

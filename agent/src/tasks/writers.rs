@@ -2,7 +2,8 @@
 //!
 //! The managers cannot ensure this: they do not know what runs on a node that was down, or what is
 //! left of a removed service. Two tasks of a slot overlap only while the managers want both to run,
-//! which is how they ask for a `start-first` update.
+//! which is how they ask for a `start-first` update. A one-off task counts as a task of every slot,
+//! and overlaps only on mounts that allow it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -59,12 +60,19 @@ impl State {
             let paths = places.get(&one.source).zip(places.get(&other.source));
             one.source == other.source || paths.is_some_and(|(one, other)| are_nested(one, other))
         };
-        let may_overlap =
+        let are_wanted =
             old.service_id == new.service_id && self.is_wanted(old) && self.is_wanted(new);
+        let may_overlap =
+            |of_old: &Mount, of_new: &Mount| match (old.is_one_off(), new.is_one_off()) {
+                (_, true) => !of_new.excludes_one_offs(),
+                (true, false) => !of_old.excludes_one_offs(),
+                (false, false) => are_wanted,
+            };
+        let conflict =
+            |one: &Mount, other: &Mount| share_data(one, other) && !may_overlap(one, other);
         are_of_one_slot(old, new)
-            && !may_overlap
             && (old.written_mounts())
-                .any(|one| new.written_mounts().any(|other| share_data(one, other)))
+                .any(|one| new.written_mounts().any(|other| conflict(one, other)))
     }
 
     fn is_wanted(&self, task: &Task) -> bool {
@@ -75,7 +83,10 @@ impl State {
 
 fn are_of_one_slot(old: &Task, new: &Task) -> bool {
     // A service that was created again may number its slots differently.
-    (old.slot == new.slot || old.service_id != new.service_id)
+    (old.slot == new.slot
+        || old.is_one_off()
+        || new.is_one_off()
+        || old.service_id != new.service_id)
         && old.id != new.id
         && old.service_name() == new.service_name()
 }

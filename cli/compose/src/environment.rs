@@ -57,6 +57,17 @@ pub fn environment(service: &Fields<'_>) -> Environment {
     all
 }
 
+/// Returns the [`environment`] in the form of a spec.
+pub fn lines(fields: &Fields<'_>) -> Vec<String> {
+    let all = environment(fields);
+    let line = |(name, value)| match value {
+        Some(value) => format!("{name}={value}"),
+        // A name without a value unsets the variable if the image defines it.
+        None => name,
+    };
+    all.into_iter().map(line).collect()
+}
+
 /// Returns the labels of `label_file` and `labels`; the latter take precedence.
 pub fn labels(service: &Fields<'_>) -> BTreeMap<String, String> {
     let mut all = Environment::new();

@@ -3,7 +3,7 @@
 use super::fields::Fields;
 
 /// Keys that follow the Compose specification, except as noted in `docs/reference/compose.md`.
-pub const SUPPORTED: [&str; 74] = [
+pub const SUPPORTED: [&str; 75] = [
     "blkio_config",
     "build",
     "cap_add",
@@ -55,6 +55,7 @@ pub const SUPPORTED: [&str; 74] = [
     "pids_limit",
     "platform",
     "ports",
+    "pre_start",
     "privileged",
     "profiles",
     "pull_policy",

@@ -15,6 +15,7 @@ mod docker_stack;
 mod dotenv;
 mod environment;
 mod fields;
+mod hooks;
 mod host;
 mod interpolate;
 mod keys;

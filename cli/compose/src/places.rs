@@ -77,6 +77,7 @@ const FIELDS: &[(&str, &[&str])] = &[
     ("task.placement", &["deploy.placement", "platform"]),
     ("task.placement.constraints", &["deploy.placement.constraints", "platform"]),
     ("task.placement.preferences", &["deploy.placement.preferences"]),
+    ("task.pre_start", &["pre_start"]),
     ("task.resources", &["deploy.resources", "mem_limit", "mem_reservation", "cpus", "pids_limit"]),
     ("task.resources.limits", &["deploy.resources.limits", "mem_limit", "cpus"]),
     ("task.resources.reservations", &["deploy.resources.reservations", "mem_reservation"]),

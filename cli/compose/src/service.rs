@@ -13,7 +13,7 @@ use super::deploy::Deploy;
 use super::fields::{Field, Fields};
 use super::objects::{HOST, Objects, is_name, with_stack};
 use super::{
-    attachments, build, command, environment, host, keys, mounts, ports, references, routes,
+    attachments, build, command, environment, hooks, host, keys, mounts, ports, references, routes,
 };
 
 /// Converts a service. Also returns the names of its networks, as written in the Compose file.
@@ -63,6 +63,7 @@ pub fn service<'a>(
         log_driver: host::log_driver(fields),
         generic_resources: deploy.generic_resources(),
         silence: deploy.silence(),
+        pre_start: hooks::pre_start(fields),
         ..TaskSpec::default()
     };
     let spec = ServiceSpec {
@@ -129,7 +130,7 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
         command,
         args,
         hostname: fields.text("hostname"),
-        env: environment(fields),
+        env: environment::lines(fields),
         dir: fields.validated_text("working_dir", validate::working_dir),
         user: fields.text("user"),
         groups: fields.texts("group_add"),
@@ -152,16 +153,6 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
         configs: references::files(fields, "configs", &objects.configs),
         ..ContainerSpec::default()
     }
-}
-
-fn environment(fields: &Fields<'_>) -> Vec<String> {
-    let all = environment::environment(fields);
-    let line = |(name, value)| match value {
-        Some(value) => format!("{name}={value}"),
-        // A name without a value unsets the variable if the image defines it.
-        None => name,
-    };
-    all.into_iter().map(line).collect()
 }
 
 /// Converts `extra_hosts` into "name:address" entries. Ignores invalid ones.

@@ -247,7 +247,7 @@ fn not_started(failure: Failure) -> Failure {
 }
 
 /// Replaces the exit status of a failure that has a message.
-fn with_code(failure: Failure, code: u8) -> Failure {
+pub fn with_code(failure: Failure, code: u8) -> Failure {
     match failure {
         Failure::Exit(_) | Failure::WithCode(..) => failure,
         _ => Failure::WithCode(Box::new(failure), code),

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use swarm_docker_api::engine::container::ContainerSummary;
-use swarm_proto::names::task_short_name;
+use swarm_proto::names::{is_one_off_name, task_short_name};
 use swarm_proto::v1::{Node, NodeState, Task, TaskState};
 
 /// The label with the ID of a container's task.
@@ -122,7 +122,10 @@ pub fn by_name(tasks: &[Candidate], reference: &str) -> Vec<Candidate> {
         return vec![task.clone()];
     }
     let mut slots = BTreeMap::new();
-    for task in tasks.iter().filter(|task| task.service == reference) {
+    for task in tasks
+        .iter()
+        .filter(|task| task.service == reference && !is_one_off_name(&task.name))
+    {
         // The length comes first, so that "web.2" precedes "web.10".
         let best = slots.entry((task.name.len(), &task.name)).or_insert(task);
         if task.rank() > best.rank() {

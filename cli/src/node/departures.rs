@@ -3,7 +3,8 @@
 use swarm_proto::names::task_short_name;
 use swarm_proto::task_state::{self, is_terminal};
 use swarm_proto::v1::{
-    Cause, ClusterVolume, Node, NodeState, ObjectKind, Task, TaskState, VolumeScope,
+    Cause, ClusterVolume, ListTasksRequest, Node, NodeState, ObjectKind, Task, TaskState,
+    VolumeScope,
 };
 
 use crate::daemon::Daemon;
@@ -66,7 +67,11 @@ pub async fn wait_until_gone(
     drained: Option<&Drained<'_>>,
 ) -> Result {
     let check = async || {
-        let tasks = daemon.tasks(Default::default()).await?;
+        let all = ListTasksRequest {
+            with_one_offs: true,
+            ..Default::default()
+        };
+        let tasks = daemon.tasks(all).await?;
         let nodes = daemon.nodes(Default::default()).await?;
         let waiting = departures(&tasks, &nodes, &leaves);
         let id = drained.map(|drained| drained.node_id);
@@ -101,6 +106,8 @@ fn departures<'a>(
         let same_slot = |new: &&Task| {
             new.id != old.id
                 && old.slot > 0
+                && !old.is_one_off()
+                && !new.is_one_off()
                 && (&new.service_id, new.slot) == (&old.service_id, old.slot)
         };
         let new = tasks.iter().filter(same_slot).find(|new| is_wanted(new));
@@ -139,6 +146,9 @@ fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
         )),
         Some(_) => Some("its replacement is starting".to_owned()),
         None if is_gone => None,
+        None if is_wanted(old) && old.is_one_off() => {
+            Some("waiting for its command to end".to_owned())
+        }
         None if is_wanted(old) && new.is_none() => {
             Some("waiting to be moved; if this persists, run `swarm why`".to_owned())
         }

@@ -145,7 +145,7 @@ async fn open(daemon: &Daemon, id: &str) -> Result<Streaming<WatchMessage>> {
         kinds: vec![ObjectKind::Service.into(), ObjectKind::Task.into()],
         ids: Vec::new(),
         service_ids: vec![id.to_owned()],
-        resume_from: 0,
+        ..WatchRequest::default()
     };
     let watch = async || Ok(daemon.control().watch(request.clone()).await?.into_inner());
     retry::across_failover(watch).await

@@ -2,7 +2,7 @@
 //! and `top` send to a manager's own socket. Not part of Docker's API.
 
 use swarm_proto::names::task_short_name;
-use swarm_proto::v1::GetTaskRequest;
+use swarm_proto::v1::{GetTaskRequest, UpdateRunRequest};
 
 use super::forward::forward;
 use super::members::{Member, Members};
@@ -16,6 +16,16 @@ pub async fn forward_task(req: ApiRequest) -> ApiResult {
     let action = req.path.rsplit('/').next().unwrap_or_default();
     let path = format!("containers/{id}/{action}");
     forward(req, &member, &path).await
+}
+
+/// Like [`forward_task`], for the creator of a task of `swarm service run`, who need not be an admin.
+pub async fn forward_run(req: ApiRequest) -> ApiResult {
+    let check = UpdateRunRequest {
+        task_id: req.variable("task").to_owned(),
+        ..UpdateRunRequest::default()
+    };
+    req.api.control().update_run(check).await?;
+    forward_task(req).await
 }
 
 /// Connects the client to the gRPC services of the task's node, for `NodeLocal.Exec`. Unlike a

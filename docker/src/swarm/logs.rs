@@ -146,6 +146,7 @@ pub async fn of_service(req: ApiRequest) -> ApiResult {
         false => {
             let tasks = ListTasksRequest {
                 services: vec![service.id],
+                with_one_offs: true,
                 ..ListTasksRequest::default()
             };
             let tasks = req.api.tasks(tasks).await?.into_iter();
@@ -305,6 +306,7 @@ async fn followed(
     request: LogsRequest,
 ) -> Result<Lines, ApiError> {
     let watch_request = WatchRequest {
+        with_one_offs: true,
         kinds: vec![ObjectKind::Task.into()],
         service_ids: vec![service],
         ..WatchRequest::default()

@@ -150,6 +150,14 @@ pub const TABLE: &[(&str, Allowed)] = &[
         Allowed::ManagerOrLocal(Deploy),
     ),
     (
+        "/swarm.v1.Control/CreateRun",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    (
+        "/swarm.v1.Control/UpdateRun",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    (
         "/swarm.v1.Control/RollbackService",
         Allowed::ManagerOrLocal(Deploy),
     ),

@@ -98,7 +98,7 @@ impl Reader {
                 next.slot == task.slot && (next.slot != 0 || next.node_id == task.node_id)
             })
         };
-        let tasks = state.tasks_of_service(service).filter(|task| {
+        let tasks = state.all_tasks_of_service(service).filter(|task| {
             task.state() >= TaskState::Running
                 && !task.node_id.is_empty()
                 && (only.is_empty() || task.id == *only || precedes(task))

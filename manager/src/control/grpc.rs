@@ -9,21 +9,22 @@ use swarm_proto::v1::control_server::Control as ControlApi;
 use swarm_proto::v1::{
     Cluster, ClusterContainer, Config, CreateClientCertificateRequest,
     CreateClientCertificateResponse, CreateClusterContainerRequest, CreateFileRequest,
-    CreateNetworkRequest, CreateServiceRequest, CreateServiceResponse, GetClusterRequest,
-    GetFileRequest, GetJoinTokensRequest, GetNetworkRequest, GetNodeRequest, GetServiceRequest,
-    GetStackHistoryRequest, GetStateMarkRequest, GetTaskRequest, GetUnlockKeyRequest, JoinTokens,
-    ListClusterContainersRequest, ListClusterContainersResponse, ListConfigsResponse,
-    ListFilesRequest, ListNetworksRequest, ListNetworksResponse, ListNodesRequest,
-    ListNodesResponse, ListSecretsResponse, ListServicesRequest, ListServicesResponse,
-    ListTasksRequest, ListTasksResponse, Network, NetworkDetail, Node, RebalanceRequest,
-    RebalanceResponse, RemoveClusterContainerRequest, RemoveClusterContainerResponse,
-    RemoveFileRequest, RemoveFileResponse, RemoveNetworkRequest, RemoveNetworkResponse,
-    RemoveNodeRequest, RemoveNodeResponse, RemoveServiceRequest, RemoveServiceResponse,
-    RevokeClientCertificateRequest, RevokeClientCertificateResponse, RollbackServiceRequest,
-    RotateJoinTokenRequest, RotateRootRequest, ScheduleBackupsRequest, Secret, Service,
-    ServiceHistory, StackHistory, StackPart, StackPlan, StateMark, Task, UndoStackRequest,
-    UnlockKey, UpdateClusterContainerRequest, UpdateClusterRequest, UpdateFileRequest,
-    UpdateNetworkRequest, UpdateNodeRequest, UpdateServiceRequest, WatchRequest,
+    CreateNetworkRequest, CreateRunRequest, CreateServiceRequest, CreateServiceResponse,
+    GetClusterRequest, GetFileRequest, GetJoinTokensRequest, GetNetworkRequest, GetNodeRequest,
+    GetServiceRequest, GetStackHistoryRequest, GetStateMarkRequest, GetTaskRequest,
+    GetUnlockKeyRequest, JoinTokens, ListClusterContainersRequest, ListClusterContainersResponse,
+    ListConfigsResponse, ListFilesRequest, ListNetworksRequest, ListNetworksResponse,
+    ListNodesRequest, ListNodesResponse, ListSecretsResponse, ListServicesRequest,
+    ListServicesResponse, ListTasksRequest, ListTasksResponse, Network, NetworkDetail, Node,
+    RebalanceRequest, RebalanceResponse, RemoveClusterContainerRequest,
+    RemoveClusterContainerResponse, RemoveFileRequest, RemoveFileResponse, RemoveNetworkRequest,
+    RemoveNetworkResponse, RemoveNodeRequest, RemoveNodeResponse, RemoveServiceRequest,
+    RemoveServiceResponse, RevokeClientCertificateRequest, RevokeClientCertificateResponse,
+    RollbackServiceRequest, RotateJoinTokenRequest, RotateRootRequest, ScheduleBackupsRequest,
+    Secret, Service, ServiceHistory, StackHistory, StackPart, StackPlan, StateMark, Task,
+    UndoStackRequest, UnlockKey, UpdateClusterContainerRequest, UpdateClusterRequest,
+    UpdateFileRequest, UpdateNetworkRequest, UpdateNodeRequest, UpdateRunRequest,
+    UpdateServiceRequest, WatchRequest,
 };
 use tonic::{Request, Response, Status, Streaming};
 
@@ -145,6 +146,8 @@ control_api! {
     changed_by create_service(CreateServiceRequest) -> CreateServiceResponse;
     seen_by get_service_history(GetServiceRequest) -> ServiceHistory;
     changed_by remove_service(RemoveServiceRequest) -> RemoveServiceResponse;
+    changed_by create_run(CreateRunRequest) -> Task;
+    changed_by update_run(UpdateRunRequest) -> Task;
     seen_by get_task(GetTaskRequest) -> Task;
     seen_by list_tasks(ListTasksRequest) -> ListTasksResponse;
     seen_by get_network(GetNetworkRequest) -> NetworkDetail;

@@ -154,6 +154,24 @@ pub(super) fn assign(
     Ok(choice)
 }
 
+/// Like [`assign`], for the hooks that have an image of their own.
+fn assign_hooks(state: &State, rights: &Rights, old: Option<&Service>, spec: &mut ServiceSpec) {
+    let known = old
+        .and_then(|old| old.spec.as_ref())
+        .map_or(&[][..], ServiceSpec::hooks);
+    for hook in spec.task.iter_mut().flat_map(|task| &mut task.pre_start) {
+        let unchanged = |image: &str| known.iter().find(|old| old.image == image);
+        let mut alone = hook.applied_to(&TaskSpec::default());
+        hook.image_in_cluster = unchanged(&hook.image).map_or_else(
+            || pin(state, rights, &mut alone),
+            |old| old.image_in_cluster,
+        );
+        hook.image = alone.container.unwrap_or_default().image;
+        hook.image_restricted = !hook.image.is_empty()
+            && unchanged(&hook.image).map_or(rights.are_limited(), |old| old.image_restricted);
+    }
+}
+
 /// Returns a warning for each field of `spec` that an older manager or node makes ineffective.
 pub(super) fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
     let Some(container) = spec.container() else {

@@ -214,6 +214,10 @@ impl<'a> Deployer<'a> {
             })) if network.spec == Some(ports::default_ingress(network.name().to_owned())) => {
                 Ok(())
             }
+            // Only `CreateRun` and `UpdateRun` write these, and they authorize the command.
+            Some(Action::Create(new) | Action::Update(new)) if matches!(&new.object, Some(Kind::Task(task)) if task.is_one_off()) => {
+                self.may_have(new)
+            }
             // A record of an image is written only by a push, which sets its labels and its user.
             Some(Action::Create(new) | Action::Update(new))
                 if new.kind() == ObjectKind::ClusterImage =>

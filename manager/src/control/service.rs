@@ -151,6 +151,7 @@ impl Control {
             // The client may not know routes, as the `docker` command does not.
             spec.routes = old.spec.as_ref().and_then(|old| old.routes.clone());
         }
+        keep_hooks(&old, &mut spec);
         let image = pull_rules::assign(&state, &self.rights(), Some(&old), &mut spec)?;
         dual_stack::assign(&state, Some(&old), &mut spec);
         let (new, network) = change(
@@ -308,6 +309,14 @@ fn keep_client_defaults(old: &ServiceSpec, new: &mut ServiceSpec, names: &dyn Ne
             new.mounts.clone_from(&old.mounts);
         }
     });
+}
+
+/// Keeps the hooks in an update that has none, because the client may not know them.
+fn keep_hooks(old: &Service, new: &mut ServiceSpec) {
+    let hooks = old.spec.as_ref().map_or(&[][..], ServiceSpec::hooks);
+    if new.hooks().is_empty() && !hooks.is_empty() {
+        new.task.get_or_insert_default().pre_start = hooks.to_vec();
+    }
 }
 
 pub(super) fn service_id(state: &State, reference: &str) -> Result<String, Status> {
@@ -493,6 +502,7 @@ fn same_references(old: Option<&ServiceSpec>, new: &ServiceSpec) -> bool {
             && ports::same_references(old, new)
             && (new.routes.is_none() || old.routes() == new.routes())
             && image(old) == image(new)
+            && (new.hooks().is_empty() || old.hooks() == new.hooks())
     })
 }
 

@@ -53,6 +53,7 @@ impl Control {
         let keep = |task: &&Arc<Task>| {
             task.id.as_str() > page.after()
                 && !is_attachment(task)
+                && (request.with_one_offs || !task.is_one_off())
                 && (request.services.is_empty() || services.contains(&task.service_id))
                 && (request.nodes.is_empty() || nodes.contains(&task.node_id))
                 && any_of(&request.desired_states, |wanted| {
@@ -67,7 +68,9 @@ impl Control {
         };
         // Use the narrowest index, so that listing one service does not scan all tasks.
         let few: Option<BTreeMap<&str, &Arc<Task>>> = if !request.services.is_empty() {
-            let of_services = services.iter().flat_map(|id| state.tasks_of_service(id));
+            let of_services = services
+                .iter()
+                .flat_map(|id| state.all_tasks_of_service(id));
             Some(of_services.filter(keep).map(by_id).collect())
         } else if !request.nodes.is_empty() {
             let on_nodes = nodes.iter().flat_map(|id| state.tasks_on_node(id));

@@ -15,7 +15,7 @@ use swarm_identity::admission::{Quota, QuotaPermit};
 use swarm_identity::principal::Permission;
 use swarm_proto::KINDS;
 use swarm_proto::v1::{
-    NodeRole, Object, ObjectKind, WatchAction, WatchEvent, WatchMessage, WatchRequest,
+    NodeRole, Object, ObjectKind, Task, WatchAction, WatchEvent, WatchMessage, WatchRequest,
 };
 use swarm_store::{AnyObject, Event, State, Store, Watch, WatchError};
 use tokio::sync::OwnedSemaphorePermit;
@@ -249,6 +249,7 @@ struct Filter {
     kinds: HashSet<i32>,
     ids: HashSet<String>,
     service_ids: HashSet<String>,
+    with_one_offs: bool,
 }
 
 impl Filter {
@@ -275,6 +276,7 @@ impl Filter {
             kinds: request.kinds.iter().copied().collect(),
             ids: request.ids.iter().cloned().collect(),
             service_ids: request.service_ids.iter().cloned().collect(),
+            with_one_offs: request.with_one_offs,
         })
     }
 
@@ -288,8 +290,9 @@ impl Filter {
         self.ids.is_empty() || self.ids.contains(id)
     }
 
-    fn service(&self, id: &str) -> bool {
-        self.service_ids.is_empty() || self.service_ids.contains(id)
+    fn task(&self, task: &Task) -> bool {
+        (self.service_ids.is_empty() || self.service_ids.contains(task.service_id.as_str()))
+            && (self.with_one_offs || !task.is_one_off())
     }
 
     /// Returns the matching objects, with kinds ordered so that referenced objects come first.
@@ -300,10 +303,14 @@ impl Filter {
                 return Box::new(state.objects_of(*kind));
             }
             let services = self.service_ids.iter();
-            let tasks = services.flat_map(|id| state.tasks_of_service(id));
+            let tasks = services.flat_map(|id| state.all_tasks_of_service(id));
             Box::new(tasks.cloned().map(AnyObject::Task))
         });
-        objects.filter(|object| self.id(object.id())).collect()
+        let is_hidden =
+            |object: &AnyObject| matches!(object, AnyObject::Task(task) if !self.task(task));
+        objects
+            .filter(|object| self.id(object.id()) && !is_hidden(object))
+            .collect()
     }
 
     /// Converts a store event for the client; `None` if the filter excludes it.
@@ -313,7 +320,7 @@ impl Filter {
         }
         if let Event::Task { old, new } = event {
             let task = new.as_ref().or(old.as_ref())?;
-            if !self.service(&task.service_id) {
+            if !self.task(task) {
                 return None;
             }
         }

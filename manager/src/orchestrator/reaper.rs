@@ -124,7 +124,12 @@ impl History<'_> {
 }
 
 /// Marks a task as orphaned if its node has been down for too long.
-fn orphan(task: &Task, node: Option<&Arc<Node>>, now: Duration, decision: &mut Decision) {
+pub(super) fn orphan(
+    task: &Task,
+    node: Option<&Arc<Node>>,
+    now: Duration,
+    decision: &mut Decision,
+) {
     let Some(node) = node.filter(|node| is_lost(node)) else {
         return;
     };

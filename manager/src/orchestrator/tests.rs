@@ -3,6 +3,7 @@
 mod dependencies;
 mod job;
 mod moves;
+mod one_off;
 mod outages;
 mod rollback;
 mod rules;

@@ -201,14 +201,18 @@ impl Scheduler {
         let state = task.state();
         if is_terminal(state) {
             let failed = matches!(state, TaskState::Failed | TaskState::Rejected);
-            if failed && old.is_none_or(|old| old.state() != state) {
+            if failed && !task.is_one_off() && old.is_none_or(|old| old.state() != state) {
                 self.note_failure(task);
             }
         } else if state >= TaskState::Assigned {
             let node = self.index(&task.node_id);
             let (cpus, memory) = reserved(task);
             let holding = Holding {
-                service: ServiceId::from(&task.service_id),
+                service: ServiceId::from(if task.is_one_off() {
+                    &task.id
+                } else {
+                    &task.service_id
+                }),
                 node,
                 cpus,
                 memory,
@@ -402,8 +406,8 @@ fn is_pending(task: &Task) -> bool {
 }
 
 fn group_key(task: &Task) -> GroupKey {
-    // Pending tasks are grouped by service; a task without a service forms its own group.
-    let owner = if task.service_id.is_empty() {
+    // Pending tasks are grouped by service; a task that is no replica forms its own group.
+    let owner = if task.service_id.is_empty() || task.is_one_off() {
         &task.id
     } else {
         &task.service_id

@@ -2,6 +2,7 @@
 //! kind of object implements.
 
 pub(crate) mod addresses;
+mod hooks;
 pub(crate) mod ports;
 mod routes;
 mod volumes;

@@ -138,7 +138,7 @@ impl State {
         next.level = next.level.max(needed);
         if let AnyObject::Task(task) = &object {
             add_to_index(
-                &mut next.tasks_by_service,
+                next.service_index(task),
                 &task.service_id,
                 (&task.id).into(),
             );

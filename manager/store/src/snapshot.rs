@@ -20,6 +20,7 @@ use swarm_proto::{NetworkId, ServiceId, Shared, TaskId};
 
 use self::encoder::{Encoder, Item};
 use crate::allocator::Waiter;
+use crate::index::add_to_index;
 use crate::kinds;
 use crate::objects::{AnyObject, stored};
 use crate::state::State;
@@ -381,13 +382,18 @@ impl Restorer {
         if !Shared::share(annotations, group.annotations.as_ref()) {
             group.annotations.clone_from(annotations);
         }
-        group.tasks.insert(TaskId::from(&task.id));
+        let id = TaskId::from(&task.id);
+        if task.is_one_off() {
+            add_to_index(&mut self.state.one_offs_by_service, &task.service_id, id);
+        } else {
+            group.tasks.insert(id);
+        }
         Ok(())
     }
 
     /// Stores the current service's task index in the state.
     fn flush_service_group(&mut self) {
-        if let Some(group) = self.group.take() {
+        if let Some(group) = self.group.take().filter(|group| !group.tasks.is_empty()) {
             let tasks_by_service = &mut self.state.tasks_by_service;
             tasks_by_service.insert(group.id, group.tasks);
         }

@@ -23,6 +23,7 @@ pub struct State {
     // The fields below are derived from the objects.
     pub(crate) names: OrdMap<ObjectKind, OrdMap<String, String>>,
     pub(crate) tasks_by_service: OrdMap<ServiceId, OrdSet<TaskId>>,
+    pub(crate) one_offs_by_service: OrdMap<ServiceId, OrdSet<TaskId>>,
     pub(crate) tasks_by_node: OrdMap<NodeId, OrdSet<TaskId>>,
     pub(crate) tasks_by_network: OrdMap<NetworkId, OrdSet<TaskId>>,
     pub(crate) services_by_network: OrdMap<NetworkId, OrdSet<ServiceId>>,

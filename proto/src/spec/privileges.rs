@@ -67,7 +67,11 @@ pub fn check_allowed(
 ) -> Result<(), (&'static str, String)> {
     let of = |spec: &ServiceSpec| {
         let options = spec.task.as_ref().and_then(|task| task.host.as_ref());
-        options.map_or_else(Vec::new, needed)
+        let mut names = options.map_or_else(Vec::new, needed);
+        if spec.hooks().iter().any(|hook| hook.privileged) {
+            names.push("privileged");
+        }
+        names
     };
     let before = old.map_or_else(Vec::new, of);
     let refused = of(new)
@@ -94,6 +98,10 @@ pub fn host_privilege(task: &TaskSpec) -> Option<&'static str> {
     let mounts = || container.mounts.iter();
     let mut destinations = task.log_driver.iter().flat_map(LogDriver::destination);
     [
+        (
+            task.pre_start.iter().any(|hook| hook.privileged),
+            "a privileged hook",
+        ),
         (!container.capability_add.is_empty(), "added capabilities"),
         (
             mounts().any(|mount| mount.r#type() == MountType::Bind),

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crate::template::Input;
 use crate::v1::{Mount, MountConsistency, MountType, Reason, Task, TaskSpec};
 use crate::{docker_paths, mount};
 
@@ -48,6 +49,14 @@ impl Mount {
                 MountType::Bind => !docker_paths::is_socket(&self.source),
                 MountType::Tmpfs => false,
             }
+    }
+
+    /// Whether a one-off task may use it only while no other task of its service does.
+    #[must_use]
+    pub fn excludes_one_offs(&self) -> bool {
+        self.is_written()
+            && self.consistency() != MountConsistency::Overlap
+            && !self.depends_on(Input::Task)
     }
 
     /// Whether it is written, and the user has not chosen its consistency.

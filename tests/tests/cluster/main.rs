@@ -41,6 +41,7 @@ mod membership;
 mod metrics;
 mod networks;
 mod oci_runtimes;
+mod one_off;
 mod one_writer;
 mod operations;
 mod outages;

@@ -13,7 +13,7 @@ const NOT_READING: &str = "attach, cert create, cert revoke, cluster update, com
     network prune, network rm, network update, node demote, node drain, node promote, node rm, \
     node set-address, node update, pause, pull, rebalance, recover, rename, restart, restore, rm, \
     rmi, run, save, secret create, secret rm, secret update, service create, service rm, \
-    service rollback, service scale, service update, stack deploy, stack rm, stack undo, start, \
+    service rollback, service run, service scale, service update, stack deploy, stack rm, stack undo, start, \
     stop, tag, unlock, unpause, update, upgrade, volume adopt, volume assign, volume backup, \
     volume create, volume forget, volume move, volume prune, volume restore, volume revive, \
     volume rm, wait";

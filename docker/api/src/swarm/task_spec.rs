@@ -41,6 +41,36 @@ pub struct TaskSpec {
     /// Extension: what happens to a task while its node is unreachable (`--on-silence`).
     #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
     pub on_silence: Option<SilencePolicy>,
+    /// Extension: the `pre_start` hooks.
+    #[serde(skip_deserializing, skip_serializing_if = "Vec::is_empty")]
+    pub pre_start: Vec<Hook>,
+}
+
+/// A `pre_start` hook. Empty fields are inherited from the service.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Hook {
+    pub image: String,
+    pub command: Vec<String>,
+    pub args: Vec<String>,
+    pub env: Vec<String>,
+    pub user: String,
+    pub dir: String,
+    pub privileged: bool,
+}
+
+impl From<v1::OneOffSpec> for Hook {
+    fn from(hook: v1::OneOffSpec) -> Self {
+        Self {
+            image: hook.image,
+            command: hook.command,
+            args: hook.args,
+            env: hook.env,
+            user: hook.user,
+            dir: hook.dir,
+            privileged: hook.privileged,
+        }
+    }
 }
 
 /// A log driver and its options.
@@ -102,6 +132,7 @@ impl TaskSpec {
                 name: Some(driver.name),
                 options: Some(driver.options),
             }),
+            pre_start: spec.pre_start.iter().cloned().map(Hook::from).collect(),
             on_silence: spec.silence.map(|policy| SilencePolicy {
                 action: policy
                     .action()
@@ -160,6 +191,7 @@ impl TryFrom<TaskSpec> for v1::TaskSpec {
             networks: networks.into_iter().map(Into::into).collect(),
             force_update: spec.force_update,
             silence: None,
+            pre_start: Vec::new(),
         })
     }
 }

@@ -159,7 +159,7 @@ prop_compose! {
             networks: networks.into_iter().map(|(target, aliases, driver_opts)| {
                 NetworkAttachmentConfig { target, aliases, driver_opts, ..Default::default() }
             }).collect(),
-            force_update, silence: None,}
+            force_update, silence: None, pre_start: Vec::new(),}
     }
 }
 

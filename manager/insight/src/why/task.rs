@@ -14,7 +14,7 @@ use crate::view::View;
 
 /// Returns all tasks in the same slot as `task`, oldest first.
 pub(super) fn slot_tasks<'a>(view: &View<'a>, task: &'a Arc<Task>) -> Vec<&'a Arc<Task>> {
-    if view.state.service(&task.service_id).is_none() {
+    if task.is_one_off() || view.state.service(&task.service_id).is_none() {
         return vec![task];
     }
     let same = |other: &&Arc<Task>| {

@@ -99,6 +99,7 @@ fn field_of(privilege: &str) -> &'static str {
         "security-opt" => "task.host.security_options",
         "host-namespaces" => "task.host",
         "the host's network" => "task.host.network_mode",
+        "a privileged hook" => "task.pre_start",
         "added capabilities" => "task.container.capability_add",
         "a log option that names a file of the host" => "task.log_driver",
         _ => "task.container.mounts",

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use swarm_proto::cron::CronSchedule;
 use swarm_proto::network::is_ipv6;
+use swarm_proto::one_off::HOOKS_MAX;
 use swarm_proto::ports::{IPV6_LABEL, overlap};
 use swarm_proto::routes::ROUTES_MAX;
 use swarm_proto::template::{self, Placeholders, is_plain};
@@ -69,6 +70,7 @@ pub fn service_update(stored: Option<&ServiceSpec>, spec: &ServiceSpec) -> Resul
         .as_ref()
         .ok_or_else(|| Invalid::argument("TaskSpec: missing"))?;
     task_spec(task, annotations, stored).in_field("task")?;
+    hooks(task, annotations, stored).in_field("task.pre_start")?;
     slot_addresses(spec, task).in_field("task.networks")?;
     if let Some(mode) = spec.replicated() {
         load::autoscale(&mode, REPLICAS_MAX).in_field("mode.replicated.autoscale")?;
@@ -141,6 +143,26 @@ fn dependencies(service: &str, dependencies: &[Dependency]) -> Result<(), Invali
         })?;
     }
     Ok(())
+}
+
+fn hooks(
+    task: &TaskSpec,
+    service: &Annotations,
+    stored: Option<&ServiceSpec>,
+) -> Result<(), Invalid> {
+    if task.pre_start.len() > HOOKS_MAX {
+        return Err(Invalid::argument(format!(
+            "a service can have at most {HOOKS_MAX} pre_start hooks: combine some in a script"
+        )));
+    }
+    task.pre_start.iter().try_for_each(|hook| {
+        if hook.image.is_empty() && hook.command.is_empty() && hook.args.is_empty() {
+            return Err(Invalid::argument(
+                "a pre_start hook needs a command or an image",
+            ));
+        }
+        task_spec(&hook.applied_to(task), service, stored)
+    })
 }
 
 fn task_spec(

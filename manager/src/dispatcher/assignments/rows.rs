@@ -103,11 +103,15 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
         addr6,
         aliases: attachment.aliases.clone(),
         hostname: (state.node(&task.node_id))
-            .filter(|_| !attachment.ingress)
+            .filter(|_| !attachment.ingress && !task.is_one_off())
             .and_then(|node| hostname::of(task, node))
             .unwrap_or_default(),
         vni: vni_of(network, addr),
-        ready: wanted && healthy && !task.sidelined && task.state() == TaskState::Running,
+        ready: wanted
+            && healthy
+            && !task.is_one_off()
+            && !task.sidelined
+            && task.state() == TaskState::Running,
         draining: !wanted,
         ports: match attachment.ingress {
             true => reachable_ports(task.endpoint.as_ref()),

@@ -86,7 +86,10 @@ impl Draft {
     ) -> Result<(), Exhausted> {
         let mut attachments = Vec::new();
         let wanted = task.spec.as_ref().map_or(&[][..], |spec| &spec.networks);
-        let service = self.state.service(&task.service_id);
+        let service = self
+            .state
+            .service(&task.service_id)
+            .filter(|_| !task.is_one_off());
         let ingress = service.and_then(|service| ingress_of(service));
         let ingress = ingress.map(|network| NetworkAttachmentConfig {
             target: network.to_owned(),

@@ -33,6 +33,7 @@ impl Kind for Service {
         self.revised_at = draft.at();
         self.status = None;
         self.runs.clear();
+        self.pending_hook = draft.pending_hook(None, &self);
         if (self.spec.iter()).any(|spec| spec.is_job() && spec.schedule.is_none()) {
             self.begin_run(draft.at(), None);
         }
@@ -69,6 +70,7 @@ impl Kind for Service {
             }
         }
         update_revision(&mut self, &old, draft.at());
+        self.pending_hook = draft.pending_hook(Some(&old), &self);
         // An empty list of job runs means "unchanged", because the proposer may have omitted them.
         if self.runs.is_empty() {
             self.runs.clone_from(&old.runs);

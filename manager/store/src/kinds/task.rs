@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use imbl::OrdSet;
+use imbl::{OrdMap, OrdSet};
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::network::is_ipv6;
 use swarm_proto::task_state::{is_terminal, may_advance};
@@ -11,7 +11,7 @@ use swarm_proto::v1::{
     AssignTasks, CreateTasks, Endpoint, NodeState, ObjectKind, Rejection, Service, Task,
     TaskAssignment, TaskSpec, TaskState, TaskStatus, TaskStatusUpdate,
 };
-use swarm_proto::{Shared, TaskId};
+use swarm_proto::{ServiceId, Shared, TaskId};
 
 use super::service::endpoint_of;
 use crate::allocator::{Exhausted, Waiter};
@@ -73,7 +73,7 @@ impl Kind for Task {
         if self.service_id != old.service_id {
             return fixed("service");
         }
-        if self.slot != old.slot {
+        if self.slot != old.slot || self.is_one_off() != old.is_one_off() {
             return fixed("slot");
         }
         if self.node_id != old.node_id && !old.node_id.is_empty() {
@@ -115,7 +115,7 @@ impl Kind for Task {
         }
         if let Some(new) = new {
             if old.is_none() {
-                let index = &mut draft.state.tasks_by_service;
+                let index = draft.state.service_index(new);
                 add_to_index(index, &new.service_id, id.clone());
             }
             draft.state.index_node_and_networks(&id, new, old);
@@ -201,9 +201,28 @@ impl State {
         after(&self.objects.tasks, id)
     }
 
-    /// Returns the tasks of a service in ID order, including terminated ones.
+    /// Returns the tasks of a service in ID order, including terminated ones but no one-off tasks.
     pub fn tasks_of_service(&self, id: &str) -> impl Iterator<Item = &Arc<Task>> {
         self.indexed(self.tasks_by_service.get(id))
+    }
+
+    /// Returns the one-off tasks of a service in ID order, including terminated ones.
+    pub fn one_offs_of_service(&self, id: &str) -> impl Iterator<Item = &Arc<Task>> {
+        self.indexed(self.one_offs_by_service.get(id))
+    }
+
+    /// Returns [`Self::tasks_of_service`], followed by [`Self::one_offs_of_service`].
+    pub fn all_tasks_of_service(&self, id: &str) -> impl Iterator<Item = &Arc<Task>> {
+        self.tasks_of_service(id)
+            .chain(self.one_offs_of_service(id))
+    }
+
+    /// Returns the index that lists the task under its service.
+    pub(crate) fn service_index(&mut self, task: &Task) -> &mut OrdMap<ServiceId, OrdSet<TaskId>> {
+        match task.is_one_off() {
+            true => &mut self.one_offs_by_service,
+            false => &mut self.tasks_by_service,
+        }
     }
 
     /// Returns the number of tasks of a service, including terminated ones.
@@ -256,7 +275,7 @@ impl State {
 fn unindex(draft: &mut Draft, old: &Task, new: Option<&Task>) {
     let state = &mut draft.state;
     if new.is_none() {
-        remove_from_index(&mut state.tasks_by_service, &old.service_id, &old.id);
+        remove_from_index(state.service_index(old), &old.service_id, &old.id);
         remove_from_index(&mut state.tasks_by_node, &old.node_id, &old.id);
     }
     if holds_addresses(old) && !new.is_some_and(holds_addresses) {
@@ -364,6 +383,9 @@ impl Draft {
                 && is_newer_report(old.status.as_ref(), reported));
         let taken = taken || (Bug::StateGoesBack.enabled() && current != reported.state());
         if taken {
+            if reported.state() == TaskState::Complete {
+                self.complete_hook(&old);
+            }
             let runs = reported.state() == TaskState::Running;
             self.put(Task {
                 status: Some(reported.clone()),

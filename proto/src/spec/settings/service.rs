@@ -13,10 +13,10 @@ use crate::v1::placement_preference::Preference;
 use crate::v1::service_mode::Mode;
 use crate::v1::{
     Annotations, Autoscale, Dependency, EndpointSpec, GlobalJob, GlobalMode, JobSchedule,
-    LogDriver, Network, NetworkAttachmentConfig, Placement, PlacementPreference, Platform,
-    PortConfig, ReplicatedJob, ReplicatedMode, ResourceRequirements, Resources, RestartPolicy,
-    Route, Routes, ServiceMode, ServiceSpec, SilenceAction, SilencePolicy, SpreadOver, TaskSpec,
-    UpdateConfig, Usage,
+    LogDriver, Network, NetworkAttachmentConfig, OneOffSpec, Placement, PlacementPreference,
+    Platform, PortConfig, ReplicatedJob, ReplicatedMode, ResourceRequirements, Resources,
+    RestartPolicy, Route, Routes, ServiceMode, ServiceSpec, SilenceAction, SilencePolicy,
+    SpreadOver, TaskSpec, UpdateConfig, Usage,
 };
 
 /// The source of the names of networks, which a stored spec has by ID.
@@ -82,6 +82,7 @@ impl Settings {
             log_driver,
             generic_resources,
             silence,
+            pre_start,
         } = spec.cloned().unwrap_or_default();
         container::list(self, container.unwrap_or_default());
         container::list_host(self.group(""), host.unwrap_or_default());
@@ -96,7 +97,41 @@ impl Settings {
         self.map("log option", &options);
         self.value("on-silence", silence_policy(silence.unwrap_or_default()));
         placement(self.group("placement"), wanted_nodes.unwrap_or_default());
+        for (index, spec) in pre_start.iter().enumerate() {
+            hook(self.group("hooks"), index + 1, spec);
+        }
         self.group("").number(FORCED_UPDATES, force_update);
+    }
+}
+
+fn hook(settings: &mut Settings, number: usize, spec: &OneOffSpec) {
+    let OneOffSpec {
+        image,
+        command,
+        args,
+        env,
+        user,
+        dir,
+        privileged,
+        image_restricted,
+        image_in_cluster,
+    } = spec;
+    let mut own = Settings::default();
+    let (image, digest) = image.split_once('@').unwrap_or((image, ""));
+    own.group(settings.group).value("image", image);
+    own.value("digest", digest);
+    own.switch("image restricted", *image_restricted);
+    own.switch("image pushed", *image_in_cluster);
+    own.command("entrypoint", command);
+    own.command("args", args);
+    own.env(env);
+    own.value("user", user);
+    own.value("workdir", dir);
+    own.switch("privileged", *privileged);
+    settings.items("pre_start hook", [number]);
+    for mut setting in own.all.into_iter().filter(|one| !one.value.is_empty()) {
+        setting.name = format!("hook {number} {}", setting.name);
+        settings.all.push(setting);
     }
 }
 

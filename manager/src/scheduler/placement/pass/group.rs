@@ -182,7 +182,11 @@ impl Group<'_> {
         let mut there = self.state.tasks_on_node(&holder.node.id);
         holder.keeps_during_drain(task)
             && !there.any(|other| {
-                other.service_id == task.service_id && other.slot == task.slot && is_wanted(other)
+                other.service_id == task.service_id
+                    && other.slot == task.slot
+                    && is_wanted(other)
+                    && !other.is_one_off()
+                    && !task.is_one_off()
             })
     }
 

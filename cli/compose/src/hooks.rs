@@ -1,0 +1,48 @@
+//! Converts a service's `pre_start` hooks.
+
+use swarm_proto::image::ImageRef;
+use swarm_proto::v1::OneOffSpec;
+use swarm_proto::validate::container as validate;
+
+use super::fields::{Field, Fields};
+use super::{command, environment};
+
+/// Returns the hooks in the order in which they run.
+pub fn pre_start(service: &Fields<'_>) -> Vec<OneOffSpec> {
+    service.items("pre_start").iter().map(hook).collect()
+}
+
+fn hook(field: &Field<'_>) -> OneOffSpec {
+    let fields = field.map(&[
+        "command",
+        "entrypoint",
+        "env_file",
+        "environment",
+        "image",
+        "per_replica",
+        "privileged",
+        "user",
+        "working_dir",
+    ]);
+    if fields.boolean("per_replica") {
+        field.problem(
+            "per_replica: true is not supported: run the step from the service's `entrypoint`",
+        );
+    }
+    let image = fields.get("image").and_then(|image| {
+        image.read("must be an image reference, e.g. busybox:1", |text| {
+            ImageRef::parse(text).map(|_| text.to_owned())
+        })
+    });
+    let (command, args) = command::program(&fields);
+    OneOffSpec {
+        image: image.unwrap_or_default(),
+        command,
+        args,
+        env: environment::lines(&fields),
+        user: fields.text("user"),
+        dir: fields.validated_text("working_dir", validate::working_dir),
+        privileged: fields.boolean("privileged"),
+        ..OneOffSpec::default()
+    }
+}

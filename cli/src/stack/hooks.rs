@@ -1,0 +1,53 @@
+//! Pins the images of a service's `pre_start` hooks.
+
+use swarm_proto::v1::{PullPolicy, ServiceSpec};
+
+use crate::daemon::Daemon;
+use crate::failure::Result;
+use crate::image::pull::tagged;
+use crate::service::image;
+
+/// Pins each hook's own image by the rules for the service's. `resolve` is the value of
+/// `--resolve-image`, and `old` the deployed spec.
+pub async fn pin(
+    daemon: &Daemon,
+    resolve: &str,
+    spec: &mut ServiceSpec,
+    old: Option<&ServiceSpec>,
+) -> Result {
+    let keeps_digest = match spec.container().map(|container| container.pull_policy()) {
+        Some(PullPolicy::Never) => false,
+        Some(PullPolicy::Missing) => true,
+        _ => resolve != "always",
+    };
+    let kept = old
+        .filter(|_| keeps_digest)
+        .map_or(&[][..], ServiceSpec::hooks);
+    let options = image::Options {
+        with_registry_auth: false,
+        resolve: resolve != "never",
+        skip_flag: "--resolve-image never",
+    };
+    let service = spec.task.clone().unwrap_or_default();
+    let hooks = spec.task.get_or_insert_default().pre_start.iter_mut();
+    for hook in hooks.filter(|hook| !hook.image.is_empty()) {
+        let name = tagged(&hook.image);
+        if let Some(old) = kept
+            .iter()
+            .find(|old| old.image.split('@').next() == Some(name.as_str()))
+        {
+            hook.image.clone_from(&old.image);
+            continue;
+        }
+        let mut alone = ServiceSpec {
+            annotations: spec.annotations.clone(),
+            task: Some(hook.applied_to(&service).into()),
+            ..ServiceSpec::default()
+        };
+        image::pin(daemon, &mut alone, options).await?.warn(&alone);
+        hook.image = alone
+            .container()
+            .map_or(name, |pinned| pinned.image.clone());
+    }
+    Ok(())
+}
