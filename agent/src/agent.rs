@@ -22,7 +22,7 @@ use swarm_proto::names::task_short_name;
 use swarm_proto::v1::{Holdings, Network, NodeDescription, Task, TaskStatus};
 use swarm_proto::{NetworkId, NodeId, TaskId};
 use swarm_runtime::{
-    Container, ExecConfig, ExecSession, LogOptions, LogStream, Runtime, RuntimeError,
+    Container, ExecConfig, ExecSession, LogOptions, LogStream, RetainedLogs, Runtime, RuntimeError,
 };
 use swarm_sys::owner::Owner;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -460,6 +460,14 @@ impl Agent {
         reference: &str,
         options: LogOptions,
     ) -> Result<LogStream, AgentError> {
+        let id = TaskId::from(reference);
+        if self
+            .runtime
+            .retained_logs()
+            .is_some_and(|logs| logs.contains(&id))
+        {
+            return Ok(self.runtime.logs(&Owner::Task(id), options).await?);
+        }
         let view = find(self.known_tasks(), reference)?;
         let owner = Owner::from(&*view.task);
         match self.runtime.logs(&owner, options).await {
@@ -471,13 +479,17 @@ impl Agent {
         }
     }
 
-    /// Returns all tasks of this node, plus removed tasks whose logs are still on disk.
+    /// Returns all tasks of this node, plus the ended tasks whose logs are pinned.
     fn known_tasks(&self) -> Vec<TaskView> {
         let mut tasks = self.tasks();
         // While a task's container is being removed, the task is in both lists; include it only
         // once.
         let known: BTreeSet<String> = tasks.iter().map(|view| view.task.id.clone()).collect();
-        let kept = self.runtime.retained_logs().into_iter();
+        let kept = self
+            .runtime
+            .retained_logs()
+            .into_iter()
+            .flat_map(RetainedLogs::pinned);
         tasks.extend(
             kept.filter(|task| !known.contains(&task.id))
                 .map(|task| TaskView {

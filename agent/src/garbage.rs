@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures::future::join;
 use swarm_engine::tasks::spec::container_spec;
 use swarm_proto::TaskId;
 use swarm_proto::backoff::Backoff;
@@ -10,6 +11,7 @@ use swarm_sys::retry::RETRY;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use crate::retained_logs;
 use crate::tasks::driver::Deps;
 use crate::timing::{GARBAGE_RETRY, HISTORY_INTERVAL};
 
@@ -20,6 +22,7 @@ pub(crate) async fn collect_garbage(
     wanted: Arc<Notify>,
     cancel: CancellationToken,
 ) {
+    let check_logs = Notify::new();
     let collect = async {
         // The first pass collects what a previous run left behind.
         let mut next = Some(GARBAGE_RETRY);
@@ -28,7 +31,7 @@ pub(crate) async fn collect_garbage(
                 () = wanted.notified() => {}
                 () = tokio::time::sleep(next.unwrap_or_default()), if next.is_some() => {}
             }
-            let logs = drop_forgotten_logs(&deps).await;
+            check_logs.notify_one();
             let guard = loop {
                 match deps.images.lock.try_write() {
                     Ok(guard) => break guard,
@@ -50,27 +53,15 @@ pub(crate) async fn collect_garbage(
                     Some(GARBAGE_RETRY)
                 }
             };
-            if let Err(error) = logs {
-                tracing::warn!(%error, "cannot delete the logs of removed tasks");
-                next = next.map_or(Some(GARBAGE_RETRY), |next| Some(next.min(GARBAGE_RETRY)));
-            }
             drop(guard);
         }
     };
-    cancel.run_until_cancelled(collect).await;
-}
-
-/// Deletes the retained logs of tasks that are no longer in the cluster state.
-async fn drop_forgotten_logs(deps: &Deps) -> Result<(), String> {
-    let kept = deps.runtime.retained_logs().into_iter().map(|task| task.id);
-    let kept: Vec<String> = kept.collect();
-    if kept.is_empty() {
-        return Ok(());
-    }
-    let forgotten = deps.link.forgotten(kept).await;
-    let forgotten = forgotten.map_err(|status| status.message().to_owned())?;
-    let dropped = deps.runtime.drop_logs(&forgotten).await;
-    dropped.map_err(|error| error.to_string())
+    let logs = async {
+        if let Some(logs) = deps.runtime.retained_logs() {
+            retained_logs::collect(logs, &deps.link, &check_logs).await;
+        }
+    };
+    cancel.run_until_cancelled(join(collect, logs)).await;
 }
 
 /// Deletes the anonymous volumes of each ended task once it has left the cluster's task history.
@@ -97,9 +88,13 @@ pub(crate) async fn collect_volumes(deps: Arc<Deps>, cancel: CancellationToken) 
 
 /// Deletes the anonymous volumes of those `ended` tasks that are no longer in the cluster state.
 async fn forget_volumes(deps: &Deps, mut ended: BTreeSet<String>) {
-    match deps.link.forgotten(ended.iter().cloned().collect()).await {
+    match deps
+        .link
+        .forgotten(ended.iter().cloned().collect(), Vec::new())
+        .await
+    {
         Ok(forgotten) => {
-            let forgotten = BTreeSet::from_iter(forgotten);
+            let forgotten = BTreeSet::from_iter(forgotten.task_ids);
             ended.retain(|id| forgotten.contains(id));
             deps.volumes.forget(&ended).await;
         }

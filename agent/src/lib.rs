@@ -19,6 +19,7 @@ pub mod meter;
 pub mod offline;
 mod recovery_inventory;
 pub mod relay;
+mod retained_logs;
 pub mod session;
 pub mod shutdown;
 #[cfg(feature = "testing")]

@@ -64,6 +64,8 @@ pub(crate) const HISTORY_INTERVAL: Duration = Duration::from_secs(15);
 
 // Containers and images.
 
+/// Interval for checking the logs of ended tasks against their maximum age and the free disk space.
+pub(crate) const LOG_EXPIRY_INTERVAL: Duration = Duration::from_secs(15);
 /// Delay before the first image garbage collection, and before a retry after a failure.
 pub(crate) const GARBAGE_RETRY: Duration = Duration::from_secs(600);
 

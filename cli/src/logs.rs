@@ -71,6 +71,12 @@ pub fn tail(text: &str) -> Result<Option<u64>> {
     }
 }
 
+/// Parses the value of `--since` or `--until`.
+pub fn time_flag(flag: &str, text: Option<&str>) -> Result<Option<prost_types::Timestamp>> {
+    let time = text.map(|text| parse_time(text, now())).transpose();
+    time.map_err(|error| format!("invalid value for {flag:?}: {error}").into())
+}
+
 /// Formats a timestamp for the Docker API, e.g. "1700000000.000000001".
 pub fn in_seconds(at: &prost_types::Timestamp) -> String {
     format!("{}.{:09}", at.seconds, at.nanos)
@@ -78,17 +84,12 @@ pub fn in_seconds(at: &prost_types::Timestamp) -> String {
 
 /// Prints the container's stdout and stderr to the corresponding local streams.
 pub async fn run(flags: Logs, target: &Target) -> Result {
-    let time = |flag: &str, text: &Option<String>| {
-        let text = text.as_deref();
-        let time = text.map(|text| parse_time(text, now())).transpose();
-        time.map_err(|error| format!("invalid value for {flag:?}: {error}"))
-    };
     let request = LogsRequest {
         task: flags.task.clone(),
         follow: flags.follow,
         tail: tail(&flags.tail)?,
-        since: time("since", &flags.since)?,
-        until: time("until", &flags.until)?,
+        since: time_flag("since", flags.since.as_deref())?,
+        until: time_flag("until", flags.until.as_deref())?,
     };
     match locate::one(&flags.task, target).await? {
         Location::Standalone(container) => {

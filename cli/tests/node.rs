@@ -197,6 +197,13 @@ impl NodeLocal for Worker {
         Ok(Response::new(Box::pin(iter(responses))))
     }
 
+    async fn list_retained_logs(
+        &self,
+        _: Request<v1::ListRetainedLogsRequest>,
+    ) -> Result<Response<v1::ListRetainedLogsResponse>, Status> {
+        Ok(Response::new(v1::ListRetainedLogsResponse::default()))
+    }
+
     type LogsStream = ResponseStream<LogsResponse>;
 
     async fn logs(

@@ -3,6 +3,7 @@
 //! All values are validated, and all errors reported together, before anything starts.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Parser;
 use nix::unistd::{AccessFlags, access};
@@ -40,6 +41,25 @@ pub struct Args {
     pub feature_level: bool,
 }
 
+/// A duration of at most ten years, such as "36h" or "7d".
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Age(pub Duration);
+
+impl TryFrom<String> for Age {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        const DAYS_MAX: u64 = 3650;
+        (text.parse::<jiff::Span>().ok())
+            .and_then(|span| span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok())
+            .and_then(|age| Duration::try_from(age).ok())
+            .filter(|age| age.as_secs() <= DAYS_MAX * 24 * 3600)
+            .map(Self)
+            .ok_or_else(|| format!("{text:?} is invalid: expected a duration from 0s to {DAYS_MAX}d, such as \"36h\""))
+    }
+}
+
 /// The contents of the configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
@@ -62,6 +82,10 @@ pub struct File {
     pub log_max_size: Option<u64>,
     /// Log files kept per container; default 5.
     pub log_max_files: Option<u32>,
+    /// How long the log of an ended task is kept; default "7d".
+    pub log_retention: Option<Age>,
+    /// Total size of the logs of ended tasks, in bytes; default 1 GiB.
+    pub log_retention_size: Option<u64>,
     /// Whether swarmd answers at /var/run/docker.sock: "auto" (default), "tasks" or "off".
     pub docker_socket: swarm_docker::listen::link::Mode,
     /// Address for the Docker API over TLS, such as "0.0.0.0:2376"; disabled by default.
@@ -290,6 +314,9 @@ impl File {
         if file.log_max_size.is_some_and(|size| size < 64 << 10) {
             problems.push("log-max-size: must be at least 64 KiB".to_owned());
         }
+        if file.log_retention_size.is_some_and(|size| size < 64 << 10) {
+            problems.push("log-retention-size: must be at least 64 KiB".to_owned());
+        }
         if file.log_max_files == Some(0) {
             problems.push("log-max-files: must be at least 1".to_owned());
         }
@@ -359,6 +386,23 @@ mod tests {
     #[test]
     fn an_empty_file_has_the_defaults() {
         assert_eq!(parse("").unwrap(), File::default());
+    }
+
+    #[test]
+    fn log_retention_is_a_bounded_duration() {
+        let age =
+            |text: &str| parse(&format!("log-retention = {text:?}")).map(|file| file.log_retention);
+        assert_eq!(
+            age("2d").unwrap(),
+            Some(Age(Duration::from_secs(48 * 3600)))
+        );
+        for bad in ["", "7", "-1h", "3651d", "soon"] {
+            assert!(
+                age(bad).unwrap_err().contains("expected a duration"),
+                "{bad}"
+            );
+        }
+        assert!(parse("log-retention-size = 1").is_err());
     }
 
     #[test]

@@ -209,6 +209,14 @@ impl NodeLocal for LocalService {
         Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
     }
 
+    async fn list_retained_logs(
+        &self,
+        request: Request<v1::ListRetainedLogsRequest>,
+    ) -> Result<Response<v1::ListRetainedLogsResponse>, Status> {
+        let logs = self.node.retained_logs(request.into_inner()).await?;
+        Ok(Response::new(logs))
+    }
+
     type LogsStream = ResponseStream<LogsResponse>;
 
     async fn logs(

@@ -14,11 +14,12 @@ use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::recovery_client::RecoveryClient;
 use swarm_proto::v1::volume_control_client::VolumeControlClient;
 use swarm_proto::v1::{
-    Cluster, GetClusterRequest, GetNetworkRequest, InfoRequest, InfoResponse, NetworkDetail,
+    Cluster, GetClusterRequest, GetNetworkRequest, InfoRequest, InfoResponse, NetworkDetail, Task,
 };
 
 use crate::cache::ResponseCache;
 use crate::declared_volumes::DeclaredVolumes;
+use crate::ended_task_cache::EndedTaskCache;
 use crate::event_log::EventLog;
 use crate::response::ApiError;
 
@@ -26,12 +27,15 @@ use crate::response::ApiError;
 #[derive(Clone)]
 pub struct Api {
     services: Services,
+    /// The user that this copy acts as, if any.
+    principal: Option<Arc<Principal>>,
     containers: Option<Containers>,
     info: EngineInfo,
     events: Arc<EventLog>,
     nodes: Option<Arc<dyn Nodes>>,
     placing: Arc<tokio::sync::Mutex<()>>,
     cache: Arc<ResponseCache>,
+    ended_tasks: Arc<EndedTaskCache>,
     declared_volumes: Arc<DeclaredVolumes>,
 }
 
@@ -58,12 +62,14 @@ impl Api {
     pub fn new(services: Services, containers: Option<Containers>, info: EngineInfo) -> Self {
         Self {
             services,
+            principal: None,
             containers,
             info,
             events: Arc::default(),
             nodes: None,
             placing: Arc::default(),
             cache: Arc::default(),
+            ended_tasks: Arc::default(),
             declared_volumes: Arc::default(),
         }
     }
@@ -88,9 +94,18 @@ impl Api {
         let api = self.clone();
         Self {
             services: on_behalf_of(Arc::clone(principal), api.services),
+            principal: Some(Arc::clone(principal)),
             containers: api.containers.filter(|_| containers),
             ..api
         }
+    }
+
+    /// Whether a task that did not come from the Control API is in the user's access scope.
+    pub(crate) fn may_see(&self, task: &Task) -> bool {
+        let service = task.service_annotations.as_ref();
+        self.principal.as_ref().is_none_or(|user| {
+            !user.rights.are_limited() || service.is_some_and(|it| user.rights.cover(&it.labels))
+        })
     }
 
     /// Returns this node's gRPC services.
@@ -121,6 +136,10 @@ impl Api {
 
     pub(crate) fn cache(&self) -> &ResponseCache {
         &self.cache
+    }
+
+    pub(crate) fn ended_tasks(&self) -> &EndedTaskCache {
+        &self.ended_tasks
     }
 
     pub(crate) fn declared_volumes(&self) -> &DeclaredVolumes {

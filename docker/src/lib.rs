@@ -10,6 +10,7 @@ mod cache;
 pub mod cluster;
 mod declared_volumes;
 mod disk_usage;
+mod ended_task_cache;
 mod event_log;
 pub mod filters;
 #[cfg(feature = "fuzzing")]

@@ -1,6 +1,7 @@
 //! Swarm-mode endpoints, which are served through the managers' API.
 
 pub mod cluster;
+mod ended_tasks;
 pub mod events;
 pub mod files;
 pub mod logs;

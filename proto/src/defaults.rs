@@ -64,6 +64,12 @@ pub const UPDATE_MONITOR: Duration = Duration::from_secs(5);
 pub const UPDATE_PARALLELISM: u64 = 1;
 /// Number of old tasks retained per slot.
 pub const TASK_HISTORY: u64 = 5;
+/// How long a node keeps the log of an ended task.
+pub const LOG_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Total size of the logs of a node's ended tasks, in bytes.
+pub const LOG_RETENTION_BYTES: u64 = 1 << 30;
+/// Maximum number of retained logs that one request lists or reads.
+pub const RETAINED_LOGS_MAX: u32 = 1000;
 /// Lifetime of a node's certificate.
 pub const NODE_CERT_LIFE: Duration = Duration::from_secs(90 * 24 * 3600);
 /// Minimum configurable certificate lifetime, as in Docker Swarm.

@@ -45,6 +45,7 @@ use std::time::Duration;
 pub use container::{Container, ContainerConfig, ContainerFile, ContainerState, Exit, Fill};
 pub use error::RuntimeError;
 pub use logs::file::LogLimits;
+pub use logs::retained::{LogRetention, RetainedLogs};
 pub use memory_controller::missing_memory_controller;
 pub use oci::{Hold, OciEngine, OciRuntime, RuntimeConfig};
 pub use shim::program as shim_program;
@@ -153,21 +154,15 @@ pub trait Runtime: Send + Sync + 'static {
     async fn logs(&self, owner: &Owner, options: LogOptions) -> Result<LogStream, RuntimeError>;
 
     /// Keeps the log of a task's exited container available after the container is removed. The
-    /// number and total size of retained logs are limited.
+    /// age and total size of retained logs are limited.
     async fn retain_log(&self, task: &Task) -> Result<(), RuntimeError> {
         let _ = task;
         Ok(())
     }
 
-    /// Returns the tasks whose logs are retained.
-    fn retained_logs(&self) -> Vec<Task> {
-        Vec::new()
-    }
-
-    /// Deletes the retained logs of these tasks.
-    async fn drop_logs(&self, tasks: &[String]) -> Result<(), RuntimeError> {
-        let _ = tasks;
-        Ok(())
+    /// Returns the retained logs, unless the runtime keeps none.
+    fn retained_logs(&self) -> Option<&RetainedLogs> {
+        None
     }
 
     /// Deletes unfinished downloads and expired images. An image expires after it has been unused

@@ -42,7 +42,7 @@ use self::restart::{KeptFiles, read_kept};
 use super::attach::Attachment;
 use super::logs::file::LogLimits;
 use super::logs::follow;
-use super::logs::retained::RetainedLogs;
+use super::logs::retained::{LogRetention, RetainedLogs};
 use super::logs::send::Senders;
 use super::shim::program::Shims;
 use super::shim::record::{self, names, read_exit};
@@ -99,6 +99,8 @@ pub struct RuntimeConfig {
     pub shim_exe: PathBuf,
     /// Default log limits for each container.
     pub log: LogLimits,
+    /// Limits on the logs of ended tasks.
+    pub log_retention: LogRetention,
     /// Size limits and timeouts for images.
     pub images: ImageLimits,
     /// Timeout for creating one container, which may access paths on a network file system.
@@ -126,6 +128,7 @@ impl RuntimeConfig {
                 max_bytes: 10 << 20,
                 max_files: 5,
             },
+            log_retention: LogRetention::default(),
             images: ImageLimits::default(),
             create_timeout: CREATE_TIMEOUT,
             cgroup_parent: "swarm".to_owned(),
@@ -148,7 +151,7 @@ pub struct OciRuntime {
     /// Whether the warning about a missing AppArmor profile has been logged.
     warned_no_apparmor: AtomicBool,
     filters: Arc<Compiled>,
-    logs: Arc<RetainedLogs>,
+    logs: RetainedLogs,
     senders: Senders,
     holds: Holds,
     kept_files: KeptFiles,
@@ -191,7 +194,8 @@ impl OciRuntime {
         let containers = config.root.join("containers");
         let in_use = move || Ok(InUse::read(&containers)?.images);
         let images = ImageService::open(&config.root, settings, in_use)?;
-        let logs = RetainedLogs::open(&config.root).map_err(|err| failed(&config.root, &err))?;
+        let logs = RetainedLogs::open(&config.root, config.log_retention)
+            .map_err(|err| failed(&config.root, &err))?;
         // Hide the environment, files and setuid programs of containers from the host's users.
         for dir in [
             config.root.join("containers"),
@@ -210,7 +214,7 @@ impl OciRuntime {
             host: HostFacts::read()?,
             warned_no_apparmor: AtomicBool::new(false),
             filters: Arc::default(),
-            logs: Arc::new(logs),
+            logs,
             senders: Senders::default(),
             holds: Holds::default(),
             kept_files: KeptFiles::default(),
@@ -549,17 +553,11 @@ impl Runtime for OciRuntime {
         let Ok(dir) = self.existing(&task.into()) else {
             return Ok(());
         };
-        let (logs, task) = (self.logs.clone(), task.clone());
-        blocking("retain log", move || logs.retain(&dir, &task)).await
+        self.logs.retain(&dir, task).await
     }
 
-    fn retained_logs(&self) -> Vec<Task> {
-        self.logs.tasks()
-    }
-
-    async fn drop_logs(&self, tasks: &[String]) -> Result<(), RuntimeError> {
-        let (logs, tasks) = (self.logs.clone(), tasks.to_vec());
-        blocking("delete logs", move || logs.remove_tasks(&tasks)).await
+    fn retained_logs(&self) -> Option<&RetainedLogs> {
+        Some(&self.logs)
     }
 
     async fn collect_garbage(&self, keep: &[String]) -> Result<Option<Duration>, RuntimeError> {

@@ -70,8 +70,9 @@ async fn the_log_of_a_removed_container_is_retained_until_it_is_dropped() {
     assert_eq!(lines(&runtime, &config).await, ["err\n", "out\n"]);
     let runtime = host.runtime();
     assert_eq!(lines(&runtime, &config).await, ["err\n", "out\n"]);
-    assert_eq!(runtime.retained_logs(), std::slice::from_ref(&task));
-    runtime.drop_logs(&[task.id]).await.unwrap();
+    let logs = runtime.retained_logs().unwrap();
+    assert_eq!(logs.pinned(), std::slice::from_ref(&task));
+    logs.remove_services(vec![task.service_id]).await.unwrap();
     let options = LogOptions::default();
     let gone = runtime.logs(&config.owner, options).await.err();
     assert!(matches!(gone, Some(RuntimeError::NotFound(_))), "{gone:?}");

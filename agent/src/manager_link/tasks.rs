@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use swarm_proto::v1::tasks_client::TasksClient;
-use swarm_proto::v1::{ForgottenRequest, GetTaskFileRequest};
+use swarm_proto::v1::{ForgottenRequest, ForgottenResponse, GetTaskFileRequest};
 use tonic::Status;
 
 use super::ManagerLink;
@@ -14,10 +14,17 @@ impl ManagerLink {
         Ok(self.request(get).await?.data)
     }
 
-    /// Returns those of `task_ids` that are no longer in the cluster state.
-    pub(crate) async fn forgotten(&self, task_ids: Vec<String>) -> Result<Vec<String>, Status> {
-        let request = ForgottenRequest { task_ids };
+    /// Returns those of the tasks and services that are no longer in the cluster state.
+    pub(crate) async fn forgotten(
+        &self,
+        task_ids: Vec<String>,
+        service_ids: Vec<String>,
+    ) -> Result<ForgottenResponse, Status> {
+        let request = ForgottenRequest {
+            task_ids,
+            service_ids,
+        };
         let ask = |channel| async { TasksClient::new(channel).forgotten(request.clone()).await };
-        Ok(self.request(ask).await?.task_ids)
+        self.request(ask).await
     }
 }

@@ -51,6 +51,7 @@ use crate::assignments::store::{LocalStore, WriteBatch};
 use crate::assignments::tables::Programmed;
 use crate::manager_link::ManagerLink;
 use crate::manager_link::volumes::VolumeLink;
+use crate::retained_logs::log_owner;
 use crate::session::reporter::Reporter;
 use crate::timing::WITHDRAWAL_TIMEOUT;
 
@@ -624,21 +625,6 @@ impl Driver {
             });
             Done::Saved(result, after)
         });
-    }
-}
-
-/// Returns the task's metadata, to be stored with the log that is kept after the task's removal.
-fn log_owner(task: &Task, status: &TaskStatus) -> Task {
-    Task {
-        id: task.id.clone(),
-        meta: task.meta,
-        service_id: task.service_id.clone(),
-        service_annotations: task.service_annotations.clone(),
-        slot: task.slot,
-        one_off: task.one_off.clone(),
-        node_id: task.node_id.clone(),
-        status: Some(status.clone()),
-        ..Task::default()
     }
 }
 

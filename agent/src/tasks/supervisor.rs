@@ -334,9 +334,9 @@ impl Runner {
         if self.actors.is_empty()
             && let Some(done) = self.leaving.take()
         {
-            let kept = self.deps.runtime.retained_logs().into_iter();
-            let kept: Vec<String> = kept.map(|task| task.id).collect();
-            if let Err(error) = self.deps.runtime.drop_logs(&kept).await {
+            if let Some(logs) = self.deps.runtime.retained_logs()
+                && let Err(error) = logs.remove_services(logs.services()).await
+            {
                 tracing::error!(%error, "cannot delete the retained task logs");
             }
             // The caller may have stopped waiting, so ignore a send error. Then refill `leaving`

@@ -9,8 +9,7 @@ use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 use crate::locate::{self, Location};
 use crate::logs::json::{self, first_word};
-use crate::logs::{Log, in_seconds, show, tail};
-use crate::output::human::{now, parse_time};
+use crate::logs::{Log, in_seconds, show, tail, time_flag};
 use crate::output::{self, JsonFlag};
 
 /// Length of a truncated ID, in characters.
@@ -41,6 +40,10 @@ pub struct Logs {
     /// minutes)
     #[arg(long)]
     since: Option<String>,
+    /// Show logs before a timestamp (e.g. "2026-01-02T13:23:37Z") or relative (e.g. "42m" for 42
+    /// minutes)
+    #[arg(long)]
+    until: Option<String>,
     /// Number of lines to show from the end of the logs of each task, or "all"
     #[arg(short = 'n', long, default_value = "all", allow_hyphen_values = true)]
     tail: String,
@@ -57,9 +60,8 @@ pub struct Logs {
 /// Prints each log line, prefixed with the name of its task.
 pub async fn run(flags: Logs, daemon: &Daemon) -> Result {
     let engine = daemon.engine();
-    let since = flags.since.as_deref();
-    let since = since.map(|text| parse_time(text, now())).transpose();
-    let since = since.map_err(|error| format!("invalid value for \"since\": {error}"))?;
+    let since = time_flag("since", flags.since.as_deref())?;
+    let until = time_flag("until", flags.until.as_deref())?;
     let tail = tail(&flags.tail)?.map(|lines| lines.to_string());
     let (kind, found) = match engine
         .call(ApiRequest::get(&["services", &flags.service]))
@@ -81,10 +83,12 @@ pub async fn run(flags: Logs, daemon: &Daemon) -> Result {
         .with("stdout", "1")
         .with("stderr", "1")
         .with("details", "1")
+        .flag("slots", !tty || flags.json.is_set())
         .flag("follow", flags.follow)
         .flag("timestamps", flags.timestamps || flags.json.is_set())
         .some("tail", tail.as_deref())
-        .some("since", since.as_ref().map(in_seconds).as_deref());
+        .some("since", since.as_ref().map(in_seconds).as_deref())
+        .some("until", until.as_ref().map(in_seconds).as_deref());
     let mut log = Log::open(&engine, call, flags.follow, tty).await?;
     let mut names = Names::new(engine, &flags);
     if tty && !flags.json.is_set() {
@@ -117,11 +121,19 @@ async fn task(reference: &str, engine: &Engine) -> Result<Value> {
     }
 }
 
+/// Splits a line's details into Docker's, and the slot that the query parameter `slots` appends.
+fn split_slot(details: &str) -> (&str, Option<u64>) {
+    let parts = details.split_once(",slot=");
+    parts.map_or((details, None), |(ids, slot)| (ids, slot.parse().ok()))
+}
+
 /// Builds the line prefix for each task, and caches it by task ID.
 struct Names<'a> {
     engine: Engine,
     flags: &'a Logs,
     known: HashMap<String, String>,
+    /// The services and nodes that were inspected, by ID.
+    objects: HashMap<String, Value>,
 }
 
 impl<'a> Names<'a> {
@@ -131,6 +143,7 @@ impl<'a> Names<'a> {
             engine,
             flags,
             known,
+            objects: HashMap::new(),
         }
     }
 
@@ -152,7 +165,8 @@ impl<'a> Names<'a> {
             shown.extend_from_slice(format!("{}    | ", swarm_text::escape(&name)).as_bytes());
         }
         if self.flags.details {
-            shown.extend_from_slice(format!("{} ", swarm_text::escape(&details)).as_bytes());
+            let (details, _) = split_slot(&details);
+            shown.extend_from_slice(format!("{} ", swarm_text::escape(details)).as_bytes());
         }
         shown.extend_from_slice(text);
         shown
@@ -167,8 +181,29 @@ impl<'a> Names<'a> {
         entry
     }
 
+    /// Inspects a service or node once. Returns null if that fails.
+    async fn object(&mut self, kind: &str, id: &str) -> &Value {
+        if !self.objects.contains_key(id) {
+            let found = self.engine.call(ApiRequest::get(&[kind, id])).await;
+            self.objects
+                .insert(id.to_owned(), found.unwrap_or_default());
+        }
+        &self.objects[id]
+    }
+
+    /// Looks up a task's slot, which older daemons do not send with its log. Returns 0 for none.
+    async fn slot(&mut self, task: &str, service: &str) -> u64 {
+        let found = self.engine.call(ApiRequest::get(&["tasks", task])).await;
+        let found: Value = found.unwrap_or_default();
+        // The Docker API numbers a replicated job's slots from 0, but task names count from 1.
+        let of_job = !found["JobIteration"].is_null()
+            && !self.object("services", service).await["Spec"]["Mode"]["ReplicatedJob"].is_null();
+        found["Slot"].as_u64().unwrap_or(0) + u64::from(of_job)
+    }
+
     /// Returns the prefix for the task in `details`, e.g. "web.1.ljtaig2nvh8v@h1".
     async fn task(&mut self, details: &str) -> String {
+        let (details, slot) = split_slot(details);
         let of = |name: &str| {
             let mut pairs = details.split(',').filter_map(|pair| pair.split_once('='));
             let key = format!("com.docker.swarm.{name}.id");
@@ -179,36 +214,30 @@ impl<'a> Names<'a> {
         if let Some(name) = self.known.get(&task) {
             return name.clone();
         }
-        let fetch = async |path: &[&str]| {
-            self.engine
-                .call(ApiRequest::get(path))
-                .await
-                .unwrap_or_default()
-        };
-        let short = |id: &str| match self.flags.no_trunc {
+        let no_trunc = self.flags.no_trunc;
+        let short = |id: &str| match no_trunc {
             true => id.to_owned(),
             false => id.chars().take(SHORT_ID).collect(),
         };
         let mut name = service.clone();
         let mut host = short(&node);
         if !self.flags.no_resolve {
-            let found = fetch(&["services", &service]).await;
+            let found = self.object("services", &service).await;
             if let Some(called) = found["Spec"]["Name"].as_str() {
                 called.clone_into(&mut name);
             }
-            let found = fetch(&["nodes", &node]).await;
+            let found = self.object("nodes", &node).await;
             if let Some(called) = found["Description"]["Hostname"].as_str() {
                 called.clone_into(&mut host);
             }
         }
-        let found = fetch(&["tasks", &task]).await;
-        // The Docker API numbers a replicated job's slots from 0, but task names count from 1.
-        let of_job = !found["JobIteration"].is_null()
-            && !fetch(&["services", &service]).await["Spec"]["Mode"]["ReplicatedJob"].is_null();
-        let position = match found["Slot"].as_u64() {
-            slot if of_job => (slot.unwrap_or(0) + 1).to_string(),
-            None | Some(0) => node.clone(),
-            Some(slot) => slot.to_string(),
+        let slot = match slot {
+            Some(slot) => slot,
+            None => self.slot(&task, &service).await,
+        };
+        let position = match slot {
+            0 => node,
+            slot => slot.to_string(),
         };
         name = format!("{name}.{position}");
         if !self.flags.no_task_ids {

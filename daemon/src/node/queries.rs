@@ -7,7 +7,10 @@ use sha2::{Digest as _, Sha256};
 use swarm_agent::{Agent, AgentError};
 use swarm_manager::images::{self, tags::Tag};
 use swarm_proto::defaults::GATEWAY_BRIDGE;
-use swarm_proto::v1::{InfoResponse, LocalNetwork, LocalState, ResolveImageRequest};
+use swarm_proto::v1::{
+    InfoResponse, ListRetainedLogsRequest, ListRetainedLogsResponse, LocalNetwork, LocalState,
+    ResolveImageRequest,
+};
 use swarm_proto::{NetworkId, NodeId};
 use swarm_runtime::{ExecConfig, ExecSession, LogOptions, LogStream, ResolvedImage, RuntimeError};
 use swarm_store::Consensus as _;
@@ -189,6 +192,20 @@ impl Node {
         let member = self.member.read().await;
         let agent = &member.as_ref().ok_or_else(not_in_swarm)?.agent;
         agent.exec(task, config).await.map_err(agent_status)
+    }
+
+    /// Lists the ended tasks whose logs this node keeps.
+    ///
+    /// # Errors
+    /// Fails if the logs cannot be read.
+    pub async fn retained_logs(
+        &self,
+        request: ListRetainedLogsRequest,
+    ) -> Result<ListRetainedLogsResponse, RuntimeError> {
+        match self.env.runtime.retained_logs() {
+            Some(logs) => logs.list(request).await,
+            None => Ok(ListRetainedLogsResponse::default()),
+        }
     }
 
     /// Streams the logs of a task on this node.

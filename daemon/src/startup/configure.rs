@@ -57,6 +57,12 @@ pub(super) fn runtime_config(args: &Args, file: &File) -> RuntimeConfig {
             .trim_matches('/')
             .clone_into(&mut config.cgroup_parent);
     }
+    if let Some(age) = file.log_retention {
+        config.log_retention.max_age = age.0;
+    }
+    if let Some(bytes) = file.log_retention_size {
+        config.log_retention.max_bytes = bytes;
+    }
     if let Some(bytes) = file.log_max_size {
         config.log.max_bytes = bytes;
     }

@@ -4,29 +4,33 @@
 //! interrupted log is replaced by a line on stderr that gives the reason. If an interrupted log
 //! cannot be resumed, the response also ends with an error.
 
+mod merge;
 mod resume;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use futures::future::join_all;
-use futures::stream::{self, BoxStream, StreamExt};
+use futures::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use swarm_docker_api::time::{parse_time, time};
+use swarm_node_client::retained_logs::Found;
+use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::{
-    GetServiceRequest, GetTaskRequest, ListTasksRequest, LogLine, LogsRequest, ObjectKind, Task,
-    TaskSpec, TaskState, WatchAction, WatchRequest, object,
+    GetServiceRequest, ListTasksRequest, LogLine, LogsRequest, ObjectKind, Task, TaskSpec,
+    TaskState, WatchAction, WatchRequest, object,
 };
 use tokio::sync::OnceCell;
 use tonic::transport::Channel as Connection;
 use tonic::{Code, Status};
 
-use self::resume::{Batches, resumed, unreadable};
+use self::merge::{Lines, merged};
+use self::resume::{Batches, remark, resumed, unreadable};
+use super::ended_tasks;
 use crate::api::Api;
 use crate::hijack::{Channel, MULTIPLEXED, RAW, error_frame, frame};
 use crate::nodes::local;
@@ -35,6 +39,8 @@ use crate::response::{self, ApiError, ApiResponse, ApiResult};
 
 /// Timeout for a node to open a log. One hung node delays the whole output by this long.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a followed log waits for lines that were written before its end time.
+const LAST_LINE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of a logs request.
 #[derive(Clone, Debug)]
@@ -70,6 +76,8 @@ impl LogQuery {
             }
         };
         let time = |name: &str| parse_time(query.get(name)).map_err(ApiError::bad_request);
+        let until = time("until")?;
+        let is_over = until.is_some_and(|until| time_until(&until).is_zero());
         Ok(Self {
             stdout,
             stderr,
@@ -77,12 +85,25 @@ impl LogQuery {
             details: query.flag("details"),
             request: LogsRequest {
                 task: String::new(),
-                follow: query.flag("follow"),
+                follow: query.flag("follow") && !is_over,
                 tail,
                 since: time("since")?,
-                until: time("until")?,
+                until,
             },
         })
+    }
+
+    /// Ends followed `lines` once the time `until` has passed, and no more lines arrive.
+    fn ending_on_time(&self, lines: Lines) -> Lines {
+        let Some(until) = self.request.until.filter(|_| self.request.follow) else {
+            return lines;
+        };
+        let lines = stream::unfold(lines, move |mut lines| async move {
+            let patience = time_until(&until).saturating_add(LAST_LINE_TIMEOUT);
+            let line = tokio::time::timeout(patience, lines.next()).await.ok()??;
+            Some((line, lines))
+        });
+        lines.boxed()
     }
 
     /// Formats one log line, with the `details` prefix if the client asked for it. If `framed` is
@@ -119,6 +140,12 @@ impl LogQuery {
     }
 }
 
+/// Returns the time left until `at`; zero if it has passed.
+fn time_until(at: &prost_types::Timestamp) -> Duration {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    since_epoch(at).saturating_sub(now.unwrap_or_default())
+}
+
 /// Formats a line's timestamp with nine decimal places, as Docker does in logs.
 fn exact_time(line: &LogLine) -> String {
     let whole = line
@@ -128,9 +155,6 @@ fn exact_time(line: &LogLine) -> String {
     format!("{}.{nanos:09}Z", time(whole.as_ref()).trim_end_matches('Z'))
 }
 
-/// One task's log lines, each paired with the `details` prefix that identifies the task.
-type Lines = BoxStream<'static, (String, LogLine)>;
-
 /// `service logs`
 pub async fn of_service(req: ApiRequest) -> ApiResult {
     let wanted = LogQuery::of(&req.query)?;
@@ -138,21 +162,41 @@ pub async fn of_service(req: ApiRequest) -> ApiResult {
     let mut control = req.api.control();
     let service = control.get_service(GetServiceRequest { r#ref }).await?;
     let service = service.into_inner();
-    let readers = Readers::new(&req.api);
+    let readers = Readers::new(&req);
     let is_cut_off = Arc::clone(&readers.is_cut_off);
     let request = wanted.request.clone();
+    // Read the state first, so that a task that leaves it meanwhile is found on its node.
+    let tasks = ListTasksRequest {
+        services: vec![service.id.clone()],
+        with_one_offs: true,
+        ..ListTasksRequest::default()
+    };
+    let mut tasks = req.api.tasks(tasks).await?;
+    let ended = ended_tasks::of_service(&req.api, &service, &request).await?;
+    let omissions = stream::iter(omissions(&ended, tasks.first()));
+    let known: HashSet<String> = ended
+        .tasks
+        .iter()
+        .map(|(_, task)| task.id.clone())
+        .collect();
+    tasks.retain(|task| !request.follow && !known.contains(&task.id));
+    let finite = LogsRequest {
+        follow: false,
+        ..request.clone()
+    };
+    let logs: Vec<_> = (tasks.into_iter().map(|task| (Duration::ZERO, task)))
+        .chain(ended.tasks)
+        .map(|(start, task)| (start, readers.clone().shown(task, finite.clone())))
+        .collect();
     let lines = match request.follow {
-        true => followed(readers, service.id, request).await?,
-        false => {
-            let tasks = ListTasksRequest {
-                services: vec![service.id],
-                with_one_offs: true,
-                ..ListTasksRequest::default()
-            };
-            let tasks = req.api.tasks(tasks).await?.into_iter();
-            let logs = tasks.map(move |task| readers.clone().shown(task, request.clone()));
-            merged(logs.collect())
+        true => {
+            let live = followed(readers, service.id, request, known).await?;
+            merged(logs)
+                .chain(omissions)
+                .chain(wanted.ending_on_time(live))
+                .boxed()
         }
+        false => merged(logs).chain(omissions).boxed(),
     };
     Ok(written(
         wanted,
@@ -162,16 +206,33 @@ pub async fn of_service(req: ApiRequest) -> ApiResult {
     ))
 }
 
+/// Returns remarks about the logs that `ended` lacks. Clients require a task for each line, so they
+/// are attributed to the oldest ended task, or else to `other`.
+fn omissions(ended: &Found, other: Option<&Task>) -> Vec<(String, LogLine)> {
+    let oldest = ended.tasks.last();
+    let Some(task) = oldest.map(|(_, task)| task).or(other) else {
+        return Vec::new();
+    };
+    let truncation = oldest.filter(|_| ended.truncated).map(|(start, _)| {
+        format!(
+            "only the newest {} ended tasks are shown; for earlier ones, use `swarm service logs --until {}`",
+            ended.tasks.len(),
+            time(Some(&timestamp(*start)))
+        )
+    });
+    let texts = ended.failures.iter().chain(&truncation);
+    texts
+        .map(|text| (details(task, false), remark(text)))
+        .collect()
+}
+
 /// `service logs` for one task.
 pub async fn of_task(req: ApiRequest) -> ApiResult {
     let wanted = LogQuery::of(&req.query)?;
-    let r#ref = req.variable("id").to_owned();
-    let mut control = req.api.control();
-    let task = control.get_task(GetTaskRequest { r#ref }).await?;
-    let task = task.into_inner();
-    let readers = Readers::new(&req.api);
+    let task = ended_tasks::find_task(&req.api, req.variable("id")).await?;
+    let readers = Readers::new(&req);
     let lines = readers.opened(&task, wanted.request.clone()).await?;
-    let lines = lines.unwrap_or_else(|| stream::empty().boxed());
+    let lines = wanted.ending_on_time(lines.unwrap_or_else(|| stream::empty().boxed()));
     Ok(written(
         wanted,
         task.spec.as_deref(),
@@ -204,6 +265,8 @@ fn written(
 struct Readers {
     api: Arc<Api>,
     nodes: Arc<Mutex<HashMap<String, Arc<OnceCell<Reader>>>>>,
+    /// Whether the details end with the slot, which saves the client a request for each task.
+    with_slots: bool,
     /// Whether a log was interrupted and could not be resumed.
     is_cut_off: Arc<AtomicBool>,
 }
@@ -212,9 +275,10 @@ struct Readers {
 type Reader = Result<NodeLocalClient<Connection>, ApiError>;
 
 impl Readers {
-    fn new(api: &Arc<Api>) -> Self {
+    fn new(req: &ApiRequest) -> Self {
         Self {
-            api: Arc::clone(api),
+            api: Arc::clone(&req.api),
+            with_slots: req.query.flag("slots"),
             nodes: Arc::default(),
             is_cut_off: Arc::default(),
         }
@@ -253,13 +317,13 @@ impl Readers {
         let Some(batches) = self.batches(&task.node_id, request.clone()).await? else {
             return Ok(None);
         };
-        let (api, node_id) = (Arc::clone(&self.api), task.node_id.clone());
+        let (readers, node_id) = (self.reconnected(), task.node_id.clone());
         let reopen = move |request| {
             // The connection that these readers share is the one that was lost.
-            let (readers, node_id) = (Self::new(&api), node_id.clone());
+            let (readers, node_id) = (readers.reconnected(), node_id.clone());
             async move { readers.batches(&node_id, request).await }
         };
-        let details = details(task);
+        let details = details(task, self.with_slots);
         let lines = resumed(batches, request, reopen, Arc::clone(&self.is_cut_off));
         Ok(Some(lines.map(move |line| (details.clone(), line)).boxed()))
     }
@@ -291,7 +355,7 @@ impl Readers {
         let opening = async move {
             let lines = self.opened(&task, request).await;
             lines.unwrap_or_else(|error| {
-                Some(stream::iter([(details(&task), unreadable(&error))]).boxed())
+                Some(stream::iter([(details(&task, self.with_slots), unreadable(&error))]).boxed())
             })
         };
         let lines = stream::once(opening).filter_map(ready);
@@ -299,11 +363,12 @@ impl Readers {
     }
 }
 
-/// Follows the logs of a service's current and future tasks.
+/// Follows the logs of a service's current and future tasks, except for the `known` ones.
 async fn followed(
     readers: Readers,
     service: String,
     request: LogsRequest,
+    mut known: HashSet<String>,
 ) -> Result<Lines, ApiError> {
     let watch_request = WatchRequest {
         with_one_offs: true,
@@ -337,7 +402,6 @@ async fn followed(
             }
         }
     });
-    let mut known = HashSet::new();
     let logs = changes.flat_map(stream::iter).filter_map(move |event| {
         let there = event.action() == WatchAction::Snapshot;
         let task = match event.object.and_then(|object| object.object) {
@@ -365,35 +429,15 @@ async fn followed(
 
 /// Formats a log line's `details` prefix: the node, service and task IDs. Clients display it as
 /// `web.1.<task>@<node>`.
-fn details(task: &Task) -> String {
-    format!(
+fn details(task: &Task, with_slot: bool) -> String {
+    let ids = format!(
         "com.docker.swarm.node.id={},com.docker.swarm.service.id={},com.docker.swarm.task.id={}",
         task.node_id, task.service_id, task.id
-    )
-}
-
-/// Merges finite logs in timestamp order. All are opened concurrently.
-fn merged(logs: Vec<Lines>) -> Lines {
-    let opening = async move {
-        let begun = join_all(logs.into_iter().map(StreamExt::into_future)).await;
-        let mut next = BTreeMap::new();
-        for (log, (line, rest)) in begun.into_iter().enumerate() {
-            next.extend(line.map(|line| (sort_key(&line.1, log), (line, rest))));
-        }
-        stream::unfold(next, async |mut next| {
-            let ((_, log), (line, rest)) = next.pop_first()?;
-            let (after, rest) = rest.into_future().await;
-            next.extend(after.map(|line| (sort_key(&line.1, log), (line, rest))));
-            Some((line, next))
-        })
-    };
-    stream::once(opening).flatten().boxed()
-}
-
-/// Returns a line's sort key: its timestamp, then the index of its log.
-fn sort_key(line: &LogLine, log: usize) -> ((i64, i32), usize) {
-    let at = line.timestamp.unwrap_or_default();
-    ((at.seconds, at.nanos), log)
+    );
+    match with_slot {
+        true => format!("{ids},slot={}", task.slot),
+        false => ids,
+    }
 }
 
 #[cfg(test)]
@@ -409,15 +453,16 @@ mod tests {
         ("a=1".to_owned(), line)
     }
 
-    #[tokio::test]
-    async fn lines_of_several_tasks_are_merged_by_time() {
-        let logs = vec![
-            stream::iter([line(1, "a"), line(4, "d")]).boxed(),
-            stream::iter([line(2, "b"), line(3, "c"), line(5, "e")]).boxed(),
-            stream::empty().boxed(),
-        ];
-        let all: Vec<_> = merged(logs).map(|(_, line)| line.data).collect().await;
-        assert_eq!(all.concat(), b"abcde");
+    #[test]
+    fn a_truncated_log_says_how_to_read_the_rest() {
+        let mut ended = Found {
+            tasks: vec![(Duration::from_secs(60), Task::default())],
+            ..Found::default()
+        };
+        assert!(omissions(&ended, None).is_empty());
+        ended.truncated = true;
+        let (_, line) = omissions(&ended, None).remove(0);
+        assert!(line.stderr && line.data.ends_with(b"--until 1970-01-01T00:01:00Z`\n"));
     }
 
     #[test]

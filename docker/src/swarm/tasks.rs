@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use swarm_docker_api::swarm::task;
 use swarm_proto::replace::is_up_to_date;
 use swarm_proto::v1::{
-    Filters as Common, GetTaskRequest, ListNetworksRequest, ListServicesRequest, ListTasksRequest,
-    Network, Service, Task, TaskState,
+    Filters as Common, ListNetworksRequest, ListServicesRequest, ListTasksRequest, Network,
+    Service, Task, TaskState,
 };
 
+use super::ended_tasks::find_task;
 use crate::api::Api;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, ok};
@@ -98,11 +99,9 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     ok(&shown.collect::<Vec<_>>())
 }
 
-/// Inspects one task.
+/// Inspects one task, even if only its log is left: the Docker CLI prints no log without its task.
 pub async fn inspect(req: ApiRequest) -> ApiResult {
-    let r#ref = req.variable("id").to_owned();
-    let task = req.api.control().get_task(GetTaskRequest { r#ref }).await?;
-    let task = [task.into_inner()];
+    let task = [find_task(&req.api, req.variable("id")).await?];
     let networks = networks_of(&req.api, &task).await?;
     ok(&task::Task::new(&task[0], &networks))
 }

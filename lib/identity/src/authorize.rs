@@ -324,6 +324,10 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.NodeLocal/ResolveImage", Allowed::Local(Deploy)),
     ("/swarm.v1.NodeLocal/Exec", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Logs", Allowed::Local(ReadAll)),
+    (
+        "/swarm.v1.NodeLocal/ListRetainedLogs",
+        Allowed::Local(ReadAll),
+    ),
     ("/swarm.v1.NodeLocal/ListCalls", Allowed::Local(ReadAll)),
     (
         "/swarm.v1.NodeLocal/GetUsageHistory",

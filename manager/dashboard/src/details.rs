@@ -28,7 +28,6 @@ const CONTENT_MAX: usize = 64 << 10;
 pub fn of(state: &State, section: &str, id: &str) -> Result<Value, Status> {
     let details = match section {
         "services" => state.service(id).map(|found| service(state, found)),
-        "tasks" => state.task(id).map(|found| task(state, found)),
         "nodes" => state.node(id).map(|found| node(found)),
         "networks" => state.network(id).map(|found| network(state, found)),
         "volumes" => state.volume(id).and_then(|found| {
@@ -112,7 +111,8 @@ fn attempt(state: &State, task: &Task) -> Value {
     })
 }
 
-fn task(state: &State, task: &Task) -> Value {
+/// Returns the details of a task, which need not be in the state.
+pub fn task(state: &State, task: &Task) -> Value {
     let status = task.status.clone().unwrap_or_default();
     let mut all = Settings::default();
     all.group("Task");

@@ -6,12 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::{join, join_all};
 use futures::{Stream, StreamExt as _};
 use serde_json::{Value, json};
 use swarm_manager::orchestrator::view::{created_at, has_ended};
+use swarm_node_client::retained_logs::{Found, request_for_task, search, searchable};
 use swarm_node_client::{Nodes, local};
+use swarm_proto::defaults::RETAINED_LOGS_MAX;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
-use swarm_proto::v1::{LogsRequest, Task, TaskState};
+use swarm_proto::v1::{ListRetainedLogsRequest, LogsRequest, Task, TaskState};
 use swarm_store::{State, Store, WatchError};
 use tokio::sync::{OnceCell, mpsc};
 use tokio::task::JoinSet;
@@ -25,6 +28,8 @@ use crate::model::task_name;
 const LINES: u64 = 500;
 /// Maximum number of tasks whose logs one request reads at a time.
 const TASKS_MAX: usize = 100;
+/// Number of logs from beyond the task history that one request reads at a time.
+const EARLIER_AT_ONCE: usize = 16;
 /// Maximum number of batches of lines queued for a slow browser.
 const QUEUE_MAX: usize = 8;
 /// Timeout for a node to open a log.
@@ -70,8 +75,10 @@ pub fn of_service(
         output,
     });
     tokio::spawn(async move {
+        let state = store.state();
+        let reading = join(reader.read_tasks(&store), reader.read_earlier_tasks(state));
         tokio::select! {
-            () = reader.read_tasks(&store) => {}
+            _ = reading => {}
             () = reader.output.closed() => {}
         }
     });
@@ -128,12 +135,7 @@ impl Reader {
                 let connection = Arc::clone(connections.entry(task.node_id.clone()).or_default());
                 let (reader, task, name) =
                     (Arc::clone(self), Arc::clone(task), task_name(&state, task));
-                readers.spawn(async move {
-                    if let Err(status) = reader.read(&connection, &task, &name).await {
-                        let notice = format!("cannot read the log of {name}: {}", status.message());
-                        reader.send(json!({"notice": notice})).await;
-                    }
-                });
+                readers.spawn(async move { reader.show(&connection, &task, &name).await });
             }
             seen = tasks.iter().map(|task| task.id.clone()).collect();
             drop(state);
@@ -153,6 +155,58 @@ impl Reader {
             }
         }
         while readers.join_next().await.is_some() {}
+    }
+
+    /// Reads the logs of the selected tasks that have left the task history, newest first.
+    async fn read_earlier_tasks(&self, state: Arc<State>) {
+        let Selection {
+            service,
+            task,
+            tail,
+            ..
+        } = &self.selection;
+        if state.service(service).is_none() || state.task(task).is_some() {
+            return;
+        }
+        let limit = tail.map_or(RETAINED_LOGS_MAX, |_| TASKS_MAX as u32);
+        let request = ListRetainedLogsRequest {
+            service_id: service.clone(),
+            task_prefix: task.clone(),
+            limit,
+            ..ListRetainedLogsRequest::default()
+        };
+        let found = search_nodes(&state, &*self.nodes, &request).await;
+        let mut notices = found.failures;
+        if found.truncated {
+            notices.push(format!("only the newest {limit} ended tasks are shown; for earlier ones, use `swarm service logs --until`"));
+        }
+        let mut connections = HashMap::<String, Connection>::new();
+        let mut logs = Vec::new();
+        for (_, task) in found.tasks {
+            if state.task(&task.id).is_none() {
+                let connection = Arc::clone(connections.entry(task.node_id.clone()).or_default());
+                logs.push((connection, task_name(&state, &task), task));
+            }
+        }
+        drop(state);
+        for notice in notices {
+            self.send(json!({"notice": notice})).await;
+        }
+        for batch in logs.chunks(EARLIER_AT_ONCE) {
+            let reads: Vec<_> = batch
+                .iter()
+                .map(|(connection, name, task)| self.show(connection, task, name))
+                .collect();
+            join_all(reads).await;
+        }
+    }
+
+    /// Sends a task's log, or a notice if it cannot be read.
+    async fn show(&self, connection: &Connection, task: &Task, name: &str) {
+        if let Err(status) = self.read(connection, task, name).await {
+            let notice = format!("cannot read the log of {name}: {}", status.message());
+            self.send(json!({"notice": notice})).await;
+        }
     }
 
     async fn read(&self, connection: &Connection, task: &Task, name: &str) -> Result<(), Status> {
@@ -196,6 +250,26 @@ impl Reader {
         }
         Ok(())
     }
+}
+
+async fn search_nodes(
+    state: &State,
+    nodes: &dyn Nodes,
+    request: &ListRetainedLogsRequest,
+) -> Found {
+    let node_ids = searchable(state.nodes().map(|node| &**node));
+    search(nodes, node_ids, request).await
+}
+
+/// Returns a task from the cluster state, or else the record that its node keeps with its log.
+pub async fn find_task(state: &State, nodes: &dyn Nodes, id: &str) -> Option<Arc<Task>> {
+    if let Some(task) = state.task(id) {
+        return Some(Arc::clone(task));
+    }
+    let request = request_for_task(id)?;
+    let (_, task) = search_nodes(state, nodes, &request).await.tasks.pop()?;
+    state.service(&task.service_id)?;
+    Some(Arc::new(task))
 }
 
 /// Streams the last lines of a task's log as plain text, then follows it.

@@ -210,6 +210,13 @@ impl Dashboard {
             }
             ["why", section, id] => ok(&diagnostics::why(services, section, id).await?),
             ["details", "stacks", name] => ok(&details::stack(services, name).await?),
+            ["details", "tasks", id] => {
+                let state = self.state().await?;
+                let task = logs::find_task(&state, &**nodes, id).await;
+                let task =
+                    task.ok_or_else(|| Status::not_found(format!("tasks/{id} not found")))?;
+                ok(&details::task(&state, &task))
+            }
             ["details", section, id] => ok(&details::of(&*self.state().await?, section, id)?),
             ["usage", section, id] => {
                 let state = self.state().await?;

@@ -97,9 +97,16 @@ impl Tasks for Control {
         request: Request<ForgottenRequest>,
     ) -> Result<Response<ForgottenResponse>, Status> {
         let state = self.state().await?;
-        let mut task_ids = request.into_inner().task_ids;
+        let ForgottenRequest {
+            mut task_ids,
+            mut service_ids,
+        } = request.into_inner();
         task_ids.retain(|task| is_forgotten(&state, task));
-        Ok(Response::new(ForgottenResponse { task_ids }))
+        service_ids.retain(|service| state.service(service).is_none());
+        Ok(Response::new(ForgottenResponse {
+            task_ids,
+            service_ids,
+        }))
     }
 
     async fn get_file(
@@ -158,8 +165,13 @@ mod tests {
             with("leaves", TaskState::Remove),
         ]);
         let task_ids = ["ended", "leaves", "gone"].map(str::to_owned).to_vec();
-        let request = Request::new(ForgottenRequest { task_ids });
+        let service_ids = ["web", "old"].map(str::to_owned).to_vec();
+        let request = Request::new(ForgottenRequest {
+            task_ids,
+            service_ids,
+        });
         let response = fixture.control.forgotten(request).await.unwrap();
+        assert_eq!(response.get_ref().service_ids, ["old"]);
         assert_eq!(response.into_inner().task_ids, ["leaves", "gone"]);
     }
 

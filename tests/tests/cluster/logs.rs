@@ -9,7 +9,7 @@ use swarm_tests::lab::wait_until;
 use crate::support::{Commands as _, quote};
 
 #[test]
-fn logs_of_ended_tasks_are_kept_as_long_as_the_tasks() -> Result<()> {
+fn logs_of_ended_tasks_are_kept_until_their_service_is_removed() -> Result<()> {
     let mut cluster = Cluster::up(1, 1)?;
     let busybox = busybox();
     // The container's hostname is a prefix of the task ID.

@@ -36,6 +36,7 @@ mod invalid_input;
 mod jobs;
 mod joining;
 mod lab_faults;
+mod log_retention;
 mod logs;
 mod membership;
 mod metrics;

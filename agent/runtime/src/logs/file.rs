@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -211,6 +212,15 @@ fn files(dir: &Path) -> Vec<(File, u64)> {
         files.push((file, meta.ino()));
     }
     files
+}
+
+/// Returns the time of a log's oldest record, since the Unix epoch.
+pub(crate) fn first_time(dir: &Path) -> Option<Duration> {
+    let (mut oldest, _) = files(dir).pop()?;
+    let mut head = [0; MAX_RECORD - MAX_PIECE];
+    let length = oldest.read(&mut head).ok()?;
+    let nanos = parse(&head[..length])?.time_nanos;
+    u64::try_from(nanos).ok().map(Duration::from_nanos)
 }
 
 /// Tracks which log records start a new line. A long line spans several records, and those of

@@ -86,7 +86,10 @@ impl Tasks for Records {
     ) -> Result<Response<ForgottenResponse>, Status> {
         let task_ids = self.0.borrow().forgotten.clone();
         self.0.send_modify(|book| book.history_checks += 1);
-        Ok(Response::new(ForgottenResponse { task_ids }))
+        Ok(Response::new(ForgottenResponse {
+            task_ids,
+            service_ids: Vec::new(),
+        }))
     }
 
     async fn report_usage(

@@ -152,7 +152,7 @@ pub(super) fn unreadable(error: &ApiError) -> LogLine {
 }
 
 /// Builds a synthetic stderr line that tells the user about a missing or interrupted log.
-fn remark(text: &str) -> LogLine {
+pub(super) fn remark(text: &str) -> LogLine {
     LogLine {
         stderr: true,
         timestamp: Some(SystemTime::now().into()),

@@ -65,6 +65,7 @@ fn remedy(consumer: &DiskConsumer) -> String {
             "delete files in the volume, move it with `swarm volume move {name} NODE`, or delete all its data with `swarm volume rm {name}` on that node"
         ),
         Kind::Images => "remove unused images on that node with `swarm images` and `swarm rmi`, and pushed ones with `swarm image rm`".to_owned(),
+        Kind::Path if name.ends_with("/runtime/logs") => "keep fewer logs of ended tasks: lower `log-retention-size` in that node's settings, and restart swarmd".to_owned(),
         Kind::Path | Kind::Other => "find the large files on that node with `du -x`".to_owned(),
     }
 }

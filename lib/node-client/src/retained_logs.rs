@@ -1,0 +1,173 @@
+//! Searches the nodes for the logs of ended tasks, which the cluster state does not list.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use swarm_proto::id::{ID_LEN, is_id};
+use swarm_proto::level;
+use swarm_proto::time::since_epoch;
+use swarm_proto::v1::{ListRetainedLogsRequest, ListRetainedLogsResponse, Node, Task, TaskState};
+use tonic::Status;
+
+use crate::{Nodes, local};
+
+/// Timeout for a node's list. One hung node delays the logs of every service by this long.
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of nodes that are queried at a time.
+const CONCURRENCY: usize = 128;
+/// Length of the shortest ID prefix that is searched for. `service logs` prints this much.
+const PREFIX_MIN: usize = 12;
+
+/// The result of a search.
+#[derive(Debug, Default)]
+pub struct Found {
+    /// The tasks, each with the time of its first line since the Unix epoch; newest first.
+    pub tasks: Vec<(Duration, Task)>,
+    /// Whether the request's limit has left out older logs.
+    pub truncated: bool,
+    /// A message for each node that could not be searched.
+    pub failures: Vec<String>,
+}
+
+impl Found {
+    /// Adds a node's response, without trusting it to have applied the request.
+    fn add(
+        &mut self,
+        node_id: &str,
+        request: &ListRetainedLogsRequest,
+        response: ListRetainedLogsResponse,
+    ) {
+        let is_valid = |task: &Task| {
+            task.node_id == node_id
+                && is_id(&task.id)
+                && is_id(&task.service_id)
+                && task.id.starts_with(&request.task_prefix)
+                && (request.service_id.is_empty() || task.service_id == request.service_id)
+        };
+        self.tasks
+            .extend(response.logs.into_iter().filter_map(|log| {
+                let mut task = log.task.filter(is_valid)?;
+                task.set_desired_state(TaskState::Shutdown);
+                Some((since_epoch(&log.first_line?), task))
+            }));
+        self.tasks
+            .sort_by_key(|(first_line, _)| Reverse(*first_line));
+        let limit = request.limit as usize;
+        self.truncated |= response.truncated || self.tasks.len() > limit;
+        self.tasks.truncate(limit);
+    }
+}
+
+/// Returns the IDs of those `nodes` that can be searched.
+pub fn searchable<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Vec<String> {
+    (nodes.into_iter())
+        .filter(|node| node.is_ready() && node.feature_level() >= level::DEPLOYMENTS)
+        .map(|node| node.id.clone())
+        .collect()
+}
+
+/// Builds the request for a task's ID, ID prefix or full name; `None` for any other reference.
+#[must_use]
+pub fn request_for_task(reference: &str) -> Option<ListRetainedLogsRequest> {
+    let prefix = reference.rsplit('.').next()?;
+    let is_prefix = (PREFIX_MIN..=ID_LEN).contains(&prefix.len())
+        && prefix.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    is_prefix.then(|| ListRetainedLogsRequest {
+        task_prefix: prefix.to_owned(),
+        limit: 1,
+        ..ListRetainedLogsRequest::default()
+    })
+}
+
+/// Returns the newest logs that match `request` on any of the nodes. Checks no user's rights.
+pub async fn search(
+    nodes: &dyn Nodes,
+    node_ids: Vec<String>,
+    request: &ListRetainedLogsRequest,
+) -> Found {
+    let lists: Vec<_> = (node_ids.into_iter())
+        .map(|node_id| list(nodes, node_id, request.clone()))
+        .collect();
+    let mut lists = stream::iter(lists).buffer_unordered(CONCURRENCY);
+    let mut found = Found::default();
+    while let Some((node_id, response)) = lists.next().await {
+        match response {
+            Ok(response) => found.add(&node_id, request, response),
+            Err(status) => found.failures.push(format!(
+                "cannot search node {node_id} for the logs of ended tasks: {}",
+                status.message()
+            )),
+        }
+    }
+    found
+}
+
+async fn list(
+    nodes: &dyn Nodes,
+    node_id: String,
+    request: ListRetainedLogsRequest,
+) -> (String, Result<ListRetainedLogsResponse, Status>) {
+    let listing = async {
+        local(nodes, &node_id)
+            .await?
+            .list_retained_logs(request)
+            .await
+    };
+    let response = tokio::time::timeout(LIST_TIMEOUT, listing).await;
+    let response =
+        response.unwrap_or_else(|_| Err(Status::unavailable("it did not respond in time")));
+    (node_id, response.map(tonic::Response::into_inner))
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::id::random_id;
+    use swarm_proto::time::timestamp;
+    use swarm_proto::v1::RetainedLog;
+
+    use super::*;
+
+    #[test]
+    fn the_newest_logs_of_the_service_are_kept_and_no_node_speaks_for_another() {
+        let (web, db) = (random_id(), random_id());
+        let log = |seconds, service: &str, node: &str| RetainedLog {
+            task: Some(Task {
+                id: random_id(),
+                service_id: service.to_owned(),
+                node_id: node.to_owned(),
+                ..Task::default()
+            }),
+            first_line: Some(timestamp(Duration::from_secs(seconds))),
+        };
+        let request = ListRetainedLogsRequest {
+            service_id: web.clone(),
+            limit: 2,
+            ..Default::default()
+        };
+        let response = |logs| ListRetainedLogsResponse {
+            logs,
+            truncated: false,
+        };
+        let mut found = Found::default();
+        found.add(
+            "a",
+            &request,
+            response(vec![log(3, &web, "a"), log(1, &web, "a")]),
+        );
+        assert!(!found.truncated);
+        let logs = vec![log(9, &db, "b"), log(8, &web, "a"), log(2, &web, "b")];
+        found.add("b", &request, response(logs));
+        let times: Vec<u64> = found.tasks.iter().map(|(at, _)| at.as_secs()).collect();
+        assert_eq!((times, found.truncated), (vec![3, 2], true));
+    }
+
+    #[test]
+    fn only_a_reference_with_an_id_is_searched_for() {
+        let prefix = |reference: &str| request_for_task(reference).map(|it| it.task_prefix);
+        assert_eq!(prefix("web.1.ljtaig2nvh8v").unwrap(), "ljtaig2nvh8v");
+        for reference in ["", "web.1", "shop_frontend"] {
+            assert_eq!(prefix(reference), None);
+        }
+    }
+}
