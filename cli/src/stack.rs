@@ -7,6 +7,7 @@ mod errors;
 mod history;
 mod hooks;
 mod ls;
+mod wait;
 
 use std::collections::BTreeMap;
 

@@ -93,6 +93,8 @@ pub struct Control {
     principal: Option<Arc<Principal>>,
     /// Whether reads omit objects outside the user's access scope.
     hides: bool,
+    /// The Raft term outside which writes are rejected; 0 = any.
+    term: u64,
 }
 
 impl Control {
@@ -116,7 +118,13 @@ impl Control {
             transfers: Arc::new(Transfers::new(threads)),
             principal: None,
             hides: false,
+            term: 0,
         }
+    }
+
+    /// Binds the API to a leader loop, whose writes must not outlive its term.
+    pub(crate) fn in_term(self, term: u64) -> Self {
+        Self { term, ..self }
     }
 
     /// Returns the gRPC service through which agents attach standalone containers to networks.
@@ -243,6 +251,7 @@ impl Control {
         full_disk::check(&actions)?;
         let transaction = Transaction {
             author: self.author(&here),
+            term: self.term,
             ..Transaction::new(actions, self.node_id.as_str(), (self.clock)())
         };
         let index = self

@@ -11,6 +11,7 @@ pub mod ca;
 pub mod certificates;
 pub mod clock;
 pub mod control;
+pub mod deployments;
 pub mod dispatcher;
 pub mod dry_run;
 #[cfg(feature = "fuzzing")]
@@ -172,6 +173,10 @@ impl Manager {
         let changes = asset_changes.clone();
         loops.push(LeaderLoop::new("images", move |context| {
             images::upkeep::run(context, changes.subscribe())
+        }));
+        let api = control.clone();
+        loops.push(LeaderLoop::new("deployments", move |context| {
+            deployments::run::run(context, api.clone())
         }));
         let leader = Leader::start(consensus, node_id, clock, loops);
         Self {

@@ -25,6 +25,7 @@ mod budget;
 pub(crate) mod convergence;
 mod dependencies;
 mod dirty;
+mod dormant;
 mod enforcer;
 mod global;
 mod hold;
@@ -85,6 +86,7 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
     }
     match state.service(service_id) {
         None => replicated::remove_all(state, service_id, &mut decision),
+        Some(service) if service.is_dormant() => dormant::decide(state, service, &mut decision),
         Some(service) => reconcile(state, service, now, ids, &mut decision),
     }
     let touched = decision

@@ -20,6 +20,7 @@ mod kinds;
 pub mod level;
 pub mod names;
 pub mod network;
+pub mod rollout;
 pub mod size;
 mod spec;
 mod storage;

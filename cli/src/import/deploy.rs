@@ -113,6 +113,7 @@ async fn send(
         name: stack.to_owned(),
         prune: false,
         dry_run,
+        ..StackHead::default()
     });
     let parts = [head].into_iter().chain(parts);
     let parts: Vec<StackPart> = parts.map(|part| StackPart { part: Some(part) }).collect();

@@ -120,7 +120,10 @@ pub async fn deployments(daemon: &Daemon, sources: Vec<&Source>) -> Result<BTree
     let mut numbers = BTreeMap::new();
     for stack in stacks {
         let name = stack.to_owned();
-        let request = GetStackHistoryRequest { name: name.clone() };
+        let request = GetStackHistoryRequest {
+            name: name.clone(),
+            ..GetStackHistoryRequest::default()
+        };
         let history = daemon.control().get_stack_history(request).await?;
         let latest = history.get_ref().deployments.last();
         numbers.insert(name, latest.map_or(0, |it| it.number));

@@ -25,17 +25,22 @@ pub async fn wait(daemon: &Daemon, service: &Service, shown: &str, quiet: bool) 
     tokio::select! {
         done = follow(daemon, service, shown, Screen::new(quiet)) => {
             done?;
-            let closed = closed_ports(service, daemon).await.unwrap_or_default();
-            closed.iter().for_each(|text| output::warn(text));
-            if let Some(why) = unmounted_volume(service, daemon).await {
-                output::warn_once(&format!("service {}: {why}", service.name()));
-            }
+            warn_about_tasks(daemon, service).await;
             Ok(())
         }
         _ = tokio::signal::ctrl_c() => {
             output::line("Operation continuing in background.")?;
             output::line(&format!("Use `swarm service ps {shown}` to check progress."))
         }
+    }
+}
+
+/// Warns about the closed ports and unmounted volumes of a converged service.
+pub async fn warn_about_tasks(daemon: &Daemon, service: &Service) {
+    let closed = closed_ports(service, daemon).await.unwrap_or_default();
+    closed.iter().for_each(|text| output::warn(text));
+    if let Some(why) = unmounted_volume(service, daemon).await {
+        output::warn_once(&format!("service {}: {why}", service.name()));
     }
 }
 
@@ -58,7 +63,7 @@ async fn follow(daemon: &Daemon, service: &Service, shown: &str, mut screen: Scr
     let mut warnings = TaskWarnings::default();
     loop {
         let mut progress = Progress::new(service);
-        let mut stream = open(daemon, &service.id).await?;
+        let mut stream = open(daemon, vec![service.id.clone()]).await?;
         // The state is incomplete until the watch's initial snapshot has arrived.
         let mut complete = false;
         loop {
@@ -140,11 +145,12 @@ async fn follow(daemon: &Daemon, service: &Service, shown: &str, mut screen: Scr
     }
 }
 
-async fn open(daemon: &Daemon, id: &str) -> Result<Streaming<WatchMessage>> {
+/// Watches all services, and the tasks of these.
+pub async fn open(daemon: &Daemon, service_ids: Vec<String>) -> Result<Streaming<WatchMessage>> {
     let request = WatchRequest {
         kinds: vec![ObjectKind::Service.into(), ObjectKind::Task.into()],
         ids: Vec::new(),
-        service_ids: vec![id.to_owned()],
+        service_ids,
         ..WatchRequest::default()
     };
     let watch = async || Ok(daemon.control().watch(request.clone()).await?.into_inner());

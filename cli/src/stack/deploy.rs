@@ -14,13 +14,14 @@ use swarm_proto::v1::{
 };
 use tonic::Code;
 
-use super::{IMAGE, build, equivalent, errors, nothing_in, services_of};
+use super::wait::Waiting;
+use super::{IMAGE, build, equivalent, errors, history, nothing_in, services_of};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output::DryRunFormat;
-use crate::service::{self, image, progress};
+use crate::service::image;
 use crate::volume::inventory;
-use crate::{output, volume_warnings};
+use crate::{output, retry, volume_warnings};
 
 /// The flags that select the Compose files, variables and profiles.
 #[derive(clap::Args, Debug)]
@@ -69,12 +70,11 @@ pub struct Deploy {
     /// Send registry authentication details to Swarm agents
     #[arg(long)]
     with_registry_auth: bool,
-    /// Exit immediately instead of waiting for the stack services to converge
-    #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true")]
-    detach: std::primitive::bool,
-    /// Suppress progress output
-    #[arg(short, long)]
-    quiet: bool,
+    /// Revert the whole deployment, with its configs and secrets, if a part fails or --timeout passes
+    #[arg(long)]
+    rollback_on_failure: bool,
+    #[command(flatten)]
+    waiting: Waiting,
     /// Stack name
     stack: String,
 }
@@ -98,6 +98,8 @@ pub struct Undo {
     dry_run: bool,
     #[command(flatten)]
     format: DryRunFormat,
+    #[command(flatten)]
+    waiting: Waiting,
     /// Stack name
     stack: String,
 }
@@ -153,6 +155,9 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
     let mut stack = flags
         .files
         .load(|input| compose::load(&flags.stack, input))?;
+    if flags.rollback_on_failure {
+        check_rollback(daemon, &flags.stack).await?;
+    }
     let mut missing = Vec::new();
     for (name, problem) in stack.external {
         let found = daemon.network(&name, false).await;
@@ -171,7 +176,16 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
     };
     let pushed = match flags.dry_run {
         true => BTreeMap::new(),
-        false => build::run(daemon, &flags.stack, &stack.services, &builds, flags.quiet).await?,
+        false => {
+            build::run(
+                daemon,
+                &flags.stack,
+                &stack.services,
+                &builds,
+                flags.waiting.quiet,
+            )
+            .await?
+        }
     };
     let known = services_of(daemon, &flags.stack).await?;
     let cluster = daemon.cluster().await?.spec.unwrap_or_default();
@@ -208,9 +222,11 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
         }
     }
     let head = StackHead {
-        name: flags.stack,
+        name: flags.stack.clone(),
         prune: flags.prune,
         dry_run: flags.dry_run,
+        timeout: flags.waiting.timeout(),
+        rollback_on_failure: flags.rollback_on_failure,
     };
     let parts = [Part::Head(head)].into_iter();
     let parts = parts
@@ -218,7 +234,12 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
         .chain(stack.secrets.into_iter().map(Part::Secret))
         .chain(stack.configs.into_iter().map(Part::Config))
         .chain(stack.services.into_iter().map(Part::Service));
-    let plan = send(daemon, parts.collect()).await;
+    let parts: Vec<Part> = parts.collect();
+    let plan = match flags.waiting.detach {
+        true => send(daemon, parts).await,
+        // If the first request was committed after all, the next one joins its deployment.
+        false => retry::across_failover(async || send(daemon, parts.clone()).await).await,
+    };
     let plan = plan.map_err(|failure| errors::located(failure, &stack.places))?;
     if flags.format.is_json(flags.dry_run) {
         return output::json(&as_json(&plan));
@@ -233,21 +254,21 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
     }
     show(&plan, flags.dry_run)?;
     warn_about_volumes(daemon, &plan, flags.dry_run).await;
-    if flags.detach || flags.dry_run {
+    if flags.dry_run {
         return Ok(());
     }
-    let changes = [StackAction::Create, StackAction::Update];
-    for step in plan
-        .steps
-        .iter()
-        .filter(|step| changes.contains(&step.action()))
-    {
-        if step.kind() == ObjectKind::Service {
-            let service = service::get(daemon, &step.id).await?;
-            progress::wait(daemon, &service, &step.name, flags.quiet).await?;
-        }
+    flags
+        .waiting
+        .wait(daemon, &flags.stack, &plan, &known)
+        .await
+}
+
+/// Fails if the managers are too old for `--rollback-on-failure`, which they would ignore.
+async fn check_rollback(daemon: &Daemon, stack: &str) -> Result {
+    match history::get(daemon, stack).await?.records_outcomes {
+        true => Ok(()),
+        false => Err("--rollback-on-failure needs a newer swarmd on every manager: upgrade them, or deploy without it".into()),
     }
-    Ok(())
 }
 
 /// Warns about each of these volumes that has no record. Docker accepts such a stack, so neither
@@ -397,6 +418,7 @@ pub async fn remove(flags: Rm, daemon: &Daemon) -> Result {
             name: stack.clone(),
             prune: true,
             dry_run: false,
+            ..StackHead::default()
         };
         let plan = send(daemon, vec![Part::Head(head)]).await?;
         if plan.steps.is_empty() {
@@ -441,9 +463,11 @@ async fn wait_gone(daemon: &Daemon, services: Vec<String>) -> Result {
 
 /// Reverts the last deployment.
 pub async fn undo(flags: Undo, daemon: &Daemon) -> Result {
+    let known = services_of(daemon, &flags.stack).await?;
     let request = UndoStackRequest {
-        name: flags.stack,
+        name: flags.stack.clone(),
         dry_run: flags.dry_run,
+        timeout: flags.waiting.timeout(),
     };
     let plan = daemon.control().undo_stack(request).await?.into_inner();
     if flags.format.is_json(flags.dry_run) {
@@ -451,5 +475,11 @@ pub async fn undo(flags: Undo, daemon: &Daemon) -> Result {
     }
     show(&plan, flags.dry_run)?;
     warn_about_volumes(daemon, &plan, flags.dry_run).await;
-    Ok(())
+    if flags.dry_run {
+        return Ok(());
+    }
+    flags
+        .waiting
+        .wait(daemon, &flags.stack, &plan, &known)
+        .await
 }

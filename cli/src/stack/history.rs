@@ -1,18 +1,20 @@
 //! `swarm stack history`
 
-use swarm_proto::v1::{GetStackHistoryRequest, StackDeployment};
+use std::time::Duration;
+
+use swarm_proto::v1::{GetStackHistoryRequest, StackDeployment, StackHistory};
 
 use super::{nothing_in, services_of};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
-use crate::output::human::{ago, now};
+use crate::output::human::{ago, now, show_duration};
 use crate::output::list::{self, Columns, Format, Row};
 
-/// Maximum number of changed objects listed per deployment.
+/// Maximum number of changed objects, and of images, listed per deployment.
 const NAMED_MAX: usize = 4;
 
-/// List the deployments of a stack that `swarm stack undo` can revert
+/// List the deployments of a stack, with their outcomes
 #[derive(clap::Args, Debug)]
 pub struct History {
     #[command(flatten)]
@@ -24,17 +26,30 @@ pub struct History {
 const COLUMNS: Columns = &[
     ("Deployment", "DEPLOYMENT"),
     ("When", "WHEN"),
+    ("Author", "AUTHOR"),
+    ("Outcome", "OUTCOME"),
+    ("Duration", "DURATION"),
+    ("Images", "IMAGES"),
     ("Changed", "CHANGED"),
     ("Note", "NOTE"),
 ];
 
+/// Fetches the stack's deployments.
+pub async fn get(daemon: &Daemon, stack: &str) -> Result<StackHistory> {
+    let request = GetStackHistoryRequest {
+        name: stack.to_owned(),
+        ..GetStackHistoryRequest::default()
+    };
+    Ok(daemon
+        .control()
+        .get_stack_history(request)
+        .await?
+        .into_inner())
+}
+
 /// Prints the deployments, newest first.
 pub async fn run(flags: History, daemon: &Daemon) -> Result {
-    let request = GetStackHistoryRequest {
-        name: flags.stack.clone(),
-    };
-    let history = daemon.control().get_stack_history(request).await?;
-    let deployments = history.into_inner().deployments;
+    let deployments = get(daemon, &flags.stack).await?.deployments;
     // A stack that Docker's client has deployed has services, but no history.
     if deployments.is_empty() && services_of(daemon, &flags.stack).await?.is_empty() {
         output::warn(&nothing_in(&flags.stack));
@@ -45,24 +60,42 @@ pub async fn run(flags: History, daemon: &Daemon) -> Result {
     list::show(&flags.format, COLUMNS, &rows)
 }
 
-fn row(one: &StackDeployment, all: &[StackDeployment]) -> Row {
-    let named = one.objects.iter().take(NAMED_MAX).cloned();
-    let mut changed: Vec<String> = named.collect();
-    if let Some(more) = one.objects.len().checked_sub(NAMED_MAX + 1) {
-        changed.push(format!("{} more", more + 1));
+/// Joins the first few names, and counts the others.
+fn abridged(names: &[String]) -> String {
+    let mut named: Vec<String> = names.iter().take(NAMED_MAX).cloned().collect();
+    if let Some(more) = names.len().checked_sub(NAMED_MAX + 1) {
+        named.push(format!("{} more", more + 1));
     }
+    named.join(", ")
+}
+
+fn row(one: &StackDeployment, all: &[StackDeployment]) -> Row {
+    let tags = one
+        .images
+        .iter()
+        .filter_map(|image| image.split('@').next());
+    let tags: Vec<String> = tags.map(str::to_owned).collect();
+    let duration = one
+        .duration
+        .map(|it| show_duration(Duration::from_secs(it.seconds.unsigned_abs())));
     let undone = all.iter().find(|other| other.undoes == one.number);
     let (note, text) = match (one.undoes, undone.map(|by| by.number)) {
-        (0, None) => (String::new(), String::new()),
+        (0, None) => (String::new(), one.message.clone()),
         (0, Some(by)) => (format!("taken back by {by}"), format!("reverted by {by}")),
         (undoes, _) => (format!("takes back {undoes}"), format!("reverts {undoes}")),
     };
     Row::new([
         ("Deployment", one.number.to_string()),
         ("When", ago(one.at.as_ref(), now())),
-        ("Changed", changed.join(", ")),
+        ("Changed", abridged(&one.objects)),
+        ("Author", one.author.clone()),
+        ("Outcome", one.outcome().word().to_owned()),
+        ("Duration", duration.unwrap_or_default()),
+        ("Images", one.images.join(", ")),
+        ("Message", one.message.clone()),
         ("Note", note),
     ])
+    .displayed_as("Images", abridged(&tags))
     .displayed_as("Note", text)
 }
 

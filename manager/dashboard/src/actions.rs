@@ -144,6 +144,7 @@ pub async fn undo_stack(services: &Services, name: &str, dry_run: bool) -> Resul
     let request = UndoStackRequest {
         name: name.to_owned(),
         dry_run,
+        ..UndoStackRequest::default()
     };
     let plan = control(services).undo_stack(request).await?.into_inner();
     let steps = plan.steps.iter().map(|step| {

@@ -52,6 +52,7 @@ pub fn of(state: &State, section: &str, id: &str) -> Result<Value, Status> {
 pub async fn stack(services: &Services, name: &str) -> Result<Value, Status> {
     let request = GetStackHistoryRequest {
         name: name.to_owned(),
+        ..GetStackHistoryRequest::default()
     };
     let history = control(services)
         .get_stack_history(request)
@@ -63,6 +64,11 @@ pub async fn stack(services: &Services, name: &str) -> Result<Value, Status> {
             "at": seconds(deployment.at),
             "undoes": deployment.undoes,
             "objects": deployment.objects,
+            "author": deployment.author,
+            "images": deployment.images,
+            "duration": deployment.duration.map(|it| it.seconds),
+            "outcome": deployment.outcome().word(),
+            "message": deployment.message,
         })
     });
     Ok(json!({"deployments": deployments.collect::<Value>()}))

@@ -93,7 +93,7 @@ impl Control {
 }
 
 fn force_update(spec: Option<&ServiceSpec>) -> u64 {
-    (spec.and_then(|spec| spec.task.as_ref())).map_or(0, |task| task.force_update)
+    spec.map_or(0, ServiceSpec::force_update)
 }
 
 /// Returns a warning for each secret or config that has changed while or after `earlier` used it. A

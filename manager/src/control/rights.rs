@@ -64,10 +64,13 @@ fn is_within(rights: &Rights, object: &Object) -> bool {
         Some(Kind::Network(network)) => rights.see_network(network),
         Some(Kind::ClusterVolume(volume)) => record::is_visible(volume, rights),
         Some(Kind::ClusterImage(image)) => rights.cover(&image.labels),
-        Some(Kind::StackRevision(revision)) => rights.cover(&BTreeMap::from([(
-            STACK_LABEL.to_owned(),
-            revision.stack.clone(),
-        )])),
+        Some(Kind::StackRevision(revision)) => {
+            // Whatever a limited user has deployed has the labels of that user's role.
+            let author = revision.rollout.as_ref().and_then(|it| it.rights.as_ref());
+            let mut labels = author.map_or_else(BTreeMap::new, |author| author.labels.clone());
+            labels.insert(STACK_LABEL.to_owned(), revision.stack.clone());
+            rights.cover(&labels)
+        }
         other => other
             .as_ref()
             .and_then(annotations)

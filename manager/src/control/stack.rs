@@ -3,6 +3,7 @@
 //! A deployment is planned on a copy of the state ([`plan`]), then written as one transaction. A
 //! transaction that exceeds the size of a log entry is staged in parts, which are applied together.
 
+mod outcomes;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -14,18 +15,20 @@ use prost::Message as _;
 use swarm_proto::actions::{create, remove};
 use swarm_proto::defaults::TRANSACTION_MAX;
 use swarm_proto::id::random_id;
+use swarm_proto::level::DEPLOYMENTS;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
-    ApplyStaged, GetStackHistoryRequest, ObjectKind, StackDeployment, StackHistory, StackPart,
-    StackPlan, StackRevision, StagedPart, StoreAction, UndoStackRequest, object, store_action,
+    ApplyStaged, DeploymentOutcome, ObjectKind, Rollout, StackPart, StackPlan, StackRevision,
+    StagedPart, StoreAction, UndoStackRequest, object, store_action,
 };
 use swarm_store::State;
 use tonic::{Code, Status, Streaming};
 
-use self::plan::{DesiredStack, Plan, history};
+use self::plan::{DesiredStack, Plan, check_timeout, history};
 use super::Control;
 use super::references::Budget;
+use crate::deployments::records::{self, Verdict};
 
 /// Number of deployments per stack that can be undone.
 const HISTORY_MAX: u64 = 10;
@@ -87,40 +90,23 @@ impl Control {
     }
 
     pub(super) async fn undo_stack(&self, request: UndoStackRequest) -> Result<StackPlan, Status> {
+        check_timeout(request.timeout)?;
         let state = self.state().await?;
-        let undone = history::last_to_undo(&state, &request.name)?;
+        if let Some(principal) = &self.principal {
+            super::rights::check_stack(&state, principal, &request.name)?;
+        }
+        let undone = history::last_to_undo(&state, &request.name, (self.clock)())?;
         self.execute(
             &request.name,
             request.dry_run,
             undone,
-            |state, now, budget| history::undo(state, &request.name, undone, now, budget),
+            |state, now, budget| {
+                let mut plan = history::undo(state, &request.name, undone, now, budget)?;
+                plan.options.timeout = request.timeout;
+                Ok(plan)
+            },
         )
         .await
-    }
-
-    pub(super) async fn get_stack_history(
-        &self,
-        request: GetStackHistoryRequest,
-    ) -> Result<StackHistory, Status> {
-        let state = self.state().await?;
-        let mut deployments: Vec<StackDeployment> = Vec::new();
-        for kept in history::revisions(&state, &request.name) {
-            let objects = kept.changes.iter();
-            let objects = objects.map(|change| format!("{} {}", change.kind, change.name));
-            match deployments
-                .last_mut()
-                .filter(|last| last.number == kept.number)
-            {
-                Some(last) => last.objects.extend(objects),
-                None => deployments.push(StackDeployment {
-                    number: kept.number,
-                    at: kept.meta.and_then(|meta| meta.created_at),
-                    undoes: kept.undoes,
-                    objects: objects.collect(),
-                }),
-            }
-        }
-        Ok(StackHistory { deployments })
     }
 
     /// Plans a deployment and commits it together with its undo record. If the deployment is an
@@ -149,13 +135,23 @@ impl Control {
                 self.check_volume_options(&state, &planned.actions)?;
             }
             self.record_claims(&state, &mut planned.actions, undoes != 0);
-            // Record an undo even if it changes nothing, so that the next undo targets the
-            // deployment before this one.
-            if dry_run || (planned.actions.is_empty() && undoes == 0) {
-                return Ok(planned.shown(&state, 0));
+            let last = records::latest(&state, stack);
+            let outcome = last.map(records::outcome).unwrap_or_default();
+            let last_number = last.map_or(0, |last| last.number);
+            if dry_run || !planned.is_recorded(undoes, outcome) {
+                let awaited = if outcome.is_open() { last_number } else { 0 };
+                return Ok(planned.shown(&state, 0, awaited));
             }
-            let number = history::last_revision(&state, &planned.stack) + 1;
-            planned.record_history(&state, number, undoes);
+            let number = last_number + 1;
+            let rollout = (state.feature_level() >= DEPLOYMENTS)
+                .then(|| self.begin_rollout(&state, planned.options.clone()));
+            let awaited = if rollout.is_some() { number } else { 0 };
+            if let Some(last) = last.filter(|_| outcome.is_open()) {
+                let note = format!("deployment {number} began before its end");
+                let verdict = Verdict::new(DeploymentOutcome::Superseded, Some(note));
+                planned.actions.push(verdict.record(last, now));
+            }
+            planned.record_history(&state, number, undoes, rollout);
             let expired =
                 history::expired(&state, now.saturating_sub(HISTORY_RETENTION)).into_iter();
             let expired = expired.filter(|kept| kept.stack != planned.stack);
@@ -164,7 +160,7 @@ impl Control {
             let actions = std::mem::take(&mut planned.actions);
             match self.write_all(&state, actions, now).await {
                 Err(status) if may_be_outdated(&status) && attempt < ATTEMPTS => {}
-                written => return Ok(planned.shown(&*written?, number)),
+                written => return Ok(planned.shown(&*written?, number, awaited)),
             }
         }
         unreachable!("the last attempt returns")
@@ -236,55 +232,60 @@ fn may_be_outdated(status: &Status) -> bool {
     )
 }
 
-fn in_parts(actions: Vec<StoreAction>) -> Vec<Vec<StoreAction>> {
-    let mut parts: Vec<Vec<StoreAction>> = Vec::new();
+/// Splits `items` into parts of at most [`PART`] bytes, unless a single one is larger.
+fn in_parts<T: prost::Message>(items: Vec<T>) -> Vec<Vec<T>> {
+    let mut parts: Vec<Vec<T>> = Vec::new();
     let mut size = usize::MAX;
-    for action in actions {
-        let length = action.encoded_len();
+    for item in items {
+        let length = item.encoded_len();
         if size.saturating_add(length) > PART {
             parts.push(Vec::new());
             size = 0;
         }
         size += length;
-        parts.last_mut().expect("one was just added").push(action);
+        parts.last_mut().expect("one was just added").push(item);
     }
     parts
 }
 
 impl Plan {
-    /// Adds actions that record the objects' previous specs and prune the oldest deployments.
-    fn record_history(&mut self, state: &State, number: u64, undoes: u64) {
-        let stack = self.stack.clone();
-        let revision = |part| StackRevision {
+    /// Whether the plan counts as a deployment, after one with the outcome `last`. Even without a
+    /// change, an undo does, so that the next undo goes further back, and so does a retry.
+    fn is_recorded(&self, undoes: u64, last: DeploymentOutcome) -> bool {
+        use DeploymentOutcome::{Running, Succeeded, Unspecified};
+        let is_retry =
+            !self.services.is_empty() && !matches!(last, Unspecified | Running | Succeeded);
+        !self.actions.is_empty() || undoes != 0 || is_retry
+    }
+
+    /// Adds actions that record the deployment and prune the oldest ones.
+    fn record_history(
+        &mut self,
+        state: &State,
+        number: u64,
+        undoes: u64,
+        mut rollout: Option<Rollout>,
+    ) {
+        if rollout.is_none() {
+            self.services.clear();
+        }
+        let mut changes = in_parts(std::mem::take(&mut self.changes)).into_iter();
+        let mut services = in_parts(std::mem::take(&mut self.services)).into_iter();
+        let count = changes.len().max(services.len()).max(1);
+        let kept = (0..).take(count).map(|part| StackRevision {
             id: random_id(),
-            stack: stack.clone(),
+            meta: None,
+            stack: self.stack.clone(),
             number,
             part,
             undoes,
-            ..StackRevision::default()
-        };
-        let mut part = 0;
-        let mut size = usize::MAX;
-        let mut kept: Vec<StackRevision> = Vec::new();
-        for change in std::mem::take(&mut self.changes) {
-            let length = change.encoded_len();
-            if size.saturating_add(length) > PART {
-                kept.push(revision(part));
-                part += 1;
-                size = 0;
-            }
-            size += length;
-            kept.last_mut()
-                .expect("one was just added")
-                .changes
-                .push(change);
-        }
-        if kept.is_empty() {
-            kept.push(revision(0));
-        }
-        let new = kept.into_iter().map(object::Object::StackRevision);
+            changes: changes.next().unwrap_or_default(),
+            services: services.next().unwrap_or_default(),
+            rollout: rollout.take(),
+        });
+        let new = kept.map(object::Object::StackRevision);
         self.actions.extend(new.map(create));
-        let old = history::revisions(state, &self.stack).into_iter();
+        let old = records::revisions(state, &self.stack).into_iter();
         let old = old.filter(|old| old.number + HISTORY_MAX <= number);
         self.actions
             .extend(old.map(|old| remove(ObjectKind::StackRevision, &old.id, 0)));

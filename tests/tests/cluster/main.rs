@@ -18,6 +18,7 @@ mod dashboard;
 mod data_compatibility;
 mod data_directory;
 mod deletion;
+mod deployments;
 mod diagnostics;
 mod disk_faults;
 mod docker_events;

@@ -1,7 +1,7 @@
 // The list of stacks, and the page of one.
 import { url } from "/core/api.js";
 import { all, find, findingsOf, status } from "/core/cluster.js";
-import { bytes, cpu } from "/core/format.js";
+import { bytes, capitalized, cpu, duration } from "/core/format.js";
 import { html } from "/core/preact.js";
 import { actionButton, undo } from "/parts/actions.js";
 import { Card, Page, empty, joined, link, notFound, pending, time, usePolled } from "/parts/basics.js";
@@ -12,7 +12,7 @@ import { fileTable, networkTable, volumeTable } from "/views/resources.js";
 import { isJob, jobTable, serviceTable } from "/views/services.js";
 
 /** @import { Named, Section, Service } from "/core/cluster.js" */
-/** @typedef {{number: number, at: number, undoes: number, objects: string[]}} Deployment */
+/** @typedef {{number: number, at: number, undoes: number, objects: string[], author: string, images: string[], duration: number | null, outcome: string, message: string}} Deployment */
 
 /** @template {Section} S @param {Named} stack @param {S} section */
 const members = (stack, section) => all(section).filter((object) => object.stack === stack.name);
@@ -42,6 +42,10 @@ function Deployments({ stack }) {
   return html`<div class="card">${table(polled.data.deployments.map((row) => ({ id: String(row.number), ...row })), [
     { title: "Deployment", cell: (row) => html`#${row.number}${row.undoes > 0 && html` <span class="soft">undoes #${row.undoes}</span>`}` },
     { title: "Time", cell: (row) => time(row.at) },
+    { title: "Author", cell: (row) => row.author },
+    { title: "Outcome", wide: true, cell: (row) => html`${capitalized(row.outcome)} <span class="soft">${row.message}</span>` },
+    { title: "Duration", cell: (row) => (row.duration === null ? "" : duration(row.duration)) },
+    { title: "Images", wide: true, cell: (row) => joined(row.images.map((image) => html`<span title=${image}>${image.split("@")[0]}</span>`)) },
     { title: "Changed", wide: true, cell: (row) => row.objects.join(", ") },
   ], "No recorded deployments.")}</div>`;
 }

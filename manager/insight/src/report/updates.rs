@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use swarm_manager::deployments::services::unrestored_files;
 use swarm_manager::orchestrator::view::{created_at, ended_by_itself};
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{Service, Task, TaskState, UpdateState, UpdateStatus};
+use swarm_proto::v1::{Service, Severity, Task, TaskState, UpdateState, UpdateStatus};
 
 use super::code::Code;
 use super::findings::{Findings, Handle};
@@ -44,7 +45,8 @@ pub(super) fn check(
         UpdateState::RollbackPaused => "the rollback was paused",
         UpdateState::RollbackCompleted if service.rolled_back => {
             let at = status.completed_at.as_ref().map_or(view.now, since_epoch);
-            if view.now.saturating_sub(at) < ROLLBACK_NOTICE {
+            let files = unrestored_files(view.state, service);
+            if files.is_some() || view.now.saturating_sub(at) < ROLLBACK_NOTICE {
                 let (cause, at) = (cause(view, service, status), display::time_of_day(at));
                 let text = format!("the last update was rolled back{cause} (at {at})");
                 let advice = match cause.is_empty() {
@@ -53,7 +55,11 @@ pub(super) fn check(
                         "fix the cause and update again; `swarm service ps --no-trunc {name}` lists the failed tasks"
                     ),
                 };
-                found.add(Code::RolledBack, objects::service(service), text, advice);
+                let finding = found.add(Code::RolledBack, objects::service(service), text, advice);
+                if let Some(files) = files {
+                    found[finding].raise(Severity::Warning);
+                    found[finding].detail(files);
+                }
             }
             return;
         }

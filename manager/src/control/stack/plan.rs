@@ -6,6 +6,7 @@ mod files;
 pub(super) mod history;
 mod networks;
 mod removals;
+mod rollback;
 mod services;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -14,18 +15,22 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 use swarm_proto::metadata::{with_field, with_object};
-use swarm_proto::time::timestamp;
+use swarm_proto::time::{span, timestamp};
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
-    Annotations, FileSpec, NetworkSpec, ObjectKind, Rights, Service, ServiceSpec, StackAction,
-    StackChange, StackPlan, StackStep, StoreAction, Transaction, VolumeClaim,
+    Annotations, DeployedService, FileSpec, NetworkSpec, ObjectKind, Rights, Rollout, Service,
+    ServiceSpec, StackAction, StackChange, StackPlan, StackStep, StoreAction, Transaction,
+    VolumeClaim,
 };
+use swarm_proto::{level, rollout};
 use swarm_store::{ProposeError, State};
 use tonic::Status;
 
+use self::rollback::Rollback;
 use super::super::references::Budget;
 use super::super::{error, ignored, validate};
+use crate::deployments::services::deployed;
 
 /// Docker's label for the stack that an object belongs to.
 const NAMESPACE: &str = "com.docker.stack.namespace";
@@ -50,6 +55,10 @@ pub(super) struct DesiredStack {
     is_undo: bool,
     /// For an undo, the volume ownership records to restore, by service name.
     claims: BTreeMap<String, Vec<VolumeClaim>>,
+    /// Set if the undo is the automatic rollback of a failed deployment.
+    rollback: Option<Rollback>,
+    /// The timeout, and whether to roll back on failure.
+    options: Rollout,
 }
 
 /// The actions of a deployment, and its undo record.
@@ -58,6 +67,11 @@ pub(super) struct Plan {
     pub(super) stack: String,
     pub(super) actions: Vec<StoreAction>,
     pub(super) changes: Vec<StackChange>,
+    /// The services to wait for.
+    pub(super) services: Vec<DeployedService>,
+    /// The timeout, and whether to roll back on failure.
+    pub(super) options: Rollout,
+    at: Timestamp,
     steps: Vec<StackStep>,
     pub warnings: Vec<String>,
 }
@@ -69,6 +83,8 @@ impl DesiredStack {
                 self.stack = head.name;
                 self.prune = head.prune;
                 self.dry_run = head.dry_run;
+                self.options.timeout = head.timeout;
+                self.options.rollback_on_failure = head.rollback_on_failure;
             }
             Part::Network(spec) => {
                 self.warnings.extend(ignored::of_network(&spec));
@@ -86,6 +102,7 @@ impl DesiredStack {
 
     /// Runs the checks that need no cluster state.
     pub(super) fn check(&self) -> Result<(), Status> {
+        check_timeout(self.options.timeout)?;
         let plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
         let begins_well = self.stack.starts_with(|c: char| c.is_ascii_alphanumeric());
         if !begins_well || !self.stack.chars().all(plain) || self.stack.len() > 128 {
@@ -119,10 +136,13 @@ impl DesiredStack {
             planned: Plan {
                 stack: self.stack.clone(),
                 warnings: self.warnings.clone(),
+                options: self.options.clone(),
+                at: timestamp(now),
                 ..Plan::default()
             },
             renewed: HashSet::new(),
             is_undo: self.is_undo,
+            rollback: self.rollback.as_ref(),
             rights: &self.rights,
             budget,
         };
@@ -146,7 +166,21 @@ impl DesiredStack {
         }
         planner.renew_others()?;
         planner.remove_others(self)?;
-        Ok(planner.planned)
+        let (after, mut planned) = (planner.state, planner.planned);
+        let services = self
+            .services
+            .iter()
+            .filter_map(|spec| after.service_by_name(spec.name()));
+        planned.services = services.map(|service| deployed(&after, service)).collect();
+        if self.options.rollback_on_failure {
+            state
+                .allows(level::DEPLOYMENTS)
+                .map_err(Status::failed_precondition)?;
+            for change in &mut planned.changes {
+                rollback::prepare(state, change);
+            }
+        }
+        Ok(planned)
     }
 
     /// Whether to remove an object of the stack. An object missing from the Compose file is kept
@@ -161,6 +195,14 @@ impl DesiredStack {
         let asked = (kind.word().to_owned(), name.to_owned());
         !is_wanted && (self.prune || self.gone.contains(&asked))
     }
+}
+
+pub(super) fn check_timeout(timeout: Option<prost_types::Duration>) -> Result<(), Status> {
+    let checked = timeout.map(|it| rollout::check_timeout(span(Some(&it), Duration::ZERO)));
+    checked
+        .transpose()
+        .map(drop)
+        .map_err(Status::invalid_argument)
 }
 
 /// Names the service in an error's message and metadata.
@@ -210,6 +252,7 @@ struct Planner<'a> {
     renewed: HashSet<String>,
     /// Whether this plan undoes a deployment.
     is_undo: bool,
+    rollback: Option<&'a Rollback>,
     rights: &'a Rights,
     budget: &'a mut Budget,
 }
@@ -245,7 +288,7 @@ impl Planner<'_> {
             name: name.to_owned(),
             kind: kind.word().to_owned(),
             before,
-            volume_claims: Vec::new(),
+            ..StackChange::default()
         });
     }
 
@@ -288,7 +331,7 @@ fn belongs(annotations: Option<&Annotations>, stack: &str) -> bool {
 
 impl Plan {
     /// Converts the plan to its API form, with the IDs that the objects have in `state`.
-    pub(super) fn shown(self, state: &State, revision: u64) -> StackPlan {
+    pub(super) fn shown(self, state: &State, revision: u64, awaited: u64) -> StackPlan {
         let mut steps = self.steps;
         for step in &mut steps {
             step.id = state.resolve(step.kind(), &step.name).unwrap_or_default();
@@ -296,6 +339,8 @@ impl Plan {
         StackPlan {
             steps,
             revision,
+            awaited,
+            at: Some(self.at),
             warnings: self.warnings,
         }
     }

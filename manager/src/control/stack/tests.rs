@@ -22,6 +22,7 @@ fn head(prune: bool) -> Part {
         name: "shop".to_owned(),
         prune,
         dry_run: false,
+        ..StackHead::default()
     })
 }
 
@@ -68,6 +69,7 @@ async fn undo(fixture: &Fixture) -> Result<StackPlan, Status> {
     let request = UndoStackRequest {
         name: "shop".to_owned(),
         dry_run: false,
+        ..UndoStackRequest::default()
     };
     fixture.control.undo_stack(request).await
 }

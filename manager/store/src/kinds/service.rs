@@ -34,7 +34,9 @@ impl Kind for Service {
         self.status = None;
         self.runs.clear();
         self.pending_hook = draft.pending_hook(None, &self);
-        if (self.spec.iter()).any(|spec| spec.is_job() && spec.schedule.is_none()) {
+        if self.restored_revision == 0
+            && (self.spec.iter()).any(|spec| spec.is_job() && spec.schedule.is_none())
+        {
             self.begin_run(draft.at(), None);
         }
         self.endpoint = Some(endpoint_of(&self));
@@ -61,7 +63,15 @@ impl Kind for Service {
             Shared::share(&mut new.task, old.task.as_ref());
         }
         let specs = old.spec.as_ref().zip(self.spec.as_ref());
-        let runs_again = specs.is_some_and(|(old, new)| new.is_job() && replaces_tasks(old, new));
+        let is_restored = self.restored_revision > old.restored_revision;
+        if self.restored_revision != 0
+            && !is_restored
+            && specs.is_some_and(|(old, new)| concerns_tasks(old, new) || old.mode != new.mode)
+        {
+            self.restored_revision = 0;
+        }
+        let runs_again = !is_restored
+            && specs.is_some_and(|(old, new)| new.is_job() && replaces_tasks(old, new));
         if self.spec != old.spec {
             self.previous_spec.clone_from(&old.spec);
             self.previous_spec_version = old.spec_version;

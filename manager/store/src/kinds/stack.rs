@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use swarm_proto::v1::rejection::Code;
+use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::{ApplyStaged, Rejection, StackRevision, StagedPart, store_action};
 
 use crate::draft::{Draft, Kind};
@@ -28,9 +29,32 @@ impl Kind for StackRevision {
         Ok(())
     }
 
-    fn update(self, _: &mut Draft) -> Result<(), Rejection> {
-        let message = "a stack revision cannot be changed";
-        Err(reject(Code::Invalid, message))
+    /// Records the deployment's next outcome. Any rollback is planned by then, so this also erases
+    /// the previous data of secrets from all parts.
+    fn update(self, draft: &mut Draft) -> Result<(), Rejection> {
+        if self.rollout.is_none() {
+            let message = "a stack revision cannot be changed";
+            return Err(reject(Code::Invalid, message));
+        }
+        let head = draft.get_checked::<Self>(&self.id, Some(self.version()))?;
+        let parts: Vec<Self> = (draft.state.stack_revisions())
+            .filter(|part| part.stack == head.stack && part.number == head.number)
+            .map(|part| Self::clone(part))
+            .collect();
+        for mut part in parts {
+            for change in &mut part.changes {
+                if let Some(Before::Secret(spec)) = &mut change.before {
+                    // Clearing would keep the buffer.
+                    spec.data = Vec::new().into();
+                }
+            }
+            if part.id == self.id {
+                part.rollout.clone_from(&self.rollout);
+            }
+            part.meta = draft.updated_meta(&part.meta);
+            draft.put(part);
+        }
+        Ok(())
     }
 }
 
@@ -54,6 +78,12 @@ impl Kind for StagedPart {
 }
 
 impl State {
+    /// Returns a stack revision by its full ID.
+    #[must_use]
+    pub fn stack_revision(&self, id: &str) -> Option<&Arc<StackRevision>> {
+        self.objects.revisions.get(id)
+    }
+
     /// Returns all stack revisions in ID order. Each records a stack's state before a deployment.
     pub fn stack_revisions(&self) -> impl Iterator<Item = &Arc<StackRevision>> {
         self.objects.revisions.values()

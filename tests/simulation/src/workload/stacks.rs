@@ -85,6 +85,7 @@ impl Client {
                 name: stack.to_owned(),
                 prune: true,
                 dry_run: false,
+                ..StackHead::default()
             }),
             Part::Network(NetworkSpec {
                 annotations: Some(Annotations {
@@ -132,6 +133,7 @@ impl Client {
         let request = UndoStackRequest {
             name: name.clone(),
             dry_run: false,
+            ..UndoStackRequest::default()
         };
         let outcome = self
             .write(|mut client| async move { client.undo_stack(request).await })
@@ -155,6 +157,7 @@ impl Client {
             name: name.clone(),
             prune: true,
             dry_run: false,
+            ..StackHead::default()
         };
         match self.send(vec![Part::Head(nothing)]).await {
             Outcome::Done(()) => self.of_stack(&name).removed = true,

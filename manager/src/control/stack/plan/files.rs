@@ -52,7 +52,8 @@ impl Planner<'_> {
         }
         validate::file(kind, &spec).map_err(error::invalid)?;
         let (Some(old), Some(id)) = (old, id) else {
-            let id = random_id();
+            let former = self.rollback.and_then(|it| it.former_id(kind, name));
+            let id = former.unwrap_or_else(random_id);
             self.act(vec![create(file_object(kind, id, 0, spec))])?;
             self.step(StackAction::Create, kind, name, String::new());
             self.record_undo(kind, name, None);

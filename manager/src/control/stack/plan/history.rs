@@ -1,29 +1,20 @@
 //! Reads the records of a stack's deployments, and plans the undoing of one.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::metadata::with_cause;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{Cause, ObjectKind, StackRevision};
+use swarm_proto::v1::{Cause, DeploymentOutcome, ObjectKind, StackChange, StackRevision};
 use swarm_store::State;
 use tonic::Status;
 
+use super::rollback::Rollback;
 use super::{DesiredStack, NAMESPACE, Plan};
 use crate::control::references::Budget;
-
-/// Returns the records of the stack's deployments, oldest first.
-pub(in crate::control::stack) fn revisions<'a>(
-    state: &'a State,
-    stack: &str,
-) -> Vec<&'a Arc<StackRevision>> {
-    let kept = state.stack_revisions().filter(|kept| kept.stack == stack);
-    let mut kept: Vec<_> = kept.collect();
-    kept.sort_by_key(|kept| (kept.number, kept.part));
-    kept
-}
+use crate::deployments::records;
 
 /// Returns the records of removed stacks whose last deployment was earlier than `before`.
 pub(in crate::control::stack) fn expired(
@@ -62,23 +53,51 @@ pub(in crate::control::stack) fn expired(
         .collect()
 }
 
-/// Returns the number of the last deployment, or 0 if there was none.
-pub(in crate::control::stack) fn last_revision(state: &State, stack: &str) -> u64 {
-    revisions(state, stack).last().map_or(0, |last| last.number)
+/// Returns the last deployment that is still in effect and is not itself an undo.
+pub(in crate::control::stack) fn last_to_undo(
+    state: &Arc<State>,
+    stack: &str,
+    now: Duration,
+) -> Result<u64, Status> {
+    let mut heads = records::revisions(state, stack);
+    heads.retain(|kept| kept.part == 0);
+    // An undo also covers the deployments that it has skipped.
+    let is_undone = |number: u64| {
+        heads
+            .iter()
+            .any(|by| by.undoes != 0 && (by.undoes..=by.number).contains(&number))
+    };
+    let mut skipped = None;
+    for head in heads
+        .iter()
+        .rev()
+        .filter(|head| !is_undone(head.number) && !head.changes.is_empty())
+    {
+        if has_gone_back(state, head, now) {
+            skipped = Some(head.number);
+            continue;
+        }
+        // A script that answers a failed deployment with an undo must not remove the stack.
+        return match skipped.filter(|_| head.changes.iter().all(|it| it.before.is_none())) {
+            None => Ok(head.number),
+            Some(skipped) => Err(Status::failed_precondition(format!(
+                "deployment {skipped} of stack {stack} is already rolled back, and undoing deployment {} would only remove what it created: use `swarm stack rm` or `swarm stack deploy --prune` for that",
+                head.number
+            ))),
+        };
+    }
+    let status = Status::failed_precondition(format!(
+        "stack {stack} has no deployment that can be undone: `swarm stack history {stack}` shows them"
+    ));
+    Err(with_cause(status, Cause::ObjectNotFound))
 }
 
-/// Returns the last deployment that was not undone and is not itself an undo.
-pub(in crate::control::stack) fn last_to_undo(state: &State, stack: &str) -> Result<u64, Status> {
-    let kept = revisions(state, stack);
-    let undone: HashSet<u64> = kept.iter().map(|kept| kept.undoes).collect();
-    let mut candidates = kept.iter().rev().filter(|kept| kept.undoes == 0);
-    let last = candidates.find(|kept| !undone.contains(&kept.number));
-    last.map(|kept| kept.number).ok_or_else(|| {
-        let status = Status::failed_precondition(format!(
-            "stack {stack} has no deployment that can be undone: `swarm stack history {stack}` shows them"
-        ));
-        with_cause(status, Cause::ObjectNotFound)
-    })
+/// Whether the deployment was rolled back, as a whole or by each service that it changed.
+fn has_gone_back(state: &Arc<State>, head: &StackRevision, now: Duration) -> bool {
+    head.rollout.as_ref().is_some_and(|it| it.reverted)
+        || (records::outcome(head) == DeploymentOutcome::Failed
+            && undo(state, &head.stack, head.number, now, &mut Budget::default())
+                .is_ok_and(|plan| plan.actions.is_empty() && plan.warnings.is_empty()))
 }
 
 /// Plans the undo of the deployment `number`.
@@ -89,14 +108,37 @@ pub(in crate::control::stack) fn undo(
     now: Duration,
     budget: &mut Budget,
 ) -> Result<Plan, Status> {
+    let parts = records::parts(state, stack, number).into_iter();
+    before(stack, parts.flat_map(|part| &part.changes).collect()).plan(state, now, budget)
+}
+
+/// Plans the rollback of the running deployment `head`.
+pub(in crate::control::stack) fn roll_back(
+    state: &Arc<State>,
+    head: &StackRevision,
+    now: Duration,
+) -> Result<Plan, Status> {
+    if head.changes.is_empty() {
+        return Err(Status::failed_precondition(
+            "this deployment changed no setting: `swarm stack undo` reverts the last one that did",
+        ));
+    }
+    let rollback = Rollback::of(state, head);
+    let (changes, notes) = rollback.select(state);
+    let mut wanted = before(&head.stack, changes);
+    wanted.warnings = notes;
+    wanted.rollback = Some(rollback);
+    wanted.plan(state, now, &mut Budget::default())
+}
+
+/// Returns the desired state that reverts `changes`.
+fn before(stack: &str, changes: Vec<&StackChange>) -> DesiredStack {
     let mut wanted = DesiredStack {
         stack: stack.to_owned(),
         is_undo: true,
         ..DesiredStack::default()
     };
-    let of_it = revisions(state, stack).into_iter();
-    let of_it = of_it.filter(|kept| kept.number == number);
-    for change in of_it.flat_map(|kept| &kept.changes) {
+    for change in changes {
         match change.before.clone() {
             Some(Before::Service(spec)) => {
                 wanted
@@ -113,5 +155,5 @@ pub(in crate::control::stack) fn undo(
             }
         }
     }
-    wanted.plan(state, now, budget)
+    wanted
 }

@@ -57,7 +57,7 @@ impl Planner<'_> {
             if is_ours && wanted.should_remove(ObjectKind::Network, old.name()) {
                 let (kind, before) = (ObjectKind::Network, Before::Network(spec));
                 let removed = self.remove(kind, &old.id, old.name(), before);
-                if wanted.services.is_empty() {
+                if wanted.services.is_empty() && self.rollback.is_none() {
                     removed?;
                 } else if removed.is_err() {
                     // The network is still used by tasks that this deployment is about to replace.
@@ -76,7 +76,11 @@ impl Planner<'_> {
             let is_ours = belongs(spec.annotations.as_ref(), self.stack);
             if is_ours && wanted.should_remove(kind, spec.name()) {
                 let name = spec.name().to_owned();
-                self.remove(kind, &id, &name, before_file(kind, spec))?;
+                let removed = self.remove(kind, &id, &name, before_file(kind, spec));
+                // A service that a rollback leaves alone may still use the file.
+                if self.rollback.is_none() {
+                    removed?;
+                }
             }
         }
         Ok(())

@@ -2,6 +2,7 @@
 
 use swarm_proto::actions::{create, update};
 use swarm_proto::difference::{Difference, keep_spelling, topics};
+use swarm_proto::replace::concerns_tasks;
 use swarm_proto::settings::FORCED_UPDATES;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
@@ -11,6 +12,7 @@ use tonic::Status;
 
 use super::{Planner, about_service, addresses, of_service};
 use crate::control::{dual_stack, pull_rules, service};
+use crate::deployments::services::{needs_retry, unused_counter};
 use crate::orchestrator::view::is_wanted;
 use crate::scheduler::constraint::Constraint;
 
@@ -48,6 +50,9 @@ impl Planner<'_> {
             let (mut new, network) =
                 service::creation(&self.state, spec, self.budget).map_err(named)?;
             new.volume_claims = claims.to_vec();
+            if let Some(rollback) = self.rollback {
+                rollback.mark(None, &mut new, self.at);
+            }
             let actions = network.into_iter();
             let actions = actions.chain([create(new)]);
             self.act(actions.collect()).map_err(named)?;
@@ -67,22 +72,43 @@ impl Planner<'_> {
         if let (Some(range), Some(now)) = (spec.autoscale(), old_spec.replicated()) {
             spec.replicate(now.replicas.unwrap_or(1), Some(range));
         }
-        let forced = old_spec.task.as_ref().map_or(0, |task| task.force_update);
         let is_renewed = self.renewed.remove(&old.id);
-        if let Some(task) = &mut spec.task
-            && task.force_update != forced + u64::from(is_renewed)
-        {
-            task.force_update = forced + u64::from(is_renewed);
+        if let Some(rollback) = self.rollback {
+            rollback.adapt(&self.state, &old, &mut spec, is_renewed);
+        } else if is_renewed {
+            set_counter(&mut spec, unused_counter(&old));
+        } else {
+            set_counter(&mut spec, old_spec.force_update());
         }
-        let (mut new, network) = service::change(
-            &self.state,
-            Service::clone(&old),
-            spec,
-            keep_spelling,
-            since_epoch(&self.at),
-            self.budget,
-        )
-        .map_err(named)?;
+        let now = since_epoch(&self.at);
+        let mut change = |spec: ServiceSpec| {
+            service::change(
+                &self.state,
+                Service::clone(&old),
+                spec,
+                keep_spelling,
+                now,
+                self.budget,
+            )
+            .map_err(named)
+        };
+        let (mut new, mut network) = change(spec.clone())?;
+        let new_spec = new.spec.clone().unwrap_or_default();
+        let mut step = update_step(&self.state, &old.id, &old_spec, &new_spec);
+        let is_changed = step.is_some();
+        let is_retried = match concerns_tasks(&old_spec, &new_spec) {
+            // The last task of a restored one-shot service may have failed with this very spec.
+            true => old.is_dormant() && !old.is_job(),
+            false => needs_retry(&self.state, &old, now),
+        };
+        if is_retried && !self.is_undo {
+            set_counter(&mut spec, unused_counter(&old));
+            (new, network) = change(spec)?;
+            step.get_or_insert_with(|| retry_step(name)).replaces_tasks = true;
+        }
+        if let Some(rollback) = self.rollback {
+            rollback.mark(Some(&*old), &mut new, self.at);
+        }
         image.check(&self.state, &new).map_err(named)?;
         for claim in claims {
             if !new
@@ -93,8 +119,7 @@ impl Planner<'_> {
                 new.volume_claims.push(claim.clone());
             }
         }
-        let new_spec = new.spec.clone().unwrap_or_default();
-        let Some(step) = update_step(&self.state, &old.id, &old_spec, &new_spec) else {
+        let Some(step) = step else {
             self.step(StackAction::Keep, kind, name, String::new());
             return Ok(());
         };
@@ -102,9 +127,11 @@ impl Planner<'_> {
         let actions = actions.chain([update(new)]);
         self.act(actions.collect()).map_err(named)?;
         self.planned.steps.push(step);
-        let before = with_names(&self.state, old_spec);
-        self.record_undo(kind, name, Some(Before::Service(before)));
-        self.record_claims(&old);
+        if is_changed {
+            let before = with_names(&self.state, old_spec);
+            self.record_undo(kind, name, Some(Before::Service(before)));
+            self.record_claims(&old);
+        }
         Ok(())
     }
 
@@ -127,6 +154,27 @@ impl Planner<'_> {
             }
         }
         Ok(())
+    }
+}
+
+/// Sets the `force_update` counter. Writing to a shared spec copies it, so does so only if needed.
+fn set_counter(spec: &mut ServiceSpec, counter: u64) {
+    if let Some(task) = spec
+        .task
+        .as_mut()
+        .filter(|task| task.force_update != counter)
+    {
+        task.force_update = counter;
+    }
+}
+
+fn retry_step(name: &str) -> StackStep {
+    StackStep {
+        action: StackAction::Update.into(),
+        kind: ObjectKind::Service.into(),
+        name: name.to_owned(),
+        detail: "retry after a failure".to_owned(),
+        ..StackStep::default()
     }
 }
 

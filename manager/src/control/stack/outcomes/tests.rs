@@ -1,0 +1,389 @@
+//! Deployments from the request to the outcome, with simulated agents and time.
+
+use swarm_proto::NodeId;
+use swarm_proto::actions::update;
+use swarm_proto::v1::DeploymentOutcome::{Failed, RolledBack, Running, Succeeded, Superseded};
+use swarm_proto::v1::service_mode::Mode;
+use swarm_proto::v1::stack_part::Part;
+use swarm_proto::v1::{
+    Annotations, Cluster, FailureAction, FileReference, FileSpec, PersonRole, ReplicatedJob,
+    RestartCondition, Rights, Service, ServiceMode, ServiceSpec, StackHead, StackPlan, Task,
+    TaskState, UpdateConfig, UpdateOrder,
+};
+use swarm_store::testing::LocalConsensus;
+use tokio_util::sync::CancellationToken;
+
+use super::super::plan::DesiredStack;
+use super::*;
+use crate::control::references::Budget;
+use crate::control::testing::service_spec;
+use crate::deployments::outcome::{Next, decide};
+use crate::scheduler::Scheduler;
+use crate::test_cluster::{BAD_IMAGE, TestCluster, container};
+
+struct World {
+    cluster: TestCluster,
+    user: Principal,
+    head: StackHead,
+}
+
+impl World {
+    fn new(rollback_on_failure: bool) -> Self {
+        let mut cluster = TestCluster::new(1);
+        cluster.change_node("n0", |node| {
+            node.description.get_or_insert_default().feature_level = DEPLOYMENTS
+        });
+        let head = StackHead {
+            name: "shop".to_owned(),
+            prune: true,
+            rollback_on_failure,
+            ..StackHead::default()
+        };
+        Self {
+            cluster,
+            user: Principal::admin("root"),
+            head,
+        }
+    }
+
+    /// Returns a new manager, which knows only the state.
+    fn control(&self) -> Control {
+        let now = self.cluster.now;
+        Control::new(
+            LocalConsensus::with_state(self.cluster.state.clone()),
+            NodeId::from("local"),
+            Arc::new(move || now),
+            CancellationToken::new(),
+            swarm_raft::Threads::CallerRuntime,
+        )
+    }
+
+    fn adopt(&mut self, control: &Control) {
+        self.cluster.state = State::clone(&control.consensus.store().state());
+        self.cluster.scheduler = Scheduler::new(&self.cluster.state);
+        self.cluster.pass_time(1);
+    }
+
+    async fn deploy(&mut self, password: &str, services: &[ServiceSpec]) -> StackPlan {
+        let mut wanted = DesiredStack::default();
+        wanted.add(Part::Head(self.head.clone()));
+        wanted.add(Part::Secret(FileSpec {
+            annotations: Some(Annotations {
+                name: "password".to_owned(),
+                ..Annotations::default()
+            }),
+            data: password.as_bytes().to_vec().into(),
+            ..FileSpec::default()
+        }));
+        wanted.services = services.to_vec();
+        let mut control = self.control();
+        control.principal = Some(Arc::new(self.user.clone()));
+        let plan = |state: &Arc<State>, now, budget: &mut Budget| wanted.plan(state, now, budget);
+        let plan = control.execute("shop", false, 0, plan).await.unwrap();
+        self.adopt(&control);
+        plan
+    }
+
+    fn record(&self) -> StackRevision {
+        records::latest(&self.cluster.state, "shop")
+            .unwrap()
+            .clone()
+    }
+
+    /// Runs the cluster until the deployment ends, for at most five minutes.
+    async fn ends(&mut self, outcome: DeploymentOutcome, message: &str) {
+        for _ in 0..300 {
+            self.cluster.settle_for(1);
+            let (head, now) = (self.record(), self.cluster.now);
+            if !records::outcome(&head).is_open() {
+                break;
+            }
+            if let Next::Conclude(verdict) =
+                decide(&self.cluster.state, &head, now - records::since(&head), now)
+            {
+                let control = self.control();
+                control.conclude_deployment(&head, verdict).await.unwrap();
+                self.adopt(&control);
+            }
+        }
+        let rollout = self.record().rollout.unwrap();
+        assert!(
+            rollout.outcome() == outcome && rollout.message.contains(message),
+            "{rollout:?}"
+        );
+    }
+
+    async fn succeeds(&mut self, password: &str, services: &[ServiceSpec]) {
+        self.deploy(password, services).await;
+        self.ends(Succeeded, "").await;
+    }
+
+    fn service(&self, name: &str) -> Service {
+        Service::clone(self.cluster.state.service_by_name(name).unwrap())
+    }
+
+    fn running(&self, name: &str) -> Vec<Task> {
+        self.cluster.running(&self.service(name).id)
+    }
+
+    fn image(&self, name: &str) -> String {
+        self.service(name).container().unwrap().image.clone()
+    }
+
+    fn exit(&mut self, name: &str, state: TaskState) {
+        self.cluster.settle();
+        let id = self.running(name)[0].id.clone();
+        self.cluster.report(&id, state);
+    }
+
+    /// Counts the objects that contain `data`.
+    fn copies(&self, data: &str) -> usize {
+        let objects = self
+            .cluster
+            .state
+            .objects()
+            .map(|it| swarm_proto::v1::Object::from(&it));
+        objects
+            .filter(|it| String::from_utf8_lossy(&prost::Message::encode_to_vec(it)).contains(data))
+            .count()
+    }
+
+    fn undoable(&self) -> Option<u64> {
+        history::last_to_undo(
+            &Arc::new(self.cluster.state.clone()),
+            "shop",
+            self.cluster.now,
+        )
+        .ok()
+    }
+}
+
+fn server(name: &str, image: &str) -> ServiceSpec {
+    let mut spec = service_spec(name);
+    spec.update = Some(UpdateConfig {
+        order: UpdateOrder::StartFirst.into(),
+        ..UpdateConfig::default()
+    });
+    let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
+    image.clone_into(&mut container.image);
+    container.secrets = vec![FileReference {
+        name: "password".to_owned(),
+        ..FileReference::default()
+    }];
+    spec
+}
+
+fn self_reverting(image: &str) -> ServiceSpec {
+    let mut spec = server("web", image);
+    spec.update
+        .as_mut()
+        .unwrap()
+        .set_failure_action(FailureAction::Rollback);
+    spec
+}
+
+fn job(image: &str) -> ServiceSpec {
+    let mode = Some(Mode::ReplicatedJob(ReplicatedJob::default()));
+    ServiceSpec {
+        mode: Some(ServiceMode { mode }),
+        update: None,
+        ..server("migrate", image)
+    }
+}
+
+fn one_shot(image: &str) -> ServiceSpec {
+    let mut spec = server("migrate", image);
+    spec.task
+        .as_mut()
+        .unwrap()
+        .restart
+        .get_or_insert_default()
+        .set_condition(RestartCondition::OnFailure);
+    spec
+}
+
+#[tokio::test]
+async fn a_rollback_restores_secrets_and_keeps_the_tasks_of_the_old_version() {
+    let mut world = World::new(true);
+    world
+        .succeeds("old-data", &[server("web", "v1"), server("worker", "v1")])
+        .await;
+    let old = world.running("web")[0].id.clone();
+    world
+        .deploy(
+            "new-data",
+            &[server("web", BAD_IMAGE), server("worker", "v2")],
+        )
+        .await;
+    world.ends(RolledBack, "web: update paused").await;
+    assert_eq!(world.running("web")[0].id, old);
+    assert_eq!(world.running("worker")[0].container().unwrap().image, "v1");
+    assert!(world.service("worker").rolled_back);
+    assert_eq!((world.copies("old-data"), world.copies("new-data")), (1, 0));
+    assert_eq!(world.undoable(), None, "it would remove the stack");
+}
+
+#[tokio::test]
+async fn old_secret_data_is_kept_only_while_a_rollback_may_need_it() {
+    for rolls_back in [false, true] {
+        let (mut world, file) = (World::new(rolls_back), [server("web", "v1")]);
+        world.succeeds("first-data", &file).await;
+        world.deploy("second-data", &file).await;
+        assert_eq!(world.copies("first-data"), usize::from(rolls_back));
+        world.succeeds("third-data", &file).await;
+        assert_eq!(world.copies("first-data") + world.copies("second-data"), 0);
+        assert_eq!(
+            records::outcome(records::parts(&world.cluster.state, "shop", 2)[0]),
+            Superseded
+        );
+    }
+}
+
+/// For the completed one-shot service, see <https://github.com/docker/cli/issues/5299>.
+#[tokio::test]
+async fn a_rollback_lets_a_migration_finish_and_runs_it_no_more() {
+    for migration in [job, one_shot] {
+        let mut world = World::new(true);
+        world
+            .deploy("x", &[migration("v1"), server("web", "v1")])
+            .await;
+        world.exit("migrate", TaskState::Complete);
+        world.ends(Succeeded, "").await;
+        world
+            .deploy("x", &[migration("v2"), server("web", BAD_IMAGE)])
+            .await;
+        world.ends(RolledBack, "migrate is left to finish").await;
+        assert_eq!(world.image("migrate"), "v1");
+        world.exit("migrate", TaskState::Failed);
+        world.cluster.settle_for(60);
+        assert_eq!(world.cluster.tasks(&world.service("migrate").id).len(), 2);
+
+        world
+            .deploy("x", &[migration("v2"), server("web", "v2")])
+            .await;
+        world.exit("migrate", TaskState::Complete);
+        world.ends(Succeeded, "").await;
+    }
+}
+
+/// See <https://github.com/docker/cli/issues/6752>.
+#[tokio::test]
+async fn a_service_that_rolls_back_fails_the_deployment_and_an_undo_skips_it() {
+    let mut world = World::new(false);
+    world.succeeds("x", &[self_reverting("v1")]).await;
+    world.succeeds("x", &[self_reverting("v2")]).await;
+    world.deploy("x", &[self_reverting(BAD_IMAGE)]).await;
+    world.ends(Failed, "web: update rolled back").await;
+    assert_eq!(world.undoable(), Some(2));
+    world.succeeds("x", &[self_reverting("v2")]).await;
+    assert_eq!(world.undoable(), Some(2));
+}
+
+#[tokio::test]
+async fn data_that_a_service_has_rolled_back_from_is_reported_and_retried() {
+    let (mut world, file) = (World::new(false), [self_reverting("v1")]);
+    world.succeeds("good", &file).await;
+    world.cluster.rejects_tasks = true;
+    for _ in 0..3 {
+        world.deploy("broken", &file).await;
+        world.ends(Failed, "did not restore secret password").await;
+    }
+}
+
+#[tokio::test]
+async fn a_first_deployment_that_keeps_failing_ends_and_a_retry_starts_anew() {
+    for spec in [server("web", BAD_IMAGE), job(BAD_IMAGE)] {
+        let (mut world, file) = (World::new(false), [spec]);
+        for number in [1, 2] {
+            let plan = world.deploy("x", &file).await;
+            assert_eq!(
+                (plan.awaited, plan.steps[1].replaces_tasks),
+                (number, number == 2)
+            );
+            world.ends(Failed, "0/1").await;
+            assert_ne!(world.record().rollout.unwrap().failed_task_id, "");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_retry_resumes_a_paused_update() {
+    let mut world = World::new(false);
+    world.succeeds("x", &[server("web", "v1")]).await;
+    world.cluster.rejects_tasks = true;
+    world.deploy("x", &[server("web", "v2")]).await;
+    world.ends(Failed, "paused").await;
+    world.cluster.rejects_tasks = false;
+    world.succeeds("x", &[server("web", "v2")]).await;
+    assert_eq!(world.undoable(), Some(2));
+}
+
+#[tokio::test]
+async fn a_repeated_request_joins_the_running_deployment_which_times_out() {
+    let mut world = World::new(false);
+    world.head.timeout = Duration::from_secs(400).try_into().ok();
+    world.deploy("x", &[job("v1")]).await;
+    world.ends(Running, "").await;
+    let again = world.deploy("x", &[job("v1")]).await;
+    assert_eq!((again.revision, again.awaited), (0, 1));
+    world.ends(Failed, "timed out after 400s: migrate").await;
+}
+
+#[tokio::test]
+async fn a_rollback_keeps_later_changes() {
+    let mut world = World::new(true);
+    world
+        .succeeds("x", &[server("web", "v1"), server("worker", "v1")])
+        .await;
+    world
+        .deploy("x", &[server("web", BAD_IMAGE), server("worker", "v2")])
+        .await;
+    let (web, worker) = (world.service("web").id, world.service("worker").id);
+    world.cluster.scale(&web, 3);
+    world.cluster.change_service(&worker, |service| {
+        service.revision += 1;
+        container(service).image = "hotfix".to_owned();
+    });
+    world
+        .ends(RolledBack, "service worker keeps a later change")
+        .await;
+    assert_eq!(
+        [world.image("web"), world.image("worker")],
+        ["v1", "hotfix"]
+    );
+    assert_eq!(world.running("web").len(), 3);
+}
+
+#[tokio::test]
+async fn a_rollback_needs_the_rights_that_its_author_has_now() {
+    let certify = |world: &mut World, role: Option<PersonRole>| {
+        let mut cluster = Cluster::clone(world.cluster.state.cluster().unwrap());
+        cluster.client_certificates = Vec::from_iter(role.map(|role| ClientCertificate {
+            name: "ci".to_owned(),
+            rights: Some(Rights {
+                role: role.into(),
+                ..Rights::default()
+            }),
+            ..ClientCertificate::default()
+        }));
+        world.cluster.write([update(cluster)]);
+    };
+    for (role, outcome, message) in [
+        (Some(PersonRole::Deploy), RolledBack, ""),
+        (
+            Some(PersonRole::Read),
+            Failed,
+            "not rolled back: permission denied",
+        ),
+        (None, Failed, "revoked"),
+    ] {
+        let mut world = World::new(true);
+        world.user = Principal::admin("ci");
+        world.user.author.from = "192.0.2.1".to_owned();
+        certify(&mut world, Some(PersonRole::Admin));
+        world.succeeds("x", &[server("web", "v1")]).await;
+        world.deploy("x", &[server("web", BAD_IMAGE)]).await;
+        certify(&mut world, role);
+        world.ends(outcome, message).await;
+    }
+}

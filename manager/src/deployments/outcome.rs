@@ -1,0 +1,102 @@
+//! Decides the next outcome of an open deployment. Pure.
+
+use std::time::Duration;
+
+use swarm_proto::TaskId;
+use swarm_proto::rollout::{Assessment, Phase, failure, worst};
+use swarm_proto::time::span;
+use swarm_proto::v1::stack_change::Before;
+use swarm_proto::v1::{DeployedService, DeploymentOutcome, StackRevision};
+use swarm_store::State;
+
+use super::records::{self, Verdict};
+use super::services::{assess, deployed, unrestored_files};
+use crate::orchestrator;
+
+/// Time that a rollback gets, unless the deployment's timeout is longer.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The decision about one deployment.
+#[derive(Debug)]
+pub(crate) enum Next {
+    /// Decide again after a change, or after this time.
+    Wait(Option<Duration>),
+    /// Record the verdict. For [`DeploymentOutcome::RollingBack`], restore the stack as well.
+    Conclude(Verdict),
+}
+
+/// Decides about the deployment `head`, which has had its current outcome for `age`.
+pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Duration) -> Next {
+    let rollout = head.rollout.clone().unwrap_or_default();
+    let mut timeout = rollout.timeout.map(|it| span(Some(&it), Duration::ZERO));
+    if rollout.reverted {
+        timeout = timeout.max(Some(ROLLBACK_TIMEOUT));
+    }
+    let services = awaited(state, head, rollout.reverted);
+    let all: Vec<Assessment> = services.iter().map(|one| assess(state, one, now)).collect();
+    let last = worst(&all).cloned().unwrap_or_default();
+    let (why, task_id) = if let Some(failed) = failure(&all) {
+        (failed.text.clone(), failed.task_id.clone())
+    } else if last.phase <= Phase::Superseded
+        && services.iter().all(|one| is_reconciled(state, one, now))
+    {
+        return Next::Conclude(match last.phase {
+            _ if rollout.reverted => Verdict::new(DeploymentOutcome::RolledBack, None),
+            Phase::Done => Verdict::new(DeploymentOutcome::Succeeded, None),
+            _ => Verdict::new(DeploymentOutcome::Superseded, Some(last.text)),
+        });
+    } else if let Some(timeout) = timeout.filter(|timeout| age >= *timeout) {
+        (
+            format!("timed out after {timeout:?}: {}", last.text),
+            last.task_id,
+        )
+    } else {
+        let timers = all
+            .iter()
+            .filter_map(|one| Some(one.due?.saturating_sub(now)));
+        return Next::Wait(timers.chain(timeout.map(|it| it.saturating_sub(age))).min());
+    };
+    let (outcome, notes) = if rollout.reverted {
+        (
+            DeploymentOutcome::Failed,
+            vec![format!("the rollback failed too: {why}")],
+        )
+    } else if rollout.rollback_on_failure {
+        (DeploymentOutcome::RollingBack, vec![why])
+    } else {
+        let files = services
+            .iter()
+            .filter_map(|one| unrestored_files(state, state.service(&one.id)?));
+        (
+            DeploymentOutcome::Failed,
+            std::iter::once(why).chain(files).collect(),
+        )
+    };
+    Next::Conclude(Verdict {
+        outcome,
+        notes,
+        task_id,
+    })
+}
+
+/// Returns the services of the deployment or, once it is reverted, those that it had changed.
+fn awaited(state: &State, head: &StackRevision, is_reverted: bool) -> Vec<DeployedService> {
+    let parts = records::parts(state, &head.stack, head.number).into_iter();
+    if !is_reverted {
+        return parts.flat_map(|part| &part.services).cloned().collect();
+    }
+    parts
+        .flat_map(|part| &part.changes)
+        .filter(|change| matches!(change.before, Some(Before::Service(_))) && !change.runs_once)
+        .filter_map(|change| state.service_by_name(&change.name))
+        .map(|service| deployed(state, service))
+        .collect()
+}
+
+/// Whether the orchestrator has caught up. Until then, a new global service or one with new
+/// constraints looks converged.
+fn is_reconciled(state: &State, service: &DeployedService, now: Duration) -> bool {
+    orchestrator::decide(state, &service.id, now, &mut || TaskId::from("unused"))
+        .groups
+        .is_empty()
+}
