@@ -13,7 +13,7 @@ use crate::time::{since_epoch, span};
 use crate::v1::service_mode::Mode;
 use crate::v1::{
     DependencyCondition, DeployedService, DeploymentOutcome, RestartCondition, RestartPolicy,
-    RunState, Service, ServiceSpec, Task, TaskState, UpdateState, UpdateStatus,
+    RunState, Service, ServiceSpec, Task, TaskState, TaskStatus, UpdateState, UpdateStatus,
 };
 
 /// Maximum timeout of a deployment.
@@ -242,6 +242,9 @@ struct Subject<'a> {
 
 impl Subject<'_> {
     fn assess(&self) -> Assessment {
+        if let Some(hook) = self.hook() {
+            return hook;
+        }
         let run = self.service.current_run();
         if run.is_some_and(|run| run.state() == RunState::Complete) {
             return Assessment::new(Phase::Done, "complete", "");
@@ -275,6 +278,22 @@ impl Subject<'_> {
         found
     }
 
+    /// Assesses the `pre_start` hook that the service waits for, once that has a task.
+    fn hook(&self) -> Option<Assessment> {
+        let step = self.service.pending_hook?;
+        let attempts = self.tasks.iter().filter(|task| {
+            task.hook() == Some(step) && task.spec_version == self.service.spec_version
+        });
+        let task = *attempts.max_by_key(|task| created_at(task))?;
+        let was_interrupted = task.status.iter().any(TaskStatus::is_ended_by_host);
+        let mut found = match has_failed(task) && !was_interrupted {
+            true => Assessment::of_task(Phase::Failed, task),
+            false => self.unready(task, &[], true),
+        };
+        found.text = format!("pre_start hook {}: {}", step.number(), found.text);
+        Some(found)
+    }
+
     /// Holds back a service whose slots are all ready until its update and monitor period end.
     fn verify(&self, found: &mut Assessment) {
         let config = self
@@ -305,7 +324,10 @@ impl Subject<'_> {
 
     /// Whether a task predates the placement rules, so that an update may have yet to move it.
     fn has_old_placement(&self) -> bool {
-        let wanted = self.tasks.iter().filter(|task| is_wanted(task));
+        let wanted = self
+            .tasks
+            .iter()
+            .filter(|task| is_wanted(task) && !task.is_one_off());
         wanted
             .flat_map(|task| &task.spec)
             .any(|spec| spec.placement.as_ref() != self.service.placement())
@@ -328,7 +350,7 @@ impl Subject<'_> {
         let run = self.service.current_run().map_or(0, |run| run.number);
         let mut slots: BTreeMap<(u64, &str), Vec<&Task>> = BTreeMap::new();
         for &task in self.tasks {
-            if task.run == run && task.desired_state() != TaskState::Remove {
+            if task.run == run && !task.is_one_off() && task.desired_state() != TaskState::Remove {
                 let node = if task.slot == 0 {
                     task.node_id.as_str()
                 } else {
@@ -402,7 +424,7 @@ impl Subject<'_> {
         let unplaced = task.reason().filter(|reason| {
             reason.code == "no-suitable-node" && task.state() == TaskState::Pending
         });
-        if let Some(reason) = unplaced.filter(|_| self.update().is_none()) {
+        if let Some(reason) = unplaced.filter(|_| task.is_one_off() || self.update().is_none()) {
             let due = reason.since.as_ref().map_or(created_at(task), since_epoch) + UNPLACED_MAX;
             return match due > self.now {
                 true => Assessment {
@@ -498,6 +520,28 @@ mod tests {
         ] {
             let all = [one(Phase::Failing, 10), other];
             assert_eq!(failure(&all).is_some(), fails, "{all:?}");
+        }
+    }
+
+    #[test]
+    fn a_failed_hook_fails_its_service_and_another_one_off_task_does_not() {
+        let step = Some(crate::v1::HookStep::default());
+        let service = Service {
+            pending_hook: step,
+            ..Service::default()
+        };
+        for (hook, expected) in [(step, (Phase::Failed, "t")), (None, (Phase::Waiting, ""))] {
+            let mut task = Task {
+                id: "t".to_owned(),
+                slot: 1,
+                ..Task::default()
+            };
+            task.one_off.get_or_insert_default().hook = hook;
+            task.status
+                .get_or_insert_default()
+                .set_state(TaskState::Failed);
+            let found = DeployedService::default().assess(Some(&service), &[&task], Duration::ZERO);
+            assert_eq!((found.phase, found.task_id.as_str()), expected);
         }
     }
 

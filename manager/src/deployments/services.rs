@@ -17,7 +17,7 @@ pub(crate) fn deployed(state: &State, service: &Service) -> DeployedService {
 
 pub(crate) fn assess(state: &State, wanted: &DeployedService, now: Duration) -> Assessment {
     let tasks: Vec<&Task> = state
-        .tasks_of_service(&wanted.id)
+        .all_tasks_of_service(&wanted.id)
         .map(|task| &**task)
         .collect();
     wanted.assess(
