@@ -89,6 +89,7 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
         Some(service) if service.is_dormant() => dormant::decide(state, service, &mut decision),
         Some(service) => reconcile(state, service, now, ids, &mut decision),
     }
+    one_off::decide(state, service_id, now, &mut decision);
     let touched = decision
         .groups
         .iter()
@@ -108,7 +109,8 @@ fn reconcile(
     ids: Ids<'_>,
     decision: &mut Decision,
 ) {
-    let hold = dependencies::unmet(state, service, decision);
+    let hold = dependencies::unmet(state, service, decision)
+        .or_else(|| hooks::decide(state, service, now, ids, decision));
     let serving = hold
         .as_ref()
         .and_then(|_| hold::serving_version(state, service));

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::defaults::UPDATE_MONITOR;
+use crate::defaults::{NO_SUITABLE_NODE, UPDATE_MONITOR};
 use crate::replace::is_up_to_date;
 use crate::task_state::{self, is_terminal};
 use crate::time::{since_epoch, span};
@@ -421,9 +421,9 @@ impl Subject<'_> {
 
     /// Assesses a slot whose latest attempt, `task`, is not ready yet.
     fn unready(&self, task: &Task, attempts: &[&Task], is_limited: bool) -> Assessment {
-        let unplaced = task.reason().filter(|reason| {
-            reason.code == "no-suitable-node" && task.state() == TaskState::Pending
-        });
+        let unplaced = task
+            .reason()
+            .filter(|reason| reason.code == NO_SUITABLE_NODE && task.state() == TaskState::Pending);
         if let Some(reason) = unplaced.filter(|_| task.is_one_off() || self.update().is_none()) {
             let due = reason.since.as_ref().map_or(created_at(task), since_epoch) + UNPLACED_MAX;
             return match due > self.now {

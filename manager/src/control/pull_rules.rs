@@ -128,7 +128,7 @@ pub(super) fn assign(
     let named = spec
         .container()
         .and_then(|it| ImageRef::parse(&it.image).ok());
-    let choice = match (unchanged, named) {
+    let mut choice = match (unchanged, named) {
         (_, None) => Choice::default(),
         (None, Some(named)) => choose(state, rights, old, &named, spec)?,
         (Some(old), Some(named)) => {
@@ -140,6 +140,7 @@ pub(super) fn assign(
             }
         }
     };
+    assign_hooks(state, rights, old, spec, &mut choice)?;
     let Some(new) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else {
         return Ok(choice);
     };
@@ -155,21 +156,41 @@ pub(super) fn assign(
 }
 
 /// Like [`assign`], for the hooks that have an image of their own.
-fn assign_hooks(state: &State, rights: &Rights, old: Option<&Service>, spec: &mut ServiceSpec) {
+fn assign_hooks(
+    state: &State,
+    rights: &Rights,
+    old: Option<&Service>,
+    spec: &mut ServiceSpec,
+    all: &mut Choice,
+) -> Result<(), Status> {
     let known = old
         .and_then(|old| old.spec.as_ref())
         .map_or(&[][..], ServiceSpec::hooks);
-    for hook in spec.task.iter_mut().flat_map(|task| &mut task.pre_start) {
-        let unchanged = |image: &str| known.iter().find(|old| old.image == image);
-        let mut alone = hook.applied_to(&TaskSpec::default());
-        hook.image_in_cluster = unchanged(&hook.image).map_or_else(
-            || pin(state, rights, &mut alone),
-            |old| old.image_in_cluster,
-        );
-        hook.image = alone.container.unwrap_or_default().image;
+    let unchanged = |image: &str| known.iter().find(|old| old.image == image);
+    let mut hooks = spec.hooks().to_vec();
+    for hook in &mut hooks {
+        hook.image_in_cluster = unchanged(&hook.image).is_some_and(|old| old.image_in_cluster);
+        if let (None, Ok(named)) = (unchanged(&hook.image), ImageRef::parse(&hook.image)) {
+            let mut alone = ServiceSpec {
+                task: Some(hook.applied_to(&TaskSpec::default()).into()),
+                ..spec.clone()
+            };
+            let choice = choose(state, rights, old, &named, &mut alone)?;
+            hook.image = alone
+                .container()
+                .map(|it| it.image.clone())
+                .unwrap_or_default();
+            hook.image_in_cluster = choice.in_cluster;
+            all.warnings.extend(choice.warnings);
+            all.untrusted = all.untrusted.take().or(choice.untrusted);
+        }
         hook.image_restricted = !hook.image.is_empty()
             && unchanged(&hook.image).map_or(rights.are_limited(), |old| old.image_restricted);
     }
+    if let Some(task) = &mut spec.task {
+        task.pre_start = hooks;
+    }
+    Ok(())
 }
 
 /// Returns a warning for each field of `spec` that an older manager or node makes ineffective.

@@ -122,8 +122,8 @@ fn check(
 fn is_met(state: &State, other: &Service, condition: DependencyCondition, is_update: bool) -> bool {
     if condition == DependencyCondition::Completed {
         return match other.current_run() {
-            // A stack's rollback restores a job's spec without running it again.
-            Some(run) if other.rolled_back && time(run.started_at) < time(other.revised_at) => true,
+            // A stack's rollback restores a job without running it again.
+            _ if other.is_dormant() => true,
             Some(run) => run.state() == RunState::Complete,
             None => has_completed(state, other),
         };

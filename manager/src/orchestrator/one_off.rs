@@ -180,10 +180,16 @@ fn supervise(
 /// an assigned task finish.
 pub(super) fn must_stop(state: &State, service: &Service, task: &Task, now: Duration) -> bool {
     let is_assigned = task.state() >= TaskState::Assigned;
-    let is_obsolete = task.hook().is_some_and(|step| {
-        service.pending_hook != Some(step)
-            || (!is_assigned && task.spec_version != service.spec_version)
-    });
+    // An interrupted migration can leave its data half changed, so a rollback lets it finish, unless
+    // the restored version needs its volumes.
+    let outlives_rollback = service.rolled_back
+        && task.state() >= TaskState::Starting
+        && !task.written_mounts().any(Mount::excludes_one_offs);
+    let is_obsolete = !outlives_rollback
+        && task.hook().is_some_and(|step| {
+            service.pending_hook != Some(step)
+                || (!is_assigned && task.spec_version != service.spec_version)
+        });
     let evicts = |node: &Node| {
         let may_finish = is_assigned && is_draining_gradually(node);
         is_shutting_down(node)

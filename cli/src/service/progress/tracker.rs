@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::replace::is_up_to_date;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
@@ -167,7 +168,7 @@ impl Progress {
     /// Fails if an update has completed without a slot for which there is no node.
     fn check_placed(&self) -> Result<(), String> {
         let mut reasons = self.current_tasks().into_iter().filter_map(Task::reason);
-        match reasons.find(|reason| reason.code == "no-suitable-node") {
+        match reasons.find(|reason| reason.code == NO_SUITABLE_NODE) {
             Some(reason) => Err(format!(
                 "the running tasks are updated, but a task is still pending: {}",
                 reason.message
