@@ -13,6 +13,10 @@ use crate::{ExecConfig, ExecOutput, Runtime};
 
 /// Pseudo exit code of a check that timed out or could not be started.
 pub const NO_EXIT_CODE: i32 = -1;
+/// Default time between checks, as in Docker.
+pub const INTERVAL: Duration = Duration::from_secs(30);
+/// Default number of failures in a row that make a container unhealthy, as in Docker.
+pub const RETRIES: u32 = 3;
 /// Maximum bytes of output retained per result, as in Docker.
 const OUTPUT_MAX: usize = 4096;
 
@@ -87,12 +91,12 @@ pub fn health_check(
         .flatten()
         .map(|config| config.retries)
         .find(|&retries| retries > 0);
-    let interval = period(|c| c.interval).unwrap_or(Duration::from_secs(30));
+    let interval = period(|c| c.interval).unwrap_or(INTERVAL);
     Some(HealthCheck {
         test,
         interval,
         timeout: period(|c| c.timeout).unwrap_or(Duration::from_secs(30)),
-        retries: retries.unwrap_or(3),
+        retries: retries.unwrap_or(RETRIES),
         start_period: period(|c| c.start_period).unwrap_or_default(),
         start_interval: period(|c| c.start_interval).unwrap_or(interval.min(start_interval)),
     })

@@ -357,14 +357,15 @@ impl Machine {
                 }
                 self.status.healthy = true;
             }
-            Event::NotHealthyYet(_) | Event::WaitingForPort(_)
+            Event::NotHealthyYet(_) | Event::WaitingForPort(..)
                 if self.ending.is_some() || self.has_been_healthy() => {}
             Event::NotHealthyYet(results) => {
                 let why = describe_last_check(&results).unwrap_or_default();
                 return self.report_not_ready(format!("the container is not healthy yet: {why}"));
             }
-            Event::WaitingForPort(port) => {
-                self.status.message = format!("waiting for port {port} to accept connections");
+            Event::WaitingForPort(port, limit) => {
+                self.status.message =
+                    format!("waiting for port {port} to accept connections within {limit:?}");
                 return self.report_not_ready(self.status.message.clone());
             }
             Event::NeverListened(text) => {

@@ -30,7 +30,11 @@ fn a_routed_task_replaces_its_predecessor_only_once_it_listens() -> Result<()> {
         "h1",
         "service update -d --env-add GATE=/go --container-label-add slow=1 web",
     )?;
-    cluster.wait_output("h1", "service ps --no-trunc web", "waiting for port 80")?;
+    cluster.wait_output(
+        "h1",
+        "service ps --no-trunc web",
+        "waiting for port 80 to accept connections within 300s",
+    )?;
     cluster.wait_output("h1", "status", "waiting for port 80")?;
     cluster.kill("h1")?;
     cluster.start("h1")?;
@@ -38,7 +42,8 @@ fn a_routed_task_replaces_its_predecessor_only_once_it_listens() -> Result<()> {
     cluster.wait_script("h1", "docker exec $(docker ps -qf label=slow) touch /go")?;
     cluster.wait_output("h1", state, "completed")?;
 
-    let loopback = "--env-rm GATE --env-add AT=127.0.0.1:80 --health-start-period 2s";
+    let loopback =
+        "--env-rm GATE --env-add AT=127.0.0.1:80 --health-interval 1s --health-retries 2";
     cluster.cli("h1", &format!("service update -d {loopback} web"))?;
     cluster.wait_output("h1", state, "rollback_completed")?;
     cluster.wait_output(

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use swarm_network::{Dataplane, Families};
 use swarm_proto::defaults::LISTEN_TIMEOUT;
-use swarm_proto::v1::Task;
+use swarm_proto::v1::{HealthConfig, Task};
+use swarm_runtime::health::{INTERVAL, RETRIES};
 use swarm_sys::owner::Owner;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -21,7 +22,8 @@ pub(super) async fn wait_until_listening(
     notify: impl Fn(Event) + Send,
 ) -> Event {
     let task = assigned();
-    let (owner, limit) = (Owner::from(&*task), time_limit(&task));
+    let owner = Owner::from(&*task);
+    let limit = time_limit(task.container().and_then(|it| it.healthcheck.as_ref()));
     let (begin, mut backoff) = (Instant::now(), LISTEN_BACKOFF);
     let (mut open, mut reported) = (BTreeSet::new(), None);
     loop {
@@ -45,7 +47,7 @@ pub(super) async fn wait_until_listening(
             ));
         }
         if begin.elapsed() >= LISTEN_REPORT_DELAY && reported.replace(port) != Some(port) {
-            notify(Event::WaitingForPort(port));
+            notify(Event::WaitingForPort(port, limit));
         }
         sleep(backoff.next_delay()).await;
     }
@@ -60,13 +62,22 @@ fn routed_ports(task: &Task) -> BTreeSet<u16> {
         .collect()
 }
 
-/// Returns the time that the task has to begin listening: its start period, if it has one.
-fn time_limit(task: &Task) -> Duration {
-    task.container()
-        .and_then(|container| container.healthcheck.as_ref()?.start_period)
-        .and_then(|period| Duration::try_from(period).ok())
-        .filter(|period| !period.is_zero())
-        .unwrap_or(LISTEN_TIMEOUT)
+/// Returns the time that a task has to begin listening. As for a check, a start period only adds
+/// to it.
+fn time_limit(config: Option<&HealthConfig>) -> Duration {
+    let Some(config) = config else {
+        return LISTEN_TIMEOUT;
+    };
+    let [start_period, interval] = [config.start_period, config.interval]
+        .map(|period| Duration::try_from(period?).ok().filter(|it| !it.is_zero()));
+    let retries = (config.retries > 0).then_some(config.retries);
+    let failing = match (interval, retries) {
+        (None, None) => LISTEN_TIMEOUT,
+        _ => interval
+            .unwrap_or(INTERVAL)
+            .saturating_mul(retries.unwrap_or(RETRIES)),
+    };
+    start_period.unwrap_or_default().saturating_add(failing)
 }
 
 #[cfg(test)]
@@ -123,14 +134,36 @@ mod tests {
         let events = events(task.clone(), task).await;
         assert!(matches!(
             events[..],
-            [Event::WaitingForPort(CLOSED), Event::NeverListened(_)]
+            [Event::WaitingForPort(CLOSED, _), Event::NeverListened(_)]
         ));
         assert_eq!(begin.elapsed().as_secs(), LISTEN_TIMEOUT.as_secs());
+    }
+
+    #[test]
+    fn only_an_interval_or_retries_shorten_the_limit() {
+        let period = |seconds: u64| Duration::from_secs(seconds).try_into().ok();
+        for (start, interval, retries, limit) in
+            [(0, 0, 0, 300), (5, 0, 0, 305), (5, 2, 0, 11), (0, 0, 1, 30)]
+        {
+            let config = HealthConfig {
+                start_period: period(start),
+                interval: period(interval),
+                retries,
+                ..HealthConfig::default()
+            };
+            assert_eq!(time_limit(Some(&config)).as_secs(), limit);
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn correcting_the_route_ends_the_wait() {
         let events = events(routed(&[CLOSED]), routed(&[80])).await;
-        assert_eq!(events, [Event::WaitingForPort(CLOSED), Event::Healthy]);
+        assert_eq!(
+            events,
+            [
+                Event::WaitingForPort(CLOSED, LISTEN_TIMEOUT),
+                Event::Healthy
+            ]
+        );
     }
 }

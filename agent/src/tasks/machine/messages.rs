@@ -1,5 +1,7 @@
 //! The inputs and outputs of the state machine.
 
+use std::time::Duration;
+
 use swarm_proto::TaskId;
 use swarm_proto::v1::{
     Cause, HealthResult, PortConfig, Reason, RestartCondition, Task, TaskState, TaskStatus,
@@ -115,8 +117,8 @@ pub enum Event {
     StartFailed(StepFailure),
     /// The health check passed, or there is none and all routed ports accept connections.
     Healthy,
-    /// The task has no health check, and this routed port accepts no connection yet.
-    WaitingForPort(u16),
+    /// This routed port accepts no connection yet. Carries the time limit of the whole wait.
+    WaitingForPort(u16, Duration),
     /// A routed port has accepted no connection in time. Carries the message for the user.
     NeverListened(String),
     /// A health check during startup has failed, which is not fatal.
