@@ -1,5 +1,5 @@
-//! Runs a task's health check, as defined by its spec or its image. A task without one waits for the
-//! ports of its [`routes`].
+//! Runs a task's health check, as defined by its spec or its image. Unless that is a command, the
+//! task also waits for the ports of its [`routes`].
 
 mod routes;
 
@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use swarm_engine::probe::Prober;
 use swarm_proto::v1::{HealthResult, Task};
-use swarm_runtime::health::{HealthCheck, health_check};
+use swarm_runtime::health::{HealthCheck, Test, health_check};
 use tokio::time::Instant;
 
 use super::machine::Event;
@@ -25,7 +25,7 @@ pub(crate) async fn watch(
     prober: Prober<'_>,
     assigned: impl Fn() -> Arc<Task> + Send,
     passed: bool,
-    notify: impl Fn(Event) + Send,
+    notify: impl Fn(Event) + Send + Sync,
 ) -> Event {
     let task = assigned();
     let spec = task.container();
@@ -43,7 +43,12 @@ pub(crate) async fn watch(
     );
     match (check, passed) {
         (Some(check), true) => stay_healthy(prober, &check).await,
-        (Some(check), false) => become_healthy(prober, &check, notify).await,
+        (Some(check), false) => match become_healthy(prober, &check, &notify).await {
+            Event::Healthy if matches!(check.test, Test::Port(_)) => {
+                routes::wait_until_listening(prober.dataplane, assigned, notify).await
+            }
+            event => event,
+        },
         (None, true) => std::future::pending().await,
         (None, false) => routes::wait_until_listening(prober.dataplane, assigned, notify).await,
     }

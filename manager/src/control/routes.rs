@@ -5,12 +5,14 @@
 
 use swarm_identity::host_certificate;
 use swarm_proto::level::ROUTES;
-use swarm_proto::v1::{Route, ServiceSpec};
+use swarm_proto::replace::same_container;
+use swarm_proto::v1::{Route, Service, ServiceSpec, TaskState};
 use swarm_store::State;
 use tonic::Status;
 
 use super::ignored::HOST_NETWORK;
 use crate::certificates::secret_named;
+use crate::deployments::services::unused_counter;
 
 /// Maximum number of routes in a cluster. Every node holds all their certificates in memory.
 const CLUSTER_ROUTES_MAX: usize = 2000;
@@ -46,6 +48,28 @@ pub(super) fn resolve(
     Ok(())
 }
 
+/// Makes `spec` replace the tasks of `service` if it would otherwise move a route to an untried port
+/// of a running task. The old tasks then keep their port, and a wrong one fails the update.
+pub(super) fn roll_out_new_ports(state: &State, service: &Service, spec: &mut ServiceSpec) {
+    let is_affected = state.tasks_of_service(&service.id).any(|task| {
+        let specs = task.spec.as_deref().zip(spec.task.as_deref());
+        task.state() == TaskState::Running
+            && task.desired_state() == TaskState::Running
+            && (task.endpoint.iter()).any(|it| moves_to_new_port(&it.routes, spec.routes()))
+            && specs.is_some_and(|(old, new)| same_container(old, new))
+    });
+    if is_affected && !spec.is_job() {
+        spec.task.get_or_insert_default().force_update = unused_counter(service);
+    }
+}
+
+/// Whether `new` gives one of the `old` routes a port that none of them has.
+fn moves_to_new_port(old: &[Route], new: &[Route]) -> bool {
+    new.iter().any(|route| {
+        old.iter().all(|it| it.port != route.port) && old.iter().any(|it| it.has_address_of(route))
+    })
+}
+
 /// Rejects new data for the secret `id` if a route could not take its certificate from it.
 pub(super) fn check_new_certificate(state: &State, id: &str, data: &[u8]) -> Result<(), Status> {
     let name = state.secret(id).map(|secret| secret.name());
@@ -61,7 +85,7 @@ fn check_certificate(route: &Route, pem: &[u8]) -> Result<(), Status> {
 #[cfg(test)]
 mod tests {
     use swarm_proto::v1::{
-        EndpointSpec, PortConfig, RemoveServiceRequest, Routes, Service, UpdateServiceRequest,
+        EndpointSpec, PortConfig, RemoveServiceRequest, Routes, UpdateServiceRequest,
     };
 
     use super::super::testing::{Fixture, service_spec};
@@ -81,6 +105,19 @@ mod tests {
     async fn refusal(fixture: &Fixture, spec: ServiceSpec) -> String {
         let refused = fixture.create_service(spec).await.unwrap_err();
         refused.message().to_owned()
+    }
+
+    #[test]
+    fn only_an_existing_route_with_an_unrouted_port_needs_new_tasks() {
+        let route = |host: &str, port| Route {
+            port,
+            ..Route::at(host)
+        };
+        let old = [route("a", 80), route("b", 81)];
+        assert!(moves_to_new_port(&old, &[route("a", 82)]));
+        for new in [route("a", 80), route("a", 81), route("c", 82)] {
+            assert!(!moves_to_new_port(&old, &[new]));
+        }
     }
 
     #[tokio::test]

@@ -257,6 +257,7 @@ pub(super) fn change(
     added_security_options(old.spec.as_ref(), &spec).map_err(error::invalid)?;
     privileges::check(state, old.spec.as_ref(), &spec)?;
     routes::resolve(state, old.spec.as_ref(), &mut spec).map_err(error::in_field("routes"))?;
+    routes::roll_out_new_ports(state, &old, &mut spec);
     ports::check(state, &old.id, old.spec.as_ref(), &spec)
         .map_err(error::in_field("endpoint.ports"))?;
     let network = ports::ingress_network(state, &spec);

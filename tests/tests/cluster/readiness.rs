@@ -55,6 +55,33 @@ fn a_routed_task_replaces_its_predecessor_only_once_it_listens() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_route_keeps_its_port_until_a_task_listens_on_the_new_one() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let root = create_certificate(&cluster, "create")?;
+    let route = "host=shop.example,tls-secret=pem,port";
+    let flags = format!(
+        "--route {route}=80 --health-http 80 --health-interval 1s --update-order start-first \
+        --update-monitor 1s --update-failure-action rollback --rollback-monitor 1s {}",
+        server()
+    );
+    cluster.create_service("h1", "web", 1, &flags)?;
+    let curl = curl(&cluster, "h1", &root)?;
+    cluster.wait_script("h1", &format!("{curl} -f https://shop.example"))?;
+    let visitor = Visitor::start(&cluster, "h1", "h1", &root)?;
+
+    let update = format!("service update --route-add {route}=81");
+    cluster.cli("h1", &format!("{update} -d web"))?;
+    let state = "service inspect --format {{.UpdateStatus.State}} web";
+    cluster.wait_output("h1", state, "rollback_completed")?;
+    cluster.cli(
+        "h1",
+        &format!("{update} --env-add AT=81 --health-http 81 web"),
+    )?;
+    ensure!(visitor.stop()? == "1 2");
+    Ok(())
+}
+
 /// GoogleContainerTools/distroless#183: a health check needed a program in the image.
 #[test]
 fn the_node_performs_http_and_tcp_checks() -> Result<()> {

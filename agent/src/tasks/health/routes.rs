@@ -1,4 +1,4 @@
-//! The readiness of a task without a health check: the ports of its routes accept connections.
+//! The readiness of a routed task: the ports of its routes accept connections.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

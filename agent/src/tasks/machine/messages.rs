@@ -115,7 +115,7 @@ pub enum Event {
     Started(i32),
     /// The container failed to start.
     StartFailed(StepFailure),
-    /// The health check passed, or there is none and all routed ports accept connections.
+    /// The task is ready: its health check, if any, has passed, and it waits for no routed port.
     Healthy,
     /// This routed port accepts no connection yet. Carries the time limit of the whole wait.
     WaitingForPort(u16, Duration),
