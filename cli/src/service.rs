@@ -3,6 +3,7 @@
 pub mod autoscale;
 mod common;
 pub(crate) mod create;
+pub(crate) mod features;
 mod files;
 pub(crate) mod flags;
 mod history;
@@ -101,10 +102,12 @@ async fn change(
     let mut attempt = 1;
     loop {
         let service = get(daemon, reference).await?;
+        let spec = new(&service)?;
+        features::check(daemon, &spec).await?;
         let request = UpdateServiceRequest {
             service_id: service.id.clone(),
             version: service.version(),
-            spec: Some(new(&service)?),
+            spec: Some(spec),
         };
         match daemon.control().update_service(request).await {
             Ok(updated) => return Ok(output::warned(updated)),

@@ -3,7 +3,7 @@
 use swarm_proto::v1::CreateServiceRequest;
 
 pub use super::flags::Create;
-use super::{image, progress, spec};
+use super::{features, image, progress, spec};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::{output, volume_warnings};
@@ -11,6 +11,7 @@ use crate::{output, volume_warnings};
 /// Creates the service and, unless detached, waits until it has converged.
 pub async fn run(flags: Create, daemon: &Daemon) -> Result {
     let mut spec = spec::create(&flags)?;
+    features::check(daemon, &spec).await?;
     let findings = image::pin(daemon, &mut spec, (&flags.common).into()).await?;
     let response = daemon
         .control()

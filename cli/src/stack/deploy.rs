@@ -19,7 +19,7 @@ use super::{IMAGE, build, equivalent, errors, history, nothing_in, services_of};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output::DryRunFormat;
-use crate::service::image;
+use crate::service::{features, image};
 use crate::volume::inventory;
 use crate::{output, retry, volume_warnings};
 
@@ -157,6 +157,9 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
         .load(|input| compose::load(&flags.stack, input))?;
     if flags.rollback_on_failure {
         check_rollback(daemon, &flags.stack).await?;
+    }
+    for spec in &stack.services {
+        features::check(daemon, spec).await?;
     }
     let mut missing = Vec::new();
     for (name, problem) in stack.external {
