@@ -1,18 +1,21 @@
 //! Converts a service's `pre_start` hooks.
 
 use swarm_proto::image::ImageRef;
-use swarm_proto::v1::OneOffSpec;
+use swarm_proto::v1::service_mode::Mode;
+use swarm_proto::v1::{OneOffSpec, ServiceMode};
 use swarm_proto::validate::container as validate;
 
 use super::fields::{Field, Fields};
 use super::{command, environment};
 
 /// Returns the hooks in the order in which they run.
-pub fn pre_start(service: &Fields<'_>) -> Vec<OneOffSpec> {
-    service.items("pre_start").iter().map(hook).collect()
+pub fn pre_start(service: &Fields<'_>, mode: ServiceMode) -> Vec<OneOffSpec> {
+    let is_single = matches!(mode.mode, Some(Mode::Replicated(it)) if it.replicas.unwrap_or(1) <= 1 && it.autoscale.is_none());
+    let hooks = service.items("pre_start");
+    hooks.iter().map(|field| hook(field, is_single)).collect()
 }
 
-fn hook(field: &Field<'_>) -> OneOffSpec {
+fn hook(field: &Field<'_>, is_single: bool) -> OneOffSpec {
     let fields = field.map(&[
         "command",
         "entrypoint",
@@ -25,9 +28,15 @@ fn hook(field: &Field<'_>) -> OneOffSpec {
         "working_dir",
     ]);
     if fields.boolean("per_replica") {
-        field.problem(
-            "per_replica: true is not supported: run the step from the service's `entrypoint`",
-        );
+        if is_single {
+            field.warn(
+                "per_replica: the hook does not share the replica's tmpfs mounts or anonymous volumes, and does not run for replicas that are added later",
+            );
+        } else {
+            field.problem(
+                "per_replica: true needs a service with one replica: run the step from the service's `entrypoint`",
+            );
+        }
     }
     let image = fields.get("image").and_then(|image| {
         image.read("must be an image reference, e.g. busybox:1", |text| {

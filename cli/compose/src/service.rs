@@ -53,6 +53,7 @@ pub fn service<'a>(
         _ => ports::ports(fields),
     };
     let mode = deploy.endpoint_mode();
+    let replication = deploy.mode();
     let task = TaskSpec {
         container: Some(container(fields, image, objects)),
         resources: deploy.resources(),
@@ -63,7 +64,7 @@ pub fn service<'a>(
         log_driver: host::log_driver(fields),
         generic_resources: deploy.generic_resources(),
         silence: deploy.silence(),
-        pre_start: hooks::pre_start(fields),
+        pre_start: hooks::pre_start(fields, replication),
         ..TaskSpec::default()
     };
     let spec = ServiceSpec {
@@ -72,7 +73,7 @@ pub fn service<'a>(
             labels,
         }),
         task: Some(task.into()),
-        mode: Some(deploy.mode()),
+        mode: Some(replication),
         update: deploy.rolling("update_config"),
         rollback: deploy.rolling("rollback_config"),
         endpoint: (!ports.is_empty() || mode != EndpointMode::Vip).then(|| EndpointSpec {

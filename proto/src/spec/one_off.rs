@@ -61,7 +61,7 @@ impl OneOffSpec {
         if has_own_program || !self.args.is_empty() {
             container.args.clone_from(&self.args);
         }
-        if !self.user.is_empty() {
+        if !self.image.is_empty() || !self.user.is_empty() {
             container.user.clone_from(&self.user);
         }
         if !self.dir.is_empty() {
@@ -71,6 +71,10 @@ impl OneOffSpec {
         container
             .env
             .retain(|line| !overridden.contains(variable(line)));
+        container.secrets.retain(|file| {
+            file.variable()
+                .is_none_or(|name| !overridden.contains(name))
+        });
         container.env.extend_from_slice(&self.env);
         task
     }
@@ -94,7 +98,15 @@ fn variable(line: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1::RegistryAuth;
+    use crate::secret_env::target;
+    use crate::v1::{FileReference, RegistryAuth};
+
+    fn secret(variable: &str) -> FileReference {
+        FileReference {
+            target: target(variable),
+            ..FileReference::default()
+        }
+    }
 
     fn applied(image: &str, entrypoint: &[&str]) -> ContainerSpec {
         let service = TaskSpec {
@@ -103,6 +115,8 @@ mod tests {
                 command: vec!["entry".into()],
                 args: vec!["serve".into()],
                 env: vec!["A=1".into(), "B=1".into()],
+                user: "1000".into(),
+                secrets: vec![secret("C"), secret("D")],
                 pull_auth: Some(RegistryAuth::default()),
                 ..ContainerSpec::default()
             }),
@@ -111,7 +125,7 @@ mod tests {
         let hook = OneOffSpec {
             image: image.into(),
             command: entrypoint.iter().map(|word| (*word).to_owned()).collect(),
-            env: vec!["A=2".into()],
+            env: vec!["A=2".into(), "C=2".into()],
             ..OneOffSpec::default()
         };
         hook.applied_to(&service).container.unwrap()
@@ -120,7 +134,8 @@ mod tests {
     /// docker/compose#14162 asks for the entrypoint.
     #[test]
     fn a_hook_inherits_what_it_does_not_override() {
-        assert_eq!(applied("", &[]).env, ["B=1", "A=2"]);
+        assert_eq!(applied("", &[]).env, ["B=1", "A=2", "C=2"]);
+        assert_eq!(applied("", &[]).secrets, [secret("D")]);
         assert_eq!(applied("", &[]).command, ["entry"]);
         assert_eq!(applied("", &["sh"]).command, ["sh"]);
         assert!(applied("", &["sh"]).args.is_empty());
@@ -131,5 +146,12 @@ mod tests {
     fn credentials_stay_with_their_registry() {
         assert!(applied("a.example/tool", &[]).pull_auth.is_some());
         assert!(applied("b.example/tool", &[]).pull_auth.is_none());
+    }
+
+    /// The Compose specification's example runs `chown` in busybox.
+    #[test]
+    fn a_hook_with_an_image_runs_as_the_user_of_that_image() {
+        assert_eq!(applied("", &[]).user, "1000");
+        assert_eq!(applied("busybox", &[]).user, "");
     }
 }

@@ -440,3 +440,16 @@ fn a_target_loses_its_trailing_slash() {
     );
     assert_eq!(container(&stack).configs[0].target, "/etc/a");
 }
+
+#[test]
+fn a_hook_is_per_replica_only_for_a_single_replica() {
+    let hook = "pre_start: [{command: sh -c 'a b', per_replica: true}]";
+    let single = stack(hook, "");
+    assert_eq!(task(&single).pre_start[0].args, ["sh", "-c", "a b"]);
+    assert_warns(&single, &["added later"]);
+    for deploy in ["{replicas: 2}", "{mode: global}"] {
+        let text = format!("services: {{web: {{image: nginx, deploy: {deploy}, {hook}}}}}");
+        let problems = loaded(&text, &[], &[]).err().unwrap();
+        assert!(problems[0].contains("one replica"), "{problems:?}");
+    }
+}
