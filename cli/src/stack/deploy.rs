@@ -219,6 +219,9 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
             let pinned = pin(daemon, &flags, spec, old).await;
             pinned.map_err(|failure| errors::of_image(failure, spec.name(), &stack.places))?;
         }
+        if flags.with_registry_auth {
+            super::hooks::attach_credentials(spec);
+        }
         super::hooks::pin(daemon, &flags.resolve_image, spec, old).await?;
         if let Some(old) = old {
             equivalent::keep(old, spec, &networks);

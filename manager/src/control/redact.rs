@@ -90,4 +90,9 @@ fn task_spec(spec: &mut Shared<TaskSpec>) {
     {
         container.pull_auth = None;
     }
+    if spec.pre_start.iter().any(|hook| hook.pull_auth.is_some()) {
+        for hook in &mut spec.pre_start {
+            hook.pull_auth = None;
+        }
+    }
 }

@@ -168,7 +168,7 @@ mod tests {
     use std::sync::Arc;
 
     use swarm_identity::Principal;
-    use swarm_proto::v1::{OneOffSpec, PersonRole, UpdateServiceRequest};
+    use swarm_proto::v1::{OneOffSpec, PersonRole, RegistryAuth, UpdateServiceRequest};
     use tonic::Code;
 
     use super::*;
@@ -235,5 +235,35 @@ mod tests {
         };
         let new = fixture.control.update_service(request).await.unwrap();
         assert_eq!(new.into_inner().spec, old.spec);
+    }
+
+    #[tokio::test]
+    async fn the_credentials_of_a_hook_are_hidden_and_kept_for_their_registry() {
+        let fixture = Fixture::new();
+        let with_hook = |image: &str, pull_auth| {
+            let mut spec = service_spec("web");
+            spec.task.get_or_insert_default().pre_start = vec![OneOffSpec {
+                image: image.into(),
+                pull_auth,
+                ..OneOffSpec::default()
+            }];
+            spec
+        };
+        let first = with_hook("a.example/tool:1", Some(RegistryAuth::default()));
+        let mut service = fixture.create_service(first).await.unwrap();
+        for (image, is_kept) in [("a.example/tool:2", true), ("b.example/tool:2", false)] {
+            let request = UpdateServiceRequest {
+                service_id: service.id.clone(),
+                version: service.version(),
+                spec: Some(with_hook(image, None)),
+            };
+            let response = fixture.control.update_service(request).await.unwrap();
+            service = response.into_inner();
+            assert_eq!(service.task_spec().unwrap().pre_start[0].pull_auth, None);
+            let state = fixture.control.state().await.unwrap();
+            let stored = state.service(&service.id).unwrap().task_spec().unwrap();
+            let hook = stored.pre_start[0].applied_to(stored);
+            assert_eq!(hook.container.unwrap().pull_auth.is_some(), is_kept);
+        }
     }
 }

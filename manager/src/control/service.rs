@@ -510,6 +510,12 @@ fn same_references(old: Option<&ServiceSpec>, new: &ServiceSpec) -> bool {
 /// Keeps the stored registry credentials in an update that has none, unless the image moves to
 /// another registry.
 pub(super) fn keep_credentials(old: Option<&ServiceSpec>, new: &mut ServiceSpec) {
+    let stored = old.map_or(&[][..], ServiceSpec::hooks);
+    let hooks = new.task.iter_mut().flat_map(|task| &mut task.pre_start);
+    for hook in hooks.filter(|hook| hook.pull_auth.is_none()) {
+        let mut alike = stored.iter().filter(|old| old.has_registry_of(&hook.image));
+        hook.pull_auth = alike.find_map(|old| old.pull_auth.clone());
+    }
     let old = old.and_then(ServiceSpec::container);
     let new = new.task.as_mut().and_then(|task| task.container.as_mut());
     if let (Some(old), Some(new)) = (old, new)

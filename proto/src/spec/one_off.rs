@@ -79,11 +79,17 @@ impl OneOffSpec {
         task
     }
 
+    /// Whether the hook's own image is in the same registry as `other`.
+    #[must_use]
+    pub fn has_registry_of(&self, other: &str) -> bool {
+        let registry = |image: &str| Some(ImageRef::parse(image).ok()?.registry().to_owned());
+        registry(&self.image) == registry(other)
+    }
+
     /// Sets the image. The service's credentials are never sent to another registry.
     fn replace_image(&self, container: &mut ContainerSpec) {
-        let registry = |image: &str| Some(ImageRef::parse(image).ok()?.registry().to_owned());
-        if registry(&self.image) != registry(&container.image) {
-            container.pull_auth = None;
+        if self.pull_auth.is_some() || !self.has_registry_of(&container.image) {
+            container.pull_auth.clone_from(&self.pull_auth);
         }
         container.image.clone_from(&self.image);
         container.image_restricted = self.image_restricted;
@@ -153,5 +159,17 @@ mod tests {
     fn a_hook_with_an_image_runs_as_the_user_of_that_image() {
         assert_eq!(applied("", &[]).user, "1000");
         assert_eq!(applied("busybox", &[]).user, "");
+    }
+
+    #[test]
+    fn new_credentials_of_a_hook_replace_no_task() {
+        let [old, new] = [None, Some(RegistryAuth::default())].map(|pull_auth| TaskSpec {
+            pre_start: vec![OneOffSpec {
+                pull_auth,
+                ..OneOffSpec::default()
+            }],
+            ..TaskSpec::default()
+        });
+        assert!(crate::replace::same_container(&old, &new));
     }
 }

@@ -76,6 +76,9 @@ pub(crate) fn with_containers_of(old: &TaskSpec, new: &TaskSpec) -> TaskSpec {
         kept.pull_policy = new.pull_policy;
         kept.image_restricted = new.image_restricted;
     }
+    for (kept, new) in kept.pre_start.iter_mut().zip(&new.pre_start) {
+        kept.pull_auth.clone_from(&new.pull_auth);
+    }
     kept
 }
 

@@ -161,6 +161,11 @@ fn hooks(
                 "a pre_start hook needs a command or an image",
             ));
         }
+        if hook.image.is_empty() && hook.pull_auth.is_some() {
+            return Err(Invalid::argument(
+                "a pre_start hook has registry credentials but no image: remove them",
+            ));
+        }
         task_spec(&hook.applied_to(task), service, stored)
     })
 }

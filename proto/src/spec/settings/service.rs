@@ -115,6 +115,7 @@ fn hook(settings: &mut Settings, number: usize, spec: &OneOffSpec) {
         privileged,
         image_restricted,
         image_in_cluster,
+        pull_auth,
     } = spec;
     let mut own = Settings::default();
     let (image, digest) = image.split_once('@').unwrap_or((image, ""));
@@ -122,6 +123,9 @@ fn hook(settings: &mut Settings, number: usize, spec: &OneOffSpec) {
     own.value("digest", digest);
     own.switch("image restricted", *image_restricted);
     own.switch("image pushed", *image_in_cluster);
+    if pull_auth.is_some() {
+        own.hidden("registry credentials", pull_auth);
+    }
     own.command("entrypoint", command);
     own.command("args", args);
     own.env(env);
