@@ -28,7 +28,7 @@ pub(super) struct Step {
 impl Step {
     /// Plans the step for a container. `view` is `None` for a task while the agent is not running.
     pub fn new(request: &BackupVolumeRequest, owner: &Owner, view: Option<&ContainerView>) -> Self {
-        let asked = match &request.consistency {
+        let mut asked = match &request.consistency {
             // The commands are meant for the application, not for a container that only reads.
             Some(given) if has_commands(given) && view.is_some_and(|v| only_reads(v, request)) => {
                 BackupConsistency {
@@ -39,6 +39,15 @@ impl Step {
             Some(given) => given.clone(),
             None => (view.and_then(|view| labelled(request, view))).unwrap_or_default(),
         };
+        // The application does not run in a one-off task, and a hook may have privileges that the
+        // author of the commands lacks.
+        if view
+            .and_then(|view| view.task.as_ref())
+            .is_some_and(|task| task.is_one_off())
+        {
+            asked.before.clear();
+            asked.after.clear();
+        }
         Self {
             id: owner.as_str().to_owned(),
             is_task: matches!(owner, Owner::Task(_)),
@@ -113,13 +122,18 @@ mod tests {
     use super::*;
 
     fn step(request: &BackupVolumeRequest, read_only: bool, label: Option<(&str, &str)>) -> Step {
+        let view = view(read_only, label);
+        Step::new(request, &view.owner, Some(&view))
+    }
+
+    fn view(read_only: bool, label: Option<(&str, &str)>) -> ContainerView {
         let mount = Mount {
             r#type: MountType::Volume.into(),
             read_only,
             ..Mount::default()
         };
         let labels = label.map(|(key, value)| (key.to_owned(), value.to_owned()));
-        let view = ContainerView {
+        ContainerView {
             owner: Owner::Task("t".into()),
             docker_id: String::new(),
             container: Arc::new(Container {
@@ -133,8 +147,7 @@ mod tests {
             task: Some(Arc::new(Task::default())),
             env_template: None,
             is_task_healthy: false,
-        };
-        Step::new(request, &view.owner, Some(&view))
+        }
     }
 
     #[test]
@@ -183,5 +196,15 @@ mod tests {
             command_timeout(&terms).as_secs()
         });
         assert_eq!(timeouts, [3600, 30, 150, 3600]);
+    }
+
+    #[test]
+    fn a_one_off_task_is_paused_and_runs_no_commands() {
+        let mut view = view(false, Some(("swarm.backup.before", "dump")));
+        Arc::make_mut(view.task.as_mut().unwrap())
+            .one_off
+            .get_or_insert_default();
+        let step = Step::new(&BackupVolumeRequest::default(), &view.owner, Some(&view));
+        assert!(step.pause && !step.has_commands());
     }
 }
