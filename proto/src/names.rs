@@ -20,14 +20,17 @@ pub fn task_short_name(task: &Task) -> String {
         .map_or(task.service_id.as_str(), |annotations| {
             annotations.name.as_str()
         });
-    if let Some(hook) = task.hook() {
-        format!("{service}.pre_start-{}", hook.number())
-    } else if task.is_one_off() {
-        format!("{service}.run")
-    } else if task.slot == 0 {
-        format!("{service}.{}", task.node_id)
-    } else {
-        format!("{service}.{}", task.slot)
+    format!("{service}.{}", task_position(task))
+}
+
+/// The part of [`task_short_name`] after the service's name.
+#[must_use]
+pub fn task_position(task: &Task) -> String {
+    match task.hook() {
+        Some(hook) => format!("pre_start-{}", hook.number()),
+        None if task.is_one_off() => "run".to_owned(),
+        None if task.slot == 0 => task.node_id.clone(),
+        None => task.slot.to_string(),
     }
 }
 

@@ -173,7 +173,7 @@ impl Writers {
 #[cfg(test)]
 mod tests {
     use swarm_engine::ContainerError;
-    use swarm_proto::v1::{Annotations, ContainerSpec, TaskSpec, Volume};
+    use swarm_proto::v1::{Annotations, ContainerSpec, MountConsistency, TaskSpec, Volume};
 
     use super::*;
 
@@ -289,5 +289,24 @@ mod tests {
             ..Annotations::default()
         };
         assert!(!blocks(false, |old| old.service_annotations = Some(other.into())));
+    }
+
+    #[test]
+    fn a_one_off_task_and_any_replica_exclude_each_other_unless_they_may_overlap() {
+        for (consistency, is_blocked) in [
+            (MountConsistency::Default, true),
+            (MountConsistency::Overlap, false),
+        ] {
+            let (mut state, mut run, replica) = (State::default(), task("run"), task("replica"));
+            run.one_off.get_or_insert_default();
+            run.slot = 2;
+            mount(&mut run).set_consistency(consistency);
+            state.assigned.insert("run".into(), run.clone().into());
+            state
+                .assigned
+                .insert("replica".into(), replica.clone().into());
+            assert_eq!(state.blocks(&run, &replica, &Places::new()), is_blocked);
+            assert_eq!(state.blocks(&replica, &run, &Places::new()), is_blocked);
+        }
     }
 }

@@ -122,9 +122,9 @@ async fn task(reference: &str, engine: &Engine) -> Result<Value> {
 }
 
 /// Splits a line's details into Docker's, and the slot that the query parameter `slots` appends.
-fn split_slot(details: &str) -> (&str, Option<u64>) {
+fn split_slot(details: &str) -> (&str, Option<&str>) {
     let parts = details.split_once(",slot=");
-    parts.map_or((details, None), |(ids, slot)| (ids, slot.parse().ok()))
+    parts.map_or((details, None), |(ids, slot)| (ids, Some(slot)))
 }
 
 /// Builds the line prefix for each task, and caches it by task ID.
@@ -232,13 +232,10 @@ impl<'a> Names<'a> {
             }
         }
         let slot = match slot {
-            Some(slot) => slot,
-            None => self.slot(&task, &service).await,
+            Some(slot) => slot.to_owned(),
+            None => self.slot(&task, &service).await.to_string(),
         };
-        let position = match slot {
-            0 => node,
-            slot => slot.to_string(),
-        };
+        let position = if slot == "0" { node } else { slot };
         name = format!("{name}.{position}");
         if !self.flags.no_task_ids {
             name = format!("{name}.{}", short(&task));

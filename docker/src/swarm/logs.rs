@@ -18,6 +18,7 @@ use futures::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use swarm_docker_api::time::{parse_time, time};
 use swarm_node_client::retained_logs::Found;
+use swarm_proto::names::task_position;
 use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::{
@@ -435,6 +436,7 @@ fn details(task: &Task, with_slot: bool) -> String {
         task.node_id, task.service_id, task.id
     );
     match with_slot {
+        true if task.is_one_off() => format!("{ids},slot={}", task_position(task)),
         true => format!("{ids},slot={}", task.slot),
         false => ids,
     }

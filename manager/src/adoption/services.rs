@@ -36,7 +36,14 @@ impl Adoption {
             let own_rows = source.rows().filter(|row| !row.draining);
             let own_rows: BTreeSet<&str> = own_rows.map(|row| row.task_id.as_str()).collect();
             for task in source.held.tasks.iter().filter(|task| is_wanted(task)) {
-                if task.is_one_off() || excluded.iter().any(|name| is_of_service(task, name)) {
+                if excluded.iter().any(|name| is_of_service(task, name)) {
+                    continue;
+                }
+                if task.is_one_off() {
+                    let name = task_short_name(task);
+                    self.lost.insert(format!(
+                        "one-off task {name}: it is stopped; repeat its command or deployment"
+                    ));
                     continue;
                 }
                 // Adopt a task with networks only if the endpoint tables list it. A partitioned

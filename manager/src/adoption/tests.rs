@@ -215,3 +215,12 @@ fn root_can_exclude_a_service_or_a_node() {
     assert_eq!(exclude(&["web"], &[]).unwrap().state.tasks().count(), 0);
     assert!(exclude(&["typo"], &[]).is_err() && exclude(&[], &["typo"]).is_err());
 }
+
+#[test]
+fn a_one_off_task_is_reported_and_not_adopted() {
+    let made = adopted(three(|all| {
+        all[2].tasks[0].one_off.get_or_insert_default();
+    }));
+    assert_eq!(made.state.tasks().count(), 2);
+    assert!(lines(&made.lost)[0].starts_with("one-off task web.run"));
+}

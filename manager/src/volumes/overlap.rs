@@ -152,6 +152,19 @@ pub(crate) fn depends_on_image(service: &Service) -> bool {
         || shared_by_replicas(service).next().is_some()
 }
 
+/// Returns a warning if the service's tasks must stop for its `pre_start` hooks.
+fn stopped_by_hooks(service: &Service) -> Option<String> {
+    let spec = service.spec.as_ref()?;
+    if spec.hooks().is_empty() || spec.is_job() {
+        return None;
+    }
+    let mounts = service.task_spec()?.mounts();
+    let source = &mounts.iter().find(|it| it.excludes_one_offs())?.source;
+    Some(format!(
+        "each update stops all its tasks while the pre_start hooks run, because both can write to {source}: to keep them running, add the mount option `consistency=overlap`"
+    ))
+}
+
 /// Returns the warnings about concurrent writers. `declared` are the image's `VOLUME` paths, if
 /// they are known.
 pub(crate) fn warnings(
@@ -174,7 +187,10 @@ pub(crate) fn warnings(
             "its replicas may share {source} at the image's VOLUME {target}, which can corrupt a database: give each its own with {source}-{{{{.Task.Slot}}}}, or confirm with the mount option `consistency=overlap`"
         )
     });
-    let texts = order.into_iter().chain(shared);
+    let texts = order
+        .into_iter()
+        .chain(shared)
+        .chain(stopped_by_hooks(service));
     texts
         .map(|text| format!("service {}: {text}", service.name()))
         .collect()

@@ -83,7 +83,10 @@ END
     cluster.script_fails("h1", &deploy(2), "pre_start hook 1 has failed")?;
     let shown = cluster.wait_script("h1", "swarm exec app_web sh -c 'echo $V $(cat /data/log)'")?;
     ensure!(shown == "1 a b", "{shown}");
-    cluster.wait_script("h1", "swarm service logs app_web | grep 'migrating 2'")?;
+    cluster.wait_script(
+        "h1",
+        "swarm service logs app_web | grep 'pre_start-1.*migrating 2'",
+    )?;
     cluster.cli_fails("h1", "service run app_web true", "consistency=overlap")?;
     cluster.cli("h1", "service run --no-volumes app_web true")?;
     Ok(())

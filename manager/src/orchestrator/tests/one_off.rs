@@ -2,12 +2,14 @@
 
 use swarm_proto::actions::create;
 use swarm_proto::v1::{
-    Mount, MountConsistency, MountType, NodeState, OneOff, OneOffSpec, Task, TaskState,
+    Mount, MountConsistency, MountType, NodeState, ObjectKind, OneOff, OneOffSpec, Task, TaskState,
 };
+use swarm_store::State;
 
 use crate::orchestrator::one_off::new_task;
 use crate::orchestrator::view::is_live;
 use crate::test_cluster::{TestCluster, container, placement, task_spec};
+use crate::volumes::overlap;
 
 fn live(world: &TestCluster) -> Vec<Task> {
     let tasks = world.state.one_offs_of_service("web");
@@ -104,6 +106,9 @@ fn a_hook_shares_a_writable_mount_only_with_the_overlap_option() {
             ..Mount::default()
         };
         let mut world = deployed(1, vec![mount]);
+        let service = world.state.service("web").unwrap();
+        let warnings = overlap::warnings(&world.state, service, None).concat();
+        assert_eq!(warnings.contains("stops all its tasks"), replicas == 0);
         let old = world.running("web").remove(0);
         world.set_image("web", "v2");
         world.settle();
@@ -134,4 +139,45 @@ fn a_run_survives_an_outage_but_neither_its_client_nor_its_service() {
     world.remove_service("web");
     world.settle();
     assert_eq!(world.state.tasks().count(), 0);
+}
+
+#[test]
+fn a_restored_snapshot_tells_hooks_from_replicas() {
+    let mut world = deployed(1, Vec::new());
+    world.set_image("web", "v2");
+    world.settle();
+    let state = State::decode(&world.state.encode()).unwrap();
+    assert_eq!(state.tasks_of_service("web").count(), 1);
+    assert_eq!(state.one_offs_of_service("web").count(), 2);
+    let name = format!("{}.pre_start-1", state.service("web").unwrap().name());
+    assert_eq!(
+        state.resolve(ObjectKind::Task, &name).unwrap(),
+        live(&world)[0].id
+    );
+}
+
+#[test]
+fn a_started_hook_outlives_a_rollback_unless_the_old_version_needs_its_mount() {
+    let mount = Mount {
+        r#type: MountType::Bind.into(),
+        source: "/data".into(),
+        ..Mount::default()
+    };
+    for (mounts, survivors) in [(Vec::new(), 1), (vec![mount], 0)] {
+        let mut world = deployed(2, mounts);
+        world.set_image("web", "v2");
+        world.settle();
+        world.change_service("web", |service| {
+            container(service).image = "v1".into();
+            service.rolled_back = true;
+        });
+        world.settle_for(60);
+        assert_eq!(images(&world), ["v1"]);
+        assert_eq!(live(&world).len(), survivors);
+        for hook in live(&world) {
+            world.report(&hook.id, TaskState::Complete);
+        }
+        world.settle();
+        assert!(live(&world).is_empty());
+    }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use swarm_proto::bug_injection::Bug;
+use swarm_proto::names::task_position;
 use swarm_proto::network::is_ipv6;
 use swarm_proto::task_state::{is_terminal, may_advance};
 use swarm_proto::v1::rejection::Code;
@@ -156,11 +157,8 @@ impl Kind for Task {
         splits
             .filter_map(|(service, rest)| Some((state.id_of(ObjectKind::Service, service)?, rest)))
             .flat_map(|(service, rest)| {
-                state.tasks_of_service(service).filter(move |task| {
-                    let slot_name = match task.slot {
-                        0 => task.node_id.clone(),
-                        slot => slot.to_string(),
-                    };
+                state.all_tasks_of_service(service).filter(move |task| {
+                    let slot_name = task_position(task);
                     let meant = task.desired_state <= TaskState::Running as i32
                         && state.original_of(task).is_none();
                     (meant && rest == slot_name)
