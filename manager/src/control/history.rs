@@ -34,10 +34,11 @@ impl Control {
         };
         let earlier = earlier.ok_or_else(|| no_such_revision(&old, request.to))?;
         let mut spec = earlier.spec.as_deref().cloned().unwrap_or_default();
-        let warnings = changed_files(&state, &old, earlier);
+        let mut warnings = changed_files(&state, &old, earlier);
         if !warnings.is_empty() {
             keep_force_update(&state, &old, &mut spec);
         }
+        warnings.extend(skipped_hooks(earlier));
         // A rollback keeps the current replica count.
         spec.mode = old.spec.as_ref().and_then(|spec| spec.mode);
         keep_credentials(old.spec.as_ref(), &mut spec);
@@ -94,6 +95,16 @@ impl Control {
 
 fn force_update(spec: Option<&ServiceSpec>) -> u64 {
     spec.map_or(0, ServiceSpec::force_update)
+}
+
+/// Returns a warning if the `pre_start` hooks of `earlier` may never have succeeded.
+fn skipped_hooks(earlier: &ServiceRevision) -> Option<String> {
+    (earlier.unconverged && !earlier.spec.as_ref()?.hooks().is_empty()).then(|| {
+        format!(
+            "the update to version {} did not complete, and a rollback does not run its pre_start hooks: run them with `swarm service update --force`",
+            earlier.number
+        )
+    })
 }
 
 /// Returns a warning for each secret or config that has changed while or after `earlier` used it. A
@@ -303,5 +314,22 @@ mod tests {
                 .ends_with("available versions: 5, 6, 7, 8, 9, 10, 11, 12, 13, 14"),
             "{gone}"
         );
+    }
+
+    #[test]
+    fn a_rollback_warns_about_the_hooks_of_an_unfinished_update() {
+        for (hooks, unconverged, warns) in [(1, true, true), (1, false, false), (0, true, false)] {
+            let mut spec = ServiceSpec::default();
+            spec.task
+                .get_or_insert_default()
+                .pre_start
+                .resize_with(hooks, Default::default);
+            let earlier = ServiceRevision {
+                spec: Some(spec.into()),
+                unconverged,
+                ..ServiceRevision::default()
+            };
+            assert_eq!(skipped_hooks(&earlier).is_some(), warns);
+        }
     }
 }
