@@ -25,6 +25,12 @@ pub(crate) fn constraints(placement: Option<&Placement>) -> Vec<Constraint> {
         .collect()
 }
 
+/// Parses the constraints of the service's previous spec.
+pub(crate) fn previous_constraints(service: &Service) -> Vec<Constraint> {
+    let previous = service.previous_spec.as_ref();
+    constraints(previous.and_then(|spec| spec.task.as_ref()?.placement.as_ref()))
+}
+
 fn placement_of(task: &Task) -> Option<&Placement> {
     task.spec.as_ref()?.placement.as_ref()
 }

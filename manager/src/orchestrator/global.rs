@@ -1,13 +1,13 @@
 //! Orchestrates global services, which run one task on every eligible node.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use swarm_proto::v1::{Node, NodeAvailability, Service, Task, TaskState, UpdateOrder};
 
 use super::CREATE_MAX;
 use super::dirty::config;
-use super::enforcer::may_stay;
+use super::enforcer::{may_stay, meets, previous_constraints};
 use super::slot::{Pass, Slot, SlotKey};
 use super::view::{desire, is_shutting_down, is_wanted};
 use crate::scheduler::platform_fits;
@@ -19,7 +19,37 @@ pub(crate) struct Retiring<'a> {
     pub(crate) tasks: Vec<&'a Arc<Task>>,
     /// Whether the service would be left without a node.
     pub(crate) are_last: bool,
+    /// In stop-first order, the IDs of added nodes whose tasks are prepared, but start only when
+    /// one of `tasks` has stopped.
+    standby: HashSet<&'a str>,
 }
+
+impl Retiring<'_> {
+    /// Whether the slot's task waits for one of these tasks to stop.
+    pub(crate) fn delays(&self, slot: &Slot<'_>) -> bool {
+        matches!(slot.place, SlotKey::Node(id) if self.standby.contains(id))
+            && slot.is_in_progress()
+    }
+
+    /// Returns how many tasks may be stopping, given the successors that are prepared.
+    pub(crate) fn replaceable(&self, slots: &[Slot<'_>]) -> usize {
+        let (prepared, others): (Vec<_>, Vec<_>) = slots
+            .iter()
+            .filter(|slot| self.delays(slot))
+            .partition(|slot| {
+                slot.clean
+                    .is_some_and(|task| task.state() == TaskState::Ready)
+            });
+        if others.is_empty() {
+            self.tasks.len()
+        } else {
+            prepared.len()
+        }
+    }
+}
+
+/// An eligible node with the service's tasks on it.
+type Eligible<'a> = (&'a Node, Vec<&'a Arc<Task>>);
 
 /// Keeps one task on each eligible node and none on the others.
 pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> (Vec<Slot<'a>>, Retiring<'a>) {
@@ -32,7 +62,7 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> (Vec<Slot<'a>>, Retiring<'a>) {
             by_node.entry(&task.node_id).or_default().push(task);
         }
     }
-    let (mut slots, mut empty, mut retiring) = (Vec::new(), Vec::new(), Retiring::default());
+    let (mut eligible, mut retiring) = (Vec::new(), Retiring::default());
     for node in pass.state.nodes() {
         let mut tasks = by_node.remove(node.id.as_str()).unwrap_or_default();
         let is_awaited = tasks
@@ -45,29 +75,57 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> (Vec<Slot<'a>>, Retiring<'a>) {
             stop(pass, &tasks);
             continue;
         }
-        let place = SlotKey::Node(&node.id);
-        let may_start = takes_new(node);
-        let kept = tasks
+        eligible.push((&**node, tasks));
+    }
+    retiring.standby = standby_nodes(pass.service, &eligible, retiring.tasks.len());
+    let (mut slots, mut created) = (Vec::new(), 0);
+    for (node, tasks) in eligible {
+        let (place, may_start) = (SlotKey::Node(&node.id), takes_new(node));
+        pass.prepares_only = retiring.standby.contains(node.id.as_str());
+        if tasks
             .iter()
-            .any(|task| task.desired_state() != TaskState::Remove);
-        if kept {
+            .any(|task| task.desired_state() != TaskState::Remove)
+        {
             slots.push(pass.settle(place, tasks, may_start));
-        } else if may_start {
-            empty.push((place, tasks));
+        } else if may_start && created < CREATE_MAX {
+            created += 1;
+            slots.push(pass.fill(place, tasks));
         }
     }
-    retiring.are_last = !retiring.tasks.is_empty() && slots.is_empty() && empty.is_empty();
-    if config(pass.service).order() == UpdateOrder::StopFirst {
-        empty.truncate(empty.len().saturating_sub(retiring.tasks.len()));
-    }
-    for (place, tasks) in empty.into_iter().take(CREATE_MAX) {
-        slots.push(pass.fill(place, tasks));
-    }
+    pass.prepares_only = false;
+    retiring.are_last = !retiring.tasks.is_empty() && slots.is_empty();
     // The remaining tasks belong to removed nodes.
     for tasks in by_node.into_values() {
         stop(pass, &tasks);
     }
     (slots, retiring)
+}
+
+/// Chooses an added node for each of the `retiring` tasks. Prepared tasks are the first to start.
+fn standby_nodes<'a>(
+    service: &Service,
+    eligible: &[Eligible<'a>],
+    retiring: usize,
+) -> HashSet<&'a str> {
+    if retiring == 0 || config(service).order() != UpdateOrder::StopFirst {
+        return HashSet::new();
+    }
+    let previous = previous_constraints(service);
+    let was_started = |task: &Task| match is_wanted(task) {
+        true => task.desired_state() == TaskState::Running,
+        false => task.spec_version == service.spec_version,
+    };
+    let mut added = Vec::from_iter(eligible.iter().filter(|(node, tasks)| {
+        let is_new =
+            tasks.iter().all(|task| task.running_since.is_none()) || !meets(node, &previous);
+        is_new && takes_new(node) && !tasks.iter().any(|task| was_started(task))
+    }));
+    added.sort_by_key(|(_, tasks)| tasks.iter().any(|task| task.state() == TaskState::Ready));
+    added
+        .into_iter()
+        .take(retiring)
+        .map(|&(node, _)| node.id.as_str())
+        .collect()
 }
 
 fn stop(pass: &mut Pass<'_>, tasks: &[&Arc<Task>]) {

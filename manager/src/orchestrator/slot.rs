@@ -54,6 +54,8 @@ pub(crate) struct Pass<'a> {
     policy: RestartPolicy,
     /// The unmet dependency that the service's first tasks are waiting for.
     pub(crate) held: Option<Reason>,
+    /// Whether the slot that is being reconciled may prepare a task, but not start it.
+    pub(crate) prepares_only: bool,
     /// The endpoint of new tasks, if it is not that of the stored service.
     pub(crate) endpoint: Option<&'a Endpoint>,
     /// The number of slots whose replacement this pass has begun.
@@ -85,6 +87,7 @@ impl<'a> Pass<'a> {
             protection: overlap::protection(state, service),
             policy: restart::policy(service),
             held: None,
+            prepares_only: false,
             endpoint: None,
             begun: 0,
             run: service.current_run().map_or(0, |run| run.number),
@@ -397,7 +400,9 @@ impl<'a> Pass<'a> {
             }
             // In a stop-first update, only prepare the new task. The old one is stopped once the
             // new one is ready.
-            _ if slot.dirty.is_some_and(|old| self.must_wait_for(old, task)) => {
+            _ if self.prepares_only
+                || slot.dirty.is_some_and(|old| self.must_wait_for(old, task)) =>
+            {
                 let held = task.desired_state() < TaskState::Ready;
                 held.then(|| desire(task, TaskState::Ready))
             }
@@ -488,7 +493,7 @@ impl<'a> Pass<'a> {
                 ..Reason::default()
             })
         });
-        let waits = waits || self.held.is_some();
+        let waits = waits || self.prepares_only || self.held.is_some();
         let early = not_before.is_some_and(|at| at > self.now);
         if let (true, Some(at)) = (waits || early, not_before) {
             self.decision.wake(at);

@@ -110,7 +110,7 @@ fn advance<'a>(
     );
     let busy = placed
         .iter()
-        .filter(|slot| slot.is_in_progress() && !has_failed(slot))
+        .filter(|slot| slot.is_in_progress() && !has_failed(slot) && !retiring.delays(slot))
         .count();
     let newest = newest_start(slots, started, pass.now);
     let after = |span| newest.map_or(Duration::ZERO, |at| at + span);
@@ -160,7 +160,7 @@ fn replace_next<'a>(
     let at_once = budget::remaining(&config, busy);
     let awaits_start = config.order() == UpdateOrder::StartFirst && busy > 0;
     if waiting.is_empty() && due <= pass.now && !awaits_start {
-        retire(pass, retiring, at_once);
+        retire(pass, retiring, at_once.min(retiring.replaceable(slots)));
     }
     for slot in waiting.into_iter().take(at_once) {
         pass.renew(slot);

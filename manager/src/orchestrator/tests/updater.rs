@@ -200,12 +200,22 @@ fn a_global_service_changes_its_nodes_in_the_update_order() {
         );
         assert_eq!(per_node(&world), [0, 0, 1, 1]);
         assert_eq!(outcome(&world), Some(UpdateState::Completed));
+        // These nodes have ended tasks of the service.
+        assert_eq!(
+            update(&mut world, |s| constrain(s, "node.labels.zone==a")),
+            expected
+        );
+        assert_eq!(per_node(&world), [1, 1, 0, 0]);
     }
 }
 
 #[test]
 fn a_global_service_keeps_its_tasks_until_a_new_node_runs_one() {
-    for lacks_label in [true, false] {
+    for (order, lacks_label) in [
+        (UpdateOrder::StartFirst, true),
+        (UpdateOrder::StartFirst, false),
+        (UpdateOrder::StopFirst, false),
+    ] {
         let mut world = cluster(2);
         world.service("rival", 1, |s| {
             constrain(s, "node.id==n1");
@@ -213,7 +223,7 @@ fn a_global_service_keeps_its_tasks_until_a_new_node_runs_one() {
         });
         world.set_label("n1", "zone", if lacks_label { "a" } else { "b" });
         world.service("s", 0, |s| {
-            configure(s, UpdateOrder::StartFirst, 1, FailureAction::Pause);
+            configure(s, order, 1, FailureAction::Pause);
             constrain(s, "node.id==n0");
             reserve(s, 1);
             s.spec.as_mut().unwrap().mode = global();

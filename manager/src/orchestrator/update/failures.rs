@@ -7,7 +7,7 @@ use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{RestartCondition, Service, Task, TaskState};
 use swarm_store::State;
 
-use crate::orchestrator::enforcer::{constraints, meets};
+use crate::orchestrator::enforcer::{meets, previous_constraints};
 use crate::orchestrator::global::takes_new;
 use crate::orchestrator::restart;
 use crate::orchestrator::slot::{Pass, Slot};
@@ -85,11 +85,9 @@ pub(super) fn had_no_place(pass: &Pass<'_>, slot: &Slot<'_>, started: Duration) 
 
 /// Whether the task is a global service's, on a node that the previous constraints excluded.
 fn is_on_added_node(pass: &Pass<'_>, task: &Task) -> bool {
-    let previous = pass.service.previous_spec.as_ref();
-    let placement = previous.and_then(|spec| spec.task.as_ref()?.placement.as_ref());
     pass.state
         .node(&task.node_id)
-        .is_some_and(|node| !meets(node, &constraints(placement)))
+        .is_some_and(|node| !meets(node, &previous_constraints(pass.service)))
 }
 
 /// Whether the task's node takes no new task, whatever its spec.
