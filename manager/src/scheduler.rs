@@ -9,6 +9,7 @@ pub mod constraint;
 mod explain;
 mod filter;
 mod generic;
+pub(crate) mod headroom;
 mod load;
 mod placement;
 pub(crate) mod rebalance;

@@ -25,8 +25,9 @@ use super::dirty::config;
 use super::enforcer::has_new_constraints;
 use super::global::Retiring;
 use super::slot::{Pass, Slot};
-use super::view::{desire, ended_by_itself, is_good, is_wanted, on_departing_node};
+use super::view::{desire, ended_by_itself, has_ended, is_good, is_wanted, on_departing_node};
 use crate::clock::CLOCK_SKEW_MAX;
+use crate::scheduler::headroom;
 
 /// Advances the update of a service whose slots have been reconciled.
 pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>], retiring: &Retiring<'a>) {
@@ -149,15 +150,30 @@ fn replace_next<'a>(
         pass.decision.wake(due);
         waiting.retain(|slot| departs(pass, slot));
     }
+    let at_once = budget::remaining(&config, busy);
+    if at_once == 0 {
+        return;
+    }
+    // Begin on the nodes with the least room. Their successors may have to start elsewhere, and
+    // later ones then fill the gaps, which restores the spread.
+    let room = headroom::by_node(pass.state, pass.service);
+    // A stopping task still holds its reservation, so the scheduler could not yet fill its gap.
+    let freeing = slots
+        .iter()
+        .filter(|slot| !room.is_empty() && is_freeing_room(pass, slot));
+    let at_once = at_once.saturating_sub(freeing.count());
     // Replace unhealthy tasks first, because that costs no capacity, and last those whose
     // successors need another node, because they may find none.
     waiting.sort_by_key(|slot| {
-        let old = slot
-            .dirty
-            .map(|task| (is_on_closed_node(pass.state, task), is_good(task)));
+        let old = slot.dirty.map(|task| {
+            (
+                is_on_closed_node(pass.state, task),
+                is_good(task),
+                room.get(task.node_id.as_str()).copied(),
+            )
+        });
         (!departs(pass, slot), old)
     });
-    let at_once = budget::remaining(&config, busy);
     let awaits_start = config.order() == UpdateOrder::StartFirst && busy > 0;
     if waiting.is_empty() && due <= pass.now && !awaits_start {
         retire(pass, retiring, at_once.min(retiring.replaceable(slots)));
@@ -165,6 +181,16 @@ fn replace_next<'a>(
     for slot in waiting.into_iter().take(at_once) {
         pass.renew(slot);
     }
+}
+
+/// Whether the slot's new task has taken over from one that is still stopping.
+fn is_freeing_room(pass: &Pass<'_>, slot: &Slot<'_>) -> bool {
+    !slot.is_in_progress()
+        && slot.clean.is_some_and(|new| {
+            slot.tasks.iter().any(|old| {
+                old.id != new.id && !has_ended(old) && !is_on_closed_node(pass.state, old)
+            })
+        })
 }
 
 /// Whether the slot is outdated and has no new task yet.

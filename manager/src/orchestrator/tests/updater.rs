@@ -276,6 +276,22 @@ fn a_crashing_version_does_not_skew_the_spread_of_the_next() {
     assert_eq!(per_node(&world), [1, 1, 1]);
 }
 
+#[test]
+fn start_first_keeps_the_spread_if_only_one_node_has_spare_room() {
+    for roomy in ["n0", "n1", "n2"] {
+        let mut world = cluster(3);
+        world.change_node(roomy, |node| {
+            node.description.get_or_insert_default().resources = memory(MEMORY * 3 / 2);
+        });
+        world.service("s", 6, |s| {
+            configure(s, UpdateOrder::StartFirst, 1, FailureAction::Pause);
+            reserve(s, MEMORY / 2);
+        });
+        assert_eq!(update(&mut world, force), (6, 7));
+        assert_eq!(per_node(&world), [2, 2, 2], "{roomy}");
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
