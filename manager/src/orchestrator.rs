@@ -47,6 +47,7 @@ mod update;
 pub mod view;
 
 pub(crate) use dirty::move_order;
+pub(crate) use enforcer::displaces_tasks;
 
 /// Maximum number of tasks created per service and pass; the rest follow in the next pass.
 const CREATE_MAX: usize = 4096;

@@ -5,7 +5,7 @@
 
 use swarm_proto::level;
 use swarm_proto::v1::{
-    Node, NodeAvailability, Placement, RestartCondition, Service, Task, TaskState,
+    Node, NodeAvailability, Placement, RestartCondition, Service, ServiceSpec, Task, TaskState,
 };
 use swarm_store::State;
 
@@ -62,6 +62,25 @@ pub(crate) fn is_displaced(
             let mut still_required = constraints(placement_of(task));
             still_required.retain(|own| current.iter().any(|it| it.as_str() == own.as_str()));
             !meets(node, current) && meets(node, &still_required)
+        })
+}
+
+/// Whether new placement rules would replace a task that is on an excluded node or has no node yet.
+pub(crate) fn displaces_tasks(
+    state: &State,
+    id: &str,
+    old: &ServiceSpec,
+    new: &ServiceSpec,
+) -> bool {
+    let [before, after] = [old, new].map(|spec| spec.task.as_ref()?.placement.as_ref());
+    let required = constraints(after);
+    let mut tasks = state.tasks_of_service(id).filter(|task| is_live(task));
+    before != after
+        && !new.is_job()
+        && tasks.any(|task| {
+            state
+                .node(&task.node_id)
+                .is_none_or(|node| !meets(node, &required))
         })
 }
 

@@ -235,7 +235,7 @@ impl WorkQueue {
                     let stopped_tasks = old.as_ref().is_some_and(|old| old.stops_tasks());
                     if let Some(new) = new
                         .as_ref()
-                        .filter(|new| new.stops_tasks() && !stopped_tasks)
+                        .filter(|new| new.stops_tasks() != stopped_tasks)
                     {
                         self.add_node(state, &new.source);
                     }

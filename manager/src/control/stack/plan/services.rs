@@ -13,8 +13,7 @@ use tonic::Status;
 use super::{Planner, about_service, addresses, of_service};
 use crate::control::{dual_stack, pull_rules, service};
 use crate::deployments::services::{needs_retry, unused_counter};
-use crate::orchestrator::view::is_wanted;
-use crate::scheduler::constraint::Constraint;
+use crate::orchestrator::displaces_tasks;
 
 /// Maximum number of changed settings that a step lists with their values.
 const CHANGES_MAX: usize = 50;
@@ -199,20 +198,6 @@ fn update_step(state: &State, id: &str, old: &ServiceSpec, new: &ServiceSpec) ->
         changes: listed.map(|change| change.redacted()).collect(),
         replaces_tasks: replaces_tasks || displaces_tasks(state, id, old, new),
     })
-}
-
-/// Whether new placement rules replace a task that is on an excluded node or has no node yet.
-fn displaces_tasks(state: &State, id: &str, old: &ServiceSpec, new: &ServiceSpec) -> bool {
-    let [before, after] = [old, new].map(|spec| spec.task.as_ref()?.placement.as_ref());
-    let constraints = after.iter().flat_map(|rules| &rules.constraints);
-    let constraints = Vec::from_iter(constraints.flat_map(|text| Constraint::parse(text)));
-    let mut tasks = state.tasks_of_service(id).filter(|task| is_wanted(task));
-    before != after
-        && !new.is_job()
-        && tasks.any(|task| {
-            let node = state.node(&task.node_id);
-            node.is_none_or(|node| constraints.iter().any(|one| !one.matches(node)))
-        })
 }
 
 /// Orders the services so that a route, or a port that routes need, is given up before another
