@@ -4,6 +4,7 @@ pub mod add;
 mod address;
 mod departures;
 mod drain;
+mod halts;
 mod inspect;
 mod ls;
 mod promote;

@@ -7,6 +7,7 @@ use swarm_proto::v1::{
     VolumeScope,
 };
 
+use super::halts;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::tasks::is_wanted;
@@ -60,7 +61,8 @@ impl Departure<'_> {
 /// Waits until the tasks for which `leaves` returns true have stopped and their replacements are
 /// running. Prints the progress of each task.
 ///
-/// With `drained`, fails once no task can make progress and volumes hold at least one.
+/// With `drained`, fails once no task can make progress and volumes, failures or a paused update
+/// hold at least one.
 pub async fn wait_until_gone(
     daemon: &Daemon,
     leaves: impl Fn(&Task) -> bool,
@@ -74,6 +76,13 @@ pub async fn wait_until_gone(
         let tasks = daemon.tasks(all).await?;
         let nodes = daemon.nodes(Default::default()).await?;
         let waiting = departures(&tasks, &nodes, &leaves);
+        if drained.is_some() {
+            let services = daemon.services(Default::default()).await?;
+            let halted = services
+                .iter()
+                .flat_map(|service| halts::find(service, &tasks, &leaves));
+            check_halted(&Vec::from_iter(halted), &tasks, &nodes, &leaves)?;
+        }
         let id = drained.map(|drained| drained.node_id);
         let node = nodes.iter().find(|node| Some(node.id.as_str()) == id);
         if let Some((drained, node)) = drained.zip(node).filter(|_| are_stuck(&waiting)) {
@@ -89,8 +98,42 @@ pub async fn wait_until_gone(
         Ok(waiting.iter().map(Departure::line).collect())
     };
     daemon
-        .follow(&[ObjectKind::Task, ObjectKind::Node], false, check)
+        .follow(
+            &[ObjectKind::Task, ObjectKind::Node, ObjectKind::Service],
+            false,
+            check,
+        )
         .await
+}
+
+/// Fails if some tasks are `halted` and no other can make progress.
+fn check_halted(
+    halted: &[(&Task, String)],
+    tasks: &[Task],
+    nodes: &[Node],
+    leaves: impl Fn(&Task) -> bool,
+) -> Result {
+    if halted.is_empty() {
+        return Ok(());
+    }
+    let others = departures(tasks, nodes, |task| {
+        leaves(task) && halted.iter().all(|(old, _)| old.id != task.id)
+    });
+    if !others.is_empty() && !are_stuck(&others) {
+        return Ok(());
+    }
+    let mut lines = vec!["the drain cannot finish:".to_owned()];
+    lines.extend(
+        halted
+            .iter()
+            .map(|(old, why)| format!("  {}: {why}", task_short_name(old))),
+    );
+    lines.extend(others.iter().map(|one| format!("  {}", one.line())));
+    lines.push(
+        "Fix the cause (see `swarm why SERVICE`), or use --force to stop the remaining tasks."
+            .to_owned(),
+    );
+    Err(Failure::Lines(lines))
 }
 
 fn departures<'a>(
