@@ -102,6 +102,13 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
     decision
 }
 
+/// Whether a dependency or a `pre_start` hook keeps the service's current version from starting.
+#[must_use]
+pub fn is_held(state: &State, service: &Service) -> bool {
+    service.pending_hook.is_some()
+        || dependencies::unmet(state, service, &mut Decision::default()).is_some()
+}
+
 /// Reconciles a service with its current version or, while that is held back, the serving one.
 fn reconcile(
     state: &State,

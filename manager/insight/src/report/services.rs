@@ -77,7 +77,7 @@ fn check_service(
 ) -> Vec<Handle> {
     let state = view.state;
     let job = jobs::check(state, facts, service, found);
-    let is_updating = updates::is_in_progress(service);
+    let is_updating = updates::is_in_progress(service) && updates::held(view, service).is_none();
     let mut causes: Vec<Handle> = job.into_iter().collect();
     causes.extend(without_replicas(view, service, health, found));
     let reclassify = |cause: Cause, replica: &Replica<'_>| match (cause, job, inherited) {

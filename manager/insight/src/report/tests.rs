@@ -9,9 +9,12 @@ use std::collections::BTreeMap;
 
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::service_mode::Mode;
-use swarm_proto::v1::{Autoscale, Explanation, ObjectKind, ReplicatedMode, Report, Severity};
+use swarm_proto::v1::{
+    Autoscale, Dependency, DependencyCondition, Explanation, ObjectKind, ReplicatedMode, Report,
+    Service, Severity,
+};
 use swarm_store::State;
-use swarm_store::testing::{cluster, create, node, transaction};
+use swarm_store::testing::{cluster, create, node, transaction, update};
 
 use self::combinations::COMBINATIONS;
 use self::situations::{HEALTHY, ONE_FAULT, Situation, TWO_FAULTS};
@@ -217,4 +220,26 @@ fn a_node_of_the_first_release_is_reported_as_older() {
     let older = found.iter().filter(|one| one.text.contains("older swarmd"));
     let older: Vec<&str> = older.map(|one| one.subject.as_str()).collect();
     assert_eq!(older, ["node first"]);
+}
+
+#[test]
+fn a_held_update_names_what_it_waits_for() {
+    let mut world = World::new();
+    world.deploy("migrate", &[], |_| {});
+    world.deploy("api", &[], |_| {});
+    let mut api = Service::clone(world.state().service_by_name("api").unwrap());
+    let spec = api.spec.as_mut().unwrap();
+    task_spec(spec).force_update += 1;
+    spec.depends_on = vec![Dependency {
+        service: "migrate".to_owned(),
+        condition: DependencyCondition::Completed.into(),
+    }];
+    world.write(update(api));
+    world.wait(1);
+    let found = report_of(&world).findings;
+    let expected = "update waits for service migrate to complete";
+    assert!(
+        found.iter().any(|one| one.text.contains(expected)),
+        "{found:?}"
+    );
 }

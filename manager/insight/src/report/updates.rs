@@ -1,8 +1,9 @@
-//! Findings about updates that were paused or rolled back.
+//! Findings about updates that are held back, or were paused or rolled back.
 
 use std::time::Duration;
 
 use swarm_manager::deployments::services::unrestored_files;
+use swarm_manager::orchestrator::is_held;
 use swarm_manager::orchestrator::view::{created_at, ended_by_itself};
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{Service, Severity, Task, TaskState, UpdateState, UpdateStatus};
@@ -28,7 +29,14 @@ pub(super) fn is_in_progress(service: &Service) -> bool {
     })
 }
 
-/// Reports a paused or rolled-back update. If the service's tasks are still failing, that `failure`
+/// Returns the status message of an update that a dependency or a hook holds back.
+pub(super) fn held<'a>(view: &View<'_>, service: &'a Service) -> Option<&'a str> {
+    let status = service.update_status.as_ref()?;
+    (status.blocked && status.spec_version == service.spec_version && is_held(view.state, service))
+        .then_some(status.message.as_str())
+}
+
+/// Reports a held, paused or rolled-back update. If the service's tasks are still failing, that `failure`
 /// is the cause, and the pause becomes a part of it.
 pub(super) fn check(
     view: &View<'_>,
@@ -40,6 +48,23 @@ pub(super) fn check(
         return;
     };
     let name = service.name();
+    if let Some(message) = held(view, service) {
+        let text = format!("{message}; the new version has not started");
+        let (code, advice) = match status.state() {
+            UpdateState::Paused => (
+                Code::UpdateStopped,
+                format!(
+                    "fix that failure and deploy again, or run `swarm service rollback {name}`"
+                ),
+            ),
+            _ => (
+                Code::Updating,
+                format!("wait, or run `swarm service rollback {name}` to cancel the update"),
+            ),
+        };
+        found.add(code, objects::service(service), text, advice);
+        return;
+    }
     let what = match status.state() {
         UpdateState::Paused => "the update was paused",
         UpdateState::RollbackPaused => "the rollback was paused",
