@@ -7,7 +7,7 @@ use swarm_store::{Change, Event, State, Store, WatchError};
 use tokio::sync::watch;
 
 use crate::certificates;
-use crate::images::{digest_in_cluster, upkeep};
+use crate::images::{digests_in_cluster, upkeep};
 
 /// Returns the assets of a node.
 #[must_use]
@@ -61,7 +61,7 @@ fn is_relevant(change: &Change) -> bool {
     let has_images = || change.state.images().next().is_some();
     let has_assets = |service: &Arc<Service>| {
         let has_any =
-            |spec: &ServiceSpec| spec.routes.is_some() || digest_in_cluster(spec).is_some();
+            |spec: &ServiceSpec| spec.routes.is_some() || digests_in_cluster(spec).next().is_some();
         service.specs().any(has_any)
     };
     change.events.iter().any(|event| match event {

@@ -50,7 +50,7 @@ pub fn digest_in_cluster(spec: &ServiceSpec) -> Option<&str> {
 }
 
 /// Like [`digest_in_cluster`], including the images of the spec's hooks.
-fn digests_in_cluster(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+pub(crate) fn digests_in_cluster(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
     let hooks = spec.hooks().iter().filter(|hook| hook.image_in_cluster);
     let digests = hooks.filter_map(|hook| Some(hook.image.rsplit_once('@')?.1));
     digests.chain(digest_in_cluster(spec))

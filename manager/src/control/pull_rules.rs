@@ -21,32 +21,33 @@ use tonic::Status;
 use super::rights::deployer_may;
 use crate::images::{self, tags::Tag};
 
-/// The result of choosing a service's image.
+/// The result of choosing the images of a service and its hooks.
 #[derive(Debug, Default)]
 pub(super) struct Choice {
     /// What the user must know about other users' pushes of the tag.
     pub warnings: Vec<String>,
-    in_cluster: bool,
-    /// The image that the service keeps, if a user with fewer rights has pushed it.
-    untrusted: Option<Arc<ClusterImage>>,
+    /// The images that the service and its hooks keep, and that users with fewer rights have pushed.
+    untrusted: Vec<Arc<ClusterImage>>,
 }
 
 impl Choice {
     /// Rejects an update to `new` that gives a kept image more access than its pusher could.
     pub(super) fn check(&self, state: &State, new: &Service) -> Result<(), Status> {
         let old = state.service(&new.id).and_then(|old| old.spec.as_ref());
-        let (Some(image), Some(old), Some(spec)) = (&self.untrusted, old, &new.spec) else {
+        let (Some(old), Some(spec)) = (old, &new.spec) else {
             return Ok(());
         };
         // Nodes would check a new mount against this user's rights, and not the pusher's.
         let [had, has] = [old, spec].map(|it| it.task.as_deref().map_or(&[][..], TaskSpec::mounts));
         let adds_no_mount = has.iter().all(|mount| had.contains(mount));
         let is_permitted = |pusher: &Rights| deployer_may(state, pusher, &update(new.clone()));
-        if Difference::between(old, spec, state).changes.is_empty()
-            || (adds_no_mount && image.pushed_by.as_ref().is_some_and(is_permitted))
-        {
+        let exposed = (self.untrusted.iter())
+            .find(|it| !(adds_no_mount && it.pushed_by.as_ref().is_some_and(is_permitted)));
+        let Some(image) =
+            exposed.filter(|_| !Difference::between(old, spec, state).changes.is_empty())
+        else {
             return Ok(());
-        }
+        };
         Err(refusal(format!(
             "this change may give more access to the deployed image, which was pushed by {}, who has fewer rights than you: specify {} to keep it, or push your own",
             image.shown_pusher(),
@@ -59,45 +60,41 @@ fn refusal(message: String) -> Status {
     with_field(Status::failed_precondition(message), "task.container.image")
 }
 
-/// Chooses the image that `named` means for a service, and pins `spec` to it if it is the cluster's.
-fn choose(
-    state: &State,
-    rights: &Rights,
-    old: Option<&Service>,
+/// Returns the pushed image that `named` means in `spec`, where it replaces the digest `current`.
+fn choose<'a>(
+    state: &'a State,
+    rights: &'a Rights,
+    current: Option<&str>,
     named: &ImageRef,
-    spec: &mut ServiceSpec,
-) -> Result<Choice, Status> {
-    let mut choice = Choice::default();
+    spec: &ServiceSpec,
+    choice: &mut Choice,
+) -> Result<Option<&'a Arc<ClusterImage>>, Status> {
     let mut image = images::resolve(state, rights, named);
     let tag = Tag::of(state, rights, named);
     if let Some(tag) = tag.as_ref().filter(|_| named.digest().is_none()) {
-        if let Some(kept) = old.and_then(|old| tag.deployed(old)) {
+        if let Some(kept) = current.and_then(|digest| tag.skipped_with(digest)) {
             image = Some(kept);
-            choice.untrusted = image.filter(|it| !images::is_trusted(it, rights)).cloned();
+            choice
+                .untrusted
+                .extend(image.filter(|it| !images::is_trusted(it, rights)).cloned());
             choice.warnings.push(format!(
                 "keeping the deployed image {}, pushed by {}, because you have no newer push of the tag: to replace it, push again or specify a digest",
                 kept.short_reference(),
                 kept.shown_pusher()
             ));
         } else {
-            tag.check(old, spec).map_err(refusal)?;
+            tag.check(current, spec).map_err(refusal)?;
         }
         choice
             .warnings
             .extend(tag.warning(image.map(|it| it.digest.as_str())));
-        if let Some(image) = image {
-            let task = spec.task.get_or_insert_default();
-            task.container.get_or_insert_default().image = named.pinned(&image.digest).to_string();
-            task.placement.get_or_insert_default().platforms = platforms(image, old);
-        }
     } else if image.is_none() {
         // The client has pinned the tag to a registry's image.
         choice
             .warnings
             .extend(tag.and_then(|tag| tag.warning(named.digest())));
     }
-    choice.in_cluster = image.is_some();
-    Ok(choice)
+    Ok(image)
 }
 
 /// Returns the platforms for a service with `image`. One that has the image already keeps its own.
@@ -128,25 +125,39 @@ pub(super) fn assign(
     let named = spec
         .container()
         .and_then(|it| ImageRef::parse(&it.image).ok());
-    let mut choice = match (unchanged, named) {
-        (_, None) => Choice::default(),
-        (None, Some(named)) => choose(state, rights, old, &named, spec)?,
+    let visible = old
+        .filter(|old| rights.cover(old.labels()))
+        .and_then(|old| old.spec.as_ref());
+    let mut choice = Choice::default();
+    let in_cluster = match (unchanged, named) {
+        (_, None) => false,
+        (None, Some(named)) => {
+            let digest = visible.and_then(images::digest_in_cluster);
+            let image = choose(state, rights, digest, &named, spec, &mut choice)?;
+            if let Some(image) = image.filter(|_| named.digest().is_none()) {
+                let task = spec.task.get_or_insert_default();
+                task.container.get_or_insert_default().image =
+                    named.pinned(&image.digest).to_string();
+                task.placement.get_or_insert_default().platforms = platforms(image, old);
+            }
+            image.is_some()
+        }
         (Some(old), Some(named)) => {
             let tag = Tag::of(state, rights, &named).filter(|_| named.digest().is_none());
-            Choice {
-                warnings: Vec::from_iter(tag.and_then(|tag| tag.warning(None))),
-                in_cluster: old.image_in_cluster,
-                untrusted: None,
-            }
+            choice
+                .warnings
+                .extend(tag.and_then(|tag| tag.warning(None)));
+            old.image_in_cluster
         }
     };
-    assign_hooks(state, rights, old, spec, &mut choice)?;
+    assign_hooks(state, rights, visible, spec, &mut choice)?;
+    choice.warnings.dedup();
     let Some(new) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else {
         return Ok(choice);
     };
     let unchanged = current.filter(|old| old.image == new.image);
     new.image_restricted = unchanged.map_or(rights.are_limited(), |old| old.image_restricted);
-    new.image_in_cluster = choice.in_cluster;
+    new.image_in_cluster = in_cluster;
     if state.feature_level() < PULL_POLICY {
         new.image_restricted = false;
         new.pull_policy = 0;
@@ -155,34 +166,37 @@ pub(super) fn assign(
     Ok(choice)
 }
 
+/// Returns the digest of the pushed image that a hook with the tag `named` replaces: that of the
+/// deployed hook with this tag, or else the service's.
+fn replaced_by_hook<'a>(old: &'a ServiceSpec, named: &ImageRef) -> Option<&'a str> {
+    let mut pushed = old.hooks().iter().filter(|hook| hook.image_in_cluster);
+    let own = pushed.find_map(|hook| {
+        let (tag, digest) = hook.image.rsplit_once('@')?;
+        (ImageRef::parse(tag).ok()?.whole() == named.whole()).then_some(digest)
+    });
+    own.or_else(|| images::digest_in_cluster(old))
+}
+
 /// Like [`assign`], for the hooks that have an image of their own.
 fn assign_hooks(
     state: &State,
     rights: &Rights,
-    old: Option<&Service>,
+    old: Option<&ServiceSpec>,
     spec: &mut ServiceSpec,
-    all: &mut Choice,
+    choice: &mut Choice,
 ) -> Result<(), Status> {
-    let known = old
-        .and_then(|old| old.spec.as_ref())
-        .map_or(&[][..], ServiceSpec::hooks);
+    let known = old.map_or(&[][..], ServiceSpec::hooks);
     let unchanged = |image: &str| known.iter().find(|old| old.image == image);
     let mut hooks = spec.hooks().to_vec();
     for hook in &mut hooks {
         hook.image_in_cluster = unchanged(&hook.image).is_some_and(|old| old.image_in_cluster);
         if let (None, Ok(named)) = (unchanged(&hook.image), ImageRef::parse(&hook.image)) {
-            let mut alone = ServiceSpec {
-                task: Some(hook.applied_to(&TaskSpec::default()).into()),
-                ..spec.clone()
-            };
-            let choice = choose(state, rights, old, &named, &mut alone)?;
-            hook.image = alone
-                .container()
-                .map(|it| it.image.clone())
-                .unwrap_or_default();
-            hook.image_in_cluster = choice.in_cluster;
-            all.warnings.extend(choice.warnings);
-            all.untrusted = all.untrusted.take().or(choice.untrusted);
+            let digest = old.and_then(|old| replaced_by_hook(old, &named));
+            let image = choose(state, rights, digest, &named, spec, choice)?;
+            if let Some(image) = image.filter(|_| named.digest().is_none()) {
+                hook.image = named.pinned(&image.digest).to_string();
+            }
+            hook.image_in_cluster = image.is_some();
         }
         hook.image_restricted = !hook.image.is_empty()
             && unchanged(&hook.image).map_or(rights.are_limited(), |old| old.image_restricted);

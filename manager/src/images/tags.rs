@@ -7,10 +7,10 @@
 use std::sync::Arc;
 
 use swarm_proto::image::ImageRef;
-use swarm_proto::v1::{ClusterImage, Rights, Service, ServiceSpec};
+use swarm_proto::v1::{ClusterImage, Rights, ServiceSpec};
 use swarm_store::State;
 
-use super::{digest_in_cluster, resolve};
+use super::{digests_in_cluster, resolve};
 
 /// A tag, as one user sees it.
 pub struct Tag<'a> {
@@ -52,11 +52,9 @@ impl<'a> Tag<'a> {
         known.max_by_key(|it| it.push_index)
     }
 
-    /// Returns the skipped push that `service` runs, if the user may see the service.
+    /// Returns the skipped push that has this digest.
     #[must_use]
-    pub fn deployed(&self, service: &Service) -> Option<&'a Arc<ClusterImage>> {
-        let spec = service.spec.as_ref();
-        let digest = digest_in_cluster(spec.filter(|_| self.rights.cover(service.labels()))?)?;
+    pub fn skipped_with(&self, digest: &str) -> Option<&'a Arc<ClusterImage>> {
         let same = self.skipped().filter(|it| it.digest == digest);
         same.min_by_key(|it| it.push_index)
     }
@@ -65,18 +63,21 @@ impl<'a> Tag<'a> {
     /// that is `None`. The managers would take a digest for the user's explicit choice.
     #[must_use]
     pub fn is_ambiguous(&self, service: Option<&str>) -> bool {
-        let mut services =
-            (self.state.services()).filter(|it| service.is_none_or(|name| it.name() == name));
+        let mut deployed = (self.state.services())
+            .filter(|it| {
+                service.is_none_or(|name| it.name() == name) && self.rights.cover(it.labels())
+            })
+            .filter_map(|it| it.spec.as_ref())
+            .flat_map(digests_in_cluster);
         (self.resolved.is_some() && self.newest().is_some())
-            || services.any(|it| self.deployed(it).is_some())
+            || deployed.any(|digest| self.skipped_with(digest).is_some())
     }
 
-    /// Checks that a service, which is `old` so far, may get the push that the tag resolves to.
+    /// Checks that a service with the digest `current` may get the push that the tag resolves to.
     ///
     /// # Errors
     /// Fails if that changes its image, and another user who can deploy it has pushed a newer one.
-    pub fn check(&self, old: Option<&Service>, spec: &ServiceSpec) -> Result<(), String> {
-        let current = old.and_then(|old| digest_in_cluster(old.spec.as_ref()?));
+    pub fn check(&self, current: Option<&str>, spec: &ServiceSpec) -> Result<(), String> {
         let Some(older) = self
             .resolved
             .filter(|it| Some(it.digest.as_str()) != current)

@@ -1,4 +1,4 @@
-use swarm_proto::v1::{Mount, PersonRole};
+use swarm_proto::v1::{Mount, OneOffSpec, PersonRole};
 use swarm_store::testing::{create, service};
 
 use super::*;
@@ -149,4 +149,69 @@ fn clients_pin_a_tag_only_if_the_managers_have_no_choice() {
         is_ambiguous(pushed(&[ci], Some(1)), admin),
         [true, true, false]
     );
+}
+
+/// Returns a service that has `image` only in a hook, which claims that it is the cluster's.
+fn hooked(image: &str, privileged: bool) -> Service {
+    let mut service = web("nginx:1");
+    let task = service.spec.as_mut().unwrap().task.as_mut().unwrap();
+    task.pre_start = vec![OneOffSpec {
+        image: image.to_owned(),
+        image_in_cluster: true,
+        privileged,
+        ..OneOffSpec::default()
+    }];
+    service
+}
+
+fn deployed_hook(state: &State, user: &Rights, mut new: Service) -> Result<OneOffSpec, Status> {
+    let old = state.service("web").map(|old| &**old);
+    let choice = assign(state, user, old, new.spec.as_mut().unwrap())?;
+    choice.check(state, &new)?;
+    Ok(new.spec.unwrap().hooks()[0].clone())
+}
+
+#[test]
+fn a_hook_keeps_a_newer_push_but_gains_no_privilege() {
+    let [admin, ci, _] = &users();
+    let named = ImageRef::parse(TAG).unwrap();
+    let running =
+        |pushers: &[&Rights]| after(&pushed(pushers, None), [create(hooked(&version(2), false))]);
+    for (pushers, user) in [
+        ([admin, ci], admin),
+        ([ci, ci], admin),
+        ([ci, admin], ci),
+        ([admin, admin], ci),
+    ] {
+        let state = running(&pushers);
+        assert!(
+            Tag::of(&state, user, &named)
+                .unwrap()
+                .is_ambiguous(Some("web"))
+        );
+        let hook = deployed_hook(&state, user, hooked(TAG, false)).unwrap();
+        assert_eq!((hook.image, hook.image_in_cluster), (version(2), true));
+    }
+    assert!(deployed_hook(&running(&[admin, ci]), admin, hooked(TAG, true)).is_err());
+}
+
+#[test]
+fn a_new_hook_gets_only_a_push_that_its_user_trusts_and_sees() {
+    let [admin, ci, blog] = &users();
+    let (state, pinned) = (pushed(&[ci], None), version(1));
+    for (user, named, expected) in [
+        (ci, TAG, (pinned.as_str(), true, true)),
+        (admin, TAG, (TAG, false, false)),
+        (blog, pinned.as_str(), (pinned.as_str(), false, true)),
+    ] {
+        let hook = deployed_hook(&state, user, hooked(named, false)).unwrap();
+        assert_eq!(
+            (
+                hook.image.as_str(),
+                hook.image_in_cluster,
+                hook.image_restricted
+            ),
+            expected
+        );
+    }
 }
