@@ -3,8 +3,10 @@
 mod order;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use swarm_compose::{Build, FILE_MAX, Problem};
+use swarm_flag_values::Decoded;
 use swarm_proto::v1::{PushedImage, ServiceSpec};
 
 use super::NAMESPACE;
@@ -51,15 +53,21 @@ pub async fn possible(daemon: &Daemon, mut builds: ByService<Build>) -> Result<B
     output::list::finish(&errors).map(|()| builds)
 }
 
-/// Returns the text of a build's Dockerfile, if it is a local file of at most [`FILE_MAX`] bytes.
+/// Returns the text of a build's Dockerfile, if it is inline or a local file.
 fn dockerfile(build: &Build) -> Option<String> {
-    build.dockerfile.clone().or_else(|| {
-        let path = build.dockerfile_path()?;
-        let is_small = path
-            .metadata()
-            .is_ok_and(|it| it.is_file() && it.len() <= FILE_MAX as u64);
-        is_small.then(|| std::fs::read_to_string(path).ok())?
-    })
+    build
+        .dockerfile
+        .clone()
+        .or_else(|| read_text(&build.dockerfile_path()?))
+}
+
+/// Decodes a regular file of at most [`FILE_MAX`] bytes.
+fn read_text(path: &Path) -> Option<String> {
+    let is_small = path
+        .metadata()
+        .is_ok_and(|it| it.is_file() && it.len() <= FILE_MAX as u64);
+    let data = is_small.then(|| std::fs::read(path))?.ok()?;
+    Some(Decoded::new(&data).text)
 }
 
 /// Builds the images in dependency order, and pushes those that are deployed. Services that build
@@ -136,4 +144,23 @@ pub fn apply(spec: &mut ServiceSpec, pushed: &PushedImage) {
     let task = spec.task.get_or_insert_default();
     (task.container.get_or_insert_default().image).clone_from(&pushed.image);
     task.placement.get_or_insert_default().platforms = Vec::from_iter(pushed.platform.clone());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dockerfile_may_have_a_byte_order_mark_or_another_encoding() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let marked = "\u{feff}FROM base\r\n";
+        let utf16 = Vec::from_iter(marked.encode_utf16().flat_map(u16::to_le_bytes));
+        for data in [marked.as_bytes(), &utf16[..], &b"FROM base\n# caf\xe9"[..]] {
+            std::fs::write(file.path(), data).unwrap();
+            assert_eq!(
+                read_text(file.path()).unwrap().lines().next(),
+                Some("FROM base")
+            );
+        }
+    }
 }

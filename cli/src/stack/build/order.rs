@@ -38,7 +38,7 @@ pub fn sorted<'a>(
         .filter_map(|(name, build)| Some((whole(&build.image)?, name.as_str())))
         .collect();
     for (name, build) in builds {
-        let text = dockerfile(build).unwrap_or_default();
+        let text = instructions(&dockerfile(build).unwrap_or_default());
         let used = images_in(&text).filter_map(|image| images.get(&image).copied());
         let after = pending.entry(name.as_str()).or_default();
         after.extend(
@@ -75,12 +75,16 @@ fn whole(image: &str) -> Option<String> {
     ImageRef::parse(image).ok().map(|it| it.whole())
 }
 
-/// Returns the full names that a Dockerfile has after `FROM` and `from=`. Expands no variables.
-fn images_in(dockerfile: &str) -> impl Iterator<Item = String> {
-    let lines = dockerfile
-        .lines()
-        .filter(|line| !line.trim_start().starts_with('#'));
-    lines.flat_map(|line| {
+/// Returns a Dockerfile without its comments, and with each instruction on one line.
+fn instructions(dockerfile: &str) -> String {
+    let lines = dockerfile.lines().map(str::trim_end);
+    let lines = lines.filter(|line| !line.is_empty() && !line.trim_start().starts_with('#'));
+    Vec::from_iter(lines).join("\n").replace("\\\n", "")
+}
+
+/// Returns the full names that [`instructions`] have after `FROM` and `from=`. Expands no variables.
+fn images_in(text: &str) -> impl Iterator<Item = String> {
+    text.lines().flat_map(|line| {
         let mut words = line.split_whitespace().filter(|it| !it.starts_with("--"));
         let is_from = words
             .next()
@@ -131,6 +135,7 @@ mod tests {
         for key in [
             "additional_contexts: ['x=service:b']",
             "dockerfile_inline: 'from --platform=linux/amd64 base:latest AS x'",
+            r#"dockerfile_inline: "FROM \\\r\n# comment\r\n  base\r\n""#,
             "dockerfile_inline: 'COPY --from=base /x /x'",
             "dockerfile_inline: 'RUN --mount=from=base,target=/x true'",
         ] {
