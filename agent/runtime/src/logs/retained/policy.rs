@@ -56,13 +56,14 @@ impl Entry {
     }
 }
 
-/// Unpins all but the newest [`TASK_HISTORY`] logs of each slot. `logs` must be oldest first.
+/// Unpins all but the newest [`TASK_HISTORY`] logs of each slot, counting its one-off tasks
+/// separately. `logs` must be oldest first.
 pub(super) fn limit_pins(logs: &mut [Entry]) {
     let mut slots = BTreeMap::new();
     for log in logs.iter_mut().rev() {
         let Some(task) = &log.pinned else { continue };
         let count = slots
-            .entry((task.service_id.clone(), task.slot))
+            .entry((task.service_id.clone(), task.slot, task.is_one_off()))
             .or_insert(0);
         *count += 1;
         if *count > TASK_HISTORY {
@@ -94,13 +95,16 @@ pub(super) fn surplus(
     evict(unpinned(), |_| INODES, inodes, None, &mut doomed);
     let pinned = logs.iter().filter(|log| log.pinned.is_some());
     let newest = logs.last().map(|log| log.number);
-    evict(
-        unpinned().chain(pinned),
-        Entry::cost,
-        limits.max_bytes,
-        newest,
-        &mut doomed,
-    );
+    // An unpinned log never displaces a pinned one while the pinned ones fit.
+    if let Some(left) = limits
+        .max_bytes
+        .checked_sub(pinned.clone().map(Entry::cost).sum())
+    {
+        evict(unpinned(), Entry::cost, left, newest, &mut doomed);
+    } else {
+        let all = unpinned().chain(pinned);
+        evict(all, Entry::cost, limits.max_bytes, newest, &mut doomed);
+    }
     doomed
 }
 
@@ -216,5 +220,23 @@ mod tests {
         for room in [Room { bytes: 0, ..FREE }, Room { inodes: 0, ..FREE }] {
             assert_eq!(deleted(&logs, 1 << 30, room, 0), [0, 1]);
         }
+    }
+
+    #[test]
+    fn logs_beyond_the_history_displace_none_within_it() {
+        let logs = logs(&[("db", 1, 90 << 20), ("web", 11, 1 << 20)]);
+        assert_eq!(deleted(&logs, 100 << 20, FREE, 0), [1, 2]);
+    }
+
+    #[test]
+    fn one_off_tasks_unpin_no_log_of_a_replica() {
+        let mut runs = logs(&[("web", 5, 10)]);
+        for run in &mut runs {
+            run.pinned.as_mut().unwrap().one_off.get_or_insert_default();
+        }
+        let mut all = logs(&[("web", 1, 10)]);
+        all.append(&mut runs);
+        limit_pins(&mut all);
+        assert!(all[0].pinned.is_some());
     }
 }
