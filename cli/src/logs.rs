@@ -90,6 +90,7 @@ pub async fn run(flags: Logs, target: &Target) -> Result {
         tail: tail(&flags.tail)?,
         since: time_flag("since", flags.since.as_deref())?,
         until: time_flag("until", flags.until.as_deref())?,
+        tail_from_until: false,
     };
     match locate::one(&flags.task, target).await? {
         Location::Standalone(container) => {

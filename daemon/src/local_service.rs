@@ -229,6 +229,7 @@ impl NodeLocal for LocalService {
             tail: request.tail,
             since_nanos: request.since.as_ref().map(nanos),
             until_nanos: request.until.as_ref().map(nanos),
+            tail_from_until: request.tail_from_until,
         };
         let lines = self.node.logs(&request.task, options).await?;
         // Batch the lines: the overhead of one message per line would exceed the payload.

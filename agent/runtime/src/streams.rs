@@ -29,6 +29,8 @@ pub struct LogOptions {
     pub since_nanos: Option<i128>,
     /// Exclusive end time, in nanoseconds since the Unix epoch. The stream ends at that time.
     pub until_nanos: Option<i128>,
+    /// Whether `tail` counts back from the end time. In Docker's container logs it does not.
+    pub tail_from_until: bool,
 }
 
 /// A stream of log lines.

@@ -90,6 +90,7 @@ impl LogQuery {
                 tail,
                 since: time("since")?,
                 until,
+                tail_from_until: false,
             },
         })
     }
@@ -313,6 +314,7 @@ impl Readers {
         }
         let request = LogsRequest {
             task: task.id.clone(),
+            tail_from_until: true,
             ..request
         };
         let Some(batches) = self.batches(&task.node_id, request.clone()).await? else {

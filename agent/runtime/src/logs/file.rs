@@ -275,15 +275,17 @@ impl Records {
     }
 }
 
-/// Counts the lines that start in a file.
-fn count_lines(mut file: &File) -> io::Result<u64> {
+/// Counts the lines that start in a file, before the time `until` if there is one.
+fn count_lines(mut file: &File, until: Option<i128>) -> io::Result<u64> {
     let (mut records, mut lines, mut count) = (Records::default(), Lines::default(), 0);
     file.rewind()?;
     let mut file = file.try_clone()?;
     loop {
         while let Some(record) = records.next() {
-            if let Some(head) = Head::read(&records.buffer[record]) {
-                count += u64::from(lines.begins(head));
+            let record = &records.buffer[record];
+            let is_before = |end: i128| parse(record).is_some_and(|line| line.time_nanos < end);
+            if let Some(head) = Head::read(record) {
+                count += u64::from(lines.begins(head) && until.is_none_or(is_before));
             }
         }
         if records.fill(&mut file)? == 0 {
@@ -321,6 +323,11 @@ pub(crate) struct LogReader {
 impl LogReader {
     /// Opens the log `tail` lines before its end, or at its oldest line if `tail` is `None`.
     pub fn open(dir: &Path, tail: Option<u64>) -> io::Result<Self> {
+        Self::open_before(dir, tail, None)
+    }
+
+    /// Like [`Self::open`], but counts only the lines before `until`, in nanoseconds since the epoch.
+    pub fn open_before(dir: &Path, tail: Option<u64>, until: Option<i128>) -> io::Result<Self> {
         let mut reader = Self {
             dir: File::open(dir)?,
             file: None,
@@ -336,7 +343,7 @@ impl LogReader {
         };
         let mut count = 0;
         for (file, inode) in files(&reader.path()) {
-            count += count_lines(&file)?;
+            count += count_lines(&file, until)?;
             reader.file = Some((file, inode));
             if count >= tail {
                 break;

@@ -42,6 +42,8 @@ enum AtEnd {
 pub(crate) enum Start {
     /// Start the given number of lines before the end; `None` starts at the oldest line.
     Tail(Option<u64>),
+    /// Like `Tail`, but counts back from a time in nanoseconds since the Unix epoch.
+    TailBefore(Option<u64>, i128),
     At(Position),
 }
 
@@ -81,7 +83,11 @@ fn watch(dir: &Path) -> io::Result<AtEnd> {
 }
 
 pub(crate) async fn stream(dir: PathBuf, options: LogOptions) -> Result<LogStream, RuntimeError> {
-    let follower = Follower::open(dir, options.follow, Start::Tail(options.tail)).await?;
+    let start = match options.until_nanos {
+        Some(until) if options.tail_from_until => Start::TailBefore(options.tail, until),
+        _ => Start::Tail(options.tail),
+    };
+    let follower = Follower::open(dir, options.follow, start).await?;
     let batches = stream::try_unfold(follower, |mut follower| async move {
         let lines = follower.next().await?;
         Ok::<_, RuntimeError>(lines.map(|lines| (lines, follower)))
@@ -112,6 +118,7 @@ impl Follower {
         let log = dir.join(names::LOG);
         let reader = tokio::task::spawn_blocking(move || match start {
             Start::Tail(tail) => LogReader::open(&log, tail),
+            Start::TailBefore(tail, until) => LogReader::open_before(&log, tail, Some(until)),
             Start::At(position) => LogReader::open_at(&log, position),
         });
         let reader = reader.await.expect("the log reader task should not panic");

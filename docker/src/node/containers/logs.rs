@@ -34,6 +34,7 @@ pub async fn logs(req: ApiRequest) -> ApiResult {
         tail: wanted.request.tail,
         since_nanos: wanted.request.since.map(nanos),
         until_nanos: wanted.request.until.map(nanos),
+        tail_from_until: false,
     };
     let lines = handle.logs(&view.docker_id, options).await?;
     let pieces = lines.filter_map(move |line| {

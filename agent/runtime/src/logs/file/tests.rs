@@ -215,3 +215,15 @@ fn damaged_records_are_left_out() {
         assert!(parse(record).is_none(), "{record:?}");
     }
 }
+
+#[test]
+fn tail_counts_back_from_an_end_time_across_rotations() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("1"), "1 1 F a\n2 1 F b\n").unwrap();
+    fs::write(dir.path().join("0"), "3 1 F c\n4 1 F d\n").unwrap();
+    for (until, expected) in [(1, ""), (2, "a\n"), (4, "b\nc\n"), (9, "c\nd\n")] {
+        let mut reader = LogReader::open_before(dir.path(), Some(2), Some(until)).unwrap();
+        reader.end_with_tail();
+        assert_eq!(collect(&mut reader).concat(), expected);
+    }
+}
