@@ -211,6 +211,10 @@ impl<'a> Names<'a> {
             found.map_or("", |(_, value)| value).to_owned()
         };
         let (task, node, service) = (of("task"), of("node"), of("service"));
+        // The daemon's remark about a service without tasks.
+        if task.is_empty() {
+            return self.flags.service.clone();
+        }
         if let Some(name) = self.known.get(&task) {
             return name.clone();
         }

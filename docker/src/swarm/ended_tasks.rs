@@ -81,6 +81,6 @@ async fn search(api: &Api, request: &ListRetainedLogsRequest) -> Result<Found, A
     let Ok(connections) = api.connections() else {
         return Ok(Found::default());
     };
-    let node_ids = searchable(&api.nodes(ListNodesRequest::default()).await?);
-    Ok(retained_logs::search(connections, node_ids, request).await)
+    let targets = searchable(&api.nodes(ListNodesRequest::default()).await?);
+    Ok(retained_logs::search(connections, targets, request).await)
 }

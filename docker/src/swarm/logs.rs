@@ -175,7 +175,9 @@ pub async fn of_service(req: ApiRequest) -> ApiResult {
     };
     let mut tasks = req.api.tasks(tasks).await?;
     let ended = ended_tasks::of_service(&req.api, &service, &request).await?;
-    let omissions = stream::iter(omissions(&ended, tasks.first()));
+    // A client that asks for slots inspects no task, so it also accepts a line without one.
+    let no_task = readers.with_slots.then(Task::default);
+    let omissions = stream::iter(omissions(&ended, tasks.first().or(no_task.as_ref())));
     let known: HashSet<String> = ended
         .tasks
         .iter()

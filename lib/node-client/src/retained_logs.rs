@@ -26,7 +26,7 @@ pub struct Found {
     pub tasks: Vec<(Duration, Task)>,
     /// Whether the request's limit has left out older logs.
     pub truncated: bool,
-    /// A message for each node that could not be searched.
+    /// Messages about the nodes that could not be searched.
     pub failures: Vec<String>,
 }
 
@@ -59,12 +59,42 @@ impl Found {
     }
 }
 
-/// Returns the IDs of those `nodes` that can be searched.
-pub fn searchable<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Vec<String> {
-    (nodes.into_iter())
-        .filter(|node| node.is_ready() && node.feature_level() >= level::DEPLOYMENTS)
-        .map(|node| node.id.clone())
-        .collect()
+/// The nodes that may have logs of ended tasks.
+#[derive(Debug, Default)]
+pub struct Searchable {
+    /// The IDs of those that are ready.
+    ready: Vec<String>,
+    /// The hostnames of the others.
+    down: Vec<String>,
+}
+
+impl Searchable {
+    /// Returns the message about the nodes that are not ready, if there are any.
+    fn omission(&self) -> Option<String> {
+        let first = self.down.first()?.escape_debug();
+        let nodes = match self.down.len() - 1 {
+            0 => format!("node {first} is"),
+            others => format!("node {first} and {others} more are"),
+        };
+        Some(format!(
+            "logs of ended tasks may be missing: {nodes} not ready"
+        ))
+    }
+}
+
+/// Selects those `nodes` whose release keeps logs beyond the task history.
+pub fn searchable<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Searchable {
+    let mut found = Searchable::default();
+    for node in nodes
+        .into_iter()
+        .filter(|node| node.feature_level() >= level::DEPLOYMENTS)
+    {
+        match node.is_ready() {
+            true => found.ready.push(node.id.clone()),
+            false => found.down.push(node.hostname().to_owned()),
+        }
+    }
+    found
 }
 
 /// Builds the request for a task's ID, ID prefix or full name; `None` for any other reference.
@@ -83,14 +113,15 @@ pub fn request_for_task(reference: &str) -> Option<ListRetainedLogsRequest> {
 /// Returns the newest logs that match `request` on any of the nodes. Checks no user's rights.
 pub async fn search(
     nodes: &dyn Nodes,
-    node_ids: Vec<String>,
+    targets: Searchable,
     request: &ListRetainedLogsRequest,
 ) -> Found {
-    let lists: Vec<_> = (node_ids.into_iter())
+    let mut found = Found::default();
+    found.failures.extend(targets.omission());
+    let lists: Vec<_> = (targets.ready.into_iter())
         .map(|node_id| list(nodes, node_id, request.clone()))
         .collect();
     let mut lists = stream::iter(lists).buffer_unordered(CONCURRENCY);
-    let mut found = Found::default();
     while let Some((node_id, response)) = lists.next().await {
         match response {
             Ok(response) => found.add(&node_id, request, response),
@@ -168,6 +199,16 @@ mod tests {
         assert_eq!(prefix("web.1.ljtaig2nvh8v").unwrap(), "ljtaig2nvh8v");
         for reference in ["", "web.1", "shop_frontend"] {
             assert_eq!(prefix(reference), None);
+        }
+    }
+
+    #[test]
+    fn the_nodes_that_are_down_are_reported_in_one_line() {
+        let mut targets = Searchable::default();
+        assert_eq!(targets.omission(), None);
+        for (name, text) in [("h2", "node h2 is"), ("h3", "node h2 and 1 more are")] {
+            targets.down.push(name.to_owned());
+            assert!(targets.omission().unwrap().contains(text));
         }
     }
 }

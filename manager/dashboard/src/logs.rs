@@ -257,8 +257,8 @@ async fn search_nodes(
     nodes: &dyn Nodes,
     request: &ListRetainedLogsRequest,
 ) -> Found {
-    let node_ids = searchable(state.nodes().map(|node| &**node));
-    search(nodes, node_ids, request).await
+    let targets = searchable(state.nodes().map(|node| &**node));
+    search(nodes, targets, request).await
 }
 
 /// Returns a task from the cluster state, or else the record that its node keeps with its log.

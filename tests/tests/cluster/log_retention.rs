@@ -99,5 +99,10 @@ fn logs_survive_a_restart_and_expire_at_the_configured_age() -> Result<()> {
     cluster.wait_output("h1", "service logs --raw web", "one\ntwo\n")?;
     configure(&mut cluster, "h2", "log-retention = \"1ms\"")?;
     cluster.wait_script("h2", "test -z \"$(ls /var/lib/swarm/runtime/logs)\"")?;
+    cluster.stop("h2")?;
+    cluster.wait_script(
+        "h1",
+        "swarm service logs web 2>&1 | grep '^web .*logs of ended tasks'",
+    )?;
     Ok(())
 }
