@@ -1,11 +1,12 @@
 //! Finds ended tasks by their logs, which outlive the task history. A user may see such a task if
 //! their scope covers both its service and the labels that the service had when the task was made.
+//! A task that has failed a deployment needs no service, because the rollback may have removed it.
 
 use swarm_node_client::retained_logs::{self, Found, request_for_task, searchable};
-use swarm_proto::defaults::RETAINED_LOGS_MAX;
+use swarm_proto::defaults::{RETAINED_LOGS_MAX, STACK_LABEL};
 use swarm_proto::v1::{
-    ContainerSpec, GetServiceRequest, GetTaskRequest, ListNodesRequest, ListRetainedLogsRequest,
-    LogsRequest, Service, Task, TaskSpec,
+    ContainerSpec, GetServiceRequest, GetStackHistoryRequest, GetTaskRequest, ListNodesRequest,
+    ListRetainedLogsRequest, LogsRequest, Service, Task, TaskSpec,
 };
 use tonic::Code;
 
@@ -66,7 +67,11 @@ pub(super) async fn find_task(api: &Api, reference: &str) -> Result<Task, ApiErr
         // A reference also matches names, and a service can be named like another's ID.
         Ok(service) if service.get_ref().id == task.service_id => {}
         Err(status) if status.code() != Code::NotFound => return Err(status.into()),
-        _ => return Err(missing),
+        _ => {
+            if !has_failed_a_deployment(api, &task).await {
+                return Err(missing);
+            }
+        }
     }
     // Earlier releases recorded no spec, but the Docker CLI requires one.
     let empty = TaskSpec {
@@ -75,6 +80,23 @@ pub(super) async fn find_task(api: &Api, reference: &str) -> Result<Task, ApiErr
     };
     task.spec.get_or_insert_with(|| empty.into());
     Ok(task)
+}
+
+/// Whether the history of the task's stack, which the user must be able to read, names the task.
+async fn has_failed_a_deployment(api: &Api, task: &Task) -> bool {
+    let service = task.service_annotations.as_ref();
+    let Some(stack) = service.and_then(|it| it.labels.get(STACK_LABEL)) else {
+        return false;
+    };
+    let request = GetStackHistoryRequest {
+        name: stack.clone(),
+        ..GetStackHistoryRequest::default()
+    };
+    let history = api.control().get_stack_history(request).await;
+    let deployments = history
+        .map(|it| it.into_inner().deployments)
+        .unwrap_or_default();
+    deployments.iter().any(|it| it.failed_task_id == task.id)
 }
 
 async fn search(api: &Api, request: &ListRetainedLogsRequest) -> Result<Found, ApiError> {

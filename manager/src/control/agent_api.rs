@@ -17,6 +17,7 @@ use super::Control;
 use super::attachment::node_of;
 use super::references::Contents;
 use super::transfers::SMALL_FILE_MAX;
+use crate::deployments::records::reverted_creations;
 
 /// Whether the task is deleted or marked for removal. An agent may ask about a task that is marked
 /// but not yet deleted, so both count as removed.
@@ -102,7 +103,9 @@ impl Tasks for Control {
             mut service_ids,
         } = request.into_inner();
         task_ids.retain(|task| is_forgotten(&state, task));
-        service_ids.retain(|service| state.service(service).is_none());
+        // The logs of these removed services explain why their deployment has failed.
+        let reverted = reverted_creations(&state);
+        service_ids.retain(|id| state.service(id).is_none() && !reverted.contains(id.as_str()));
         Ok(Response::new(ForgottenResponse {
             task_ids,
             service_ids,

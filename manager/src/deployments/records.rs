@@ -1,5 +1,6 @@
 //! Reads and ends the records of deployments. The first part of a record, its head, has the outcome.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +33,28 @@ pub(crate) fn latest<'a>(state: &'a State, stack: &str) -> Option<&'a StackRevis
         .into_iter()
         .rfind(|kept| kept.part == 0)
         .map(|head| &**head)
+}
+
+/// Returns the IDs of the services that were created by a deployment which a task has failed, and
+/// which was rolled back.
+pub(crate) fn reverted_creations(state: &State) -> BTreeSet<&str> {
+    let is_reverted = |it: &Rollout| it.reverted && !it.failed_task_id.is_empty();
+    let heads = (state.stack_revisions()).filter(|it| it.rollout.as_ref().is_some_and(is_reverted));
+    let mut ids = BTreeSet::new();
+    for head in heads {
+        let record = parts(state, &head.stack, head.number);
+        let created: BTreeSet<&str> = (record.iter().copied().flat_map(|part| &part.changes))
+            .filter(|change| change.kind == "service" && change.before.is_none())
+            .map(|change| change.name.as_str())
+            .collect();
+        let services = record.iter().copied().flat_map(|part| &part.services);
+        ids.extend(
+            services
+                .filter(|it| created.contains(it.name.as_str()))
+                .map(|it| it.id.as_str()),
+        );
+    }
+    ids
 }
 
 pub(crate) fn outcome(head: &StackRevision) -> DeploymentOutcome {

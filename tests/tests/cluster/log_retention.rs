@@ -106,3 +106,22 @@ fn logs_survive_a_restart_and_expire_at_the_configured_age() -> Result<()> {
     )?;
     Ok(())
 }
+
+#[test]
+fn the_log_that_failed_a_deployment_outlives_the_rollback_of_its_new_service() -> Result<()> {
+    const FILE: &str = "services: {job: {image: busybox, command: cat /absent, deploy: {mode: replicated-job, restart_policy: {condition: none}}}}";
+    let cluster = Cluster::up(1, 1)?;
+    let deploy = "swarm stack deploy --detach=false --rollback-on-failure -c - shop";
+    let output = cluster.script("h1", &format!("! echo '{FILE}' | {deploy} 2>&1"))?;
+    let (_, excerpt) = output
+        .split_once("Last log lines of task ")
+        .with_context(|| output.clone())?;
+    let (task, lines) = excerpt.split_once(':').context("the task's ID")?;
+    ensure!(lines.contains("/absent"), "{output}");
+    ensure!(cluster.cli("h1", "service ls -q")?.is_empty());
+    cluster.wait_script(
+        "h1",
+        &format!("swarm service logs {task} 2>&1 | grep /absent"),
+    )?;
+    Ok(())
+}

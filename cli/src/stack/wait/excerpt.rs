@@ -51,8 +51,10 @@ impl Excerpts {
             return;
         }
         self.keep(task_id).await;
-        self.is_shown = true;
+        // The next call tries again: a log is unavailable while its node removes the task.
+        self.requested.clear();
         if let Some((id, lines)) = self.kept.take().filter(|(_, lines)| !lines.is_empty()) {
+            self.is_shown = true;
             screen.warn(&format!("Last log lines of task {}:", output::short(&id)));
             for line in lines {
                 screen.warn(&format!("    {line}"));
