@@ -7,6 +7,7 @@ use swarm_docker_http::Services;
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::image::ImageRef;
 use swarm_proto::keyword::Keyword as _;
+use swarm_proto::metadata::warnings;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::{
@@ -25,11 +26,12 @@ pub fn control(services: &Services) -> ControlClient<Services> {
     ControlClient::new(services.clone()).max_decoding_message_size(MESSAGE_MAX)
 }
 
+/// Changes a service's spec, and returns the managers' warnings.
 async fn change(
     services: &Services,
     id: &str,
     change: impl FnOnce(&mut ServiceSpec) -> Result<(), Status>,
-) -> Result<(), Status> {
+) -> Result<Vec<String>, Status> {
     let mut control = control(services);
     let request = GetServiceRequest {
         r#ref: id.to_owned(),
@@ -43,8 +45,7 @@ async fn change(
         version,
         spec: Some(spec),
     };
-    control.update_service(request).await?;
-    Ok(())
+    Ok(warnings(&control.update_service(request).await?))
 }
 
 /// Sets a fixed number of replicas, which turns autoscaling off.
@@ -59,6 +60,7 @@ pub async fn scale(services: &Services, id: &str, replicas: u64) -> Result<(), S
         Ok(())
     })
     .await
+    .map(drop)
 }
 
 /// Returns the credentials stored in `spec`, if `image` is in the registry that they are for.
@@ -69,13 +71,13 @@ fn credentials(spec: &ServiceSpec, image: &str) -> Option<RegistryAuth> {
     container.pull_auth.clone().filter(|_| is_same)
 }
 
-/// Sets a service's image, pinned to the registry's current digest.
+/// Sets a service's image, pinned to the registry's current digest. Returns the managers' warnings.
 pub async fn update(
     services: &Services,
     state: &State,
     id: &str,
     image: &str,
-) -> Result<(), Status> {
+) -> Result<Vec<String>, Status> {
     if image.is_empty() {
         return Err(Status::invalid_argument("an image name is required"));
     }
@@ -117,6 +119,7 @@ pub async fn restart(services: &Services, id: &str) -> Result<(), Status> {
         Ok(())
     })
     .await
+    .map(drop)
 }
 
 /// Rolls a service back to revision `to`, or to the previous one if that is 0.

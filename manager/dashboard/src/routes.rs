@@ -282,7 +282,10 @@ impl Dashboard {
             }
             ["services", id, "update"] => {
                 let state = self.state().await?;
-                actions::update(services, &state, id, query.get("image")).await?;
+                let warnings = actions::update(services, &state, id, query.get("image")).await?;
+                if !warnings.is_empty() {
+                    return ok(&json!({"warnings": warnings}));
+                }
             }
             ["services", id, "restart"] => actions::restart(services, id).await?,
             ["services", id, "rollback"] => {

@@ -170,9 +170,11 @@ function Dialog({ action }) {
     event.preventDefault();
     setProgress({ busy: true, error: "" });
     try {
-      await post(path(value));
+      const response = await post(path(value));
+      /** @type {{warnings?: string[]}} */
+      const { warnings = [] } = response.status === 204 ? {} : await response.json();
       close();
-      notify(done);
+      notify([done, ...warnings.map((text) => `Warning: ${text}.`)].join(" "), warnings.length > 0);
     } catch (error) {
       if (open === action) setProgress({ busy: false, error: messageOf(error) });
       else notify(messageOf(error), true);
