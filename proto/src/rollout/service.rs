@@ -1,0 +1,195 @@
+//! Assesses a service from its slots, its hooks and its update.
+
+use std::time::Duration;
+
+use super::assessment::{Assessment, Phase, worst};
+use super::model::{created_at, has_failed, is_scheduled, is_wanted};
+use super::slots::{SKEW_MAX, Subject};
+use crate::defaults::UPDATE_MONITOR;
+use crate::time::{since_epoch, span};
+use crate::v1::service_mode::Mode;
+use crate::v1::{
+    DependencyCondition, DeployedService, RunState, Service, ServiceSpec, Task, TaskStatus,
+    UpdateState,
+};
+
+impl DeployedService {
+    /// Describes the current version of `service`. `others` include the services that depend on it.
+    pub fn of<'a>(service: &Service, others: impl Iterator<Item = &'a Service>) -> Self {
+        let mut dependencies = others
+            .flat_map(|other| &other.spec)
+            .flat_map(|spec| &spec.depends_on);
+        let is_awaited = service.may_complete()
+            && dependencies.any(|it| {
+                it.service == service.name() && it.condition() == DependencyCondition::Completed
+            });
+        Self {
+            id: service.id.clone(),
+            name: service.name().to_owned(),
+            image: service
+                .container()
+                .map(|it| it.image.clone())
+                .unwrap_or_default(),
+            revision: service.revision,
+            mode: service.spec.as_ref().and_then(|spec| spec.mode),
+            force_update: service.spec.as_ref().map_or(0, ServiceSpec::force_update),
+            must_complete: service.is_job() || is_awaited,
+        }
+    }
+
+    /// Whether `service` has another spec for a reason other than the rollback of this version.
+    #[must_use]
+    pub fn is_superseded(&self, service: &Service) -> bool {
+        service.id != self.id || service.revision > self.revision + u64::from(service.rolled_back)
+    }
+
+    /// Assesses `service` and its tasks against this version. The text names the service.
+    #[must_use]
+    pub fn assess(&self, service: Option<&Service>, tasks: &[&Task], now: Duration) -> Assessment {
+        let mut found = match service {
+            None => Assessment::new(Phase::Superseded, "removed", ""),
+            Some(service) if self.is_superseded(service) => {
+                Assessment::new(Phase::Superseded, "changed by a later request", "")
+            }
+            Some(service) if service.revision > self.revision => match &service.update_status {
+                Some(status) => Assessment::of_failed_update(status, tasks),
+                None => Assessment::new(Phase::Failed, "rolled back", ""),
+            },
+            Some(service) if is_scheduled(service) => Assessment::new(Phase::Done, "scheduled", ""),
+            Some(service) if service.is_dormant() => {
+                Assessment::new(Phase::Done, "not run again", "")
+            }
+            Some(service) => Subject {
+                service,
+                tasks,
+                must_complete: self.must_complete,
+                now,
+            }
+            .assess(),
+        };
+        found.text = format!("{}: {}", self.name, found.text);
+        found
+    }
+}
+
+impl Subject<'_> {
+    fn assess(&self) -> Assessment {
+        if let Some(hook) = self.hook() {
+            return hook;
+        }
+        let run = self.service.current_run();
+        if run.is_some_and(|run| run.state() == RunState::Complete) {
+            return Assessment::new(Phase::Done, "complete", "");
+        }
+        let slots = self.slots();
+        let total = match self.service.mode() {
+            Mode::Replicated(mode) => mode.replicas.unwrap_or(1),
+            Mode::ReplicatedJob(job) => job.total(),
+            Mode::Global(_) | Mode::GlobalJob(_) => slots.len() as u64,
+        };
+        let ready = slots
+            .iter()
+            .filter(|slot| slot.phase == Phase::Done)
+            .count() as u64;
+        let mut found = worst(&slots).cloned().unwrap_or_default();
+        if found.phase == Phase::Done && (ready != total || run.is_some()) {
+            found = Assessment::new(Phase::Waiting, "waiting", "");
+        }
+        // An update stays paused even if all of its tasks recover.
+        if let Some(paused) = self.update_in([UpdateState::Paused, UpdateState::RollbackPaused])
+            && (found.phase != Phase::Done || self.has_old_placement())
+        {
+            return Assessment::of_failed_update(paused, self.tasks);
+        }
+        if run.is_some_and(|run| run.state() == RunState::Failed) {
+            found.phase = Phase::Failed;
+        } else if found.phase == Phase::Done {
+            self.verify(&mut found);
+        }
+        found.text = format!("{ready}/{total} {}", found.text);
+        found
+    }
+
+    /// Assesses the `pre_start` hook that the service waits for, once that has a task.
+    fn hook(&self) -> Option<Assessment> {
+        let step = self.service.pending_hook?;
+        let attempts = self.tasks.iter().filter(|task| {
+            task.hook() == Some(step) && task.spec_version == self.service.spec_version
+        });
+        let task = *attempts.max_by_key(|task| created_at(task))?;
+        let was_interrupted = task.status.iter().any(TaskStatus::is_ended_by_host);
+        let mut found = match has_failed(task) && !was_interrupted {
+            true => Assessment::of_task(Phase::Failed, task),
+            false => self.unready(task, &[], true),
+        };
+        found.text = format!("pre_start hook {}: {}", step.number(), found.text);
+        Some(found)
+    }
+
+    /// Holds back a service whose slots are all ready until its update and monitor period end.
+    fn verify(&self, found: &mut Assessment) {
+        let config = self
+            .service
+            .spec
+            .as_ref()
+            .and_then(|spec| match self.service.rolled_back {
+                true => spec.rollback,
+                false => spec.update,
+            });
+        let monitor = span(config.and_then(|it| it.monitor).as_ref(), UPDATE_MONITOR);
+        let revised = self
+            .service
+            .revised_at
+            .as_ref()
+            .map_or(Duration::ZERO, since_epoch);
+        let since = found.at.max(revised);
+        let due = since.saturating_add(monitor);
+        found.due = (due > self.now && since <= self.now + SKEW_MAX).then_some(due);
+        let text = if found.due.is_some() || self.update().is_some() {
+            found.phase = Phase::Verifying;
+            "verifying that tasks are stable"
+        } else {
+            "converged"
+        };
+        text.clone_into(&mut found.text);
+    }
+
+    /// Whether a task predates the placement rules, so that an update may have yet to move it.
+    fn has_old_placement(&self) -> bool {
+        let wanted = self
+            .tasks
+            .iter()
+            .filter(|task| is_wanted(task) && !task.is_one_off());
+        wanted
+            .flat_map(|task| &task.spec)
+            .any(|spec| spec.placement.as_ref() != self.service.placement())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::v1::TaskState;
+
+    #[test]
+    fn a_failed_hook_fails_its_service_and_another_one_off_task_does_not() {
+        let step = Some(crate::v1::HookStep::default());
+        let service = Service {
+            pending_hook: step,
+            ..Service::default()
+        };
+        for (hook, expected) in [(step, (Phase::Failed, "t")), (None, (Phase::Waiting, ""))] {
+            let mut task = Task {
+                id: "t".to_owned(),
+                slot: 1,
+                ..Task::default()
+            };
+            task.one_off.get_or_insert_default().hook = hook;
+            task.status
+                .get_or_insert_default()
+                .set_state(TaskState::Failed);
+            let found = DeployedService::default().assess(Some(&service), &[&task], Duration::ZERO);
+            assert_eq!((found.phase, found.task_id.as_str()), expected);
+        }
+    }
+}

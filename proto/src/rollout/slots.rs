@@ -1,0 +1,167 @@
+//! Assesses the slots of a service from their tasks.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::assessment::{Assessment, Phase};
+use super::model::{created_at, has_failed, is_wanted, policy};
+use crate::defaults::NO_SUITABLE_NODE;
+use crate::replace::is_up_to_date;
+use crate::task_state::is_terminal;
+use crate::time::since_epoch;
+use crate::v1::{RestartCondition, Service, Task, TaskState, UpdateState, UpdateStatus};
+
+/// Consecutive failures after which a slot with unlimited restarts counts as failing.
+const ATTEMPTS: usize = 3;
+/// Time without a node after which a task counts as failing, unless an update judges it.
+const UNPLACED_MAX: Duration = Duration::from_secs(30);
+/// A start time further in the future than this comes from a wrong clock, and is not waited for.
+pub(super) const SKEW_MAX: Duration = Duration::from_secs(10);
+
+/// A service that has the deployed spec.
+pub(super) struct Subject<'a> {
+    pub(super) service: &'a Service,
+    pub(super) tasks: &'a [&'a Task],
+    pub(super) must_complete: bool,
+    pub(super) now: Duration,
+}
+
+impl Subject<'_> {
+    /// Returns the status of the update or rollback in progress.
+    pub(super) fn update(&self) -> Option<&UpdateStatus> {
+        self.update_in([UpdateState::Updating, UpdateState::RollbackStarted])
+    }
+
+    pub(super) fn update_in(&self, states: [UpdateState; 2]) -> Option<&UpdateStatus> {
+        self.service.update_status.as_ref().filter(|status| {
+            states.contains(&status.state())
+                && (status.spec_version.is_none()
+                    || status.spec_version == self.service.spec_version)
+        })
+    }
+
+    pub(super) fn slots(&self) -> Vec<Assessment> {
+        let run = self.service.current_run().map_or(0, |run| run.number);
+        let mut slots: BTreeMap<(u64, &str), Vec<&Task>> = BTreeMap::new();
+        for &task in self.tasks {
+            if task.run == run && !task.is_one_off() && task.desired_state() != TaskState::Remove {
+                let node = if task.slot == 0 {
+                    task.node_id.as_str()
+                } else {
+                    ""
+                };
+                slots.entry((task.slot, node)).or_default().push(task);
+            }
+        }
+        slots
+            .into_values()
+            .filter_map(|tasks| self.slot(tasks))
+            .collect()
+    }
+
+    /// Assesses one slot. Returns `None` for a node that a global service has left.
+    fn slot(&self, mut tasks: Vec<&Task>) -> Option<Assessment> {
+        let service = self.service;
+        tasks.sort_by_key(|task| (is_wanted(task), created_at(task)));
+        let last = *tasks.last()?;
+        let policy = policy(service);
+        let is_limited = policy.condition() == RestartCondition::None || policy.max_attempts > 0;
+        let has_completed =
+            |task: &Task| task.state() == TaskState::Complete && service.may_complete();
+        let has_finished = is_up_to_date(last, service)
+            && (has_completed(last) || (is_limited && has_failed(last)));
+        if last.slot == 0 && !is_wanted(last) && !has_finished {
+            return None;
+        }
+        let has_outdated = tasks
+            .iter()
+            .any(|task| is_wanted(task) && !is_up_to_date(task, service));
+        // Leave out the failures of an earlier deployment of the same spec.
+        tasks.retain(|task| {
+            task.spec_version == service.spec_version
+                || ((is_wanted(task) || task.id == last.id) && is_up_to_date(task, service))
+        });
+        let waiting = || {
+            Assessment::new(
+                Phase::Waiting,
+                self.update().map_or("waiting", |it| it.message.as_str()),
+                "",
+            )
+        };
+        let Some(&task) = tasks.last().filter(|task| !task.stranded) else {
+            return Some(waiting());
+        };
+        let serves = is_wanted(task)
+            && task.state() == TaskState::Running
+            && task.status.as_ref().is_some_and(|status| status.healthy);
+        if has_completed(task) || (serves && !self.must_complete) {
+            let at = task
+                .running_since
+                .as_ref()
+                .map_or(Duration::ZERO, since_epoch);
+            return Some(match has_outdated {
+                true => waiting(),
+                false => Assessment {
+                    at,
+                    ..Assessment::default()
+                },
+            });
+        }
+        if is_limited && !is_wanted(task) && is_terminal(task.state()) && self.update().is_none() {
+            return Some(Assessment::of_task(Phase::Failed, task));
+        }
+        Some(self.unready(task, &tasks, is_limited))
+    }
+
+    /// Assesses a slot whose latest attempt, `task`, is not ready yet.
+    pub(super) fn unready(&self, task: &Task, attempts: &[&Task], is_limited: bool) -> Assessment {
+        let unplaced = task
+            .reason()
+            .filter(|reason| reason.code == NO_SUITABLE_NODE && task.state() == TaskState::Pending);
+        if let Some(reason) = unplaced.filter(|_| task.is_one_off() || self.update().is_none()) {
+            let due = reason.since.as_ref().map_or(created_at(task), since_epoch) + UNPLACED_MAX;
+            return match due > self.now {
+                true => Assessment {
+                    due: Some(due),
+                    ..Assessment::of_task(Phase::Waiting, task)
+                },
+                false => Assessment {
+                    at: Duration::MAX,
+                    ..Assessment::of_task(Phase::Failing, task)
+                },
+            };
+        }
+        if task.restarts == 0 {
+            return match task.state() {
+                state if state < TaskState::Assigned && unplaced.is_none() => Assessment {
+                    task_id: String::new(),
+                    ..Assessment::of_task(Phase::Waiting, task)
+                },
+                state if state < TaskState::Assigned || is_terminal(state) => {
+                    Assessment::of_task(Phase::Waiting, task)
+                }
+                _ => Assessment::of_task(Phase::Starting, task),
+            };
+        }
+        let ended: Vec<&Task> = attempts
+            .iter()
+            .copied()
+            .filter(|it| is_terminal(it.state()))
+            .collect();
+        // `restarts` starts anew after a long attempt, which is no success for a task that must complete.
+        let counted = ended
+            .iter()
+            .filter(|it| self.must_complete && has_failed(it))
+            .count();
+        let is_trying = matches!(task.state(), TaskState::Starting | TaskState::Running);
+        let phase =
+            match !is_limited && !is_trying && counted.max(task.restarts as usize) >= ATTEMPTS {
+                true => Phase::Failing,
+                false => Phase::Waiting,
+            };
+        Assessment {
+            at: created_at(task),
+            ..Assessment::of_task(phase, ended.last().copied().unwrap_or(task))
+        }
+    }
+}
