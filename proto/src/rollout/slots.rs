@@ -7,6 +7,7 @@ use super::assessment::{Assessment, Phase};
 use super::model::{created_at, has_failed, is_wanted, policy};
 use crate::defaults::NO_SUITABLE_NODE;
 use crate::replace::is_up_to_date;
+use crate::task_restart::STABLE_AFTER;
 use crate::task_state::is_terminal;
 use crate::time::since_epoch;
 use crate::v1::{RestartCondition, Service, Task, TaskState, UpdateState, UpdateStatus};
@@ -99,8 +100,15 @@ impl Subject<'_> {
                 .running_since
                 .as_ref()
                 .map_or(Duration::ZERO, since_epoch);
+            let due = at.saturating_add(probation(task, &tasks));
+            let is_on_probation = serves && due > at.max(self.now) && at <= self.now + SKEW_MAX;
             return Some(match has_outdated {
                 true => waiting(),
+                false if is_on_probation => Assessment {
+                    at,
+                    due: Some(due),
+                    ..Assessment::new(Phase::Verifying, "verifying a restarted task", &task.id)
+                },
                 false => Assessment {
                     at,
                     ..Assessment::default()
@@ -164,4 +172,15 @@ impl Subject<'_> {
             ..Assessment::of_task(phase, ended.last().copied().unwrap_or(task))
         }
     }
+}
+
+/// Returns how long `task` must run to show that it does not exit early as the attempt before it did.
+fn probation(task: &Task, attempts: &[&Task]) -> Duration {
+    let previous = attempts.iter().rfind(|it| it.id != task.id);
+    previous
+        .filter(|it| task.restarts > 0 && (has_failed(it) || it.state() == TaskState::Complete))
+        .and_then(|it| it.running_since.as_ref())
+        .map(|since| created_at(task).saturating_sub(since_epoch(since)))
+        .filter(|ran| *ran < STABLE_AFTER)
+        .map_or(Duration::ZERO, |ran| STABLE_AFTER.min(2 * ran))
 }

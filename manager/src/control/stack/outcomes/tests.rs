@@ -84,6 +84,15 @@ impl World {
         plan
     }
 
+    fn next(&self) -> Next {
+        decide(
+            &self.cluster.state,
+            &self.record(),
+            Duration::ZERO,
+            self.cluster.now,
+        )
+    }
+
     fn record(&self) -> StackRevision {
         records::latest(&self.cluster.state, "shop")
             .unwrap()
@@ -386,4 +395,16 @@ async fn a_rollback_needs_the_rights_that_its_author_has_now() {
         certify(&mut world, role);
         world.ends(outcome, message).await;
     }
+}
+
+#[tokio::test]
+async fn a_restarted_task_must_outlive_the_one_that_crashed() {
+    let mut world = World::new(false);
+    world.deploy("x", &[server("web", "v1")]).await;
+    world.cluster.settle_for(20);
+    world.exit("web", TaskState::Failed);
+    world.cluster.settle_for(25);
+    assert_eq!(world.running("web").len(), 1);
+    assert!(matches!(world.next(), Next::Wait(Some(_))));
+    world.ends(Succeeded, "").await;
 }
