@@ -20,6 +20,7 @@ mod files;
 mod filter;
 mod full_disk;
 mod grpc;
+mod held;
 mod history;
 mod ignored;
 mod images;

@@ -48,6 +48,7 @@ pub mod view;
 
 pub(crate) use dirty::move_order;
 pub(crate) use enforcer::displaces_tasks;
+pub(crate) use hold::serving_task_if_gated;
 
 /// Maximum number of tasks created per service and pass; the rest follow in the next pass.
 const CREATE_MAX: usize = 4096;

@@ -155,6 +155,7 @@ macro_rules! verbs {
                 let state = self.state().await?;
                 let kind = ObjectKind::$Kind;
                 let id = state.resolve(kind, &request.r#ref).map_err(error::resolve)?;
+                super::held::check_removal(&self.consensus.store().state(), kind, &id)?;
                 self.write(vec![remove(kind, &id, 0)]).await?;
                 Ok(RemoveFileResponse { id })
             }

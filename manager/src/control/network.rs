@@ -132,6 +132,7 @@ impl Control {
     ) -> Result<RemoveNetworkResponse, Status> {
         let state = self.state().await?;
         let id = network_id(&state, &request.r#ref)?;
+        super::held::check_removal(&self.consensus.store().state(), ObjectKind::Network, &id)?;
         self.write(vec![remove(ObjectKind::Network, &id, 0)])
             .await?;
         Ok(RemoveNetworkResponse { id })

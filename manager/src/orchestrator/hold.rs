@@ -71,6 +71,17 @@ pub(super) fn serving_task<'a>(state: &'a State, service: &Service) -> Option<&'
         })
 }
 
+/// Returns a task of the serving version if the current one has yet to pass a dependency or a hook.
+pub(crate) fn serving_task_if_gated<'a>(
+    state: &'a State,
+    service: &Service,
+) -> Option<&'a Arc<Task>> {
+    let may_wait = !service.spec.as_ref()?.depends_on.is_empty()
+        && !service.rolled_back
+        && !is_released(state, service);
+    (may_wait || service.pending_hook.is_some()).then(|| serving_task(state, service))?
+}
+
 /// Whether the task's container is what the revision specifies.
 pub(super) fn runs_revision(task: &Task, revision: &ServiceRevision) -> bool {
     let specified = revision.spec.as_ref().and_then(|spec| spec.task.as_deref());

@@ -6,9 +6,9 @@ use swarm_proto::v1::DeploymentOutcome::{Failed, RolledBack, Running, Succeeded,
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
-    Annotations, Cluster, FailureAction, FileReference, FileSpec, PersonRole, ReplicatedJob,
-    RestartCondition, Rights, Service, ServiceMode, ServiceSpec, StackHead, StackPlan, Task,
-    TaskState, UpdateConfig, UpdateOrder,
+    Annotations, Cluster, Dependency, DependencyCondition, FailureAction, FileReference, FileSpec,
+    PersonRole, RemoveFileRequest, ReplicatedJob, RestartCondition, Rights, Service, ServiceMode,
+    ServiceSpec, StackHead, StackPlan, Task, TaskState, UpdateConfig, UpdateOrder,
 };
 use swarm_store::testing::LocalConsensus;
 use tokio_util::sync::CancellationToken;
@@ -67,14 +67,17 @@ impl World {
     async fn deploy(&mut self, password: &str, services: &[ServiceSpec]) -> StackPlan {
         let mut wanted = DesiredStack::default();
         wanted.add(Part::Head(self.head.clone()));
-        wanted.add(Part::Secret(FileSpec {
-            annotations: Some(Annotations {
-                name: "password".to_owned(),
-                ..Annotations::default()
-            }),
-            data: password.as_bytes().to_vec().into(),
-            ..FileSpec::default()
-        }));
+        if !password.is_empty() {
+            wanted.add(Part::Secret(FileSpec {
+                annotations: Some(Annotations {
+                    name: "password".to_owned(),
+                    labels: self.user.rights.labels.clone(),
+                }),
+                data: password.as_bytes().to_vec().into(),
+                ..FileSpec::default()
+            }));
+        }
+        wanted.rights = self.user.rights.clone();
         wanted.services = services.to_vec();
         let mut control = self.control();
         control.principal = Some(Arc::new(self.user.clone()));
@@ -407,4 +410,44 @@ async fn a_restarted_task_must_outlive_the_one_that_crashed() {
     assert_eq!(world.running("web").len(), 1);
     assert!(matches!(world.next(), Next::Wait(Some(_))));
     world.ends(Succeeded, "").await;
+}
+
+fn after_migration(image: &str) -> [ServiceSpec; 2] {
+    let mut web = server("web", image);
+    web.depends_on = vec![Dependency {
+        service: "migrate".to_owned(),
+        condition: DependencyCondition::Completed.into(),
+    }];
+    [job(image), web]
+}
+
+#[tokio::test]
+async fn a_held_service_keeps_the_secrets_of_its_serving_version() {
+    let mut world = World::new(false);
+    world.succeeds("old-data", &[server("web", "v1")]).await;
+    let mut file = after_migration("v2");
+    for spec in &mut file {
+        spec.task
+            .as_mut()
+            .unwrap()
+            .container
+            .as_mut()
+            .unwrap()
+            .secrets
+            .clear();
+    }
+    world.deploy("", &file).await;
+    let request = RemoveFileRequest {
+        r#ref: "password".to_owned(),
+    };
+    let refused = world.control().remove_secret(request).await.unwrap_err();
+    assert!(
+        refused
+            .message()
+            .contains("previous version of service web")
+    );
+    world.exit("migrate", TaskState::Complete);
+    world.ends(Succeeded, "").await;
+    world.deploy("", &file).await;
+    assert_eq!(world.copies("old-data"), 0);
 }

@@ -11,6 +11,7 @@ use tonic::Status;
 use super::files::before_file;
 use super::services::with_names;
 use super::{DesiredStack, Planner, belongs};
+use crate::control::held;
 
 impl Planner<'_> {
     fn remove(
@@ -20,11 +21,20 @@ impl Planner<'_> {
         name: &str,
         before: Before,
     ) -> Result<(), Status> {
+        if kind != ObjectKind::Service && held::check_removal(&self.state, kind, id).is_err() {
+            self.keep_in_use(kind, name);
+            return Ok(());
+        }
         let removed = self.act(vec![remove(kind, id, 0)]);
         removed.map_err(|status| with_object(status, kind, name))?;
         self.step(StackAction::Remove, kind, name, String::new());
         self.record_undo(kind, name, Some(before));
         Ok(())
+    }
+
+    fn keep_in_use(&mut self, kind: ObjectKind, name: &str) {
+        let detail = "still in use: the next deployment can remove it".to_owned();
+        self.step(StackAction::Keep, kind, name, detail);
     }
 
     /// Plans the removal of services. Runs first, because other services may need their ports.
@@ -61,8 +71,7 @@ impl Planner<'_> {
                     removed?;
                 } else if removed.is_err() {
                     // The network is still used by tasks that this deployment is about to replace.
-                    let detail = "still in use: the next deployment can remove it".to_owned();
-                    self.step(StackAction::Keep, kind, old.name(), detail);
+                    self.keep_in_use(kind, old.name());
                 }
             }
         }
