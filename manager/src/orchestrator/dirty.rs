@@ -51,6 +51,9 @@ pub(crate) fn move_order(service: &Service) -> UpdateOrder {
 
 /// Whether the task must be replaced because it differs from the service's spec.
 pub(crate) fn is_dirty(task: &Task, service: &Service, compared: &SpecCache) -> bool {
+    if service.stale_tasks.contains(&task.id) {
+        return true;
+    }
     if task.spec_version == service.spec_version {
         return false;
     }

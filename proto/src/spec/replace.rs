@@ -36,6 +36,9 @@ pub fn concerns_tasks(old: &ServiceSpec, new: &ServiceSpec) -> bool {
 /// Whether a task matches its service's current spec.
 #[must_use]
 pub fn is_up_to_date(task: &Task, service: &Service) -> bool {
+    if service.stale_tasks.contains(&task.id) {
+        return false;
+    }
     let endpoint = task.endpoint.as_ref().and_then(|it| it.spec.as_ref());
     task.spec_version == service.spec_version
         || (service.spec.iter()).any(|spec| satisfies(task.spec.as_deref(), endpoint, spec))

@@ -5,6 +5,7 @@ mod addresses;
 mod files;
 pub(super) mod history;
 mod networks;
+mod predecessors;
 mod removals;
 mod rollback;
 mod services;
@@ -176,6 +177,7 @@ impl DesiredStack {
             state
                 .allows(level::DEPLOYMENTS)
                 .map_err(Status::failed_precondition)?;
+            predecessors::take_over(state, &self.stack, now, &mut planned.changes);
             for change in &mut planned.changes {
                 rollback::prepare(state, change);
             }

@@ -7,8 +7,9 @@ use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
     Annotations, Cluster, Dependency, DependencyCondition, FailureAction, FileReference, FileSpec,
-    PersonRole, RemoveFileRequest, ReplicatedJob, RestartCondition, Rights, Service, ServiceMode,
-    ServiceSpec, StackHead, StackPlan, Task, TaskState, UpdateConfig, UpdateOrder,
+    Mount, MountType, ObjectKind, PersonRole, RemoveFileRequest, ReplicatedJob, RestartCondition,
+    Rights, Service, ServiceMode, ServiceSpec, StackHead, StackPlan, Task, TaskState, UpdateConfig,
+    UpdateOrder, store_action,
 };
 use swarm_store::testing::LocalConsensus;
 use tokio_util::sync::CancellationToken;
@@ -450,4 +451,108 @@ async fn a_held_service_keeps_the_secrets_of_its_serving_version() {
     world.ends(Succeeded, "").await;
     world.deploy("", &file).await;
     assert_eq!(world.copies("old-data"), 0);
+}
+
+#[tokio::test]
+async fn a_rollback_goes_back_past_failed_deployments() {
+    let mut world = World::new(false);
+    let file = |web, worker| [server("web", web), server("worker", worker)];
+    world.succeeds("x", &file("v1", "v1")).await;
+    for (rolls_back, outcome) in [(false, Failed), (false, Failed), (true, RolledBack)] {
+        world.head.rollback_on_failure = rolls_back;
+        world.deploy("x", &file(BAD_IMAGE, "v2")).await;
+        world.ends(outcome, "").await;
+    }
+    assert_eq!([world.image("web"), world.image("worker")], ["v1", "v1"]);
+}
+
+#[tokio::test]
+async fn a_rollback_goes_back_past_a_superseded_deployment_unless_that_has_served() {
+    for (has_served, image) in [(false, "v1"), (true, "v2")] {
+        let mut world = World::new(true);
+        world.succeeds("v1-data", &[server("web", "v1")]).await;
+        world.deploy("v2-data", &[server("web", "v2")]).await;
+        if has_served {
+            world.cluster.settle_for(60);
+        }
+        world.deploy("v3-data", &[server("web", BAD_IMAGE)]).await;
+        world.ends(RolledBack, "").await;
+        assert_eq!(world.image("web"), image);
+        assert_eq!(world.copies(&format!("{image}-data")), 1);
+    }
+}
+
+#[tokio::test]
+async fn a_rollback_replaces_only_the_tasks_that_have_read_new_data() {
+    let mut world = World::new(true);
+    world.succeeds("old", &[server("web", "v1")]).await;
+    let (web, first) = (world.service("web").id, world.running("web").remove(0).id);
+    world.head.timeout = Duration::from_secs(60).try_into().ok();
+    world.deploy("new", &after_migration("v2")).await;
+    world.cluster.scale(&web, 2);
+    world.cluster.settle();
+    let held = world.running("web");
+    world.ends(RolledBack, "timed out").await;
+    let mut kept = world.running("web");
+    assert_eq!((held.len(), kept.len()), (2, 2));
+    kept.retain(|task| held.iter().any(|it| it.id == task.id));
+    assert_eq!(Vec::from_iter(kept.into_iter().map(|it| it.id)), [first]);
+}
+
+#[tokio::test]
+async fn a_limited_users_rollback_removes_no_volume_and_touches_no_other_team() {
+    for is_shared in [false, true] {
+        let mut world = World::new(true);
+        world.user.rights.set_role(PersonRole::Deploy);
+        world
+            .user
+            .rights
+            .labels
+            .insert("team".to_owned(), "a".to_owned());
+        let mut file = [server("web", "v1"), server("db", BAD_IMAGE)];
+        for spec in &mut file {
+            spec.annotations
+                .as_mut()
+                .unwrap()
+                .labels
+                .clone_from(&world.user.rights.labels);
+        }
+        file[1]
+            .task
+            .as_mut()
+            .unwrap()
+            .container
+            .as_mut()
+            .unwrap()
+            .mounts = vec![Mount {
+            r#type: MountType::Volume.into(),
+            source: "shop_data".to_owned(),
+            target: "/data".to_owned(),
+            ..Mount::default()
+        }];
+        world.succeeds("old", &file[..1]).await;
+        world.head.timeout = Duration::from_secs(60).try_into().ok();
+        world.deploy("new", &file).await;
+        if is_shared {
+            let secrets = world.service("web").container().unwrap().secrets.clone();
+            world
+                .cluster
+                .service("foreign", 1, |it| container(it).secrets = secrets);
+            world
+                .ends(Failed, "not rolled back: permission denied")
+                .await;
+            continue;
+        }
+        let state = Arc::new(world.cluster.state.clone());
+        let (_, actions) = world
+            .control()
+            .plan_rollback(&state, &world.record(), &mut Vec::new())
+            .unwrap();
+        let removed = actions.into_iter().filter_map(|it| match it.action? {
+            store_action::Action::Remove(removal) => Some(removal.r#ref?.kind()),
+            _ => None,
+        });
+        assert_eq!(Vec::from_iter(removed), [ObjectKind::Service]);
+        world.ends(RolledBack, "db").await;
+    }
 }

@@ -95,9 +95,11 @@ pub(in crate::control::stack) fn last_to_undo(
 /// Whether the deployment was rolled back, as a whole or by each service that it changed.
 fn has_gone_back(state: &Arc<State>, head: &StackRevision, now: Duration) -> bool {
     head.rollout.as_ref().is_some_and(|it| it.reverted)
-        || (records::outcome(head) == DeploymentOutcome::Failed
-            && undo(state, &head.stack, head.number, now, &mut Budget::default())
-                .is_ok_and(|plan| plan.actions.is_empty() && plan.warnings.is_empty()))
+        || (matches!(
+            records::outcome(head),
+            DeploymentOutcome::Failed | DeploymentOutcome::Superseded
+        ) && undo(state, &head.stack, head.number, now, &mut Budget::default())
+            .is_ok_and(|plan| plan.actions.is_empty() && plan.warnings.is_empty()))
 }
 
 /// Plans the undo of the deployment `number`.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 use swarm_proto::replace::concerns_tasks;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::{
     DeployedService, ObjectKind, Service, ServiceSpec, StackChange, StackRevision, TaskState,
@@ -17,16 +18,22 @@ use crate::deployments::records;
 use crate::deployments::services::{runs_once, unused_counter};
 use crate::orchestrator::view::{created_at, is_live};
 
+/// Maximum number of stale tasks that a service lists. With more, all of its tasks are replaced.
+const STALE_MAX: usize = 1000;
+
 /// Adds to an undo record what only a rollback needs. `state` precedes the deployment.
 pub(super) fn prepare(state: &State, change: &mut StackChange) {
-    change.id = find(state, change).map(|(id, _)| id).unwrap_or_default();
+    if let Some((id, _)) = find(state, change) {
+        change.id = id;
+    }
     match &mut change.before {
-        Some(Before::Service(_)) => {
-            change.runs_once = state
+        Some(Before::Service(spec)) => {
+            change.runs_once |= spec.is_job();
+            change.runs_once |= state
                 .service(&change.id)
                 .is_some_and(|old| runs_once(state, old));
         }
-        Some(Before::Secret(spec)) => {
+        Some(Before::Secret(spec)) if change.made_at.is_none() => {
             if let Some(old) = state.file(ObjectKind::Secret, &change.id) {
                 spec.data.clone_from(&old.data);
             }
@@ -57,8 +64,9 @@ fn find(state: &State, change: &StackChange) -> Option<(String, u64)> {
 #[derive(Clone, Debug)]
 pub(super) struct Rollback {
     number: u64,
-    /// The store index and the time at which the deployment was written.
+    /// The store index at which the deployment was written.
     index: u64,
+    /// The time of the earliest change to revert.
     began: Duration,
     /// The services as the deployment left them, by name.
     services: BTreeMap<String, DeployedService>,
@@ -74,7 +82,11 @@ impl Rollback {
         Self {
             number: head.number,
             index: head.version(),
-            began: records::since(head),
+            began: changes
+                .clone()
+                .filter_map(|it| it.made_at.as_ref())
+                .map(since_epoch)
+                .fold(records::since(head), Duration::min),
             services: services.map(|it| (it.name.clone(), it.clone())).collect(),
             changes: changes
                 .map(|it| ((it.kind.clone(), it.name.clone()), it.clone()))
@@ -148,32 +160,42 @@ impl Rollback {
     }
 
     /// Adapts the `spec` to restore to what has happened to the service since. Its `force_update`
-    /// counter, and so the old tasks, stay unless one of those may have the wrong data.
+    /// counter, and so the old tasks, stay if possible. Returns those that may have the wrong data.
     pub(super) fn adapt(
         &self,
         state: &State,
         service: &Service,
         spec: &mut ServiceSpec,
         restores_files: bool,
-    ) {
+    ) -> Vec<String> {
         let (Some(deployed), Some(current)) = (self.services.get(service.name()), &service.spec)
         else {
-            return;
+            return Vec::new();
         };
         if current.mode != deployed.mode {
             spec.mode = current.mode;
         }
-        let has_read_new_data = restores_files
-            && state.tasks_of_service(&service.id).any(|task| {
-                created_at(task) >= self.began
-                    && task
-                        .spec
-                        .iter()
-                        .any(|it| it.force_update == spec.force_update())
-            });
-        if has_read_new_data || current.force_update() > deployed.force_update {
+        let counter = spec.force_update();
+        let stale: Vec<String> = state
+            .tasks_of_service(&service.id)
+            .filter(|task| is_live(task) && task.spec.iter().any(|it| it.force_update == counter))
+            .filter(|task| {
+                (restores_files && created_at(task) >= self.began)
+                    || service.stale_tasks.contains(&task.id)
+            })
+            .map(|task| task.id.clone())
+            .collect();
+        // A service that has already rolled itself back needs a change to begin another update.
+        let limit = if current.force_update() == counter {
+            0
+        } else {
+            STALE_MAX
+        };
+        if stale.len() > limit || current.force_update() > deployed.force_update {
             spec.task.get_or_insert_default().force_update = unused_counter(service);
+            return Vec::new();
         }
+        stale
     }
 
     /// Marks the service `new`, which replaces `old`, as restored.

@@ -72,8 +72,9 @@ impl Planner<'_> {
             spec.replicate(now.replicas.unwrap_or(1), Some(range));
         }
         let is_renewed = self.renewed.remove(&old.id);
+        let mut stale_tasks = Vec::new();
         if let Some(rollback) = self.rollback {
-            rollback.adapt(&self.state, &old, &mut spec, is_renewed);
+            stale_tasks = rollback.adapt(&self.state, &old, &mut spec, is_renewed);
         } else if is_renewed {
             set_counter(&mut spec, unused_counter(&old));
         } else {
@@ -106,6 +107,7 @@ impl Planner<'_> {
             step.get_or_insert_with(|| retry_step(name)).replaces_tasks = true;
         }
         if let Some(rollback) = self.rollback {
+            new.stale_tasks = stale_tasks;
             rollback.mark(Some(&*old), &mut new, self.at);
         }
         image.check(&self.state, &new).map_err(named)?;

@@ -1,0 +1,107 @@
+//! Takes over the undo records of unsuccessful deployments, so that the rollback of the next one
+//! ends on a version that has served.
+
+use std::time::Duration;
+
+use swarm_proto::rollout::Phase;
+use swarm_proto::v1::DeploymentOutcome::{Failed, Running, Superseded};
+use swarm_proto::v1::stack_change::Before;
+use swarm_proto::v1::{DeployedService, ObjectKind, StackChange};
+use swarm_store::State;
+
+use crate::deployments::records;
+use crate::deployments::services::assess;
+
+/// Extends the `changes` of a deployment, which `state` precedes. What its predecessors have
+/// created stays, and so does what another request has changed since.
+pub(super) fn take_over(state: &State, stack: &str, now: Duration, changes: &mut Vec<StackChange>) {
+    let revisions = records::revisions(state, stack);
+    let mut times = Vec::new();
+    for parts in revisions.chunk_by(|a, b| a.number == b.number).rev() {
+        let head = parts[0];
+        let earlier = || parts.iter().flat_map(|part| &part.changes);
+        let deployed = |change: &StackChange| {
+            let mut services = parts.iter().flat_map(|part| &part.services);
+            services.find(|it| it.name == change.name && change.kind == ObjectKind::Service.word())
+        };
+        let is_retry = earlier().next().is_none();
+        if !matches!(records::outcome(head), Running | Failed | Superseded)
+            || head.undoes != 0
+            || head.rollout.as_ref().is_some_and(|it| it.reverted)
+            || (!is_retry
+                && earlier()
+                    .filter_map(deployed)
+                    .all(|it| has_served(state, it, now)))
+        {
+            return;
+        }
+        let made_at = head.meta.and_then(|meta| meta.created_at);
+        times.push(made_at);
+        for change in earlier().filter(|change| is_restorable(change)) {
+            // A deployment and its record are one transaction, and so have the same time.
+            let mut writes = later_writes(state, change, deployed(change)).into_iter();
+            if writes.all(|at| times.contains(&at)) {
+                let mut change = change.clone();
+                change.made_at = change.made_at.or(made_at);
+                changes.retain(|it| (&it.kind, &it.name) != (&change.kind, &change.name));
+                changes.push(change);
+            }
+        }
+    }
+}
+
+/// Whether the version has converged, if only after its deployment had ended.
+fn has_served(state: &State, version: &DeployedService, now: Duration) -> bool {
+    let mut history = state
+        .service(&version.id)
+        .into_iter()
+        .flat_map(|service| &service.history);
+    match history.find(|it| it.number == version.revision) {
+        Some(replaced) => !replaced.unconverged,
+        None => assess(state, version, now).phase <= Phase::Superseded,
+    }
+}
+
+fn is_restorable(change: &StackChange) -> bool {
+    match &change.before {
+        Some(Before::Secret(spec)) => !spec.data.is_empty(),
+        before => before.is_some(),
+    }
+}
+
+/// Returns the known times at which the object's spec was written, from `change` on. For a service
+/// that was removed since, the time is `None`.
+fn later_writes(
+    state: &State,
+    change: &StackChange,
+    version: Option<&DeployedService>,
+) -> Vec<Option<prost_types::Timestamp>> {
+    if let Some(version) = version {
+        let Some(service) = state.service(&version.id) else {
+            return vec![None];
+        };
+        let history = service.history.iter().map(|it| (it.number, it.since));
+        let all = history.chain([(service.revision, service.revised_at)]);
+        return all
+            .filter(|(number, _)| *number > version.revision)
+            .map(|(_, at)| at)
+            .collect();
+    }
+    let name = change.name.as_str();
+    let meta = match &change.before {
+        Some(Before::Secret(_)) => state
+            .secrets_after("")
+            .find(|it| it.name() == name)
+            .and_then(|it| it.meta),
+        Some(Before::Config(_)) => state
+            .configs_after("")
+            .find(|it| it.name() == name)
+            .and_then(|it| it.meta),
+        Some(Before::Network(_)) => state
+            .networks_after("")
+            .find(|it| it.name() == name)
+            .and_then(|it| it.meta),
+        _ => state.service_by_name(name).and_then(|it| it.meta),
+    };
+    Vec::from_iter(meta.map(|meta| meta.updated_at))
+}
