@@ -145,12 +145,13 @@ async fn follow(daemon: &Daemon, service: &Service, shown: &str, mut screen: Scr
     }
 }
 
-/// Watches all services, and the tasks of these.
+/// Watches all services, and the tasks and hooks of these.
 pub async fn open(daemon: &Daemon, service_ids: Vec<String>) -> Result<Streaming<WatchMessage>> {
     let request = WatchRequest {
         kinds: vec![ObjectKind::Service.into(), ObjectKind::Task.into()],
         ids: Vec::new(),
         service_ids,
+        with_one_offs: true,
         ..WatchRequest::default()
     };
     let watch = async || Ok(daemon.control().watch(request.clone()).await?.into_inner());

@@ -8,8 +8,8 @@ use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::replace::is_up_to_date;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    Cause, Object, RestartCondition, RunState, Service, Task, TaskState, UpdateState, UpdateStatus,
-    WatchAction, WatchEvent, object,
+    Cause, Object, RestartCondition, RunState, Service, Task, TaskState, TaskStatus, UpdateState,
+    UpdateStatus, WatchAction, WatchEvent, object,
 };
 use swarm_proto::{defaults, task_state};
 
@@ -44,6 +44,7 @@ pub(super) struct Progress {
     id: String,
     service: Option<Service>,
     tasks: BTreeMap<String, Task>,
+    one_offs: BTreeMap<String, Task>,
     removed: bool,
     /// The revision (version number) of the service's spec that the CLI waits to see rolled out.
     revision: u64,
@@ -66,6 +67,7 @@ impl Progress {
             id: service.id.clone(),
             service: None,
             tasks: BTreeMap::new(),
+            one_offs: BTreeMap::new(),
             removed: false,
             revision: service.revision,
             failure: String::new(),
@@ -82,10 +84,15 @@ impl Progress {
                 }
             }
             Some(object::Object::Task(task)) if task.service_id == self.id => {
-                if gone {
-                    self.tasks.remove(&task.id);
+                let tasks = if task.is_one_off() {
+                    &mut self.one_offs
                 } else {
-                    self.tasks.insert(task.id.clone(), task);
+                    &mut self.tasks
+                };
+                if gone {
+                    tasks.remove(&task.id);
+                } else {
+                    tasks.insert(task.id.clone(), task);
                 }
             }
             _ => {}
@@ -129,10 +136,13 @@ impl Progress {
         self.service.as_ref().is_some_and(Service::is_job)
     }
 
-    /// Fails if waiting is pointless: the service was removed, its job failed or its update paused.
+    /// Fails if waiting is pointless: the service was removed, a job or hook failed, or its update paused.
     pub(super) fn end(&self) -> Result<(), String> {
         if self.removed {
             return Err(format!("service {} was removed", self.id));
+        }
+        if let Some(why) = self.hook_failure() {
+            return Err(why);
         }
         let run = self.service.as_ref().and_then(Service::current_run);
         if let Some(run) = run.filter(|run| run.state() == RunState::Failed) {
@@ -163,6 +173,32 @@ impl Progress {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Describes the failed hook of a job or a first version, which have no update to pause.
+    fn hook_failure(&self) -> Option<String> {
+        let service = self.service.as_ref()?;
+        let step = service.pending_hook?;
+        if !service.is_job()
+            && self
+                .tasks
+                .values()
+                .any(|task| task.state() > TaskState::Pending)
+        {
+            return None;
+        }
+        let failed = self.one_offs.values().find(|task| {
+            task.hook() == Some(step)
+                && task.spec_version == service.spec_version
+                && matches!(task.state(), TaskState::Failed | TaskState::Rejected)
+                && !task.status.iter().any(TaskStatus::is_ended_by_host)
+        })?;
+        Some(format!(
+            "pre_start hook {} has failed: {}: `swarm service logs {}` shows its output",
+            step.number(),
+            task_error(failed),
+            service.name()
+        ))
     }
 
     /// Fails if an update has completed without a slot for which there is no node.
@@ -219,6 +255,24 @@ impl Progress {
         if self.is_job() {
             return self.view_of_job(service);
         }
+        let mut view = self.view_of_slots(service);
+        let update = service
+            .update_status
+            .as_ref()
+            .filter(|it| self.is_current(it));
+        let in_progress = [UpdateState::Updating, UpdateState::RollbackStarted];
+        if let Some(update) = update.filter(|it| in_progress.contains(&it.state())) {
+            view.converged = false;
+            if update.blocked
+                && let Some((_, overall)) = view.lines.first_mut()
+            {
+                *overall = format!("overall progress: {}", update.message);
+            }
+        }
+        view
+    }
+
+    fn view_of_slots(&self, service: &Service) -> View {
         let wanted = service.spec.as_ref().map_or(Some(1), common::replicas);
         // The newest live task of each slot (or of each node, for a global service).
         let mut slots: BTreeMap<(u64, &str), &Task> = BTreeMap::new();
@@ -274,13 +328,9 @@ impl Progress {
                 }
             }
         }
-        let updating = service.update_status.as_ref().is_some_and(|update| {
-            let in_progress = [UpdateState::Updating, UpdateState::RollbackStarted];
-            in_progress.contains(&update.state()) && self.is_current(update)
-        });
         View {
             lines,
-            converged: running == total && live.len() as u64 + finished == total && !updating,
+            converged: running == total && live.len() as u64 + finished == total,
         }
     }
 

@@ -243,3 +243,30 @@ fn an_update_does_not_wait_for_a_slot_without_a_node_but_scaling_does() {
     assert!(updated.unwrap_err().ends_with("1 node is drained"));
     assert_eq!(scaled, Ok(()));
 }
+
+#[test]
+fn a_held_update_shows_its_reason_and_has_not_converged() {
+    for replicas in [Some(1), None] {
+        let mut held = service(5, replicas);
+        held.update_status = Some(UpdateStatus {
+            state: UpdateState::Updating.into(),
+            message: "update waits for pre_start hook 1".to_owned(),
+            blocked: true,
+            ..UpdateStatus::default()
+        });
+        let view = progress(held, Vec::new()).view();
+        assert!(texts(&view)[0].ends_with("waits for pre_start hook 1"));
+        assert!(!view.converged);
+    }
+}
+
+#[test]
+fn a_failed_hook_ends_the_wait_unless_an_update_judges_it() {
+    for (replica, ends) in [(TaskState::Pending, true), (TaskState::Running, false)] {
+        let (mut held, mut hook) = (service(5, Some(1)), task("h", 0, 5, TaskState::Failed));
+        held.pending_hook = Some(swarm_proto::v1::HookStep::default());
+        hook.one_off.get_or_insert_default().hook = held.pending_hook;
+        let progress = progress(held, vec![hook, task("a", 1, 4, replica)]);
+        assert_eq!(progress.end().is_err(), ends);
+    }
+}

@@ -556,3 +556,22 @@ async fn a_limited_users_rollback_removes_no_volume_and_touches_no_other_team() 
         world.ends(RolledBack, "db").await;
     }
 }
+
+#[tokio::test]
+async fn a_first_migration_that_fails_is_named_and_outlasts_the_fetch_of_its_log() {
+    let (mut world, mut file) = (World::new(true), after_migration("v1"));
+    file[0]
+        .task
+        .as_mut()
+        .unwrap()
+        .restart
+        .get_or_insert_default()
+        .set_condition(RestartCondition::None);
+    world.deploy("x", &file).await;
+    world.exit("migrate", TaskState::Failed);
+    world.cluster.settle();
+    let failed = world.cluster.tasks(&world.service("migrate").id).remove(0);
+    assert!(matches!(world.next(), Next::Wait(Some(_))));
+    world.ends(RolledBack, "migrate").await;
+    assert_eq!(world.record().rollout.unwrap().failed_task_id, failed.id);
+}
