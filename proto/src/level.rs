@@ -384,7 +384,9 @@ fn uses_deployments(object: &object::Object) -> bool {
         || match object {
             object::Object::Task(task) => task.is_one_off(),
             object::Object::ClusterImage(image) => !image.pusher.is_empty(),
-            object::Object::Service(service) => service.restored_revision != 0,
+            object::Object::Service(service) => {
+                service.restored_revision != 0 || !service.stale_tasks.is_empty()
+            }
             object::Object::StackRevision(part) => {
                 part.rollout.is_some() || !part.services.is_empty()
             }

@@ -575,3 +575,31 @@ async fn a_first_migration_that_fails_is_named_and_outlasts_the_fetch_of_its_log
     world.ends(RolledBack, "migrate").await;
     assert_eq!(world.record().rollout.unwrap().failed_task_id, failed.id);
 }
+
+#[tokio::test]
+async fn a_rollback_stops_at_a_failed_deployment_that_was_repaired() {
+    let mut world = World::new(false);
+    let file = |web, worker| [server("web", web), server("worker", worker)];
+    world.succeeds("x", &file("v1", "v1")).await;
+    world.deploy("x", &file(BAD_IMAGE, "v2")).await;
+    world.ends(Failed, "").await;
+    let web = world.service("web");
+    let mark = crate::orchestrator::convergence::history_mark(
+        &world.cluster.state,
+        &web,
+        world.cluster.now,
+    );
+    world.cluster.change_service(&web.id, |service| {
+        service.revision += 1;
+        service.history = mark;
+        container(service).image = "hotfix".to_owned();
+    });
+    world.cluster.settle_for(60);
+    world.head.rollback_on_failure = true;
+    world.deploy("x", &file(BAD_IMAGE, "v3")).await;
+    world.ends(RolledBack, "").await;
+    assert_eq!(
+        [world.image("web"), world.image("worker")],
+        ["hotfix", "v2"]
+    );
+}

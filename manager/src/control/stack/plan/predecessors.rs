@@ -24,28 +24,42 @@ pub(super) fn take_over(state: &State, stack: &str, now: Duration, changes: &mut
             let mut services = parts.iter().flat_map(|part| &part.services);
             services.find(|it| it.name == change.name && change.kind == ObjectKind::Service.word())
         };
-        let is_retry = earlier().next().is_none();
-        if !matches!(records::outcome(head), Running | Failed | Superseded)
+        let made_at = head.meta.and_then(|meta| meta.created_at);
+        times.push(made_at);
+        // A deployment and its record are one transaction, and so have the same time.
+        let is_untouched = |change: &StackChange| {
+            later_writes(state, change, deployed(change))
+                .iter()
+                .all(|at| times.contains(at))
+        };
+        let is_broken = match earlier().next() {
+            // A retry changes no setting.
+            None => parts
+                .iter()
+                .flat_map(|part| &part.services)
+                .any(|it| !has_served(state, it, now)),
+            Some(_) => earlier().any(|change| {
+                deployed(change).is_some_and(|it| {
+                    let has_gone_back = state
+                        .service(&it.id)
+                        .is_some_and(|service| service.rolled_back);
+                    (has_gone_back || is_untouched(change)) && !has_served(state, it, now)
+                })
+            }),
+        };
+        if !is_broken
+            || !matches!(records::outcome(head), Running | Failed | Superseded)
             || head.undoes != 0
             || head.rollout.as_ref().is_some_and(|it| it.reverted)
-            || (!is_retry
-                && earlier()
-                    .filter_map(deployed)
-                    .all(|it| has_served(state, it, now)))
         {
             return;
         }
-        let made_at = head.meta.and_then(|meta| meta.created_at);
-        times.push(made_at);
-        for change in earlier().filter(|change| is_restorable(change)) {
-            // A deployment and its record are one transaction, and so have the same time.
-            let mut writes = later_writes(state, change, deployed(change)).into_iter();
-            if writes.all(|at| times.contains(&at)) {
-                let mut change = change.clone();
-                change.made_at = change.made_at.or(made_at);
-                changes.retain(|it| (&it.kind, &it.name) != (&change.kind, &change.name));
-                changes.push(change);
-            }
+        for change in earlier().filter(|change| is_restorable(change) && is_untouched(change)) {
+            changes.retain(|it| (&it.kind, &it.name) != (&change.kind, &change.name));
+            changes.push(StackChange {
+                made_at: change.made_at.or(made_at),
+                ..change.clone()
+            });
         }
     }
 }
