@@ -118,11 +118,11 @@ impl Subject<'_> {
         });
         let task = *attempts.max_by_key(|task| created_at(task))?;
         let was_interrupted = task.status.iter().any(TaskStatus::is_ended_by_host);
-        let mut found = match has_failed(task) && !was_interrupted {
-            true => Assessment::of_task(Phase::Failed, task),
-            false => self.unready(task, &[], true),
+        let (mut found, verb) = match has_failed(task) && !was_interrupted {
+            true => (Assessment::of_task(Phase::Failed, task), " has failed"),
+            false => (self.unready(task, &[], true), ""),
         };
-        found.text = format!("pre_start hook {}: {}", step.number(), found.text);
+        found.text = format!("pre_start hook {}{verb}: {}", step.number(), found.text);
         Some(found)
     }
 
