@@ -11,12 +11,10 @@ use swarm_store::State;
 
 use super::records::{self, Verdict};
 use super::services::{assess, deployed, unrestored_files};
-use crate::orchestrator::{self, view::updated_at};
+use crate::orchestrator;
 
 /// Time that a rollback gets, unless the deployment's timeout is longer.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(600);
-/// Time that clients get to fetch a failed task's log before a rollback removes its service.
-const LOG_GRACE: Duration = Duration::from_secs(3);
 
 /// The decision about one deployment.
 #[derive(Debug)]
@@ -38,11 +36,6 @@ pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Du
     let all: Vec<Assessment> = services.iter().map(|one| assess(state, one, now)).collect();
     let last = worst(&all).cloned().unwrap_or_default();
     let (why, task_id) = if let Some(failed) = failure(&all) {
-        if rollout.rollback_on_failure
-            && let Some(left) = log_grace(state, head, failed, now)
-        {
-            return Next::Wait(Some(left));
-        }
         (failed.text.clone(), failed.task_id.clone())
     } else if last.phase <= Phase::Superseded
         && services.iter().all(|one| is_reconciled(state, one, now))
@@ -84,20 +77,6 @@ pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Du
         notes,
         task_id,
     })
-}
-
-/// Returns what is left of [`LOG_GRACE`] if the deployment has created the failed service. One that
-/// is still retried gets none, because its earlier attempts have shown the log.
-fn log_grace(
-    state: &State,
-    head: &StackRevision,
-    failed: &Assessment,
-    now: Duration,
-) -> Option<Duration> {
-    let task = state.task(&failed.task_id)?;
-    let is_new = state.service(&task.service_id)?.meta?.created_at == head.meta?.created_at;
-    let left = LOG_GRACE.saturating_sub(now.abs_diff(updated_at(task)));
-    (is_new && failed.phase == Phase::Failed && !left.is_zero()).then_some(left)
 }
 
 /// Returns the services of the deployment or, once it is reverted, those that it had changed.

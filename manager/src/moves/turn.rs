@@ -67,7 +67,11 @@ impl<'a> Turns<'a> {
 fn serving_replicas<'a>(state: &'a State, moving: &VolumeMove) -> BTreeMap<&'a str, Vec<&'a Task>> {
     let mut serving: BTreeMap<&str, Vec<&Task>> = BTreeMap::new();
     for task in state.tasks_on_node(&moving.source) {
-        if task.run == 0 && is_good(task) && phases::is_user(state, moving, task) {
+        if task.run == 0
+            && !task.is_one_off()
+            && is_good(task)
+            && phases::is_user(state, moving, task)
+        {
             serving.entry(&task.service_id).or_default().push(task);
         }
     }

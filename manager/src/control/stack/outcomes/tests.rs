@@ -558,7 +558,7 @@ async fn a_limited_users_rollback_removes_no_volume_and_touches_no_other_team() 
 }
 
 #[tokio::test]
-async fn a_first_migration_that_fails_is_named_and_outlasts_the_fetch_of_its_log() {
+async fn a_first_migration_that_fails_is_named_and_keeps_its_log() {
     let (mut world, mut file) = (World::new(true), after_migration("v1"));
     file[0]
         .task
@@ -571,8 +571,9 @@ async fn a_first_migration_that_fails_is_named_and_outlasts_the_fetch_of_its_log
     world.exit("migrate", TaskState::Failed);
     world.cluster.settle();
     let failed = world.cluster.tasks(&world.service("migrate").id).remove(0);
-    assert!(matches!(world.next(), Next::Wait(Some(_))));
     world.ends(RolledBack, "migrate").await;
+    let kept = crate::deployments::records::reverted_creations(&world.cluster.state);
+    assert!(kept.contains(failed.service_id.as_str()));
     assert_eq!(world.record().rollout.unwrap().failed_task_id, failed.id);
 }
 
