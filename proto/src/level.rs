@@ -523,6 +523,7 @@ pub fn omit_unsupported_causes(transaction: &mut Transaction, level: impl FnOnce
                     {
                         update.failed_task_id.clear();
                         update.blocked = false;
+                        update.rollback_cause.clear();
                     }
                     None
                 }

@@ -18,13 +18,14 @@ const OBJECTS: [&str; 9] = [
 
 /// The arguments that take free text or a new name, although they are positional or their
 /// placeholder names an object. An entry without an argument stands for the whole command.
-const FREE_TEXT: [&str; 14] = [
+const FREE_TEXT: [&str; 15] = [
     "cert create name",
     "config create name",
     "context create context_name",
     "import",
     "join",
     "network create network",
+    "service run command",
     "node set-address",
     "port private_port",
     "rename new_name",

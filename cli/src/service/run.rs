@@ -68,6 +68,11 @@ impl Run {
     fn into_request(self) -> Result<CreateRunRequest> {
         terminal::check(self.tty, self.interactive)?;
         let tty = self.tty || (!self.no_tty && stdin().is_terminal() && stdout().is_terminal());
+        if tty && !self.no_stdin && !stdin().is_terminal() {
+            output::warn(
+                "Standard input is not a terminal, so --tty passes no input to the command.",
+            );
+        }
         // As in Docker, an empty entrypoint makes the command run directly.
         let (command, args) = match self.entrypoint {
             Some(program) if program.is_empty() => (self.command, Vec::new()),

@@ -80,10 +80,14 @@ fn row(one: &StackDeployment, all: &[StackDeployment]) -> Row {
         .map(|it| show_duration(Duration::from_secs(it.seconds.unsigned_abs())));
     let undone = all.iter().find(|other| other.undoes == one.number);
     let (note, text) = match (one.undoes, undone.map(|by| by.number)) {
-        (0, None) => (String::new(), one.message.clone()),
+        (0, None) => (String::new(), String::new()),
         (0, Some(by)) => (format!("taken back by {by}"), format!("reverted by {by}")),
         (undoes, _) => (format!("takes back {undoes}"), format!("reverts {undoes}")),
     };
+    let parts = [text.as_str(), &one.message]
+        .into_iter()
+        .filter(|part| !part.is_empty());
+    let text = Vec::from_iter(parts).join("; ");
     Row::new([
         ("Deployment", one.number.to_string()),
         ("When", ago(one.at.as_ref(), now())),

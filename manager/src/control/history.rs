@@ -28,6 +28,9 @@ impl Control {
             return Err(error::out_of_sequence());
         }
         state.allows(SINCE).map_err(Status::failed_precondition)?;
+        if request.to == 0 {
+            check_not_rolled_back(&old)?;
+        }
         let earlier = match request.to {
             0 => old.history.last(),
             number => old.history.iter().find(|kept| kept.number == number),
@@ -91,6 +94,18 @@ impl Control {
             credentials_of,
         })
     }
+}
+
+/// Fails if the previous version is the one that an automatic rollback has given up.
+fn check_not_rolled_back(service: &Service) -> Result<(), Status> {
+    let status = service.update_status.as_ref();
+    if !service.rolled_back || status.is_none_or(|it| it.rollback_cause.is_empty()) {
+        return Ok(());
+    }
+    let name = service.name();
+    Err(Status::failed_precondition(format!(
+        "service {name} is already rolled back, and its previous version has failed: choose one from `swarm service history {name}`, and pass it to `swarm service rollback --to`"
+    )))
 }
 
 fn force_update(spec: Option<&ServiceSpec>) -> u64 {

@@ -276,10 +276,11 @@ pub(super) fn change(
         },
         meta: expecting(old.version()),
         // Any change except scaling clears the status of a paused rolling update, so that the
-        // update continues.
-        update_status: old
-            .update_status
-            .filter(|status| only_scaled || !is_paused(status.state())),
+        // update continues, and that of a completed rollback, which scripts take for its result.
+        update_status: old.update_status.filter(|status| {
+            only_scaled
+                || !(is_paused(status.state()) || status.state() == UpdateState::RollbackCompleted)
+        }),
         ..old
     };
     Ok((new, network))

@@ -35,7 +35,16 @@ pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Du
     let services = awaited(state, head, rollout.reverted);
     let all: Vec<Assessment> = services.iter().map(|one| assess(state, one, now)).collect();
     let last = worst(&all).cloned().unwrap_or_default();
-    let (why, task_id) = if let Some(failed) = failure(&all) {
+    // The verdict describes what the failure actions of held services leave behind.
+    let is_deciding = |one: &DeployedService| {
+        let status = state
+            .service(&one.id)
+            .and_then(|it| it.update_status.as_ref());
+        status.is_some_and(|it| it.blocked) && !is_reconciled(state, one, now)
+    };
+    let failed =
+        failure(&all).filter(|_| rollout.rollback_on_failure || !services.iter().any(is_deciding));
+    let (why, task_id) = if let Some(failed) = failed {
         (failed.text.clone(), failed.task_id.clone())
     } else if last.phase <= Phase::Superseded
         && services.iter().all(|one| is_reconciled(state, one, now))
@@ -64,12 +73,15 @@ pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Du
     } else if rollout.rollback_on_failure {
         (DeploymentOutcome::RollingBack, vec![why])
     } else {
+        let goes_on = failed
+            .is_none()
+            .then(|| "its updates continue: `swarm stack undo` reverts them".to_owned());
         let files = services
             .iter()
             .filter_map(|one| unrestored_files(state, state.service(&one.id)?));
         (
             DeploymentOutcome::Failed,
-            std::iter::once(why).chain(files).collect(),
+            std::iter::once(why).chain(goes_on).chain(files).collect(),
         )
     };
     Next::Conclude(Verdict {

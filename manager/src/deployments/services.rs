@@ -5,7 +5,9 @@ use std::time::Duration;
 use swarm_proto::replace::is_up_to_date;
 use swarm_proto::rollout::{Assessment, Phase};
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{DeployedService, ObjectKind, Service, ServiceSpec, Task, TaskState};
+use swarm_proto::v1::{
+    DeployedService, ObjectKind, Service, ServiceRevision, ServiceSpec, Task, TaskState,
+};
 use swarm_store::{State, files_of};
 
 use crate::orchestrator::view::{created_at, is_good, is_live};
@@ -66,9 +68,8 @@ pub fn unrestored_files(state: &State, service: &Service) -> Option<String> {
         .history
         .last()
         .filter(|_| service.rolled_back && !service.is_job())?;
-    if given_up.spec.as_ref()?.force_update() <= service.spec.as_ref()?.force_update() {
-        return None;
-    }
+    let counter = service.spec.as_ref()?.force_update();
+    let is_forced = |it: &ServiceRevision| it.spec.iter().any(|spec| spec.force_update() > counter);
     let live = state
         .tasks_of_service(&service.id)
         .filter(|task| is_live(task));
@@ -86,7 +87,15 @@ pub fn unrestored_files(state: &State, service: &Service) -> Option<String> {
             };
             let changed =
                 meta.and_then(|meta| meta.updated_at.filter(|at| Some(*at) != meta.created_at));
-            if changed.is_some_and(|at| period.contains(&since_epoch(&at))) {
+            // After a retry, the data has come with an earlier revision than the last.
+            let was_given_up = |at| {
+                (is_forced(given_up) && period.contains(&since_epoch(&at)))
+                    || service
+                        .history
+                        .iter()
+                        .any(|it| is_forced(it) && it.since == Some(at))
+            };
+            if changed.is_some_and(was_given_up) {
                 names.push(format!("{} {}", kind.word(), file.name));
             }
         }

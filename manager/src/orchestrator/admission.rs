@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::TaskId;
+use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{Service, Task};
 use swarm_store::State;
@@ -21,7 +22,7 @@ pub(crate) struct Wait {
     pub(crate) until: Option<Duration>,
 }
 
-/// Checks that the service's parallelism and failure action allow `tasks` to stop. Tasks that must
+/// Checks that the service's parallelism, delay and failure action allow `tasks` to stop. Tasks that must
 /// stop together may exceed the parallelism if no other slot is being replaced.
 pub(crate) fn may_stop(
     state: &State,
@@ -42,6 +43,12 @@ pub(crate) fn may_stop(
             .iter()
             .any(|task| tasks.iter().any(|it| it.id == task.id))
     });
+    let delay = span(config(service).delay.as_ref(), Duration::ZERO);
+    let moved = others.iter().filter(|slot| slot.tasks.len() > 1);
+    let starts = moved
+        .filter_map(|slot| slot.clean?.running_since.as_ref())
+        .map(since_epoch);
+    let due = starts.filter(|at| *at <= now).max().map(|at| at + delay);
     let obstacles = budget::obstacles(&mut pass, others, |slot| {
         // A drained task serves on while its successor waits for the volumes.
         let serves =
@@ -54,6 +61,9 @@ pub(crate) fn may_stop(
     } else if obstacles.busy > 0 && own.len() > budget::remaining(&config(service), obstacles.busy)
     {
         format!("another task of service {name} is not healthy yet")
+    } else if let Some(due) = due.filter(|due| *due > now) {
+        pass.decision.wake(due);
+        format!("the update delay of service {name} has not passed")
     } else {
         return Ok(());
     };

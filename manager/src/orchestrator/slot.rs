@@ -22,7 +22,6 @@ pub(crate) use self::outcome::{Slot, SlotKey};
 use super::restart::{self, Next};
 use super::view::{
     created_at, desire, ended_by_itself, has_slot_addresses, is_good, is_live, is_wanted, occupies,
-    report,
 };
 use super::{Decision, Ids, dirty, enforcer, node_down};
 use crate::leader::ActionGroup;
@@ -382,7 +381,12 @@ impl<'a> Pass<'a> {
                     reason: Some(held.clone()),
                     ..status.cloned().unwrap_or_default()
                 };
-                report(task, status)
+                // A report would be ignored, since it is no newer than the stored one.
+                update(Task {
+                    status: Some(status),
+                    spec: None,
+                    ..Task::clone(task)
+                })
             });
         }
         let blocked = slot

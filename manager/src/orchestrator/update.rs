@@ -71,8 +71,7 @@ fn begin(pass: &mut Pass<'_>) {
     let fresh = UpdateStatus {
         started_at: Some(timestamp(pass.now)),
         spec_version: service.spec_version,
-        failed_task_id: known.map_or_else(String::new, |it| it.failed_task_id.clone()),
-        ..UpdateStatus::default()
+        ..known.cloned().unwrap_or_default()
     };
     let message = match (known, service.rolled_back) {
         (Some(known), _) => known.message.clone(),

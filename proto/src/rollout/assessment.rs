@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::model::has_failed;
 use crate::task_state;
-use crate::v1::{Task, TaskState, UpdateStatus};
+use crate::v1::{Task, TaskState, UpdateState, UpdateStatus};
 
 /// How far a service or a slot is, from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,13 +62,17 @@ impl Assessment {
 
     pub(super) fn of_failed_update(status: &UpdateStatus, tasks: &[&Task]) -> Self {
         let id = status.failed_task().unwrap_or_default();
-        let text = match tasks.iter().find(|task| task.id == id && has_failed(task)) {
-            Some(task) => format!(
-                "{}: {}",
-                status.message,
-                Self::of_task(Phase::Failed, task).text
-            ),
-            None => status.message.clone(),
+        let message = match status.state() {
+            UpdateState::RollbackCompleted if !status.rollback_cause.is_empty() => {
+                &status.rollback_cause
+            }
+            _ => &status.message,
+        };
+        let task = tasks.iter().find(|task| task.id == id && has_failed(task));
+        let error = task.map(|task| Self::of_task(Phase::Failed, task).text);
+        let text = match error.filter(|error| !message.ends_with(error)) {
+            Some(error) => format!("{message}: {error}"),
+            None => message.clone(),
         };
         Self::new(Phase::Failed, &text, id)
     }

@@ -81,6 +81,7 @@ pub(crate) fn with_containers_of(old: &TaskSpec, new: &TaskSpec) -> TaskSpec {
     }
     for (kept, new) in kept.pre_start.iter_mut().zip(&new.pre_start) {
         kept.pull_auth.clone_from(&new.pull_auth);
+        kept.image_restricted = new.image_restricted;
     }
     kept
 }

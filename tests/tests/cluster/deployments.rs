@@ -17,7 +17,7 @@ fn write_file() -> Result<()> {
     configs: [{{source: script, target: /script}}]
     healthcheck: {{test: test -e /tmp/ready, interval: 200ms, start_period: 1m}}
     deploy:
-      update_config: {{order: start-first, monitor: 1s}}
+      update_config: {{failure_action: "${{ACTION:-pause}}", order: start-first, monitor: 1s}}
       rollback_config: {{order: start-first, monitor: 1s}}
   migrate:
     image: {image}
@@ -124,5 +124,25 @@ fn a_failed_job_fails_its_retry_too_and_an_undo_waits() -> Result<()> {
         outcomes(&cluster)?,
         ["succeeded", "failed", "failed", "succeeded"]
     );
+    Ok(())
+}
+
+#[test]
+fn a_retry_with_rollback_restores_the_config_that_the_first_attempt_broke() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    write_file()?;
+    for good in ["ACTION=rollback", "ACTION=pause"] {
+        let broken = format!("{good} SCRIPT=false");
+        deploy(&cluster, good, "", 0, &[])?;
+        deploy(&cluster, &broken, "", 1, &["of shop failed"])?;
+        deploy(
+            &cluster,
+            &broken,
+            "--rollback-on-failure",
+            1,
+            &["of shop rolled back"],
+        )?;
+        deploy(&cluster, good, "", 0, &["Nothing to change."])?;
+    }
     Ok(())
 }

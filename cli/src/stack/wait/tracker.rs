@@ -132,9 +132,12 @@ impl Tracker {
                 .into_iter()
                 .flat_map(BTreeMap::values)
                 .collect();
-            let revision = service
-                .filter(|_| self.is_rolling_back)
-                .map_or(wanted.revision, |it| it.revision);
+            let revision = match service {
+                Some(it) if self.is_rolling_back => it.revision,
+                // The stack's rollback can follow the service's own, and arrive before its record.
+                Some(it) if it.rolled_back && it.revision > wanted.revision => it.revision - 1,
+                _ => wanted.revision,
+            };
             let wanted = DeployedService {
                 revision,
                 ..wanted.clone()

@@ -129,6 +129,9 @@ fn cause(view: &View<'_>, service: &Service, status: &UpdateStatus) -> String {
     let failed = tasks.find(|task| is_named(task) || was_rolled_back(task));
     match failed {
         Some(task) => format!(": {}", ending(task).1),
+        None if rolled_back && !status.rollback_cause.is_empty() => {
+            format!(": {}", status.rollback_cause)
+        }
         None if rolled_back || status.message.is_empty() => String::new(),
         None => format!(": {}", status.message),
     }

@@ -17,6 +17,7 @@ use std::time::Duration;
 use prost_types::Timestamp;
 use swarm_proto::metadata::{with_field, with_object};
 use swarm_proto::time::{span, timestamp};
+use swarm_proto::v1::DeploymentOutcome::{Failed, Running, Superseded};
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
@@ -177,10 +178,14 @@ impl DesiredStack {
             state
                 .allows(level::DEPLOYMENTS)
                 .map_err(Status::failed_precondition)?;
-            predecessors::take_over(state, &self.stack, now, &mut planned.changes);
+            let unsuccessful = [Running, Failed, Superseded];
+            predecessors::take_over(state, &self.stack, &unsuccessful, now, &mut planned.changes);
             for change in &mut planned.changes {
                 rollback::prepare(state, change);
             }
+        } else if !self.is_undo && !planned.changes.is_empty() {
+            // An undo goes back one step, unless that is known to have failed.
+            predecessors::take_over(state, &self.stack, &[Failed], now, &mut planned.changes);
         }
         Ok(planned)
     }

@@ -50,7 +50,7 @@ fn on_failure(action: FailureAction) -> impl FnOnce(&mut Service) {
 
 /// Writes new images and the record of a deployment in one transaction.
 fn deploy(world: &mut TestCluster, images: &[(&str, &str)]) {
-    let number = world.state.index();
+    let number = world.state.stack_revisions().count() as u64 + 1;
     let record = StackRevision {
         id: format!("r{number}"),
         stack: "shop".to_owned(),

@@ -11,6 +11,18 @@ use crate::orchestrator::view::is_live;
 use crate::test_cluster::{TestCluster, container, placement, task_spec};
 use crate::volumes::overlap;
 
+/// Creates a cluster whose nodes can run one-off tasks.
+fn cluster(nodes: usize) -> TestCluster {
+    let mut world = TestCluster::new(nodes);
+    for at in 0..nodes {
+        world.change_node(&format!("n{at}"), |node| {
+            node.description.get_or_insert_default().feature_level =
+                swarm_proto::level::DEPLOYMENTS;
+        });
+    }
+    world
+}
+
 fn live(world: &TestCluster) -> Vec<Task> {
     let tasks = world.state.one_offs_of_service("web");
     tasks
@@ -37,7 +49,7 @@ fn images(world: &TestCluster) -> Vec<String> {
 }
 
 fn deployed(hooks: u32, mounts: Vec<Mount>) -> TestCluster {
-    let mut world = TestCluster::new(2);
+    let mut world = cluster(2);
     world.service("web", 1, |service| {
         task_spec(service).pre_start = vec![OneOffSpec::default(); hooks as usize];
         placement(service).max_replicas = 1;

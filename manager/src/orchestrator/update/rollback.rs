@@ -68,6 +68,7 @@ fn roll_back(
         update_status: Some(UpdateStatus {
             state: UpdateState::RollbackStarted.into(),
             failed_task_id: failed_task_id.to_owned(),
+            rollback_cause: message.clone(),
             message,
             ..UpdateStatus::default()
         }),

@@ -14,7 +14,7 @@ use swarm_store::testing;
 
 use crate::scheduler::Scheduler;
 use crate::scheduler::filter::Needs;
-use crate::test_cluster::{BAD_IMAGE, TestCluster, container, global, placement, task_spec};
+use crate::test_cluster::{TestCluster, global, placement, task_spec};
 
 const GIB: i64 = 1 << 30;
 
@@ -285,15 +285,16 @@ fn max_replicas_per_node_is_kept() {
 fn a_node_on_which_a_service_keeps_failing_is_the_last_choice() {
     let mut world = TestCluster::new(2);
     world.set_availability("n1", NodeAvailability::Pause);
-    world.service("s", 5, |s| container(s).image = BAD_IMAGE.into());
+    world.service("s", 5, |_| {});
+    world.rejects_tasks = true;
     world.settle();
+    world.rejects_tasks = false;
     world.set_availability("n1", NodeAvailability::Active);
     // Even with more tasks of other services, n1 ranks above the failing node.
     world.service("other", 6, |s| {
         placement(s).constraints = vec!["node.id==n1".into()]
     });
     world.settle();
-    world.change_service("s", |s| container(s).image = "v2".into());
     world.settle_for(60);
     assert_eq!(
         per_node(&world, "s"),

@@ -6,8 +6,9 @@
 
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
-    Annotations, Dependency, DependencyCondition, FileReference, FileSpec, GetServiceRequest,
-    NetworkAttachmentConfig, NetworkSpec, ServiceSpec, StackHead, StackPart, UndoStackRequest,
+    Annotations, Dependency, DependencyCondition, DeploymentOutcome, FileReference, FileSpec,
+    GetServiceRequest, NetworkAttachmentConfig, NetworkSpec, ServiceSpec, StackHead, StackPart,
+    UndoStackRequest,
 };
 use tonic::Code;
 
@@ -138,8 +139,14 @@ impl Client {
         let outcome = self
             .write(|mut client| async move { client.undo_stack(request).await })
             .await;
+        // An undo goes back past failed deployments.
+        let has_failed = check::newest().is_some_and(|state| {
+            let own = state.stack_revisions().filter(|it| it.stack == name);
+            own.flat_map(|it| &it.rollout)
+                .any(|it| it.outcome() == DeploymentOutcome::Failed)
+        });
         let owned = self.of_stack(&name);
-        match (outcome, owned.before.take()) {
+        match (outcome, owned.before.take().filter(|_| !has_failed)) {
             (Outcome::Done(_), Some(before)) => owned.acknowledged(before),
             (Outcome::Refused(_), before) => owned.before = before,
             // The stack is now either removed or in the state of an earlier deployment.

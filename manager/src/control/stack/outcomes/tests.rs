@@ -1,5 +1,7 @@
 //! Deployments from the request to the outcome, with simulated agents and time.
 
+mod after_failures;
+
 use swarm_proto::NodeId;
 use swarm_proto::actions::update;
 use swarm_proto::v1::DeploymentOutcome::{Failed, RolledBack, Running, Succeeded, Superseded};
@@ -71,7 +73,7 @@ impl World {
         if !password.is_empty() {
             wanted.add(Part::Secret(FileSpec {
                 annotations: Some(Annotations {
-                    name: "password".to_owned(),
+                    name: "shop_password".to_owned(),
                     labels: self.user.rights.labels.clone(),
                 }),
                 data: password.as_bytes().to_vec().into(),
@@ -180,7 +182,7 @@ fn server(name: &str, image: &str) -> ServiceSpec {
     let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
     image.clone_into(&mut container.image);
     container.secrets = vec![FileReference {
-        name: "password".to_owned(),
+        name: "shop_password".to_owned(),
         ..FileReference::default()
     }];
     spec
@@ -299,7 +301,9 @@ async fn data_that_a_service_has_rolled_back_from_is_reported_and_retried() {
     world.cluster.rejects_tasks = true;
     for _ in 0..3 {
         world.deploy("broken", &file).await;
-        world.ends(Failed, "did not restore secret password").await;
+        world
+            .ends(Failed, "did not restore secret shop_password")
+            .await;
     }
 }
 
@@ -313,7 +317,10 @@ async fn a_first_deployment_that_keeps_failing_ends_and_a_retry_starts_anew() {
                 (plan.awaited, plan.steps[1].replaces_tasks),
                 (number, number == 2)
             );
-            world.ends(Failed, "0/1").await;
+            let is_update = number == 2 && !file[0].is_job();
+            world
+                .ends(Failed, if is_update { "update paused" } else { "0/1" })
+                .await;
             assert_ne!(world.record().rollout.unwrap().failed_task_id, "");
         }
     }
@@ -439,7 +446,7 @@ async fn a_held_service_keeps_the_secrets_of_its_serving_version() {
     }
     world.deploy("", &file).await;
     let request = RemoveFileRequest {
-        r#ref: "password".to_owned(),
+        r#ref: "shop_password".to_owned(),
     };
     let refused = world.control().remove_secret(request).await.unwrap_err();
     assert!(
@@ -451,35 +458,6 @@ async fn a_held_service_keeps_the_secrets_of_its_serving_version() {
     world.ends(Succeeded, "").await;
     world.deploy("", &file).await;
     assert_eq!(world.copies("old-data"), 0);
-}
-
-#[tokio::test]
-async fn a_rollback_goes_back_past_failed_deployments() {
-    let mut world = World::new(false);
-    let file = |web, worker| [server("web", web), server("worker", worker)];
-    world.succeeds("x", &file("v1", "v1")).await;
-    for (rolls_back, outcome) in [(false, Failed), (false, Failed), (true, RolledBack)] {
-        world.head.rollback_on_failure = rolls_back;
-        world.deploy("x", &file(BAD_IMAGE, "v2")).await;
-        world.ends(outcome, "").await;
-    }
-    assert_eq!([world.image("web"), world.image("worker")], ["v1", "v1"]);
-}
-
-#[tokio::test]
-async fn a_rollback_goes_back_past_a_superseded_deployment_unless_that_has_served() {
-    for (has_served, image) in [(false, "v1"), (true, "v2")] {
-        let mut world = World::new(true);
-        world.succeeds("v1-data", &[server("web", "v1")]).await;
-        world.deploy("v2-data", &[server("web", "v2")]).await;
-        if has_served {
-            world.cluster.settle_for(60);
-        }
-        world.deploy("v3-data", &[server("web", BAD_IMAGE)]).await;
-        world.ends(RolledBack, "").await;
-        assert_eq!(world.image("web"), image);
-        assert_eq!(world.copies(&format!("{image}-data")), 1);
-    }
 }
 
 #[tokio::test]
@@ -504,12 +482,11 @@ async fn a_limited_users_rollback_removes_no_volume_and_touches_no_other_team() 
     for is_shared in [false, true] {
         let mut world = World::new(true);
         world.user.rights.set_role(PersonRole::Deploy);
-        world
-            .user
-            .rights
-            .labels
-            .insert("team".to_owned(), "a".to_owned());
-        let mut file = [server("web", "v1"), server("db", BAD_IMAGE)];
+        world.user.rights.labels.insert(
+            swarm_proto::defaults::STACK_LABEL.to_owned(),
+            "shop".to_owned(),
+        );
+        let mut file = [server("shop_web", "v1"), server("shop_db", BAD_IMAGE)];
         for spec in &mut file {
             spec.annotations
                 .as_mut()
@@ -534,7 +511,12 @@ async fn a_limited_users_rollback_removes_no_volume_and_touches_no_other_team() 
         world.head.timeout = Duration::from_secs(60).try_into().ok();
         world.deploy("new", &file).await;
         if is_shared {
-            let secrets = world.service("web").container().unwrap().secrets.clone();
+            let secrets = world
+                .service("shop_web")
+                .container()
+                .unwrap()
+                .secrets
+                .clone();
             world
                 .cluster
                 .service("foreign", 1, |it| container(it).secrets = secrets);
@@ -575,32 +557,4 @@ async fn a_first_migration_that_fails_is_named_and_keeps_its_log() {
     let kept = crate::deployments::records::reverted_creations(&world.cluster.state);
     assert!(kept.contains(failed.service_id.as_str()));
     assert_eq!(world.record().rollout.unwrap().failed_task_id, failed.id);
-}
-
-#[tokio::test]
-async fn a_rollback_stops_at_a_failed_deployment_that_was_repaired() {
-    let mut world = World::new(false);
-    let file = |web, worker| [server("web", web), server("worker", worker)];
-    world.succeeds("x", &file("v1", "v1")).await;
-    world.deploy("x", &file(BAD_IMAGE, "v2")).await;
-    world.ends(Failed, "").await;
-    let web = world.service("web");
-    let mark = crate::orchestrator::convergence::history_mark(
-        &world.cluster.state,
-        &web,
-        world.cluster.now,
-    );
-    world.cluster.change_service(&web.id, |service| {
-        service.revision += 1;
-        service.history = mark;
-        container(service).image = "hotfix".to_owned();
-    });
-    world.cluster.settle_for(60);
-    world.head.rollback_on_failure = true;
-    world.deploy("x", &file(BAD_IMAGE, "v3")).await;
-    world.ends(RolledBack, "").await;
-    assert_eq!(
-        [world.image("web"), world.image("worker")],
-        ["hotfix", "v2"]
-    );
 }

@@ -1,20 +1,26 @@
-//! Takes over the undo records of unsuccessful deployments, so that the rollback of the next one
-//! ends on a version that has served.
+//! Takes over the undo records of unsuccessful deployments, so that the rollback or undo of the next
+//! one ends on a version that has served.
 
 use std::time::Duration;
 
 use swarm_proto::rollout::Phase;
-use swarm_proto::v1::DeploymentOutcome::{Failed, Running, Superseded};
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{DeployedService, ObjectKind, StackChange};
+use swarm_proto::v1::{DeployedService, DeploymentOutcome, ObjectKind, StackChange};
 use swarm_store::State;
 
 use crate::deployments::records;
-use crate::deployments::services::assess;
+use crate::deployments::services::{assess, unrestored_files};
 
-/// Extends the `changes` of a deployment, which `state` precedes. What its predecessors have
-/// created stays, and so does what another request has changed since.
-pub(super) fn take_over(state: &State, stack: &str, now: Duration, changes: &mut Vec<StackChange>) {
+/// Extends the `changes` of a deployment, which `state` precedes, by those of its predecessors with
+/// one of these `outcomes`. What they have created stays, and so does what another request has
+/// changed since.
+pub(super) fn take_over(
+    state: &State,
+    stack: &str,
+    outcomes: &[DeploymentOutcome],
+    now: Duration,
+    changes: &mut Vec<StackChange>,
+) {
     let revisions = records::revisions(state, stack);
     let mut times = Vec::new();
     for parts in revisions.chunk_by(|a, b| a.number == b.number).rev() {
@@ -47,8 +53,14 @@ pub(super) fn take_over(state: &State, stack: &str, now: Duration, changes: &mut
                 })
             }),
         };
-        if !is_broken
-            || !matches!(records::outcome(head), Running | Failed | Superseded)
+        // A version that differs only in the data of its files counts as converged.
+        let mut services = parts
+            .iter()
+            .flat_map(|part| &part.services)
+            .filter_map(|it| state.service(&it.id));
+        let has_broken_files = services.any(|service| unrestored_files(state, service).is_some());
+        if !(is_broken || has_broken_files)
+            || !outcomes.contains(&records::outcome(head))
             || head.undoes != 0
             || head.rollout.as_ref().is_some_and(|it| it.reverted)
         {

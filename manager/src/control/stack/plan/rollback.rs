@@ -206,9 +206,11 @@ impl Rollback {
         }
         new.rolled_back = true;
         if !self.runs_once(new.name()) {
+            let message = format!("rolled back with deployment {} of its stack", self.number);
             new.update_status = Some(UpdateStatus {
                 state: UpdateState::RollbackStarted.into(),
-                message: format!("rolled back with deployment {} of its stack", self.number),
+                rollback_cause: message.clone(),
+                message,
                 ..UpdateStatus::default()
             });
             return;

@@ -186,7 +186,8 @@ fn update_step(state: &State, id: &str, old: &ServiceSpec, new: &ServiceSpec) ->
         replaces_tasks,
     } = Difference::between(old, new, state);
     let topics = topics(&changes).into_iter().map(|topic| match topic {
-        // A deployment forces an update for no other reason.
+        // A deployment forces an update for these two reasons only.
+        FORCED_UPDATES if old.routes != new.routes => "new tasks",
         FORCED_UPDATES => "new data of its files",
         topic => topic,
     });
