@@ -122,7 +122,7 @@ fn reconcile(
         .or_else(|| hooks::decide(state, service, now, ids, decision));
     let serving = hold
         .as_ref()
-        .and_then(|_| hold::serving_version(state, service));
+        .and_then(|_| hold::version_of(service, hold::serving_task(state, service)?));
     if let (Some(hold), Some(_)) = (&hold, &serving) {
         update::held::decide(
             &mut slot::Pass::new(state, service, now, ids, decision),
@@ -139,6 +139,7 @@ fn reconcile(
             );
         }
     }
+    let earlier = update::paused::versions(state, service);
     let mut pass = slot::Pass::new(
         state,
         serving.as_ref().unwrap_or(service),
@@ -148,7 +149,10 @@ fn reconcile(
     );
     match &serving {
         Some(serving) => pass.endpoint = serving.endpoint.as_ref(),
-        None => pass.held = hold.map(|hold| hold.reason(now)),
+        None => {
+            pass.held = hold.map(|hold| hold.reason(now));
+            pass.earlier = Some(&earlier);
+        }
     }
     let (slots, retiring) = match service.mode() {
         service_mode::Mode::Global(_) => global::decide(&mut pass),

@@ -88,9 +88,8 @@ pub(super) fn runs_revision(task: &Task, revision: &ServiceRevision) -> bool {
     (task.spec.as_deref().zip(specified)).is_some_and(|(own, other)| same_container(own, other))
 }
 
-/// Returns the service as if the serving version were its current one. It must not be stored.
-pub(super) fn serving_version(state: &State, service: &Service) -> Option<Arc<Service>> {
-    let task = serving_task(state, service)?;
+/// Returns the service as if the task's version were its current one. It must not be stored.
+pub(super) fn version_of(service: &Service, task: &Task) -> Option<Arc<Service>> {
     // Constraints, credentials and the restart policy may have changed since the task started.
     let revision = service.history.iter().rfind(|it| runs_revision(task, it));
     let revised = revision.and_then(|it| it.spec.as_ref()?.task.clone());

@@ -3,6 +3,7 @@
 mod order;
 mod outcome;
 mod stranded;
+mod versions;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +20,7 @@ use swarm_proto::{Shared, level};
 use swarm_store::State;
 
 pub(crate) use self::outcome::{Slot, SlotKey};
+pub(crate) use self::versions::Versions;
 use super::restart::{self, Next};
 use super::view::{
     created_at, desire, ended_by_itself, has_slot_addresses, is_good, is_live, is_wanted, occupies,
@@ -57,6 +59,8 @@ pub(crate) struct Pass<'a> {
     pub(crate) prepares_only: bool,
     /// The endpoint of new tasks, if it is not that of the stored service.
     pub(crate) endpoint: Option<&'a Endpoint>,
+    /// The slots that keep an earlier version.
+    pub(crate) earlier: Option<&'a Versions<'a>>,
     /// The number of slots whose replacement this pass has begun.
     pub(crate) begun: usize,
     /// For a job, the run that new tasks belong to.
@@ -88,6 +92,7 @@ impl<'a> Pass<'a> {
             held: None,
             prepares_only: false,
             endpoint: None,
+            earlier: None,
             begun: 0,
             run: service.current_run().map_or(0, |run| run.number),
             compared: dirty::SpecCache::default(),
@@ -181,9 +186,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Reconciles a slot that has tasks. `may_start` is false if no new task may start there, as on
-    /// a paused node of a global service.
-    pub(crate) fn settle(
+    /// Does the work of [`Pass::settle`], once the slot's version is chosen.
+    fn settle_tasks(
         &mut self,
         place: SlotKey<'a>,
         mut tasks: Vec<&'a Arc<Task>>,

@@ -5,6 +5,7 @@ mod job;
 mod moves;
 mod one_off;
 mod outages;
+mod paused;
 mod rollback;
 mod rules;
 mod updater;

@@ -6,6 +6,7 @@
 
 mod failures;
 pub(super) mod held;
+pub(super) mod paused;
 mod rollback;
 pub(super) mod status;
 

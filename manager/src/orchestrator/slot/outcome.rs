@@ -10,12 +10,21 @@ use crate::orchestrator::view::{is_good, is_pending_with};
 use crate::scheduler::volume_affinity::stopping_moves;
 
 /// The identity of a slot within its service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SlotKey<'a> {
     /// The replica's number, from 1.
     Number(u64),
     /// The node of a global service's task.
     Node(&'a str),
+}
+
+impl<'a> SlotKey<'a> {
+    pub(crate) fn of(task: &'a Task) -> Self {
+        match task.slot {
+            0 => Self::Node(&task.node_id),
+            number => Self::Number(number),
+        }
+    }
 }
 
 /// The outcome of reconciling one slot.

@@ -220,6 +220,9 @@ fn a_shutdown_does_not_wait_for_a_slow_or_paused_update() {
             assert_eq!(nodes(&world, "web"), ["n0"; 6], "{order:?}, {is_paused}");
             let kept = world.running("web").into_iter();
             assert_eq!(kept.filter(|task| old.contains(&task.id)).count(), 2);
+            let mut updated = world.running("web");
+            updated.retain(|task| task.container().unwrap().image == "v2");
+            assert_eq!(updated.len(), if is_paused { 1 } else { 4 });
         }
     }
 }

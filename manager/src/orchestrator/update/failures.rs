@@ -11,9 +11,7 @@ use crate::orchestrator::enforcer::{meets, previous_constraints};
 use crate::orchestrator::global::takes_new;
 use crate::orchestrator::restart;
 use crate::orchestrator::slot::{Pass, Slot};
-use crate::orchestrator::view::{
-    created_at, ended_by_itself, ended_by_program, ran_for, updated_at,
-};
+use crate::orchestrator::view::{created_at, ended_by_program, ran_for, updated_at};
 use crate::timing::PLACEMENT_GRACE;
 
 /// Returns each slot's first task of this update that failed to start or ended within the monitor
@@ -72,15 +70,14 @@ pub(super) fn lacks_node<'a>(
 /// Whether the slot lacks a node for a reason other than the update that began at `started`.
 pub(super) fn had_no_place(pass: &Pass<'_>, slot: &Slot<'_>, started: Duration) -> bool {
     let state = pass.state;
-    let was_stopped_for_it = |task: &&Arc<Task>| {
+    let ran_during_it = |task: &&Arc<Task>| {
         task.running_since.is_some()
-            && !ended_by_itself(task)
             && updated_at(task) >= started
             && !is_on_closed_node(state, task)
     };
     slot.without_node(state)
         .is_some_and(|task| !is_on_added_node(pass, task))
-        && (slot.moves || (slot.dirty.is_none() && !slot.tasks.iter().any(was_stopped_for_it)))
+        && (slot.moves || (slot.dirty.is_none() && !slot.tasks.iter().any(ran_during_it)))
 }
 
 /// Whether the task is a global service's, on a node that the previous constraints excluded.

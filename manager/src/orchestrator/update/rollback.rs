@@ -89,7 +89,7 @@ fn roll_back(
 
 /// Fails if a secret or config of `spec` has been removed, so that its tasks could not start or
 /// its routes would have no certificate.
-fn check_files_exist(state: &State, spec: &ServiceSpec) -> Result<(), String> {
+pub(super) fn check_files_exist(state: &State, spec: &ServiceSpec) -> Result<(), String> {
     for container in spec.task.iter().flat_map(|task| &task.container) {
         for kind in [ObjectKind::Secret, ObjectKind::Config] {
             let mut files = files_of(container, kind).iter();
