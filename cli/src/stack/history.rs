@@ -112,6 +112,7 @@ mod tests {
         let all = [(1, 0), (2, 1)].map(|(number, undoes)| StackDeployment {
             number,
             undoes,
+            message: format!("cause {number}"),
             ..StackDeployment::default()
         });
         let rows: Vec<Row> = all.iter().map(|one| row(one, &all)).collect();
@@ -119,7 +120,7 @@ mod tests {
         assert_eq!(formatted, "taken back by 2\ntakes back 1\n");
         let table = list::rendered("table", COLUMNS, &rows);
         assert!(
-            table.contains("reverted by 2") && table.contains("reverts 1"),
+            table.contains("reverted by 2; cause 1") && table.contains("reverts 1"),
             "{table}"
         );
     }

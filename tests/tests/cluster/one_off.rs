@@ -36,6 +36,7 @@ fn a_limited_deployer_runs_a_command_on_another_node_beside_the_replicas() -> Re
         ),
         ("web seq 100000 | wc -l", "100000"),
         ("-t web test -t 1 && echo terminal", "terminal"),
+        ("-t web true 2>&1 | grep -c 'passes no input'", "1"),
         ("web missing 2>/dev/null", "127"),
         (
             "web sh -c 'nslookup -type=a tasks.web. | grep -c ^Name'",

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    ClusterVolume, Dependency, DependencyCondition, DiskUse, HopKind, Resources, ServiceSpec,
+    ClusterVolume, Dependency, DependencyCondition, DiskUse, HopKind, ReplicatedJob, Resources,
+    RestartCondition, Service, ServiceSpec,
 };
 use swarm_store::testing::{create, network, update};
 
@@ -54,7 +56,7 @@ fn missing_image(world: &mut World) {
     world.reject("image-not-found");
 }
 
-pub(super) const HEALTHY: [Situation; 5] = [
+pub(super) const HEALTHY: [Situation; 6] = [
     Situation {
         name: "a stack with a volume",
         prepare: |_| {},
@@ -105,6 +107,25 @@ pub(super) const HEALTHY: [Situation; 5] = [
         },
         findings: &[],
         verdicts: &[("nightly", "")],
+    },
+    Situation {
+        name: "a failed job that its stack's rollback has restored",
+        prepare: |world| {
+            world.deploy("migrate", &[], |spec| {
+                spec.mode.get_or_insert_default().mode =
+                    Some(Mode::ReplicatedJob(ReplicatedJob::default()));
+                task_spec(spec)
+                    .restart
+                    .get_or_insert_default()
+                    .set_condition(RestartCondition::None);
+            });
+            world.exit("migrate", "non-zero-exit", 1);
+            let mut restored = Service::clone(world.state().service("migrate").unwrap());
+            restored.restored_revision = 1;
+            world.write(update(restored));
+        },
+        findings: &[],
+        verdicts: &[("shop", "")],
     },
     Situation {
         name: "a drained node without tasks",
