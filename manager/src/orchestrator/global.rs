@@ -7,7 +7,7 @@ use swarm_proto::v1::{Node, NodeAvailability, Service, Task, TaskState, UpdateOr
 
 use super::CREATE_MAX;
 use super::dirty::config;
-use super::enforcer::{may_stay, meets, previous_constraints};
+use super::enforcer::{constraints, may_stay, meets, previous_constraints};
 use super::slot::{Pass, Slot, SlotKey};
 use super::view::{desire, is_shutting_down, is_wanted};
 use crate::scheduler::platform_fits;
@@ -63,8 +63,17 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> (Vec<Slot<'a>>, Retiring<'a>) {
         }
     }
     let (mut eligible, mut retiring) = (Vec::new(), Retiring::default());
+    let has_node = pass
+        .state
+        .nodes()
+        .any(|node| meets(node, &pass.constraints));
     for node in pass.state.nodes() {
         let mut tasks = by_node.remove(node.id.as_str()).unwrap_or_default();
+        if is_excluded_but_kept(pass, node) && (!has_node || tasks.iter().any(|it| is_wanted(it))) {
+            retiring.tasks.extend(tasks.first());
+            pass.settle(SlotKey::Node(&node.id), tasks, takes_new(node));
+            continue;
+        }
         let is_awaited = tasks
             .iter()
             .any(|task| pass.keeps(task) || (pass.is_stranded(task) && !pass.is_displaced(task)));
@@ -99,6 +108,14 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> (Vec<Slot<'a>>, Retiring<'a>) {
         stop(pass, &tasks);
     }
     (slots, retiring)
+}
+
+/// Whether only the constraints of a paused update exclude the node, so that its old version stays.
+fn is_excluded_but_kept<'a>(pass: &Pass<'a>, node: &'a Node) -> bool {
+    pass.earlier_version(SlotKey::Node(&node.id))
+        .is_some_and(|earlier| {
+            !meets(node, &pass.constraints) && meets(node, &constraints(earlier.placement()))
+        })
 }
 
 /// Chooses an added node for each of the `retiring` tasks. Prepared tasks are the first to start.

@@ -91,7 +91,10 @@ pub(super) fn runs_revision(task: &Task, revision: &ServiceRevision) -> bool {
 /// Returns the service as if the task's version were its current one. It must not be stored.
 pub(super) fn version_of(service: &Service, task: &Task) -> Option<Arc<Service>> {
     // Constraints, credentials and the restart policy may have changed since the task started.
-    let revision = service.history.iter().rfind(|it| runs_revision(task, it));
+    let revision = service
+        .history
+        .iter()
+        .rfind(|it| !it.unconverged && runs_revision(task, it));
     let revised = revision.and_then(|it| it.spec.as_ref()?.task.clone());
     let mut serving = service.clone();
     let spec = serving.spec.as_mut()?;

@@ -217,14 +217,22 @@ fn departs(pass: &Pass<'_>, slot: &Slot<'_>) -> bool {
 }
 
 /// Whether the update still lacks a node.
-fn is_blocked(
-    pass: &Pass<'_>,
-    slots: &[Slot<'_>],
+fn is_blocked<'a>(
+    pass: &Pass<'a>,
+    slots: &[Slot<'a>],
     retiring: &Retiring<'_>,
     status: &UpdateStatus,
 ) -> bool {
+    // A slot whose old node is lost gets a stand-in, which may not have been scheduled yet.
+    let is_still_unplaced = |slot: &Slot<'a>| {
+        slot.stranded.is_some_and(|old| pass.is_dirty(old))
+            && pass.earlier_version(slot.place).is_none()
+            && slot.is_in_progress()
+    };
     has_no_node(pass.service, retiring)
-        || (slots.iter()).any(|slot| lacks_node(pass, slot, started_at(status)).is_some())
+        || slots.iter().any(|slot| {
+            is_still_unplaced(slot) || lacks_node(pass, slot, started_at(status)).is_some()
+        })
 }
 
 /// Whether the update fails because it would leave a global service without a node. With the

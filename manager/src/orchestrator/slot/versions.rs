@@ -6,7 +6,7 @@ use std::sync::Arc;
 use swarm_proto::v1::{Endpoint, Service, Task};
 
 use super::{Pass, Slot, SlotKey};
-use crate::orchestrator::view::on_departing_node;
+use crate::orchestrator::view::{has_ended, is_wanted, on_departing_node};
 use crate::orchestrator::{dirty, enforcer, restart};
 use crate::volumes::overlap;
 
@@ -19,12 +19,16 @@ impl<'a> Pass<'a> {
     pub(crate) fn settle(
         &mut self,
         place: SlotKey<'a>,
-        tasks: Vec<&'a Arc<Task>>,
+        mut tasks: Vec<&'a Arc<Task>>,
         may_start: bool,
     ) -> Slot<'a> {
-        let Some(earlier) = self.earlier.and_then(|versions| versions.get(&place)) else {
+        let Some(earlier) = self.earlier_version(place) else {
             return self.settle_tasks(place, tasks, may_start);
         };
+        // The restart policy must not mistake a failed replacement for the slot's last task.
+        tasks.retain(|task| {
+            is_wanted(task) || !has_ended(task) || task.spec_version == earlier.spec_version
+        });
         let (service, endpoint) = (self.service, self.endpoint);
         self.switch_to(earlier, earlier.endpoint.as_ref());
         let slot = self.settle_tasks(place, tasks, may_start);
@@ -44,6 +48,10 @@ impl<'a> Pass<'a> {
             touched: slot.touched || departs,
             ..slot
         }
+    }
+
+    pub(crate) fn earlier_version(&self, place: SlotKey<'a>) -> Option<&'a Arc<Service>> {
+        self.earlier?.get(&place)
     }
 
     fn switch_to(&mut self, service: &'a Arc<Service>, endpoint: Option<&'a Endpoint>) {

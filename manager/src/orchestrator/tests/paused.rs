@@ -1,8 +1,13 @@
 //! The old version goes on serving in the slots that a paused update has not reached.
 
-use swarm_proto::v1::{NodeState, Service, TaskState, UpdateConfig, UpdateOrder, UpdateState};
+use swarm_proto::v1::{
+    NetworkAttachmentConfig, NodeAvailability, NodeState, ObjectKind, Service, TaskState,
+    UpdateConfig, UpdateOrder, UpdateState,
+};
+use swarm_store::testing::{create, network, remove};
 
-use crate::test_cluster::{BAD_IMAGE, TestCluster, container, global, placement};
+use crate::orchestrator::convergence::history_mark;
+use crate::test_cluster::{BAD_IMAGE, TestCluster, container, global, placement, task_spec};
 
 const ORDERS: [(UpdateOrder, usize); 2] =
     [(UpdateOrder::StopFirst, 2), (UpdateOrder::StartFirst, 3)];
@@ -10,7 +15,12 @@ const ORDERS: [(UpdateOrder, usize); 2] =
 /// Returns a cluster whose service "s" had a task on each of three nodes before a failing `change`.
 fn paused(order: UpdateOrder, is_global: bool, change: fn(&mut Service)) -> TestCluster {
     let mut world = TestCluster::new(3);
+    world.write([create(network("net", "net", "10.2.0.0/24"))]);
     world.service("s", 3, |service| {
+        task_spec(service).networks = vec![NetworkAttachmentConfig {
+            target: "net".into(),
+            ..Default::default()
+        }];
         service.revision = 1;
         let spec = service.spec.as_mut().unwrap();
         spec.update = Some(UpdateConfig {
@@ -23,13 +33,30 @@ fn paused(order: UpdateOrder, is_global: bool, change: fn(&mut Service)) -> Test
         }
     });
     world.settle_for(60);
+    fail_update(&mut world, change);
+    world
+}
+
+fn fail_update(world: &mut TestCluster, change: fn(&mut Service)) {
+    let mark = history_mark(&world.state, world.state.service("s").unwrap(), world.now);
     world.change_service("s", |service| {
         service.revision += 1;
+        service.history = mark;
         change(service);
     });
     world.settle_for(30);
-    assert_eq!(outcome(&world), UpdateState::Paused);
-    world
+    assert_eq!(outcome(world), UpdateState::Paused);
+}
+
+fn impossible(service: &mut Service) {
+    placement(service).constraints = vec!["node.labels.disk==ssd".into()];
+}
+
+fn set_all(world: &mut TestCluster, availability: NodeAvailability) {
+    for node in ["n0", "n1", "n2"] {
+        world.set_availability(node, availability);
+    }
+    world.settle_for(30);
 }
 
 fn crashing(service: &mut Service) {
@@ -84,8 +111,9 @@ fn an_old_task_on_a_lost_node_is_replaced_with_its_own_version() {
 fn an_old_task_restarts_with_its_own_constraints() {
     for (order, _) in ORDERS {
         let mut world = paused(order, false, |service| {
-            placement(service).constraints = vec!["node.labels.disk==ssd".into()];
+            placement(service).constraints = vec!["node.labels.typo==ssd".into()];
         });
+        fail_update(&mut world, impossible);
         crash_all(&mut world);
         // The third slot has its new task already.
         assert_eq!(world.running("s").len(), 2, "{order:?}");
@@ -94,4 +122,40 @@ fn an_old_task_restarts_with_its_own_constraints() {
         assert_eq!(world.nodes_of("s"), ["n1"; 3]);
         assert_eq!(outcome(&world), UpdateState::Completed);
     }
+}
+
+#[test]
+fn a_global_service_returns_to_its_nodes_with_the_old_version() {
+    for change in [crashing, impossible] {
+        let mut world = paused(UpdateOrder::StartFirst, true, change);
+        set_all(&mut world, NodeAvailability::Drain);
+        assert!(world.running("s").is_empty());
+        set_all(&mut world, NodeAvailability::Active);
+        assert_eq!(world.running("s").len(), 3);
+        crash_all(&mut world);
+        assert_eq!(world.running("s").len(), 3);
+        assert_eq!(outcome(&world), UpdateState::Paused);
+    }
+}
+
+#[test]
+fn a_lost_node_does_not_resume_an_update_without_a_node() {
+    for node in ["n0", "n1", "n2"] {
+        let mut world = paused(UpdateOrder::StopFirst, false, impossible);
+        world.set_node_state(node, NodeState::Down);
+        world.settle_for(1);
+        assert_eq!(outcome(&world), UpdateState::Paused, "{node}");
+    }
+}
+
+#[test]
+fn an_old_version_whose_network_is_gone_is_not_restarted() {
+    let mut world = paused(UpdateOrder::StopFirst, true, |service| {
+        crashing(service);
+        task_spec(service).networks.clear();
+    });
+    set_all(&mut world, NodeAvailability::Drain);
+    world.write([remove(ObjectKind::Network, "net")]);
+    set_all(&mut world, NodeAvailability::Active);
+    assert!(world.running("s").is_empty());
 }

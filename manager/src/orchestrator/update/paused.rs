@@ -12,9 +12,9 @@ use super::rollback::check_files_exist;
 use super::status::current;
 use crate::orchestrator::dirty::{SpecCache, is_dirty};
 use crate::orchestrator::enforcer::has_new_constraints;
-use crate::orchestrator::hold::version_of;
+use crate::orchestrator::hold::{runs_revision, version_of};
 use crate::orchestrator::slot::{SlotKey, Versions};
-use crate::orchestrator::view::{is_wanted, updated_at};
+use crate::orchestrator::view::{ended_by_program, is_wanted, updated_at};
 
 /// Returns the slots that keep an earlier version. There are none unless the update is paused.
 pub(crate) fn versions<'a>(state: &'a State, service: &'a Service) -> Versions<'a> {
@@ -34,10 +34,7 @@ pub(crate) fn versions<'a>(state: &'a State, service: &'a Service) -> Versions<'
     };
     let mut known = BTreeMap::new();
     let kept = slots.into_iter().filter_map(|(place, tasks)| {
-        let is_reached = tasks.iter().any(|task| is_wanted(task) && !is_old(task));
-        let last = (tasks.into_iter())
-            .max_by_key(|task| (is_wanted(task), updated_at(task)))
-            .filter(|task| !is_reached && is_old(task))?;
+        let last = old_occupant(service, &tasks, is_old)?;
         let version = known
             .entry(last.spec_version?.index)
             .or_insert_with(|| version_of(service, last).filter(|it| can_start(state, it)));
@@ -46,6 +43,30 @@ pub(crate) fn versions<'a>(state: &'a State, service: &'a Service) -> Versions<'
     kept.collect()
 }
 
+/// Returns the task that has the slot, or had it last, unless the update has reached the slot.
+fn old_occupant<'a>(
+    service: &Service,
+    tasks: &[&'a Arc<Task>],
+    is_old: impl Fn(&Task) -> bool,
+) -> Option<&'a Arc<Task>> {
+    let mut wanted = tasks.iter().copied().filter(|task| is_wanted(task));
+    if let Some(first) = wanted.next() {
+        return (is_old(first) && wanted.all(|task| is_old(task))).then_some(first);
+    }
+    let has_taken_over = tasks.iter().any(|task| {
+        task.spec_version == service.spec_version
+            && task.running_since.is_some()
+            && !ended_by_program(task)
+    });
+    let last = *tasks.iter().max_by_key(|task| updated_at(task))?;
+    // A node that has been away for long may have missed earlier updates too.
+    let is_previous = runs_revision(last, service.rollback_revision()?);
+    (!has_taken_over && is_previous && is_old(last)).then_some(last)
+}
+
+/// Whether the version's networks, secrets and configs still exist.
 fn can_start(state: &State, version: &Service) -> bool {
-    (version.spec.iter()).all(|spec| check_files_exist(state, spec).is_ok())
+    let mut networks = version.task_spec().into_iter().flat_map(|it| &it.networks);
+    networks.all(|it| state.network(&it.target).is_some_and(|it| !it.removing))
+        && (version.spec.iter()).all(|spec| check_files_exist(state, spec).is_ok())
 }
