@@ -166,11 +166,16 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Creates the first task of an empty slot.
-    pub(crate) fn fill(&mut self, place: SlotKey<'a>, tasks: Vec<&'a Arc<Task>>) -> Slot<'a> {
+    /// Does the work of [`Pass::fill`]. Only tasks of the current version may be batched.
+    fn add_first_task(
+        &mut self,
+        place: SlotKey<'a>,
+        tasks: Vec<&'a Arc<Task>>,
+        may_batch: bool,
+    ) -> Slot<'a> {
         let waits = tasks.iter().any(|task| self.occupies(task));
         match place {
-            SlotKey::Number(slot) if !waits && self.held.is_none() => {
+            SlotKey::Number(slot) if may_batch && !waits && self.held.is_none() => {
                 let id = (self.ids)().into();
                 self.new.push(NewTask { id, slot });
             }

@@ -4,7 +4,7 @@ use swarm_proto::v1::{
     NetworkAttachmentConfig, NodeAvailability, NodeState, ObjectKind, Service, TaskState,
     UpdateConfig, UpdateOrder, UpdateState,
 };
-use swarm_store::testing::{create, network, remove};
+use swarm_store::testing::{create, network, node, remove};
 
 use crate::orchestrator::convergence::history_mark;
 use crate::test_cluster::{BAD_IMAGE, TestCluster, container, global, placement, task_spec};
@@ -158,4 +158,19 @@ fn an_old_version_whose_network_is_gone_is_not_restarted() {
     world.write([remove(ObjectKind::Network, "net")]);
     set_all(&mut world, NodeAvailability::Active);
     assert!(world.running("s").is_empty());
+}
+
+#[test]
+fn a_new_slot_gets_the_old_version() {
+    let mut world = paused(UpdateOrder::StartFirst, false, crashing);
+    world.scale("s", 5);
+    world.settle_for(30);
+    assert_eq!(world.running("s").len(), 5);
+
+    let mut world = paused(UpdateOrder::StartFirst, true, crashing);
+    world.write([create(node("new", ""))]);
+    world.settle_for(30);
+    let mut running = world.running("s");
+    running.retain(|task| task.node_id == "new");
+    assert_eq!(running.len(), 1);
 }
