@@ -9,8 +9,8 @@ use crate::defaults::UPDATE_MONITOR;
 use crate::time::{since_epoch, span};
 use crate::v1::service_mode::Mode;
 use crate::v1::{
-    DependencyCondition, DeployedService, RunState, Service, ServiceSpec, Task, TaskStatus,
-    UpdateState,
+    DependencyCondition, DeployedService, RunState, Service, ServiceSpec, Task, TaskState,
+    TaskStatus, UpdateState,
 };
 
 impl DeployedService {
@@ -101,12 +101,27 @@ impl Subject<'_> {
         {
             return Assessment::of_failed_update(paused, self.tasks);
         }
-        if run.is_some_and(|run| run.state() == RunState::Failed) {
+        if let Some(run) = run.filter(|run| run.state() == RunState::Failed) {
+            if found.task_id.is_empty() {
+                return self.interrupted(run.number);
+            }
             found.phase = Phase::Failed;
         } else if found.phase == Phase::Done {
             self.verify(&mut found);
         }
         found.text = format!("{ready}/{total} {}", found.text);
+        found
+    }
+
+    /// Describes a failed run that no slot accounts for, as when a global job's node has rebooted.
+    fn interrupted(&self, run: u64) -> Assessment {
+        let unfinished = (self.tasks.iter())
+            .filter(|task| task.run == run && task.state() != TaskState::Complete);
+        let Some(task) = unfinished.max_by_key(|task| created_at(task)) else {
+            return Assessment::new(Phase::Failed, "the job has failed", "");
+        };
+        let mut found = Assessment::of_task(Phase::Failed, task);
+        found.text = format!("a task did not complete: {}", found.text);
         found
     }
 
@@ -169,7 +184,7 @@ impl Subject<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1::TaskState;
+    use crate::v1::{GlobalJob, JobRun};
 
     #[test]
     fn a_failed_hook_fails_its_service_and_another_one_off_task_does_not() {
@@ -191,5 +206,28 @@ mod tests {
             let found = DeployedService::default().assess(Some(&service), &[&task], Duration::ZERO);
             assert_eq!((found.phase, found.task_id.as_str()), expected);
         }
+    }
+
+    #[test]
+    fn a_global_job_that_a_reboot_has_failed_names_the_cause() {
+        let mut service = Service::default();
+        let spec = service.spec.get_or_insert_default();
+        spec.mode.get_or_insert_default().mode = Some(Mode::GlobalJob(GlobalJob::default()));
+        service.runs.push(JobRun {
+            number: 1,
+            state: RunState::Failed.into(),
+            ..JobRun::default()
+        });
+        let mut task = Task {
+            run: 1,
+            ..Task::default()
+        };
+        task.set_desired_state(TaskState::Shutdown);
+        let status = task.status.get_or_insert_default();
+        status.set_state(TaskState::Shutdown);
+        status.err = "its host restarted".to_owned();
+        let found = DeployedService::default().assess(Some(&service), &[&task], Duration::ZERO);
+        assert_eq!(found.phase, Phase::Failed);
+        assert_eq!(found.text, ": a task did not complete: its host restarted");
     }
 }
