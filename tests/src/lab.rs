@@ -251,6 +251,12 @@ impl Lab {
             bin_dir.display()
         );
         command.env("PATH", path);
+        // After `lab env`, these would send the commands of every host to one.
+        for name in ["SWARM_SOCKET", "DOCKER_HOST"] {
+            if std::env::var(name).is_ok_and(|it| it.contains(&*lab_dir().to_string_lossy())) {
+                command.env_remove(name);
+            }
+        }
         Ok(command)
     }
 
@@ -397,6 +403,22 @@ impl Lab {
              export SWARM_SOCKET='{run}/swarm.sock'\n",
             run = run.display()
         ))
+    }
+
+    /// Stores one host's entry. Other processes may be changing other hosts.
+    fn save_host(&self, name: &str) -> Result<()> {
+        let dir = fs::File::open(lab_dir())?;
+        dir.lock()?;
+        let mut stored = Self::open()?;
+        stored.hosts.remove(name);
+        stored.hosts.extend(
+            self.hosts
+                .get(name)
+                .map(|host| (name.to_owned(), host.clone())),
+        );
+        stored.save()?;
+        // A child that another thread has forked would keep the lock.
+        Ok(dir.unlock()?)
     }
 
     fn save(&self) -> Result<()> {

@@ -42,7 +42,7 @@ impl Lab {
         if let Some(host) = self.hosts.get_mut(host) {
             host.swarmd = None;
         }
-        self.save()
+        self.save_host(host)
     }
 
     /// Restarts the host's swarmd with the binaries in `bin_dir`.
@@ -98,7 +98,7 @@ impl Lab {
         if let Some(entry) = self.hosts.get_mut(host) {
             entry.swarmd = Some(pid);
         }
-        self.save()?;
+        self.save_host(host)?;
         // A process that has ended will never answer: no need to go on waiting.
         let answers = time_until(
             Duration::from_secs(20),

@@ -72,7 +72,7 @@ impl Lab {
         if let Some(host) = self.hosts.get_mut(host) {
             host.swarmd = None;
         }
-        self.save()
+        self.save_host(host)
     }
 
     /// Boots a host after [`Lab::power_off`].
@@ -154,7 +154,7 @@ impl Lab {
         if let Some(host) = self.hosts.get_mut(&clone) {
             host.is_clone = true;
         }
-        self.save()?;
+        self.save_host(&clone)?;
         let (from, to) = (from.display(), disk_image(&clone));
         let script = format!(
             "set -e; [ $(stat -c %d {DATA_DIR}) != $(stat -c %d {from}) ]
@@ -174,7 +174,7 @@ impl Lab {
         self.power_off(clone)?;
         self.hosts.remove(clone);
         fs::remove_dir_all(host_dir(clone))?;
-        self.save()
+        self.save_host(clone)
     }
 
     fn mount_disk(&self, host: &str) -> Result<()> {

@@ -116,7 +116,7 @@ impl Lab {
         let host = self.hosts.get_mut(name).context("no such host")?;
         host.holder = hold(name, &binds)?;
         let (holder, addr) = (host.holder, host.addr.clone());
-        self.save()?;
+        self.save_host(name)?;
         // The same MAC address at each boot, so that the other hosts' ARP caches stay valid.
         let mac = format!("02:00:00:00:00:{:0>2}", &name[1..]);
         self.in_switch(&format!(

@@ -1,10 +1,11 @@
 //! The lab's fault injection: each fault affects only the named host, and `heal` undoes it.
 
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::wait_until;
+use swarm_tests::lab::{bin_dir, wait_until};
 
 use crate::support::Commands as _;
 
@@ -171,5 +172,18 @@ fn disk_and_clock_faults_affect_a_running_swarmd_until_healed() -> Result<()> {
     cluster.wait_ready(WAIT_TIMEOUT)?;
     let listed = cluster.cli("h1", "network ls --format {{.Name}}")?;
     ensure!(listed.lines().any(|line| line == "again"), "{listed}");
+    Ok(())
+}
+
+#[test]
+fn commands_for_different_hosts_do_not_disturb_each_other() -> Result<()> {
+    let _cluster = Cluster::up(2, 1)?;
+    let script = r#"eval "$("$0" env h1)"
+        "$0" exec h2 -- swarm info --format '{{.Name}}' | grep -x h2 || exit
+        for verb in stop start; do "$0" $verb h1 & "$0" $verb h2; wait; done
+        ! "$0" status | grep 'no swarmd'"#;
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script]).arg(bin_dir()?.join("lab"));
+    ensure!(shell.status()?.success());
     Ok(())
 }
