@@ -281,7 +281,12 @@ fn containers_survive_killing_each_process_of_the_node() -> Result<()> {
     cluster.sh("h2", "client.1", "wget -qO- http://web")?;
     ensure!(cluster.wait_running("h1", "web", 1)? == after.0);
     // The task ends, and is replaced, only when its process exits.
-    cluster.host_sh("h2", "kill -9 $(pgrep -f '[n]ginx: master')")?;
+    // Hosts share the machine's processes, so the task's cgroup tells which one is its own.
+    let kill = format!(
+        "for p in $(pgrep -f '[n]ginx: master'); do ! grep -qs {} /proc/$p/cgroup || kill -9 $p; done",
+        after.0[0].id
+    );
+    cluster.host_sh("h2", &kill)?;
     wait_until(WAIT_TIMEOUT, "the task is replaced", || {
         let tasks = cluster.tasks("h1", "web")?;
         Ok(

@@ -174,7 +174,7 @@ fn exec_streams_all_data_and_leaves_no_process_behind() -> Result<()> {
         Ok((left.trim() == "0").then_some(()))
     })?;
     wait_until(WAIT_TIMEOUT, "no exec shim is left", || {
-        let left = cluster.host_sh("h1", "pgrep -fc '[e]xec-shim' || true")?;
+        let left = cluster.host_sh("h1", "pgrep --ns $$ --nslist uts -fc '[e]xec-shim' || true")?;
         Ok((left.trim() == "0").then_some(()))
     })
 }
