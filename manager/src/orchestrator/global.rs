@@ -9,7 +9,7 @@ use super::CREATE_MAX;
 use super::dirty::config;
 use super::enforcer::{constraints, may_stay, meets, previous_constraints};
 use super::slot::{Pass, Slot, SlotKey};
-use super::view::{desire, is_shutting_down, is_wanted};
+use super::view::{desire, is_good, is_shutting_down, is_wanted};
 use crate::scheduler::platform_fits;
 
 /// The tasks on nodes that new constraints exclude. The rolling update stops them.
@@ -51,6 +51,17 @@ impl Retiring<'_> {
 /// An eligible node with the service's tasks on it.
 type Eligible<'a> = (&'a Node, Vec<&'a Arc<Task>>);
 
+/// Whether the update may have stopped tasks on the nodes that it excludes.
+fn has_successor(pass: &Pass<'_>) -> bool {
+    let (state, service) = (pass.state, pass.service);
+    match config(service).order() {
+        UpdateOrder::StartFirst => state
+            .tasks_of_service(&service.id)
+            .any(|task| task.spec_version == service.spec_version && is_good(task)),
+        UpdateOrder::StopFirst => state.nodes().any(|node| meets(node, &pass.constraints)),
+    }
+}
+
 /// Keeps one task on each eligible node and none on the others.
 pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> (Vec<Slot<'a>>, Retiring<'a>) {
     let mut by_node: HashMap<&str, Vec<&Arc<Task>>> = HashMap::new();
@@ -63,13 +74,12 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> (Vec<Slot<'a>>, Retiring<'a>) {
         }
     }
     let (mut eligible, mut retiring) = (Vec::new(), Retiring::default());
-    let has_node = pass
-        .state
-        .nodes()
-        .any(|node| meets(node, &pass.constraints));
+    let has_successor = has_successor(pass);
     for node in pass.state.nodes() {
         let mut tasks = by_node.remove(node.id.as_str()).unwrap_or_default();
-        if is_excluded_but_kept(pass, node) && (!has_node || tasks.iter().any(|it| is_wanted(it))) {
+        if is_excluded_but_kept(pass, node)
+            && (!has_successor || tasks.iter().any(|it| is_wanted(it)))
+        {
             retiring.tasks.extend(tasks.first());
             pass.settle(SlotKey::Node(&node.id), tasks, takes_new(node));
             continue;

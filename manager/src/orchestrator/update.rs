@@ -11,6 +11,7 @@ mod rollback;
 pub(super) mod status;
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::defaults::UPDATE_MONITOR;
@@ -49,6 +50,9 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>], retiring: &Ret
                 if !slot.touched && departs(pass, slot) && needs_task(pass, slot) {
                     pass.renew(slot);
                 }
+            }
+            if status.blocked {
+                ask_for_node(pass, slots);
             }
         }
         Some(status) if status.state() == operation.begun => advance(pass, slots, retiring, status),
@@ -229,10 +233,27 @@ fn is_blocked<'a>(
             && pass.earlier_version(slot.place).is_none()
             && slot.is_in_progress()
     };
+    // An outage can remove the task that lacks a node, or its predecessor. Neither makes room.
+    let is_placed = |task: &Arc<Task>| task.state() >= TaskState::Assigned;
+    let is_placed_nowhere = !slots.iter().any(|slot| slot.clean.is_some_and(is_placed))
+        && slots.iter().any(|slot| slot.dirty.is_some());
     has_no_node(pass.service, retiring)
+        || is_placed_nowhere
         || slots.iter().any(|slot| {
             is_still_unplaced(slot) || lacks_node(pass, slot, started_at(status)).is_some()
         })
+}
+
+/// Keeps one new task waiting for a node, since its placement is what resumes a blocked update.
+fn ask_for_node<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
+    let is_at_rest = |slot: &Slot<'_>| {
+        slot.clean.is_none() && !slot.touched && slot.stranded.is_none() && !departs(pass, slot)
+    };
+    if slots.iter().all(is_at_rest)
+        && let Some(slot) = slots.iter().find(|slot| needs_task(pass, slot))
+    {
+        pass.renew(slot);
+    }
 }
 
 /// Whether the update fails because it would leave a global service without a node. With the

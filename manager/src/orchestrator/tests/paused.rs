@@ -1,8 +1,8 @@
 //! The old version goes on serving in the slots that a paused update has not reached.
 
 use swarm_proto::v1::{
-    NetworkAttachmentConfig, NodeAvailability, NodeState, ObjectKind, Service, TaskState,
-    UpdateConfig, UpdateOrder, UpdateState,
+    Departure, NetworkAttachmentConfig, NodeAvailability, NodeState, ObjectKind, Service,
+    TaskState, UpdateConfig, UpdateOrder, UpdateState,
 };
 use swarm_store::testing::{create, network, node, remove};
 
@@ -173,4 +173,48 @@ fn a_new_slot_gets_the_old_version() {
     let mut running = world.running("s");
     running.retain(|task| task.node_id == "new");
     assert_eq!(running.len(), 1);
+}
+
+#[test]
+fn an_outage_and_its_end_do_not_resume_an_update_without_a_node() {
+    let outages: [fn(&mut TestCluster, &str, bool); 2] = [
+        |world, node, is_out| {
+            let state = [NodeState::Ready, NodeState::Down][usize::from(is_out)];
+            world.set_node_state(node, state);
+        },
+        |world, node, is_out| {
+            let departure = [Departure::None, Departure::Shutdown][usize::from(is_out)];
+            world.change_node(node, |node| {
+                let description = node.description.get_or_insert_default();
+                description.set_departure(departure);
+            });
+        },
+    ];
+    for (kind, outage) in outages.iter().enumerate() {
+        let mut world = paused(UpdateOrder::StopFirst, false, impossible);
+        for node in ["n0", "n1", "n2"] {
+            for is_out in [true, false] {
+                outage(&mut world, node, is_out);
+                world.settle_for(1);
+                assert_eq!(outcome(&world), UpdateState::Paused, "{kind} {node}");
+            }
+        }
+        world.settle_for(30);
+        assert!(world.running("s").len() >= 2, "{kind}");
+        world.write([create(node("new", ""))]);
+        world.set_label("new", "disk", "ssd");
+        world.settle_for(90);
+        assert_eq!(world.nodes_of("s"), ["new"; 3], "{kind}");
+    }
+}
+
+#[test]
+fn a_global_service_returns_to_excluded_nodes_while_its_new_version_runs_nowhere() {
+    let mut world = paused(UpdateOrder::StartFirst, true, |service| {
+        crashing(service);
+        placement(service).constraints = vec!["node.id==n0".into()];
+    });
+    set_all(&mut world, NodeAvailability::Drain);
+    set_all(&mut world, NodeAvailability::Active);
+    assert_eq!(world.running("s").len(), 3);
 }
