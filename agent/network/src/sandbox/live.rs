@@ -374,7 +374,9 @@ impl LiveSandbox {
         // other flows, which would otherwise never switch to another backend.
         let deleted = self.netns.nft.delete_flows(|flow| {
             let backend = flow.reply_source;
-            gone.contains(&backend)
+            // The entry of a health check would make each later change scan the table again.
+            flow.is_closed_loop()
+                || gone.contains(&backend)
                 || (flow.is_unanswered() && skipped.contains(&backend))
                 || (i32::from(flow.protocol) != libc::IPPROTO_TCP
                     && is_withdrawn(flow.destination, backend))

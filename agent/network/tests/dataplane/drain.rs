@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use rustix::net::{AddressFamily, SocketType, sockopt};
-use swarm_network::{Dataplane, Sandbox};
+use swarm_network::{Dataplane, Families, Sandbox};
 
 use super::lab::*;
 
@@ -59,5 +59,21 @@ async fn a_drained_sandbox_delivers_what_its_container_wrote_before_it_exited() 
     client.read_to_end(&mut received).unwrap();
     assert_eq!(received, RESPONSE);
     removal.await.unwrap();
+    lab.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_finished_health_check_costs_one_scan_of_the_conntrack_table() {
+    let (lab, mut view, _, two) = two_hosts().await;
+    let listener = within(&two.netns, || TcpListener::bind("0.0.0.0:80").unwrap());
+    let task = owner(12);
+    let check = lab.hosts[1].connect(&task, 80, Families::Ipv4).await;
+    drop(check.unwrap());
+    drop(listener.accept().unwrap());
+    let entries = || command(&two.netns, "cat /proc/sys/net/netfilter/nf_conntrack_count").1;
+    assert_eq!(entries().trim(), "1");
+    edit(&mut view, 11, |row| row.draining = true);
+    lab.set_network(&view).await;
+    eventually("the entry is gone", || entries().trim() == "0");
     lab.end().await;
 }

@@ -22,6 +22,8 @@ const ASSURED: u32 = 1 << 2;
 const PROTOCOL_INFO: u16 = 4;
 const TCP_INFO: u16 = 1;
 const TCP_STATE: u16 = 1;
+const TCP_TIME_WAIT: u8 = 7;
+const TCP_CLOSE: u8 = 8;
 /// `CTA_TIMEOUT`.
 const TIMEOUT: u16 = 7;
 
@@ -56,6 +58,12 @@ impl Flow<'_> {
     /// retransmitted SYN is balanced again.
     pub fn is_unanswered(&self) -> bool {
         !self.has_reply && self.reply_source != self.destination
+    }
+
+    /// Whether this is a closed TCP connection of the namespace to itself, such as a health check.
+    pub fn is_closed_loop(&self) -> bool {
+        matches!(self.tcp_state, Some(TCP_TIME_WAIT | TCP_CLOSE))
+            && [self.destination, self.reply_source] == [self.source; 2]
     }
 }
 
