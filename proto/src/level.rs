@@ -35,12 +35,16 @@ use crate::v1::{
 ///   converge.
 /// - 12: routes and their certificates; images in the cluster, and layers from other nodes.
 /// - 13: one writer per slot; stranded tasks; restarts without a manager; announced restarts and
-///   shutdowns; copies of nodes; typed causes; everything under [`DEPLOYMENTS`].
+///   shutdowns; copies of nodes; typed causes; everything under [`DEPLOYMENTS`] and [`REGIONS`].
 pub const LEVEL: u32 = 13;
 
 /// First feature level that supports outcomes of deployments, one-off tasks and hooks, HTTP and TCP
 /// health checks, secrets in the environment, and retained logs.
 pub const DEPLOYMENTS: u32 = 13;
+
+/// First feature level that supports adaptive timing, encryption of all overlays, relays between
+/// nodes, preferred backends and port forwarding.
+pub const REGIONS: u32 = 13;
 
 /// First feature level that supports routes and their certificates.
 pub const ROUTES: u32 = 12;
