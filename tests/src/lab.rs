@@ -8,9 +8,13 @@
 
 mod daemon;
 mod fault_injection;
+mod links;
+mod nat;
 mod power;
 mod processes;
+mod relay;
 mod setup;
+mod shaper;
 mod wait;
 
 use std::collections::BTreeMap;
@@ -26,14 +30,23 @@ use nix::sys::signal::{SigHandler, Signal, signal};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
+pub use self::nat::Nat;
+use self::nat::Router;
 pub use self::processes::alive;
-use self::processes::{enter, is_holder, kill_all, namespaces_of, processes_in, remove_cgroups};
+use self::processes::{
+    enter, is_holder, kill_all, namespaces_of, processes_in, remove_cgroups, run_script,
+};
+pub use self::relay::run_relay;
+pub use self::shaper::Link;
 pub use self::wait::{time_until, wait_until};
 
 /// The images, kept between labs because making them takes a while.
 pub const IMAGE_DIR: &str = "/var/cache/swarm-lab";
 /// First three bytes of the hosts' addresses.
 const SUBNET: &str = "172.30.99";
+/// The same with [`LabConfig::public`]: a documentation range.
+const PUBLIC_SUBNET: &str = "198.51.100";
+const HOSTS_MAX: usize = 50;
 /// The registry, on the switch.
 pub const REGISTRY: &str = "172.30.99.254:5000";
 /// Environment variable that names a lab, so that several can run. Unset or empty: the default lab.
@@ -49,6 +62,9 @@ pub struct Lab {
     /// As in [`LabConfig`].
     #[serde(default)]
     short_names: bool,
+    /// As in [`LabConfig`].
+    #[serde(default)]
+    public: bool,
     /// Time taken to form the cluster; known only to the process that formed it.
     #[serde(skip)]
     formed_in: Option<Duration>,
@@ -68,6 +84,9 @@ struct Host {
     /// Whether it is a copy of another host, and so no node of its own.
     #[serde(default)]
     is_clone: bool,
+    /// Its NAT router, if it is behind one.
+    #[serde(default)]
+    router: Option<Router>,
 }
 
 /// Configuration for [`Lab::up`].
@@ -84,6 +103,12 @@ pub struct LabConfig {
     /// Whether short image names such as "nginx" resolve to the lab's registry. Early versions of
     /// swarmd lack the required setting.
     pub short_names: bool,
+    /// The hosts that are each behind a router of their own. Faults and links act on its uplink.
+    pub nat: Vec<(String, Nat)>,
+    /// The links that are set before the cluster forms.
+    pub links: Vec<(String, Link)>,
+    /// Whether hosts and routers use 198.51.100.N, which swarmd takes for public addresses.
+    pub public: bool,
 }
 
 impl LabConfig {
@@ -98,6 +123,9 @@ impl LabConfig {
             bin_dir: bin_dir()?,
             form: true,
             short_names: true,
+            nat: Vec::new(),
+            links: Vec::new(),
+            public: false,
         })
     }
 }
@@ -155,9 +183,11 @@ impl Lab {
             "the lab makes namespaces: it needs root"
         );
         ensure!(
-            (1..=50).contains(&config.hosts) && (1..=config.hosts).contains(&config.managers),
-            "the lab has 1 to 50 hosts and at least one manager among them"
+            (1..=HOSTS_MAX).contains(&config.hosts)
+                && (1..=config.hosts).contains(&config.managers),
+            "the lab has 1 to {HOSTS_MAX} hosts and at least one manager among them"
         );
+        config.check_networks()?;
         ensure!(
             lab_name()
                 .bytes()
@@ -183,6 +213,7 @@ impl Lab {
             switch: 0,
             hosts: BTreeMap::new(),
             short_names: config.short_names,
+            public: config.public,
             formed_in: None,
         };
         let made = lab.build(config);
@@ -228,7 +259,7 @@ impl Lab {
         self.managers
     }
 
-    /// Address of a host on the switch.
+    /// A host's own address. Behind NAT, it differs from [`Lab::public_addr`].
     ///
     /// # Errors
     /// Fails if there is no such host.
@@ -351,7 +382,13 @@ impl Lab {
                 Ok(pid) => format!("swarmd {pid}"),
                 Err(_) => "no swarmd".into(),
             };
-            text += &format!("{name:9} {:15} {state}\n", host.addr);
+            let mut facts = vec![state];
+            if let Some(router) = host.router {
+                let kind = format!("{:?}", router.nat).to_lowercase();
+                facts.push(format!("behind {kind} NAT at {}", self.public_addr(&name)?));
+            }
+            facts.extend(self.describe_link(&name)?);
+            text += &format!("{name:9} {:15} {}\n", host.addr, facts.join(", "));
         }
         Ok(text)
     }
@@ -362,6 +399,8 @@ impl Lab {
     /// Fails if a process, cgroup or file cannot be removed.
     pub fn down(&self) -> Result<()> {
         let mut holders: Vec<i32> = self.hosts.values().map(|host| host.holder).collect();
+        let routers = self.hosts.values().filter_map(|host| host.router);
+        holders.extend(routers.map(|router| router.holder));
         if self.switch != 0 {
             holders.push(self.switch);
         }
@@ -440,14 +479,7 @@ impl Lab {
     /// # Errors
     /// Fails if the script fails; the error includes its standard error.
     pub fn in_switch(&self, script: &str) -> Result<String> {
-        let mut command = self.switch_command("sh")?;
-        let output = command.args(["-c", script]).output()?;
-        ensure!(
-            output.status.success(),
-            "on the switch: {script}: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        run_script(self.switch, script).map_err(|error| anyhow!("on the switch: {error:#}"))
     }
 
     /// Runs a script on a host.

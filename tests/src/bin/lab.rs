@@ -1,12 +1,14 @@
 //! The lab's command line. See `deploy/lab`.
 
 use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, bail};
 use clap::{Parser, Subcommand};
 use swarm_tests::faults::{parse_percent, parse_span};
-use swarm_tests::lab::{Lab, LabConfig, images, undo_when_interrupted};
+use swarm_tests::lab::{Lab, LabConfig, Link, Nat, images, run_relay, undo_when_interrupted};
 
 /// A cluster on one machine: hosts in network namespaces, joined by a switch.
 #[derive(Parser)]
@@ -29,6 +31,15 @@ enum Verb {
         /// Do not form the cluster: only start swarmd on each host
         #[arg(long)]
         no_cluster: bool,
+        /// Put a host behind a NAT router of its own; repeatable
+        #[arg(long, value_name = "HOST[:cone|:symmetric]", value_parser = parse_nat)]
+        nat: Vec<(String, Nat)>,
+        /// Use addresses that count as public: 198.51.100.N
+        #[arg(long)]
+        public: bool,
+        /// Add to a host's round trips from the start, such as h2=40ms; repeatable
+        #[arg(long, value_name = "HOST=DELAY", value_parser = parse_delay)]
+        delay: Vec<(String, Link)>,
     },
     /// Run a command on a host; its exit status is passed on
     Exec {
@@ -93,6 +104,38 @@ enum Verb {
         /// Percentage to drop, such as 5%
         share: String,
     },
+    /// Replace a host's delay, jitter and rate limit; without flags, remove them
+    Link {
+        /// h1, h2…
+        host: String,
+        /// Time added to each round trip, such as 150ms
+        #[arg(long, default_value = "0ms", value_parser = parse_span)]
+        delay: Duration,
+        /// Upper bound of a further, random time per round trip
+        #[arg(long, default_value = "0ms", value_parser = parse_span)]
+        jitter: Duration,
+        /// Limit of each direction in Mbit/s, such as 20 or 20mbit
+        #[arg(long, value_parser = parse_rate)]
+        rate: Option<u32>,
+    },
+    /// Add to the round trip between two hosts only
+    Distance {
+        /// First host
+        a: String,
+        /// Second host
+        b: String,
+        /// Round-trip time, such as 80ms; 0ms removes it
+        #[arg(value_parser = parse_span)]
+        rtt: Duration,
+    },
+    /// Give a host's NAT router another public address, and forget its mappings
+    Renumber {
+        /// h1, h2…
+        host: String,
+    },
+    /// Carry a host's frames; the lab starts this on its switch
+    #[command(hide = true)]
+    Relay { host: String, socket: PathBuf },
     /// Delay each fsync of a host's swarmd
     SlowDisk {
         /// h1, h2…
@@ -113,14 +156,14 @@ enum Verb {
         #[arg(allow_hyphen_values = true)]
         by: String,
     },
-    /// Undo all cuts, losses, and faults of disks and clocks
+    /// Undo all cuts, losses, and faults of disks and clocks; links and distances stay
     Heal,
     /// Show the images in the lab's registry
     Image {
         #[command(subcommand)]
         verb: ImageVerb,
     },
-    /// Show the hosts and their swarmd processes
+    /// Show the hosts, their swarmd processes and their links
     Status,
     /// Remove everything the lab made, and only that
     Down,
@@ -130,6 +173,33 @@ enum Verb {
 enum ImageVerb {
     /// The names to use in `swarm service create`
     Ls,
+}
+
+fn parse_nat(text: &str) -> Result<(String, Nat)> {
+    match text.split_once(':').unwrap_or((text, "cone")) {
+        (host, "cone") => Ok((host.to_owned(), Nat::Cone)),
+        (host, "symmetric") => Ok((host.to_owned(), Nat::Symmetric)),
+        _ => bail!("the kind of NAT must be cone or symmetric, as in h5:symmetric"),
+    }
+}
+
+fn parse_delay(text: &str) -> Result<(String, Link)> {
+    let (host, delay) = text
+        .split_once('=')
+        .context("expected a host and its delay, such as h2=40ms")?;
+    let link = Link {
+        delay: parse_span(delay)?,
+        ..Link::default()
+    };
+    Ok((host.to_owned(), link))
+}
+
+fn parse_rate(text: &str) -> Result<u32> {
+    let text = text.to_ascii_lowercase();
+    let number = text.strip_suffix("mbit").unwrap_or(&text);
+    number
+        .parse()
+        .context("expected whole Mbit/s, such as 20 or 20mbit")
 }
 
 fn main() -> ExitCode {
@@ -148,9 +218,15 @@ fn run(verb: Verb) -> Result<()> {
             hosts,
             managers,
             no_cluster,
+            nat,
+            public,
+            delay,
         } => {
             let mut config = LabConfig::new(hosts, managers)?;
             config.form = !no_cluster;
+            config.nat = nat;
+            config.public = public;
+            config.links = delay;
             undo_when_interrupted()?;
             print!("{}", Lab::up(&config)?.status()?);
         }
@@ -179,6 +255,22 @@ fn run(verb: Verb) -> Result<()> {
             one_way: true,
         } => Lab::open()?.cut_one_way(&a, &b)?,
         Verb::Loss { host, share } => Lab::open()?.lose(&host, parse_percent(&share)?)?,
+        Verb::Link {
+            host,
+            delay,
+            jitter,
+            rate: mbit,
+        } => Lab::open()?.set_link(
+            &host,
+            Link {
+                delay,
+                jitter,
+                mbit,
+            },
+        )?,
+        Verb::Distance { a, b, rtt } => Lab::open()?.set_distance(&a, &b, rtt)?,
+        Verb::Renumber { host } => Lab::open()?.renumber(&host)?,
+        Verb::Relay { host, socket } => run_relay(&host, &socket)?,
         Verb::SlowDisk { host, delay } => Lab::open()?.slow_disk(&host, parse_span(&delay)?)?,
         Verb::FullDisk { host } => Lab::open()?.full_disk(&host)?,
         Verb::Skew { host, by } => Lab::open()?.skew(&host, by.parse()?)?,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
+use super::links::ports;
 use super::{Lab, faults_file};
 use crate::faults::{self, Skew};
 
@@ -26,6 +27,7 @@ impl Lab {
         self.host(from)?;
         self.host(to)?;
         ensure!(from != to, "a host cannot be cut off from itself");
+        let (from, to) = (ports(from), ports(to));
         self.in_switch(&format!(
             "nft add table bridge lab && \
              nft add chain bridge lab forward '{{ type filter hook forward priority 0; }}' && \
@@ -47,13 +49,14 @@ impl Lab {
         );
         // Not netem, which many kernels are built without.
         let lost = format!("numgen random mod 10000 <= {} drop", share - 1);
+        let ports = ports(host);
         let mut script = "nft add table bridge lab".to_owned();
         for (hook, way) in [("prerouting", "iifname"), ("postrouting", "oifname")] {
             let chain = format!("{hook}-{host}");
             script += &format!(
                 " && nft add chain bridge lab {chain} '{{ type filter hook {hook} priority 0; }}' \
                   && nft flush chain bridge lab {chain} \
-                  && nft add rule bridge lab {chain} {way} {host} '{lost}'"
+                  && nft add rule bridge lab {chain} {way} {ports} '{lost}'"
             );
         }
         self.in_switch(&script).map(drop)
@@ -95,7 +98,7 @@ impl Lab {
         Ok(path)
     }
 
-    /// Undoes all cuts, losses, and faults of disks and clocks.
+    /// Undoes all cuts, losses, and faults of disks and clocks. Links and distances stay.
     ///
     /// # Errors
     /// Fails if `nft` fails or a file cannot be written. The other faults are still cleared.

@@ -52,7 +52,10 @@ impl Lab {
     /// # Errors
     /// Fails if the host is already off, or a process does not end.
     pub fn power_off(&mut self, host: &str) -> Result<()> {
-        self.in_switch(&format!("ip link del {host}"))?;
+        match self.host(host)?.router {
+            Some(router) => router.unplug()?,
+            None => self.in_switch(&format!("ip link del {host}"))?,
+        };
         // An `fsync` that races with the shutdown can succeed without having written, so stop the
         // processes first. Killing them would unmount their overlays, which syncs the disk.
         stop_all(self.holder(host)?)?;
@@ -150,7 +153,7 @@ impl Lab {
     pub fn add_clone(&mut self, original: &str) -> Result<String> {
         let from = disk_image(original);
         ensure!(from.exists(), "{original} has no disk of its own");
-        let clone = self.add_host(self.hosts.len() + 1)?;
+        let clone = self.add_host(self.hosts.len() + 1, None)?;
         if let Some(host) = self.hosts.get_mut(&clone) {
             host.is_clone = true;
         }
@@ -172,6 +175,7 @@ impl Lab {
     /// Same as [`Lab::power_off`].
     pub fn remove_clone(&mut self, clone: &str) -> Result<()> {
         self.power_off(clone)?;
+        self.remove_relay(clone)?;
         self.hosts.remove(clone);
         fs::remove_dir_all(host_dir(clone))?;
         self.save_host(clone)

@@ -11,7 +11,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use nix::mount::{MsFlags, mount};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, setns, unshare};
@@ -126,6 +126,21 @@ pub(super) fn enter(command: &mut Command, holder: i32) -> Result<()> {
     // The working directory is the host's own after entering its mounts.
     command.current_dir("/");
     Ok(())
+}
+
+/// Runs a script in the namespaces of process `holder`, and returns its output.
+pub(super) fn run_script(holder: i32, script: &str) -> Result<String> {
+    let mut command = Command::new("sh");
+    enter(&mut command, holder)?;
+    let path = std::env::var("PATH").unwrap_or_default();
+    command.env("PATH", format!("{path}:/usr/sbin:/sbin"));
+    let output = command.args(["-c", script]).output()?;
+    ensure!(
+        output.status.success(),
+        "{script}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Collects the exit status so that no zombie stays while this process lives.

@@ -9,11 +9,40 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::processes::{hold, reap_later};
+use super::processes::{hold, reap_later, run_script};
 use super::{
-    Host, IMAGE_DIR, INTERRUPTED, Lab, LabConfig, REGISTRY, SUBNET, cgroup, host_dir, lab_dir,
-    wait_until,
+    Host, IMAGE_DIR, INTERRUPTED, Lab, LabConfig, Nat, PUBLIC_SUBNET, REGISTRY, SUBNET, cgroup,
+    host_dir, lab_dir, wait_until,
 };
+
+impl LabConfig {
+    /// Checks the hosts that `nat` and `links` name.
+    pub(super) fn check_networks(&self) -> Result<()> {
+        let is_among = |name: &str, count| (1..=count).any(|it: usize| name == format!("h{it}"));
+        let homes: Vec<_> = self.nat.iter().map(|(name, _)| name).collect();
+        let linked: Vec<_> = self.links.iter().map(|(name, _)| name).collect();
+        for names in [&homes, &linked] {
+            for (index, name) in names.iter().enumerate() {
+                ensure!(
+                    is_among(name, self.hosts),
+                    "the lab has no host {name:?}; it has h1 to h{}",
+                    self.hosts
+                );
+                ensure!(
+                    !names[..index].contains(name),
+                    "{name} is named twice; a host has one router and one link"
+                );
+            }
+        }
+        for name in homes {
+            ensure!(
+                !(self.form && is_among(name, self.managers)),
+                "no node could reach the manager {name} behind NAT; choose a worker, or use --no-cluster"
+            );
+        }
+        Ok(())
+    }
+}
 
 impl Lab {
     pub(super) fn build(&mut self, config: &LabConfig) -> Result<()> {
@@ -24,11 +53,19 @@ impl Lab {
             "ip link set lo up && ip link add br0 address 02:00:00:00:00:fe type bridge && ip link set br0 up \
              && ip addr add 172.30.99.254/24 dev br0",
         )?;
+        if self.public {
+            self.in_switch(&format!("ip addr add {}/24 dev br0", self.gateway()))?;
+        }
         self.start_dns()?;
         self.start_registry()?;
         for number in 1..=config.hosts {
             ensure!(!INTERRUPTED.load(Ordering::Relaxed), "interrupted");
-            self.add_host(number)?;
+            let name = format!("h{number}");
+            let nat = config.nat.iter().find(|(host, _)| *host == name);
+            self.add_host(number, nat.map(|(_, nat)| *nat))?;
+        }
+        for (host, link) in &config.links {
+            self.set_link(host, *link)?;
         }
         let names: Vec<String> = self.hosts();
         let begin = Instant::now();
@@ -63,7 +100,7 @@ impl Lab {
     }
 
     /// Creates and boots a host, and returns its name.
-    pub(super) fn add_host(&mut self, number: usize) -> Result<String> {
+    pub(super) fn add_host(&mut self, number: usize, nat: Option<Nat>) -> Result<String> {
         let name = format!("h{number}");
         let dir = host_dir(&name);
         fs::create_dir_all(dir.join("etc"))?;
@@ -85,16 +122,20 @@ impl Lab {
         let host = Host {
             holder: 0,
             swarmd: None,
-            addr: format!("{SUBNET}.{number}"),
+            addr: format!("{}.{number}", self.subnet()),
             bin_dir: None,
             is_clone: false,
+            router: None,
         };
         self.hosts.insert(name.clone(), host);
+        if let Some(nat) = nat {
+            self.add_router(&name, nat)?;
+        }
         self.boot(&name)?;
         Ok(name)
     }
 
-    /// Creates a host's namespaces and connects it to the switch.
+    /// Creates a host's namespaces and connects it to the switch or to its router.
     pub(super) fn boot(&mut self, name: &str) -> Result<()> {
         let dir = host_dir(name);
         let mut binds = Vec::new();
@@ -115,19 +156,30 @@ impl Lab {
         binds.push((dir.join("resolv.conf"), PathBuf::from("/etc/resolv.conf")));
         let host = self.hosts.get_mut(name).context("no such host")?;
         host.holder = hold(name, &binds)?;
-        let (holder, addr) = (host.holder, host.addr.clone());
+        let (holder, addr, router) = (host.holder, host.addr.clone(), host.router);
         self.save_host(name)?;
-        // The same MAC address at each boot, so that the other hosts' ARP caches stay valid.
-        let mac = format!("02:00:00:00:00:{:0>2}", &name[1..]);
-        self.in_switch(&format!(
-            "ip link add {name} type veth peer name eth0 address {mac} netns {holder} && \
-             ip link set {name} master br0 up"
-        ))?;
+        match router {
+            Some(router) => router.plug_in(holder),
+            None => self.plug_in(name, holder, &addr),
+        }
+    }
+
+    /// Configures `eth0` in the namespace of `holder`.
+    pub(super) fn set_address(holder: i32, addr: &str, gateway: &str) -> Result<()> {
         let script = format!(
             "ip link set lo up && ip link set eth0 up && ip addr add {addr}/24 dev eth0 && \
-             ip route add default via {SUBNET}.254"
+             ip route add default via {gateway}"
         );
-        self.on_host(name, &script)
+        run_script(holder, &script).map(drop)
+    }
+
+    fn subnet(&self) -> &'static str {
+        if self.public { PUBLIC_SUBNET } else { SUBNET }
+    }
+
+    /// The switch's address in the hosts' subnet.
+    pub(super) fn gateway(&self) -> String {
+        format!("{}.254", self.subnet())
     }
 
     /// Starts the registry, and waits until it responds.
@@ -144,7 +196,11 @@ impl Lab {
                  http: {{addr: {REGISTRY}}}\n"
             ),
         )?;
-        self.spawn_on_switch("docker-registry", &["serve", &config.to_string_lossy()])?;
+        self.spawn_on_switch(
+            "docker-registry",
+            "docker-registry",
+            &["serve", &config.to_string_lossy()],
+        )?;
         wait_until(Duration::from_secs(20), "the registry answers", || {
             Ok(self
                 .in_switch(&format!("curl -sf -o /dev/null http://{REGISTRY}/v2/"))
@@ -156,6 +212,7 @@ impl Lab {
     fn start_dns(&self) -> Result<()> {
         // DNS server for names outside the cluster.
         self.spawn_on_switch(
+            "dnsmasq",
             "dnsmasq",
             &[
                 "--keep-in-foreground",
@@ -170,8 +227,9 @@ impl Lab {
         )
     }
 
-    fn spawn_on_switch(&self, program: &str, args: &[&str]) -> Result<()> {
-        let log = fs::File::create(lab_dir().join(format!("{program}.log")))?;
+    /// Starts a program whose output goes to `name.log`.
+    pub(super) fn spawn_on_switch(&self, name: &str, program: &str, args: &[&str]) -> Result<()> {
+        let log = fs::File::create(lab_dir().join(format!("{name}.log")))?;
         let mut command = self.switch_command(program)?;
         let path = std::env::var("PATH").unwrap_or_default();
         command
