@@ -37,6 +37,7 @@ mod invalid_input;
 mod jobs;
 mod joining;
 mod lab_faults;
+mod lab_links;
 mod log_retention;
 mod logs;
 mod membership;

@@ -50,6 +50,9 @@ fn main() -> Result<()> {
         bin_dir: args.from.canonicalize()?,
         form: false,
         short_names: false,
+        nat: Vec::new(),
+        links: Vec::new(),
+        public: false,
     };
     let mut cluster = Cluster::of(Lab::up(&config)?);
     form(&cluster)?;
