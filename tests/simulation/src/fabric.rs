@@ -6,11 +6,15 @@ use std::task::Waker;
 
 use bytes::{Bytes, BytesMut};
 
+use crate::regions::{Distance, Regions};
 use crate::rng::Rng;
 use crate::units::{HostId, MICRO, MILLI, SECOND};
 
 /// Initial retransmission timeout for data, in nanoseconds.
 const RETRANSMIT: u64 = 200 * MILLI;
+
+/// Bandwidth of each connection within a region, in Mbit/s.
+const LAN_MBIT: u64 = 1000;
 
 /// Mean latency of a datagram on a link that no connection has used yet, in nanoseconds.
 const UNUSED_LINK_DELAY: u64 = 400 * MICRO;
@@ -53,11 +57,15 @@ pub struct Link {
     /// Probability that a segment must be retransmitted, in parts per million.
     pub loss: u64,
     pub(crate) waiting: Vec<usize>,
+    /// Time until which earlier segments occupy a link between regions.
+    busy_until: u64,
 }
 
 /// The state of the whole network.
 pub struct Fabric {
     pub(crate) rng: Rng,
+    /// The distances, which add to the latency and the loss of links.
+    pub regions: Regions,
     links: BTreeMap<(HostId, HostId), Link>,
     pub(crate) listeners: BTreeMap<(HostId, u16), Listening>,
     pub(crate) conns: Vec<Conn>,
@@ -129,6 +137,7 @@ impl Fabric {
     pub fn new(seed: u64) -> Self {
         Self {
             rng: Rng::new(seed, "network"),
+            regions: Regions::new(seed),
             links: BTreeMap::new(),
             listeners: BTreeMap::new(),
             conns: Vec::new(),
@@ -151,17 +160,23 @@ impl Fabric {
             },
             loss: 0,
             waiting: Vec::new(),
+            busy_until: 0,
         })
     }
 
     /// Draws the transit time of one segment in nanoseconds, including retransmissions.
     pub fn delay(&mut self, from: HostId, to: HostId) -> u64 {
-        let (mean, loss) = {
+        let (mean, mut loss) = {
             let link = self.link(from, to);
             (link.delay, link.loss)
         };
         let mut delay = mean / 2 + self.rng.around(mean / 2);
         let mut again = RETRANSMIT;
+        if let Some(distance) = self.regions.between(from, to) {
+            delay += distance.one_way(&mut self.rng);
+            again += distance.round_trip_max();
+            loss += distance.loss;
+        }
         while self.rng.ppm(loss) && again < 10 * SECOND {
             delay += again;
             again *= 2;
@@ -169,10 +184,29 @@ impl Fabric {
         delay
     }
 
+    /// Queues `bytes` bytes on a link, and returns the nanoseconds until they are sent.
+    pub fn transmit(&mut self, from: HostId, to: HostId, now: u64, bytes: usize) -> u64 {
+        let nanos = |mbit: u64| bytes as u64 * 8000 / mbit;
+        let Some(distance) = self.regions.between(from, to) else {
+            return nanos(LAN_MBIT);
+        };
+        let link = self.link(from, to);
+        link.busy_until = link.busy_until.max(now) + nanos(distance.mbit);
+        link.busy_until - now
+    }
+
+    /// Returns the most that distance adds to a round trip between two hosts, in nanoseconds.
+    pub fn distance(&self, from: HostId, to: HostId) -> u64 {
+        self.regions
+            .between(from, to)
+            .map_or(0, Distance::round_trip_max)
+    }
+
     /// Returns the loss of a link in parts per million, or `None` if it is cut.
     pub fn datagram_loss(&self, from: HostId, to: HostId) -> Option<u64> {
         let link = self.links.get(&(from, to));
-        link.map_or(Some(0), |link| (!link.cut).then_some(link.loss))
+        let injected = link.map_or(Some(0), |link| (!link.cut).then_some(link.loss))?;
+        Some(injected + self.regions.between(from, to).map_or(0, |it| it.loss))
     }
 
     /// Draws the transit time of a datagram from `rng`, in nanoseconds; `None` if it is lost.
@@ -180,7 +214,11 @@ impl Fabric {
         let is_lost = rng.ppm(self.datagram_loss(from, to)?);
         let link = self.links.get(&(from, to));
         let mean = link.map_or(UNUSED_LINK_DELAY, |link| link.delay);
-        (!is_lost).then(|| mean / 2 + rng.around(mean / 2))
+        let far = self
+            .regions
+            .between(from, to)
+            .map_or(0, |it| it.one_way(rng));
+        (!is_lost).then(|| far + mean / 2 + rng.around(mean / 2))
     }
 
     /// Returns the connections that are open on both sides.

@@ -16,6 +16,7 @@ mod net;
 mod nodes;
 mod plan;
 mod process;
+mod regions;
 mod rng;
 mod runner;
 mod scenario;
@@ -222,6 +223,7 @@ fn simulate(args: &Args, seed: u64) -> bool {
         certificates::ledger::count(),
         updates::ledger::count(),
     );
+    world::with(|world| eprintln!("  {:?}", world.fabric.regions));
     let failovers = failover::counts().without_quorum;
     let failure = sim.failure();
     match failure {

@@ -26,8 +26,8 @@ const SYN_RETRY: u64 = SECOND;
 const SYN_RETRIES: u32 = 6;
 /// Size of a listener's accept queue.
 const BACKLOG: usize = 1024;
-/// Bandwidth in bytes per microsecond: 1 Gbit/s.
-const BANDWIDTH: u64 = 125;
+/// Size up to which writes share a segment between regions. Only the first uses bandwidth.
+const SHARED_MAX: usize = 1448;
 
 /// Returns the IP address of a host.
 pub fn ip_of(host: HostId) -> IpAddr {
@@ -446,11 +446,14 @@ impl AsyncWrite for SimStream {
 impl World {
     fn send(&mut self, index: usize, data: &[u8]) {
         let now = self.now();
+        let (from, to) = self.ends(index);
+        let is_near = self.fabric.distance(from, to) == 0;
         let pipe = &mut self.fabric.pipes[index];
         pipe.outstanding += data.len();
         // Writes at the same instant share a segment.
         if pipe.written_at == now
             && let Some((_, Piece::Data(last))) = pipe.flight.back_mut()
+            && (is_near || last.len() + data.len() <= SHARED_MAX)
         {
             last.extend_from_slice(data);
             return;
@@ -461,7 +464,7 @@ impl World {
     fn fly(&mut self, index: usize, piece: Piece, len: usize) {
         let now = self.now();
         let (from, to) = self.ends(index);
-        let delay = self.fabric.delay(from, to) + len as u64 * 1000 / BANDWIDTH;
+        let delay = self.fabric.delay(from, to) + self.fabric.transmit(from, to, now, len);
         let pipe = &mut self.fabric.pipes[index];
         let at = (now + delay).max(pipe.last_at + 1);
         pipe.last_at = at;

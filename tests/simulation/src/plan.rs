@@ -50,6 +50,12 @@ const POLL_INTERVAL: u64 = 200 * MILLI;
 /// Time limit for marking an unreachable node down (see `swarm_proto::defaults::HEARTBEAT`).
 const DOWN_WITHIN: u64 = 5 * SECOND;
 
+/// Round trips between regions that extend [`DOWN_WITHIN`] and [`REMOVED_AFTER`].
+const DOWN_ROUND_TRIPS: u64 = 20;
+const REMOVED_ROUND_TRIPS: u64 = 8;
+/// Duration of the calm period of a seed with regions.
+const CALM_DURATION: u64 = 30 * SECOND;
+
 /// Session lifetime that resets an agent's reconnect backoff (see `SESSION_BACKOFF_MAX`).
 const BACKOFF_RESET: u64 = 9 * SECOND;
 /// Duration of a manager's hang; longer than any timeout that waits for a manager.
@@ -474,6 +480,7 @@ fn check_convergence(sim: &mut Sim) {
     match not_converged(sim) {
         None => match with(|scenario| scenario.next) {
             FinalCheck::Updates => check_updates(sim),
+            FinalCheck::Calm => check_calm(),
             FinalCheck::Hang => hang(sim),
             FinalCheck::PowerLoss => check_power_loss(sim),
             FinalCheck::Removal => check_removal(sim),
@@ -501,7 +508,32 @@ fn and_then(next: FinalCheck) {
 fn check_updates(sim: &mut Sim) {
     let client = Client::new(sim.seed(), "updates");
     sim.spawn(with(|scenario| scenario.clients[0]), client.run_updates());
-    after(BACKOFF_RESET, |_| and_then(FinalCheck::Hang));
+    let next = match round_trip_max() {
+        0 => FinalCheck::Hang,
+        _ => FinalCheck::Calm,
+    };
+    after(BACKOFF_RESET, move |_| and_then(next));
+}
+
+fn round_trip_max() -> u64 {
+    world::with(|world| world.fabric.regions.round_trip_max())
+}
+
+/// Checks that the leader keeps its term and no node is marked down while nothing fails.
+fn check_calm() {
+    tracing::info!("beginning a calm period");
+    check::forbid_down_nodes();
+    let leadership = || (check::leader(), check::with(|checker| checker.counts.terms));
+    let before = leadership();
+    after(CALM_DURATION, move |sim| {
+        let now = leadership();
+        if now != before {
+            sim.fail(format!(
+                "an election without a fault: (leader, terms) went from {before:?} to {now:?}"
+            ));
+        }
+        and_then(FinalCheck::Hang);
+    });
 }
 
 /// Picks a random worker and returns its host and node ID.
@@ -561,11 +593,12 @@ fn check_power_loss(sim: &mut Sim) {
         if let Some(leader) = check::leader() {
             jump(sim, leader);
         }
-        after(DOWN_WITHIN, move |sim| {
+        let limit = DOWN_WITHIN + DOWN_ROUND_TRIPS * round_trip_max();
+        after(limit, move |sim| {
             let node = check::newest().and_then(|state| state.node(&id).cloned());
             let status = node.and_then(|node| Some(node.status.as_ref()?.state()));
             if status != Some(NodeState::Down) {
-                let seconds = DOWN_WITHIN / SECOND;
+                let seconds = limit / SECOND;
                 sim.fail(format!(
                     "{seconds} s after h{host} lost power, its node {id} is {status:?}"
                 ));
@@ -594,7 +627,8 @@ fn await_removal(host: HostId, id: String, until: u64) {
             }
             return await_removal(host, id, until);
         }
-        after(REMOVED_AFTER, move |sim| {
+        let limit = REMOVED_AFTER + REMOVED_ROUND_TRIPS * round_trip_max();
+        after(limit, move |sim| {
             let session = nodes::node(host).and_then(|node| {
                 node.with_membership(|member| {
                     let is_it = member.identity.node_id().to_string() == id;

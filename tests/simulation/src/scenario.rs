@@ -17,6 +17,8 @@ use crate::{check, nodes};
 pub(crate) enum FinalCheck {
     /// A generated service is updated, while the agents' reconnect backoff resets.
     Updates,
+    /// Nothing fails, so distance alone must cause no election and mark no node down.
+    Calm,
     /// A manager hangs.
     Hang,
     /// A worker loses power while the managers' clocks jump.

@@ -85,7 +85,7 @@ impl Caller {
                     let [received, round_trip] = [now, now - sent].map(Duration::from_nanos);
                     self.detector.record_reply(&node, received, round_trip);
                     if let Some(peer) = self.peers.get_mut(&node) {
-                        peer.is_measured = now - sent <= TICK;
+                        peer.is_measured = now - sent <= TICK + peer.distance;
                     }
                 }
                 Message::Failed(tasks) => merge(&mut self.failed, &tasks),

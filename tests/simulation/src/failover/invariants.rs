@@ -18,6 +18,8 @@ const FAILOVER_LIMIT: u64 = SECOND;
 const UNMEASURED_LIMIT: u64 = 3500 * MILLI;
 /// Time limit for skipping a dead task. The model takes up to two rounds to send and read a message.
 const DEAD_LIMIT: u64 = ANNOUNCE_INTERVAL + 200 * MILLI;
+/// Round trips between regions that extend each limit: the detector spaces its probes by them.
+const ROUND_TRIPS: u64 = 6;
 
 /// The number of backends that were rightly skipped, by reason.
 #[derive(Clone, Copy, Debug, Default)]
@@ -43,8 +45,10 @@ fn condition(
 ) -> Option<Condition> {
     // A backend on the caller's own node has no peer.
     let peer = caller.peers.get(row.node_id.as_str());
+    let allowance = peer.map_or(0, |peer| ROUND_TRIPS * peer.distance);
+    let dead_limit = DEAD_LIMIT + allowance;
     let is_announced = |since: Option<&u64>| {
-        since > Some(&DEAD_LIMIT) && peer.is_none_or(|peer| peer.heard_for > DEAD_LIMIT)
+        since > Some(&dead_limit) && peer.is_none_or(|peer| peer.heard_for > dead_limit)
     };
     if is_announced(caller.dead_for.get(task)) {
         return Some(Condition::Dead);
@@ -54,12 +58,13 @@ fn condition(
             true => FAILOVER_LIMIT,
             false => UNMEASURED_LIMIT,
         };
-        return (peer.path_for >= limit).then_some(Condition::Unreachable);
+        return (peer.path_for >= limit + allowance).then_some(Condition::Unreachable);
     }
     if was_restarted(task) && !is_announced(caller.serving_for.get(task)) {
         return None;
     }
-    let is_up = peer.is_none_or(|peer| peer.path == Path::Up && peer.path_for >= FAILOVER_LIMIT);
+    let is_up = peer
+        .is_none_or(|peer| peer.path == Path::Up && peer.path_for >= FAILOVER_LIMIT + allowance);
     (is_up && caller.host_of(row, hosts)?.serves(task)).then_some(Condition::Healthy)
 }
 

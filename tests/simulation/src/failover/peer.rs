@@ -6,7 +6,8 @@ use super::host::Host;
 use crate::units::{HostId, MILLI};
 use crate::world;
 
-/// Interval at which a caller reads its replies and sends its probes. It exceeds any round trip.
+/// Interval at which a caller reads its replies and sends its probes. It exceeds any round trip
+/// within a region.
 pub const TICK: u64 = 20 * MILLI;
 /// Highest packet loss, in parts per million and each direction, that must not cause a failover.
 const TOLERATED_LOSS: u64 = 50_000;
@@ -29,6 +30,8 @@ pub struct Peer {
     /// The host whose kernel has the node's addresses, if any.
     pub host: Option<HostId>,
     pub path: Path,
+    /// The most that distance adds to a round trip to the node.
+    pub distance: u64,
     /// Time since `path` last changed.
     pub path_for: u64,
     /// Time for which every announcement of the node's agent would have arrived.
@@ -43,6 +46,9 @@ impl Peer {
     pub fn observe(&mut self, node: &NodeId, caller: HostId, hosts: &[Host], elapsed: u64) {
         let is_node = |host: &HostId| hosts[*host].node.as_ref() == Some(node);
         self.host = (self.host.filter(is_node)).or_else(|| (0..hosts.len()).find(is_node));
+        if let Some(host) = self.host {
+            self.distance = world::with(|world| world.fabric.distance(caller, host));
+        }
         let host = self.host.filter(|host| hosts[*host].replies);
         let loss = host.and_then(|host| {
             world::with(|world| {
