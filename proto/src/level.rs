@@ -156,10 +156,13 @@ pub fn to_run(task: &Task) -> u32 {
 /// send unencrypted traffic or ignore the network's policy.
 #[must_use]
 pub fn to_join(network: &Network) -> u32 {
+    if network.follows_cluster_encryption() && network.has_tunnel() {
+        return REGIONS;
+    }
     let is_new = network.is(|spec| {
         let pools = spec.ipam.as_ref().map_or(&[][..], |ipam| &ipam.configs);
         spec.ipv6
-            || spec.is_encrypted()
+            || spec.asks_for_encryption()
             || spec.policy.is_some()
             || spec.kind() != Driver::Overlay
             || network.subnets.len() > pools.len().max(1)
@@ -400,6 +403,11 @@ fn uses_deployments(object: &object::Object) -> bool {
 
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
+    if let Some(object::Object::Cluster(cluster)) = &object.object
+        && cluster.encrypt_overlays().is_some()
+    {
+        return REGIONS;
+    }
     if object.object.as_ref().is_some_and(uses_deployments) {
         return DEPLOYMENTS;
     }

@@ -11,6 +11,7 @@ pub mod bug_injection;
 pub mod cause;
 pub mod credential_helper;
 pub mod defaults;
+pub mod encryption;
 pub mod errors;
 pub mod generic_resources;
 pub mod id;

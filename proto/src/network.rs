@@ -114,9 +114,9 @@ impl NetworkSpec {
         Driver::named(&self.driver).unwrap_or_default()
     }
 
-    /// Whether traffic between nodes is encrypted. As in Docker, the option needs no value.
+    /// Whether the spec has the option `encrypted`. As in Docker, the option needs no value.
     #[must_use]
-    pub fn is_encrypted(&self) -> bool {
+    pub(crate) fn asks_for_encryption(&self) -> bool {
         let value = self.driver_opts.get(option::ENCRYPTED);
         value.is_some_and(|value| !matches!(value.as_str(), "false" | "0"))
     }
