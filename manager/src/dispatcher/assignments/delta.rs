@@ -9,7 +9,9 @@ use swarm_proto::{NetworkId, NodeId, ServiceId, TaskId};
 use swarm_store::{Change, Event, State};
 
 use super::encode::CommonChanges;
-use super::rows::{endpoint_at, gateway_subnet, ingress_of_node, node_fields, service_at};
+use super::rows::{
+    endpoint_at, gateway_subnet, ingress_of_node, node_fields, nodes_on, service_at,
+};
 use super::{change, is_assigned, networks_of};
 
 /// A node's task before and after a change; `None` means not assigned.
@@ -102,6 +104,18 @@ impl Delta {
                 Event::Network { old, new } => {
                     for network in old.iter().chain(new) {
                         touch((&network.id).into(), Row::Network);
+                    }
+                    // Every row names its node's address on the path that the network uses.
+                    if let (Some(old), Some(new)) = (old, new)
+                        && old.encryption != new.encryption
+                    {
+                        for task in next.tasks_on_network(&new.id) {
+                            touch((&new.id).into(), Row::Endpoint((&task.id).into()));
+                        }
+                        for node in nodes_on(&next, &new.id) {
+                            nodes.insert(node.id.as_str());
+                            touch((&new.id).into(), Row::Endpoint((&node.id).into()));
+                        }
                     }
                     // The rows of published tasks list the subnets of their other networks.
                     if let (Some(old), Some(new)) = (old, new)

@@ -4,15 +4,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use swarm_proto::NetworkId;
 use swarm_proto::network::{
     INGRESS_IPV6, TUNNEL_ENDPOINT, embed, is_ipv6, mesh_addr, without_prefix,
 };
 use swarm_proto::v1::assignment_change::Change as Kind;
 use swarm_proto::v1::{
-    AssignmentChange, Endpoint, EndpointEntry, Network, NetworkSpec, Node, Peer, PortConfig,
-    PublishMode, Service, ServiceEntry, Task, TaskState,
+    AssignmentChange, Endpoint, EndpointEntry, Network, Node, Peer, PortConfig, PublishMode,
+    Service, ServiceEntry, Task, TaskState,
 };
+use swarm_proto::{NetworkId, level};
 use swarm_store::State;
 
 use super::{change, hostname, is_assigned};
@@ -59,6 +59,20 @@ pub(super) fn node_fields(node: &Node, encrypted: bool) -> Option<EndpointEntry>
     })
 }
 
+/// Returns [`node_fields`] for the path that a network sends on, and for its standby path.
+fn node_fields_on(network: &Network, node: &Node) -> Option<EndpointEntry> {
+    let mut fields = node_fields(node, network.is_encrypted())?;
+    if network.has_standby_path() {
+        let standby = node_fields(node, !network.is_encrypted())?;
+        (fields.standby_vtep, fields.standby_peer) = (standby.vtep, standby.peer);
+    }
+    if network.is_encrypted() && network.follows_cluster_encryption() {
+        // An agent that is rolled back to a release without the setting would send cleartext there.
+        fields.vtep.clear();
+    }
+    Some(fields)
+}
+
 /// Whether a NAT can translate `public` to `private`. A node reports both, so neither is trusted.
 fn can_translate(public: &str, private: &str) -> bool {
     let (Ok(public), Ok(private)) = (public.parse::<IpAddr>(), private.parse::<IpAddr>()) else {
@@ -76,10 +90,7 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
     let mut attachments = task.networks.iter();
     let attachment = attachments.find(|attachment| attachment.network_id == network.id)?;
     let addr = attachment.addresses.first()?;
-    let place = node_fields(
-        state.node(&task.node_id)?,
-        network.is(NetworkSpec::is_encrypted),
-    )?;
+    let place = node_fields_on(network, state.node(&task.node_id)?)?;
     let mut addresses = task.networks.iter().flat_map(|other| &other.addresses);
     // On the ingress network, give the task an IPv6 address if it has one on any network, so that
     // its ports are also published over IPv6.
@@ -188,7 +199,7 @@ fn node_endpoint(network: &Network, node: &Node) -> Option<EndpointEntry> {
         addr: addr.clone(),
         vni: vni_of(network, addr),
         addresses: (addresses.map(|(key, value)| (key.clone(), value.clone()))).collect(),
-        ..node_fields(node, network.is(NetworkSpec::is_encrypted))?
+        ..node_fields_on(network, node)?
     })
 }
 
@@ -196,8 +207,9 @@ fn node_endpoint(network: &Network, node: &Node) -> Option<EndpointEntry> {
 pub(super) fn ingress_of_node(state: &State, node: &str) -> Option<NetworkId> {
     let node = state.node(node)?;
     let place = node.ingress.as_ref()?;
-    let level = node.feature_level();
-    (state.publishes() && level >= place.level).then(|| NetworkId::from(&place.network_id))
+    let needed = level::to_join(state.network(&place.network_id)?);
+    (state.publishes() && node.feature_level() >= needed)
+        .then(|| NetworkId::from(&place.network_id))
 }
 
 /// Returns the VNI of the subnet that contains the address.

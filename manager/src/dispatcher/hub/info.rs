@@ -137,6 +137,8 @@ fn cluster_info(state: &State) -> SessionInfo {
     let Some(cluster) = state.cluster() else {
         return info;
     };
+    info.encrypt_overlays = cluster.encrypt_overlays();
+    info.encryption = cluster.encryption;
     if cluster.data_path_port != 0 {
         info.data_path_port = cluster.data_path_port;
     }

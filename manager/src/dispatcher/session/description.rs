@@ -114,6 +114,7 @@ impl Session {
             described.gateway_subnet.clear();
         }
         described.foreign_docker_socket &= level >= level::DOCKER_SOCKET;
+        described.encryption.take_if(|_| level < level::REGIONS);
         if level < level::OUTAGES {
             described.set_departure(Departure::None);
         }
