@@ -232,6 +232,11 @@ impl Checker {
         self.findings.lock().set_paths(results.hops);
         // Ignore the error: the loop that calls `Updater::await_handshakes` retries and logs it.
         let _ = self.updater.apply_stale().await;
+        blocking(&self.subjects.overlays, |overlays| {
+            overlays.report_encryption();
+            Ok(())
+        })
+        .await?;
         Ok(results.undecided)
     }
 

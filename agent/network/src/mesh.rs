@@ -128,6 +128,32 @@ impl Meshes {
         Ok(created)
     }
 
+    /// Like [`Self::join`], for the result of [`NetworkView::standby`]. Call it before `join`.
+    pub fn join_standby(
+        &self,
+        standby: &NetworkView,
+        underlay: Underlay,
+        create_devices: impl FnOnce(&Route) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut state = self.state.lock();
+        let adopted = state.adopted.get(standby.network.id.as_str()).cloned();
+        let created = state.join(standby, underlay).and_then(create_devices);
+        // The peers on the sending path are not registered yet, and must not be removed meanwhile.
+        state.adopted.extend(adopted);
+        created
+    }
+
+    /// Unregisters a network from the mesh that it does not send through.
+    pub fn leave_standby(&self, view: &NetworkView) -> io::Result<()> {
+        self.state.lock().leave_standby(view)
+    }
+
+    /// Returns the IDs of the nodes that do not answer on a network's standby path, each with
+    /// whether that path counts as broken.
+    pub fn unreached_on_standby(&self, view: &NetworkView) -> Vec<(String, bool)> {
+        self.state.lock().unreached_on_standby(view)
+    }
+
     /// Unregisters a network that was removed from this node.
     pub fn leave(&self, network: &NetworkId) -> io::Result<()> {
         self.state.lock().leave(network)

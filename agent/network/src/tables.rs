@@ -172,8 +172,14 @@ impl Tables {
 
     /// Records measured path MTUs, and schedules each network whose MTU changed for reprogramming.
     pub fn set_path_mtus(&self, mtus: impl Iterator<Item = (NetworkId, u32)>) {
-        let mut reach = self.reach.lock();
+        // A network with a standby path is measured twice.
+        let mut lowest: BTreeMap<NetworkId, u32> = BTreeMap::new();
         for (network, mtu) in mtus {
+            let known = lowest.entry(network).or_insert(mtu);
+            *known = mtu.min(*known);
+        }
+        let mut reach = self.reach.lock();
+        for (network, mtu) in lowest {
             if reach.mtus.insert(network.clone(), mtu) != Some(mtu) {
                 reach.stale.insert(network);
             }

@@ -213,6 +213,36 @@ impl MeshState {
         self.tidy()
     }
 
+    fn standby_mesh(&mut self, view: &NetworkView) -> &mut Mesh {
+        match view.is_encrypted() {
+            true => &mut self.plain,
+            false => &mut self.encrypted,
+        }
+    }
+
+    /// Unregisters a network from the mesh that it does not send through.
+    pub fn leave_standby(&mut self, view: &NetworkView) -> io::Result<()> {
+        let (network, mesh) = (NetworkId::from(&view.network.id), self.standby_mesh(view));
+        if !mesh.peers.networks().any(|id| *id == network) {
+            return Ok(());
+        }
+        mesh.peers.remove(&network);
+        mesh.update_monitor();
+        self.tidy()
+    }
+
+    /// See [`super::Meshes::unreached_on_standby`].
+    pub fn unreached_on_standby(&mut self, view: &NetworkView) -> Vec<(String, bool)> {
+        let peers = &self.standby_mesh(view).peers;
+        let unreached = peers.probed().filter(|(addr, _, path)| {
+            (path.mtu.is_none() || path.is_unreachable)
+                && peers.shared(*addr).any(|id| id.as_str() == view.network.id)
+        });
+        unreached
+            .map(|(_, peer, path)| (peer.id.clone(), path.is_broken()))
+            .collect()
+    }
+
     /// Removes the probe and WireGuard namespaces if no network needs them.
     pub fn tidy(&mut self) -> io::Result<()> {
         if !self.reconciled || !self.adopted.is_empty() {
