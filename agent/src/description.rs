@@ -102,6 +102,8 @@ impl HostDescription {
         first.problems = all(&problems.borrow_and_update());
         let mut key = dataplane.tunnel_key();
         first.tunnel_key = key.borrow_and_update().clone();
+        let mut encryption = dataplane.encryption();
+        first.encryption = encryption.borrow_and_update().clone();
         let (sender, current) = watch::channel(first);
         let cancel = CancellationToken::new();
         let stopped = cancel.clone();
@@ -124,6 +126,11 @@ impl HostDescription {
                         }
                         Ok(()) = key.changed() => {
                             sender.send_modify(|description| description.tunnel_key = key.borrow_and_update().clone());
+                            continue;
+                        }
+                        Ok(()) = encryption.changed() => {
+                            let report = encryption.borrow_and_update().clone();
+                            sender.send_modify(|description| description.encryption = report);
                             continue;
                         }
                         Ok(()) = problems.changed() => {
@@ -238,6 +245,7 @@ fn fixed(config: &DescriptionConfig) -> Result<NodeDescription, DescriptionError
         taken_ports: Vec::new(),
         generic_resources: config.generic_resources.clone(),
         tunnel_key: Default::default(),
+        encryption: None,
         foreign_docker_socket: config.foreign_docker_socket,
     })
 }

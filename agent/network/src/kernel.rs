@@ -33,8 +33,8 @@ use ipnet::IpNet;
 use parking_lot::Mutex;
 use swarm_proto::network::{Driver, GATEWAY_IPV6, INGRESS_IPV6};
 use swarm_proto::v1::{
-    BridgeNetwork, CheckNodeResponse, Denial, Hop, HostCertificates, Network, NetworkSpec,
-    ProxyMetrics, Trial,
+    BridgeNetwork, CheckNodeResponse, Denial, EncryptionReport, Hop, HostCertificates, Network,
+    NetworkSpec, ProxyMetrics, Trial,
 };
 use swarm_proto::{NetworkId, NodeId};
 use swarm_sys::owner::Owner;
@@ -373,7 +373,7 @@ impl Dataplane for KernelDataplane {
     }
 
     async fn set_network(&self, view: NetworkView) -> Result<Duration, NetworkError> {
-        let view = self.data_path.through_nat(view);
+        let view = self.data_path.through_nat(view.with_mesh_vteps());
         self.updater.set_network(view).await
     }
 
@@ -468,6 +468,7 @@ impl Dataplane for KernelDataplane {
         self.dns.end().await;
         self.set_certificates(HostCertificates::default()).await;
         self.checker.clear();
+        self.overlays.encryption.send_replace(None);
         // Run both steps in one blocking call, so that they finish even if the caller times out.
         let meshes = Arc::clone(&self.meshes);
         let host = blocking(&self.gateway, move |gateway| {
@@ -509,6 +510,10 @@ impl Dataplane for KernelDataplane {
 
     fn tunnel_key(&self) -> watch::Receiver<Bytes> {
         self.tunnel_key.clone()
+    }
+
+    fn encryption(&self) -> watch::Receiver<Option<EncryptionReport>> {
+        self.overlays.encryption.subscribe()
     }
 
     fn serves_routes(&self) -> bool {

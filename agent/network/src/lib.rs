@@ -72,7 +72,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use swarm_proto::defaults::GATEWAY_BRIDGE as BRIDGE;
 use swarm_proto::v1::{
-    BridgeNetwork, CheckNodeResponse, Denial, Hop, HostCertificates, Network, ProxyMetrics, Trial,
+    BridgeNetwork, CheckNodeResponse, Denial, EncryptionReport, Hop, HostCertificates, Network,
+    ProxyMetrics, Trial,
 };
 use swarm_proto::{NetworkId, NodeId};
 use swarm_sys::owner::Owner;
@@ -182,6 +183,11 @@ pub trait Dataplane: Send + Sync + 'static {
     /// Subscribes to the node's latest public WireGuard key, which is empty if it has none.
     fn tunnel_key(&self) -> watch::Receiver<Bytes> {
         watch::channel(Bytes::new()).1
+    }
+
+    /// Subscribes to the node's progress in a change of the cluster's encryption setting.
+    fn encryption(&self) -> watch::Receiver<Option<EncryptionReport>> {
+        watch::channel(None).1
     }
 
     /// Whether this node serves routes, and so needs their certificates.

@@ -4,7 +4,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use swarm_proto::v1::{EndpointEntry, Network, NetworkSpec, PortConfig, ServiceEntry};
+use swarm_proto::network::mesh_addr;
+use swarm_proto::v1::{EndpointEntry, Network, PortConfig, ServiceEntry};
 use swarm_proto::{NetworkId, ServiceId, TaskId};
 use swarm_sys::owner::Owner;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -30,7 +31,36 @@ impl NetworkView {
 
     /// Whether the network's traffic between nodes goes through WireGuard.
     pub(crate) fn is_encrypted(&self) -> bool {
-        self.network.is(NetworkSpec::is_encrypted)
+        self.network.is_encrypted()
+    }
+
+    /// Fills in the VTEPs, which the managers omit if the cluster's setting encrypts the network.
+    pub(crate) fn with_mesh_vteps(mut self) -> Self {
+        if self.is_encrypted() && self.network.follows_cluster_encryption() {
+            self.change_rows(|row| row.vtep = mesh_addr(&row.node_id).to_string());
+        }
+        self
+    }
+
+    /// Returns the network as it would be if it sent on its standby path; `None` if it has none.
+    pub(crate) fn standby(&self) -> Option<Self> {
+        let stage = self.network.encryption_stage().flipped()?;
+        let mut view = self.clone();
+        view.network.encryption.as_mut()?.set_stage(stage);
+        view.change_rows(|row| {
+            std::mem::swap(&mut row.vtep, &mut row.standby_vtep);
+            std::mem::swap(&mut row.peer, &mut row.standby_peer);
+        });
+        Some(view)
+    }
+
+    fn change_rows(&mut self, change: impl Fn(&mut EndpointEntry)) {
+        let rows = self.endpoints.iter().map(|(id, row)| {
+            let mut row = EndpointEntry::clone(row);
+            change(&mut row);
+            (id.clone(), Arc::new(row))
+        });
+        self.endpoints = rows.collect();
     }
 
     /// Returns the endpoint that has this address.

@@ -3,6 +3,9 @@
 //! An [`Overlay`] is a namespace with a bridge and one VXLAN device per subnet. All forwarding
 //! entries come from the endpoint table ([`forwarding`]), so there is no MAC learning and no
 //! flooding. The VXLAN device answers containers' ARP and NDP requests, which never leave the node.
+//!
+//! While the cluster's encryption setting changes, an overlay has a second set of VXLAN devices on
+//! its standby path. They only receive, until the forwarding entries move to them.
 
 mod config;
 mod fast_path;
@@ -17,7 +20,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use swarm_proto::NetworkId;
+use swarm_proto::v1::EncryptionReport;
 use swarm_sys::owner::Owner;
+use tokio::sync::watch;
 
 pub use self::config::OverlayConfig;
 pub use self::forwarding::Forwarding;
@@ -37,6 +42,8 @@ pub struct Overlays {
     slots: Slots<NetworkId, Overlay>,
     /// True from a change of the host's data-path interface until every overlay has been updated.
     underlay_pending: AtomicBool,
+    /// The result of [`Self::report_encryption`].
+    pub encryption: watch::Sender<Option<EncryptionReport>>,
     dir: NetnsDir,
     tables: Arc<Tables>,
     data_path: Arc<DataPath>,
@@ -53,6 +60,7 @@ impl Overlays {
         Self {
             slots: Slots::new(),
             underlay_pending: AtomicBool::new(false),
+            encryption: watch::Sender::default(),
             dir,
             tables,
             data_path,
@@ -247,6 +255,14 @@ impl Overlays {
             return Ok(());
         };
         let config = OverlayConfig::parse(&view, underlay)?;
+        overlay
+            .send_through(config.set, view.network.has_standby_path())
+            .map_err(failed_to(format!(
+                "switch the VXLAN devices of network {network}"
+            )))?;
+        // A fault of the standby path holds up the change of the setting, but no task.
+        let standby = self.sync_standby(overlay, &view, underlay);
+        overlay.standby_error = standby.err().map(|error| error.to_string());
         // Run every step, even if an earlier one fails.
         let made = self.sync_devices(overlay, &view, &config, underlay);
         let programs = overlay
@@ -265,7 +281,69 @@ impl Overlays {
         });
         made.and(programs).and(forwarded.map_err(failed_to(format!(
             "write the forwarding entries of network {network}"
-        ))))
+        ))))?;
+        overlay.applied = view.network.encryption;
+        Ok(())
+    }
+
+    /// Sets up a network's standby path and its probes, or ends the probes if it has no such path.
+    fn sync_standby(
+        &self,
+        overlay: &mut Overlay,
+        view: &NetworkView,
+        underlay: Underlay,
+    ) -> Result<(), NetworkError> {
+        let name = view.network.name();
+        let Some(standby) = view.standby() else {
+            return self.meshes.leave_standby(view).map_err(|error| {
+                failed_to(format!("remove the former path of network {name}"))(error)
+            });
+        };
+        let standby = self.data_path.through_nat(standby);
+        let config = OverlayConfig::parse(&standby, underlay)?;
+        let made = self.meshes.join_standby(&standby, underlay, |outside| {
+            overlay.ensure_devices(outside, &config, underlay.of(&standby.network))
+        });
+        made.map_err(failed_to(format!(
+            "set up the second path of network {name}"
+        )))
+    }
+
+    /// Publishes the encryption stage and the state of the standby paths, once all overlays are in
+    /// the same stage.
+    pub fn report_encryption(&self) {
+        let mut views = self.tables.all();
+        views.retain(|view| view.network.follows_cluster_encryption());
+        let applied = views.first().and_then(|view| view.network.encryption);
+        if applied.is_none_or(|applied| applied.step == 0)
+            || views.iter().any(|view| view.network.encryption != applied)
+        {
+            return;
+        }
+        let mut errors = Vec::new();
+        for (network, slot) in self.slots.all() {
+            let is_exempt = self
+                .tables
+                .assigned(&network)
+                .is_some_and(|view| !view.network.follows_cluster_encryption());
+            if !is_exempt && let Some(overlay) = slot.lock().as_ref() {
+                if overlay.applied != applied {
+                    return;
+                }
+                errors.extend(overlay.standby_error.clone());
+            }
+        }
+        let switching = views.iter().filter(|view| view.network.has_standby_path());
+        let report = Some(EncryptionReport {
+            applied,
+            unreached: switching
+                .flat_map(|view| self.meshes.unreached_on_standby(view))
+                .collect(),
+            error: errors.into_iter().min().unwrap_or_default(),
+        });
+        if *self.encryption.borrow() != report {
+            self.encryption.send_replace(report);
+        }
     }
 
     /// Syncs a network's VXLAN devices and, if it is encrypted, the WireGuard tunnel under them.

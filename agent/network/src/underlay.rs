@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use parking_lot::Mutex;
 use swarm_proto::NodeId;
 use swarm_proto::network::mesh_addr;
-use swarm_proto::v1::{Network, NetworkSpec};
+use swarm_proto::v1::Network;
 
 use crate::NetworkView;
 use crate::error::{NetworkError, failed_to};
@@ -51,10 +51,19 @@ impl Underlay {
     /// Returns the underlay that `network` uses.
     #[must_use]
     pub fn of(self, network: &Network) -> Self {
-        if network.is(NetworkSpec::is_encrypted) {
+        if network.is_encrypted() {
             self.in_tunnel()
         } else {
             self
+        }
+    }
+
+    /// Returns the largest container packet that fits each path of `network`, in bytes.
+    #[must_use]
+    pub fn max_payload_of(self, network: &Network) -> u32 {
+        match network.has_tunnel() {
+            true => self.in_tunnel().max_payload(),
+            false => self.max_payload(),
         }
     }
 

@@ -82,7 +82,12 @@ impl Ingress {
         self.overlays.with_overlay(network, |overlay| {
             let host = self.host.lock();
             self.gateway.enable_forwarding(&host, plan.has_ipv6())?;
-            let path_mtu = self.tables.path_mtu(network);
+            let path_mtu = self
+                .tables
+                .path_mtu(network)
+                .into_iter()
+                .chain([underlay.max_payload_of(&view.network)])
+                .min();
             let is_new = self.network().is_none();
             self.endpoint
                 .lock()

@@ -8,6 +8,32 @@ use crate::error::NetworkError;
 use crate::model::NetworkView;
 use crate::underlay::Underlay;
 
+/// One of the two sets of VXLAN devices that an overlay can have at the same time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeviceSet {
+    /// The devices on the path that the network's own options ask for.
+    Own,
+    /// The devices in the tunnel that the cluster's setting asks for.
+    Cluster,
+}
+
+impl DeviceSet {
+    pub fn other(self) -> Self {
+        match self {
+            Self::Own => Self::Cluster,
+            Self::Cluster => Self::Own,
+        }
+    }
+
+    /// Returns the name of the device with this VNI.
+    pub fn name(self, vni: u32) -> String {
+        match self {
+            Self::Own => format!("vx{vni:06x}"),
+            Self::Cluster => format!("vt{vni:06x}"),
+        }
+    }
+}
+
 /// The validated parameters of a network's devices.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OverlayConfig {
@@ -15,6 +41,8 @@ pub struct OverlayConfig {
     pub id: NetworkId,
     /// The VNIs, each of which gets a VXLAN device.
     pub vnis: Vec<u32>,
+    /// The set that these devices belong to.
+    pub set: DeviceSet,
     /// Whether endpoints have IPv6 addresses.
     pub ipv6: bool,
     /// The MTU of the bridge, the VXLAN devices and the endpoints.
@@ -47,10 +75,16 @@ impl OverlayConfig {
         // through the device of its primary address.
         let first = segments.iter().map(|(_, ipv6)| *ipv6).min();
         segments.retain(|(_, ipv6)| Some(*ipv6) == first && network.kind() == Driver::Overlay);
+        // The cluster's setting lowers only the MTU of routes. A smaller interface would silently drop
+        // the packets of connections that agreed on their segment size before the change.
+        let (set, payload) = match network.is_encrypted() && network.follows_cluster_encryption() {
+            true => (DeviceSet::Cluster, underlay.max_payload()),
+            false => (DeviceSet::Own, underlay.of(network).max_payload()),
+        };
         let mtu = match (network.mtu, network.kind()) {
             // Never go below the IPv6 minimum MTU, even if the VXLAN packets must be fragmented.
-            (0, Driver::Overlay) if ipv6 => underlay.of(network).max_payload().max(IPV6_MTU_MIN),
-            (0, Driver::Overlay) => underlay.of(network).max_payload(),
+            (0, Driver::Overlay) if ipv6 => payload.max(IPV6_MTU_MIN),
+            (0, Driver::Overlay) => payload,
             (0, _) => underlay.mtu,
             (mtu, _) => mtu,
         };
@@ -60,6 +94,7 @@ impl OverlayConfig {
         Ok(Self {
             id: network.id.clone().into(),
             vnis: segments.into_iter().map(|(vni, _)| vni).collect(),
+            set,
             ipv6,
             mtu,
         })

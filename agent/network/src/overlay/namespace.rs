@@ -7,9 +7,10 @@ use std::os::fd::BorrowedFd;
 use std::path::Path;
 
 use swarm_proto::network::IPV6_MTU_MIN;
+use swarm_proto::v1::OverlayEncryption;
 use swarm_sys::owner::Owner;
 
-use super::config::OverlayConfig;
+use super::config::{DeviceSet, OverlayConfig};
 use super::fast_path::FastPath;
 use super::forwarding::{Forwarding, Step};
 use super::traffic::TrafficWatch;
@@ -25,9 +26,8 @@ const BRIDGE: &str = "br0";
 /// The sandboxes that are attached to an overlay, and their addresses.
 pub type Users = BTreeMap<Owner, Vec<IpAddr>>;
 
-fn vxlan_name(vni: u32) -> String {
-    format!("vx{vni:06x}")
-}
+/// The interface index and parameters of each VXLAN device of one set, by VNI.
+type Devices = BTreeMap<u32, (u32, Vxlan)>;
 
 /// Returns the name of a sandbox's port on the overlay bridge.
 fn port_name(owner: &Owner) -> String {
@@ -40,8 +40,15 @@ pub struct Overlay {
     netns: Netns,
     bridge: u32,
     mtu: u32,
-    /// The interface index and parameters of each VXLAN device, by VNI.
-    devices: BTreeMap<u32, (u32, Vxlan)>,
+    /// The devices that send, and the set that they are.
+    devices: Devices,
+    sending: DeviceSet,
+    /// The devices of the other set, which only receive.
+    standby: Devices,
+    /// The encryption stage of the last successful sync.
+    pub(super) applied: Option<OverlayEncryption>,
+    /// Why the last sync could not set up the standby path.
+    pub(super) standby_error: Option<String>,
     forwarding: Forwarding,
     fast_path: FastPath,
     /// The ports to which this process has attached an eBPF program, by interface name. Each value
@@ -83,6 +90,10 @@ impl Overlay {
             bridge: 0,
             mtu: 0,
             devices: BTreeMap::new(),
+            sending: DeviceSet::Own,
+            standby: BTreeMap::new(),
+            applied: None,
+            standby_error: None,
             forwarding: Forwarding::default(),
             fast_path: FastPath::new(),
             programs: BTreeMap::new(),
@@ -93,7 +104,11 @@ impl Overlay {
         };
         overlay.read_back()?;
         for (mac, port) in overlay.netns.route.bridge_fdb()? {
-            let near = overlay.devices.values().all(|(link, _)| *link != port);
+            let near = overlay
+                .devices
+                .values()
+                .chain(overlay.standby.values())
+                .all(|(link, _)| *link != port);
             overlay.fast_path.set(mac, port, near);
         }
         Ok(overlay)
@@ -127,12 +142,23 @@ impl Overlay {
                 link.name
             ));
         }
-        let devices = links
-            .iter()
-            .filter_map(|link| link.vxlan.map(|vxlan| (vxlan.vni, (link.index, vxlan))));
-        let before = std::mem::replace(&mut self.devices, devices.collect());
+        let devices_of = |set: DeviceSet| -> Devices {
+            let found = links.iter().filter_map(|link| {
+                let vxlan = link
+                    .vxlan
+                    .filter(|vxlan| link.name == set.name(vxlan.vni))?;
+                Some((vxlan.vni, (link.index, vxlan)))
+            });
+            found.collect()
+        };
+        self.standby = devices_of(self.sending.other());
+        if !self.standby.is_empty() {
+            // This removes the entries that are left from the time when these devices sent.
+            read_forwarding(route, &self.standby)?;
+        }
+        let before = std::mem::replace(&mut self.devices, devices_of(self.sending));
         let gone = before.keys().filter(|vni| !self.devices.contains_key(vni));
-        changed.extend(gone.map(|vni| format!("the link {} was removed", vxlan_name(*vni))));
+        changed.extend(gone.map(|vni| format!("the link {} was removed", self.sending.name(*vni))));
         let before =
             std::mem::replace(&mut self.forwarding, read_forwarding(route, &self.devices)?);
         changed.extend(
@@ -154,7 +180,7 @@ impl Overlay {
     /// Attaches the eBPF program to each port. With `anti_spoofing`, it drops spoofed frames.
     pub fn attach_programs(&mut self, anti_spoofing: bool) -> io::Result<()> {
         self.anti_spoofing = anti_spoofing;
-        let devices = self.devices.keys().map(|vni| (vxlan_name(*vni), None));
+        let devices = self.device_names().into_iter().map(|name| (name, None));
         let users = self
             .users
             .iter()
@@ -182,6 +208,39 @@ impl Overlay {
         Ok(())
     }
 
+    fn device_names(&self) -> Vec<String> {
+        let sending = self.devices.keys().map(|vni| self.sending.name(*vni));
+        let standby = self
+            .standby
+            .keys()
+            .map(|vni| self.sending.other().name(*vni));
+        sending.chain(standby).collect()
+    }
+
+    fn devices_mut(&mut self, set: DeviceSet) -> &mut Devices {
+        match set == self.sending {
+            true => &mut self.devices,
+            false => &mut self.standby,
+        }
+    }
+
+    /// Chooses the devices to which [`Overlay::forward`] directs frames. Removes the other set,
+    /// unless `keep_standby` is true.
+    pub fn send_through(&mut self, set: DeviceSet, keep_standby: bool) -> io::Result<()> {
+        if self.sending != set {
+            self.forwarding = read_forwarding(&self.netns.route, &self.standby)?;
+            std::mem::swap(&mut self.devices, &mut self.standby);
+            self.sending = set;
+        }
+        if !keep_standby {
+            for vni in self.standby.keys() {
+                self.netns.route.remove_link(&set.other().name(*vni))?;
+            }
+            self.standby.clear();
+        }
+        Ok(())
+    }
+
     /// Syncs the VXLAN devices with the config and the underlay. The devices' UDP sockets are in
     /// the namespace of `host`.
     pub fn ensure_devices(
@@ -203,21 +262,23 @@ impl Overlay {
             })
             .collect();
         let stale: Vec<u32> = self
-            .devices
+            .devices_mut(config.set)
             .iter()
             .filter(|(vni, (_, vxlan))| wanted.get(vni) != Some(vxlan))
             .map(|(vni, _)| *vni)
             .collect();
         for vni in stale {
-            self.netns.route.remove_link(&vxlan_name(vni))?;
-            self.devices.remove(&vni);
-            self.forwarding.0.retain(|(of, _), _| *of != vni);
+            self.netns.route.remove_link(&config.set.name(vni))?;
+            self.devices_mut(config.set).remove(&vni);
+            if config.set == self.sending {
+                self.forwarding.0.retain(|(of, _), _| *of != vni);
+            }
         }
         for (vni, vxlan) in wanted {
-            if self.devices.contains_key(&vni) {
+            if self.devices_mut(config.set).contains_key(&vni) {
                 continue;
             }
-            let name = vxlan_name(vni);
+            let name = config.set.name(vni);
             self.programs.remove(&name);
             host.add_vxlan(&name, vxlan, config.mtu, self.netns.fd())
                 .map_err(|error| match netlink::code(&error) {
@@ -235,7 +296,8 @@ impl Overlay {
             }
             self.netns.route.enslave(link.index, self.bridge)?;
             self.netns.route.stop_learning(link.index)?;
-            self.devices.insert(vni, (link.index, vxlan));
+            self.devices_mut(config.set)
+                .insert(vni, (link.index, vxlan));
         }
         if self.mtu != config.mtu {
             for link in self.netns.route.links()? {
@@ -386,8 +448,8 @@ impl Overlay {
     /// the kernel frees a namespace asynchronously.
     pub fn destroy(self) -> io::Result<()> {
         let mut result = Ok(());
-        for vni in self.devices.keys() {
-            result = result.and(self.netns.route.remove_link(&vxlan_name(*vni)));
+        for name in self.device_names() {
+            result = result.and(self.netns.route.remove_link(&name));
         }
         result.and(netns::remove(self.netns.path()))
     }
@@ -425,7 +487,7 @@ fn disable_ip_stack() {
 }
 
 /// Reads the forwarding entries from the kernel. Omits incomplete ones, so that they are rewritten.
-fn read_forwarding(route: &Route, devices: &BTreeMap<u32, (u32, Vxlan)>) -> io::Result<Forwarding> {
+fn read_forwarding(route: &Route, devices: &Devices) -> io::Result<Forwarding> {
     let vni_of: BTreeMap<u32, u32> = devices
         .iter()
         .map(|(vni, (link, _))| (*link, *vni))

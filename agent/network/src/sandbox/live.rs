@@ -144,7 +144,7 @@ impl LiveSandbox {
                 ..wanted.clone()
             },
         );
-        if view.is_encrypted() {
+        if wanted.fails_closed {
             // Add `unreachable` routes. Without them, packets would take the default route
             // unencrypted if the interface disappeared.
             wanted

@@ -28,6 +28,8 @@ pub struct Routed {
     /// The lowest path MTU to the network's other nodes. `u32::MAX` if no path has a lower MTU than
     /// this node's interface, and `None` until all paths are measured.
     pub path_mtu: Option<u32>,
+    /// Whether packets for the subnets must never take the default route.
+    pub fails_closed: bool,
     /// Whether the MTU and all routes were written to the kernel.
     pub written: bool,
 }
@@ -41,12 +43,13 @@ impl Routed {
     ) -> Result<Self, NetworkError> {
         let mtu = OverlayConfig::parse(view, underlay)?.mtu;
         // The configured MTU may exceed what this node's underlay can carry.
-        let max_payload = Some(underlay.of(&view.network).max_payload())
+        let max_payload = Some(underlay.max_payload_of(&view.network))
             .filter(|max_payload| view.network.kind() == Driver::Overlay && *max_payload < mtu);
         Ok(Self {
             subnets: view.network.cidrs().collect(),
             mtu,
             path_mtu: measured.into_iter().chain(max_payload).min(),
+            fails_closed: view.network.has_tunnel(),
             written: true,
         })
     }

@@ -10,14 +10,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use swarm_proto::v1::{EndpointEntry, NetworkSpec};
+use swarm_proto::v1::EndpointEntry;
 
 use crate::NetworkView;
 
 /// Sets the VTEP of each row to the address that `node` must send to. `local` is that node's
 /// data-path address with the prefix length of its subnet.
 pub fn choose_vteps(view: &mut NetworkView, node: &str, local: IpNet) {
-    if view.network.is(NetworkSpec::is_encrypted) {
+    if view.is_encrypted() {
         return;
     }
     let own = local.addr().to_string();
