@@ -72,6 +72,7 @@ pub fn params(
         availability: request.availability(),
         unlock_key: request.autolock.then(UnlockKey::random),
         gathering: false,
+        encrypt_overlays: request.encrypt_overlays,
         default_addr_pool: if pools.is_empty() {
             vec![ADDRESS_POOL.to_owned()]
         } else {

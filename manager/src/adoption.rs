@@ -131,11 +131,11 @@ pub fn adopt(
     for variant in &networks {
         let network = variant.items[0].0;
         if !network.removing {
-            made.take(
-                network.name(),
-                &variant.holders(),
-                Kind::Network(network.clone()),
-            );
+            let mut adopted = network.clone();
+            if let Some(cluster) = made.state.cluster() {
+                adopted.inherit_encryption(cluster);
+            }
+            made.take(network.name(), &variant.holders(), Kind::Network(adopted));
         }
     }
     made.files(&sources, ObjectKind::Secret);
@@ -287,6 +287,24 @@ impl Adoption {
             .extend(dispute("data path port", &ports, ToString::to_string));
         if let Some(chosen) = ports.first() {
             cluster.data_path_port = chosen.items[0];
+        }
+        let settings = sources.iter().filter_map(|source| {
+            let info = source.held.info.as_ref()?;
+            Some((
+                source.name.as_str(),
+                (info.encrypt_overlays, info.encryption),
+            ))
+        });
+        let settings = tally(settings, |a, b| a.0 == b.0);
+        self.disagreements.extend(dispute(
+            "encryption of all overlays",
+            &settings,
+            |setting| setting.0.unwrap_or_default().to_string(),
+        ));
+        if let Some(chosen) = settings.first() {
+            let (setting, encryption) = chosen.items[0];
+            cluster.spec.get_or_insert_default().encrypt_overlays = setting;
+            cluster.encryption = encryption;
         }
         // Replace the join tokens. During the recovery, a token also let its holder submit
         // services, so those tokens must not stay valid.

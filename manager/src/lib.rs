@@ -14,6 +14,7 @@ pub mod control;
 pub mod deployments;
 pub mod dispatcher;
 pub mod dry_run;
+pub mod encryption;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 pub mod images;
@@ -264,5 +265,6 @@ pub fn deciding_loops() -> Vec<LeaderLoop> {
         LeaderLoop::new("autoscaler", orchestrator::autoscale::run),
         LeaderLoop::new("rebalancer", scheduler::rebalance::run),
         LeaderLoop::new("rotation", ca::rotation::run),
+        LeaderLoop::new("encryption", encryption::run),
     ]
 }

@@ -11,6 +11,7 @@ use swarm_identity::{
 };
 use swarm_manager::ca::initial_transaction;
 use swarm_manager::clock::system_clock;
+use swarm_proto::encryption::is_public;
 use swarm_proto::errors::chain;
 use swarm_proto::v1::{
     InitRequest, InitResponse, JoinClusterRequest, JoinClusterResponse, NodeAddresses, NodeRole,
@@ -61,6 +62,9 @@ impl Node {
         )
         .map_err(Status::invalid_argument)?;
         params.gathering = gathering;
+        if !gathering && (settings.nat.is_some() || is_public(settings.reported_data_path())) {
+            params.encrypt_overlays.get_or_insert(true);
+        }
         let is_taken = |protocol, port| self.env.host.is_port_taken(protocol, port);
         if request.data_path_port == 0
             && !gathering

@@ -72,6 +72,7 @@ pub async fn init(mut req: ApiRequest) -> ApiResult {
         heartbeat_period: spec.heartbeat_period,
         data_path_port: given.data_path_port,
         autolock: spec.autolock,
+        encrypt_overlays: None,
     };
     let api = req.api.clone();
     let made = api.local().init(request).await.map_err(membership_error)?;

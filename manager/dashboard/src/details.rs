@@ -196,7 +196,10 @@ fn network(state: &State, network: &Network) -> Value {
     all.group("Network");
     all.value("ID", &network.id);
     all.value("Driver", &spec.driver);
-    all.value("Encrypted", if spec.is_encrypted() { "yes" } else { "no" });
+    all.value(
+        "Encrypted",
+        if network.is_encrypted() { "yes" } else { "no" },
+    );
     all.number("MTU", network.mtu);
     if size > 0 {
         all.value("IPv4 addresses", format!("{used} of {size} in use"));

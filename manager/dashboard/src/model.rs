@@ -235,7 +235,7 @@ fn network(network: &Network) -> Value {
         .iter()
         .filter_map(|subnet| subnet.pool.as_ref());
     let features = [
-        ("encrypted", spec.is_encrypted()),
+        ("encrypted", network.is_encrypted()),
         ("policy", spec.policy.is_some()),
         ("internal", spec.internal),
         ("attachable", spec.attachable),

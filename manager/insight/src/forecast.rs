@@ -421,7 +421,7 @@ mod tests {
     const NOW: Duration = Duration::from_secs(1_000_000);
 
     fn described(id: &str, memory: i64) -> Node {
-        let mut node = node(id, "192.0.2.1");
+        let mut node = node(id, "192.168.2.1");
         let description = node.description.get_or_insert_default();
         description.resources = Some(Resources {
             nano_cpus: 2_000_000_000,

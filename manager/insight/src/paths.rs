@@ -6,7 +6,7 @@ use swarm_manager::orchestrator::view::is_lost;
 use swarm_proto::network::{Driver, without_prefix};
 use swarm_proto::v1::{
     CheckNetworksRequest, CheckNetworksResponse, CheckNodeResponse, CheckedPath, Denial, Hop,
-    HopKind, HopState, Network, NetworkSpec, ObjectKind, Task, TaskState, Trial,
+    HopKind, HopState, Network, ObjectKind, Task, TaskState, Trial,
 };
 use swarm_store::State;
 use tonic::Status;
@@ -328,7 +328,7 @@ impl Pair<'_> {
         // Nodes report the forwarding and encryption checks below only when they fail, so add the
         // passing results here.
         if hops.iter().all(|hop| hop.kind() != HopKind::Table) {
-            let is_plain = crosses && !network.is(NetworkSpec::is_encrypted);
+            let is_plain = crosses && !network.is_encrypted();
             let is_sound = hops.iter().all(|hop| {
                 !matches!(
                     hop.kind(),

@@ -14,6 +14,7 @@ mod certificates;
 mod code;
 mod copies;
 mod disks;
+mod encryption;
 mod facts;
 mod findings;
 mod hosts;
@@ -55,6 +56,7 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     certificates::check(view, facts, &mut found);
     assets::check(view, &mut found);
     networks::check(state, &mut found);
+    encryption::check(state, &mut found);
     volumes::check(state, &mut found);
     let running = services::check(view, facts, &mut found);
 

@@ -36,7 +36,7 @@ pub(crate) fn volume(host: &str) -> ClusterVolume {
 /// replica that mounts "data".
 pub(crate) fn state_with(volumes: impl IntoIterator<Item = ClusterVolume>) -> State {
     let nodes = ["h1", "h2"].map(|id| {
-        let mut node = node(id, "192.0.2.1");
+        let mut node = node(id, "192.168.2.1");
         node.description.get_or_insert_default().feature_level = LEVEL;
         node.volumes_recorded = true;
         create(node)

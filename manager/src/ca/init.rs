@@ -9,9 +9,9 @@ use swarm_identity::{CaError, KeyMaterial, NewKey, PeerIdentity, RootCa, UnlockK
 use swarm_proto::defaults::NODE_CERT_LIFE;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
-    AllocateRaftId, Annotations, Cluster, ClusterSpec, JoinTokens, Node, NodeAvailability,
-    NodeDescription, NodeRole, NodeSpec, NodeStatus, StoreAction, Transaction,
-    store_action::Action,
+    AllocateRaftId, Annotations, Cluster, ClusterSpec, EncryptionStage, JoinTokens, Node,
+    NodeAvailability, NodeDescription, NodeRole, NodeSpec, NodeStatus, OverlayEncryption,
+    StoreAction, Transaction, store_action::Action,
 };
 use swarm_proto::{ClusterId, NodeId};
 
@@ -45,6 +45,8 @@ pub struct InitParams {
     /// Whether this cluster replaces one that lost all managers, and so waits for the surviving
     /// nodes to submit their copies of the state.
     pub gathering: bool,
+    /// Whether all overlays are encrypted; `None` leaves it to the addresses of the nodes that join.
+    pub encrypt_overlays: Option<bool>,
 }
 
 /// The initial transaction and credentials of a new cluster.
@@ -120,6 +122,7 @@ fn cluster(params: &InitParams, root: &RootCa, tokens: &JoinTokens) -> Cluster {
             node_cert_expiry: span(params.node_cert_expiry),
             heartbeat_period: span(params.heartbeat_period),
             autolock: params.unlock_key.is_some(),
+            encrypt_overlays: params.encrypt_overlays,
             ..ClusterSpec::default()
         }),
         root_ca: Some(swarm_proto::v1::RootCa {
@@ -134,6 +137,11 @@ fn cluster(params: &InitParams, root: &RootCa, tokens: &JoinTokens) -> Cluster {
         data_path_port: params.data_path_port,
         next_raft_id: 1,
         gathering: params.gathering,
+        encryption: (params.encrypt_overlays == Some(true)).then_some(OverlayEncryption {
+            stage: EncryptionStage::On.into(),
+            step: 0,
+        }),
+        encrypt_when_exposed: params.encrypt_overlays.is_none() && !params.gathering,
         unlock_key: params
             .unlock_key
             .as_ref()

@@ -23,6 +23,7 @@ fn params() -> InitParams {
         node_cert_expiry: None,
         heartbeat_period: None,
         gathering: false,
+        encrypt_overlays: None,
         unlock_key: None,
     }
 }

@@ -6,6 +6,7 @@ use std::time::UNIX_EPOCH;
 use swarm_identity::backup::BackupKey;
 use swarm_identity::{JoinToken, RootDigest, UnlockKey};
 use swarm_proto::actions::update;
+use swarm_proto::level;
 use swarm_proto::v1::{
     self, Cluster, GetUnlockKeyRequest, JoinTokens, NodeRole, RotateJoinTokenRequest,
     RotateRootRequest, ScheduleBackupsRequest, UpdateClusterRequest,
@@ -15,7 +16,7 @@ use tonic::Status;
 
 use super::{Control, error, expecting, redact, validate};
 use crate::ca::rotation;
-use crate::certificates;
+use crate::{certificates, encryption};
 
 /// Returns the cluster object, which exists once the cluster is initialized.
 pub(super) fn of(state: &State) -> Result<&Arc<Cluster>, Status> {
@@ -27,7 +28,10 @@ pub(super) fn of(state: &State) -> Result<&Arc<Cluster>, Status> {
 impl Control {
     pub(super) async fn get_cluster(&self) -> Result<Cluster, Status> {
         let state = self.state().await?;
-        Ok(redacted(of(&state)?))
+        Ok(Cluster {
+            encryption_waits: encryption::waits(&state),
+            ..redacted(of(&state)?)
+        })
     }
 
     pub(super) async fn update_cluster(
@@ -52,6 +56,16 @@ impl Control {
             return Err(error::out_of_sequence());
         }
         spec.acme = spec.acme.or_else(|| old.spec.as_ref()?.acme.clone());
+        spec.encrypt_overlays = spec.encrypt_overlays.or(old.encrypt_overlays());
+        if spec.encrypt_overlays == Some(true)
+            && old.encrypt_overlays() != Some(true)
+            && let Some(node) = state.node_older_than(level::REGIONS)
+        {
+            return Err(Status::failed_precondition(format!(
+                "node {} is too old to encrypt all overlays: upgrade its swarmd first",
+                node.hostname
+            )));
+        }
         let new = Cluster {
             unlock_key: match (spec.autolock, old.unlock_key.as_str()) {
                 (false, _) => String::new(),
@@ -226,6 +240,22 @@ mod tests {
             .unwrap_err();
         assert_eq!(stale.code(), Code::Aborted);
         assert_eq!(stale.message(), "update out of sequence");
+    }
+
+    #[tokio::test]
+    async fn a_client_that_does_not_know_the_encryption_setting_keeps_it() {
+        let fixture = Fixture::new();
+        for (encrypt_overlays, stored) in [(Some(true), true), (None, true), (Some(false), false)] {
+            let request = UpdateClusterRequest {
+                version: fixture.control.get_cluster().await.unwrap().version(),
+                spec: Some(ClusterSpec {
+                    encrypt_overlays,
+                    ..Default::default()
+                }),
+            };
+            let updated = fixture.control.update_cluster(request).await.unwrap();
+            assert_eq!(updated.encrypt_overlays(), Some(stored));
+        }
     }
 
     #[tokio::test]

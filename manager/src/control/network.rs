@@ -213,6 +213,7 @@ fn changed(
 ) -> Result<Network, Status> {
     let name = network.name().to_owned();
     let refused = |why: &str| Err(Status::failed_precondition(format!("network {name} {why}")));
+    let is_encrypted = network.is_encrypted();
     let spec = network.spec.get_or_insert_default();
     if request.allow_all {
         spec.policy = None;
@@ -245,7 +246,7 @@ fn changed(
     }
     validate::network_spec(spec).map_err(error::invalid)?;
     if request.rotate_keys {
-        if !spec.is_encrypted() {
+        if !is_encrypted {
             return refused("is not encrypted, so it has no keys to rotate");
         }
         network.key_generation = index;

@@ -325,6 +325,9 @@ pub(super) fn driver_options(network: &v1::Network) -> BTreeMap<String, String> 
         .map(|subnet| subnet.vni.to_string())
         .collect();
     let mut options = network.spec.clone().unwrap_or_default().driver_opts;
+    if network.is_encrypted() && network.follows_cluster_encryption() {
+        options.insert(option::ENCRYPTED.to_owned(), "true".to_owned());
+    }
     let requested = options.entry(option::VXLAN_IDS.to_owned());
     requested.or_insert_with(|| vnis.join(","));
     options

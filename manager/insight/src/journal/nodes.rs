@@ -90,6 +90,7 @@ fn description(settings: &mut Settings, description: &NodeDescription) {
         departure: _,
         taken_ports: _,
         tunnel_key: _,
+        encryption: _,
         machine: _,
         trust_root_digest: _,
         issuer_digest: _,

@@ -40,6 +40,10 @@ pub(super) fn cluster(old: &Cluster, new: &Cluster) -> Vec<String> {
         ),
         (old.epoch != new.epoch, "recovered or restored"),
         (
+            old.encryption != new.encryption && !new.is_switching_encryption(),
+            "change of the overlay encryption completed",
+        ),
+        (
             old.gathering && !new.gathering,
             "recovery from the agents completed",
         ),
@@ -70,6 +74,7 @@ fn cluster_spec(settings: &mut Settings, spec: ClusterSpec) {
         autolock,
         rebalance_per_hour,
         acme,
+        encrypt_overlays,
     } = spec;
     let annotations = annotations.unwrap_or_default();
     settings.value("name", annotations.name);
@@ -80,6 +85,7 @@ fn cluster_spec(settings: &mut Settings, spec: ClusterSpec) {
     settings.optional("snapshot interval", snapshot_interval);
     settings.items("allowed privilege", allowed);
     settings.switch("autolock", autolock);
+    settings.optional("encryption of all overlays", encrypt_overlays);
     let acme = acme.unwrap_or_default();
     settings.value("ACME directory", acme.directory);
     settings.value("ACME contact", acme.email);

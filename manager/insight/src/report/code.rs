@@ -85,6 +85,10 @@ codes! {
     PathBroken = "path-broken", Error;
     /// A path loses large packets, so the containers use a lower MTU.
     MtuLowered = "mtu-lowered", Note;
+    /// Unencrypted overlay traffic crosses public addresses or NAT; a note if an admin chose that.
+    CleartextOverlay = "cleartext-overlay", Warning;
+    /// The encryption of all overlays is being turned on or off; a warning if that is blocked.
+    EncryptionSwitching = "encryption-switching", Note;
     /// A link, address, route or DNS server on a node is broken.
     NetworkFault = "network-fault", Error;
     /// A node has repaired its network setup in the last ten minutes.
@@ -202,6 +206,7 @@ impl Code {
             self,
             Self::OlderVersion
                 | Self::MtuLowered
+                | Self::CleartextOverlay
                 | Self::NetworkRepaired
                 | Self::PolicyUnknownService
                 | Self::RolledBack

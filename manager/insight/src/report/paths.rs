@@ -58,6 +58,7 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
         {
             match hop.state() {
                 _ if hop.peer_id == from || !candidates.contains(hop.peer_id.as_str()) => {}
+                _ if is_on_standby_path(state, hop) => {}
                 HopState::Broken => broken.push(PathReport { from, hop }),
                 HopState::Mended => narrow.push(PathReport { from, hop }),
                 HopState::Well => {}
@@ -70,6 +71,18 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
     for fault in group_by_cause(narrow) {
         add(state, Code::MtuLowered, &fault, found);
     }
+}
+
+/// Whether a broken path carries no traffic, and only holds up a change of the encryption setting.
+fn is_on_standby_path(state: &State, hop: &Hop) -> bool {
+    let is_tunnel = hop.kind() == HopKind::Encryption;
+    hop.state() == HopState::Broken
+        && !hop.network_ids.is_empty()
+        && hop.network_ids.iter().all(|id| {
+            state.network(id).is_some_and(|network| {
+                network.has_standby_path() && network.is_encrypted() != is_tunnel
+            })
+        })
 }
 
 /// Splits the reports into faults, starting with the node that has the most faulty paths.

@@ -203,7 +203,7 @@ fn why_shows_the_range_target_and_load_of_an_autoscaled_service() {
 #[test]
 fn a_node_of_the_first_release_is_reported_as_older() {
     let described = |id: &str, level: u32, version: &str| {
-        let mut node = node(id, "192.0.2.1");
+        let mut node = node(id, "192.168.2.1");
         let description = node.description.get_or_insert_default();
         description.feature_level = level;
         description.engine_version = version.to_owned();

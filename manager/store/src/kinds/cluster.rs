@@ -28,6 +28,9 @@ impl Kind for Cluster {
         self.meta = draft.updated_meta(&old.meta);
         self.next_raft_id = old.next_raft_id;
         address_pools(Some(&self))?;
+        if self.encryption != old.encryption {
+            draft.spread_encryption(&self);
+        }
         draft.put(self);
         Ok(())
     }

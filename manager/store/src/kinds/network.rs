@@ -27,6 +27,9 @@ impl Kind for Network {
         }
         self.removing = false;
         self.mtu = mtu_of(&self)?;
+        if let Some(cluster) = draft.state.cluster() {
+            self.inherit_encryption(cluster);
+        }
         draft.with_subnets(|ipam, cluster, names| ipam.add_network(&mut self, cluster, names))?;
         self.meta = draft.created_meta();
         draft.put(self);
@@ -59,6 +62,7 @@ impl Kind for Network {
             draft.freed.insert(self.id.clone());
         }
         self.mtu = old.mtu;
+        self.encryption = old.encryption;
         self.removing = false;
         self.meta = draft.updated_meta(&old.meta);
         draft.put(self);
@@ -208,6 +212,20 @@ impl State {
 }
 
 impl Draft {
+    /// Copies the cluster's encryption stage to the networks that follow it.
+    pub(crate) fn spread_encryption(&mut self, cluster: &Cluster) {
+        let following = self
+            .state
+            .networks()
+            .filter(|network| network.follows_cluster_encryption());
+        let following: Vec<Network> = following.map(|network| Network::clone(network)).collect();
+        for mut network in following {
+            network.inherit_encryption(cluster);
+            network.meta = self.updated_meta(&network.meta);
+            self.put(network);
+        }
+    }
+
     /// Runs `choose` to allocate subnets. Changes nothing if it fails.
     fn with_subnets(
         &mut self,

@@ -86,7 +86,7 @@ impl World {
         };
         world.write(create(cluster("c")));
         for id in HOSTS {
-            let mut node = node(id, "192.0.2.1");
+            let mut node = node(id, "192.168.2.1");
             node.description.get_or_insert_default().feature_level = LEVEL;
             node.description.get_or_insert_default().resources = Some(NODE_SIZE);
             node.volumes_recorded = true;
