@@ -1,6 +1,7 @@
 //! Commands for swarm membership and swarm-wide settings, from `swarm init` to `swarm upgrade`.
 
 pub mod ca;
+mod encryption;
 pub mod info;
 pub mod init;
 pub mod join;

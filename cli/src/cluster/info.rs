@@ -36,10 +36,15 @@ pub async fn run(flags: Info, daemon: &Daemon) -> Result {
                 output::warn(&format!("WARNING: {}", failure.text().unwrap_or_default()));
             } else if info.control_available
                 && let Ok(Ok(cluster)) = timeout(CLUSTER_TIMEOUT, daemon.cluster()).await
-                && let Some(acme) = cluster.spec.and_then(|spec| spec.acme)
             {
-                output::line(&format!(" ACME Directory: {}", acme.url()))?;
-                output::line(&format!(" ACME Email: {}", acme.email))?;
+                output::line(&format!(
+                    " Overlay Encryption: {}",
+                    cluster.encryption_word()
+                ))?;
+                if let Some(acme) = cluster.spec.and_then(|spec| spec.acme) {
+                    output::line(&format!(" ACME Directory: {}", acme.url()))?;
+                    output::line(&format!(" ACME Email: {}", acme.email))?;
+                }
             }
             Ok(())
         }
@@ -68,6 +73,7 @@ async fn value(info: &InfoResponse, daemon: &Daemon) -> Value {
         "Name": info.hostname,
         "ServerVersion": info.version,
         "ContainersRunning": info.containers_running,
+        "OverlayEncryption": cluster.as_ref().map(|cluster| cluster.encryption_word()),
         "Swarm": SwarmInfo::extended(info, &managers, cluster.as_ref()),
     })
 }

@@ -44,10 +44,13 @@ pub struct Init {
     /// Enable manager autolocking (requiring an unlock key to start a stopped manager)
     #[arg(long)]
     autolock: bool,
+    /// Encrypt all overlay networks (default: on if the cluster forms over public addresses or NAT)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    encrypt_overlays: Option<bool>,
     /// Force create a new cluster from this manager's state (same as `swarm recover --force`)
     #[arg(long, conflicts_with_all = [
         "data_path_port", "default_addr_pool", "default_addr_pool_mask_length", "availability",
-        "cert_expiry", "dispatcher_heartbeat",
+        "cert_expiry", "dispatcher_heartbeat", "encrypt_overlays",
     ])]
     force_new_cluster: bool,
 }
@@ -78,6 +81,7 @@ pub async fn run(flags: Init, daemon: &Daemon) -> Result {
         heartbeat_period: span(flags.dispatcher_heartbeat),
         data_path_port: flags.data_path_port,
         autolock: flags.autolock,
+        encrypt_overlays: flags.encrypt_overlays,
     };
     let response = daemon.local().init(request).await?.into_inner();
     let token = response.tokens.unwrap_or_default().worker;
@@ -92,8 +96,17 @@ pub async fn run(flags: Init, daemon: &Daemon) -> Result {
         "To add a manager to this swarm, run 'swarm join-token manager' and follow the instructions.",
         "",
     ])?;
+    let cluster = daemon.cluster().await;
+    if let Ok(cluster) = &cluster
+        && cluster.encrypt_overlays() == Some(true)
+    {
+        output::line(&format!(
+            "Overlay traffic is encrypted: open UDP port {} between the nodes.",
+            cluster.data_path_port + 1
+        ))?;
+    }
     if flags.data_path_port == 0
-        && let Ok(cluster) = daemon.cluster().await
+        && let Ok(cluster) = &cluster
         && cluster.data_path_port != u32::from(DATA_PATH_PORT)
     {
         let port = cluster.data_path_port;

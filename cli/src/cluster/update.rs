@@ -35,6 +35,9 @@ pub struct Update {
     /// Change manager autolocking setting (true|false)
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     autolock: Option<bool>,
+    /// Encrypt all overlay networks, or stop that, and wait until the nodes have switched
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    encrypt_overlays: Option<bool>,
     /// Maximum number of tasks moved per hour by automatic rebalancing (default 0 = disabled)
     #[arg(long, value_name = "MOVES")]
     rebalance_per_hour: Option<u32>,
@@ -59,12 +62,16 @@ fn contents(path: &str) -> std::result::Result<String, String> {
 
 /// Updates the settings named by the flags.
 pub async fn run(flags: Update, daemon: &Daemon) -> Result {
+    let encrypt = flags.encrypt_overlays;
     let locks = write(flags, daemon).await?;
     output::line("Swarm updated.")?;
     if locks {
         super::lock::key(Default::default(), daemon).await?;
     }
-    Ok(())
+    match encrypt {
+        Some(on) => super::encryption::wait(on, daemon).await,
+        None => Ok(()),
+    }
 }
 
 /// Turns autolock on, and prints the unlock key.
@@ -119,6 +126,7 @@ fn change(spec: &mut ClusterSpec, flags: Update) {
     if flags.snapshot_interval.is_some() {
         spec.snapshot_interval = flags.snapshot_interval;
     }
+    spec.encrypt_overlays = flags.encrypt_overlays;
     spec.autolock = flags.autolock.unwrap_or(spec.autolock);
     spec.rebalance_per_hour = flags.rebalance_per_hour.unwrap_or(spec.rebalance_per_hour);
     if flags.acme_directory.is_some() || flags.acme_email.is_some() || flags.acme_ca.is_some() {

@@ -40,7 +40,10 @@ fn the_listen_port_is_advertised_also_after_a_promotion_and_a_restart() -> Resul
 #[test]
 fn nodes_behind_the_same_nat_never_need_their_public_addresses() -> Result<()> {
     let mut cluster = Cluster::unformed(2)?;
-    cluster.cli("h1", "init --advertise-addr 203.0.113.1")?;
+    cluster.cli(
+        "h1",
+        "init --encrypt-overlays=false --advertise-addr 203.0.113.1",
+    )?;
     let token = cluster.cli("h1", "join-token -q worker")?;
     let join = format!(
         "join --token {} --advertise-addr 203.0.113.2 172.30.99.1",
@@ -73,7 +76,7 @@ fn nodes_behind_different_nats_use_their_public_addresses() -> Result<()> {
     }
     let join = cluster.script(
         "h1",
-        "swarm init --advertise-addr 203.0.113.1 | grep SWMTKN",
+        "swarm init --encrypt-overlays=false --advertise-addr 203.0.113.1 | grep SWMTKN",
     )?;
     cluster.script(
         "h2",

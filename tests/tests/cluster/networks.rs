@@ -3,6 +3,7 @@
 mod addresses;
 mod check;
 mod dual_stack;
+mod encrypt_overlays;
 mod encrypted;
 mod failover;
 mod host_routing;

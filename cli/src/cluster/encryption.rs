@@ -1,0 +1,122 @@
+//! Waits for the nodes after `swarm cluster update --encrypt-overlays`.
+
+use std::time::Duration;
+
+use swarm_proto::backoff::Backoff;
+use swarm_proto::v1::{Cluster, EncryptionStage, ListNodesRequest, NodeState, ObjectKind};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::daemon::Daemon;
+use crate::failure::{Failure, Result};
+use crate::output;
+
+/// How long a path may stay broken. A node that has just restarted needs a new handshake first.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(12);
+/// How long one stage may take otherwise.
+const STAGE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Returns once every node that is up follows the setting `on`. Fails if the change is stuck.
+pub(super) async fn wait(on: bool, daemon: &Daemon) -> Result {
+    let (latest, seen) = watch::channel(Cluster::default());
+    tokio::select! {
+        followed = follow(on, daemon, &latest) => followed?,
+        cluster = stuck(seen) => return Err(explain(on, cluster)),
+    }
+    let nodes = daemon
+        .nodes(ListNodesRequest::default())
+        .await
+        .unwrap_or_default();
+    for node in nodes.iter().filter(|node| node.state() == NodeState::Down) {
+        output::warn(&format!(
+            "node {} is down, and switches when it returns; until then the others drop its overlay traffic",
+            node.hostname()
+        ));
+    }
+    output::line(match on {
+        true => "All overlay traffic is encrypted.",
+        false => "Only networks with the option `encrypted` are encrypted.",
+    })
+}
+
+/// Passes each state of the cluster to `latest` until the change is complete, across elections.
+async fn follow(on: bool, daemon: &Daemon, latest: &watch::Sender<Cluster>) -> Result {
+    let kinds = [ObjectKind::Cluster, ObjectKind::Node, ObjectKind::Task];
+    let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+    loop {
+        match daemon
+            .follow(&kinds, false, async || progress(on, daemon, latest).await)
+            .await
+        {
+            Err(failure) if failure.is_transient() => sleep(backoff.next_delay()).await,
+            result => return result,
+        }
+    }
+}
+
+/// Returns a progress line, or none once the change is complete.
+async fn progress(
+    on: bool,
+    daemon: &Daemon,
+    latest: &watch::Sender<Cluster>,
+) -> Result<Vec<String>> {
+    let cluster = daemon.cluster().await?;
+    match cluster.encrypt_overlays() {
+        None if on => {
+            return Err(
+                "the manager is too old to encrypt all overlays: upgrade its swarmd first".into(),
+            );
+        }
+        Some(now) if now != on => {
+            return Err("another update has changed --encrypt-overlays back".into());
+        }
+        _ => {}
+    }
+    if !cluster.is_switching_encryption() && cluster.encryption_waits.is_empty() {
+        return Ok(Vec::new());
+    }
+    let is_flipped = (cluster.encryption_stage() >= EncryptionStage::Sending) == on;
+    let line = match (is_flipped, cluster.is_switching_encryption()) {
+        (false, _) => "testing the new paths between the nodes",
+        (true, true) => "moving the traffic",
+        (true, false) => "closing the old paths",
+    };
+    latest.send_replace(cluster);
+    Ok(vec![line.to_owned()])
+}
+
+/// Returns the cluster once it has made no progress for too long.
+async fn stuck(mut seen: watch::Receiver<Cluster>) -> Cluster {
+    let position = |cluster: &Cluster| {
+        (
+            cluster.encryption,
+            cluster.encryption_waits.iter().any(|wait| wait.blocked),
+        )
+    };
+    loop {
+        let (step, is_blocked) = position(&seen.borrow());
+        let limit = if is_blocked {
+            BLOCKED_TIMEOUT
+        } else {
+            STAGE_TIMEOUT
+        };
+        let moved = seen.wait_for(|now| position(now) != (step, is_blocked));
+        let has_moved = timeout(limit, moved).await.is_ok_and(|moved| moved.is_ok());
+        if !has_moved {
+            return Cluster::clone(&seen.borrow());
+        }
+    }
+}
+
+fn explain(on: bool, cluster: Cluster) -> Failure {
+    let mut lines = vec![format!(
+        "the encryption of all overlays is not {} yet",
+        if on { "on" } else { "off" }
+    )];
+    lines.extend(cluster.encryption_waits.into_iter().map(|wait| wait.text));
+    lines.push(format!(
+        "The change completes once all nodes are ready, and `swarm status` shows it. Repeat this command to wait for that, or cancel with --encrypt-overlays={}.",
+        !on
+    ));
+    Failure::Lines(lines)
+}

@@ -1,0 +1,152 @@
+//! The cluster setting that encrypts all overlays.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, ensure};
+use nix::sched::{CloneFlags, setns};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
+use swarm_tests::lab::{Lab, LabConfig, host_dir, wait_until};
+use swarm_tests::load::{ExternalClients, Fetcher};
+
+use super::{Running, Steps as _, firewall, form};
+use crate::support::Commands as _;
+
+const SWITCH_ON: &str = "cluster update --encrypt-overlays";
+const SWITCH_OFF: &str = "cluster update --encrypt-overlays=false";
+
+/// Forms a cluster over public addresses, with the service a on h1 and b on h2.
+fn site(init_flags: &str) -> Result<Cluster> {
+    let mut config = LabConfig::new(2, 1)?;
+    (config.form, config.public) = (false, true);
+    let cluster = Cluster::of(Lab::up(&config)?);
+    form(
+        &cluster,
+        &format!("--dispatcher-heartbeat 20s {init_flags}"),
+        cluster.addr("h1")?,
+    )?;
+    cluster.cli("h1", "network create --opt encrypted=false back")?;
+    cluster.server("a", "h1", "--network back")?;
+    cluster.server("b", "h2", "--network back --publish 8080:80")?;
+    cluster.reaches("a", "b")?;
+    Ok(cluster)
+}
+
+/// Runs `work` in the switch's network namespace.
+fn on_switch<T: Send>(
+    cluster: &Cluster,
+    work: impl FnOnce() -> std::io::Result<T> + Send,
+) -> Result<T> {
+    let netns = cluster.switch_netns()?;
+    let entered = move || -> Result<T> {
+        setns(netns, CloneFlags::CLONE_NEWNET)?;
+        Ok(work()?)
+    };
+    std::thread::scope(|scope| scope.spawn(entered).join().expect("no panic"))
+}
+
+/// Whether the switch sees VXLAN or b's page between the nodes, on `back` or on the ingress network.
+fn leaks(cluster: &Cluster) -> Result<bool> {
+    let (file, h1) = (host_dir("h1").join("captured"), cluster.addr("h1")?);
+    let mut tcpdump = Command::new("tcpdump");
+    tcpdump.args(["-i", "h1", "-s", "600", "-nlA", "--immediate-mode", "udp"]);
+    tcpdump
+        .stdout(std::fs::File::create(&file)?)
+        .stderr(Stdio::piped());
+    let mut tcpdump = Running(on_switch(cluster, || tcpdump.spawn())?);
+    let mut output = BufReader::new(tcpdump.0.stderr.take().context("a pipe")?).lines();
+    ensure!(output.any(|line| line.is_ok_and(|line| line.contains("listening on"))));
+    ensure!(cluster.fetch("a", "b")? == "page-of-b");
+    ensure!(cluster.in_switch(&format!("curl -sSm 5 {h1}:8080"))? == "page-of-b\n");
+    let seen = wait_until(WAIT_TIMEOUT, "all is captured", || {
+        cluster.in_switch(&format!("bash -c 'echo the-last-packet >/dev/udp/{h1}/9'"))?;
+        let text = String::from_utf8_lossy(&std::fs::read(&file)?).into_owned();
+        Ok(text.contains("the-last-packet").then_some(text))
+    })?;
+    Ok(seen.contains("page-of-b") || seen.contains(".4789: "))
+}
+
+/// Sends full-size segments in both directions.
+fn echo(mut stream: &TcpStream) -> Result<()> {
+    let mut data = vec![b'x'; 30_000];
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
+    stream.write_all(&data)?;
+    stream.read_exact(&mut data).context("no echo")
+}
+
+#[test]
+fn switching_encryption_on_and_off_fails_no_request_and_keeps_connections() -> Result<()> {
+    let cluster = site("--encrypt-overlays=false")?;
+    let h1 = cluster.addr("h1")?;
+    let on_h2 = "--stop-signal KILL --constraint node.hostname==h2";
+    cluster.create_service(
+        "h1",
+        "web",
+        1,
+        &format!("{on_h2} --publish 8081:80 {}", nginx()),
+    )?;
+    cluster.create_service(
+        "h1",
+        "echo",
+        1,
+        &format!("{on_h2} --publish 8082:7 {} nc -ll -p 7 -e cat", busybox()),
+    )?;
+    let stream = wait_until(WAIT_TIMEOUT, "both answer", || {
+        cluster.in_switch(&format!("curl -sSm 5 {h1}:8081"))?;
+        Ok(Some(on_switch(&cluster, || {
+            TcpStream::connect((h1, 8082))
+        })?))
+    })?;
+    echo(&stream)?;
+    cluster.wait_output("h1", "status", SWITCH_ON)?;
+    ensure!(leaks(&cluster)?, "the capture sees nothing");
+
+    let task = cluster.tasks("h1", "a")?.remove(0).id;
+    let inside = Fetcher::start(&cluster, "h1", &task, "http://b")?;
+    let outside = ExternalClients::start(&cluster, &[format!("{h1}:8081")])?;
+    for (command, is_on) in [(SWITCH_ON, true), (SWITCH_OFF, false)] {
+        cluster.cli("h1", command)?;
+        ensure!(leaks(&cluster)? != is_on, "after {command}");
+        echo(&stream)?;
+        ensure!(cluster.fetch("a", "b/large")?.len() == 1_000_000);
+        ensure!(
+            cluster
+                .cli("h1", "network inspect ingress")?
+                .contains("\"encrypted\"")
+                == is_on
+        );
+    }
+    let (good, errors) = outside.stop()?;
+    ensure!(good > 0 && errors.is_empty(), "{errors:?}");
+    let (good, bad, why) = inside.stop(&cluster, "h1")?;
+    ensure!(good > 0 && bad == 0, "{why}");
+    Ok(())
+}
+
+#[test]
+fn a_closed_tunnel_port_fails_the_switch_but_no_request() -> Result<()> {
+    let mut cluster = site("--encrypt-overlays=false")?;
+    firewall(&cluster, "h1", "udp dport 4790")?;
+    let task = cluster.tasks("h1", "a")?.remove(0).id;
+    let load = Fetcher::start(&cluster, "h1", &task, "http://b")?;
+    cluster.cli_fails("h1", SWITCH_ON, "h1 does not reach h2: let UDP port 4790")?;
+    cluster.kill("h1")?;
+    cluster.start("h1")?;
+    firewall(&cluster, "h1", "")?;
+    cluster.wait_output("h1", SWITCH_ON, "All overlay traffic is encrypted")?;
+    ensure!(!leaks(&cluster)?);
+    let (good, bad, why) = load.stop(&cluster, "h1")?;
+    ensure!(good > 0 && bad == 0, "{why}");
+    Ok(())
+}
+
+#[test]
+fn a_cluster_on_public_addresses_is_encrypted_from_the_start() -> Result<()> {
+    let cluster = site("")?;
+    cluster.cli("h1", "cluster update --task-history-limit 3")?;
+    cluster.wait_output("h1", "info", "Overlay Encryption: on")?;
+    ensure!(!leaks(&cluster)?);
+    cluster.cli("h1", "network update --rotate-keys ingress")?;
+    cluster.reaches("a", "b")
+}
