@@ -35,6 +35,9 @@ pub const SLOT_ADDRESSES: &str = "swarm.addresses";
 /// Node label that sets the node's external WireGuard endpoint, as "address" or "address:port".
 /// Needed where the endpoint cannot be detected automatically.
 pub const TUNNEL_ENDPOINT: &str = "swarm.tunnel-endpoint";
+/// The network ID of the relay table, which has a row with the WireGuard key and endpoints of each
+/// node. It is assigned like a network's table while the cluster has an encrypted network.
+pub const RELAY_TABLE: &str = "relay-table";
 /// The minimum MTU for IPv6 (RFC 8200).
 pub const IPV6_MTU_MIN: u32 = 1280;
 /// Node-local IPv6 prefix of the gateway bridge. The last 32 bits are the IPv4 address.
