@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::defaults::STACK_LABEL;
+use swarm_proto::network::RELAY_TABLE;
 use swarm_proto::v1::{
     Annotations, Config, FileSpec, HeldNetwork, Holdings, ObjectKind, Secret, Task,
 };
@@ -23,7 +24,9 @@ pub(crate) fn collect(
         status: status_cache.status(id).or_else(|| task.status.clone()),
         ..Task::clone(task)
     });
-    let networks = held.networks.values().map(|view| HeldNetwork {
+    let views = held.networks.values();
+    let networks = views.filter(|view| view.network.id != RELAY_TABLE);
+    let networks = networks.map(|view| HeldNetwork {
         network: Some(view.network.clone()),
         endpoints: view.endpoints.values().map(|row| (**row).clone()).collect(),
         services: view.services.values().map(|row| (**row).clone()).collect(),

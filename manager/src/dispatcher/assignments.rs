@@ -2,7 +2,8 @@
 //!
 //! A node's assignment set contains its tasks (from ASSIGNED until they end), the networks of those
 //! tasks, and all endpoint and service rows of those networks. While any port is published, the set
-//! of every node with an ingress endpoint also contains the ingress network.
+//! of every node with an ingress endpoint also contains the ingress network. While any network is
+//! encrypted, each set also contains the [relay table](swarm_proto::network::RELAY_TABLE).
 //!
 //! The effect of a batch of changes on tasks and network tables is computed once ([`Delta`]), and
 //! each node's [`NodeAssignments`] selects the changes for that node. For a node that missed some

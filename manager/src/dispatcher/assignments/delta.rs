@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use swarm_proto::network::RELAY_TABLE;
 use swarm_proto::v1::assignment_change::Change as Kind;
 use swarm_proto::v1::{AssignmentChange, EndpointKey, Node, ServiceKey, Task};
 use swarm_proto::{NetworkId, NodeId, ServiceId, TaskId};
@@ -10,15 +11,15 @@ use swarm_store::{Change, Event, State};
 
 use super::encode::CommonChanges;
 use super::rows::{
-    endpoint_at, gateway_subnet, ingress_of_node, node_fields, nodes_on, service_at,
+    endpoint_at, gateway_subnet, has_relays, node_fields, nodes_on, service_at, tables_of_node,
 };
 use super::{change, is_assigned, networks_of};
 
 /// A node's task before and after a change; `None` means not assigned.
 pub(super) type TaskChange = (Option<Arc<Task>>, Option<Arc<Task>>);
 
-/// A node's ingress network before and after a change.
-pub(super) type IngressChange = (Option<NetworkId>, Option<NetworkId>);
+/// The tables that a node needs regardless of its tasks, before and after a change.
+pub(super) type NodeTablesChange = (Vec<NetworkId>, Vec<NetworkId>);
 
 /// Each task before the first and after the last of several changes.
 pub(super) type TaskChanges = BTreeMap<TaskId, TaskChange>;
@@ -53,8 +54,8 @@ pub struct Delta {
     pub(super) next: Arc<State>,
     /// The changed tasks of each node.
     pub(super) tasks: BTreeMap<NodeId, Vec<TaskChange>>,
-    /// Nodes that join or leave the ingress network.
-    pub(super) ingress: BTreeMap<NodeId, IngressChange>,
+    /// Nodes that join or leave the ingress network or the relay table.
+    pub(super) node_tables: BTreeMap<NodeId, NodeTablesChange>,
     /// The changes to each network and its rows.
     pub(super) tables: BTreeMap<NetworkId, CommonChanges>,
     /// The keys of the rows in `tables`.
@@ -73,7 +74,11 @@ impl Delta {
             rows.entry(network).or_default().insert(row);
         };
         let mut nodes = BTreeSet::new();
-        if prior.publishes() != next.publishes() {
+        let mut events = changes.iter().flat_map(|change| change.events.iter());
+        let toggles_relays = events
+            .any(|event| matches!(event, Event::Network { .. } | Event::Cluster { .. }))
+            && has_relays(prior) != has_relays(&next);
+        if toggles_relays || prior.publishes() != next.publishes() {
             nodes.extend(
                 prior
                     .nodes()
@@ -129,6 +134,7 @@ impl Delta {
                 }
                 Event::Node { old, new } => {
                     nodes.insert(event.id());
+                    touch(RELAY_TABLE.into(), Row::Endpoint(event.id().into()));
                     for place in old
                         .iter()
                         .chain(new)
@@ -180,11 +186,11 @@ impl Delta {
                 }
             }
         }
-        let mut ingress = BTreeMap::new();
+        let mut node_tables = BTreeMap::new();
         for node in nodes {
-            let change = (ingress_of_node(prior, node), ingress_of_node(&next, node));
+            let change = (tables_of_node(prior, node), tables_of_node(&next, node));
             if change.0 != change.1 {
-                ingress.insert(NodeId::from(node), change);
+                node_tables.insert(NodeId::from(node), change);
             }
         }
         let mut tables = BTreeMap::new();
@@ -198,7 +204,7 @@ impl Delta {
         Some(Self {
             next,
             tasks: by_node,
-            ingress,
+            node_tables,
             tables,
             rows,
         })
@@ -210,9 +216,9 @@ impl Delta {
         &self.next
     }
 
-    /// Returns the nodes whose own tasks or ingress endpoint changed.
+    /// Returns the nodes whose own tasks or set of tables changed.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeId> {
-        self.tasks.keys().chain(self.ingress.keys())
+        self.tasks.keys().chain(self.node_tables.keys())
     }
 
     /// Returns the networks whose tables changed.

@@ -9,7 +9,7 @@ use swarm_store::State;
 use super::delta::{Delta, Row, Rows, TaskChange, TaskChanges, merge, table_changes};
 use super::encode::CommonChanges;
 use super::node::NodeAssignments;
-use super::rows::{ingress_of_node, nodes_on};
+use super::rows::{nodes_on, tables_of_node};
 
 /// Maximum number of row keys in a [`Journal`]. Each takes about 100 bytes.
 const JOURNAL_ROWS: usize = 50_000;
@@ -79,8 +79,8 @@ impl Journal {
             tasks.insert(set.node_id.clone(), own);
         }
         let node = &set.node_id;
-        let place = (ingress_of_node(before, node), ingress_of_node(next, node));
-        let ingress = (place.0 != place.1).then(|| (node.clone(), place));
+        let place = (tables_of_node(before, node), tables_of_node(next, node));
+        let node_tables = (place.0 != place.1).then(|| (node.clone(), place));
         let mut tables = BTreeMap::new();
         for network in set.networks() {
             let key = (before.index(), network.clone());
@@ -104,7 +104,7 @@ impl Journal {
         Delta {
             next: next.clone(),
             tasks,
-            ingress: ingress.into_iter().collect(),
+            node_tables: node_tables.into_iter().collect(),
             tables,
             // No row keys are needed: this delta is for one node and is never added to the journal.
             rows: Rows::new(),

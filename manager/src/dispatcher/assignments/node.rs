@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
+use swarm_proto::network::RELAY_TABLE;
 use swarm_proto::v1::assignment_change::Change as Kind;
 use swarm_proto::v1::{AssignmentChange, Task};
 use swarm_proto::{NetworkId, NodeId};
@@ -10,7 +11,7 @@ use swarm_store::State;
 
 use super::delta::Delta;
 use super::encode::CommonChanges;
-use super::rows::{ingress_of_node, table};
+use super::rows::{table, tables_of_node};
 use super::{change, is_assigned, networks_of};
 
 /// Maximum number of cached tables.
@@ -37,8 +38,10 @@ impl Tables {
 
     /// Evicts the tables that the delta changes.
     pub fn forget(&mut self, delta: &Delta) {
+        let exists =
+            |id: &NetworkId| id.as_str() == RELAY_TABLE || delta.next.network(id).is_some();
         self.0
-            .retain(|id, _| !delta.tables.contains_key(id) && delta.next.network(id).is_some());
+            .retain(|id, _| !delta.tables.contains_key(id) && exists(id));
     }
 }
 
@@ -87,7 +90,7 @@ impl NodeAssignments {
                 *networks.entry(network).or_insert(0) += 1;
             }
         }
-        if let Some(network) = ingress_of_node(state, node_id) {
+        for network in tables_of_node(state, node_id) {
             *networks.entry(network).or_insert(0) += 1;
         }
         Self {
@@ -133,7 +136,7 @@ impl NodeAssignments {
     pub fn advance(&mut self, delta: &Delta, tables: &mut Tables) -> Advance {
         let mut advance = Advance::default();
         let mut own = Vec::new();
-        let place = delta.ingress.get(&self.node_id);
+        let place = delta.node_tables.get(&self.node_id);
         let concerned = delta.tasks.contains_key(&self.node_id) || place.is_some();
         let before: BTreeSet<NetworkId> = match concerned {
             true => self.networks.keys().cloned().collect(),

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use swarm_proto::network::{
-    INGRESS_IPV6, TUNNEL_ENDPOINT, embed, is_ipv6, mesh_addr, without_prefix,
+    INGRESS_IPV6, RELAY_TABLE, TUNNEL_ENDPOINT, embed, is_ipv6, mesh_addr, without_prefix,
 };
 use swarm_proto::v1::assignment_change::Change as Kind;
 use swarm_proto::v1::{
-    AssignmentChange, Endpoint, EndpointEntry, Network, Node, Peer, PortConfig, PublishMode,
-    Service, ServiceEntry, Task, TaskState,
+    AssignmentChange, Endpoint, EndpointEntry, Network, Node, NodeRole, Peer, PortConfig,
+    PublishMode, RelayRank, Service, ServiceEntry, Task, TaskState,
 };
 use swarm_proto::{NetworkId, level};
 use swarm_store::State;
@@ -204,12 +204,51 @@ fn node_endpoint(network: &Network, node: &Node) -> Option<EndpointEntry> {
 }
 
 /// Returns the ingress network if the node has an endpoint on it and currently needs it.
-pub(super) fn ingress_of_node(state: &State, node: &str) -> Option<NetworkId> {
+fn ingress_of_node(state: &State, node: &str) -> Option<NetworkId> {
     let node = state.node(node)?;
     let place = node.ingress.as_ref()?;
     let needed = level::to_join(state.network(&place.network_id)?);
     (state.publishes() && node.feature_level() >= needed)
         .then(|| NetworkId::from(&place.network_id))
+}
+
+/// Whether the cluster has a relay table.
+pub(super) fn has_relays(state: &State) -> bool {
+    let mut networks = state.networks();
+    networks.any(|network| network.is_encrypted() || network.has_standby_path())
+}
+
+/// Returns the node's row in the relay table, if it has a WireGuard key.
+fn relay_row(node: &Node) -> Option<EndpointEntry> {
+    let mut row = node_fields(node, true)?;
+    let known = node.description.as_ref()?;
+    let is_reachable = node.labels().contains_key(TUNNEL_ENDPOINT)
+        || known.engine_labels.contains_key(PUBLIC_ADDR_LABEL)
+        || (node.status.as_ref()).is_some_and(|status| status.addr == known.data_path_addr);
+    row.peer.as_mut()?.set_relay_rank(match node.role() {
+        _ if node.feature_level() < level::REGIONS => RelayRank::Unsupported,
+        NodeRole::Manager => RelayRank::Manager,
+        _ if is_reachable => RelayRank::Worker,
+        _ => RelayRank::BehindNat,
+    });
+    Some(EndpointEntry {
+        network_id: RELAY_TABLE.to_owned(),
+        task_id: node.id.clone(),
+        ..row
+    })
+}
+
+/// Returns the tables that a node needs regardless of its tasks.
+pub(super) fn tables_of_node(state: &State, id: &str) -> Vec<NetworkId> {
+    let uses_relays = state.node(id).is_some_and(|node| {
+        node.feature_level() >= level::REGIONS
+            && (node.description.as_ref()).is_some_and(|known| !known.tunnel_key.is_empty())
+    });
+    let relays = (uses_relays && has_relays(state)).then(|| NetworkId::from(RELAY_TABLE));
+    ingress_of_node(state, id)
+        .into_iter()
+        .chain(relays)
+        .collect()
 }
 
 /// Returns the VNI of the subnet that contains the address.
@@ -260,6 +299,9 @@ fn service_row(network: &str, service: &Service) -> Option<ServiceEntry> {
 
 /// Returns the endpoint row of the task or node with this ID.
 pub(super) fn endpoint_at(state: &State, network: &str, id: &str) -> Option<EndpointEntry> {
+    if network == RELAY_TABLE {
+        return relay_row(state.node(id)?);
+    }
     let network = state.network(network)?;
     match state.task(id) {
         Some(task) => endpoint(state, network, task),
@@ -273,6 +315,15 @@ pub(super) fn service_at(state: &State, network: &str, service: &str) -> Option<
 
 /// Returns the network and all its rows.
 pub(super) fn table(state: &State, network: &NetworkId) -> Vec<AssignmentChange> {
+    if network.as_str() == RELAY_TABLE {
+        let head = Kind::Network(Network {
+            id: RELAY_TABLE.to_owned(),
+            ..Network::default()
+        });
+        let rows = state.nodes().filter_map(|node| relay_row(node));
+        let all = std::iter::once(head).chain(rows.map(Kind::Endpoint));
+        return all.map(change).collect();
+    }
     let Some(object) = state.network(network) else {
         return Vec::new();
     };
@@ -290,13 +341,13 @@ pub(super) fn table(state: &State, network: &NetworkId) -> Vec<AssignmentChange>
 }
 
 /// Returns the nodes that may have their own endpoint on the network: all nodes for the ingress
-/// network, and none for any other.
+/// network and the relay table, and none for any other.
 pub(super) fn nodes_on<'a>(
     state: &'a State,
     network: &str,
 ) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
-    let is_ingress = state.ingress_network() == Some(network);
-    state.nodes().filter(move |_| is_ingress)
+    let has_nodes = network == RELAY_TABLE || state.ingress_network() == Some(network);
+    state.nodes().filter(move |_| has_nodes)
 }
 
 #[cfg(test)]
