@@ -16,7 +16,7 @@ use futures::future::try_join_all;
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use swarm_proto::v1::{CheckNodeResponse, Denial, Hop, HopKind, Trial};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use self::findings::Findings;
@@ -28,7 +28,7 @@ use crate::reconcile::Updater;
 use crate::sandbox::{Sandboxes, policy};
 use crate::sync::blocking;
 use crate::tables::Tables;
-use crate::timing::{AUDIT_INTERVAL, PROBE_INTERVAL};
+use crate::timing::{AUDIT_INTERVAL, PROBE_INTERVAL, SIGNAL_PAUSE};
 use crate::underlay::DataPath;
 
 /// After each audit of the kernel state, pause for this multiple of the CPU time that it took.
@@ -39,6 +39,9 @@ const TRIALS_MAX: usize = 64;
 
 /// Maximum probe rounds of an on-demand check: enough to detect a broken path or find its MTU.
 const ROUNDS_MAX: usize = 5;
+
+/// Time after which an on-demand check starts no further round. The manager waits 20 s in all.
+const ROUNDS_TIME: Duration = Duration::from_secs(6);
 
 /// Maximum number of policy-denied connections to report, because a port scan causes thousands.
 const DENIALS_MAX: usize = 256;
@@ -99,6 +102,7 @@ impl Checker {
     pub async fn run(self: Arc<Self>, cancel: CancellationToken) {
         tokio::join!(
             cancel.run_until_cancelled(self.subjects.meshes.monitor()),
+            self.follow_signals(&cancel),
             self.updater.follow_failures(&cancel),
             self.repeat(&cancel, || async {
                 self.updater.await_handshakes().await?;
@@ -115,6 +119,20 @@ impl Checker {
         );
     }
 
+    /// Syncs the tunnels as soon as a peer is lost or a relay's message arrives, until cancelled.
+    async fn follow_signals(&self, cancel: &CancellationToken) {
+        let meshes = &self.subjects.meshes;
+        while cancel
+            .run_until_cancelled(meshes.signalled())
+            .await
+            .is_some()
+        {
+            // Ignore the error: the periodic call retries and logs it.
+            let _ = self.updater.await_handshakes().await;
+            sleep(SIGNAL_PAUSE).await;
+        }
+    }
+
     /// See [`Dataplane::check`](crate::Dataplane::check).
     pub async fn check(
         self: &Arc<Self>,
@@ -126,8 +144,9 @@ impl Checker {
             )));
         }
         let probed = async {
+            let begin = Instant::now();
             for round in 0..ROUNDS_MAX {
-                if !self.probe(round == 0).await? {
+                if !self.probe(round == 0).await? || begin.elapsed() >= ROUNDS_TIME {
                     break;
                 }
             }

@@ -31,7 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use ipnet::IpNet;
 use parking_lot::Mutex;
-use swarm_proto::network::{Driver, GATEWAY_IPV6, INGRESS_IPV6};
+use swarm_proto::network::{Driver, GATEWAY_IPV6, INGRESS_IPV6, RELAY_TABLE};
 use swarm_proto::v1::{
     BridgeNetwork, CheckNodeResponse, Denial, EncryptionReport, Hop, HostCertificates, Network,
     NetworkSpec, ProxyMetrics, Trial,
@@ -373,6 +373,14 @@ impl Dataplane for KernelDataplane {
     }
 
     async fn set_network(&self, view: NetworkView) -> Result<Duration, NetworkError> {
+        if view.network.id == RELAY_TABLE {
+            let underlay = self.data_path.underlay();
+            let set = move |meshes: &Meshes| {
+                meshes.set_relays(view, underlay);
+                Ok(Duration::ZERO)
+            };
+            return blocking(&self.meshes, set).await;
+        }
         let view = self.data_path.through_nat(view.with_mesh_vteps());
         self.updater.set_network(view).await
     }
@@ -382,6 +390,9 @@ impl Dataplane for KernelDataplane {
     }
 
     async fn forget_network(&self, network: &NetworkId) -> Result<(), NetworkError> {
+        if network.as_str() == RELAY_TABLE {
+            return blocking(&self.meshes, Meshes::remove_relays).await;
+        }
         self.updater.forget_network(network).await
     }
 
@@ -472,7 +483,7 @@ impl Dataplane for KernelDataplane {
         // Run both steps in one blocking call, so that they finish even if the caller times out.
         let meshes = Arc::clone(&self.meshes);
         let host = blocking(&self.gateway, move |gateway| {
-            let keys = meshes.reset_keys();
+            let keys = meshes.remove_relays().and(meshes.reset_keys());
             gateway.teardown().and(keys)
         });
         sandboxes.and(host.await)

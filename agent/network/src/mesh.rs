@@ -9,11 +9,15 @@
 //! Rounds of pings measure each [`path`] every few seconds. A [`monitor`] per mesh decides which
 //! nodes are unreachable, and exchanges the [`failures`] of endpoints with the other nodes.
 
+mod designated;
 mod failures;
 mod monitor;
 mod path;
 mod peers;
+mod relay_table;
 mod report;
+mod round;
+mod signals;
 mod state;
 
 use std::io;
@@ -23,12 +27,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use swarm_proto::NetworkId;
-use swarm_proto::network::tunnel_port;
+use swarm_proto::network::{RELAY_TABLE, tunnel_port};
 use swarm_proto::v1::Hop;
 use tokio::sync::watch;
 
 use self::monitor::Monitors;
-use self::state::{MeshState, Round};
+use self::round::Round;
+use self::state::MeshState;
 use crate::error::{NetworkError, failed_to};
 use crate::host::Host;
 use crate::host::route::Route;
@@ -154,6 +159,24 @@ impl Meshes {
         self.state.lock().unreached_on_standby(view)
     }
 
+    /// Stores the relay table, and syncs the WireGuard device with it.
+    pub fn set_relays(&self, table: NetworkView, underlay: Option<Underlay>) {
+        self.tables.insert(Arc::new(table));
+        self.poll_handshakes(underlay);
+    }
+
+    /// Forgets the relay table.
+    pub fn remove_relays(&self) -> Result<(), NetworkError> {
+        self.tables.remove(&RELAY_TABLE.into());
+        let removed = self.state.lock().remove_relays();
+        removed.map_err(failed_to("remove the WireGuard namespace"))
+    }
+
+    /// Waits until a message or a lost peer calls for [`Self::poll_handshakes`].
+    pub async fn signalled(&self) {
+        self.monitors.encrypted.inbox.urgent.notified().await;
+    }
+
     /// Unregisters a network that was removed from this node.
     pub fn leave(&self, network: &NetworkId) -> io::Result<()> {
         self.state.lock().leave(network)
@@ -167,7 +190,9 @@ impl Meshes {
 
     /// Records that [`Self::adopt`] has been called for every network from before the restart.
     pub fn finish_adoption(&self) {
-        self.state.lock().reconciled = true;
+        let mut state = self.state.lock();
+        state.reconciled = true;
+        state.relay_table.start_deadline();
     }
 
     /// Removes the probe and WireGuard namespaces if no network needs them.
@@ -183,7 +208,11 @@ impl Meshes {
     pub fn poll_handshakes(&self, underlay: Option<Underlay>) -> bool {
         let mut state = self.state.lock();
         // Ignore errors here: the probe results report them.
-        let synced = underlay.is_some_and(|underlay| state.sync_tunnel(underlay).is_ok());
+        let synced = underlay.is_some_and(|underlay| {
+            let table = self.tables.assigned(&RELAY_TABLE.into());
+            let followed = table.map_or(Ok(()), |table| state.set_relays(&table, underlay));
+            state.sync_tunnel(underlay).and(followed).is_ok()
+        });
         self.report_handshakes(&state);
         synced && state.awaits_handshake()
     }

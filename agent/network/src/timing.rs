@@ -52,7 +52,7 @@ pub(crate) const RECONCILE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Interval between probe rounds. `mesh/path.rs` defines when a path counts as broken.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for a probe's reply: more than a round trip around the world.
+/// Minimum timeout for a probe's reply: more than a round trip around the world.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 /// Interval between the probes of a node that receives traffic. It adds to the failover time.
 pub(crate) const BUSY_PROBE_INTERVAL: Duration = Duration::from_millis(100);
@@ -70,7 +70,8 @@ pub(crate) const ANNOUNCE_RETRY: Duration = Duration::from_millis(50);
 pub(crate) const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time for which a failed endpoint is announced.
 pub(crate) const ANNOUNCE_DURATION_MIN: Duration = Duration::from_secs(10);
-/// Connect timeout of `swarm net check`. Allows for one SYN retransmission, after a second.
+/// Connect timeout of `swarm net check`. Allows for one SYN retransmission, after a second. Two
+/// round trips are added.
 pub(crate) const TRIAL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Minimum interval between comparisons of the kernel state with the endpoint tables. With a longer
 /// interval, faults are reported later.
@@ -96,6 +97,24 @@ pub(crate) const TUNNEL_TIMER_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const TUNNEL_KEY_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// Timeout for a response from the userspace WireGuard helper, after which it is replaced.
 pub(crate) const TUNNEL_HELPER_TIMEOUT: Duration = Duration::from_secs(3);
+
+// Detours through relays.
+
+/// Minimum interval between the requests for a relay, and between the pings on the direct path. It
+/// is below [`PROBE_INTERVAL`], so that each periodic sync sends one.
+pub(crate) const DETOUR_RETRY: Duration = Duration::from_millis(800);
+/// Interval between the requests for a peer that has a detour or has long been lost.
+pub(crate) const DETOUR_REFRESH: Duration = Duration::from_secs(4);
+/// Time for a handshake through a relay, and then for the first probe, before another is tried.
+pub(crate) const DETOUR_GRACE: Duration = Duration::from_secs(2);
+/// How long a detour that does not work is kept. It exceeds [`DETOUR_REFRESH`].
+pub(crate) const DETOUR_LINGER: Duration = Duration::from_secs(10);
+/// Longest gap between the replies of a working direct path. Allows for one lost ping.
+pub(crate) const PONG_GAP: Duration = Duration::from_millis(2800);
+/// Pause after a sync that a message has caused. It limits the work that other nodes can cause.
+pub(crate) const SIGNAL_PAUSE: Duration = Duration::from_millis(20);
+/// How long a restarted `swarmd` keeps its tunnels for a relay table that has not arrived.
+pub(crate) const RELAY_TABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 // Helper processes.
 

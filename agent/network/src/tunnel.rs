@@ -1,147 +1,253 @@
-//! WireGuard tunnels to the nodes that share an encrypted network with this node.
+//! WireGuard tunnels to the nodes that share an encrypted network with this node, and to relays.
 //!
-//! The WireGuard device is the only interface of a dedicated namespace, and the VXLAN devices of
+//! WireGuard devices are the only interfaces of a dedicated namespace, and the VXLAN devices of
 //! encrypted networks have their UDP sockets there. So unencrypted packets can neither leave nor
 //! enter, without relying on any firewall rule or route.
+//!
+//! The direct device has its UDP socket on the host. A second device exists while a peer needs a
+//! [`detour`]. Its socket is inside the namespace, so its datagrams go through the direct tunnel to
+//! a [`relay`], whose kernel forwards them. A route per peer selects the device.
 
+mod detour;
 mod device;
 mod dialer;
+mod interface;
 mod kernel;
 mod keys;
+mod relay;
+mod rules;
+mod signal;
 pub(super) mod userspace;
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use swarm_proto::network::tunnel_port;
 
-pub(super) use self::device::Key;
-use self::device::{Change, LINK, State};
-use self::dialer::Dialer;
-pub(super) use self::dialer::Wanted;
+use self::detour::{Detours, Member, Situation};
+use self::device::DETOUR_PORT;
+pub(super) use self::device::{DETOUR_LINK, Key, LINK};
+use self::dialer::{Dialer, Wanted};
+use self::interface::{Interface, Place};
 use self::keys::Keys;
-use crate::host::family::Family;
-use crate::host::netns::{Netns, run_in};
-use crate::host::route::Link;
-use crate::host::{Host, netlink};
+use self::relay::Relay;
+pub(super) use self::signal::{Signal, Signals};
+use crate::host::Host;
+use crate::host::netns::Netns;
 use crate::underlay::Underlay;
+
+/// A node to which this node needs a tunnel.
+#[derive(Debug)]
+pub(super) struct Contact<'a> {
+    pub addr: Ipv4Addr,
+    pub key: Key,
+    /// The endpoints to dial; empty if only the other node dials.
+    pub endpoints: &'a [SocketAddr],
+    /// Whether the node shares an encrypted network with this one.
+    pub is_member: bool,
+    /// Whether the node may be asked to relay.
+    pub can_relay: bool,
+    /// Whether the node is unreachable now, and whether it has been for several seconds.
+    pub is_unreachable: bool,
+    pub is_broken: bool,
+}
 
 /// This node's end of all tunnels.
 #[derive(Debug)]
 pub(super) struct Tunnel {
     pub keys: Keys,
     pub dialer: Dialer,
-    /// Whether the device is kernel WireGuard rather than the userspace helper.
-    pub in_kernel: bool,
-    exe: PathBuf,
-    socket: PathBuf,
+    pub detours: Detours,
+    relay: Relay,
+    /// The peers whose VXLAN packets are dropped; `None` until this process has written the rule.
+    outsiders: Option<BTreeSet<IpAddr>>,
+    pub direct: Interface,
+    detour: Interface,
 }
 
 impl Tunnel {
     /// Loads the keys from `dir`, which only root may access. `exe` is the helper's executable.
     pub fn open(dir: &Path, exe: PathBuf) -> io::Result<Self> {
-        let keys = Keys::open(dir.join("keys"))?;
         Ok(Self {
-            keys,
+            keys: Keys::open(dir.join("keys"))?,
             dialer: Dialer::default(),
-            in_kernel: false,
-            exe,
-            socket: dir.join("tunnel.sock"),
+            detours: Detours::default(),
+            relay: Relay::default(),
+            outsiders: None,
+            direct: Interface::new(LINK, exe.clone(), dir.join("tunnel.sock")),
+            detour: Interface::new(DETOUR_LINK, exe, dir.join("detour.sock")),
         })
     }
 
-    /// Creates the WireGuard device if needed and configures the peers in `wanted`. If `complete`
-    /// is true, also removes all other peers.
+    /// Forgets the state of a namespace that is being removed.
+    pub fn reset(&mut self) {
+        (self.dialer, self.detours, self.relay, self.outsiders) = Default::default();
+    }
+
+    /// Whether a handshake with a peer has completed, directly or through a relay.
+    pub fn has_handshake(&self, addr: Ipv4Addr) -> bool {
+        self.dialer.last_endpoint(addr).is_some() || self.detours.relay_of(addr).is_some()
+    }
+
+    /// Creates the direct device if needed and configures its peers. If `complete` is true, also
+    /// removes all other peers.
     pub fn sync(
         &mut self,
         host: &Host,
         netns: &Netns,
         underlay: Underlay,
-        wanted: &[Wanted<'_>],
+        contacts: &[Contact<'_>],
         complete: bool,
     ) -> io::Result<()> {
-        self.set_up_link(host, netns, underlay)?;
-        let mut state = self.exchange(netns, &Change::default())?;
-        let mut change = self.dialer.plan(
-            &state.remotes,
-            wanted,
-            complete,
-            Instant::now(),
-            rand::random(),
-        );
-        if !self.in_kernel && state.helper_version != userspace::VERSION {
-            // Keep the peers' current endpoints: for a peer behind NAT, no other one works.
-            change.carry_over(&state.remotes);
-            state = self.replace_helper(host, netns, underlay)?;
+        let outsiders = contacts.iter().filter(|contact| !contact.is_member);
+        let outsiders: BTreeSet<IpAddr> = outsiders.map(|it| IpAddr::V4(it.addr)).collect();
+        if complete && self.outsiders.as_ref() != Some(&outsiders) {
+            rules::exclude(netns, &outsiders, underlay.port)?;
+            self.outsiders = Some(outsiders);
         }
-        let ((private, public), port) = (self.keys.used(), tunnel_port(underlay.port));
-        change.own = ((state.public, state.port) != (public, port)).then_some((private, port));
-        if change.own.is_some() || !change.add.is_empty() || !change.remove.is_empty() {
-            self.exchange(netns, &change)?;
-        }
-        Ok(())
+        let endpoints = contacts.iter().map(|contact| {
+            let seen = self.detours.seen(contact.addr);
+            let new = seen.filter(|seen| !contact.endpoints.contains(seen));
+            new.chain(contact.endpoints).copied().collect()
+        });
+        let endpoints: Vec<Vec<SocketAddr>> = endpoints.collect();
+        let wanted: Vec<_> = (contacts.iter().zip(&endpoints))
+            .filter(|(contact, _)| complete || contact.is_member)
+            .map(|(contact, endpoints)| Wanted {
+                addr: contact.addr,
+                key: contact.key,
+                endpoints,
+                unresponsive: contact.is_broken || self.detours.is_cut_off(contact.addr),
+            })
+            .collect();
+        let place = Place {
+            netns,
+            underlay,
+            outside: host.fd(),
+            outside_route: &host.route,
+            port: tunnel_port(underlay.port),
+        };
+        let state = self.direct.ensure(place)?;
+        let (now, jitter) = (Instant::now(), rand::random());
+        let change = self
+            .dialer
+            .plan(&state.remotes, &wanted, complete, now, jitter);
+        self.direct
+            .configure(place, state, change, self.keys.used())
     }
 
-    /// Applies a change to the device and returns its state.
-    fn exchange(&self, netns: &Netns, change: &Change) -> io::Result<State> {
-        if self.in_kernel {
-            return run_in(Some(netns.fd()), || kernel::exchange(change));
-        }
-        userspace::exchange(&self.socket, change).inspect_err(|error| {
-            // If the helper's socket is gone, remove the TUN interface. The helper then exits, and
-            // the next sync starts a new one.
-            if error.kind() == io::ErrorKind::NotFound {
-                let _ = netns.route.remove_link(LINK);
-            }
-        })
-    }
-
-    /// Replaces a helper of another release, and returns the state of the new device. Meanwhile the
-    /// namespace has no interface, so packets are dropped.
-    fn replace_helper(
+    /// Handles the messages in `inbox`, syncs the detours and returns the messages to send. Until
+    /// `contacts` is `complete`, only reads the existing detours.
+    pub fn steer(
         &mut self,
-        host: &Host,
         netns: &Netns,
         underlay: Underlay,
-    ) -> io::Result<State> {
-        tracing::info!("replacing the WireGuard helper of another release");
-        userspace::stop(&self.socket, netns)?;
-        self.set_up_link(host, netns, underlay)?;
-        let state = self.exchange(netns, &Change::default())?;
-        if !self.in_kernel && state.helper_version != userspace::VERSION {
-            // That helper may not understand the frames of the interface that was created for it.
-            userspace::stop(&self.socket, netns)?;
-            return Err(io::Error::other(format!(
-                "{} is of another release than the running swarmd: restart swarmd",
-                self.exe.display()
-            )));
+        contacts: &[Contact<'_>],
+        inbox: &[(Ipv4Addr, Signal)],
+        complete: bool,
+    ) -> io::Result<Signals> {
+        let place = Place {
+            netns,
+            underlay,
+            outside: Some(netns.fd()),
+            outside_route: &netns.route,
+            port: DETOUR_PORT,
+        };
+        let mut at = self.situation(underlay.mesh, contacts);
+        let mut state = None;
+        if let Some(link) = netns.route.link(DETOUR_LINK)? {
+            let found = self.detour.ensure(place)?;
+            at.remotes.clone_from(&found.remotes);
+            at.routes = routes_by(netns, link.index)?;
+            state = Some(found);
         }
-        Ok(state)
+        if !complete {
+            self.detours.observe(&at, Instant::now());
+            return Ok(Signals::new());
+        }
+        let (change, mut outbox) = self.detours.plan(&at, inbox, Instant::now());
+        if !change.add.is_empty() || change.remove.len() < at.remotes.len() {
+            let state = match state {
+                Some(state) => state,
+                None => rules::allow_detours(netns).and_then(|()| self.detour.ensure(place))?,
+            };
+            self.detour
+                .configure(place, state, change, self.keys.used())?;
+            set_routes(netns, &self.detours.routes())?;
+        } else if state.is_some() {
+            netns.route.remove_link(DETOUR_LINK)?;
+        }
+        outbox.extend(self.serve(netns, inbox)?);
+        Ok(outbox)
     }
 
-    /// Creates the interface if needed, and sets its MTU, address and route.
-    fn set_up_link(&mut self, host: &Host, netns: &Netns, underlay: Underlay) -> io::Result<()> {
-        let (link, inside) = (self.link(host, netns)?, underlay.in_tunnel());
-        self.in_kernel = link.kind == "wireguard";
-        if link.mtu != inside.mtu {
-            netns.route.set_mtu(link.index, inside.mtu)?;
-        }
-        netns.route.add_address(link.index, inside.addr.into())?;
-        netns.route.set_up(link.index)?;
-        netns.route.set_route(link.index, Family::V4.all(), None)
+    /// Returns the endpoint of a peer whose traffic takes the direct tunnel.
+    fn direct_endpoint(&self, addr: Ipv4Addr) -> Option<SocketAddr> {
+        let is_direct = self.detours.relay_of(addr).is_none();
+        self.dialer.last_endpoint(addr).filter(|_| is_direct)
     }
 
-    fn link(&self, host: &Host, netns: &Netns) -> io::Result<Link> {
-        if let Some(link) = netns.route.link(LINK)? {
-            return Ok(link);
+    fn situation(&self, own: Ipv4Addr, contacts: &[Contact<'_>]) -> Situation {
+        let members = contacts.iter().filter(|it| it.is_member).map(|contact| {
+            let member = Member {
+                key: contact.key,
+                is_unreachable: contact.is_unreachable,
+                lacks_handshake: self.dialer.has_failed(contact.addr),
+            };
+            (contact.addr, member)
+        });
+        let relays = contacts.iter().filter(|it| {
+            it.can_relay && !it.is_unreachable && self.direct_endpoint(it.addr).is_some()
+        });
+        Situation {
+            own,
+            members: members.collect(),
+            relays: relays.map(|contact| contact.addr).collect(),
+            remotes: Vec::new(),
+            routes: BTreeSet::new(),
         }
-        match host.route.add_wireguard(LINK, netns.fd()) {
-            Err(error) if netlink::code(&error) == Some(libc::EOPNOTSUPP) => {
-                userspace::start(&self.exe, &self.socket, host, netns)?
-            }
-            made => made?,
-        }
-        netns.route.existing_link(LINK)
     }
+
+    /// Acts as a relay for the senders in `inbox`. Returns the messages to send.
+    fn serve(&mut self, netns: &Netns, inbox: &[(Ipv4Addr, Signal)]) -> io::Result<Signals> {
+        let mut relay = self.relay.clone();
+        relay.ports.retain(|_, target| self.has_handshake(*target));
+        let mut outbox = Signals::new();
+        for &(from, signal) in inbox {
+            outbox.extend(relay.pass(from, signal, |addr| self.direct_endpoint(addr)));
+        }
+        if relay != self.relay {
+            rules::forward(netns, &relay)?;
+            self.relay = relay;
+        }
+        Ok(outbox)
+    }
+}
+
+/// Returns the peers that have a route through the interface with index `link`.
+fn routes_by(netns: &Netns, link: u32) -> io::Result<BTreeSet<Ipv4Addr>> {
+    let routes = netns.route.unicast_routes()?.into_iter();
+    let peers = routes.filter_map(|(index, destination)| match destination.addr() {
+        IpAddr::V4(peer) if index == link => Some(peer),
+        _ => None,
+    });
+    Ok(peers.collect())
+}
+
+/// Routes exactly the `wanted` peers through the detour device.
+fn set_routes(netns: &Netns, wanted: &BTreeSet<Ipv4Addr>) -> io::Result<()> {
+    let link = netns.route.existing_link(DETOUR_LINK)?.index;
+    let found = routes_by(netns, link)?;
+    for peer in wanted.difference(&found) {
+        netns
+            .route
+            .set_route(link, IpAddr::V4(*peer).into(), None)?;
+    }
+    for peer in found.difference(wanted) {
+        netns.route.remove_route(link, IpAddr::V4(*peer).into())?;
+    }
+    Ok(())
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, TcpStream};
 use std::os::fd::AsFd as _;
+use std::time::Duration;
 
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
@@ -16,7 +17,7 @@ use crate::host::ping::{SMALL, ping};
 use crate::sandbox::Sandboxes;
 use crate::sandbox::lb::Balance;
 use crate::tables::Tables;
-use crate::timing::TRIAL_TIMEOUT;
+use crate::timing::{PROBE_TIMEOUT, TRIAL_TIMEOUT};
 
 /// Tests one connection between two tasks. Returns the results of the checks on the client's node.
 pub fn run(tables: &Tables, sandboxes: &Sandboxes, trial: &Trial) -> CheckedPath {
@@ -121,7 +122,7 @@ fn resolve(name: &str) -> io::Result<BTreeSet<IpAddr>> {
     let query = query.to_vec().map_err(io::Error::other)?;
     let mut stream = TcpStream::connect_timeout(&(DNS_ADDR, 53).into(), TRIAL_TIMEOUT)?;
     // Close with a reset, to leave no TIME_WAIT socket in the container.
-    rustix::net::sockopt::set_socket_linger(&stream, Some(std::time::Duration::ZERO))?;
+    rustix::net::sockopt::set_socket_linger(&stream, Some(Duration::ZERO))?;
     stream.set_read_timeout(Some(TRIAL_TIMEOUT))?;
     stream.write_all(&[&(query.len() as u16).to_be_bytes(), &query[..]].concat())?;
     let mut length = [0; 2];
@@ -154,17 +155,20 @@ fn balancer(balance: &Balance, vip: IpAddr, addrs: &BTreeSet<IpAddr>, target: &s
     })
 }
 
-/// Measures packet loss. Returns (lost, sent) if more than one packet was lost.
-fn losses(addr: IpAddr) -> io::Result<Option<(usize, usize)>> {
+/// Measures packet loss. Returns (lost, sent) if it is more than a long path normally has.
+fn losses(addr: IpAddr, round_trip: Duration) -> io::Result<Option<(usize, usize)>> {
     /// Pings per round. The number is small because many tests run concurrently. All rounds
     /// together detect 30% packet loss with 99% probability.
-    const AT_ONCE: usize = 4;
+    const AT_ONCE: usize = 8;
     const ROUNDS: usize = 5;
+    /// With 1% loss on each leg of a relayed path, one test in 200 loses more.
+    const LOST_MAX: usize = 5;
+    let timeout = TRIAL_TIMEOUT.min(PROBE_TIMEOUT + round_trip);
     let mut lost = 0;
     for round in 1..=ROUNDS {
-        let answers = ping(&[(addr, SMALL); AT_ONCE], TRIAL_TIMEOUT)?;
+        let answers = ping(&[(addr, SMALL); AT_ONCE], timeout)?;
         lost += answers.iter().filter(|answer| answer.is_none()).count();
-        if lost > 1 {
+        if lost > LOST_MAX {
             return Ok(Some((lost, round * AT_ONCE)));
         }
     }
@@ -172,12 +176,18 @@ fn losses(addr: IpAddr) -> io::Result<Option<(usize, usize)>> {
 }
 
 fn test_connection(addr: IpAddr, size: u32, port: u16, target: &str) -> io::Result<Hop> {
-    let answers = ping(
-        &[SMALL, size, SMALL, size].map(|size| (addr, size)),
-        TRIAL_TIMEOUT,
-    )?;
-    let (small, large) = (answers[0].or(answers[2]), answers[1].or(answers[3]));
-    if let Some((lost, sent)) = small.map(|_| losses(addr)).transpose()?.flatten() {
+    let answers = ping(&[(addr, size), (addr, SMALL)].repeat(4), TRIAL_TIMEOUT)?;
+    let fastest = |first: usize| {
+        answers
+            .iter()
+            .skip(first)
+            .step_by(2)
+            .flatten()
+            .min()
+            .copied()
+    };
+    let (large, small) = (fastest(0), fastest(1));
+    if let Some((lost, sent)) = small.map(|took| losses(addr, took)).transpose()?.flatten() {
         return Ok(HopKind::Path.broken(
             format!("{addr} responds, but {lost} of {sent} small packets were lost"),
             "look for a congested or faulty link between the nodes: run `ip -s link` on both",
@@ -187,8 +197,8 @@ fn test_connection(addr: IpAddr, size: u32, port: u16, target: &str) -> io::Resu
         "check for firewall rules in {target} and in the client: `nft list ruleset` in their \
                  namespaces"
     );
-    let connected =
-        (port != 0).then(|| TcpStream::connect_timeout(&(addr, port).into(), TRIAL_TIMEOUT));
+    let timeout = TRIAL_TIMEOUT + small.unwrap_or_default() * 2;
+    let connected = (port != 0).then(|| TcpStream::connect_timeout(&(addr, port).into(), timeout));
     let probe = HopKind::Probe;
     Ok(match (small, large, connected) {
         (Some(_), None, _) => HopKind::Mtu.broken(

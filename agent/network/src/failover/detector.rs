@@ -139,6 +139,23 @@ impl<K: Clone + Ord> FailureDetector<K> {
         }
     }
 
+    /// Records that the path to a peer goes through another relay. The path is probed at once, and
+    /// counts as slow until the next reply.
+    pub fn record_detour(&mut self, key: &K, now: Duration) {
+        self.record_traffic(key, now);
+        if let Some(peer) = self.peers.get_mut(key) {
+            peer.round_trip = Some(PROBE_TIMEOUT);
+        }
+    }
+
+    /// Returns how long the caller's own probes should wait for the slowest reachable peer.
+    #[must_use]
+    pub fn probe_timeout(&self) -> Duration {
+        let reachable = self.peers.values().filter(|peer| !peer.is_unreachable());
+        let slowest = reachable.filter_map(|peer| peer.round_trip).max();
+        PROBE_TIMEOUT.max(slowest.unwrap_or_default() * 2)
+    }
+
     /// Records a reply. One that was received before the unanswered probes were sent proves nothing
     /// about them, and only contributes its round-trip time.
     pub fn record_reply(&mut self, key: &K, received: Duration, round_trip: Duration) {

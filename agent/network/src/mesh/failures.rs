@@ -24,7 +24,7 @@ use crate::timing::{ANNOUNCE_DURATION_MIN, ANNOUNCE_INTERVAL, ANNOUNCE_RETRY};
 
 /// The UDP port inside a mesh's namespace. It is below the range of data-path ports, because the
 /// encrypted mesh also contains VXLAN sockets.
-const PORT: u16 = 790;
+pub const PORT: u16 = 790;
 /// Maximum IDs per message, so that it fits a path with an MTU of 576 bytes.
 const IDS_MAX: usize = 14;
 /// Size of the receive buffer in bytes. A longer message is truncated.
@@ -33,13 +33,13 @@ const MESSAGE_MAX: usize = 1500;
 const BURST_MAX: usize = 64;
 const BURST_PAUSE: Duration = Duration::from_millis(10);
 
-/// Opens the non-blocking socket in the calling thread's namespace.
-pub fn bind() -> io::Result<std::net::UdpSocket> {
+/// Opens a non-blocking socket in the calling thread's namespace.
+pub fn bind(port: u16) -> io::Result<std::net::UdpSocket> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::INET, SocketType::DGRAM, flags, None)?;
     // The previous socket may not be closed yet.
     sockopt::set_socket_reuseaddr(&socket, true)?;
-    rustix::net::bind(&socket, &SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, PORT))?;
+    rustix::net::bind(&socket, &SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, port))?;
     let socket = socket.into();
     enlarge_buffers(&socket);
     Ok(socket)

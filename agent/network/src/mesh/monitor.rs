@@ -15,11 +15,13 @@ use tokio::time::sleep_until;
 
 use super::failures;
 use super::peers::{Peer, Peers};
+use super::signals::{self, Inbox};
 use crate::failover::FailureDetector;
 use crate::host::netns::{self, Netns};
 use crate::host::ping::{Pinger, SMALL};
 use crate::host::watcher::register;
 use crate::tables::Tables;
+use crate::tunnel::Signals;
 
 /// Maximum number of replies that are read at once, so that a flood cannot block the thread.
 const REPLIES_MAX: usize = 4096;
@@ -31,17 +33,22 @@ pub struct Sockets {
     pub rounds: Pinger,
     detector: Pinger,
     failures: UdpSocket,
+    /// Only in the encrypted mesh.
+    signals: Option<UdpSocket>,
 }
 
 impl Sockets {
-    fn open(netns: &Netns) -> io::Result<Self> {
+    fn open(netns: &Netns, is_encrypted: bool) -> io::Result<Self> {
         netns::run_in(Some(netns.fd()), || {
             let group = rustix::process::getegid().as_raw();
             netns::sysctl("ipv4/ping_group_range", &format!("{group} {group}"))?;
             Ok(Self {
                 rounds: Pinger::datagram()?,
                 detector: Pinger::datagram()?,
-                failures: failures::bind()?,
+                failures: failures::bind(failures::PORT)?,
+                signals: is_encrypted
+                    .then(|| failures::bind(signals::PORT))
+                    .transpose()?,
             })
         })
     }
@@ -85,6 +92,7 @@ pub struct Monitor {
     sockets: watch::Sender<Option<Arc<Sockets>>>,
     /// Notified when a probe may have become due earlier.
     rescheduled: Notify,
+    pub inbox: Inbox,
     tables: Arc<Tables>,
 }
 
@@ -96,6 +104,7 @@ impl Monitor {
             state: Mutex::default(),
             sockets: watch::Sender::default(),
             rescheduled: Notify::new(),
+            inbox: Inbox::default(),
             tables,
         }
     }
@@ -103,10 +112,39 @@ impl Monitor {
     /// Opens the sockets in the mesh's namespace, unless they are open.
     pub fn open(&self, netns: &Netns) -> io::Result<()> {
         if self.sockets().is_none() {
-            let sockets = Arc::new(Sockets::open(netns)?);
+            let sockets = Arc::new(Sockets::open(netns, self.is_encrypted)?);
             self.sockets.send_replace(Some(sockets));
         }
         Ok(())
+    }
+
+    /// Sends messages through the direct tunnels. Must follow each sync of the direct device.
+    pub fn send(&self, outbox: Signals) -> io::Result<()> {
+        let sockets = self.sockets();
+        if let Some(socket) = sockets.as_ref().and_then(|all| all.signals.as_ref()) {
+            signals::keep_direct(socket)?;
+            for (to, signal) in outbox {
+                signals::send(socket, to, signal);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the unreachable peers.
+    pub fn unreachable(&self) -> BTreeSet<Ipv4Addr> {
+        self.state.lock().unreachable.clone()
+    }
+
+    /// See [`FailureDetector::probe_timeout`].
+    pub fn probe_timeout(&self) -> Duration {
+        self.state.lock().detector.probe_timeout()
+    }
+
+    /// See [`FailureDetector::record_detour`].
+    pub fn record_detour(&self, addr: Ipv4Addr) {
+        let now = self.epoch.elapsed();
+        self.state.lock().detector.record_detour(&addr, now);
+        self.rescheduled.notify_one();
     }
 
     /// Closes the sockets, which would keep a removed namespace alive.
@@ -207,6 +245,7 @@ impl Monitor {
         tokio::select! {
             result = self.probe(&sockets.detector) => result,
             result = failures::receive(&socket, &self.tables, node_at) => result,
+            result = self.inbox.receive(sockets.signals.as_ref()) => result,
             () = failures::announce(&socket, &self.tables, addrs) => Ok(()),
         }
     }
@@ -268,6 +307,7 @@ impl Monitor {
             nodes.extend(unreachable.contains(addr).then(|| NodeId::from(id)));
         }
         state.unreachable = unreachable;
+        self.inbox.urgent.notify_one();
         self.tables.set_unreachable(encrypted, nodes);
     }
 }

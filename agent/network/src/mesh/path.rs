@@ -65,7 +65,11 @@ impl Path {
             Some(Search { best, span, .. }) => {
                 let steps = (0..=SIZES).map(|step| (best + step * span.div_ceil(SIZES)).min(full));
                 // Probe the known MTU three times, so packet loss is not taken for a lower MTU.
-                steps.chain([known; 3]).collect()
+                // One goes first, because a full queue drops the end of a burst.
+                std::iter::once(known)
+                    .chain(steps)
+                    .chain([known; 2])
+                    .collect()
             }
             None if self.idle_rounds > 0 => Vec::new(),
             None if known < full => vec![known, known + 1],
@@ -73,8 +77,21 @@ impl Path {
         }
     }
 
+    /// Records the size of each probe of a round, and whether it got a reply. A round that has lost
+    /// a probe of a size that passes shows congestion, and does not count towards a lower MTU.
+    pub fn note_replies(&mut self, full: u32, replies: &[(u32, bool)]) {
+        let passed = replies.iter().filter(|(_, passed)| *passed);
+        let largest = passed.map(|(size, _)| *size).max();
+        let is_lossy = (replies.iter()).any(|(size, passed)| !passed && Some(*size) <= largest);
+        if is_lossy && largest < Some(self.mtu.unwrap_or(full).min(full)) {
+            self.failed_rounds = 0;
+        } else {
+            self.note(full, largest);
+        }
+    }
+
     /// Records the result of a round: the largest size that got a reply.
-    pub fn note(&mut self, full: u32, largest: Option<u32>) {
+    fn note(&mut self, full: u32, largest: Option<u32>) {
         if self.search.is_none() && self.idle_rounds > 0 {
             self.idle_rounds -= 1;
             return;
@@ -137,6 +154,24 @@ mod tests {
                 rounds(&mut path, 6, limit);
                 prop_assert_eq!(path.is_broken(), limit == 0);
                 prop_assert!(limit == 0 || path.mtu == Some(limit), "{:?}", path);
+            }
+        }
+    }
+
+    #[test]
+    fn a_congested_link_does_not_lower_the_mtu() {
+        // Only these probes of each burst get a reply.
+        for passing in [0..4, 2..6] {
+            let mut path = Path::default();
+            rounds(&mut path, 3, 1450);
+            path.note(1450, None);
+            for _ in 0..20 {
+                let sent = path.probes(1450).into_iter().enumerate();
+                let replies: Vec<_> = sent
+                    .map(|(at, size)| (size, passing.contains(&at)))
+                    .collect();
+                path.note_replies(1450, &replies);
+                assert_eq!(path.mtu, Some(1450));
             }
         }
     }

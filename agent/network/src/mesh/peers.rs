@@ -1,14 +1,16 @@
-//! Tracks the other nodes that share a network with this node, from the endpoint tables.
+//! Tracks the other nodes that share a network with this node, from the endpoint tables, and those
+//! that the relay table adds.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use swarm_proto::NetworkId;
 use swarm_proto::network::{mesh_addr, tunnel_port};
 
+use super::designated;
 use super::path::Path;
 use crate::NetworkView;
-use crate::tunnel::Key;
+use crate::tunnel::{Contact, Key};
 use crate::underlay::Underlay;
 
 /// Another node that shares a network with this node.
@@ -31,6 +33,11 @@ type NetworkPeers = BTreeMap<Ipv4Addr, (Peer, bool)>;
 #[derive(Debug, Default)]
 pub struct Peers {
     networks: BTreeMap<NetworkId, NetworkPeers>,
+    /// The designated relays, whose flag is true, and all other nodes if this node is one. `None`
+    /// without a relay table.
+    relays: Option<NetworkPeers>,
+    /// Whether this node is a designated relay.
+    pub is_designated: bool,
     /// All peer nodes and their probe state, by the address at which they are pinged.
     pub all: BTreeMap<Ipv4Addr, (Peer, Path)>,
 }
@@ -59,29 +66,91 @@ fn named(view: &NetworkView, port: u16) -> NetworkPeers {
     peers.collect()
 }
 
+/// Replaces the peers of one table, and updates them in `all`.
+fn replace(all: &mut BTreeMap<Ipv4Addr, (Peer, Path)>, old: &mut NetworkPeers, new: NetworkPeers) {
+    for (addr, (peer, _)) in &new {
+        // Update the peer only if this table's entry has changed: another may have newer data.
+        if old.get(addr).is_none_or(|(before, _)| before != peer) {
+            let path = all.get(addr).map(|(_, path)| *path).unwrap_or_default();
+            all.insert(*addr, (peer.clone(), path));
+        }
+    }
+    *old = new;
+}
+
 impl Peers {
     /// Updates the peer nodes from a network's endpoints. Returns the entry for this node, if any.
     pub fn set(&mut self, view: &NetworkView, underlay: Underlay) -> Option<Peer> {
         let mut new = named(view, tunnel_port(underlay.port));
         let own = new.remove(&underlay.mesh).map(|(own, _)| own);
-        let old = self.networks.entry((&view.network.id).into()).or_default();
-        for (addr, (peer, built)) in &mut new {
+        for (_, built) in new.values_mut() {
             // Expect no probe replies while this node itself is missing from the endpoint table.
             *built &= own.is_some();
-            // Update the peer only if this network's entry has changed: another network's endpoint
-            // table may have newer data for it.
-            if old.get(addr).is_none_or(|(before, _)| before != peer) {
-                let path = self
-                    .all
-                    .get(addr)
-                    .map(|(_, path)| *path)
-                    .unwrap_or_default();
-                self.all.insert(*addr, (peer.clone(), path));
-            }
         }
-        *old = new;
+        let old = self.networks.entry((&view.network.id).into()).or_default();
+        replace(&mut self.all, old, new);
         self.tidy();
         own
+    }
+
+    /// Like [`Self::set`], for the relay table.
+    pub fn set_relays(&mut self, table: &NetworkView, underlay: Underlay) -> Option<Peer> {
+        let mut new = named(table, tunnel_port(underlay.port));
+        let own = new.remove(&underlay.mesh).map(|(own, _)| own);
+        let chosen = designated::choose(table);
+        self.is_designated = chosen.contains(&underlay.mesh);
+        new.retain(|addr, (_, is_relay)| {
+            *is_relay = chosen.contains(addr);
+            *is_relay || self.is_designated
+        });
+        replace(&mut self.all, self.relays.get_or_insert_default(), new);
+        self.tidy();
+        own
+    }
+
+    /// Forgets the relay table.
+    pub fn remove_relays(&mut self) {
+        (self.relays, self.is_designated) = (None, false);
+        self.tidy();
+    }
+
+    /// Returns the hostname of the peer at `addr`.
+    pub fn hostname(&self, addr: Ipv4Addr) -> &str {
+        let found = self.all.get(&addr);
+        found.map_or("a former peer", |(peer, _)| peer.hostname.as_str())
+    }
+
+    fn is_relay(&self, addr: Ipv4Addr) -> bool {
+        let found = self.relays.as_ref().and_then(|relays| relays.get(&addr));
+        found.is_some_and(|(_, is_relay)| *is_relay)
+    }
+
+    fn is_probed(&self, addr: Ipv4Addr) -> bool {
+        self.is_relay(addr) || self.shared(addr).next().is_some()
+    }
+
+    /// Returns the peers that have a WireGuard key, designated relays first.
+    pub fn contacts(&self, unreachable: &BTreeSet<Ipv4Addr>) -> Vec<Contact<'_>> {
+        let contacts = self.all.iter().filter_map(|(&addr, (peer, path))| {
+            let is_member = self.networks.values().any(|it| it.contains_key(&addr));
+            let is_dialed = is_member || self.is_relay(addr);
+            Some(Contact {
+                addr,
+                key: peer.key?,
+                endpoints: if is_dialed {
+                    peer.endpoints.as_slice()
+                } else {
+                    &[]
+                },
+                is_member,
+                can_relay: self.relays.is_some(),
+                is_unreachable: unreachable.contains(&addr),
+                is_broken: path.is_broken() && self.is_probed(addr),
+            })
+        });
+        let mut contacts: Vec<_> = contacts.collect();
+        contacts.sort_by_key(|contact| !self.is_relay(contact.addr));
+        contacts
     }
 
     /// Forgets a network that this node has left.
@@ -91,8 +160,12 @@ impl Peers {
     }
 
     fn tidy(&mut self) {
-        self.all
-            .retain(|addr, _| self.networks.values().any(|named| named.contains_key(addr)));
+        self.all.retain(|addr, _| {
+            self.networks
+                .values()
+                .chain(&self.relays)
+                .any(|named| named.contains_key(addr))
+        });
     }
 
     /// Returns the mesh address and the VXLAN destination address of each peer.
@@ -121,7 +194,13 @@ impl Peers {
             .all
             .iter()
             .map(|(addr, (peer, path))| (*addr, peer, path));
-        all.filter(|(addr, ..)| self.shared(*addr).next().is_some())
+        all.filter(|(addr, ..)| self.is_probed(*addr))
+    }
+
+    /// Like [`Self::probed`], without the nodes that are only relays: no task depends on them.
+    pub fn needed(&self) -> impl Iterator<Item = (Ipv4Addr, &Peer, &Path)> {
+        self.probed()
+            .filter(|(addr, ..)| self.shared(*addr).next().is_some())
     }
 
     /// Returns the lowest path MTU of each network whose paths are all measured. The value is

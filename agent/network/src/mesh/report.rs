@@ -1,6 +1,7 @@
 //! Turns the probe results for a peer into the messages and advice of `swarm net check`.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use swarm_proto::network::{TUNNEL_ENDPOINT, tunnel_port};
@@ -10,8 +11,11 @@ use super::path::Path;
 use super::peers::Peer;
 use crate::underlay::Underlay;
 
-/// Reports the latency and MTU of a working path.
-fn measured(hostname: &str, path: &Path, full: u32) -> Vec<Hop> {
+/// The round-trip time from which a path is reported as long. No LAN comes close to it.
+const DISTANT: Duration = Duration::from_millis(30);
+
+/// Reports the latency, relay and MTU of a working path. `hostname` names the peer in the text.
+fn measured(peer: &Peer, hostname: &str, via: Option<&str>, path: &Path, full: u32) -> Vec<Hop> {
     let Some(mtu) = path.mtu else {
         return Vec::new();
     };
@@ -26,13 +30,21 @@ fn measured(hostname: &str, path: &Path, full: u32) -> Vec<Hop> {
         ),
         false => HopKind::Mtu.healthy(format!("packets of {mtu} bytes reach {hostname}")),
     };
-    vec![
-        HopKind::Path.healthy(format!(
-            "{hostname} responds in {:.1} ms",
-            path.round_trip.as_secs_f64() * 1e3
-        )),
-        size,
-    ]
+    let way = via.map_or_else(|| "direct".to_owned(), |relay| format!("via {relay}"));
+    let cause = match path.round_trip >= DISTANT {
+        true => "; distance (or a congested link) adds this time to each request",
+        false => "",
+    };
+    let millis = path.round_trip.as_secs_f64() * 1e3;
+    let latency = Hop {
+        peer: peer.hostname.clone(),
+        round_trip_micros: path.round_trip.as_micros() as u64,
+        via: via.unwrap_or_default().to_owned(),
+        ..HopKind::Path.healthy(format!(
+            "{hostname} responds in {millis:.1} ms, {way}{cause}"
+        ))
+    };
+    vec![latency, size]
 }
 
 /// Describes the VXLAN path to a node. `lookup_route` returns the host's interface and next hop.
@@ -43,7 +55,7 @@ pub fn plain(
     lookup_route: impl FnOnce() -> Option<(u32, Option<IpAddr>)>,
 ) -> Vec<Hop> {
     if !path.is_broken() {
-        return measured(&peer.hostname, path, underlay.max_payload());
+        return measured(peer, &peer.hostname, None, path, underlay.max_payload());
     }
     let (Peer { hostname, vtep, .. }, Underlay { addr, port, .. }) = (peer, underlay);
     let route_advice = format!("check the route with `ip route get {vtep}` on this node");
@@ -104,15 +116,21 @@ pub fn encrypted(
     path: &Path,
     underlay: Underlay,
     last_endpoint: Option<SocketAddr>,
+    via: Option<&str>,
     in_kernel: bool,
 ) -> Vec<Hop> {
     let (hostname, port) = (&peer.hostname, tunnel_port(underlay.port));
     let advice = format!(
-        "let UDP port {port} through the firewall of at least one of the two nodes. If {hostname} \
+        "let UDP port {port} through the firewall of at least one of the two nodes, or of a \
+         manager, which then relays. If {hostname} \
          is reachable at a different address, run `swarm node update --label-add \
          {TUNNEL_ENDPOINT}=ADDRESS:PORT {hostname}`"
     );
-    match (last_endpoint, path.is_broken()) {
+    let place = match via {
+        Some(relay) => Some(format!("via {relay}")),
+        None => last_endpoint.map(|at| format!("at {at}")),
+    };
+    match (place, path.is_broken()) {
         (None, false) => Vec::new(),
         (None, true) => {
             let tried: Vec<String> = peer.endpoints.iter().map(ToString::to_string).collect();
@@ -124,7 +142,7 @@ pub fn encrypted(
             vec![HopKind::Encryption.broken(text, advice)]
         }
         (Some(at), true) => vec![HopKind::Encryption.broken(
-            format!("{hostname} no longer responds through WireGuard, at UDP {at}"),
+            format!("{hostname} no longer responds through WireGuard, {at}"),
             advice,
         )],
         (Some(at), false) => {
@@ -135,10 +153,12 @@ pub fn encrypted(
             };
             let key = BASE64_STANDARD.encode(&peer.key.unwrap_or_default()[..6]);
             let mut hops = vec![HopKind::Encryption.healthy(format!(
-                "WireGuard in {backend} completed a handshake with {hostname} at {at}, key {key}…"
+                "WireGuard in {backend} completed a handshake with {hostname} {at}, key {key}…"
             ))];
             hops.extend(measured(
+                peer,
                 &format!("{hostname} (encrypted)"),
+                via,
                 path,
                 underlay.in_tunnel().max_payload(),
             ));

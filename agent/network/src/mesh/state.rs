@@ -3,27 +3,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Instant, SystemTime};
 
 use swarm_proto::NetworkId;
 use swarm_proto::defaults::VNI_MAX;
 use swarm_proto::network::tunnel_port;
 use swarm_proto::v1::{Hop, HopKind};
 
-use super::monitor::{Monitor, Monitors, Sockets};
+use super::monitor::{Monitor, Monitors};
 use super::peers::Peers;
+use super::relay_table::RelayTable;
 use super::report;
+use super::round::Round;
 use crate::NetworkView;
 use crate::host::Host;
 use crate::host::family::Family;
 use crate::host::netns::{self, Netns};
 use crate::host::route::{Route, Vxlan};
 use crate::naming::mac_of;
-use crate::timing::PROBE_TIMEOUT;
-use crate::tunnel::{Tunnel, Wanted};
+use crate::tunnel::{DETOUR_LINK, Tunnel};
 use crate::underlay::Underlay;
 
 /// The name of the VXLAN interface that carries the unencrypted pings to other nodes.
@@ -82,7 +83,13 @@ impl Mesh {
     fn remove(&mut self) -> io::Result<()> {
         self.last_error = None;
         self.monitor.close();
-        self.netns.take().map_or(Ok(()), Netns::destroy)
+        let Some(netns) = self.netns.take() else {
+            return Ok(());
+        };
+        self.update_monitor();
+        // The helper of the detour device runs in the namespace, and would keep it alive.
+        let removed = netns.route.remove_link(DETOUR_LINK);
+        netns.destroy().and(removed)
     }
 }
 
@@ -94,6 +101,9 @@ pub struct MeshState {
     plain: Mesh,
     encrypted: Mesh,
     pub tunnel: Tunnel,
+    pub relay_table: RelayTable,
+    /// The error of the last sync of the detours, which is logged once.
+    detour_error: Option<String>,
     /// The highest `key_generation` of any encrypted network. An increase triggers a key rotation.
     generation: u64,
     /// Networks from before a `swarmd` restart whose endpoints the managers have not resent yet. No
@@ -101,39 +111,6 @@ pub struct MeshState {
     pub adopted: BTreeSet<NetworkId>,
     /// Whether `adopted` is complete, because `reconcile` has run.
     pub reconciled: bool,
-}
-
-/// One round of pings to other nodes, over either plain VXLAN or WireGuard.
-pub struct Round {
-    encrypted: bool,
-    sockets: Arc<Sockets>,
-    /// `full` is the largest container packet and `more` is the padding added to a probe, in bytes.
-    full: u32,
-    more: u32,
-    /// The probe sizes for each node.
-    sizes: Vec<(Ipv4Addr, Vec<u32>)>,
-    sent: Instant,
-    answers: Vec<Option<Duration>>,
-}
-
-impl Round {
-    /// Whether no probe is due.
-    pub fn is_empty(&self) -> bool {
-        self.sizes.iter().all(|(_, sizes)| sizes.is_empty())
-    }
-
-    /// Sends the probes and waits for the replies.
-    pub fn run(mut self) -> io::Result<Self> {
-        let probes = self.sizes.iter().flat_map(|(addr, sizes)| {
-            sizes
-                .iter()
-                .map(|size| (IpAddr::V4(*addr), size + self.more))
-        });
-        let probes: Vec<_> = probes.collect();
-        self.sent = Instant::now();
-        self.answers = self.sockets.rounds.ping(&probes, PROBE_TIMEOUT)?;
-        Ok(self)
-    }
 }
 
 impl MeshState {
@@ -144,6 +121,8 @@ impl MeshState {
             plain: Mesh::open(dir.join("plain"), monitors.plain.clone())?,
             encrypted: Mesh::open(dir.join("encrypted"), monitors.encrypted.clone())?,
             tunnel: Tunnel::open(dir, exe)?,
+            relay_table: RelayTable::open(dir.join("has-relays")),
+            detour_error: None,
             generation: 0,
             adopted: BTreeSet::new(),
             reconciled: false,
@@ -194,6 +173,9 @@ impl MeshState {
         self.sync_tunnel(underlay)?;
         if was_adopted {
             self.encrypted.monitor.assume_contact();
+            for addr in self.tunnel.detours.routes() {
+                self.encrypted.monitor.record_detour(addr);
+            }
         }
         Ok(&self
             .encrypted
@@ -201,6 +183,25 @@ impl MeshState {
             .as_ref()
             .ok_or(io::ErrorKind::NotFound)?
             .route)
+    }
+
+    /// Registers the peers of the relay table.
+    pub fn set_relays(&mut self, table: &Arc<NetworkView>, underlay: Underlay) -> io::Result<()> {
+        if self.relay_table.set(table)
+            && let Some(own) = self.encrypted.peers.set_relays(table, underlay)
+            && let Some(key) = own.key
+        {
+            self.tunnel.keys.confirm(&key)?;
+        }
+        Ok(())
+    }
+
+    /// Unregisters the relay table.
+    pub fn remove_relays(&mut self) -> io::Result<()> {
+        self.relay_table.clear();
+        self.encrypted.peers.remove_relays();
+        self.encrypted.update_monitor();
+        self.tidy()
     }
 
     /// Unregisters a network that was removed from this node.
@@ -251,9 +252,9 @@ impl MeshState {
         if self.plain.peers.all.is_empty() {
             self.plain.remove()?;
         }
-        if !self.has_tunnel() {
+        if !self.has_tunnel() && !self.relay_table.is_awaited() {
             self.generation = 0;
-            self.tunnel.dialer = Default::default();
+            self.tunnel.reset();
             self.encrypted.remove()?;
         }
         Ok(())
@@ -265,7 +266,7 @@ impl MeshState {
     }
 
     fn has_tunnel(&self) -> bool {
-        self.encrypted_networks().next().is_some()
+        self.encrypted.peers.is_designated || self.encrypted_networks().next().is_some()
     }
 
     /// Syncs the WireGuard device with the known peers, and reads back the handshake state.
@@ -273,25 +274,39 @@ impl MeshState {
         if !self.has_tunnel() {
             return Ok(());
         }
+        let complete = self.adopted.is_empty() && !self.relay_table.is_awaited();
+        let monitor = Arc::clone(&self.encrypted.monitor);
+        let (mut steered, mut rerouted) = (Ok(Vec::new()), Vec::new());
         self.encrypted.build(|netns, peers| {
-            let wanted = peers.all.iter().filter_map(|(addr, (peer, path))| {
-                let unresponsive = path.is_broken() && peers.shared(*addr).next().is_some();
-                Some(Wanted {
-                    addr: *addr,
-                    key: peer.key?,
-                    endpoints: &peer.endpoints,
-                    unresponsive,
-                })
-            });
-            self.tunnel.sync(
-                &self.host,
-                netns,
-                underlay,
-                &wanted.collect::<Vec<_>>(),
-                self.adopted.is_empty(),
-            )?;
-            self.tunnel.keys.rotate(self.generation, SystemTime::now())
-        })
+            let (tunnel, contacts) = (&mut self.tunnel, peers.contacts(&monitor.unreachable()));
+            tunnel.sync(&self.host, netns, underlay, &contacts, complete)?;
+            let relays = contacts.iter().map(|it| tunnel.detours.relay_of(it.addr));
+            let before: Vec<_> = relays.collect();
+            steered = tunnel.steer(netns, underlay, &contacts, &monitor.inbox.take(), complete);
+            for (contact, before) in contacts.iter().zip(before) {
+                let relay = tunnel.detours.relay_of(contact.addr);
+                if relay != before {
+                    let (node, via) = (
+                        peers.hostname(contact.addr),
+                        relay.map(|it| peers.hostname(it)),
+                    );
+                    tracing::info!(?node, ?via, "the relay to a node has changed");
+                    rerouted.extend(relay.map(|_| contact.addr));
+                }
+            }
+            tunnel.keys.rotate(self.generation, SystemTime::now())
+        })?;
+        for addr in rerouted {
+            monitor.record_detour(addr);
+        }
+        // The direct tunnels work without detours, so this error fails nothing.
+        let sent = steered.and_then(|outbox| monitor.send(outbox));
+        let error = sent.err().map(|error| error.to_string());
+        if let Some(error) = error.as_ref().filter(|_| error != self.detour_error) {
+            tracing::warn!(%error, "cannot set up relayed WireGuard tunnels; retrying");
+        }
+        self.detour_error = error;
+        Ok(())
     }
 
     /// Syncs the VXLAN probe device with the known peers.
@@ -350,17 +365,17 @@ impl MeshState {
     /// Returns the in-tunnel addresses of the nodes with no WireGuard handshake yet.
     pub fn without_handshake(&self) -> BTreeSet<String> {
         let all = self.encrypted.peers.all.keys();
-        all.filter(|addr| self.tunnel.dialer.last_endpoint(**addr).is_none())
+        all.filter(|addr| !self.tunnel.has_handshake(**addr))
             .map(ToString::to_string)
             .collect()
     }
 
-    /// Whether a first handshake with a probed node is in progress.
+    /// Whether a first handshake with a needed node, or one through a relay, is in progress.
     pub fn awaits_handshake(&self) -> bool {
-        self.encrypted
-            .peers
-            .probed()
-            .any(|(addr, ..)| self.tunnel.dialer.awaits(addr, Instant::now()))
+        let (tunnel, now) = (&self.tunnel, Instant::now());
+        let mut needed = self.encrypted.peers.needed();
+        needed.any(|(addr, ..)| tunnel.dialer.awaits(addr, now) && !tunnel.has_handshake(addr))
+            || tunnel.detours.awaits(now)
     }
 
     /// Prepares the next pings over VXLAN and over WireGuard. If `probe_now` is true, includes the
@@ -402,6 +417,7 @@ impl MeshState {
                 full,
                 more,
                 sizes: sizes.collect(),
+                timeout: mesh.monitor.probe_timeout(),
                 sent: Instant::now(),
                 answers: Vec::new(),
             });
@@ -419,13 +435,17 @@ impl MeshState {
         let mut answers = round.answers.into_iter();
         for (addr, sizes) in round.sizes {
             let was_probed = !sizes.is_empty();
-            let answered = sizes
+            let probes: Vec<_> = sizes.into_iter().zip(&mut answers).collect();
+            let replies: Vec<_> = probes
+                .iter()
+                .map(|(size, took)| (*size, took.is_some()))
+                .collect();
+            let answered = probes
                 .into_iter()
-                .zip(&mut answers)
                 .filter_map(|(size, took)| Some((size, took?)))
                 .max();
             if let Some((_, path)) = mesh.peers.all.get_mut(&addr) {
-                path.note(round.full, answered.map(|(size, _)| size));
+                path.note_replies(round.full, &replies);
                 let round_trip = answered.map(|(_, took)| took);
                 path.round_trip = round_trip.unwrap_or(path.round_trip);
                 if was_probed {
@@ -440,7 +460,7 @@ impl MeshState {
         self.plain
             .peers
             .probed()
-            .chain(self.encrypted.peers.probed())
+            .chain(self.encrypted.peers.needed())
             .any(|(.., path)| path.is_undecided())
     }
 
@@ -472,14 +492,18 @@ impl MeshState {
                 });
                 continue;
             }
-            for (addr, peer, path) in mesh.peers.probed() {
+            for (addr, peer, path) in mesh.peers.needed() {
                 let hops = match tunnel {
                     Some(tunnel) => report::encrypted(
                         peer,
                         path,
                         underlay,
                         tunnel.dialer.last_endpoint(addr),
-                        tunnel.in_kernel,
+                        tunnel
+                            .detours
+                            .relay_of(addr)
+                            .map(|relay| mesh.peers.hostname(relay)),
+                        tunnel.direct.in_kernel,
                     ),
                     None => report::plain(peer, path, underlay, || {
                         self.host.route.lookup_route(peer.vtep)

@@ -8,6 +8,11 @@ use serde::{Deserialize, Serialize};
 /// The WireGuard interface name. Older kernels reject it if a host interface has the same name.
 pub const LINK: &str = "swarm-tunnel";
 
+/// The interface for peers that are reached through a relay, and its UDP port inside the tunnel
+/// namespace. NAT keeps a port below 1024 in that range, apart from VXLAN and forwarded ports.
+pub const DETOUR_LINK: &str = "swarm-detour";
+pub const DETOUR_PORT: u16 = 791;
+
 /// A Curve25519 key.
 pub type Key = [u8; 32];
 

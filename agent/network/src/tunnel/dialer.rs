@@ -7,7 +7,7 @@ use std::time::Instant;
 use super::device::{Change, Key, Remote};
 use crate::timing::{HANDSHAKE_RETRY, HANDSHAKE_TIMEOUT, STALLED_TUNNEL_RETRY};
 
-/// A node that shares an encrypted network with this one.
+/// A peer that the direct device needs.
 #[derive(Clone, Debug)]
 pub struct Wanted<'a> {
     pub addr: Ipv4Addr,
@@ -68,6 +68,11 @@ impl Dialer {
             let Some(tried) = self.0.get_mut(&peer.addr) else {
                 continue;
             };
+            // A node with no known endpoint dials this one. A retry would disturb its handshake.
+            let is_passive = peer.endpoints.is_empty() && tried.last_endpoint.is_none();
+            if is_passive {
+                (tried.first, tried.count) = (now, 0);
+            }
             if let Some(remote) = others.remove(&peer.key) {
                 let retry_after = if remote.handshake_done {
                     STALLED_TUNNEL_RETRY
@@ -75,7 +80,10 @@ impl Dialer {
                     HANDSHAKE_RETRY
                 };
                 let is_healthy = remote.handshake_done && !peer.unresponsive;
-                if is_healthy || now - tried.last < retry_after.mul_f32(1.0 + jitter / 2.0) {
+                if is_healthy
+                    || is_passive
+                    || now - tried.last < retry_after.mul_f32(1.0 + jitter / 2.0)
+                {
                     continue;
                 }
                 change.remove.push(peer.key);
@@ -108,6 +116,11 @@ impl Dialer {
     /// Returns the endpoint of the last handshake with a peer; `None` if there was none.
     pub fn last_endpoint(&self, addr: Ipv4Addr) -> Option<SocketAddr> {
         self.0.get(&addr)?.last_endpoint
+    }
+
+    /// Whether a peer has never completed a handshake, although an attempt has timed out.
+    pub fn has_failed(&self, addr: Ipv4Addr) -> bool {
+        (self.0.get(&addr)).is_some_and(|tried| tried.last_endpoint.is_none() && tried.count > 1)
     }
 
     /// Whether a peer is new and its first handshake has not timed out yet.

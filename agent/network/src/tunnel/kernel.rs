@@ -3,7 +3,7 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use super::device::{Change, LINK, Remote, State};
+use super::device::{Change, Remote, State};
 use crate::host::family::{Family, address, octets};
 use crate::host::netlink::{ACK, DUMP, Request, Socket, attribute, attributes};
 use crate::timing::TUNNEL_KEEPALIVE;
@@ -34,12 +34,12 @@ const ADDRESS: u16 = 2;
 const PREFIX: u16 = 3;
 
 /// Applies a change to the device in the calling thread's namespace and returns the new state.
-pub fn exchange(change: &Change) -> io::Result<State> {
+pub fn exchange(name: &str, change: &Change) -> io::Result<State> {
     let socket = Socket::open(libc::NETLINK_GENERIC)?;
     let family = family(&socket)?;
     let set = |write: &dyn Fn(&mut Request)| {
         let mut request = Request::default();
-        write(request.message(family, ACK, &SET).text(NAME, LINK));
+        write(request.message(family, ACK, &SET).text(NAME, name));
         socket.call(&request)
     };
     let set_peer = |write: &dyn Fn(&mut Request)| {
@@ -65,7 +65,7 @@ pub fn exchange(change: &Change) -> io::Result<State> {
         set_peer(&|peer| write_remote(peer, remote))?;
     }
     let mut request = Request::default();
-    request.message(family, DUMP, &GET).text(NAME, LINK);
+    request.message(family, DUMP, &GET).text(NAME, name);
     let mut state = State::default();
     for part in socket.dump(&request, |payload| Some(payload.get(4..)?.to_vec()))? {
         for (kind, data) in attributes(&part) {

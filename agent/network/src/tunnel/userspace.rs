@@ -29,22 +29,27 @@ mod udp;
 use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::net::Shutdown;
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 pub use self::event_loop::{VERSION, main};
-use super::device::{Change, LINK, State};
+use super::device::{Change, State};
 use crate::helper;
-use crate::host::Host;
 use crate::host::netns::{Netns, run_in};
 use crate::timing::TUNNEL_HELPER_TIMEOUT;
 
-/// Creates the TUN interface in `netns` and starts the helper in the host's namespace. The helper's
+/// Creates the TUN interface in `netns` and starts the helper in the namespace `outside`. Its
 /// stdin is the TUN device, and its stdout is the control socket.
-pub fn start(exe: &Path, socket: &Path, host: &Host, netns: &Netns) -> io::Result<()> {
-    let link = run_in(Some(netns.fd()), tun::open_queue)?;
+pub fn start(
+    name: &str,
+    exe: &Path,
+    socket: &Path,
+    outside: Option<BorrowedFd<'_>>,
+    netns: &Netns,
+) -> io::Result<()> {
+    let link = run_in(Some(netns.fd()), || tun::open_queue(name.as_bytes()))?;
     let _ = fs::remove_file(socket);
     let listener = OwnedFd::from(UnixListener::bind(socket)?);
     let mut command = Command::new(exe);
@@ -55,13 +60,13 @@ pub fn start(exe: &Path, socket: &Path, host: &Host, netns: &Netns) -> io::Resul
         .stdin(link)
         .stdout(listener)
         .stderr(Stdio::null());
-    run_in(host.fd(), || helper::spawn(command, Vec::new())).map(drop)
+    run_in(outside, || helper::spawn(command, Vec::new())).map(drop)
 }
 
 /// Removes the TUN interface, and waits until the helper has exited and so released its UDP port.
-pub fn stop(socket: &Path, netns: &Netns) -> io::Result<()> {
+pub fn stop(name: &str, socket: &Path, netns: &Netns) -> io::Result<()> {
     let process = helper::peer(&UnixStream::connect(socket)?);
-    netns.route.remove_link(LINK)?;
+    netns.route.remove_link(name)?;
     if let Some(process) = process {
         process.signal(libc::SIGKILL)?;
         helper::exits_within(&process, TUNNEL_HELPER_TIMEOUT);

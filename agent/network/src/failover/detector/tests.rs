@@ -125,6 +125,25 @@ fn replies_that_were_read_late_do_not_slow_down_the_verdict() {
 }
 
 #[test]
+fn a_sudden_delay_or_a_long_detour_makes_no_peer_unreachable() {
+    for (round_trip, is_detour) in [(350, false), (700, true)] {
+        let mut network = Network::new(1, ms(1), true);
+        network.run(ms(1050), || true);
+        network.round_trip = ms(round_trip);
+        if is_detour {
+            network.detector.record_detour(&0, network.now);
+        }
+        let mut count = 0_u32;
+        let passes = || {
+            count += 1;
+            count % 25 != 1
+        };
+        assert_eq!(network.run(ms(60_000), passes), None);
+        assert!(network.detector.probe_timeout() > ms(round_trip + 400));
+    }
+}
+
+#[test]
 fn routine_probes_end_after_the_traffic() {
     let mut network = Network::new(1, ms(1), true);
     network.run(ms(1000), || true);

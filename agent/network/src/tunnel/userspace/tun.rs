@@ -13,7 +13,6 @@ use super::packet::{IPV4_PROTOCOL, PACKET_MAX};
 use super::segment;
 use crate::host::netns::run_in;
 use crate::host::version::{Version, kernel_version};
-use crate::tunnel::device::LINK;
 
 /// Buffer size in bytes for [`read`].
 pub const BUFFER: usize = HEADER + PACKET_MAX;
@@ -33,7 +32,7 @@ const UDP_OFFLOADS: u32 = libc::TUN_F_CSUM | libc::TUN_F_USO4 | libc::TUN_F_USO6
 
 /// Opens a queue of the TUN interface in the calling thread's network namespace. The first queue
 /// creates the interface, and closing the last one removes it.
-pub fn open_queue() -> io::Result<File> {
+pub fn open_queue(name: &[u8]) -> io::Result<File> {
     let file = File::options()
         .read(true)
         .write(true)
@@ -45,7 +44,7 @@ pub fn open_queue() -> io::Result<File> {
         ))
     })?;
     let mut request = [0_u8; size_of::<libc::ifreq>()];
-    request[..LINK.len()].copy_from_slice(LINK.as_bytes());
+    request[..name.len()].copy_from_slice(name);
     request[libc::IFNAMSIZ..][..2].copy_from_slice(&(FLAGS as u16).to_ne_bytes());
     // SAFETY: the kernel reads and writes one `ifreq`, and `request` is as large.
     Errno::result(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) })?;
@@ -67,7 +66,7 @@ pub struct Tun {
 impl Tun {
     /// Enables the offloads that the kernel has, on the interface of a queue from [`open_queue`].
     pub fn new(data: File) -> io::Result<Self> {
-        if flags(&data)? & libc::IFF_VNET_HDR == 0 {
+        if describe(&data)?.1 & libc::IFF_VNET_HDR == 0 {
             return Err(io::Error::other(
                 "the TUN interface was created by an older release: restart swarmd",
             ));
@@ -156,15 +155,17 @@ fn open_probe_queue(first: &File) -> io::Result<File> {
         let netns = Errno::result(libc::ioctl(first.as_raw_fd(), libc::TUNGETDEVNETNS, 0))?;
         OwnedFd::from_raw_fd(netns)
     };
-    run_in(Some(netns.as_fd()), open_queue)
+    let (name, _) = describe(first)?;
+    run_in(Some(netns.as_fd()), || open_queue(&name))
 }
 
-/// Returns the `IFF_*` flags of a queue's interface.
-fn flags(queue: &File) -> io::Result<i32> {
+/// Returns the zero-padded name and the `IFF_*` flags of a queue's interface.
+fn describe(queue: &File) -> io::Result<(Vec<u8>, i32)> {
     let mut reply = [0_u8; size_of::<libc::ifreq>()];
     // SAFETY: the kernel writes one `ifreq`, and `reply` is as large.
     Errno::result(unsafe { libc::ioctl(queue.as_raw_fd(), libc::TUNGETIFF, reply.as_mut_ptr()) })?;
-    Ok(u16::from_ne_bytes([reply[libc::IFNAMSIZ], reply[libc::IFNAMSIZ + 1]]).into())
+    let flags = u16::from_ne_bytes([reply[libc::IFNAMSIZ], reply[libc::IFNAMSIZ + 1]]);
+    Ok((reply[..libc::IFNAMSIZ].to_vec(), flags.into()))
 }
 
 /// Sends a `TUNSET*` request whose argument points to an `int`.

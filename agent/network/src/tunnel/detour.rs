@@ -1,0 +1,281 @@
+//! Decides which peers are reached through a relay, and through which one. Does no I/O.
+//!
+//! A node that loses a peer asks several relays, and takes the first offer, which is the shortest
+//! detour. Each end uses the detour from its handshake until the direct path has answered
+//! [`PONGS_TO_RETURN`] pings, and then keeps it open until the other end has returned too.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use super::device::{Change, Key, Remote};
+use super::signal::{Signal, Signals};
+use crate::timing::{DETOUR_GRACE, DETOUR_LINGER, DETOUR_REFRESH, DETOUR_RETRY, PONG_GAP};
+
+/// Consecutive replies on the direct path after which it is used, and the detour is closed.
+const PONGS_TO_RETURN: u32 = 3;
+const PONGS_TO_CLOSE: u32 = 15;
+/// Relays that are asked at once for a lost peer.
+const RELAYS_ASKED: usize = 8;
+/// Requests after which a lost peer is probably down, and is requested less often.
+const QUICK_REQUESTS: usize = 10;
+/// Observed endpoints that are kept per peer. Relays at different sites may see different ones.
+const SEEN_MAX: usize = 2;
+
+/// A node that shares an encrypted network with this one.
+#[derive(Clone, Copy, Debug)]
+pub struct Member {
+    pub key: Key,
+    /// The failure detector's verdict on the path in use.
+    pub is_unreachable: bool,
+    /// Whether all attempts at a direct handshake have failed.
+    pub lacks_handshake: bool,
+}
+
+/// The inputs of [`Detours::plan`].
+#[derive(Clone, Debug)]
+pub struct Situation {
+    pub own: Ipv4Addr,
+    pub members: BTreeMap<Ipv4Addr, Member>,
+    /// The nodes with a working direct tunnel, in the order in which to ask them.
+    pub relays: Vec<Ipv4Addr>,
+    /// The peers of the detour device, and those that have a route through it.
+    pub remotes: Vec<Remote>,
+    pub routes: BTreeSet<Ipv4Addr>,
+}
+
+#[derive(Debug, Default)]
+struct Detour {
+    /// The relay's address and port, once a handshake has completed.
+    via: Option<SocketAddr>,
+    is_routed: bool,
+    /// The peer's endpoints as relays see them, newest first.
+    seen: Vec<SocketAddr>,
+    /// When the detour last worked, or a relay last reached the peer.
+    alive: Option<Instant>,
+    /// When a handshake last began or completed. No offer is taken for [`DETOUR_GRACE`].
+    dialed: Option<Instant>,
+    requested: Option<Instant>,
+    /// The requests since the peer was lost, and the position of the next one among the relays.
+    requests: usize,
+    next_relay: usize,
+    pinged: Option<Instant>,
+    ponged: Option<Instant>,
+    pongs: u32,
+}
+
+fn is_recent(event: Option<Instant>, limit: Duration, now: Instant) -> bool {
+    event.is_some_and(|at| now - at < limit)
+}
+
+impl Detour {
+    fn is_lost(&self, member: &Member) -> bool {
+        member.is_unreachable || (member.lacks_handshake && self.via.is_none())
+    }
+
+    fn is_open(&self, now: Instant) -> bool {
+        is_recent(self.alive, DETOUR_LINGER, now) && self.pongs < PONGS_TO_CLOSE
+    }
+
+    fn record_seen(&mut self, seen: SocketAddr, now: Instant) {
+        self.alive = Some(now);
+        let addr = seen.ip().to_canonical();
+        let is_unusable = addr.is_loopback() || addr.is_unspecified() || addr.is_multicast();
+        if !is_unusable && !self.seen.contains(&seen) {
+            self.seen.insert(0, seen);
+            self.seen.truncate(SEEN_MAX);
+        }
+    }
+
+    /// Returns the relays to ask now. While the detour works, the end that `refreshes` keeps
+    /// asking, so that both learn the other's current endpoint.
+    fn ask(
+        &mut self,
+        relays: &[Ipv4Addr],
+        is_lost: bool,
+        refreshes: bool,
+        now: Instant,
+    ) -> Vec<Ipv4Addr> {
+        if !is_lost {
+            self.requests = 0;
+        }
+        let (count, interval) = match is_lost {
+            true if self.requests < QUICK_REQUESTS => (RELAYS_ASKED, DETOUR_RETRY),
+            true => (RELAYS_ASKED, DETOUR_REFRESH),
+            false if refreshes && self.is_routed => (1, DETOUR_REFRESH),
+            false => return Vec::new(),
+        };
+        if relays.is_empty() || is_recent(self.requested, interval, now) {
+            return Vec::new();
+        }
+        let first = match is_lost && self.requests == 0 {
+            true => 0,
+            false => self.next_relay % relays.len(),
+        };
+        (self.requested, self.next_relay) = (Some(now), first + count);
+        self.requests += usize::from(is_lost);
+        let turn = relays[first..].iter().chain(&relays[..first]);
+        turn.take(count).copied().collect()
+    }
+}
+
+/// The detours that are in use or being sought, by the peer's mesh address.
+#[derive(Debug, Default)]
+pub struct Detours(BTreeMap<Ipv4Addr, Detour>);
+
+impl Detours {
+    /// Returns the change to the detour device, and the messages to send once it is applied.
+    pub fn plan(
+        &mut self,
+        at: &Situation,
+        inbox: &[(Ipv4Addr, Signal)],
+        now: Instant,
+    ) -> (Change, Signals) {
+        self.observe(at, now);
+        let (mut change, mut outbox) = (Change::default(), Signals::new());
+        let offers = self.receive(at, inbox, &mut outbox, now);
+        let mut stale: BTreeSet<Key> = at.remotes.iter().map(|remote| remote.key).collect();
+        self.0.retain(|&peer, detour| {
+            let Some(member) = at.members.get(&peer) else {
+                return false;
+            };
+            let is_lost = detour.is_lost(member);
+            if detour.via.is_some() && !is_lost {
+                detour.alive = Some(now);
+            }
+            let is_open = detour.is_open(now);
+            detour.is_routed = is_open && detour.via.is_some() && detour.pongs < PONGS_TO_RETURN;
+            let offer = offers.get(&peer).copied();
+            if is_open && (offer.is_some() || !stale.remove(&member.key)) {
+                change.add.push(Remote {
+                    key: member.key,
+                    addr: peer,
+                    // A new key keeps the relay. Without an endpoint, the peer dials.
+                    endpoint: offer.or(detour.via),
+                    handshake_done: false,
+                });
+            }
+            if is_open && !is_recent(detour.pinged, DETOUR_RETRY, now) {
+                detour.pinged = Some(now);
+                outbox.push((peer, Signal::Ping));
+            }
+            let asked = detour.ask(&at.relays, is_lost, at.own > peer, now);
+            outbox.extend(asked.into_iter().map(|to| (to, Signal::Request { peer })));
+            is_open || is_lost
+        });
+        change.remove.extend(stale);
+        (change, outbox)
+    }
+
+    /// Reads the device's state, which also adopts the detours of a previous process.
+    pub fn observe(&mut self, at: &Situation, now: Instant) {
+        let mut connected = BTreeMap::new();
+        for remote in at.remotes.iter().filter(|remote| remote.handshake_done) {
+            connected.extend(remote.endpoint.map(|via| (remote.addr, via)));
+            let is_routed = at.routes.contains(&remote.addr);
+            self.0.entry(remote.addr).or_insert_with(|| Detour {
+                is_routed,
+                alive: Some(now),
+                ponged: Some(now),
+                pongs: if is_routed { 0 } else { PONGS_TO_RETURN },
+                ..Detour::default()
+            });
+        }
+        for (addr, member) in &at.members {
+            if member.is_unreachable || member.lacks_handshake {
+                self.0.entry(*addr).or_default();
+            }
+        }
+        for (addr, detour) in &mut self.0 {
+            let via = connected.get(addr).copied();
+            if via.is_some() && via != detour.via {
+                detour.dialed = Some(now);
+            }
+            detour.via = via;
+            if !is_recent(detour.ponged, PONG_GAP, now) {
+                detour.pongs = 0;
+            }
+        }
+    }
+
+    /// Handles the messages. Returns the relay's address and port for each peer to dial.
+    fn receive(
+        &mut self,
+        at: &Situation,
+        inbox: &[(Ipv4Addr, Signal)],
+        outbox: &mut Signals,
+        now: Instant,
+    ) -> BTreeMap<Ipv4Addr, SocketAddr> {
+        let mut offers = BTreeMap::new();
+        for &(from, signal) in inbox {
+            match signal {
+                Signal::Pong => {
+                    if let Some(detour) = self.0.get_mut(&from) {
+                        (detour.ponged, detour.pongs) = (Some(now), detour.pongs.saturating_add(1));
+                    }
+                }
+                // Detours do not nest.
+                _ if self.relay_of(from).is_some() => {}
+                Signal::Invite { peer, seen } if at.members.contains_key(&peer) => {
+                    let detour = self.0.entry(peer).or_default();
+                    detour.record_seen(seen, now);
+                    // Handshakes that cross cancel each other, so the lower address goes first.
+                    if peer < at.own {
+                        detour.dialed = Some(now);
+                    }
+                    outbox.push((from, Signal::Accept { peer }));
+                }
+                Signal::Offer { peer, seen, port } => {
+                    let Some((detour, member)) = self.0.get_mut(&peer).zip(at.members.get(&peer))
+                    else {
+                        continue;
+                    };
+                    detour.record_seen(seen, now);
+                    if detour.is_lost(member) && !is_recent(detour.dialed, DETOUR_GRACE, now) {
+                        detour.dialed = Some(now);
+                        offers.insert(peer, SocketAddr::from((from, port)));
+                    }
+                }
+                _ => {}
+            }
+        }
+        offers
+    }
+
+    /// Returns the peers that need a route through the detour device.
+    pub fn routes(&self) -> BTreeSet<Ipv4Addr> {
+        let routed = self.0.iter().filter(|(_, detour)| detour.is_routed);
+        routed.map(|(addr, _)| *addr).collect()
+    }
+
+    /// Returns the mesh address of the relay that carries the traffic to `peer`.
+    pub fn relay_of(&self, peer: Ipv4Addr) -> Option<Ipv4Addr> {
+        match self.0.get(&peer).filter(|it| it.is_routed)?.via?.ip() {
+            IpAddr::V4(relay) => Some(relay),
+            IpAddr::V6(_) => None,
+        }
+    }
+
+    /// Whether `peer` is reached through a relay, and does not reply on the direct path.
+    pub fn is_cut_off(&self, peer: Ipv4Addr) -> bool {
+        (self.0.get(&peer)).is_some_and(|detour| detour.is_routed && detour.pongs == 0)
+    }
+
+    /// Returns the endpoints of `peer` that relays have observed.
+    pub fn seen(&self, peer: Ipv4Addr) -> impl Iterator<Item = &SocketAddr> {
+        self.0
+            .get(&peer)
+            .into_iter()
+            .flat_map(|detour| &detour.seen)
+    }
+
+    /// Whether a handshake through a relay is about to complete.
+    pub fn awaits(&self, now: Instant) -> bool {
+        self.0.values().any(|detour| {
+            detour.via.is_none() && is_recent(detour.alive, DETOUR_RETRY, now) && detour.pongs == 0
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,116 @@
+use super::*;
+
+const PEER: Ipv4Addr = Ipv4Addr::new(5, 0, 0, 1);
+const NEAR: Ipv4Addr = Ipv4Addr::new(6, 0, 0, 1);
+const FAR: Ipv4Addr = Ipv4Addr::new(7, 0, 0, 1);
+const SEEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 4790);
+const OFFER: Signal = Signal::Offer {
+    peer: PEER,
+    seen: SEEN,
+    port: 50000,
+};
+
+/// A node on whose detour device each handshake succeeds.
+struct Node {
+    detours: Detours,
+    at: Situation,
+    now: Instant,
+}
+
+impl Node {
+    fn new() -> Self {
+        let member = Member {
+            key: [1; 32],
+            is_unreachable: false,
+            lacks_handshake: false,
+        };
+        Self {
+            detours: Detours::default(),
+            at: Situation {
+                own: Ipv4Addr::new(9, 0, 0, 1),
+                members: [(PEER, member)].into(),
+                relays: vec![FAR, NEAR],
+                remotes: Vec::new(),
+                routes: BTreeSet::new(),
+            },
+            now: Instant::now(),
+        }
+    }
+
+    fn relayed() -> Self {
+        let mut node = Self::new();
+        assert!(node.step(false, &[]).is_empty());
+        assert_eq!(node.step(true, &[]).len(), 2);
+        node.step(true, &[(NEAR, OFFER), (FAR, OFFER)]);
+        node.step(false, &[]);
+        assert_eq!(node.detours.relay_of(PEER), Some(NEAR));
+        node
+    }
+
+    fn step(&mut self, is_unreachable: bool, inbox: &[(Ipv4Addr, Signal)]) -> Signals {
+        self.now += Duration::from_secs(1);
+        self.at.members.get_mut(&PEER).unwrap().is_unreachable = is_unreachable;
+        let (change, outbox) = self.detours.plan(&self.at, inbox, self.now);
+        self.at
+            .remotes
+            .retain(|it| !change.remove.contains(&it.key));
+        for mut remote in change.add {
+            remote.handshake_done = remote.endpoint.is_some();
+            self.at.remotes.push(remote);
+        }
+        self.at.routes = self.detours.routes();
+        outbox
+    }
+}
+
+#[test]
+fn a_detour_stays_until_the_direct_path_is_steady() {
+    let mut node = Node::relayed();
+    for _ in 0..50 {
+        for inbox in [&[(PEER, Signal::Pong)][..], &[(FAR, OFFER)], &[], &[]] {
+            node.step(false, inbox);
+            assert_eq!(node.detours.relay_of(PEER), Some(NEAR));
+        }
+    }
+    assert!(node.detours.seen(PEER).eq([&SEEN]));
+    for pongs in 1..=PONGS_TO_CLOSE {
+        node.step(false, &[(PEER, Signal::Pong)]);
+        assert_eq!(node.at.routes.is_empty(), pongs >= PONGS_TO_RETURN);
+        assert_eq!(node.at.remotes.is_empty(), pongs == PONGS_TO_CLOSE);
+    }
+}
+
+#[test]
+fn a_dead_relay_is_replaced_or_given_up() {
+    let mut node = Node::relayed();
+    node.step(true, &[]);
+    node.step(true, &[(FAR, OFFER)]);
+    node.step(false, &[]);
+    assert_eq!(node.detours.relay_of(PEER), Some(FAR));
+    for _ in 0..DETOUR_LINGER.as_secs() {
+        node.step(true, &[]);
+    }
+    assert!(node.at.remotes.is_empty() && node.at.routes.is_empty());
+}
+
+#[test]
+fn a_detour_survives_a_restart_and_a_new_key() {
+    let mut node = Node::relayed();
+    node.detours = Detours::default();
+    for key in [1, 2, 2] {
+        node.at.members.get_mut(&PEER).unwrap().key = [key; 32];
+        node.step(false, &[]);
+        assert_eq!(node.detours.relay_of(PEER), Some(NEAR));
+        assert!(node.at.remotes.iter().map(|it| it.key).eq([[key; 32]]));
+    }
+}
+
+#[test]
+fn only_members_are_accepted_and_only_one_end_dials() {
+    let mut node = Node::new();
+    let invite = |peer| (NEAR, Signal::Invite { peer, seen: SEEN });
+    assert!(node.step(false, &[invite(FAR)]).is_empty());
+    let sent = node.step(true, &[invite(PEER), (NEAR, OFFER)]);
+    assert!(sent.contains(&(NEAR, Signal::Accept { peer: PEER })));
+    assert_eq!(node.at.remotes[0].endpoint, None);
+}
