@@ -128,7 +128,7 @@ fn text(report: &CheckNetworksResponse, verbose: bool) -> output::Text {
         let shown = path
             .hops
             .iter()
-            .filter(|hop| whole || hop.state() != HopState::Well);
+            .filter(|hop| whole || !hop.via.is_empty() || hop.state() != HopState::Well);
         lines.extend(shown.map(|hop| {
             format!(
                 "  {:8}  {:10}  {:width$}  {}",
@@ -168,7 +168,21 @@ fn text(report: &CheckNetworksResponse, verbose: bool) -> output::Text {
 }
 
 fn as_json(report: &CheckNetworksResponse) -> Value {
-    let hop = |hop: &Hop| json!({"Kind": hop.kind().word(), "State": word(hop.state()), "Node": hop.node, "Text": hop.text, "Advice": hop.advice});
+    let hop = |hop: &Hop| {
+        let mut fields = json!({"Kind": hop.kind().word(), "State": word(hop.state()), "Node": hop.node, "Text": hop.text, "Advice": hop.advice});
+        if !hop.peer.is_empty() {
+            let way = if hop.via.is_empty() {
+                "direct"
+            } else {
+                "relay"
+            };
+            fields["Peer"] = json!(hop.peer);
+            fields["RoundTripMs"] = json!(hop.round_trip_micros as f64 / 1e3);
+            fields["Way"] = json!(way);
+            fields["Via"] = json!(hop.via);
+        }
+        fields
+    };
     let paths = report.paths.iter().map(|path| json!({"Title": path.title, "State": word(state(path)), "Hops": path.hops.iter().map(hop).collect::<Value>()}));
     let denials = report.denials.iter().map(|one| json!({"Network": one.network, "From": one.from, "To": one.to, "Port": one.port, "Count": one.count}));
     json!({"Paths": paths.collect::<Value>(), "Denied": denials.collect::<Value>(), "Untried": report.untried})
