@@ -11,6 +11,7 @@ mod inside_task;
 mod ipv6;
 mod measurements;
 mod policy;
+mod relays;
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Stdio};

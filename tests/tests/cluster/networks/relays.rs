@@ -1,0 +1,82 @@
+//! Encrypted networks between nodes that have no direct path.
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
+use swarm_tests::lab::{Lab, LabConfig, Nat, wait_until};
+
+use super::{Steps as _, firewall};
+use crate::support::Commands as _;
+
+/// Starts "a" on h2 and "b" on h3, each behind its own `nat`. The manager h1 runs no task.
+fn pair(hosts: usize, nat: Option<Nat>) -> Result<Cluster> {
+    let mut config = LabConfig::new(hosts, 1)?;
+    for host in ["h2", "h3"] {
+        config.nat.extend(nat.map(|nat| (host.to_owned(), nat)));
+    }
+    let cluster = Cluster::of(Lab::up(&config)?);
+    cluster.cli("h1", "cluster update --dispatcher-heartbeat 20s")?;
+    cluster.cli("h1", "network create --opt encrypted sealed")?;
+    cluster.server("a", "h2", "--network sealed")?;
+    cluster.server("b", "h3", "--network sealed")?;
+    cluster.reaches("a", "b")?;
+    Ok(cluster)
+}
+
+/// Waits until both ends use one of `relays` ("" = direct) and a large response arrives. Returns
+/// that relay.
+fn expect_way(cluster: &Cluster, relays: &[&str]) -> Result<String> {
+    wait_until(WAIT_TIMEOUT, &format!("the way is in {relays:?}"), || {
+        ensure!(cluster.fetch("a", "b/large")?.len() == 1_000_000);
+        let report: Value =
+            serde_json::from_str(&cluster.cli("h1", "net check --format json a b")?)?;
+        let hops = report["Paths"][0]["Hops"].as_array().into_iter().flatten();
+        let ways: Vec<&str> = hops.filter_map(|hop| hop["Via"].as_str()).collect();
+        ensure!(
+            ways.len() == 2 && ways[0] == ways[1] && relays.contains(&ways[0]),
+            "{report}"
+        );
+        Ok(Some(ways[0].to_owned()))
+    })
+}
+
+#[test]
+fn nodes_behind_symmetric_nats_talk_through_a_manager_even_while_it_restarts() -> Result<()> {
+    let mut cluster = pair(3, Some(Nat::Symmetric))?;
+    expect_way(&cluster, &["h1"])?;
+    let task = cluster.tasks("h1", "a")?.remove(0).id;
+    let addr = cluster.addrs("b")?.remove(0);
+    let requests =
+        format!("nsenter --net=/run/swarm/netns/{task} ping -i 0.02 -c 300 -w 30 {addr}");
+    let lab = (*cluster).clone();
+    let pinged = std::thread::spawn(move || lab.run("h2", &["sh", "-c", &requests]));
+    cluster.kill("h1")?;
+    cluster.kill("h3")?;
+    cluster.start("h3")?;
+    cluster.start("h1")?;
+    let pinged = String::from_utf8(pinged.join().expect("no panic")?.stdout)?;
+    ensure!(
+        (1..=280).all(|number| pinged.contains(&format!("icmp_seq={number} ttl"))),
+        "{pinged}"
+    );
+    expect_way(&cluster, &["h1"]).map(drop)
+}
+
+#[test]
+fn nodes_behind_cone_nats_connect_directly_also_after_an_address_change() -> Result<()> {
+    let cluster = pair(3, Some(Nat::Cone))?;
+    expect_way(&cluster, &[""])?;
+    cluster.renumber("h3")?;
+    expect_way(&cluster, &[""]).map(drop)
+}
+
+#[test]
+fn a_broken_path_takes_one_relay_after_another_and_returns() -> Result<()> {
+    let cluster = pair(4, None)?;
+    cluster.cut("h2", "h3")?;
+    let first = expect_way(&cluster, &["h1", "h4"])?;
+    firewall(&cluster, &first, "udp dport 4790")?;
+    expect_way(&cluster, &[if first == "h1" { "h4" } else { "h1" }])?;
+    cluster.heal()?;
+    expect_way(&cluster, &[""]).map(drop)
+}
