@@ -22,6 +22,7 @@ pub mod level;
 pub mod names;
 pub mod network;
 pub mod rollout;
+pub mod round_trip;
 pub mod size;
 mod spec;
 mod storage;
