@@ -1,16 +1,15 @@
 //! openraft's interface to tokio, with longer timeouts.
 //!
-//! openraft gives a vote request only the minimum election timeout, but the voter must sync its
-//! vote before it responds. On a slow disk no election could succeed. The transport sets a timeout
-//! for each message itself, so openraft's own can safely be longer.
+//! openraft gives a heartbeat only one interval, which a distant member or a slow disk exceeds. The
+//! transport sets a timeout for each message itself, so openraft's own can safely be longer.
 
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 
-use crate::timing::SYNC_MAX;
+use crate::timing::CONTROL_MAX;
 
-/// [`TokioRuntime`], except that no timeout is shorter than [`SYNC_MAX`].
+/// [`TokioRuntime`], except that no timeout is shorter than [`CONTROL_MAX`].
 #[derive(Debug)]
 pub struct LongTimeouts(TokioRuntime);
 
@@ -31,7 +30,7 @@ impl AsyncRuntime for LongTimeouts {
     where
         F: Future<Output = R> + OptionalSend,
     {
-        TokioRuntime::timeout(duration.max(SYNC_MAX), future)
+        TokioRuntime::timeout(duration.max(CONTROL_MAX), future)
     }
 
     fn timeout_at<R, F>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F>

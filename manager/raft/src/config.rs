@@ -11,7 +11,7 @@ use swarm_identity::{DataKey, Identity};
 use swarm_proto::defaults::SNAPSHOT_INTERVAL;
 
 use crate::error::StartError;
-use crate::timing::{RaftTiming, STALLED_AFTER};
+use crate::timing::{LEASE_MAX, RaftTiming, STALLED_AFTER, SYNC_MAX};
 use crate::transport::Repeats;
 
 /// Number of entries kept although a snapshot covers them, so that slightly lagging followers can
@@ -102,11 +102,21 @@ impl RaftConfig {
                 "the snapshot interval must be at least 1".into(),
             ));
         }
+        let timing = self.timing;
+        if timing.heartbeat >= timing.election_min || timing.election_min >= timing.election_max {
+            return Err(StartError::Config(
+                "the heartbeat interval and the two election timeouts must be in ascending order"
+                    .into(),
+            ));
+        }
         Config {
             cluster_name: self.identity.cluster_id().to_string(),
             heartbeat_interval: ms(self.timing.heartbeat),
-            election_timeout_min: ms(self.timing.election_min),
-            election_timeout_max: ms(self.timing.election_max),
+            // `Group::keep_pace` starts elections. To openraft, the minimum is only how long the
+            // target of a leadership transfer waits for entries, and the maximum is its lease.
+            enable_tick: false,
+            election_timeout_min: ms(timing.election_min.max(SYNC_MAX)),
+            election_timeout_max: ms(timing.election_max.max(LEASE_MAX)),
             enable_pre_vote: Some(true),
             // A restarted leader must win a new election.
             enable_leader_restore: Some(false),

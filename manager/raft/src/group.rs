@@ -7,6 +7,7 @@
 mod election_hold;
 pub(crate) mod join;
 mod leadership;
+mod lease;
 mod members;
 mod minority_leader;
 mod pace;
@@ -33,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 use self::read_rounds::ReadRounds;
 use self::responses::LocalError;
 use crate::error::FatalReporter;
+use crate::log::LogEnd;
 use crate::proposals::Proposals;
 use crate::snapshot_policy::{LogMeter, SnapshotThresholds};
 use crate::state_machine::StateMachine;
@@ -84,6 +86,11 @@ pub(crate) struct Group {
     pub(crate) leaving: CancellationToken,
     /// The time of the last contact with a leader.
     pub(crate) last_leader_contact: Mutex<Instant>,
+    /// The time at which this member last started a pre-vote.
+    pub(crate) last_campaign: Mutex<Option<Instant>>,
+    /// Whether this member must start no election.
+    pub(crate) elections_held: watch::Sender<bool>,
+    pub(crate) log_end: LogEnd,
     /// This member's proposals whose result is not known yet.
     pub(crate) proposals: Arc<Proposals>,
     /// Reads that are waiting for a read index.

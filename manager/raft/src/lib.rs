@@ -15,6 +15,8 @@ mod log;
 mod log_database;
 mod member_file;
 mod node;
+mod paths;
+mod pipeline;
 mod proposals;
 mod runtime;
 mod service;

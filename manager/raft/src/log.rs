@@ -24,7 +24,7 @@ use openraft::{OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use swarm_disk::{Blocking, Threads, WorkerHandle};
 use swarm_identity::DataKey;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use swarm_proto::bug_injection::Bug;
@@ -72,6 +72,8 @@ pub(crate) enum VoteSave {
 /// The in-memory state of the log.
 #[derive(Default)]
 struct LogCache {
+    /// Notified when entries are appended.
+    appended: Arc<Notify>,
     purged: Option<LogId>,
     last: Option<LogId>,
     vote: Option<Vote>,
@@ -143,11 +145,24 @@ enum Job {
 }
 
 /// A handle to the log's last entry ID that does not keep the log's files open.
+#[derive(Clone)]
 pub(crate) struct LogEnd(Arc<Mutex<LogCache>>);
 
 impl LogEnd {
     pub(crate) fn get(&self) -> Option<LogId> {
         self.0.lock().last
+    }
+
+    /// Waits until the last entry's ID meets the condition, which is checked after each append.
+    pub(crate) async fn wait_for(&self, condition: impl Fn(Option<LogId>) -> bool) {
+        let appended = Arc::clone(&self.0.lock().appended);
+        loop {
+            let next = appended.notified();
+            if condition(self.get()) {
+                return;
+            }
+            next.await;
+        }
     }
 }
 
@@ -410,6 +425,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         {
             let mut known = self.shared.known.lock();
             entries.iter().cloned().for_each(|entry| known.push(entry));
+            known.appended.notify_waiters();
             known.evict();
         }
         self.enqueue(Job::Append {

@@ -30,7 +30,7 @@ use crate::error::{DiskError, FatalReporter, RaftFatal, StartError};
 use crate::group::join::join_at;
 use crate::group::responses::{allocation, is_permanent};
 use crate::group::{Core, Group, Progress};
-use crate::log::{LogEnd, LogStore, WriterHandle};
+use crate::log::{LogStore, WriterHandle};
 use crate::member_file::{self, MemberFile};
 use crate::runtime::RaftRuntime;
 use crate::service::RaftService;
@@ -55,7 +55,6 @@ pub struct RaftNode {
     tasks: TaskTracker,
     running: Mutex<Option<(RaftRuntime, WriterHandle)>>,
     snapshots: Snapshots,
-    log_end: LogEnd,
 }
 
 impl std::fmt::Debug for RaftNode {
@@ -107,7 +106,7 @@ impl RaftNode {
                     .actions
                     .push(allocation(&member.node_id, &config.addr));
             }
-            if let Err(error) = node.group.propose(first).await {
+            if let Err(error) = node.group.propose(first, None).await {
                 node.shutdown().await;
                 return Err(StartError::Bootstrap(error));
             }
@@ -188,11 +187,14 @@ impl RaftNode {
             runtime.handle().clone(),
             config.stall,
             config.isolated.clone(),
+            config.timing,
         );
         let network = Network {
             pool: pool.clone(),
             from: member.raft_id,
             cluster_id: member.cluster_id.as_str().into(),
+            log_end: log.end(),
+            heartbeat: config.timing.heartbeat,
             repeats: config.repeats.clone(),
             entries_timeout: (config.timing.election_max * 4).max(SYNC_MAX),
         };
@@ -231,6 +233,9 @@ impl RaftNode {
             expelled: watch::Sender::default(),
             leaving: CancellationToken::new(),
             last_leader_contact: Mutex::new(Instant::now()),
+            last_campaign: Mutex::new(None),
+            elections_held: watch::Sender::default(),
+            log_end,
             proposals,
             reads: Arc::default(),
             membership_lock: Semaphore::new(1),
@@ -246,7 +251,6 @@ impl RaftNode {
             runtime: runtime.handle().clone(),
             tasks,
             running: Mutex::new(Some((runtime, writer))),
-            log_end,
             snapshots,
         }))
     }
@@ -362,7 +366,8 @@ impl RaftNode {
     /// Returns the term and index of the last log entry. A greater pair means a more recent log.
     #[must_use]
     pub fn last_entry(&self) -> (u64, u64) {
-        self.log_end
+        self.group
+            .log_end
             .get()
             .map_or((0, 0), |id| (id.leader_id.term, id.index))
     }
@@ -464,6 +469,7 @@ async fn request_raft_id(
         Handle::current(),
         config.stall,
         config.isolated.clone(),
+        config.timing,
     );
     let deadline = Instant::now() + FIND_GROUP_MAX;
     loop {
@@ -507,7 +513,19 @@ impl Consensus for RaftNode {
     }
 
     async fn propose(&self, transaction: Transaction) -> Result<u64, ProposeError> {
-        self.group.propose(transaction).await
+        self.group.propose(transaction, None).await
+    }
+
+    async fn propose_as_leader(
+        &self,
+        term: u64,
+        transaction: Transaction,
+    ) -> Result<u64, ProposeError> {
+        self.group.propose(transaction, Some(term)).await
+    }
+
+    async fn read_as_leader(&self) -> Option<(u64, Arc<State>)> {
+        self.group.read_unconfirmed().await
     }
 
     async fn read(&self) -> Result<Arc<State>, ReadError> {

@@ -4,6 +4,7 @@
 //! because another member may have used the same address before.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use openraft::raft::{
@@ -21,10 +22,13 @@ use swarm_proto::v1::{
     SnapshotChunk, raft_server,
 };
 use swarm_store::ProposeError;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::group::Group;
 use crate::group::responses::{LocalError, member_to_proto, refused};
+use crate::timing::SYNC_MAX;
+use crate::transport::micros;
 use crate::types::{Command, Records, Snapshot, SnapshotMeta, TypeConfig, Vote, decode, encode};
 
 /// Maximum size of a received snapshot in bytes, to bound memory use.
@@ -89,6 +93,7 @@ impl RaftService {
 
     fn response<T: Serialize>(
         &self,
+        received: Instant,
         response: Result<T, impl ToString>,
     ) -> Result<Response<RaftMessage>, Status> {
         let response = response.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -98,6 +103,8 @@ impl RaftService {
             from: self.group.raft_id,
             cluster_id: self.group.cluster_id.to_string(),
             body: body.into(),
+            handling_micros: micros(received.elapsed()),
+            ..RaftMessage::default()
         }))
     }
 
@@ -132,37 +139,60 @@ impl raft_server::Raft for RaftService {
         &self,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
+        let received = Instant::now();
+        let message = request.get_ref();
+        let (from, is_pipelined) = (message.from, message.pipelined);
+        let round_trip = Duration::from_micros(message.round_trip_micros);
+        let lease = Duration::from_micros(message.lease_micros);
         let rpc: AppendEntriesRequest<TypeConfig> = self.body(request)?;
         if Bug::AnsweredUntaken.enabled() && !rpc.entries.is_empty() && rand::random_ratio(1, 8) {
             let taken = openraft::raft::AppendEntriesResponse::<TypeConfig>::Success;
-            return self.response(Ok::<_, Status>(taken));
+            return self.response(received, Ok::<_, Status>(taken));
+        }
+        // The lease is renewed on arrival, because the response waits for this member's disk.
+        if rpc.vote >= self.group.current_vote() {
+            self.group
+                .pool
+                .paths()
+                .adopt(from, round_trip, lease, received);
+            self.group.record_leader_contact();
+        }
+        if is_pipelined {
+            // Concurrent requests can overtake each other. After the timeout, the leader resends.
+            let previous = rpc.prev_log_id;
+            let in_order = self.group.log_end.wait_for(move |last| last >= previous);
+            let _ = tokio::time::timeout(SYNC_MAX, in_order).await;
         }
         let response = self.group.raft.append_entries(rpc).await;
         if let Ok(AppendEntriesResponse::Success | AppendEntriesResponse::Conflict) = response {
             self.group.record_leader_contact();
         }
-        self.response(response)
+        self.response(received, response)
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
+        let received = Instant::now();
         let rpc: VoteRequest<TypeConfig> = self.body(request)?;
-        self.response(self.group.raft.vote(rpc).await)
+        self.response(received, self.group.vote(rpc).await)
     }
 
     async fn pre_vote(
         &self,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
+        let received = Instant::now();
+        let from = request.get_ref().from;
         let rpc: VoteRequest<TypeConfig> = self.body(request)?;
-        self.response(self.group.raft.pre_vote(rpc).await)
+        self.response(received, self.group.pre_vote(from, rpc).await)
     }
 
     async fn transfer_leader(
         &self,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
+        let received = Instant::now();
         let rpc: TransferLeaderRequest<TypeConfig> = self.body(request)?;
-        self.response(self.group.raft.handle_transfer_leader(rpc).await)
+        self.response(received, self.group.raft.handle_transfer_leader(rpc).await)
     }
 
     async fn install_snapshot(
@@ -171,11 +201,12 @@ impl raft_server::Raft for RaftService {
     ) -> Result<Response<RaftMessage>, Status> {
         self.manager(&request)?;
         let (vote, snapshot) = self.receive(request.into_inner()).await?;
+        let received = Instant::now();
         let response = self.group.raft.install_full_snapshot(vote, snapshot).await;
         if response.is_ok() {
             self.group.record_leader_contact();
         }
-        self.response(response)
+        self.response(received, response)
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-/// Heartbeat and election timing.
+/// Heartbeat and election timing on a LAN. Longer round trips and stalls lengthen the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
     /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
     /// Lower bound of the random election timeout.
     pub election_min: Duration,
-    /// Upper bound of the random election timeout. Also the length of the leader lease: a follower
+    /// Upper bound of the random election timeout. Also the shortest leader lease: a follower
     /// waits for the lease to expire, and then for the election timeout.
     pub election_max: Duration,
 }
@@ -20,8 +20,7 @@ impl Default for RaftTiming {
     /// One lost packet must not cause an election, and Linux retransmits after at least 200 ms
     /// (`TCP_RTO_MIN`). A follower therefore waits at least 300 ms (the lease plus `election_min`)
     /// before it becomes a candidate. Heartbeats are most of an idle manager's CPU time, so their
-    /// interval is the longest that leaves room for that retransmission. A heartbeat must be
-    /// acknowledged within the interval, which limits the round-trip time between managers.
+    /// interval is the longest that leaves room for that retransmission.
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(80),
@@ -31,7 +30,15 @@ impl Default for RaftTiming {
     }
 }
 
-/// Timeout of a message that the receiver must sync to disk: a vote request, or entries.
+/// The longest lease. It bounds failover, and a leader takes writes only while two round trips to a
+/// quorum fit into it.
+pub(crate) const LEASE_MAX: Duration = Duration::from_secs(3);
+/// The longest round trip for which a candidate delays its next attempt.
+pub(crate) const ELECTION_ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
+/// Timeout of a vote request or a transfer message, which may need a new connection over a path
+/// that is not measured yet, and a sync.
+pub(crate) const CONTROL_MAX: Duration = Duration::from_secs(5);
+/// Timeout on a LAN of entries or a heartbeat, for whose response the receiver must sync to disk.
 pub(crate) const SYNC_MAX: Duration = Duration::from_secs(2);
 /// Longest time for which a member starts no election after it has saved a vote. The limit keeps
 /// one stalled sync from leaving the group without a leader for much longer.

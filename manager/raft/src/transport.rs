@@ -4,43 +4,44 @@
 //! queue behind entries, and entries never queue behind a snapshot. Connections are opened on first
 //! use and run on Raft's runtime.
 
-use std::collections::HashMap;
+mod pool;
+
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::Stream;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
-use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use swarm_identity::Identity;
 use swarm_proto::v1::raft_client::RaftClient;
 use swarm_proto::v1::{RaftMessage, SnapshotChunk};
-use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
+use self::pool::send_detached;
+pub(crate) use self::pool::{Lane, Pool, RAFT_MESSAGE_MAX};
+use crate::log::LogEnd;
 use crate::log_database::entry_size;
+use crate::pipeline::{self, Acknowledgement, Append, Appended, Follower};
 use crate::snapshot;
-use crate::timing::{MIB_INSTALLED_MAX, MIB_SENT_MAX, SYNC_MAX};
-use crate::types::{Peer, Records, Snapshot, SnapshotMeta, TypeConfig, Vote, decode, encode};
+use crate::timing::{CONTROL_MAX, MIB_INSTALLED_MAX, MIB_SENT_MAX};
+use crate::types::{
+    LogId, Peer, Records, Snapshot, SnapshotMeta, TypeConfig, Vote, decode, encode,
+};
 
-/// Maximum size of a Raft message in bytes. Fits a full append message or the largest transaction.
-pub(crate) const RAFT_MESSAGE_MAX: usize = 4 << 20;
 /// Size of a snapshot chunk in bytes.
 const SNAPSHOT_PIECE: usize = 1 << 20;
-/// Maximum number of cached connections. Groups are small, so the limit is reached only when
-/// connections to former members accumulate.
-const CONNECTIONS_MAX: usize = 128;
 /// Metadata key that marks an error response as not executed: the member is not the leader, or was
 /// otherwise unable to start the request.
 pub(crate) const REFUSED: &str = "swarm-raft-refused";
@@ -49,142 +50,9 @@ pub(crate) const LEADER: &str = "swarm-raft-leader";
 /// Metadata key of an error response: a quorum has committed the caller's removal from the group.
 pub(crate) const EXPELLED: &str = "swarm-raft-expelled";
 
-/// The traffic class of a connection. The receiver serves `Control` and `Entries` connections on
-/// Raft's high-priority runtime.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Lane {
-    /// Heartbeats, votes, leadership transfer.
-    Control,
-    /// Replication of log entries.
-    Entries,
-    /// Snapshot transfers.
-    Snapshots,
-    /// Joining, forwarded proposals and reads.
-    Requests,
-}
-
-/// The connection pool to other managers.
-#[derive(Clone)]
-pub(crate) struct Pool {
-    identity: Arc<Identity>,
-    runtime: Handle,
-    channels: Arc<Mutex<HashMap<(String, Lane), Channel>>>,
-    /// Each member's address in the latest membership.
-    addresses: Arc<Mutex<HashMap<u64, String>>>,
-    /// Time without progress after which a transfer to a member fails.
-    stall: Duration,
-    /// For each member, the time by which a transfer to it must make further progress.
-    progress_deadlines: Arc<Mutex<HashMap<u64, Instant>>>,
-    /// Whether heartbeats and entries fail without being sent.
-    replication_paused: Arc<AtomicBool>,
-    /// Whether all requests fail without being sent.
-    isolated: Arc<AtomicBool>,
-}
-
-impl Pool {
-    pub(crate) fn new(
-        identity: Arc<Identity>,
-        runtime: Handle,
-        stall: Duration,
-        isolated: Arc<AtomicBool>,
-    ) -> Self {
-        Self {
-            identity,
-            runtime,
-            channels: Arc::default(),
-            addresses: Arc::default(),
-            stall,
-            progress_deadlines: Arc::default(),
-            replication_paused: Arc::default(),
-            isolated,
-        }
-    }
-
-    pub(crate) fn identity(&self) -> &Arc<Identity> {
-        &self.identity
-    }
-
-    pub(crate) fn stall(&self) -> Duration {
-        self.stall
-    }
-
-    /// Records that a transfer to the member has made progress.
-    pub(crate) fn record_progress(&self, raft_id: u64) {
-        self.record_progress_with_delay(raft_id, Duration::ZERO);
-    }
-
-    /// Like `record_progress`, but gives the member `busy` extra time to process the data.
-    fn record_progress_with_delay(&self, raft_id: u64, busy: Duration) {
-        let until = Instant::now() + self.stall + busy;
-        let mut progress_deadlines = self.progress_deadlines.lock();
-        let known = progress_deadlines.entry(raft_id).or_insert(until);
-        *known = until.max(*known);
-    }
-
-    /// Waits until a transfer to the member has stalled, that is, made no progress for too long.
-    pub(crate) async fn stalled(&self, raft_id: u64) {
-        loop {
-            let until = self.progress_deadlines.lock().get(&raft_id).copied();
-            match until {
-                Some(until) if until > Instant::now() => tokio::time::sleep_until(until).await,
-                _ => return,
-            }
-        }
-    }
-
-    /// Pauses or resumes the sending of heartbeats and entries.
-    pub(crate) fn pause_replication(&self, paused: bool) {
-        self.replication_paused.store(paused, Ordering::Relaxed);
-    }
-
-    /// Records a member's current address.
-    pub(crate) fn set_address(&self, raft_id: u64, addr: &str) {
-        let mut addresses = self.addresses.lock();
-        if addresses.get(&raft_id).is_none_or(|known| known != addr) {
-            addresses.insert(raft_id, addr.to_owned());
-        }
-    }
-
-    fn address_of(&self, raft_id: u64) -> Option<String> {
-        self.addresses.lock().get(&raft_id).cloned()
-    }
-
-    /// Fails while this member may be a copy of another.
-    pub(crate) fn check_not_isolated(&self) -> Result<(), Status> {
-        if self.isolated.load(Ordering::Relaxed) {
-            return Err(Status::unavailable(
-                "no other manager has confirmed that this manager is not a copy",
-            ));
-        }
-        Ok(())
-    }
-
-    pub(crate) fn client(&self, addr: &str, lane: Lane) -> Result<RaftClient<Channel>, Status> {
-        self.check_not_isolated()?;
-        let mut channels = self.channels.lock();
-        let key = (addr.to_owned(), lane);
-        let channel = match channels.get(&key) {
-            Some(channel) => channel.clone(),
-            None => {
-                // The guard makes the channel spawn its background task on Raft's runtime.
-                let _guard = self.runtime.enter();
-                let channel = match lane {
-                    Lane::Control | Lane::Entries => self.identity.urgent_channel(addr),
-                    Lane::Snapshots | Lane::Requests => self.identity.channel(addr),
-                };
-                let channel =
-                    channel.map_err(|error| Status::invalid_argument(error.to_string()))?;
-                if channels.len() >= CONNECTIONS_MAX {
-                    channels.clear();
-                }
-                channels.insert(key, channel.clone());
-                channel
-            }
-        };
-        Ok(RaftClient::new(channel)
-            .max_decoding_message_size(RAFT_MESSAGE_MAX)
-            .max_encoding_message_size(RAFT_MESSAGE_MAX))
-    }
+/// Converts a duration to the unit of Raft's messages.
+pub(crate) fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// Returns whether the request was certainly not executed.
@@ -234,14 +102,18 @@ pub(crate) struct Network {
     pub(crate) cluster_id: Arc<str>,
     /// Base timeout of a message that carries entries. It includes the receiver's disk sync.
     pub(crate) entries_timeout: Duration,
+    /// Interval between heartbeats.
+    pub(crate) heartbeat: Duration,
+    pub(crate) log_end: LogEnd,
     pub(crate) repeats: Option<Repeats>,
 }
 
 /// The Raft core's client for one member.
+#[derive(Clone)]
 pub(crate) struct Remote {
     network: Network,
     to: u64,
-    /// The member's last known address.
+    /// The member's address when this client was created.
     addr: String,
     lane: Lane,
 }
@@ -274,28 +146,33 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl Remote {
-    /// Returns a client for the member's current address. The address is looked up on each call,
-    /// because openraft does not create a new `Remote` when a member's address changes.
-    fn client(&mut self, lane: Lane) -> Result<RaftClient<Channel>, Status> {
-        let pool = &self.network.pool;
-        if let Some(addr) = pool.address_of(self.to) {
-            self.addr = addr;
-        }
-        pool.client(&self.addr, lane)
+    /// Returns the member's current address. It is looked up on each call, because openraft does
+    /// not create a new `Remote` when a member's address changes.
+    fn addr(&self) -> String {
+        let current = self.network.pool.address_of(self.to);
+        current.unwrap_or_else(|| self.addr.clone())
+    }
+
+    fn client(&self, lane: Lane) -> Result<RaftClient<Channel>, Status> {
+        self.network.pool.client(&self.addr(), lane)
     }
 
     fn message(&self, body: Vec<u8>) -> RaftMessage {
+        let (paths, now) = (self.network.pool.paths(), Instant::now());
         RaftMessage {
             to: self.to,
             from: self.network.from,
             cluster_id: self.network.cluster_id.to_string(),
             body: body.into(),
+            round_trip_micros: paths.round_trip(self.to, now).map_or(0, micros),
+            lease_micros: micros(paths.lease_of(self.to, now)),
+            ..RaftMessage::default()
         }
     }
 
     /// Sends one request and decodes the response, with a timeout.
     async fn call<Q, A, F>(
-        &mut self,
+        &self,
         lane: Lane,
         within: Duration,
         request: &Q,
@@ -322,21 +199,29 @@ impl Remote {
                 drop(tokio::time::timeout(within, again).await);
             }));
         }
+        let sent = Instant::now();
         let response = tokio::time::timeout(within, send(client, message))
             .await
             .map_err(|_| {
-                NetworkError::from_string(format!("{} did not answer within {within:?}", self.addr))
+                NetworkError::from_string(format!(
+                    "{} did not answer within {within:?}",
+                    self.addr()
+                ))
             })?
             .map_err(rpc_error)?
             .into_inner();
+        if lane == Lane::Control {
+            let handling = Duration::from_micros(response.handling_micros);
+            let mut paths = self.network.pool.paths();
+            paths.record(self.to, sent, handling, Instant::now());
+        }
         Ok(decode(&response.body).map_err(|error| NetworkError::new(&error))?)
     }
 
     /// Sends a request on the connection for heartbeats and votes.
     async fn control<Q, A, F>(
-        &mut self,
+        &self,
         request: &Q,
-        option: &RPCOption,
         send: impl Fn(RaftClient<Channel>, RaftMessage) -> F,
     ) -> Result<A, RPCError<TypeConfig>>
     where
@@ -344,8 +229,73 @@ impl Remote {
         A: DeserializeOwned,
         F: Future<Output = Result<Response<RaftMessage>, Status>> + Send + 'static,
     {
-        self.call(Lane::Control, option.hard_ttl(), request, send)
-            .await
+        self.call(Lane::Control, CONTROL_MAX, request, send).await
+    }
+
+    /// Sends entries or a heartbeat. `bytes` is the size of all entries in flight.
+    async fn send_append(self, rpc: Append, bytes: usize, pipelined: bool) -> Appended {
+        let pool = &self.network.pool;
+        if pool.replication_paused.load(Ordering::Relaxed) {
+            return Err(rpc_error(Status::unavailable(
+                "replication is paused because this leader has no quorum",
+            )));
+        }
+        let within = pool.stretch(self.network.entries_timeout)
+            + MIB_SENT_MAX.mul_f64(bytes as f64 / (1 << 20) as f64);
+        let call = self.call(
+            self.lane,
+            within,
+            &rpc,
+            move |mut client, mut message| async move {
+                message.pipelined = pipelined;
+                client.append_entries(message).await
+            },
+        );
+        if self.lane != Lane::Control {
+            return call.await;
+        }
+        // openraft waits for each heartbeat's response. Copies keep up the interval meanwhile, so
+        // that a sudden delay is no silence and TCP detects a lost segment before its timeout.
+        let mut call = std::pin::pin!(call);
+        loop {
+            if let Ok(response) = tokio::time::timeout(self.network.heartbeat, &mut call).await {
+                return response;
+            }
+            self.repeat_heartbeat(&rpc);
+        }
+    }
+
+    fn repeat_heartbeat(&self, rpc: &Append) {
+        if !self.network.pool.replication_paused.load(Ordering::Relaxed)
+            && let (Ok(body), Ok(mut client)) = (encode(rpc), self.client(Lane::Control))
+        {
+            let message = self.message(body);
+            send_detached(async move { client.append_entries(message).await });
+        }
+    }
+}
+
+impl Follower for Remote {
+    fn append(
+        &self,
+        request: Append,
+        bytes: usize,
+        is_pipelined: bool,
+    ) -> BoxFuture<'static, Appended> {
+        Box::pin(self.clone().send_append(request, bytes, is_pipelined))
+    }
+
+    fn needs_more(&self, sent: Option<LogId>) -> BoxFuture<'static, ()> {
+        if !self
+            .network
+            .pool
+            .paths()
+            .is_distant(self.to, Instant::now())
+        {
+            return Box::pin(std::future::pending::<()>());
+        }
+        let log_end = self.network.log_end.clone();
+        Box::pin(async move { log_end.wait_for(move |last| last > sent).await })
     }
 }
 
@@ -362,29 +312,22 @@ fn rpc_error(status: Status) -> RPCError<TypeConfig> {
 impl RaftNetworkV2<TypeConfig> for Remote {
     type SnapshotData = Records;
 
-    async fn append_entries(
-        &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        if self.network.pool.replication_paused.load(Ordering::Relaxed) {
-            return Err(rpc_error(Status::unavailable(
-                "replication is paused because this leader has no quorum",
-            )));
-        }
-        // openraft's timeout is one heartbeat interval. Messages with entries get a longer one,
-        // because the receiver's disk sync alone can take more time.
-        let within = match self.lane {
-            Lane::Control => option.hard_ttl(),
-            _ => {
-                let bytes: usize = rpc.entries.iter().map(entry_size).sum();
-                self.network.entries_timeout + MIB_SENT_MAX.mul_f64(bytes as f64 / (1 << 20) as f64)
-            }
-        };
-        self.call(self.lane, within, &rpc, |mut client, message| async move {
-            client.append_entries(message).await
-        })
-        .await
+    async fn append_entries(&mut self, rpc: Append, _: RPCOption) -> Appended {
+        let bytes = rpc.entries.iter().map(entry_size).sum();
+        self.append(rpc, bytes, false).await
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        _: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Acknowledgement>, RPCError<TypeConfig>>>
+    where
+        S: Stream<Item = Append> + OptionalSend + Unpin + 'static,
+    {
+        let acknowledgements: BoxStream<'s, Acknowledgement> =
+            pipeline::replicate(self.clone(), Box::pin(input));
+        Box::pin(std::future::ready(Ok(acknowledgements)))
     }
 
     async fn vote(
@@ -392,21 +335,18 @@ impl RaftNetworkV2<TypeConfig> for Remote {
         rpc: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(
-            Lane::Control,
-            SYNC_MAX,
-            &rpc,
-            |mut client, message| async move { client.vote(message).await },
-        )
+        self.control(&rpc, |mut client, message| async move {
+            client.vote(message).await
+        })
         .await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.control(&rpc, &option, |mut client, message| async move {
+        self.control(&rpc, |mut client, message| async move {
             client.pre_vote(message).await
         })
         .await
@@ -415,9 +355,9 @@ impl RaftNetworkV2<TypeConfig> for Remote {
     async fn transfer_leader(
         &mut self,
         rpc: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.control(&rpc, &option, |mut client, message| async move {
+        self.control(&rpc, |mut client, message| async move {
             client.transfer_leader(message).await
         })
         .await
@@ -459,7 +399,7 @@ impl RaftNetworkV2<TypeConfig> for Remote {
             response = sending => response.map_err(rpc_error)?.into_inner(),
             closed = cancel => return Err(closed.into()),
             () = self.network.pool.stalled(self.to) => {
-                let reason = format!("the snapshot transfer to {} has stalled", self.addr);
+                let reason = format!("the snapshot transfer to {} has stalled", self.addr());
                 return Err(NetworkError::from_string(reason).into());
             }
         };

@@ -311,6 +311,7 @@ mod tests {
             addr: format!("{id}:2377"),
             voter: true,
             reachable,
+            round_trip: None,
         }
     }
 

@@ -151,6 +151,7 @@ mod tests {
             addr: String::new(),
             voter: true,
             reachable: true,
+            round_trip: None,
         }
     }
 

@@ -1,6 +1,7 @@
 //! The interface between the manager's logic and the Raft group that commits its transactions.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use swarm_proto::NodeId;
 use swarm_proto::v1::{Rejection, Transaction};
@@ -32,6 +33,9 @@ pub struct Member {
     pub voter: bool,
     /// Whether the member has responded to the leader recently. Always true on followers.
     pub reachable: bool,
+    /// The median round trip to the member, if it was measured recently. A follower usually knows
+    /// only that to the leader.
+    pub round_trip: Option<Duration>,
 }
 
 /// The reason why a proposal failed or has an unknown outcome.
@@ -105,6 +109,23 @@ pub trait Consensus: Send + Sync + 'static {
 
     /// Returns a state that includes everything committed before this call (a linearizable read).
     async fn read(&self) -> Result<Arc<State>, ReadError>;
+
+    /// Returns this leader's term and state without the round trip of [`Self::read`], or `None` if
+    /// the caller should use that. The read is linearizable only if a later
+    /// [`Self::propose_as_leader`] with that term is committed.
+    async fn read_as_leader(&self) -> Option<(u64, Arc<State>)> {
+        None
+    }
+
+    /// Like [`Self::propose`], but fails with [`ProposeError::NoLeader`] unless this manager appends
+    /// the transaction as the leader of `term`.
+    async fn propose_as_leader(
+        &self,
+        term: u64,
+        _transaction: Transaction,
+    ) -> Result<u64, ProposeError> {
+        Err(ProposeError::NoLeader(format!("term {term} is over")))
+    }
 
     /// Returns a receiver for the current leadership and its changes.
     fn leadership(&self) -> watch::Receiver<Leadership>;

@@ -53,6 +53,7 @@ impl LocalConsensus {
             addr: "127.0.0.1:2377".into(),
             voter: true,
             reachable: true,
+            round_trip: None,
         };
         Arc::new(Self {
             store: Store::new(state),

@@ -16,10 +16,9 @@ use crate::timing::ELECTION_HOLD_MAX;
 impl Group {
     /// Disables elections during and after each save of a vote. Runs until this member stops.
     pub(crate) async fn hold_elections(self: Arc<Self>, mut saves: watch::Receiver<VoteSave>) {
-        let elections = self.raft.runtime_config();
         let hold = async {
             while saves.changed().await.is_ok() {
-                elections.elect(false);
+                self.elections_held.send_replace(true);
                 let VoteSave::Took(took) = *saves.borrow_and_update() else {
                     continue;
                 };
@@ -29,7 +28,9 @@ impl Group {
                 match tokio::time::timeout(hold, saves.changed()).await {
                     Ok(Ok(())) => saves.mark_changed(),
                     Ok(Err(_closed)) => return,
-                    Err(_) => elections.elect(true),
+                    Err(_) => {
+                        self.elections_held.send_replace(false);
+                    }
                 }
             }
         };

@@ -70,6 +70,7 @@ impl Group {
             addr: request.addr,
             voter: true,
             reachable: true,
+            round_trip: None,
         };
         match self.add_member(member).await {
             Ok(()) => Ok(self.admitted(request.raft_id)),
@@ -232,6 +233,7 @@ impl Group {
             addr: self.addr.clone(),
             voter: true,
             reachable: true,
+            round_trip: None,
         };
         let published = self.publish_addr(&self.node_id, &self.addr).await;
         let published = match published {

@@ -22,7 +22,7 @@ impl Group {
         let mut metrics = self.raft.metrics();
         let mut last_snapshot = AppliedTotals::default();
         let mut idle_timer = IdleTimer::new();
-        let mut minority_leader = MinorityLeader::new(self.timing);
+        let mut minority_leader = MinorityLeader::default();
         let mut cut = 0;
         loop {
             let (leadership, purged, snapshot, running, rank) = {
@@ -34,6 +34,7 @@ impl Group {
                 self.pool.pause_replication(minority_leader.is_paused(
                     lacks_quorum.then_some(metrics.current_term),
                     metrics.membership_config.voter_ids().count(),
+                    self.longest_lease(),
                     Instant::now(),
                 ));
                 (
@@ -157,7 +158,7 @@ impl Group {
         alone
             || metrics
                 .last_quorum_acked
-                .is_some_and(|acked| acked.elapsed() < timeout)
+                .is_some_and(|acked| acked.elapsed() < self.pool.stretch(timeout))
     }
 
     /// Records contact with a leader.
@@ -175,18 +176,24 @@ impl Group {
         }
         // The timeout leaves time for an election. It need not be longer, because an unnecessary
         // membership check is cheap.
-        self.last_leader_contact.lock().elapsed() >= self.timing.election_max * 4
+        let timeout = self.pool.stretch(self.timing.election_max * 4);
+        self.last_leader_contact.lock().elapsed() >= timeout
     }
 
     /// Returns the time without a response after which a member counts as unreachable.
     pub(super) fn reach_window(&self) -> Duration {
-        (self.timing.election_max * 3).max(Duration::from_millis(1500))
+        let on_a_lan = (self.timing.election_max * 3).max(Duration::from_millis(1500));
+        self.pool.stretch(on_a_lan)
     }
 
     pub(crate) fn members(&self) -> Vec<Member> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        members_of(&metrics, self.raft_id, self.reach_window())
+        let mut members = members_of(&metrics, self.raft_id, self.reach_window());
+        for member in members.iter_mut().filter(|member| member.reachable) {
+            member.round_trip = self.pool.paths().round_trip(member.raft_id, Instant::now());
+        }
+        members
     }
 
     pub(crate) fn progress(&self) -> Progress {
@@ -244,6 +251,7 @@ pub(super) fn members_of(
             addr: peer.addr.clone(),
             voter: voters.contains(&raft_id),
             reachable: reachable(raft_id),
+            round_trip: None,
         })
         .collect()
 }

@@ -253,7 +253,7 @@ impl Group {
                 watched.changed().await.map_err(failed)?;
             }
         };
-        tokio::time::timeout(LEADER_TRANSFER_MAX, gone)
+        tokio::time::timeout(self.pool.stretch(LEADER_TRANSFER_MAX), gone)
             .await
             .unwrap_or_else(|_| Err(failed("the leadership transfer timed out")))
     }
@@ -342,6 +342,7 @@ mod tests {
                 addr: String::new(),
                 voter: true,
                 reachable,
+                round_trip: None,
             })
             .collect()
     }

@@ -27,6 +27,9 @@ impl Group {
         command: Command,
         term: Option<u64>,
     ) -> Result<u64, LocalError<ProposeError>> {
+        if self.has_outlived_lease() {
+            return Err(LocalError::NotLeader(None));
+        }
         let unknown = |reason: String| Err(LocalError::Failed(ProposeError::Unknown(reason)));
         let mut expelled = self.expelled.subscribe();
         let writing = tokio::time::timeout(COMMIT_MAX, self.append(command, term));
@@ -70,7 +73,12 @@ impl Group {
         written.map_err(RaftError::APIError)
     }
 
-    pub(crate) async fn propose(&self, mut transaction: Transaction) -> Result<u64, ProposeError> {
+    /// Commits a transaction through any leader or, with `only_term`, as the leader of that term.
+    pub(crate) async fn propose(
+        &self,
+        mut transaction: Transaction,
+        only_term: Option<u64>,
+    ) -> Result<u64, ProposeError> {
         transaction.proposal = rand::random();
         level::omit_unsupported_causes(&mut transaction, || self.store.state().feature_level());
         transaction.level = level::to_apply(&transaction);
@@ -92,7 +100,7 @@ impl Group {
             if let Some(why) = self.expelled.borrow().clone() {
                 return Err(ProposeError::Denied(why));
             }
-            let here = self.own_term();
+            let here = only_term.or_else(|| self.own_term());
             let proposed = self
                 .propose_here(command.clone(), here)
                 .map_err(RemoteError::from);
@@ -105,6 +113,9 @@ impl Group {
                 Err(RemoteError::Denied(why)) => (why, None),
                 Err(RemoteError::Retry(why, leader)) => (why, leader),
             };
+            if only_term.is_some() {
+                return Err(ProposeError::NoLeader(reason));
+            }
             while let Some(addr) = leader.take() {
                 let term = self.term_of(&addr);
                 let proposed = self.propose_at(&addr, &transaction, term);
@@ -176,7 +187,7 @@ impl Group {
                 response => return response,
             },
         };
-        match tokio::time::timeout(RESULT_WAIT_MAX, result).await {
+        match tokio::time::timeout(self.pool.stretch(RESULT_WAIT_MAX), result).await {
             Ok(result) => known(result),
             Err(_) => Err(RemoteError::Failed(ProposeError::Unknown(why))),
         }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use openraft::ReadPolicy;
 use openraft::errors::{LinearizableReadError, RaftError};
+use openraft::raft::linearizable_read::LinearizerOption;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::{MembersRequest, ReadIndexRequest};
 use swarm_store::{Member, ReadError, State};
@@ -30,11 +31,14 @@ impl Group {
     }
 
     pub(super) async fn confirm_read_index(&self) -> Result<u64, LocalError<ReadError>> {
-        let confirming = self.raft.get_read_log_id(ReadPolicy::ReadIndex);
+        let option = LinearizerOption::from(ReadPolicy::ReadIndex);
+        let option = option.with_wait_timeout(self.longest_lease());
+        let confirming = self.raft.get_read_log_id(option);
+        let within = self.pool.stretch(READ_MAX);
         let no_leader = |reason: String| Err(LocalError::Failed(ReadError::NoLeader(reason)));
-        match tokio::time::timeout(READ_MAX, confirming).await {
+        match tokio::time::timeout(within, confirming).await {
             Err(_) => no_leader(format!(
-                "no quorum of managers responded within {READ_MAX:?}"
+                "no quorum of managers responded within {within:.1?}"
             )),
             Ok(Ok((read, _))) => Ok(read.index()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
@@ -58,7 +62,7 @@ impl Group {
             let mut client = self.pool.client(addr, Lane::Requests)?;
             client.read_index(ReadIndexRequest {}).await
         };
-        let response = tokio::time::timeout(READ_MAX * 3, call).await;
+        let response = tokio::time::timeout(self.pool.stretch(READ_MAX * 3), call).await;
         match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out"))) {
             Ok(response) => Ok(response.into_inner().index),
             // A read has no side effects, so it is always safe to retry.
@@ -80,6 +84,23 @@ impl Group {
             )
             .await?;
         self.state_with(index, deadline).await
+    }
+
+    /// Returns this leader's term and everything that it has committed, without asking a quorum.
+    /// Returns `None` on a follower, and on a LAN, where asking is cheap.
+    pub(crate) async fn read_unconfirmed(&self) -> Option<(u64, Arc<State>)> {
+        let is_distant = self.pool.paths().has_distant_peer(Instant::now());
+        let term = self.own_term().filter(|_| is_distant)?;
+        // This only fetches the commit index. The caller's write in `term` is the confirmation.
+        let (read, _) = self
+            .raft
+            .get_read_log_id(ReadPolicy::LeaseRead)
+            .await
+            .ok()?;
+        let state = self
+            .state_with(read.index(), Instant::now() + READ_MAX)
+            .await;
+        Some((term, state.ok()?))
     }
 
     /// Waits until entry `index` is applied, and returns the state.
@@ -130,7 +151,7 @@ impl Group {
             let mut client = self.pool.client(addr, Lane::Requests)?;
             client.members(MembersRequest {}).await
         };
-        let response = tokio::time::timeout(READ_MAX * 2, call).await;
+        let response = tokio::time::timeout(self.pool.stretch(READ_MAX * 2), call).await;
         match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out"))) {
             Ok(response) => Ok(response
                 .into_inner()

@@ -1,18 +1,21 @@
 //! Responses between managers: conversion of members to and from protobuf, and error statuses.
 
+use std::time::Duration;
+
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{AllocateRaftId, RaftMember, RaftPeer, StoreAction};
 use swarm_store::Member;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
-use crate::transport::{EXPELLED, LEADER, REFUSED, was_not_executed};
+use crate::transport::{EXPELLED, LEADER, REFUSED, micros, was_not_executed};
 
 /// Converts a member to its protobuf form.
 pub(crate) fn member_to_proto(member: Member) -> RaftMember {
     RaftMember {
         voter: member.voter,
         reachable: member.reachable,
+        round_trip_micros: member.round_trip.map(micros),
         peer: Some(peer_of(member)),
     }
 }
@@ -25,6 +28,7 @@ pub(crate) fn member_from_proto(member: RaftMember) -> Member {
         addr: peer.addr,
         voter: member.voter,
         reachable: member.reachable,
+        round_trip: member.round_trip_micros.map(Duration::from_micros),
     }
 }
 

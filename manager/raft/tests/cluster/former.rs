@@ -31,6 +31,7 @@ async fn usurp(
         from: me,
         cluster_id: "c1".into(),
         body: body.into(),
+        ..RaftMessage::default()
     };
     let leads = ((TERM, Some(me)), true);
     let stands = ((TERM, Some(me)), false);

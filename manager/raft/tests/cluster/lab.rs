@@ -20,9 +20,9 @@ use swarm_raft::{RaftConfig, RaftNode, StartError};
 use swarm_store::Consensus;
 use swarm_store::testing::{cluster, create, network, node, transaction, update};
 use tempfile::TempDir;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::runtime::Runtime;
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 use zeroize::Zeroizing;
 
 /// Timeout of every wait in these tests.
@@ -50,6 +50,8 @@ pub(crate) struct Cable {
     hung: Arc<AtomicBool>,
     /// Receive rate limit per connection in bytes per second; 0 is unlimited.
     rate: Arc<AtomicU64>,
+    /// Round trip in milliseconds that is added to connections opened after it was first set.
+    delay: Arc<Mutex<Option<u64>>>,
     /// Addresses that this host cannot connect to or exchange data with.
     blocked: Arc<Mutex<BTreeSet<String>>>,
     /// The address of the peer, in the clone that belongs to an outgoing connection.
@@ -75,6 +77,49 @@ impl Cable {
         self.rate.store(rate, Ordering::SeqCst);
     }
 
+    /// Adds a round trip to the connections that this host opens. A connection that was opened
+    /// before the first call is never delayed.
+    pub(crate) fn delay(&self, millis: u64) {
+        *self.delay.lock().unwrap() = Some(millis);
+    }
+
+    fn delayed(&self, stream: BoxStream) -> BoxStream {
+        if self.delay.lock().unwrap().is_none() {
+            return stream;
+        }
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let (from_host, to_host) = tokio::io::split(far);
+        let (from_peer, to_peer) = tokio::io::split(stream);
+        tokio::spawn(self.clone().relay(from_host, to_peer));
+        tokio::spawn(self.clone().relay(from_peer, to_host));
+        Box::new(near)
+    }
+
+    /// Copies one direction of a connection, half a round trip late.
+    async fn relay(self, mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
+        let (sender, mut queue) = tokio::sync::mpsc::channel::<(Instant, Vec<u8>)>(1024);
+        let reading = async move {
+            let mut buffer = vec![0; 1 << 16];
+            while let Ok(count @ 1..) = from.read(&mut buffer).await {
+                let millis = self.delay.lock().unwrap().unwrap_or(0);
+                let due = Instant::now() + Duration::from_millis(millis / 2);
+                if sender.send((due, buffer[..count].to_vec())).await.is_err() {
+                    break;
+                }
+            }
+        };
+        let writing = async move {
+            while let Some((due, bytes)) = queue.recv().await {
+                tokio::time::sleep_until(due).await;
+                if to.write_all(&bytes).await.is_err() {
+                    break;
+                }
+            }
+            let _ = to.shutdown().await;
+        };
+        tokio::join!(reading, writing);
+    }
+
     pub(crate) fn hangs(&self) -> bool {
         self.hung.load(Ordering::SeqCst)
     }
@@ -96,7 +141,7 @@ impl Net for Cable {
             ..self.clone()
         };
         cable.check()?;
-        let stream = Tcp.connect(target).await?;
+        let stream = self.delayed(Tcp.connect(target).await?);
         Ok(Box::new(Wire(stream, cable, None)))
     }
 

@@ -1,5 +1,6 @@
 //! Tests of whole Raft groups over real TCP and mutual TLS (see [`lab`]).
 
+mod distance;
 mod former;
 mod lab;
 mod slow_members;
@@ -470,7 +471,12 @@ async fn followers_get_reachability_from_the_leader() {
     };
     within("detecting the killed member", missed).await;
     let by_leader = hosts[lead].node().members_from_leader().await.unwrap();
-    assert_eq!(follower.members_from_leader().await.unwrap(), by_leader);
+    let mut by_follower = follower.members_from_leader().await.unwrap();
+    // Each heartbeat changes the round trips.
+    for (theirs, leaders) in by_follower.iter_mut().zip(&by_leader) {
+        theirs.round_trip = leaders.round_trip;
+    }
+    assert_eq!(by_follower, by_leader);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -757,6 +763,7 @@ async fn raft_messages_must_come_from_a_manager_and_name_the_receiver() {
         from: 2,
         cluster_id: "c1".into(),
         body: vec![1].into(),
+        ..RaftMessage::default()
     };
     let status = client.vote(message.clone()).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::FailedPrecondition);

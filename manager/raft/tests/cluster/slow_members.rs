@@ -16,6 +16,7 @@ fn unreachable_member(lab: &Lab) -> Member {
         addr: lab.host("n9", |_| {}).addr.to_string(),
         voter: true,
         reachable: true,
+        round_trip: None,
     }
 }
 

@@ -70,6 +70,7 @@ impl World {
             addr: String::new(),
             voter: true,
             reachable: true,
+            round_trip: None,
         });
         let mut world = Self {
             run: DryRun::new(State::default(), NOW),
