@@ -187,6 +187,7 @@ impl Served {
                 addr: self.addr.to_string(),
                 voter: true,
                 reachable: true,
+                round_trip: None,
             }),
         });
         Self::with(replica, "m2").await
