@@ -41,6 +41,7 @@ mod service;
 mod stack;
 mod task;
 mod transfers;
+mod unconfirmed;
 mod usage;
 pub mod validate;
 mod volume;
@@ -68,6 +69,7 @@ use tonic::{Request, Status};
 
 pub(crate) use self::node_volumes::NodeVolumes;
 use self::transfers::Transfers;
+use self::unconfirmed::UnconfirmedRead;
 pub use self::watch::shown;
 use crate::clock::Clock;
 use crate::timing::APPLY_MAX;
@@ -75,6 +77,15 @@ use crate::timing::APPLY_MAX;
 /// How long a request that accepts stale data waits for a leader before it is answered from the
 /// local replica. It leaves the client enough time to print the response within two seconds.
 pub const STALE_READ_AFTER: Duration = Duration::from_millis(1400);
+
+/// Returns [`STALE_READ_AFTER`], plus the time that a read needs among distant managers: a new
+/// connection to the leader, the request, and the leader's wait for a quorum.
+#[must_use]
+pub fn stale_read_after(consensus: &dyn Consensus) -> Duration {
+    let members = consensus.members();
+    let farthest = members.iter().filter_map(|member| member.round_trip).max();
+    STALE_READ_AFTER + farthest.unwrap_or_default().min(Duration::from_secs(1)) * 6
+}
 
 /// Maximum number of concurrent watches on one manager.
 const WATCHES_MAX: usize = 1024;
@@ -96,6 +107,8 @@ pub struct Control {
     hides: bool,
     /// The Raft term outside which writes are rejected; 0 = any.
     term: u64,
+    /// The state that this request reads until its first write.
+    unconfirmed: Option<Arc<UnconfirmedRead>>,
 }
 
 impl Control {
@@ -120,6 +133,7 @@ impl Control {
             principal: None,
             hides: false,
             term: 0,
+            unconfirmed: None,
         }
     }
 
@@ -166,7 +180,10 @@ impl Control {
 
     /// Reads the state linearizably: it includes everything committed before this call.
     async fn state(&self) -> Result<Arc<State>, Status> {
-        let state = self.consensus.read().await.map_err(error::read)?;
+        let state = match self.unconfirmed_read() {
+            Some(read) => Arc::clone(&read.state),
+            None => self.consensus.read().await.map_err(error::read)?,
+        };
         Ok(self.visible(state))
     }
 
@@ -255,11 +272,11 @@ impl Control {
             term: self.term,
             ..Transaction::new(actions, self.node_id.as_str(), (self.clock)())
         };
-        let index = self
-            .consensus
-            .propose(transaction)
-            .await
-            .map_err(error::propose)?;
+        let proposed = match self.unconfirmed_read() {
+            Some(read) => read.confirm_with(&*self.consensus, transaction).await,
+            None => self.consensus.propose(transaction).await,
+        };
+        let index = proposed.map_err(error::propose)?;
         let applied = self.consensus.store().wait_for(index);
         tokio::time::timeout(APPLY_MAX, applied).await.map_err(|_| {
             Status::deadline_exceeded(format!(

@@ -31,11 +31,27 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{Control, ignored, rights, watch};
 
 /// Implements the API. Each row is an RPC that calls the method of the same name on behalf of the
-/// user, through `seen_by` or `changed_by`. RPCs that do anything else are written out.
+/// user, through `seen_by` or `changed_by`, or through `changed_by` and `read_and_write`. RPCs that
+/// do anything else are written out.
 macro_rules! control_api {
-    ($($access:ident $method:ident($Request:ty) -> $Response:ty;)*) => {
+    (
+        read_and_write { $($write:ident($Write:ty) -> $Written:ty;)* }
+        $($access:ident $method:ident($Request:ty) -> $Response:ty;)*
+    ) => {
         #[tonic::async_trait]
         impl ControlApi for Control {
+            $(async fn $write(
+                &self,
+                request: Request<$Write>,
+            ) -> Result<Response<$Written>, Status> {
+                self.changed_by(&request)
+                    .read_and_write(request.into_inner(), |control, request| async move {
+                        control.$write(request).await
+                    })
+                    .await
+                    .map(Response::new)
+            })*
+
             $(async fn $method(
                 &self,
                 request: Request<$Request>,
@@ -85,7 +101,9 @@ macro_rules! control_api {
                 request: Request<UpdateServiceRequest>,
             ) -> Result<Response<Service>, Status> {
                 self.changed_by(&request)
-                    .update_service(request.into_inner())
+                    .read_and_write(request.into_inner(), |control, request| async move {
+                        control.update_service(request).await
+                    })
                     .await
             }
 
@@ -129,7 +147,20 @@ macro_rules! control_api {
 }
 
 control_api! {
-    changed_by update_cluster(UpdateClusterRequest) -> Cluster;
+    read_and_write {
+        update_cluster(UpdateClusterRequest) -> Cluster;
+        update_node(UpdateNodeRequest) -> Node;
+        remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
+        create_service(CreateServiceRequest) -> CreateServiceResponse;
+        remove_service(RemoveServiceRequest) -> RemoveServiceResponse;
+        create_run(CreateRunRequest) -> Task;
+        update_network(UpdateNetworkRequest) -> Network;
+        remove_network(RemoveNetworkRequest) -> RemoveNetworkResponse;
+        update_secret(UpdateFileRequest) -> Secret;
+        remove_secret(RemoveFileRequest) -> RemoveFileResponse;
+        update_config(UpdateFileRequest) -> Config;
+        remove_config(RemoveFileRequest) -> RemoveFileResponse;
+    }
     changed_by rotate_join_token(RotateJoinTokenRequest) -> JoinTokens;
     changed_by get_unlock_key(GetUnlockKeyRequest) -> UnlockKey;
     changed_by rotate_root(RotateRootRequest) -> Cluster;
@@ -139,31 +170,20 @@ control_api! {
     changed_by revoke_client_certificate(RevokeClientCertificateRequest) -> RevokeClientCertificateResponse;
     seen_by get_node(GetNodeRequest) -> Node;
     seen_by list_nodes(ListNodesRequest) -> ListNodesResponse;
-    changed_by update_node(UpdateNodeRequest) -> Node;
-    changed_by remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
     seen_by get_service(GetServiceRequest) -> Service;
     seen_by list_services(ListServicesRequest) -> ListServicesResponse;
-    changed_by create_service(CreateServiceRequest) -> CreateServiceResponse;
     seen_by get_service_history(GetServiceRequest) -> ServiceHistory;
-    changed_by remove_service(RemoveServiceRequest) -> RemoveServiceResponse;
-    changed_by create_run(CreateRunRequest) -> Task;
     changed_by update_run(UpdateRunRequest) -> Task;
     seen_by get_task(GetTaskRequest) -> Task;
     seen_by list_tasks(ListTasksRequest) -> ListTasksResponse;
     seen_by get_network(GetNetworkRequest) -> NetworkDetail;
     seen_by list_networks(ListNetworksRequest) -> ListNetworksResponse;
-    changed_by update_network(UpdateNetworkRequest) -> Network;
-    changed_by remove_network(RemoveNetworkRequest) -> RemoveNetworkResponse;
     seen_by get_secret(GetFileRequest) -> Secret;
     seen_by list_secrets(ListFilesRequest) -> ListSecretsResponse;
     changed_by create_secret(CreateFileRequest) -> Secret;
-    changed_by update_secret(UpdateFileRequest) -> Secret;
-    changed_by remove_secret(RemoveFileRequest) -> RemoveFileResponse;
     seen_by get_config(GetFileRequest) -> Config;
     seen_by list_configs(ListFilesRequest) -> ListConfigsResponse;
     changed_by create_config(CreateFileRequest) -> Config;
-    changed_by update_config(UpdateFileRequest) -> Config;
-    changed_by remove_config(RemoveFileRequest) -> RemoveFileResponse;
     changed_by deploy_stack(Streaming<StackPart>) -> StackPlan;
     changed_by undo_stack(UndoStackRequest) -> StackPlan;
     seen_by get_stack_history(GetStackHistoryRequest) -> StackHistory;

@@ -26,8 +26,8 @@ use super::ignored::{self, HOST_NETWORK};
 use super::page::Page;
 use super::references::Budget;
 use super::{
-    Control, STALE_READ_AFTER, bounded, dual_stack, error, expecting, found, ports, privileges,
-    pull_rules, redact, references, revisions, routes, validate, written,
+    Control, bounded, dual_stack, error, expecting, found, ports, privileges, pull_rules, redact,
+    references, revisions, routes, stale_read_after, validate, written,
 };
 use crate::orchestrator::convergence::history_mark;
 use crate::orchestrator::view::is_lost;
@@ -66,7 +66,7 @@ impl Control {
             let patience = if gives_up {
                 Duration::ZERO
             } else {
-                STALE_READ_AFTER
+                stale_read_after(&*self.consensus)
             };
             self.state_or_stale(patience).await
         } else {
