@@ -418,6 +418,18 @@ impl MetricsServer {
             "Index of the last applied entry",
         );
         set(&applied, &none, raft.store().state().index());
+        let round_trips = scrape.gauge(
+            "swarm_raft_round_trip_seconds",
+            "Median round trip from this manager to another",
+        );
+        for member in raft.members() {
+            if let Some(round_trip) = member.round_trip {
+                let labels = vec![("peer", member.node_id.to_string())];
+                round_trips
+                    .get_or_create(&labels)
+                    .set(round_trip.as_secs_f64());
+            }
+        }
         let members = scrape.gauge(
             "swarm_raft_members",
             "Voting managers, by reachability from this manager",

@@ -19,10 +19,12 @@ pub struct Status {
 
 /// Maximum number of affected services named for one finding.
 const SERVICES_SHOWN: usize = 8;
+/// Round trip between managers, in microseconds, from which the text shows the round trips.
+const ROUND_TRIP_SHOWN: u64 = 10_000;
 /// Exit status when the report contains an error.
 const EXIT_ERROR: u8 = 2;
 
-/// Prints the status report, which has only three lines for a healthy cluster.
+/// Prints the status report, which has only three lines for a healthy cluster on a LAN.
 pub async fn run(flags: Status, daemon: &Daemon) -> Result {
     let report = findings::fetch(daemon, GetReportRequest::default()).await?;
     match is_json(flags.format.as_deref())? {
@@ -38,6 +40,10 @@ pub async fn run(flags: Status, daemon: &Daemon) -> Result {
 
 fn as_json(report: &Report) -> serde_json::Value {
     let mut severities = report.findings.iter().map(Finding::severity);
+    let millis = |micros: u64| micros as f64 / 1000.0;
+    let round_trips: Vec<_> = (report.manager_round_trips.iter()).map(|to| {
+json!({"NodeID": to.node_id, "Hostname": to.hostname, "Millis": millis(to.micros)})
+}).collect();
     json!({
         "Healthy": severities.all(|severity| severity == Severity::Note),
         "Findings": findings::as_json(&report.findings),
@@ -45,6 +51,8 @@ fn as_json(report: &Report) -> serde_json::Value {
         "Nodes": report.nodes,
         "Managers": report.managers,
         "Leader": report.leader,
+        "ManagerRoundTrips": round_trips,
+        "QuorumRoundTripMillis": millis(report.quorum_round_trip_micros),
         "Services": report.services,
         "TasksRunning": report.tasks_running,
         "SurvivesAnyNode": report.survives_any_node,
@@ -70,6 +78,9 @@ fn text(report: &Report) -> Text {
         count(report.services, "service"),
         count(report.tasks_running, "task"),
     ));
+    if let Some(line) = round_trips(report) {
+        text.line(&line);
+    }
     if !report.outdated.is_empty() {
         text.line("This is the last known state, and may be stale.");
     }
@@ -87,6 +98,31 @@ fn text(report: &Report) -> Text {
     };
     text.line(&format!("Survives the loss of any one node: {survives}"));
     text
+}
+
+/// Describes the round trips between the managers, unless all are those of a LAN.
+fn round_trips(report: &Report) -> Option<String> {
+    let all = &report.manager_round_trips;
+    if all.iter().all(|to| to.micros < ROUND_TRIP_SHOWN) {
+        return None;
+    }
+    let each: Vec<String> = all
+        .iter()
+        .map(|to| format!("{} {} ms", to.hostname, to.micros / 1000))
+        .collect();
+    let each = each.join(", ");
+    Some(
+        match (
+            report.leader.as_str(),
+            report.quorum_round_trip_micros / 1000,
+        ) {
+            ("", _) => format!("Round trips from this manager: {each}"),
+            (leader, 0) => format!("Round trips from {leader}: {each}"),
+            (leader, write) => {
+                format!("Round trips from {leader}: {each}; a write takes at least {write} ms")
+            }
+        },
+    )
 }
 
 fn add_finding(text: &mut Text, finding: &Finding) {

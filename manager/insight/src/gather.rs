@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::{join, join_all, join3};
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use swarm_manager::clock::Clock;
-use swarm_manager::control::STALE_READ_AFTER;
+use swarm_manager::control::stale_read_after;
 use swarm_manager::orchestrator::view::is_lost;
 use swarm_store::{Consensus, Member, State};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -35,13 +35,14 @@ pub struct Observation {
 }
 
 /// Reads the state and queries the nodes. Without a quorum, returns the local replica after
-/// [`STALE_READ_AFTER`], with whatever the nodes have reported by then.
+/// [`stale_read_after`], with whatever the nodes have reported by then.
 ///
 /// # Errors
 /// Fails if this node is not a running manager.
 pub async fn observe(access: &dyn ClusterAccess, clock: &Clock) -> Result<Observation, Status> {
     let consensus = access.context().await?.consensus;
-    let deadline = Instant::now() + STALE_READ_AFTER;
+    let patience = stale_read_after(&*consensus);
+    let deadline = Instant::now() + patience;
     let fresh = ask_leader(&*consensus, deadline).shared();
     let early = timeout(HEAD_START, fresh.clone()).await.ok().flatten();
     let known =
@@ -64,7 +65,7 @@ pub async fn observe(access: &dyn ClusterAccess, clock: &Clock) -> Result<Observ
         Some((state, members)) => (state, members, String::new()),
         None => {
             for node in known.nodes().filter(|node| !is_lost(node)) {
-                let missing = || Err(no_response(STALE_READ_AFTER));
+                let missing = || Err(no_response(patience));
                 hosts.entry(node.id.clone()).or_insert_with(missing);
             }
             let outdated = without_leader(&known, &probed);
@@ -243,6 +244,7 @@ mod tests {
             addr: String::new(),
             voter: true,
             reachable,
+            round_trip: None,
         });
         assert_eq!(
             without_leader(&state_with([]), &members),

@@ -15,6 +15,7 @@ mod code;
 mod copies;
 mod disks;
 mod encryption;
+mod distance;
 mod facts;
 mod findings;
 mod hosts;
@@ -46,6 +47,7 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     let mut found = Findings::default();
     nodes::check_upgrades(view, facts, &mut found);
     managers::check(state, facts, &mut found);
+    distance::check(facts, &mut found);
     // No agent can have a session with the managers until `swarm recover` has finished.
     if !state.is_gathering() {
         nodes::check(state, facts, &mut found);
@@ -71,6 +73,8 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
         tasks_running: number(running),
         leader: leader.map_or_else(String::new, |id| state.hostname_of(id).to_owned()),
         outdated: facts.outdated.clone(),
+        manager_round_trips: distance::round_trips(state, facts),
+        quorum_round_trip_micros: distance::to_quorum(&facts.members).map_or(0, distance::micros),
         ..Report::default()
     }
 }

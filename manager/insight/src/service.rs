@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt as _, stream};
 use swarm_manager::clock::Clock;
+use swarm_manager::control::stale_read_after;
 use swarm_proto::image::ImageRef;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::insight_server::Insight;
@@ -56,7 +57,8 @@ impl<P: ClusterAccess> InsightService<P> {
     /// Returns the state after a linearizable read, or else the local replica as the error.
     async fn read(&self) -> Result<Result<Arc<State>, Arc<State>>, Status> {
         let consensus = self.access.context().await?.consensus;
-        let read = timeout(LEADER_TIMEOUT, consensus.read()).await;
+        let patience = LEADER_TIMEOUT.max(stale_read_after(&*consensus));
+        let read = timeout(patience, consensus.read()).await;
         let current = read.ok().and_then(Result::ok);
         Ok(current.ok_or_else(|| consensus.store().state()))
     }

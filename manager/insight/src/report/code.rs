@@ -39,6 +39,8 @@ codes! {
     QuorumLost = "quorum-lost", Error;
     /// The leader cannot reach a manager whose node is not down.
     ManagerUnreachable = "manager-unreachable", Error;
+    /// The round trip from the leader to a quorum makes writes slow.
+    ManagersDistant = "managers-distant", Warning;
     /// A recovery is collecting the state from the agents.
     Recovering = "recovering", Error;
     /// A scheduled backup of the cluster or of a volume was not written.

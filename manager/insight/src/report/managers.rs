@@ -6,7 +6,7 @@ use swarm_store::{Member, State};
 use super::code::Code;
 use super::facts::Facts;
 use super::findings::Findings;
-use super::nodes;
+use super::{distance, nodes};
 
 pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
     let voters: Vec<&Member> = facts.members.iter().filter(|member| member.voter).collect();
@@ -15,15 +15,20 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
     let unreachable = unreachable.filter_map(|member| state.node(&member.node_id));
     let needed = voters.len() / 2 + 1;
     if !facts.outdated.is_empty() {
+        let too_far = distance::excess(&facts.members).filter(|_| reachable >= needed);
         let advice = match reachable < needed {
             true => {
                 "start swarmd on the unreachable managers and unlock any that are locked. Until then containers keep running, but no changes are possible. If the managers are permanently lost, run `swarm recover`"
             }
+            false if too_far.is_some() => distance::ADVICE,
             false => {
                 "try again in a few seconds, or ask another manager; if this persists, check that the managers are running and unlocked, and reach each other on TCP port 2377"
             }
         };
         let finding = found.add_general(Code::QuorumLost, "managers", &facts.outdated, advice);
+        if let Some(cause) = too_far {
+            found[finding].detail(cause);
+        }
         for node in unreachable {
             nodes::record_outage(state, node, finding, found);
         }
