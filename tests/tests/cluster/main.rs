@@ -21,6 +21,7 @@ mod deletion;
 mod deployments;
 mod diagnostics;
 mod disk_faults;
+mod distant_managers;
 mod docker_events;
 mod docker_socket;
 mod durability;
