@@ -19,6 +19,7 @@ pub mod image;
 pub mod jobs;
 mod kinds;
 pub mod level;
+pub mod liveness;
 pub mod names;
 pub mod network;
 pub mod rollout;
