@@ -73,13 +73,14 @@ impl Dispatcher {
             running.clone(),
             cancel.clone(),
         );
+        let liveness = Liveness::new(consensus.clone(), node_id.clone(), connect);
         let machines = Machines::new(
             consensus.clone(),
             clock.clone(),
             node_id.clone(),
             relay.clone(),
+            liveness.clone(),
         );
-        let liveness = Liveness::new(consensus.clone(), node_id.clone(), connect);
         let (hub, hub_loop) =
             hub::hub(consensus.clone(), liveness.leader_contact(), cancel.clone());
         let (intake, intake_loop) =

@@ -66,6 +66,15 @@ pub(crate) const DEMOTION_DELAY: Duration = Duration::from_secs(2);
 /// Time for an agent to register with another manager, and for that manager to report it.
 pub(crate) const REGISTRATION_TIME: Duration = Duration::from_millis(250);
 
+/// Extra time for the first heartbeat of a node that has just joined, whose distance is unknown.
+pub(crate) const JOIN_TIME: Duration = Duration::from_secs(5);
+/// Least timeout of a liveness report. It includes a new connection to a distant leader. With a
+/// longer one, TCP's backoff delays the first report after a partition.
+pub(crate) const REPORT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+/// Time per session of a manager for which its agents wait for a response before they try other
+/// managers. Without it, a short stall would cause thousands of handshakes.
+pub(crate) const PATIENCE_PER_SESSION: Duration = Duration::from_millis(2);
+
 /// The longest time that agents get to register again when the heartbeat period is shortened.
 pub(crate) const PERIOD_CHANGE_MAX: Duration = Duration::from_secs(15);
 
@@ -75,10 +84,6 @@ pub(crate) const PERIOD_CHANGE_MAX: Duration = Duration::from_secs(15);
 pub(crate) const AWAITED_MAX: Duration = Duration::from_secs(30);
 /// How long a manager accepts requests to renew expired certificates after an operator allows it.
 pub(crate) const EXPIRED_RENEWAL_WINDOW: Duration = Duration::from_secs(3600);
-/// Extra wait, after the stop grace period, before replacing a task that its disconnected node
-/// stops by itself (`--on-silence stop`). The node notices the disconnect some seconds after the
-/// leader does, so with a shorter margin the old and new task may run at once.
-pub(crate) const STOP_MARGIN: Duration = Duration::from_secs(10);
 /// Time for which a node keeps its tasks after it has announced a restart of swarmd. A longer time
 /// delays their replacement if swarmd stays stopped.
 pub(crate) const RESTART_MAX: Duration = Duration::from_secs(30);

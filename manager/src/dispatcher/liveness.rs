@@ -9,43 +9,44 @@
 //! extra time to reconnect elsewhere. When many nodes time out at once, only a few per second are
 //! marked DOWN (`DownLimiter`). [`Tracker`] makes the decisions, using a monotonic time that is
 //! passed in; the loops here only send messages and proposals. This module never changes sessions,
-//! tasks or network tables.
+//! tasks or network tables. [`swarm_proto::liveness`] defines allowances and leases.
 
+mod allowances;
 mod leader_contact;
+mod reporter;
 mod time;
 mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use swarm_identity::{Caller, PeerIdentity};
 use swarm_proto::NodeId;
-use swarm_proto::v1::liveness_client::LivenessClient;
+pub use swarm_proto::liveness::grace;
+use swarm_proto::liveness::{allowance_of, to_millis};
 use swarm_proto::v1::liveness_server;
 use swarm_proto::v1::{
     LivenessAck, LivenessReport, NodeRole, NodeState, NodeStatus, StoreAction, store_action,
 };
-use swarm_store::{Consensus, Leadership};
+use swarm_store::Consensus;
 use tokio::sync::{Notify, watch};
-use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use self::leader_contact::ContactTracker;
 pub use self::leader_contact::LeaderContact;
+pub use self::time::heartbeat_period;
 use self::time::now;
-pub use self::time::{grace, heartbeat_period};
 pub use self::tracker::{Tracker, Verdict};
 use super::PAUSE_FACTOR;
 use crate::leader::{ACTIONS_MAX, Feed, LeaderLoop, LoopContext, sleep_until};
-use crate::timing::{BATCH_DELAY, DEMOTION_DELAY};
 
 /// Creates a lazy connection to the manager at host:port.
 pub type Connect = Arc<dyn Fn(&str) -> Result<Channel, String> + Send + Sync>;
 
-/// Timeout of one report, in heartbeat periods.
+/// Time after which a report is overdue, in heartbeat periods.
 const REPORT_TIMEOUT: f64 = 0.5;
 /// Delay after a failed report, in heartbeat periods.
 const REPORT_RETRY: f64 = 0.25;
@@ -72,6 +73,8 @@ struct LivenessInner {
     leader_contact: watch::Sender<LeaderContact>,
     /// The cluster's heartbeat period, so that sessions need not watch the whole state.
     period: watch::Sender<Duration>,
+    /// The largest allowance of any node, as last decided by a leader.
+    allowance: watch::Sender<Duration>,
     /// Signals a report that may change a node's state.
     state_changed: Notify,
     /// Signals that a node has applied a newer revision of its assignments.
@@ -83,20 +86,7 @@ struct PendingReport {
     /// The nodes that sent a heartbeat, each with the assignment revision that it has acknowledged.
     nodes: BTreeMap<NodeId, u64>,
     left: BTreeSet<NodeId>,
-}
-
-/// The reason why a report did not reach the leader.
-enum ReportError {
-    /// A transient failure.
-    Later(String),
-    /// The leader does not accept this node as a manager.
-    Demoted(String),
-}
-
-impl ReportError {
-    fn later(reason: &str) -> Self {
-        Self::Later(reason.to_owned())
-    }
+    allowances_ms: BTreeMap<String, u32>,
 }
 
 impl Liveness {
@@ -116,6 +106,7 @@ impl Liveness {
                 tracker: Mutex::new(None),
                 contact: Mutex::new(ContactTracker::new(now())),
                 leader_contact: watch::Sender::new(LeaderContact::Connected),
+                allowance: watch::Sender::new(Duration::ZERO),
                 state_changed: Notify::new(),
                 newer: Notify::new(),
             }),
@@ -126,6 +117,28 @@ impl Liveness {
     #[must_use]
     pub fn leader_contact(&self) -> watch::Receiver<LeaderContact> {
         self.shared.leader_contact.subscribe()
+    }
+
+    /// Returns a receiver that tracks the largest allowance of any node, which extends the timeouts
+    /// of requests that cross the cluster.
+    #[must_use]
+    pub fn allowance(&self) -> watch::Receiver<Duration> {
+        self.shared.allowance.subscribe()
+    }
+
+    /// Records the allowance that the node has measured for its path.
+    pub(super) fn measured(&self, node: &NodeId, allowance_ms: u32) {
+        let mut pending = self.shared.pending.lock();
+        pending.allowances_ms.insert(node.to_string(), allowance_ms);
+    }
+
+    /// Returns the rest of the node's lease. Reports immediately if that would give it one.
+    pub(super) fn lease(&self, node: &NodeId, period: Duration) -> Duration {
+        let rest = self.shared.contact.lock().lease(node, now(), period);
+        if rest.is_zero() && *self.shared.leader_contact.borrow() == LeaderContact::Connected {
+            self.shared.urgent.notify_one();
+        }
+        rest
     }
 
     /// Records a heartbeat of the node, which has acknowledged `revision`.
@@ -184,6 +197,12 @@ impl Liveness {
                 return false;
             };
             tracker.reported(by.clone(), now);
+            let allowances = &mut tracker.allowances;
+            state_changed |=
+                allowances.set_manager(by.clone(), allowance_of(report.allowance_ms), now);
+            for (node, millis) in report.allowances_ms {
+                state_changed |= allowances.set_node(node.into(), allowance_of(millis));
+            }
             let mut revisions = report.revisions.into_iter();
             for node in report.node_ids {
                 let revision = revisions.next().unwrap_or(0);
@@ -213,184 +232,6 @@ impl Liveness {
         }
     }
 
-    async fn publish_period(&self) {
-        let store = self.shared.consensus.store();
-        let mut state = store.state();
-        loop {
-            let period = heartbeat_period(&state);
-            (self.shared.period).send_if_modified(|old| std::mem::replace(old, period) != period);
-            state = store.wait_for(state.index() + 1).await;
-        }
-    }
-
-    /// Sends reports to the leader until cancelled. Runs on every manager.
-    pub(super) async fn run_reporter(self, cancel: CancellationToken) {
-        tokio::select! {
-            biased;
-            () = self.report_until_cancelled(cancel) => {}
-            () = self.publish_period() => {}
-        }
-    }
-
-    async fn report_until_cancelled(&self, cancel: CancellationToken) {
-        let mut leadership = self.shared.consensus.leadership();
-        let mut client: Option<(String, LivenessClient<Channel>)> = None;
-        let mut refused_since = None;
-        let mut failed = false;
-        loop {
-            let period = heartbeat_period(&self.shared.consensus.store().state());
-            let wait = if failed {
-                period.mul_f64(REPORT_RETRY)
-            } else {
-                period
-            };
-            tokio::select! {
-                () = cancel.cancelled() => return,
-                () = tokio::time::sleep(wait) => {}
-                () = self.period_shortened(period) => {}
-                // Wait briefly to batch further urgent events.
-                () = self.shared.urgent.notified() => tokio::time::sleep(BATCH_DELAY).await,
-                // Report at once to a new leader, so that it need not wait a full period.
-                changed = leadership.changed() => if changed.is_err() { return },
-            }
-            let reported = std::mem::take(&mut *self.shared.pending.lock());
-            let report = LivenessReport {
-                node_ids: reported.nodes.keys().map(NodeId::to_string).collect(),
-                revisions: reported.nodes.values().copied().collect(),
-                left: reported.left.iter().map(NodeId::to_string).collect(),
-            };
-            let sending = self.send(report, &leadership, &mut client, period);
-            let sent = tokio::select! {
-                () = cancel.cancelled() => return,
-                sent = sending => sent,
-            };
-            failed = sent.is_err();
-            match sent.as_ref() {
-                Ok(&by_itself) => self.accepted(by_itself),
-                Err(_) => self.not_accepted(&leadership, period),
-            }
-            match sent {
-                Ok(_) => refused_since = None,
-                Err(ReportError::Demoted(reason))
-                    if refused_since.get_or_insert_with(Instant::now).elapsed()
-                        < DEMOTION_DELAY =>
-                {
-                    tracing::debug!(reason, "the leader rejected the liveness report");
-                    self.requeue(reported);
-                }
-                Err(ReportError::Demoted(reason)) => {
-                    // Raft does not notify a member that it was removed. Unless the sessions end
-                    // here, the connected agents, including this node's own, would never receive
-                    // another update.
-                    tracing::info!(
-                        reason,
-                        "this node is no longer a manager; closing its agents' sessions"
-                    );
-                    cancel.cancel();
-                    return;
-                }
-                Err(ReportError::Later(reason)) => {
-                    tracing::debug!(reason, "the liveness report did not reach the leader");
-                    self.requeue(reported);
-                }
-            }
-        }
-    }
-
-    /// Records that a leader accepted a report. `by_itself` means that this manager is the leader.
-    fn accepted(&self, by_itself: bool) {
-        self.shared.contact.lock().accepted(now(), by_itself);
-        let changed = |before: &mut LeaderContact| {
-            std::mem::replace(before, LeaderContact::Connected) != LeaderContact::Connected
-        };
-        if self.shared.leader_contact.send_if_modified(changed) {
-            tracing::info!("contact with the leader is restored");
-        }
-    }
-
-    /// Records that no leader accepted a report.
-    fn not_accepted(&self, leadership: &watch::Receiver<Leadership>, period: Duration) {
-        let leader = leadership.borrow().leader.clone();
-        let another = leader.is_some_and(|leader| leader.node_id != self.shared.node_id);
-        let leader_contact = self
-            .shared
-            .contact
-            .lock()
-            .leader_contact(now(), period, another);
-        let worse = |before: &mut LeaderContact| {
-            let worse = *before < leader_contact;
-            *before = leader_contact.max(*before);
-            worse
-        };
-        if self.shared.leader_contact.send_if_modified(worse) {
-            match leader_contact {
-                LeaderContact::Connected => {}
-                LeaderContact::Uncertain => {
-                    tracing::warn!(
-                        "no leader has accepted this manager's recent reports; redirecting some agents to other managers"
-                    );
-                }
-                LeaderContact::Lost => {
-                    tracing::warn!(
-                        "lost contact with the leader; redirecting all agents to other managers"
-                    );
-                }
-            }
-        }
-    }
-
-    /// Delivers a report. Returns whether this manager is itself the leader that accepted it.
-    async fn send(
-        &self,
-        report: LivenessReport,
-        leadership: &watch::Receiver<Leadership>,
-        client: &mut Option<(String, LivenessClient<Channel>)>,
-        period: Duration,
-    ) -> Result<bool, ReportError> {
-        let now = leadership.borrow().clone();
-        if now.is_leader {
-            return match self.receive(report, &self.shared.node_id) {
-                true => Ok(true),
-                false => Err(ReportError::later(
-                    "this manager has just become the leader and is not ready yet",
-                )),
-            };
-        }
-        let leader = now
-            .leader
-            .ok_or_else(|| ReportError::later("there is no leader"))?;
-        let mut connected = match client.take() {
-            Some((addr, connected)) if addr == leader.addr => connected,
-            _ => LivenessClient::new(
-                (self.shared.connect)(&leader.addr).map_err(ReportError::Later)?,
-            ),
-        };
-        let timeout = period.mul_f64(REPORT_TIMEOUT);
-        let call = tokio::time::timeout(timeout, connected.report(report));
-        match call.await {
-            Ok(Ok(_)) => {
-                *client = Some((leader.addr, connected));
-                Ok(false)
-            }
-            Ok(Err(status)) if status.code() == tonic::Code::PermissionDenied => {
-                Err(ReportError::Demoted(status.message().to_owned()))
-            }
-            Ok(Err(status)) => Err(ReportError::Later(status.to_string())),
-            Err(_) => Err(ReportError::later("the liveness report timed out")),
-        }
-    }
-
-    /// After a failed report, queues its "node has left" entries again, except for nodes that have
-    /// since reconnected.
-    fn requeue(&self, mut reported: PendingReport) {
-        let mut pending = self.shared.pending.lock();
-        reported
-            .left
-            .retain(|node| !pending.nodes.contains_key(node));
-        // Heartbeats are not requeued, because they may be stale by the next report.
-        pending.left.append(&mut reported.left);
-    }
-
     /// Returns the leader loop that marks nodes READY or DOWN.
     #[must_use]
     pub fn leader_loop(&self) -> LeaderLoop {
@@ -403,7 +244,9 @@ impl Liveness {
     async fn run_leader(self, context: LoopContext) {
         let gap = self.shared.contact.lock().gap(now());
         let period = heartbeat_period(&context.consensus.store().state());
-        *self.shared.tracker.lock() = Some(Tracker::after(gap, grace(period)));
+        let mut tracker = Tracker::after(gap, grace(period));
+        tracker.allowances.inherited = *self.shared.allowance.borrow();
+        *self.shared.tracker.lock() = Some(tracker);
         self.evaluate_until_cancelled(&context).await;
         *self.shared.tracker.lock() = None;
     }
@@ -421,6 +264,7 @@ impl Liveness {
                 None => return,
             };
             let cost = now().saturating_duration_since(begun);
+            self.shared.allowance.send_replace(verdict.allowance);
             if verdict.deferred > 0 && !deferring {
                 tracing::warn!(
                     nodes = verdict.deferred,
@@ -507,13 +351,21 @@ impl liveness_server::Liveness for Liveness {
             )));
         }
         let report = request.into_inner();
-        if report.node_ids.len().max(report.left.len()) > REPORT_MAX {
+        if report
+            .node_ids
+            .len()
+            .max(report.left.len())
+            .max(report.allowances_ms.len())
+            > REPORT_MAX
+        {
             return Err(Status::invalid_argument(
                 "the liveness report lists too many nodes",
             ));
         }
         match self.receive(report, &peer.node_id) {
-            true => Ok(Response::new(LivenessAck {})),
+            true => Ok(Response::new(LivenessAck {
+                cluster_allowance_ms: to_millis(*self.shared.allowance.borrow()),
+            })),
             false => Err(Status::unavailable("this manager is not the leader")),
         }
     }

@@ -7,6 +7,7 @@
 pub(super) mod rules;
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -24,17 +25,20 @@ use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use self::rules::{Claimant, Suspicion};
+use super::liveness::Liveness;
 use super::relay::Relay;
 use crate::clock::Clock;
 use crate::orchestrator::node_down::down_since;
 use crate::orchestrator::view::is_lost;
 use crate::timing::RESTART_MAX;
 
-/// Timeout of a probe if the node has probably just changed its address. Its tasks are running, so
-/// the delay must not get it marked down.
+/// Timeout of a probe if the node has probably just changed its address. Its tasks are running, and
+/// wait for their session.
 const BRIEF_PROBE: Duration = Duration::from_millis(500);
-/// Timeout of any other probe; shorter than an agent's timeout for registering.
+/// Timeout of any other probe.
 const PROBE: Duration = Duration::from_secs(2);
+/// Limit to which distance extends a probe; shorter than an agent's timeout for registering.
+const PROBE_MAX: Duration = Duration::from_secs(3);
 /// How long a response waits for a divergence to be stored.
 const WRITE_MAX: Duration = Duration::from_millis(500);
 /// How long another machine waits for a node that neither responds nor is marked down, as without a
@@ -56,6 +60,7 @@ pub struct Machines {
     node_id: NodeId,
     boot_id: Arc<OnceLock<String>>,
     relay: Relay,
+    liveness: Liveness,
     /// The other machines of each node, by node ID and address.
     callers: Arc<Mutex<BTreeMap<String, BTreeMap<String, Contact>>>>,
 }
@@ -81,6 +86,7 @@ impl Machines {
         clock: Clock,
         node_id: NodeId,
         relay: Relay,
+        liveness: Liveness,
     ) -> Self {
         Self {
             consensus,
@@ -88,6 +94,7 @@ impl Machines {
             node_id,
             boot_id: Arc::default(),
             relay,
+            liveness,
             callers: Arc::default(),
         }
     }
@@ -189,7 +196,15 @@ impl Machines {
         // An agent has one session at a time, so a session that responds is not the claimant's.
         let limit = if is_likely { PROBE } else { BRIEF_PROBE };
         let node_id = NodeId::from(&node.id);
-        if let Ok(Ok(_tunnel)) = timeout(limit, self.relay.connect(&node_id)).await {
+        let limit = PROBE_MAX.min(limit + *self.liveness.allowance().borrow() / 2);
+        // After a brief probe one machine or the other runs the node, so it is alive either way.
+        let is_alive = !is_likely && !is_lost(node);
+        let responds = tokio::select! {
+            biased;
+            opened = timeout(limit, self.relay.connect(&node_id)) => matches!(opened, Ok(Ok(_))),
+            never = self.keep_alive(&node_id), if is_alive => match never {},
+        };
+        if responds {
             self.store_divergence(node, claimant).await;
             return Verdict::Held;
         }
@@ -205,6 +220,14 @@ impl Machines {
         match is_free.unwrap_or(is_lost(node)) {
             true => Verdict::Free,
             false => Verdict::Undecided,
+        }
+    }
+
+    /// Reports heartbeats for a node whose registration waits for a probe.
+    async fn keep_alive(&self, node_id: &NodeId) -> Infallible {
+        loop {
+            self.liveness.opened(node_id);
+            tokio::time::sleep(BRIEF_PROBE).await;
         }
     }
 

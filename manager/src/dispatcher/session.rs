@@ -22,9 +22,10 @@ use futures::{Stream, TryStreamExt as _};
 use parking_lot::Mutex;
 use swarm_identity::Caller;
 use swarm_proto::defaults::REPORTS_AHEAD;
+use swarm_proto::liveness::to_millis;
 use swarm_proto::v1::{
-    AgentMessage, AssignmentsType, ManagerMessage, NodeDescription, Registered, StatusAck,
-    agent_message, dispatcher_server, manager_message,
+    AgentMessage, AssignmentsType, HeartbeatAck, ManagerMessage, NodeDescription, Registered,
+    StatusAck, agent_message, dispatcher_server, manager_message,
 };
 use swarm_proto::{NodeId, SessionId};
 use swarm_store::{Consensus, ReadError, State};
@@ -44,6 +45,7 @@ use super::liveness::{Liveness, grace, heartbeat_period};
 use super::machines::Machines;
 use super::machines::rules::Tenure;
 use super::relay::{Outbound, Relay};
+use crate::timing::{JOIN_TIME, PATIENCE_PER_SESSION};
 
 /// Capacity of the outbound queue. Each message holds at most 128 KiB or one object.
 const OUTBOUND: usize = 2;
@@ -165,7 +167,7 @@ impl Session {
         &self,
         inbound: &mut Streaming<AgentMessage>,
     ) -> Result<(super::hub::Registered, std::time::Duration), Status> {
-        let timeout = grace(heartbeat_period(&self.store_state()));
+        let timeout = grace(heartbeat_period(&self.store_state())).max(JOIN_TIME);
         let first = tokio::time::timeout(timeout, inbound.message()).await;
         let first = first
             .map_err(|_| Status::deadline_exceeded("the agent did not register in time"))??;
@@ -196,6 +198,7 @@ impl Session {
             session_id: self.session_id.to_string(),
             heartbeat_period: prost_types::Duration::try_from(period).ok(),
             info: registered.info.take().map(|info| *info),
+            acknowledges_heartbeats: true,
         });
         self.send(welcome).await?;
         self.sessions.liveness.opened(&self.node_id);
@@ -240,6 +243,8 @@ impl Session {
         queue: &mpsc::Sender<Update>,
     ) -> Status {
         let mut revision = 0;
+        // The sequence number of the heartbeat to acknowledge; 0 if there is none.
+        let mut unacknowledged: u64 = 0;
         let mut waiting: VecDeque<agent_message::Message> = VecDeque::new();
         let mut processing: Option<Processing<'_>> = None;
         let mut missed_heartbeats = MissedHeartbeats::default();
@@ -263,6 +268,11 @@ impl Session {
                         Err(refused) => return refused,
                     }
                 }
+                Ok(permit) = self.outbound.reserve(), if unacknowledged > 0 => {
+                    let ack = self.heartbeat_ack(std::mem::take(&mut unacknowledged));
+                    permit.send(Ok(Box::new(ack)));
+                    continue;
+                }
                 message = inbound.message(), if room => message,
                 () = tokio::time::sleep_until(due), if room => match missed_heartbeats.missed(due.elapsed(), period) {
                     Missed::Wait => continue,
@@ -282,6 +292,12 @@ impl Session {
                 Ok(None) => return Status::cancelled("the agent closed the session"),
                 Err(status) => return status,
             };
+            if let Some(agent_message::Message::Heartbeat(heartbeat)) = &message {
+                unacknowledged = heartbeat.sequence;
+                if let Some(allowance_ms) = heartbeat.allowance_ms {
+                    self.sessions.liveness.measured(&self.node_id, allowance_ms);
+                }
+            }
             match message {
                 Some(agent_message::Message::Ack(ack)) => {
                     let awaited = self.awaited.load(Ordering::Relaxed);
@@ -334,6 +350,21 @@ impl Session {
                 }
             }
             self.sessions.liveness.heartbeat(&self.node_id, revision);
+        }
+    }
+
+    fn heartbeat_ack(&self, sequence: u64) -> ManagerMessage {
+        let liveness = &self.sessions.liveness;
+        let period = heartbeat_period(&self.store_state());
+        let sessions = u32::try_from(self.sessions.relay.sessions()).unwrap_or(u32::MAX);
+        let ack = HeartbeatAck {
+            sequence,
+            lease_ms: to_millis(liveness.lease(&self.node_id, period)),
+            cluster_allowance_ms: to_millis(*liveness.allowance().borrow()),
+            patience_ms: to_millis(PATIENCE_PER_SESSION * sessions),
+        };
+        ManagerMessage {
+            message: Some(manager_message::Message::HeartbeatAck(ack)),
         }
     }
 

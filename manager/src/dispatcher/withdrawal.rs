@@ -4,9 +4,11 @@
 //! uses its networks. Those nodes acknowledge the change. [`Withdrawals`] decides from the state
 //! and the acknowledgements which tasks may stop. A leader loop then sets the task's `withdrawn`
 //! flag, and the agent stops the task. Scaling down, updating and draining all work this way. The
-//! wait is limited to [`WITHDRAWAL_MAX`] and excludes nodes that are Down.
+//! wait is limited to [`WITHDRAWAL_MAX`] plus half the cluster's allowance, and
+//! excludes nodes that are Down.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
 
 use swarm_proto::actions::update;
 use swarm_proto::v1::{NodeState, NodeStatus, Reason, Task, TaskState};
@@ -35,7 +37,13 @@ async fn run(context: LoopContext, liveness: Liveness) {
     waiting.observe_all(feed.state(), Instant::now());
     loop {
         let begun = Instant::now();
-        let verdict = waiting.decide(feed.state(), |node| liveness.acknowledged(node), begun);
+        let limit = WITHDRAWAL_MAX + *liveness.allowance().borrow() / 2;
+        let verdict = waiting.decide(
+            feed.state(),
+            |node| liveness.acknowledged(node),
+            limit,
+            begun,
+        );
         let rest = BATCH_DELAY.max(begun.elapsed() * PAUSE_FACTOR);
         if !verdict.groups.is_empty() {
             let Some(proposed) = context.submit(verdict.groups).await else {
@@ -129,6 +137,7 @@ impl Withdrawals {
         &mut self,
         state: &State,
         acknowledged: impl Fn(&str) -> u64,
+        limit: Duration,
         now: Instant,
     ) -> Writes {
         let mut verdict = Writes::default();
@@ -150,7 +159,7 @@ impl Withdrawals {
                 let late = nodes.iter().filter(|(_, seen)| **seen < entry.revision);
                 missing.extend(late.map(|(node, _)| node.clone()));
             }
-            let (explain_at, end) = (entry.since + WITHDRAWAL_EXPLAINED, entry.since + WITHDRAWAL_MAX);
+            let (explain_at, end) = (entry.since + WITHDRAWAL_EXPLAINED, entry.since + limit);
             if missing.is_empty() || end <= now {
                 if !missing.is_empty() {
                     let first: Vec<&NodeId> = missing.iter().take(MISSING_LOGGED).collect();
@@ -302,7 +311,9 @@ mod tests {
         fn run_pass(&mut self, id: &str) -> bool {
             let known = &self.acknowledged;
             let seen = |node: &str| known.get(node).copied().unwrap_or(0);
-            let verdict = self.waiting.decide(&self.state, seen, self.now);
+            let verdict = self
+                .waiting
+                .decide(&self.state, seen, WITHDRAWAL_MAX, self.now);
             for group in verdict.groups {
                 self.write(group);
             }

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_proto::defaults::STOP_GRACE;
+use swarm_proto::liveness::STOP_MARGIN;
 use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::{Departure, Node, NodeAvailability, SilenceAction, Task, TaskState};
 use swarm_store::State;
 
 use super::view::{created_at, has_ended, is_live, is_lost, is_shutting_down};
-use crate::timing::{RESTART_MAX, STOP_MARGIN};
+use crate::timing::RESTART_MAX;
 
 /// Returns the Unix time until which the node is expected to be down for a planned restart.
 pub(crate) fn excused_until(node: &Node, task: &Task) -> Duration {
@@ -43,7 +44,7 @@ pub fn kept_until(state: &State, task: &Task, now: Duration) -> Option<Duration>
 
 /// Returns the Unix time until which a task may still be running on an unreachable node, if the
 /// node stops the task by itself (`--on-silence stop`). Ignores the task's desired state, which the
-/// node may not have received.
+/// node may not have received. [`swarm_proto::liveness`] explains why this time suffices.
 pub(crate) fn runs_until(state: &State, task: &Task) -> Option<Duration> {
     // Use the task's copy of the spec, which the node follows even if the service has changed
     // since.

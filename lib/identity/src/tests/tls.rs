@@ -113,7 +113,7 @@ impl Liveness for TestLiveness {
     ) -> Result<Response<LivenessAck>, Status> {
         assert!(Caller::of(&request).peer().is_some());
         assert!(remote_addr(&request).is_some());
-        Ok(Response::new(LivenessAck {}))
+        Ok(Response::new(LivenessAck::default()))
     }
 }
 

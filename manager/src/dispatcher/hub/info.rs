@@ -80,7 +80,13 @@ impl Registry {
         let limit = leaderless_sessions(leader_contact);
         let mut concerned = Vec::new();
         for (position, (node_id, entry)) in self.sessions.iter_mut().enumerate() {
-            let leaderless = position < limit;
+            // A manager's own node gets no extra time from the leader, so it cannot wait its turn.
+            let is_urgent = limit > 0
+                && self
+                    .managers
+                    .iter()
+                    .any(|peer| peer.node_id == node_id.as_str());
+            let leaderless = position < limit || is_urgent;
             if std::mem::replace(&mut entry.leaderless, leaderless) != leaderless {
                 concerned.push(node_id.clone());
             }

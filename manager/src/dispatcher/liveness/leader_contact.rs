@@ -1,6 +1,10 @@
 //! Tracks whether a leader accepts this manager's liveness reports.
 
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
+
+use swarm_proto::NodeId;
+use swarm_proto::liveness::{Delays, lease};
 
 /// Heartbeat periods without an accepted report after which contact is uncertain.
 pub(super) const UNCERTAIN_AFTER: f64 = 1.5;
@@ -28,6 +32,10 @@ pub(super) struct ContactTracker {
     pub(super) began: Instant,
     /// When a leader last accepted a report, and whether that leader was this manager.
     pub(super) accepted: Option<(Instant, bool)>,
+    /// The round trips of accepted reports.
+    pub(super) delays: Delays,
+    /// For each node, when the last accepted report with its heartbeat was sent.
+    renewed: HashMap<NodeId, Instant>,
 }
 
 impl ContactTracker {
@@ -35,11 +43,31 @@ impl ContactTracker {
         Self {
             began: now,
             accepted: None,
+            delays: Delays::default(),
+            renewed: HashMap::new(),
         }
     }
 
     pub(super) fn accepted(&mut self, now: Instant, by_itself: bool) {
         self.accepted = Some((now, by_itself));
+    }
+
+    /// Renews the leases of the nodes in an accepted report, and forgets those that have ended.
+    pub(super) fn renew(
+        &mut self,
+        nodes: impl IntoIterator<Item = NodeId>,
+        sent: Instant,
+        period: Duration,
+    ) {
+        self.renewed.retain(|_, at| sent < *at + lease(period));
+        self.renewed
+            .extend(nodes.into_iter().map(|node| (node, sent)));
+    }
+
+    /// Returns the rest of the node's lease.
+    pub(super) fn lease(&self, node: &str, now: Instant, period: Duration) -> Duration {
+        let rest = |at: &Instant| (*at + lease(period)).saturating_duration_since(now);
+        self.renewed.get(node).map_or(Duration::ZERO, rest)
     }
 
     /// Returns the time since a leader last accepted a report.
@@ -48,7 +76,7 @@ impl ContactTracker {
         Some(now.saturating_duration_since(at))
     }
 
-    /// Classifies the contact after a failed report. `another_leads` is whether another manager is
+    /// Classifies the contact after a failed or overdue report. `another_leads` is whether another manager is
     /// known to be the leader.
     pub(super) fn leader_contact(
         &self,
@@ -57,6 +85,8 @@ impl ContactTracker {
         another_leads: bool,
     ) -> LeaderContact {
         let (since, led) = self.accepted.unwrap_or((self.began, false));
+        // The agents need the other two thirds of the allowance to change managers.
+        let since = since + self.delays.allowance() / 3;
         let exceeds = |periods: f64| now >= since + period.mul_f64(periods);
         // If this manager was the leader and knows no successor, contact is uncertain at once: it
         // stepped down only after it had already waited a full timeout for a quorum.

@@ -1,5 +1,7 @@
 //! Tests of `liveness.rs`.
 
+use std::time::Instant;
+
 use proptest::prelude::*;
 use swarm_store::testing::{create, node, observe, transaction};
 
@@ -10,6 +12,7 @@ use super::*;
 use swarm_proto::defaults::{
     HEARTBEAT, LEFT, SESSION_BACKOFF_MAX, SESSION_PROBE_INTERVAL, SESSION_PROBE_TIMEOUT,
 };
+use swarm_proto::liveness::STOP_MARGIN;
 use swarm_store::State;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -358,7 +361,75 @@ fn a_dead_node_is_down_within_five_seconds() {
     assert!(failover_grace(HEARTBEAT) < grace(HEARTBEAT));
 }
 
+/// Returns when the tracker marks the only node Down, if it gets no further heartbeat.
+fn down_at(tracker: &mut Tracker, mut now: Instant) -> Instant {
+    let state = cluster_of(&["a"]);
+    while let Some(next) = tracker.evaluate(&state, now).next {
+        now = next;
+    }
+    now
+}
+
+#[test]
+fn a_node_gets_its_own_allowance_and_that_of_the_farthest_manager() {
+    let start = Instant::now();
+    let mut tracker = Tracker::default();
+    tracker.heartbeat("a".into(), 0, &by(), start);
+    tracker.allowances.set_node("a".into(), SECOND);
+    tracker.allowances.set_manager(by(), SECOND, start);
+    tracker
+        .allowances
+        .set_manager("far".into(), 2 * SECOND, start);
+    assert_eq!(down_at(&mut tracker, start), start + 6 * SECOND);
+}
+
+#[test]
+fn a_new_leader_assumes_the_largest_allowance_until_a_node_is_reported() {
+    let start = Instant::now();
+    for (is_reported, seconds) in [(false, 7), (true, 3)] {
+        let mut tracker = Tracker::default();
+        tracker.allowances.inherited = 4 * SECOND;
+        if is_reported {
+            tracker.heartbeat("a".into(), 0, &by(), start);
+        }
+        assert_eq!(down_at(&mut tracker, start), start + SECOND * seconds);
+    }
+}
+
 proptest! {
+    /// Reports are delayed or lost, allowances jump, and the leader changes.
+    #[test]
+    fn a_lease_ends_before_the_tasks_of_its_node_are_replaced(
+        reports in prop::collection::vec((0..5000u64, 0..20_000u32, 0..4u8), 1..20),
+    ) {
+        let (state, mut now) = (cluster_of(&["a"]), Instant::now());
+        let (mut tracker, mut contact) = (Tracker::default(), ContactTracker::new(now));
+        let (mut lease_end, mut down) = (now, None);
+        for (delay, allowance, fate) in reports {
+            let sent = now;
+            now += Duration::from_millis(delay);
+            match fate {
+                0 => {}
+                1 => tracker = Tracker::after(Some(SECOND), grace(SECOND)),
+                _ => {
+                    tracker.heartbeat("a".into(), 0, &by(), now);
+                    tracker.allowances.set_node("a".into(), allowance_of(allowance));
+                    contact.renew([NodeId::from("a")], sent, SECOND);
+                    down = None;
+                }
+            }
+            if !tracker.evaluate(&state, now).observations.is_empty() {
+                down = down.or(Some(now));
+            }
+            let rest = contact.lease("a", now, SECOND);
+            if !rest.is_zero() {
+                lease_end = lease_end.max(now + rest);
+            }
+        }
+        let down = down.unwrap_or_else(|| down_at(&mut tracker, now));
+        prop_assert!(lease_end + 4 * SECOND <= down + STOP_MARGIN);
+    }
+
     #[test]
     fn a_node_with_regular_heartbeats_is_never_down(
         beats in prop::collection::vec(500..1000u64, 1..100),

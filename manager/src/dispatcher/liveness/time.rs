@@ -3,9 +3,8 @@
 use std::time::{Duration, Instant};
 
 use swarm_proto::bug_injection::{self, Bug};
-use swarm_proto::defaults::{
-    HEARTBEAT, HEARTBEATS_MISSED, SESSION_PROBE_INTERVAL, SESSION_PROBE_TIMEOUT,
-};
+use swarm_proto::defaults::{HEARTBEAT, SESSION_PROBE_INTERVAL, SESSION_PROBE_TIMEOUT};
+use swarm_proto::liveness::grace;
 use swarm_proto::time::span;
 use swarm_store::State;
 
@@ -29,12 +28,6 @@ pub(super) fn now() -> Instant {
         true => bug_injection::by_wall_clock(),
         false => Instant::now(),
     }
-}
-
-/// Returns how long a node counts as alive without a heartbeat.
-#[must_use]
-pub fn grace(period: Duration) -> Duration {
-    period * HEARTBEATS_MISSED
 }
 
 /// Returns the extra time before a node is marked Down if its manager is also unreachable. It lets

@@ -5,12 +5,14 @@ use std::time::{Duration, Instant};
 
 use swarm_proto::NodeId;
 use swarm_proto::defaults::{AWAITED, LEFT, SESSION_BACKOFF_MAX};
+use swarm_proto::liveness::grace;
 use swarm_proto::v1::{Node, NodeObservation, NodeState, NodeStatus};
 use swarm_store::State;
 
+use super::allowances::Allowances;
 use super::leader_contact::UNCERTAIN_AFTER;
-use super::time::{failover_grace, grace, heartbeat_period};
-use crate::timing::{AWAITED_MAX, PERIOD_CHANGE_MAX};
+use super::time::{failover_grace, heartbeat_period};
+use crate::timing::{AWAITED_MAX, JOIN_TIME, PERIOD_CHANGE_MAX};
 
 /// Number of nodes that may be marked Down in one burst. A larger burst suggests overloaded
 /// managers, and rescheduling all the nodes' tasks would make that worse.
@@ -33,6 +35,7 @@ pub struct Tracker {
     due: Option<Instant>,
     /// Extra heartbeat timeout for the nodes that exist when this leader's term begins.
     extra: Duration,
+    pub(super) allowances: Allowances,
     limiter: DownLimiter,
     /// The heartbeat period in force.
     period: Duration,
@@ -102,6 +105,8 @@ pub struct Verdict {
     pub next: Option<Instant>,
     /// The number of timed-out nodes that the rate limit keeps from being marked Down.
     pub deferred: usize,
+    /// The largest allowance of a node that is not down.
+    pub allowance: Duration,
 }
 
 impl Tracker {
@@ -170,6 +175,7 @@ impl Tracker {
             self.managers.values_mut().for_each(|at| *at = now);
         }
         self.nodes.retain(|id, _| state.node(id).is_some());
+        self.allowances.prune(state, grace, now);
         let silent = self.unreachable_managers(state, period, now);
         let mut verdict = Verdict {
             next: self.shortened_at,
@@ -183,8 +189,13 @@ impl Tracker {
                     .status
                     .as_ref()
                     .is_some_and(|status| status.message == AWAITED);
+                let extra = match node.state() {
+                    _ if awaited => AWAITED_MAX,
+                    NodeState::Unknown => extra.max(JOIN_TIME),
+                    _ => extra,
+                };
                 let initial = LastHeartbeat {
-                    at: now + if awaited { AWAITED_MAX } else { extra },
+                    at: now + extra,
                     by: None,
                     seen: Seen::NotYet,
                     revision: 0,
@@ -200,9 +211,10 @@ impl Tracker {
             let lost_manager = silent.iter().any(|manager| {
                 **manager != *node.id && known.by.as_ref().is_none_or(|by| by == manager)
             });
+            let allowance = self.allowances.of(&node.id, known.by.is_some());
             let expires_at = match lost_manager {
-                true => known.at + grace + failover_grace(period),
-                false => known.at + grace,
+                true => known.at + grace + allowance + failover_grace(period),
+                false => known.at + grace + allowance,
             };
             let (wanted, message) = match known.seen {
                 Seen::Left => (NodeState::Down, LEFT),
@@ -221,6 +233,7 @@ impl Tracker {
                     known.seen = Seen::NotYet;
                 }
             } else {
+                verdict.allowance = verdict.allowance.max(allowance);
                 verdict.next = Some(verdict.next.map_or(expires_at, |next| next.min(expires_at)));
             }
             if wanted != stored {

@@ -261,7 +261,7 @@ async fn non_members_get_no_session() {
     );
 
     let mut rude = served.caller("w1").await;
-    rude.send_message(agent_message::Message::Heartbeat(Heartbeat {}))
+    rude.send_message(agent_message::Message::Heartbeat(Heartbeat::default()))
         .await;
     assert_eq!(rude.end().await.code(), Code::InvalidArgument);
 
@@ -347,7 +347,7 @@ async fn a_node_without_heartbeats_is_down_until_they_resume() {
         .until(|state| is(state, "w2", NodeState::Down, "heartbeat failure"))
         .await;
     // The session is still open, so one heartbeat is enough.
-    w1.send_message(agent_message::Message::Heartbeat(Heartbeat {}))
+    w1.send_message(agent_message::Message::Heartbeat(Heartbeat::default()))
         .await;
     served
         .until(|state| is(state, "w1", NodeState::Ready, ""))
@@ -441,7 +441,7 @@ async fn heartbeats_count_while_reports_are_blocked() {
             tokio::spawn(async move {
                 let mut beat = tokio::time::interval(Duration::from_millis(50));
                 let heartbeat = || AgentMessage {
-                    message: Some(agent_message::Message::Heartbeat(Heartbeat {})),
+                    message: Some(agent_message::Message::Heartbeat(Heartbeat::default())),
                 };
                 while sender.send(heartbeat()).await.is_ok() {
                     beat.tick().await;
