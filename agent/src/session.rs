@@ -3,15 +3,18 @@
 //!
 //! Losing the session changes nothing on the node: the session loop tries another manager
 //! immediately, and backs off with jitter once all have failed. If the manager reports that it
-//! cannot reach a leader, the session is kept until another manager is found that can. Heartbeats
-//! have their own timer, and the loop does no slow work. The [`Connector`] must enable TCP
-//! timeouts, which detect a dead host, and HTTP/2 keep-alive, which detects a hung process.
+//! cannot reach a leader, or a heartbeat's response is overdue, the session is kept until another
+//! manager is found that can. Heartbeats have their own timer, and the loop does no slow work. The
+//! [`Connector`] must enable TCP timeouts, which detect a dead host, and HTTP/2 keep-alive, which
+//! detects a hung process.
 
 mod connector;
+mod heartbeats;
 mod leader_search;
 pub(crate) mod manager_selector;
 pub mod reporter;
 pub(crate) mod request;
+mod state;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,25 +25,29 @@ use swarm_identity::identity::trust::Distrust;
 use swarm_proto::SessionId;
 use swarm_proto::defaults::{HEARTBEAT, MESSAGE_MAX};
 use swarm_proto::errors::with_causes;
+use swarm_proto::liveness::{allowance_of, lease};
 use swarm_proto::v1::agent_message::Message as ToManager;
 use swarm_proto::v1::dispatcher_client::DispatcherClient;
 use swarm_proto::v1::manager_message::Message as FromManager;
 use swarm_proto::v1::{
-    AgentMessage, AssignmentsAck, Goodbye, Heartbeat, ManagerMessage, NodeDescription, Register,
-    Registered, SessionInfo,
+    AgentMessage, AssignmentsAck, Goodbye, Heartbeat, HeartbeatAck, ManagerMessage,
+    NodeDescription, Register, Registered, SessionInfo,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::{Instant, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
+use tonic::transport::Channel;
 
 pub use self::connector::Connector;
-use self::leader_search::{find_manager_with_leader, wait_until_ready};
+use self::heartbeats::Heartbeats;
+use self::leader_search::{Found, find_manager_with_leader, other_managers, wait_until_ready};
 use self::manager_selector::{ManagerSelector, is_alias_of_only_manager};
 use self::reporter::Reporter;
 use self::request::{ApplyError, Request};
+pub use self::state::{SessionState, SessionTiming};
 use super::assignments::state::Assembler;
 use super::assignments::tables::Programmed;
 use crate::relay::{CONNECTIONS_MAX, Relay};
@@ -50,36 +57,8 @@ use crate::timing::{GOODBYE_TIMEOUT, PREEMPTION_DELAY, SESSION_RETRY_MAX};
 const OUTBOX: usize = 16;
 /// Number of consecutive heartbeats that may fail on a full outgoing queue before the session ends.
 const STUCK_MAX: u32 = 3;
-/// Heartbeats are sent at this fraction of the heartbeat period. The manager times out after three
-/// periods, so three heartbeats arrive in time even if slightly late. A smaller value adds load.
-const HEARTBEAT_FRACTION: f64 = 0.9;
 /// Maximum number of managers remembered.
 const MANAGERS_MAX: usize = 64;
-
-/// The state of the session, as published to the daemon.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct SessionState {
-    /// Address of the manager that holds the session; `None` while there is none.
-    pub manager: Option<String>,
-    /// The session's ID.
-    pub session_id: Option<SessionId>,
-    /// The latest information from a manager: this node, all managers and the root certificate.
-    pub info: Option<SessionInfo>,
-    /// Why the last connection attempt failed or the last session ended.
-    pub last_error: Option<String>,
-    /// Whether a manager has reported, since the last session, that this node was removed.
-    pub is_removed: bool,
-    /// Whether a manager has reported, since the last session, that another machine runs this node.
-    pub is_contested: bool,
-}
-
-impl SessionState {
-    /// Whether there is a session with a manager that can reach the leader.
-    #[must_use]
-    pub fn has_leader(&self) -> bool {
-        self.manager.is_some() && self.info.as_ref().is_some_and(|info| !info.leaderless)
-    }
-}
 
 pub(crate) struct SessionLoop {
     pub connector: Arc<dyn Connector>,
@@ -125,8 +104,10 @@ enum SessionError {
     Protocol(String),
     #[error("manager {0} has stopped reading messages from this node")]
     Stuck(String),
-    #[error("manager {addr} cannot reach a leader; switching to manager {other}")]
-    Leaderless { addr: String, other: String },
+    #[error("manager {addr} cannot reach a leader; switching to manager {}", .other.addr)]
+    Leaderless { addr: String, other: Box<Found> },
+    #[error("manager {addr} does not respond; switching to a new connection to manager {}", .other.addr)]
+    Overdue { addr: String, other: Box<Found> },
     #[error("manager {0} is ready; abandoning the attempt at another manager")]
     GivenReady(String),
     #[error(transparent)]
@@ -174,15 +155,20 @@ impl SessionLoop {
         if let Some(given) = self.given.clone() {
             selector.prefer(given);
         }
+        let mut found: Option<Box<Found>> = None;
         loop {
             let known = self.state.borrow().info.clone();
             selector.learn(&self.remotes, known.as_ref());
             let addr = selector.next(&mut rand::rng());
+            let open = found
+                .take()
+                .filter(|found| addr.as_ref() == Some(&found.addr));
+            let channel = open.map(|found| found.channel);
             let began = Instant::now();
             let cancel = self.cancel.clone();
             let attempt = async {
                 let result = self
-                    .session(addr.as_deref(), selector.register_timeout())
+                    .session(addr.as_deref(), channel, selector.register_timeout())
                     .await;
                 // A "node removed" error stops all tasks, but may come from a manager that was left
                 // out of a cluster recovery. The error itself does not show that, so verify the
@@ -225,7 +211,10 @@ impl SessionLoop {
                 }
             }
             match error {
-                SessionError::Leaderless { other, .. } => selector.prefer(other),
+                SessionError::Leaderless { other, .. } | SessionError::Overdue { other, .. } => {
+                    selector.prefer(other.addr.clone());
+                    found = Some(other);
+                }
                 // Stop all tasks: the managers have rescheduled them and may reuse their addresses.
                 SessionError::Removed { .. } => self.end_tasks(),
                 _ => {}
@@ -253,13 +242,24 @@ impl SessionLoop {
     async fn session(
         &mut self,
         addr: Option<&str>,
+        channel: Option<Channel>,
         register_timeout: Duration,
     ) -> Result<End, SessionError> {
         let addr = addr.ok_or(SessionError::NoManager)?;
-        let channel = self
-            .connector
-            .channel(addr)
-            .map_err(SessionError::Address)?;
+        // The path to this manager may be broken, and the node has no time to wait for a timeout.
+        let patience = self.state.borrow().timing.patience;
+        let patience = patience.filter(|_| channel.is_none());
+        let others = other_managers(self.state.borrow().info.as_ref(), addr);
+        let search = OptionFuture::from(
+            patience.map(|delay| find_manager_with_leader(self.connector.clone(), others, delay)),
+        );
+        let channel = match channel {
+            Some(open) => open,
+            None => self
+                .connector
+                .channel(addr)
+                .map_err(SessionError::Address)?,
+        };
         let (outbox, messages) = mpsc::channel(OUTBOX);
         let description = self.description.borrow_and_update().clone();
         let register = message(ToManager::Register(Register {
@@ -273,11 +273,14 @@ impl SessionLoop {
             .max_encoding_message_size(MESSAGE_MAX);
         let refused = |status: tonic::Status| SessionError::of(addr, &status);
         let open = async {
-            let mut inbox = client
-                .session(ReceiverStream::new(messages))
-                .await
-                .map_err(refused)?
-                .into_inner();
+            let response = tokio::select! {
+                biased;
+                response = client.session(ReceiverStream::new(messages)) => response,
+                Some(other) = search => {
+                    return Err(SessionError::Overdue { addr: addr.to_owned(), other: Box::new(other) });
+                }
+            };
+            let mut inbox = response.map_err(refused)?.into_inner();
             let first = inbox.message().await.map_err(refused)?;
             match first.and_then(|first| first.message) {
                 Some(FromManager::Registered(registered)) => Ok((inbox, registered)),
@@ -306,15 +309,19 @@ impl SessionLoop {
         // Verifying this manager may involve waiting for other, unreachable managers. Keep sending
         // heartbeats meanwhile, so that this node is not marked as down.
         loop {
-            match tokio::time::timeout(period.mul_f64(HEARTBEAT_FRACTION), &mut verified).await {
+            match tokio::time::timeout(Heartbeats::interval(period), &mut verified).await {
                 Ok(result) => break result?,
-                Err(_) => drop(outbox.try_send(message(ToManager::Heartbeat(Heartbeat {})))),
+                Err(_) => {
+                    drop(outbox.try_send(message(ToManager::Heartbeat(Heartbeat::default()))))
+                }
             }
         }
         drop(verified);
         if epoch(&registered.info) > epoch(&self.state.borrow().info) {
             self.reporter.revoke_acknowledgements();
         }
+        let heartbeats =
+            Heartbeats::new(period, registered.acknowledges_heartbeats, Instant::now());
         self.begin(addr, registered);
         let mut live = Live {
             addr: addr.to_owned(),
@@ -324,16 +331,24 @@ impl SessionLoop {
             applying: None,
             applied: false,
             acked: None,
+            heartbeats,
             leader_search: None,
+            path_search: None,
             opening: JoinSet::new(),
         };
         live.update_leader_search(self);
-        live.run(self, period).await
+        live.run(self).await
     }
 
     fn begin(&mut self, addr: &str, registered: Registered) {
         tracing::info!(manager = addr, session = %registered.session_id, "registered with a manager");
+        let now = Instant::now();
+        let longest = now + lease(heartbeat_period(&registered));
         self.state.send_modify(|state| {
+            // Registering renews no lease: this manager may not reach the leader either.
+            let lease_end = state.timing.lease_end.unwrap_or(now).min(longest);
+            state.timing.lease_end = registered.acknowledges_heartbeats.then_some(lease_end);
+            state.timing.round_trip = Duration::ZERO;
             state.manager = Some(addr.to_owned());
             state.session_id = Some(SessionId::from(registered.session_id));
             state.last_error = None;
@@ -376,26 +391,30 @@ struct Live {
     applied: bool,
     acked: Option<u64>,
     /// The search for another manager, which runs while the current one cannot reach the leader.
-    leader_search: Option<BoxFuture<'static, String>>,
+    leader_search: Option<BoxFuture<'static, Found>>,
+    /// The search for a working connection, which runs while a response is overdue.
+    path_search: Option<BoxFuture<'static, Found>>,
+    heartbeats: Heartbeats,
     /// Relay connections that are being opened.
     opening: JoinSet<()>,
 }
 
 impl Live {
-    async fn run(&mut self, at: &mut SessionLoop, period: Duration) -> Result<End, SessionError> {
-        let mut beat = tokio::time::interval(period.mul_f64(HEARTBEAT_FRACTION));
-        beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    async fn run(&mut self, at: &mut SessionLoop) -> Result<End, SessionError> {
         let mut stuck = 0;
         loop {
             // Send one message at a time and only if the queue has room, so that this loop never
             // blocks.
             let room = self.outbox.capacity() > 0;
+            let is_waiting = self.applying.is_none() && self.path_search.is_none();
+            let overdue = self.heartbeats.overdue_at().filter(|_| is_waiting);
             tokio::select! {
                 // Wake up when the queue has room again.
                 () = has_room(&self.outbox), if !room => {}
-                _ = beat.tick() => {
+                () = sleep_until(self.heartbeats.due) => {
+                    let heartbeat = self.heartbeats.send(Instant::now());
                     // If the outbox stays full, the manager has stopped reading.
-                    if self.outbox.try_send(message(ToManager::Heartbeat(Heartbeat {}))).is_ok() {
+                    if self.outbox.try_send(message(ToManager::Heartbeat(heartbeat))).is_ok() {
                         stuck = 0;
                     } else {
                         stuck += 1;
@@ -407,6 +426,7 @@ impl Live {
                 next = self.inbox.next(), if self.applying.is_none() => self.take(next, at)?,
                 Some(result) = OptionFuture::from(self.applying.as_mut()) => {
                     self.applying = None;
+                    self.heartbeats.progress = Instant::now();
                     match result {
                         Ok(Ok(())) => self.applied = true,
                         Ok(Err(ApplyError::Set(error))) => return Err(error.into()),
@@ -416,7 +436,11 @@ impl Live {
                     self.acknowledge(at);
                 }
                 Some(other) = OptionFuture::from(self.leader_search.as_mut()) => {
-                    return Err(SessionError::Leaderless { addr: self.addr.clone(), other });
+                    return Err(SessionError::Leaderless { addr: self.addr.clone(), other: Box::new(other) });
+                }
+                Some(()) = OptionFuture::from(overdue.map(sleep_until)) => self.search_path(at),
+                Some(other) = OptionFuture::from(self.path_search.as_mut()) => {
+                    return Err(SessionError::Overdue { addr: self.addr.clone(), other: Box::new(other) });
                 }
                 Some(_) = self.opening.join_next() => {}
                 () = at.reporter.changed(), if room => {
@@ -450,6 +474,8 @@ impl Live {
             Some(Err(status)) => return Err(SessionError::of(&self.addr, &status)),
             Some(Ok(message)) => message,
         };
+        self.heartbeats.progress = Instant::now();
+        self.path_search = None;
         match message.message {
             // Ignore a message type that only newer versions know.
             None => {}
@@ -457,6 +483,7 @@ impl Live {
                 return Err(SessionError::Protocol(self.addr.clone()));
             }
             Some(FromManager::StatusAck(ack)) => at.reporter.acknowledged(ack.sequence),
+            Some(FromManager::HeartbeatAck(ack)) => self.measure(&ack, at),
             Some(FromManager::Info(info)) => {
                 at.learn(info);
                 self.update_leader_search(at);
@@ -475,6 +502,28 @@ impl Live {
             }
         }
         Ok(())
+    }
+
+    fn measure(&mut self, ack: &HeartbeatAck, at: &SessionLoop) {
+        let granted = self.heartbeats.acknowledged(ack, Instant::now());
+        at.state.send_if_modified(|state| {
+            state.timing = SessionTiming {
+                round_trip: self.heartbeats.round_trip(),
+                allowance: allowance_of(ack.cluster_allowance_ms),
+                lease_end: state.timing.lease_end.max(granted),
+                patience: self.heartbeats.patience(),
+            };
+            false
+        });
+    }
+
+    /// Starts new connections to all managers. The current one is among them, because a NAT may only
+    /// have dropped this connection.
+    fn search_path(&mut self, at: &SessionLoop) {
+        let mut addrs = other_managers(at.state.borrow().info.as_ref(), &self.addr);
+        addrs.push(self.addr.clone());
+        let search = find_manager_with_leader(at.connector.clone(), addrs, Duration::ZERO);
+        self.path_search = Some(Box::pin(search));
     }
 
     fn open(&mut self, connection: u64, at: &SessionLoop) {
@@ -498,9 +547,8 @@ impl Live {
         match info {
             None => self.leader_search = None,
             Some(info) if self.leader_search.is_none() => {
-                let others = info.managers.iter().map(|manager| manager.addr.clone());
-                let others = others.filter(|addr| !addr.is_empty() && *addr != self.addr);
-                let search = find_manager_with_leader(at.connector.clone(), others.collect());
+                let others = other_managers(Some(info), &self.addr);
+                let search = find_manager_with_leader(at.connector.clone(), others, Duration::ZERO);
                 self.leader_search = Some(Box::pin(search));
             }
             Some(_) => {}
@@ -530,6 +578,7 @@ impl Live {
     }
 
     async fn leave(&mut self, at: &SessionLoop) {
+        let limit = GOODBYE_TIMEOUT + at.state.borrow().timing.allowance / 2;
         let farewell = async {
             while at.reporter.has_unsent() {
                 let Some(report) = at.reporter.next_report() else {
@@ -558,10 +607,7 @@ impl Live {
             self.outbox = closed;
             while let Some(Ok(_)) = self.inbox.next().await {}
         };
-        if tokio::time::timeout(GOODBYE_TIMEOUT, farewell)
-            .await
-            .is_err()
-        {
+        if tokio::time::timeout(limit, farewell).await.is_err() {
             tracing::warn!("timed out telling the manager that this node is leaving");
         }
     }

@@ -87,7 +87,9 @@ pub(crate) const PREEMPTION_DELAY: Duration = Duration::from_secs(1);
 /// Maximum delay between rounds of probing whether other managers can reach the leader.
 pub(crate) const LEADER_PROBE_RETRY_MAX: Duration = Duration::from_secs(1);
 /// Timeout of one probe of whether another manager can reach the leader.
-pub(crate) const LEADER_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const LEADER_PROBE_TIMEOUT: Duration = REGISTER_TIMEOUT;
+/// Delay between the first probes of two managers. On a LAN, it saves all handshakes but one.
+pub(crate) const LEADER_PROBE_STAGGER: Duration = Duration::from_millis(100);
 /// Timeout for the final statuses and the `Goodbye` of a leaving node.
 pub(crate) const GOODBYE_TIMEOUT: Duration = Duration::from_secs(2);
 

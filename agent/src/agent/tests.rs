@@ -129,6 +129,7 @@ impl Dispatcher for Service {
         let (sender, receiver) = mpsc::channel(64);
         let registered = FromManager::Registered(Registered {
             session_id: "s".to_owned(),
+            acknowledges_heartbeats: false,
             heartbeat_period: Some(prost_types::Duration {
                 seconds: 0,
                 nanos: 100_000_000,

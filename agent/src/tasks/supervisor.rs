@@ -90,6 +90,8 @@ pub(crate) struct Runner {
     halted: bool,
     /// When the node lost contact with the leader; `None` while it has contact.
     leaderless_since: Option<Instant>,
+    /// When each task with `--on-silence stop` arrived.
+    arrivals: BTreeMap<TaskId, Instant>,
     cancel: CancellationToken,
 }
 
@@ -115,6 +117,7 @@ impl Runner {
             collect,
             leaving: None,
             halted: false,
+            arrivals: BTreeMap::new(),
             leaderless_since: Some(Instant::now()),
             cancel,
         }
@@ -171,13 +174,16 @@ impl Runner {
     }
 
     /// Stops each `--on-silence stop` task once the leader has been unreachable for the task's
-    /// timeout. Returns the next such deadline.
+    /// timeout. Returns the next such deadline. The time counts from the loss of the session or the end
+    /// of the lease, whichever is first; see [`swarm_proto::liveness`].
     fn stop_tasks_without_leader(&mut self) -> Option<Instant> {
-        if self.session.borrow().has_leader() {
-            self.leaderless_since = None;
-            return None;
-        }
-        let since = *self.leaderless_since.get_or_insert_with(Instant::now);
+        let now = Instant::now();
+        let lease_end = self.session.borrow().timing.lease_end;
+        self.leaderless_since = match self.session.borrow().has_leader() {
+            true => None,
+            false => self.leaderless_since.or(Some(now)),
+        };
+        self.arrivals.retain(|id, _| self.actors.contains_key(id));
         let waiting = self.actors.iter().filter_map(|(id, wanted)| {
             let task = Arc::clone(&wanted.borrow().task);
             let after = task
@@ -185,7 +191,11 @@ impl Runner {
                 .as_ref()?
                 .stops_after()
                 .filter(|_| task.desired_state() <= TaskState::Running)?;
-            if since.elapsed() < after {
+            // A node that has just returned can get a task before its next lease.
+            let arrived = *self.arrivals.entry(id.clone()).or_insert(now);
+            let expired = lease_end.map(|end| end.max(arrived));
+            let since = expired.into_iter().chain(self.leaderless_since).min()?;
+            if now.saturating_duration_since(since) < after {
                 return since.checked_add(after);
             }
             tracing::warn!(task = %id, ?after, "no contact with the leader: stopping the task (--on-silence stop)");

@@ -1,0 +1,47 @@
+//! What the session loop publishes to the rest of the node.
+
+use std::time::Duration;
+
+use swarm_proto::SessionId;
+use swarm_proto::v1::SessionInfo;
+use tokio::time::Instant;
+
+/// The state of the session, as published to the daemon.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct SessionState {
+    /// Address of the manager that holds the session; `None` while there is none.
+    pub manager: Option<String>,
+    /// The session's ID.
+    pub session_id: Option<SessionId>,
+    /// The latest information from a manager: this node, all managers and the root certificate.
+    pub info: Option<SessionInfo>,
+    /// Why the last connection attempt failed or the last session ended.
+    pub last_error: Option<String>,
+    /// Whether a manager has reported, since the last session, that this node was removed.
+    pub is_removed: bool,
+    /// Whether a manager has reported, since the last session, that another machine runs this node.
+    pub is_contested: bool,
+    /// The latest measurements. Their changes wake no receiver.
+    pub timing: SessionTiming,
+}
+
+/// What the responses to heartbeats have shown; see [`swarm_proto::liveness`].
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct SessionTiming {
+    /// The typical round trip to the manager; zero if it is unknown.
+    pub round_trip: Duration,
+    /// The largest allowance of any node, which extends the timeouts of work that crosses the cluster.
+    pub allowance: Duration,
+    /// The end of the node's lease; `None` if the manager is too old to grant one.
+    pub lease_end: Option<Instant>,
+    /// How long a manager may take to respond before others are tried.
+    pub patience: Option<Duration>,
+}
+
+impl SessionState {
+    /// Whether there is a session with a manager that can reach the leader.
+    #[must_use]
+    pub fn has_leader(&self) -> bool {
+        self.manager.is_some() && self.info.as_ref().is_some_and(|info| !info.leaderless)
+    }
+}
