@@ -14,7 +14,7 @@ use crate::session::reporter::Reporter;
 use crate::session::request::Request;
 use crate::tasks::spec::stop_grace;
 use crate::tasks::status_cache::StatusCache;
-use crate::timing::{GOODBYE_TIMEOUT, HANDOVER_TIMEOUT, RECONNECT_TIMEOUT, WITHDRAWAL_TIMEOUT};
+use crate::timing::{GOODBYE_TIMEOUT, HANDOVER_TIMEOUT, RECONNECT_TIMEOUT};
 
 /// The parts of an agent that a shutdown needs.
 pub struct Shutdown {
@@ -48,7 +48,7 @@ impl Shutdown {
         // One grace period is for draining connections, and one for the program.
         let limit = grace
             .saturating_mul(2)
-            .saturating_add(WITHDRAWAL_TIMEOUT + KILL_TIMEOUT);
+            .saturating_add(self.session.borrow().withdrawal_timeout() + KILL_TIMEOUT);
         let ended = self
             .tasks
             .until_all(|view| is_terminal(view.status.state()));
@@ -62,7 +62,8 @@ impl Shutdown {
                     .await;
             }
         };
-        self.while_led(GOODBYE_TIMEOUT, reported).await;
+        let limit = GOODBYE_TIMEOUT + self.session.borrow().timing.allowance / 2;
+        self.while_led(limit, reported).await;
     }
 
     /// Waits for `work`, but at most for `limit`, and only while the node reaches a leader.

@@ -21,7 +21,7 @@ use crate::stack::NAMESPACE;
 use crate::volume::inventory;
 
 /// Timeout for looking up names. They are a convenience, for which the user is waiting.
-const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1500);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A kind of object that has a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -26,9 +26,9 @@ use crate::address::{LocalAddress, is_container_bridge};
 use crate::settings::{Settings, SettingsError};
 
 /// Timeout for a request; longer than a manager's probe of the node.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a manager at its usual address waits for the others. Delays its start if all are off.
-const ROUTINE_TIMEOUT: Duration = Duration::from_secs(1);
+const ROUTINE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a relocated manager looks for others. Covers a restart of the original's swarmd.
 const SEARCH_TIME: Duration = Duration::from_secs(4);
 /// How long a node waits for managers that are undecided. They stay so for longer only during an

@@ -50,6 +50,12 @@ impl ClusterAccess for NodeQueryContext {
         ground.await.ok_or_else(refused)
     }
 
+    fn allowance(&self) -> Duration {
+        self.node
+            .upgrade()
+            .map_or(Duration::ZERO, |node| node.allowance())
+    }
+
     async fn info(&self, node_id: &str) -> Result<InfoResponse, String> {
         let mut node = local(&*self.nodes, node_id)
             .await
@@ -98,7 +104,8 @@ impl ClusterAccess for NodeQueryContext {
     }
 
     async fn is_reachable(&self, addr: &str) -> bool {
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await;
+        let limit = CONNECT_TIMEOUT + self.allowance() / 4;
+        let connected = tokio::time::timeout(limit, TcpStream::connect(addr)).await;
         matches!(connected, Ok(Ok(_)))
     }
 }

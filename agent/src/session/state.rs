@@ -6,6 +6,8 @@ use swarm_proto::SessionId;
 use swarm_proto::v1::SessionInfo;
 use tokio::time::Instant;
 
+use crate::timing::WITHDRAWAL_TIMEOUT;
+
 /// The state of the session, as published to the daemon.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SessionState {
@@ -39,6 +41,15 @@ pub struct SessionTiming {
 }
 
 impl SessionState {
+    /// Returns how long a task waits to be removed from load balancing. Distance extends it only
+    /// while the node is in contact with a leader, so that it does not delay `--on-silence stop`.
+    pub(crate) fn withdrawal_timeout(&self) -> Duration {
+        match self.has_leader() && self.timing.lease_end > Some(Instant::now()) {
+            true => WITHDRAWAL_TIMEOUT + self.timing.allowance,
+            false => WITHDRAWAL_TIMEOUT,
+        }
+    }
+
     /// Whether there is a session with a manager that can reach the leader.
     #[must_use]
     pub fn has_leader(&self) -> bool {

@@ -53,7 +53,6 @@ use crate::manager_link::ManagerLink;
 use crate::manager_link::volumes::VolumeLink;
 use crate::retained_logs::log_owner;
 use crate::session::reporter::Reporter;
-use crate::timing::WITHDRAWAL_TIMEOUT;
 
 /// Dependencies shared by all task loops.
 pub(crate) struct Deps {
@@ -414,10 +413,11 @@ impl Driver {
             }
             Action::AwaitWithdrawal => {
                 let stop = self.stop.clone();
+                let limit = deps.link.state.borrow().withdrawal_timeout();
                 self.step("withdrawal", async move {
                     tokio::select! {
                         () = stop.cancelled() => Done::Nothing,
-                        () = tokio::time::sleep(WITHDRAWAL_TIMEOUT) => Done::Event(Event::WithdrawalTimedOut),
+                        () = tokio::time::sleep(limit) => Done::Event(Event::WithdrawalTimedOut),
                     }
                 });
             }
@@ -425,6 +425,7 @@ impl Driver {
                 let stop = self.stop.clone();
                 let (id, networks) = (self.id.clone(), networks_of(&task));
                 let mut programmed = deps.programmed.clone();
+                let limit = deps.link.state.borrow().withdrawal_timeout();
                 self.step("out of balancing", async move {
                     let out = programmed.wait_for(|state| {
                         let mut views = networks.iter().filter_map(|id| state.networks.get(id));
@@ -432,7 +433,7 @@ impl Driver {
                     });
                     tokio::select! {
                         () = stop.cancelled() => Done::Nothing,
-                        _ = tokio::time::timeout(WITHDRAWAL_TIMEOUT, out) => Done::Event(Event::OutOfRotation),
+                        _ = tokio::time::timeout(limit, out) => Done::Event(Event::OutOfRotation),
                     }
                 });
             }

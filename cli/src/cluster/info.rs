@@ -16,6 +16,11 @@ use crate::output::template::Template;
 /// Timeout for fetching the cluster's state, so that `swarm info` does not hang without a quorum.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Returns [`CLUSTER_TIMEOUT`], extended for the cluster's distances.
+fn cluster_timeout(allowance_ms: u32) -> Duration {
+    CLUSTER_TIMEOUT + swarm_proto::liveness::allowance_of(allowance_ms) / 2
+}
+
 /// Display information about this node and its swarm
 #[derive(clap::Args, Debug)]
 pub struct Info {
@@ -31,11 +36,13 @@ pub async fn run(flags: Info, daemon: &Daemon) -> Result {
         None | Some("") => {
             output::print(&text(&info))?;
             if info.control_available
-                && let Err(failure) = daemon.check_quorum(CLUSTER_TIMEOUT).await
+                && let Err(failure) = daemon
+                    .check_quorum(cluster_timeout(info.cluster_allowance_ms))
+                    .await
             {
                 output::warn(&format!("WARNING: {}", failure.text().unwrap_or_default()));
             } else if info.control_available
-                && let Ok(Ok(cluster)) = timeout(CLUSTER_TIMEOUT, daemon.cluster()).await
+                && let Ok(Ok(cluster)) = timeout(cluster_timeout(info.cluster_allowance_ms), daemon.cluster()).await
             {
                 output::line(&format!(
                     " Overlay Encryption: {}",
@@ -65,7 +72,7 @@ async fn value(info: &InfoResponse, daemon: &Daemon) -> Value {
             ..ListNodesRequest::default()
         };
         let queries = async { tokio::join!(daemon.nodes(request), daemon.cluster()) };
-        if let Ok(responses) = timeout(CLUSTER_TIMEOUT, queries).await {
+        if let Ok(responses) = timeout(cluster_timeout(info.cluster_allowance_ms), queries).await {
             (managers, cluster) = (responses.0.unwrap_or_default(), responses.1.ok());
         }
     }

@@ -14,7 +14,7 @@ use crate::failure::{Failure, Result};
 use crate::output::list;
 
 /// How long to wait for the list of attached containers.
-const CONTAINERS_TIMEOUT: Duration = Duration::from_secs(2);
+const CONTAINERS_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Display detailed information on one or more networks
 #[derive(clap::Args, Debug)]

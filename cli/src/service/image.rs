@@ -22,7 +22,7 @@ use crate::{auth, output};
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for looking up the volumes of an image that is not being pinned.
-const VOLUMES_TIMEOUT: Duration = Duration::from_secs(3);
+const VOLUMES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How a command treats the image of a service.
 #[derive(Clone, Copy)]

@@ -43,7 +43,7 @@ const COLUMNS: Columns = &[
 ];
 
 /// How long to wait for the findings. The list is printed without them after that.
-const FINDINGS_TIMEOUT: Duration = Duration::from_secs(3);
+const FINDINGS_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Prints the list of services.
 pub async fn run(flags: Ls, daemon: &Daemon) -> Result {

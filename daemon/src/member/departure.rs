@@ -24,6 +24,7 @@ impl Membership {
             true => (true, SHUTDOWN_ANNOUNCE_TIMEOUT),
             false => (false, ANNOUNCE_TIMEOUT),
         };
+        let limit = limit + session.borrow().timing.allowance / 2;
         async move {
             let settled = session
                 .wait_for(|state| is_recorded(state) || !(awaits_leader || state.has_leader()));

@@ -41,6 +41,12 @@ impl Node {
         }
     }
 
+    /// Returns the time to add to timeouts for the cluster's distances.
+    pub(crate) fn allowance(&self) -> std::time::Duration {
+        self.with_membership(|member| member.agent.session().borrow().timing.allowance)
+            .unwrap_or_default()
+    }
+
     /// Returns the node information for `swarm info`.
     pub fn info(&self) -> InfoResponse {
         let mut info = InfoResponse {
@@ -86,6 +92,14 @@ impl Node {
         info.data_path_addr = location.data_path_addr.to_string();
         info.error = self.problems(member).join("; ");
         info.managers = member.managers();
+        let session = member.agent.session().borrow().clone();
+        let mut peers = session.info.iter().flat_map(|known| &known.managers);
+        if let Some(peer) = peers.find(|peer| session.manager.as_ref() == Some(&peer.addr)) {
+            info.session_manager_id.clone_from(&peer.node_id);
+        }
+        info.session_round_trip_micros =
+            u32::try_from(session.timing.round_trip.as_micros()).unwrap_or(u32::MAX);
+        info.cluster_allowance_ms = swarm_proto::liveness::to_millis(session.timing.allowance);
         info.containers_running =
             u32::try_from(member.agent.containers_running()).unwrap_or(u32::MAX);
         info.certificate_expires = Some(member.identity.validity().not_after.into());

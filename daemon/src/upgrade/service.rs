@@ -202,7 +202,8 @@ impl Service {
         }
         if info.role() == NodeRole::Manager {
             let read = async { self.node.raft().await.ok()?.read().await.ok() };
-            if !matches!(timeout(QUORUM_TIMEOUT, read).await, Ok(Some(_))) {
+            let limit = QUORUM_TIMEOUT + self.node.allowance() / 4;
+            if !matches!(timeout(limit, read).await, Ok(Some(_))) {
                 troubles.push("the node's manager cannot complete a quorum read".to_owned());
             }
         }

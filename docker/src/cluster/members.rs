@@ -22,7 +22,7 @@ use crate::request::Query;
 use crate::response::ApiError;
 
 /// Timeout for listing a node's objects. A slower node is shown as unreachable.
-pub const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+pub const LIST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for requests to which a node responds only after completing the action, such as prune.
 pub const ACTION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of nodes queried concurrently.

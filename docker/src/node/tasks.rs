@@ -22,7 +22,7 @@ use crate::api::Api;
 pub const TASK_ID_PARAMETER: &str = "task";
 
 /// How long `inspect` waits for the service's spec.
-const SERVICE_TIMEOUT: Duration = Duration::from_secs(1);
+const SERVICE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Lists all containers, with those of tasks completed except for their environment.
 pub async fn list(handle: &Containers) -> Vec<ContainerView> {

@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 /// Timeout for querying one node.
-const NODE_TIMEOUT: Duration = Duration::from_millis(1500);
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of nodes queried concurrently.
 const CONCURRENCY_MAX: usize = 64;
 

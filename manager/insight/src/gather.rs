@@ -136,8 +136,9 @@ async fn query_host(
 ) -> (String, Result<HostFacts, String>) {
     let info = async {
         let sent = clock();
-        let info = timeout(NODE_TIMEOUT, access.info(&node_id)).await;
-        let info = info.unwrap_or_else(|_| Err(no_response(NODE_TIMEOUT)));
+        let limit = NODE_TIMEOUT + access.allowance();
+        let info = timeout(limit, access.info(&node_id)).await;
+        let info = info.unwrap_or_else(|_| Err(no_response(limit)));
         info.map(|info| HostFacts::of(info, sent, clock()))
     };
     let mut logs = Vec::new();
@@ -156,7 +157,7 @@ pub(crate) async fn last_lines(
     task_id: &str,
 ) -> Vec<String> {
     let fetched = timeout(
-        NODE_TIMEOUT,
+        NODE_TIMEOUT + access.allowance(),
         access.last_lines(node_id, task_id, LINES as u64),
     )
     .await;

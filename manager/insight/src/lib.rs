@@ -21,6 +21,7 @@ mod view;
 pub mod why;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use swarm_proto::v1::{CheckNodeResponse, InfoResponse, Trial};
 use swarm_store::Consensus;
@@ -46,6 +47,11 @@ pub trait ClusterAccess: Send + Sync + 'static {
     /// # Errors
     /// Fails if this node is not a running manager; the status tells the user what to do.
     async fn context(&self) -> Result<QueryContext, Status>;
+
+    /// Returns the time to add to the timeout of a request to a node, for the cluster's distances.
+    fn allowance(&self) -> Duration {
+        Duration::ZERO
+    }
 
     /// Fetches a node's `Info`.
     ///

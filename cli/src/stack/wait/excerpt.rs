@@ -13,7 +13,7 @@ const LINES: usize = 20;
 /// Maximum length of a line, in characters.
 const LINE_MAX: usize = 1000;
 /// Maximum time to fetch the lines: the task's node may be unreachable.
-const FETCH_MAX: Duration = Duration::from_secs(5);
+const FETCH_MAX: Duration = Duration::from_secs(8);
 
 pub(super) struct Excerpts {
     engine: Engine,
