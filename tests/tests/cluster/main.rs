@@ -65,6 +65,7 @@ mod scheduling;
 mod secret_env;
 mod secrets;
 mod service_parity;
+mod sessions;
 mod situations;
 mod ssh;
 mod stack_files;

@@ -336,6 +336,34 @@ fn is(state: &State, node: &str, wanted: NodeState, message: &str) -> bool {
 }
 
 #[tokio::test]
+async fn acknowledgements_bring_a_lease_and_the_clusters_bounded_allowance() {
+    let served = Served::start(Duration::from_millis(200), &["w1"]).await;
+    let mut w1 = served.agent("w1").await;
+    let exchange = async {
+        for sequence in 1..u64::MAX {
+            let heartbeat = Heartbeat {
+                sequence,
+                allowance_ms: Some(u32::MAX),
+            };
+            w1.send_message(agent_message::Message::Heartbeat(heartbeat))
+                .await;
+            let ack = loop {
+                if let manager_message::Message::HeartbeatAck(ack) = w1.next().await {
+                    break ack;
+                }
+            };
+            assert_eq!(ack.sequence, sequence);
+            if ack.lease_ms > 0 && ack.cluster_allowance_ms == 15_000 {
+                break;
+            }
+        }
+    };
+    tokio::time::timeout(TIMEOUT, exchange)
+        .await
+        .expect("in time");
+}
+
+#[tokio::test]
 async fn a_node_without_heartbeats_is_down_until_they_resume() {
     let served = Served::start(Duration::from_millis(200), &["w1", "w2"]).await;
     let w1 = served.agent("w1").await;
