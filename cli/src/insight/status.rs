@@ -1,7 +1,7 @@
 //! `swarm status`
 
 use serde_json::json;
-use swarm_proto::v1::{Finding, GetReportRequest, ObjectKind, Report, Severity};
+use swarm_proto::v1::{Finding, GetReportRequest, ObjectKind, Report, Severity, WorkerRoundTrip};
 
 use super::events::is_json;
 use super::findings::{self, word};
@@ -17,6 +17,8 @@ pub struct Status {
     format: Option<String>,
 }
 
+/// Maximum number of workers whose round trips the text shows.
+const WORKERS_SHOWN: usize = 8;
 /// Maximum number of affected services named for one finding.
 const SERVICES_SHOWN: usize = 8;
 /// Round trip between managers, in microseconds, from which the text shows the round trips.
@@ -56,9 +58,38 @@ json!({"NodeID": to.node_id, "Hostname": to.hostname, "Millis": millis(to.micros
         "Services": report.services,
         "TasksRunning": report.tasks_running,
         "SurvivesAnyNode": report.survives_any_node,
+        "WorkerRoundTrips": report.worker_round_trips.iter().map(worker_json).collect::<Vec<_>>(),
         "Because": report.because,
         "SinglePointsOfFailure": report.single_points_of_failure,
     })
+}
+
+fn worker_json(worker: &WorkerRoundTrip) -> serde_json::Value {
+    json!({
+        "NodeID": worker.node_id,
+        "Hostname": worker.hostname,
+        "Manager": worker.manager,
+        "Millis": f64::from(worker.micros) / 1000.0,
+    })
+}
+
+/// Describes the round trips of the workers that are not on a LAN with their managers.
+fn distant_workers(report: &Report) -> Option<String> {
+    let describe = |worker: &WorkerRoundTrip| {
+        let (name, millis) = (&worker.hostname, worker.micros / 1000);
+        match worker.manager.as_str() {
+            "" => format!("{name} {millis} ms"),
+            manager => format!("{name} {millis} ms to {manager}"),
+        }
+    };
+    let mut distant = (report.worker_round_trips.iter())
+        .filter(|worker| u64::from(worker.micros) >= ROUND_TRIP_SHOWN);
+    let mut shown: Vec<String> = distant.by_ref().take(WORKERS_SHOWN).map(describe).collect();
+    let more = distant.count();
+    if more > 0 {
+        shown.push(format!("and {more} more"));
+    }
+    (!shown.is_empty()).then(|| format!("Round trips of workers: {}", shown.join(", ")))
 }
 
 fn text(report: &Report) -> Text {
@@ -83,6 +114,9 @@ fn text(report: &Report) -> Text {
     }
     if !report.outdated.is_empty() {
         text.line("This is the last known state, and may be stale.");
+    }
+    if let Some(line) = distant_workers(report) {
+        text.line(&line);
     }
     for finding in &report.findings {
         text.line("");
@@ -162,6 +196,24 @@ fn add_finding(text: &mut Text, finding: &Finding) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_distant_workers_are_listed() {
+        let workers = [("h4", 150_400), ("h5", 300)].map(|(name, micros)| WorkerRoundTrip {
+            hostname: name.to_owned(),
+            manager: "h1".to_owned(),
+            micros,
+            ..WorkerRoundTrip::default()
+        });
+        let report = Report {
+            worker_round_trips: workers.to_vec(),
+            ..Report::default()
+        };
+        assert_eq!(
+            distant_workers(&report).unwrap(),
+            "Round trips of workers: h4 150 ms to h1"
+        );
+    }
 
     #[test]
     fn a_healthy_cluster_has_three_lines() {

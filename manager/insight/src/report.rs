@@ -67,6 +67,7 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     let leader = facts.leader.as_ref().filter(|_| facts.outdated.is_empty());
     Report {
         findings: found.finish(),
+        worker_round_trips: facts.worker_round_trips(state),
         managers: number(managers.count()),
         nodes: number(state.nodes().count()),
         services: number(state.services().count()),

@@ -1,12 +1,13 @@
 //! The inputs of the health model that are not part of the replicated state.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_proto::NodeId;
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{DiskUse, Hop, InfoResponse, NodeCopy, Task};
-use swarm_store::Member;
+use swarm_proto::v1::{DiskUse, Hop, InfoResponse, NodeCopy, Task, WorkerRoundTrip};
+use swarm_store::{Member, State};
 
 /// Maximum number of network faults accepted from one node.
 const FAULTS_MAX: usize = 4096;
@@ -32,6 +33,26 @@ pub struct Facts {
 }
 
 impl Facts {
+    /// Returns the round trips that workers have measured to their managers, longest first.
+    pub(super) fn worker_round_trips(&self, state: &State) -> Vec<WorkerRoundTrip> {
+        let mut all = Vec::new();
+        for node in state.nodes().filter(|node| node.manager_status.is_none()) {
+            if let Some(Ok(host)) = self.hosts.get(&node.id)
+                && host.round_trip_micros > 0
+            {
+                let manager = state.node(&host.manager_id);
+                all.push(WorkerRoundTrip {
+                    node_id: node.id.clone(),
+                    hostname: node.hostname().to_owned(),
+                    micros: host.round_trip_micros,
+                    manager: manager.map_or_else(String::new, |it| it.hostname().to_owned()),
+                });
+            }
+        }
+        all.sort_by_key(|worker| Reverse(worker.micros));
+        all
+    }
+
     /// Returns what a node has reported about itself, if it has responded.
     pub(super) fn host(&self, node_id: &str) -> Option<&HostFacts> {
         self.hosts.get(node_id)?.as_ref().ok()
@@ -69,6 +90,10 @@ pub struct HostFacts {
     pub warnings: Vec<String>,
     /// When the host was started, by the local clock, as a duration since the Unix epoch.
     pub booted_at: Option<Duration>,
+    /// The round trip of the node's heartbeats; 0 if it is unknown.
+    pub round_trip_micros: u32,
+    /// The node ID of the manager that receives them.
+    pub manager_id: String,
     /// The last log lines of failed tasks, by task ID.
     pub logs: BTreeMap<String, Vec<String>>,
 }
@@ -94,6 +119,8 @@ impl HostFacts {
             logs: BTreeMap::new(),
             clock_skew: off,
             clock_ahead: ahead,
+            round_trip_micros: info.session_round_trip_micros,
+            manager_id: info.session_manager_id,
             copies: info.copies,
             certificate_expiry: info.certificate_expires.as_ref().map(since_epoch),
             disks: info.disks,
