@@ -54,7 +54,7 @@ pub use spec::{
 pub use storage::{image_volumes, volume_record, volume_state, volumes, writers};
 pub use wire::assignments::{ChangesError, pack};
 pub use wire::shared::Shared;
-pub use wire::{codec, metadata, paging, time};
+pub use wire::{codec, metadata, paging, time, windows};
 
 // These types contain no floats, so equality is reflexive. With `Eq`, `Arc` compares pointers
 // first, which is fast because successive cluster states share most of their objects.

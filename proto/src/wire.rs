@@ -1,4 +1,4 @@
-//! Encoding of messages and of gRPC metadata, and paging.
+//! Encoding of messages and of gRPC metadata, paging, and flow control.
 
 pub mod assignments;
 pub mod codec;
@@ -6,3 +6,4 @@ pub mod metadata;
 pub mod paging;
 pub mod shared;
 pub mod time;
+pub mod windows;
