@@ -6,6 +6,7 @@
 mod nodes;
 pub mod trust;
 
+use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -21,9 +22,10 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::ServerName;
 use swarm_proto::defaults::{ROLE_MANAGER, SESSION_PROBE_INTERVAL, SESSION_PROBE_TIMEOUT};
 use swarm_proto::v1::NodeRole;
-use swarm_proto::{ClusterId, NodeId};
+use swarm_proto::{ClusterId, NodeId, windows};
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 use zeroize::Zeroizing;
 
@@ -31,7 +33,7 @@ use self::trust::{Distrust, Trust};
 use crate::PeerIdentity;
 use crate::ca::RootDigest;
 use crate::cert::{self, CertError, Leaf, Renewal, Validity};
-use crate::net::{Net, Tcp};
+use crate::net::{BoxStream, Net, PingWatch, Tcp};
 use crate::verify::{self, provider};
 
 /// Timeout of the TCP connect. On channels other than an agent's session, it also covers the TLS
@@ -45,7 +47,7 @@ pub const SESSION_CONNECT_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct ChannelTimeouts {
     /// Idle time before a keep-alive ping.
     interval: Duration,
-    /// Time to wait for the reply to a ping before closing the connection.
+    /// Time to wait for the reply to a ping before closing the connection, on a short, idle path.
     timeout: Duration,
     /// Timeout of the TCP connect and TLS handshake together.
     connect: Duration,
@@ -64,9 +66,8 @@ const SESSIONS: ChannelTimeouts = ChannelTimeouts {
     timeout: SESSION_PROBE_TIMEOUT,
     connect: SESSION_CONNECT_MAX,
 };
-/// HTTP/2 stream window in bytes, sized for snapshot chunks on a high-latency link.
-const STREAM_WINDOW: u32 = 2 << 20;
-const CONNECTION_WINDOW: u32 = 8 << 20;
+/// Timeout of a ping even while data moves. [`PingWatch`] detects a silent server much sooner.
+const PING_MAX: Duration = Duration::from_secs(120);
 /// Start of the renewal window, as a fraction of the validity period. Each node picks a random
 /// point up to `RENEW_UNTIL`, so that nodes that joined together do not renew together.
 const RENEW_FROM: f64 = 0.5;
@@ -393,10 +394,10 @@ fn connect_checked(
     let endpoint = Endpoint::from_shared(format!("http://{addr}"))
         .map_err(|_| wrong())?
         .http2_keep_alive_interval(timeouts.interval)
-        .keep_alive_timeout(timeouts.timeout)
+        .keep_alive_timeout(PING_MAX)
         .keep_alive_while_idle(true)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
+        .initial_stream_window_size(windows::BULK)
+        .initial_connection_window_size(windows::CONNECTION)
         .connect_timeout(timeouts.connect);
     let target: Arc<str> = addr.into();
     let connector = tower::service_fn(move |_: http::Uri| {
@@ -420,10 +421,15 @@ fn connect_checked(
                 let node_id = leaf.map_err(std::io::Error::other)?.identity.node_id;
                 check(node_id).await.map_err(std::io::Error::other)?;
             }
+            let stream = PingWatch::new(stream, socket_of, timeouts.timeout);
             Ok::<_, std::io::Error>(TokioIo::new(stream))
         }
     });
     Ok(endpoint.connect_with_connector_lazy(connector))
+}
+
+fn socket_of(stream: &TlsStream<BoxStream>) -> &dyn Any {
+    &**stream.get_ref().0
 }
 
 fn timeout_error(target: &str, waited: Duration) -> std::io::Error {

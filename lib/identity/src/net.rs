@@ -3,6 +3,9 @@
 //! Production uses [`Tcp`]; simulations substitute their own network. Mutual TLS and the layers
 //! above it are the same for both. This module does not handle certificates.
 
+mod path;
+mod pings;
+
 use std::any::Any;
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
@@ -15,12 +18,10 @@ use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
-/// `TCP_USER_TIMEOUT`: how long sent data may stay unacknowledged before the connection is closed.
-///
-/// The timeout detects a dead or unreachable host, but not a slow process, whose kernel still
-/// acknowledges data. Agents send one heartbeat per second, so they notice a dead manager in about
-/// three seconds, and the leader gives them extra time to reach another.
-pub const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(2);
+use self::path::Path;
+pub(crate) use self::path::PathTracker;
+pub use self::path::UNACKNOWLEDGED_MAX;
+pub(crate) use self::pings::PingWatch;
 
 /// Either end of a connection.
 pub trait Stream: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin + Any {}
@@ -124,14 +125,13 @@ impl Acceptor for TcpListener {
     }
 }
 
-/// Sets `TCP_NODELAY`, and `TCP_USER_TIMEOUT` to [`UNACKNOWLEDGED_MAX`].
+/// Sets `TCP_NODELAY`, and `TCP_USER_TIMEOUT` to [`UNACKNOWLEDGED_MAX`], or more on a long path.
 ///
 /// # Errors
 /// Fails if the connection is already closed.
 pub fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let timeout = u32::try_from(UNACKNOWLEDGED_MAX.as_millis()).unwrap_or(u32::MAX);
-    Ok(sockopt::set_tcp_user_timeout(stream, timeout)?)
+    Path::of(stream).apply(stream)
 }
 
 /// Prepares a TCP connection for bulk data. `TCP_USER_TIMEOUT` also closes a connection whose

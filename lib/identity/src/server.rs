@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures::stream::{self, Stream};
 use http_body_util::BodyExt as _;
 use swarm_proto::v1::NodeRole;
+use swarm_proto::windows;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{UnixListener, UnixStream};
@@ -33,7 +34,7 @@ use crate::admission::{HANDSHAKE_TIMEOUT, Pool, Quota, Ticket, eviction, is_evic
 use crate::caller::{Caller, ConnectionInfo, PeerIdentity, Slot};
 use crate::cert::Leaf;
 use crate::identity::{Identity, URGENT};
-use crate::net::{Acceptor, BoxStream, move_here};
+use crate::net::{Acceptor, BoxStream, PathTracker, move_here};
 use crate::principal::Principal;
 use crate::read_budget::ReadBudget;
 use crate::until_sent::{Response, guard_body};
@@ -102,8 +103,8 @@ pub fn grpc_server() -> Server<Stack<GuardBodies, Stack<CountRequests, NoLayer>>
         .http2_keepalive_timeout(Some(PROBE_TIMEOUT))
         .http2_max_header_list_size(64 << 10)
         .max_concurrent_streams(1024)
-        .initial_stream_window_size(2 << 20)
-        .initial_connection_window_size(8 << 20)
+        .initial_stream_window_size(windows::BULK)
+        .initial_connection_window_size(windows::CONNECTION)
         .layer(CountRequests::new(count_request))
         .layer(GuardBodies::new(guard_body))
 }
@@ -289,6 +290,7 @@ fn admit(
             _slot: Some(slot),
         },
         anonymous,
+        path: PathTracker::default(),
     })
 }
 
@@ -357,6 +359,7 @@ impl LocalListener {
                             info: ConnectionInfo::local(Arc::new(Principal::at(&stream))),
                             stream: Either::Unix(stream),
                             anonymous: None,
+                            path: PathTracker::default(),
                         };
                         return Some((Ok(connection), unix));
                     }
@@ -376,6 +379,7 @@ pub struct Connection {
     stream: Either,
     info: ConnectionInfo,
     anonymous: Option<Anonymous>,
+    path: PathTracker,
 }
 
 /// The limits applied to a TLS connection without a client certificate.
@@ -427,6 +431,12 @@ impl Connection {
         match anonymous.evicted.as_mut().poll(cx) {
             Poll::Ready(()) => Err(eviction()),
             Poll::Pending => Ok(()),
+        }
+    }
+
+    fn track_path(&mut self) {
+        if let Either::Tls(stream) = &self.stream {
+            self.path.update(&**stream.get_ref().0);
         }
     }
 
@@ -500,6 +510,7 @@ impl AsyncWrite for Connection {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.check_bounds(cx)?;
+        self.track_path();
         self.stream.pinned().poll_write(cx, buf)
     }
 
@@ -519,6 +530,7 @@ impl AsyncWrite for Connection {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.check_bounds(cx)?;
+        self.track_path();
         self.stream.pinned().poll_write_vectored(cx, bufs)
     }
 

@@ -18,7 +18,7 @@ use tokio_util::sync::{CancellationToken, PollSender, WaitForCancellationFutureO
 use tonic::Status;
 
 /// Maximum size of a chunk in bytes.
-const CHUNK_MAX: usize = 64 << 10;
+pub const CHUNK_MAX: usize = 64 << 10;
 /// Capacity of the outbound queue in chunks.
 pub const CHUNKS: usize = 4;
 /// The metadata key that holds the move's ID in a call of `VolumeTransfers.Pair`.
