@@ -22,6 +22,7 @@ use swarm_proto::v1::{
     Cluster, GetClusterRequest, GetNetworkRequest, InfoRequest, InfoResponse, NetworkDetail,
     NodeRole, ObjectKind, WatchMessage, WatchRequest,
 };
+use swarm_proto::windows;
 use tokio::net::UnixStream;
 use tokio_util::either::Either;
 use tonic::Streaming;
@@ -30,9 +31,6 @@ use tonic::transport::{Channel, Endpoint};
 use crate::engine::{Api, Engine, Target};
 use crate::failure::{Failure, Result};
 use crate::output;
-
-/// HTTP/2 flow-control window in bytes; large enough that output rarely waits for a window update.
-const WINDOW: u32 = 2 << 20;
 
 /// A connection to swarmd.
 #[derive(Clone, Debug)]
@@ -45,6 +43,10 @@ impl Daemon {
     /// Connects immediately, so that a daemon that is not running is reported up front.
     pub async fn connect(target: &Target) -> Result<Self> {
         let (mut first, again) = (Some(open(target).await?), target.clone());
+        let window = match &first {
+            Some(Either::Left(_)) => windows::LOCAL,
+            _ => windows::BULK,
+        };
         let connector = tower::service_fn(move |_: http::Uri| {
             let (first, target) = (first.take(), again.clone());
             async move {
@@ -59,8 +61,8 @@ impl Daemon {
         });
         // The URI is a placeholder: the connector opens the connection.
         let endpoint = Endpoint::from_static("http://swarmd")
-            .initial_stream_window_size(WINDOW)
-            .initial_connection_window_size(WINDOW);
+            .initial_stream_window_size(window)
+            .initial_connection_window_size(windows::CONNECTION);
         let channel = endpoint.connect_with_connector_lazy(connector);
         Ok(Self {
             channel,

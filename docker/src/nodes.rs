@@ -6,6 +6,7 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 pub use swarm_node_client::{GRPC, local, send_request};
+use swarm_proto::windows;
 use tower::ServiceExt as _;
 
 use crate::hijack;
@@ -33,6 +34,8 @@ pub async fn grpc(req: ApiRequest) -> ApiResult {
             });
             let ended = http2::Builder::new(TokioExecutor::new())
                 .max_concurrent_streams(STREAMS_MAX)
+                .initial_stream_window_size(windows::BULK)
+                .initial_connection_window_size(windows::CONNECTION)
                 .serve_connection(TokioIo::new(client), service)
                 .await;
             if let Err(error) = ended {

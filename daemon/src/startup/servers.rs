@@ -127,6 +127,7 @@ impl Servers {
 async fn serve_grpc(listener: LocalListener, services: LocalRouter, stop: CancellationToken) {
     let served = grpc_server()
         .max_frame_size(LOCAL_FRAME_MAX)
+        .initial_stream_window_size(swarm_proto::windows::LOCAL)
         // A unix socket detects disconnects by itself. Pings would time out on a client
         // that is suspended or blocked on a pager.
         .http2_keepalive_interval(None)

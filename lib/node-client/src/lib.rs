@@ -18,6 +18,7 @@ use hyper_util::rt::TokioIo;
 use swarm_proto::cause::is_unknown_method;
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
+use swarm_proto::windows;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
@@ -68,11 +69,6 @@ where
 
 /// The path that upgrades a connection to the node's gRPC services.
 pub const GRPC: &str = "/swarm/grpc";
-/// HTTP/2 flow control window per stream, in bytes.
-const STREAM_WINDOW: u32 = 64 << 10;
-/// HTTP/2 flow control window per connection. It is the maximum allowed, so that streams that
-/// nobody reads cannot use it up and block the others.
-const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 
 /// Connects to a node's `NodeLocal` API. The connection closes once the client and its streams are
 /// dropped.
@@ -80,23 +76,20 @@ const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// # Errors
 /// Fails like [`send_request`].
 pub async fn local(nodes: &dyn Nodes, node_id: &str) -> Result<NodeLocalClient<Channel>, Status> {
-    Ok(NodeLocalClient::new(channel(nodes, node_id).await?).max_decoding_message_size(MESSAGE_MAX))
+    let channel = channel_with_window(nodes, node_id, windows::NARROW).await?;
+    Ok(NodeLocalClient::new(channel).max_decoding_message_size(MESSAGE_MAX))
 }
 
-/// Opens a gRPC channel to a node. [`local`] uses it for `NodeLocal`; callers can use it for the
-/// node's other gRPC services.
+/// Opens a gRPC channel to a node, for a few streams that may carry bulk data.
 ///
 /// # Errors
 /// Fails like [`send_request`].
 pub async fn channel(nodes: &dyn Nodes, node_id: &str) -> Result<Channel, Status> {
-    channel_with_window(nodes, node_id, STREAM_WINDOW).await
+    channel_with_window(nodes, node_id, windows::BULK).await
 }
 
 /// Like [`channel`], with a flow control window of `window` bytes per stream.
-///
-/// # Errors
-/// Fails like [`send_request`].
-pub async fn channel_with_window(
+async fn channel_with_window(
     nodes: &dyn Nodes,
     node_id: &str,
     window: u32,
@@ -123,7 +116,7 @@ pub async fn channel_with_window(
     // The host name is unused: the connector already has the connection.
     let endpoint = Endpoint::from_static("http://node")
         .initial_stream_window_size(window)
-        .initial_connection_window_size(CONNECTION_WINDOW);
+        .initial_connection_window_size(windows::CONNECTION);
     let channel = endpoint.connect_with_connector(connector).await;
     channel.map_err(|error| connection_lost(node_id, &error))
 }

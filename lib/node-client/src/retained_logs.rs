@@ -12,8 +12,9 @@ use tonic::Status;
 
 use crate::{Nodes, local};
 
-/// Timeout for a node's list. One hung node delays the logs of every service by this long.
-const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for a node's list. One hung node delays the logs of every service by this long. A
+/// request through another manager takes about 14 round trips.
+const LIST_TIMEOUT: Duration = Duration::from_secs(7);
 /// Number of nodes that are queried at a time.
 const CONCURRENCY: usize = 128;
 /// Length of the shortest ID prefix that is searched for. `service logs` prints this much.

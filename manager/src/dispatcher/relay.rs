@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, Stream, StreamExt as _};
 use parking_lot::Mutex;
-use swarm_identity::tunnel::CHUNKS;
+use swarm_identity::tunnel::{CHUNK_MAX, CHUNKS};
 use swarm_identity::{Caller, Tunnel};
 use swarm_node_client::{Io, Nodes};
 use swarm_proto::level::RELAY;
@@ -24,6 +24,7 @@ use swarm_proto::v1::{
 };
 use swarm_proto::{NodeId, SessionId};
 use swarm_store::Consensus;
+use tokio::io::copy_bidirectional_with_sizes;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -332,7 +333,8 @@ impl relay_server::Relay for Relay {
         let (mut caller, response) = self.tunnel(inbound);
         self.0.running.spawn(async move {
             // An error at either end closes the other.
-            let passed = tokio::io::copy_bidirectional(&mut caller, &mut node).await;
+            let passed =
+                copy_bidirectional_with_sizes(&mut caller, &mut node, CHUNK_MAX, CHUNK_MAX).await;
             if let Err(error) = passed {
                 tracing::debug!(%error, node = %node_id, "a forwarded connection failed");
             }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use swarm_identity::Caller;
-use swarm_node_client::channel_with_window;
+use swarm_node_client::channel;
 use swarm_proto::v1::blob_relay_server::{BlobRelay, BlobRelayServer};
 use swarm_proto::v1::image_transfer_client::ImageTransferClient;
 use swarm_proto::v1::{BlobChunk, GetBlobRequest, ReadBlobRequest};
@@ -13,9 +13,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::sources::{self, Source};
 use crate::dispatcher::Relay;
-
-/// HTTP/2 flow control window of a blob, in bytes.
-const WINDOW: u32 = 1 << 20;
 
 pub(crate) struct Service {
     store: Arc<Store>,
@@ -33,7 +30,7 @@ pub async fn read(
     digest: &str,
     offset: u64,
 ) -> Result<Streaming<BlobChunk>, Status> {
-    let channel = channel_with_window(relay, &source.node_id, WINDOW).await?;
+    let channel = channel(relay, &source.node_id).await?;
     let request = ReadBlobRequest {
         blob: Some(GetBlobRequest {
             image: source.image.clone(),

@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// How long a node waits for its peer before it must call again.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// Maximum number of connected pairs. Each can fill an HTTP/2 window of 2 MiB.
+/// Maximum number of connected pairs. Each can fill an HTTP/2 window of 8 MiB.
 const PAIRS_MAX: usize = 16;
 
 /// One direction of a connection.
