@@ -141,7 +141,7 @@ impl Backend {
         // All clients share this connection, so only a stream's own window may ever fill up.
         let handshake = http2::Builder::new(TokioExecutor::new())
             .initial_stream_window_size(BACKEND_STREAM_WINDOW)
-            .initial_connection_window_size(i32::MAX.cast_unsigned())
+            .initial_connection_window_size(swarm_proto::windows::CONNECTION)
             .handshake(stream);
         let (sender, connection) = handshake.await.map_err(io::Error::other)?;
         tokio::spawn(connection);

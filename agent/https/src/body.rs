@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http::StatusCode;
+use http_body_util::Either;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
@@ -15,9 +16,13 @@ use tokio::time::{Instant, Sleep, sleep};
 use crate::access_log::{AccessLog, Entry};
 use crate::activity::{Activity, Busy};
 use crate::headers::Kind;
+use crate::inbox::InboxBody;
 use crate::limits::UPLOAD_TIMEOUT;
 
 type Polled = Poll<Option<io::Result<Frame<Bytes>>>>;
+
+/// The body of a request from an HTTP/1.1 or an HTTP/2 client.
+pub type ClientBody = Either<Incoming, InboxBody>;
 
 /// How far the body of a request has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +40,7 @@ pub enum Upload {
 pub struct RequestBody(Option<Box<Uploading>>);
 
 struct Uploading {
-    body: Incoming,
+    body: ClientBody,
     state: Arc<Mutex<Upload>>,
     activity: Arc<Activity>,
     /// The bytes that may still come; `None` if there is no limit.
@@ -47,7 +52,7 @@ struct Uploading {
 impl RequestBody {
     /// Also returns the state of the upload, unless the body is empty.
     pub fn new(
-        body: Incoming,
+        body: ClientBody,
         max: Option<u64>,
         kind: Kind,
         activity: &Arc<Activity>,

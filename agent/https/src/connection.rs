@@ -5,9 +5,12 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
-use hyper::server::conn::{http1, http2};
+use http::Request;
+use http_body_util::Either;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -16,9 +19,10 @@ use tokio::time::{sleep, timeout};
 use crate::activity::Activity;
 use crate::backend::configure;
 use crate::headers::Scheme;
+use crate::http2;
 use crate::limits::{
     ACCEPT_RETRY, CLIENT_CONNECTIONS_MAX, CLIENT_REQUESTS_MAX, CLOSE_TIMEOUT,
-    FIRST_REQUEST_TIMEOUT, HEAD_MAX, IDLE_CLOSE_TIMEOUT, STREAMS_MAX, WINDOW,
+    FIRST_REQUEST_TIMEOUT, HEAD_MAX, IDLE_CLOSE_TIMEOUT,
 };
 use crate::request::Client;
 use crate::shared::Shared;
@@ -107,7 +111,9 @@ pub async fn serve_http1(
     client: &Arc<Client>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) {
-    let service = service_fn(|request| Arc::clone(client).handle(request));
+    let service = service_fn(|request: Request<Incoming>| {
+        Arc::clone(client).handle(request.map(Either::Left))
+    });
     let connection = http1::Builder::new()
         .max_buf_size(HEAD_MAX)
         .serve_connection(TokioIo::new(stream), service)
@@ -124,14 +130,13 @@ pub async fn serve_http2(
     client: &Arc<Client>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) {
-    let service = service_fn(|request| Arc::clone(client).handle(request));
-    let connection = http2::Builder::new(TokioExecutor::new())
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_header_list_size(HEAD_MAX as u32)
-        .initial_connection_window_size(WINDOW)
-        .initial_stream_window_size(WINDOW / 2)
-        .serve_connection(TokioIo::new(stream), service);
-    drive(client, connection, http2::Connection::graceful_shutdown).await;
+    let accepted = tokio::select! {
+        accepted = http2::Connection::accept(Arc::clone(client), stream) => accepted,
+        () = client.activity.expired() => return,
+    };
+    if let Ok(connection) = accepted {
+        drive(client, connection, http2::Connection::graceful_shutdown).await;
+    }
 }
 
 /// Runs `connection`. After a timeout, or when the proxy stops, calls `close` and gives it a limited

@@ -92,6 +92,7 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
         TE,
         UPGRADE,
         HeaderName::from_static("keep-alive"),
+        HeaderName::from_static("proxy-connection"),
     ] {
         headers.remove(name);
     }

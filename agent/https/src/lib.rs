@@ -18,6 +18,8 @@ mod forward;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod headers;
+mod http2;
+mod inbox;
 pub mod limits;
 mod request;
 mod shared;

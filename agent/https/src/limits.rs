@@ -12,11 +12,17 @@ pub const CLIENT_REQUESTS_MAX: usize = 2_000;
 pub const HEAD_MAX: usize = 64 << 10;
 /// Maximum number of concurrent requests on one HTTP/2 connection.
 pub const STREAMS_MAX: u32 = 128;
-/// HTTP/2 flow control window of a connection in bytes, which bounds its buffered uploads.
+/// Initial HTTP/2 flow control window of a connection in bytes, which bounds its buffered uploads.
 pub const WINDOW: u32 = 512 << 10;
+/// The same for one request.
+pub const STREAM_WINDOW: u32 = WINDOW / 2;
+/// Size to which a connection's window can grow, in bytes.
+pub const WINDOW_MAX: u32 = 64 << 20;
+/// Bytes by which the windows of all connections together can grow.
+pub const UPLOAD_POOL: usize = 256 << 20;
 /// HTTP/2 flow control window of a gRPC response in bytes, which bounds what a slow client leaves
 /// in the proxy.
-pub const BACKEND_STREAM_WINDOW: u32 = 64 << 10;
+pub const BACKEND_STREAM_WINDOW: u32 = swarm_proto::windows::NARROW;
 
 /// Time from a connection's start until the headers of its first request must be complete.
 pub const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,8 +47,9 @@ pub const ACCEPT_RETRY: Duration = Duration::from_millis(20);
 /// How long a request waits for its service to have a backend. It spans the restart of a single
 /// replica.
 pub const BACKEND_WAIT: Duration = Duration::from_secs(5);
-/// Timeout for connecting while another backend is left to try. Allows one SYN retransmission.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1200);
+/// Timeout for connecting while another backend is left to try. Allows one SYN retransmission
+/// to another continent.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout for connecting to the last backend.
 pub const LAST_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before connecting again after every backend has refused. A task without a health check gets

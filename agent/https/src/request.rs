@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use http::header::{CONTENT_TYPE, HeaderValue, LOCATION, TRANSFER_ENCODING};
 use http::{Method, Request, Response, StatusCode, Version};
-use hyper::body::{Body as _, Incoming};
+use hyper::body::Body as _;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use swarm_proto::routes::BODY_MAX;
@@ -17,7 +17,7 @@ use tokio_util::io::InspectReader;
 
 use crate::access_log::Entry;
 use crate::activity::Activity;
-use crate::body::{Content, Exchange, RequestBody, ResponseBody};
+use crate::body::{ClientBody, Content, Exchange, RequestBody, ResponseBody};
 use crate::forward::{Forwarding, Refusal};
 use crate::headers::{self, Kind, Scheme};
 use crate::shared::Shared;
@@ -54,7 +54,7 @@ pub struct Client {
 impl Client {
     pub async fn handle(
         self: Arc<Self>,
-        request: Request<Incoming>,
+        request: Request<ClientBody>,
     ) -> Result<Response<ResponseBody>, Infallible> {
         let mut exchange = Box::new(Exchange {
             entry: Entry {
@@ -87,7 +87,7 @@ impl Client {
 
     async fn respond(
         self: &Arc<Self>,
-        request: Request<Incoming>,
+        request: Request<ClientBody>,
         entry: &mut Entry,
     ) -> Result<Response<Content>, Refusal> {
         let (mut head, body) = request.into_parts();

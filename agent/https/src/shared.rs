@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::access_log::AccessLog;
 use crate::certificates::Certificates;
-use crate::limits::CONNECTIONS_MAX;
+use crate::limits::{CONNECTIONS_MAX, UPLOAD_POOL};
 use crate::table::Table;
 
 pub struct Shared {
@@ -30,6 +30,8 @@ pub struct Shared {
     pub connections: Arc<Semaphore>,
     /// For each client, its number of connections, and one permit for each request that it may start.
     pub clients: Mutex<HashMap<IpAddr, (u32, Arc<Semaphore>)>>,
+    /// One permit for each byte by which an HTTP/2 window may still grow.
+    pub upload_pool: Arc<Semaphore>,
     pub stopping: CancellationToken,
 }
 
@@ -45,6 +47,7 @@ impl Shared {
             device,
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)),
             clients: Mutex::default(),
+            upload_pool: Arc::new(Semaphore::new(UPLOAD_POOL)),
             stopping: CancellationToken::new(),
         })
     }

@@ -495,3 +495,51 @@ async fn a_stopping_proxy_answers_the_first_request_of_an_accepted_connection() 
     tokio::task::yield_now().await;
     assert!(exchange(stream, &get("/", "")).await.contains("web GET"));
 }
+
+#[tokio::test]
+async fn paused_uploads_of_tiny_frames_arrive_and_delay_no_other() {
+    const FRAMES: usize = 5000;
+    let (listener, addr) = listen().await;
+    let site = Site::new(&[("/a.B", &[addr])]).await;
+    let resume = tokio_util::sync::CancellationToken::new();
+    let resumed = resume.clone();
+    let service = service_fn(move |request: Request<Incoming>| {
+        let resumed = resumed.clone();
+        async move {
+            if request.uri().path() == "/a.B/paused" {
+                resumed.cancelled().await;
+            }
+            let data = request.collect().await.unwrap().to_bytes();
+            let response = Response::builder().header("size", data.len());
+            response.body(Full::<Bytes>::default())
+        }
+    });
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            stream.set_nodelay(true).unwrap();
+            let connection = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
+                .initial_stream_window_size(swarm_proto::windows::NARROW)
+                .initial_connection_window_size(swarm_proto::windows::CONNECTION)
+                .serve_connection(TokioIo::new(stream), service.clone());
+            tokio::spawn(connection);
+        }
+    });
+    let stream = site.connect("h2").await;
+    let (mut sender, connection) = h2::client::handshake(stream).await.unwrap();
+    tokio::spawn(connection);
+    let mut responses = Vec::new();
+    // The streams take turns, so the last one ends after the others have sent all their frames.
+    for path in ["/a.B/paused"; 5].into_iter().chain(["/a.B/other"]) {
+        sender = sender.ready().await.unwrap();
+        let (response, mut body) = sender.send_request(grpc(path).map(drop), false).unwrap();
+        for frame in 1..=FRAMES {
+            let data = Bytes::from_static(&[0; 50]);
+            body.send_data(data, frame == FRAMES).unwrap();
+        }
+        responses.push(response);
+    }
+    for response in responses.into_iter().rev() {
+        assert_eq!(response.await.unwrap().headers()["size"], "250000");
+        resume.cancel();
+    }
+}
