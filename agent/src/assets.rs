@@ -4,8 +4,10 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::task::Poll;
 
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
 use swarm_image::{BlobSource, BlobStream, SharedImages};
 use swarm_proto::v1::blob_relay_client::BlobRelayClient;
 use swarm_proto::v1::node_assets_client::NodeAssetsClient;
@@ -17,8 +19,9 @@ use swarm_sys::retry::pause;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use tonic::transport::Channel;
 
-use crate::manager_link::ManagerLink;
+use crate::manager_link::{ManagerLink, Session};
 use crate::tasks::driver::Deps;
 
 /// Maximum size of a node's assets, in bytes: the largest certificate for each possible route.
@@ -36,7 +39,7 @@ pub(crate) async fn follow(deps: Arc<Deps>, cancel: CancellationToken) {
     let Some(images) = deps.runtime.shared_images() else {
         return;
     };
-    images.set_peers(Some(Arc::new(deps.link.clone())));
+    images.set_peers(Some(Blobs::through(&deps.link)));
     let follower = Follower {
         deps: &deps,
         images,
@@ -128,8 +131,28 @@ impl Follower<'_> {
     }
 }
 
+/// Gets blobs through the session's manager, one at a time on each connection.
+struct Blobs {
+    link: ManagerLink,
+    /// Connections whose blob is complete. A new one costs two handshakes and TCP's slow start.
+    idle: Arc<Mutex<Vec<(Session, Channel)>>>,
+}
+
+impl Blobs {
+    fn through(link: &ManagerLink) -> Arc<dyn BlobSource> {
+        Arc::new(Self {
+            link: link.clone(),
+            idle: Arc::default(),
+        })
+    }
+}
+
 #[async_trait::async_trait]
-impl BlobSource for ManagerLink {
+impl BlobSource for Blobs {
+    fn for_pull(&self) -> Option<Arc<dyn BlobSource>> {
+        Some(Self::through(&self.link))
+    }
+
     async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
         let reason = |status: Status| status.message().to_owned();
         let request = GetBlobRequest {
@@ -139,10 +162,22 @@ impl BlobSource for ManagerLink {
         };
         // A pull turns to the registry instead of waiting for a session.
         let session = self
+            .link
             .current()
             .ok_or("this node is not connected to a manager")?;
-        let mut client = BlobRelayClient::new(self.connect(&session.addr).map_err(reason)?);
+        let reused = self.idle.lock().pop();
+        let channel = match reused {
+            Some((of, channel)) if of == session => channel,
+            _ => self.link.connect(&session.addr).map_err(reason)?,
+        };
+        let mut client = BlobRelayClient::new(channel.clone());
         let chunks = client.get_blob(request).await.map_err(reason)?.into_inner();
-        Ok(Box::pin(chunks.map_ok(|chunk| chunk.data).map_err(reason)))
+        let (idle, mut used) = (Arc::clone(&self.idle), Some((session, channel)));
+        let give_back = stream::poll_fn(move |_| {
+            idle.lock().extend(used.take());
+            Poll::Ready(None)
+        });
+        let chunks = chunks.map_ok(|chunk| chunk.data).map_err(reason);
+        Ok(Box::pin(chunks.chain(give_back)))
     }
 }

@@ -86,11 +86,7 @@ impl Push {
             manifest: (head.manifest, image.digest.clone()),
             elsewhere: self.blobs_elsewhere(&state, visible()).into(),
             relay: self.relay.clone(),
-            client: Arc::new(tokio::sync::Mutex::new(Client {
-                requests,
-                responses: self.responses.clone(),
-                is_sending: false,
-            })),
+            client: Client::new(requests, self.responses.clone()),
         };
         // Nothing protects the image from garbage collection before the node has seen its record.
         let _hold = images.hold().await;

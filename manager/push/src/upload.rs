@@ -1,7 +1,6 @@
 //! Supplies the blobs of a pushed image: from another node that has them, or else from the client.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{TryStreamExt as _, stream};
@@ -11,7 +10,7 @@ use swarm_manager::Relay;
 use swarm_manager::images::blob_relay;
 use swarm_manager::images::sources::Source;
 use swarm_proto::v1::{PushRequest, PushResponse, WantedBlob, push_request, push_response};
-use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
+use tokio::sync::{Mutex, mpsc, oneshot};
 use tonic::{Status, Streaming};
 
 const BROKEN_OFF: &str = "the client has broken off the upload";
@@ -24,15 +23,44 @@ pub(super) struct Upload {
     /// A node that has the blob, for each one that has not been tried there.
     pub elsewhere: parking_lot::Mutex<BTreeMap<String, Source>>,
     pub relay: Relay,
-    /// The client sends one blob at a time.
-    pub client: Arc<Mutex<Client>>,
+    pub client: Client,
 }
 
+/// The client sends whole blobs, in the order in which they were requested. Requests run ahead of
+/// the data, so that the link is not idle for a round trip after each blob.
 pub(super) struct Client {
-    pub requests: Streaming<PushRequest>,
-    pub responses: Responses,
-    /// Whether chunks of a blob are still to come.
-    pub is_sending: bool,
+    responses: Responses,
+    /// Yields the client's stream once all blobs that were requested so far have been read.
+    last: Mutex<oneshot::Receiver<Streaming<PushRequest>>>,
+}
+
+/// The client's stream while it carries one blob. Dropping it fails all later blobs.
+struct Turn {
+    requests: Streaming<PushRequest>,
+    next: oneshot::Sender<Streaming<PushRequest>>,
+}
+
+impl Client {
+    pub fn new(requests: Streaming<PushRequest>, responses: Responses) -> Self {
+        let (first, last) = oneshot::channel();
+        let _ = first.send(requests);
+        let last = Mutex::new(last);
+        Self { responses, last }
+    }
+
+    /// Requests a blob, and waits until it is next. Returns `None` if the upload has broken off.
+    async fn request(&self, blob: WantedBlob) -> Option<Turn> {
+        let (next, following) = oneshot::channel();
+        let previous = {
+            let mut last = self.last.lock().await;
+            let message = Some(push_response::Message::Wanted(blob));
+            let response = PushResponse { message };
+            self.responses.send(Ok(response)).await.ok()?;
+            std::mem::replace(&mut *last, following)
+        };
+        let requests = previous.await.ok()?;
+        Some(Turn { requests, next })
+    }
 }
 
 #[async_trait::async_trait]
@@ -48,41 +76,31 @@ impl BlobSource for Upload {
             let chunks = chunks.map_err(|status| status.message().to_owned());
             return Ok(Box::pin(chunks.map_ok(|chunk| chunk.data)));
         }
-        let mut client = Arc::clone(&self.client).lock_owned().await;
         let digest = digest.to_owned();
-        let message = Some(push_response::Message::Wanted(WantedBlob {
-            digest,
-            offset,
-        }));
-        if client.is_sending
-            || client
-                .responses
-                .send(Ok(PushResponse { message }))
-                .await
-                .is_err()
-        {
-            return Err(BROKEN_OFF.to_owned());
-        }
-        client.is_sending = true;
-        Ok(Box::pin(stream::try_unfold(client, next_chunk)))
+        let turn = self.client.request(WantedBlob { digest, offset }).await;
+        let turn = turn.ok_or(BROKEN_OFF)?;
+        Ok(Box::pin(stream::try_unfold(Some(turn), next_chunk)))
     }
 }
 
-async fn next_chunk(
-    mut client: OwnedMutexGuard<Client>,
-) -> Result<Option<(Bytes, OwnedMutexGuard<Client>)>, String> {
-    if !client.is_sending {
+async fn next_chunk(turn: Option<Turn>) -> Result<Option<(Bytes, Option<Turn>)>, String> {
+    let Some(mut turn) = turn else {
         return Ok(None);
-    }
-    let request = client.requests.message().await.ok().flatten();
+    };
+    let request = turn.requests.message().await.ok().flatten();
     let Some(push_request::Message::Chunk(chunk)) = request.and_then(|it| it.message) else {
         return Err(BROKEN_OFF.to_owned());
     };
-    client.is_sending = !chunk.last;
+    let turn = if chunk.last {
+        let _ = turn.next.send(turn.requests);
+        None
+    } else {
+        Some(turn)
+    };
     let data = match chunk.compressed {
         true => (zstd::bulk::decompress(&chunk.data, CHUNK_MAX).map(Bytes::from))
             .map_err(|error| format!("cannot decompress a chunk: {error}"))?,
         false => chunk.data,
     };
-    Ok(Some((data, client)))
+    Ok(Some((data, turn)))
 }

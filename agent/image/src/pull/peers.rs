@@ -24,6 +24,11 @@ pub trait BlobSource: Send + Sync {
     /// # Errors
     /// Fails with the reason why the blob is not available.
     async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, String>;
+
+    /// Returns a source that replaces this one for one pull, to reuse connections during it.
+    fn for_pull(&self) -> Option<Arc<dyn BlobSource>> {
+        None
+    }
 }
 
 /// The [`BlobSource`] of one pull. The default value has no blobs.
@@ -41,7 +46,7 @@ pub(super) struct Peers {
 impl Peers {
     pub fn new(source: Option<Arc<dyn BlobSource>>, are_only_source: bool) -> Self {
         Self {
-            source,
+            source: source.map(|source| source.for_pull().unwrap_or(source)),
             are_only_source,
             slots: are_only_source.then(|| Semaphore::new(PARALLEL_LAYERS)),
             has_failed: AtomicBool::new(false),
