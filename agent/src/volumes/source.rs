@@ -134,7 +134,8 @@ async fn connect_to(attempt: &Attempt, endpoint: &TransferEndpoint) -> io::Resul
         let direct = async {
             addr.parse::<SocketAddr>().map_err(io::Error::other)?;
             let stream = timeout(DIRECT_TIMEOUT, node.identity.net().connect(addr)).await??;
-            greet(attempt, stream).await
+            // Behind NAT, the target's private address may belong to an unrelated, silent server.
+            timeout(2 * DIRECT_TIMEOUT, greet(attempt, stream)).await?
         };
         match direct.await {
             Ok(peer) => return Ok(peer),
