@@ -71,6 +71,7 @@ mod ssh;
 mod stack_files;
 mod stacks;
 mod standalone_containers;
+mod streams;
 mod stress;
 mod support;
 mod trust;
