@@ -1,5 +1,6 @@
 //! Methods and trait implementations of the generated messages.
 
+mod backends;
 mod cluster_image;
 mod disk_use;
 mod explanation;

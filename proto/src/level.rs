@@ -408,6 +408,9 @@ fn of_object(object: &Object) -> u32 {
     {
         return REGIONS;
     }
+    if (object.object.iter()).any(|object| any_spec(object, |spec| spec.prefer_backends != 0)) {
+        return REGIONS;
+    }
     if object.object.as_ref().is_some_and(uses_deployments) {
         return DEPLOYMENTS;
     }

@@ -126,7 +126,7 @@ impl Forwarding<'_> {
         // The request was checked against its first route, and must not reach another service.
         let route = route.filter(|route| self.entry.service.as_ref() == Some(&route.service));
         route.map_or((None, 0), |it| {
-            (it.next_backend(tried).cloned(), it.backends.len())
+            (it.next_backend(tried).cloned(), it.backend_count())
         })
     }
 

@@ -56,6 +56,7 @@ impl Site {
                 ..Route::at("shop.example/api")
             }),
             service: "api".to_owned(),
+            distances: Vec::new(),
             backends: vec![listener.local_addr()?.to_string()],
         };
         proxy.set_routes(&ProxyRoutes {

@@ -116,6 +116,7 @@ impl Site {
                 ..Route::at(&format!("{HOST}{path}"))
             }),
             service: format!("web{path}"),
+            distances: Vec::new(),
             backends: backends.iter().map(ToString::to_string).collect(),
         });
         self.proxy.set_routes(&ProxyRoutes {

@@ -3,10 +3,11 @@
 //!
 //! [`FailureDetector`] decides when to probe other nodes, and which of them are unreachable.
 //! [`skip_backends`] applies that result, and the failures that other nodes report, to an endpoint
-//! table.
+//! table. Of the backends that remain, `nearby` selects those that a service prefers.
 
 mod detector;
 mod filter;
+pub(crate) mod nearby;
 mod transitions;
 
 pub use self::detector::FailureDetector;

@@ -187,7 +187,7 @@ pub fn views<'a>(views: impl IntoIterator<Item = &'a NetworkView>) -> Result<(),
         mtu: 1500,
     };
     let views: Vec<&NetworkView> = views.into_iter().collect();
-    let balance = lb::plan(&Owner::Task("t1".into()), views.iter().copied());
+    let balance = lb::plan(&Owner::Task("t1".into()), &[], views.iter().copied());
     assert!(lb::changes(&balance, &balance).is_empty());
     for view in views {
         let rows = view.endpoints.values().map(|row| &**row);

@@ -8,22 +8,23 @@ use swarm_proto::defaults::UPDATE_PARALLELISM;
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    Autoscale, EndpointMode, FailureAction, GlobalJob, GlobalMode, HostDevice, JobSchedule,
-    Overlap, Placement, PlacementPreference, ReplicatedJob, ReplicatedMode, ResourceRequirements,
-    Resources, RestartCondition, RestartPolicy, RestartWhen, ServiceMode, SilencePolicy,
-    SpreadOver, UpdateConfig, UpdateOrder, Usage, placement_preference,
+    Autoscale, BackendPreference, EndpointMode, FailureAction, GlobalJob, GlobalMode, HostDevice,
+    JobSchedule, Overlap, Placement, PlacementPreference, ReplicatedJob, ReplicatedMode,
+    ResourceRequirements, Resources, RestartCondition, RestartPolicy, RestartWhen, ServiceMode,
+    SilencePolicy, SpreadOver, UpdateConfig, UpdateOrder, Usage, placement_preference,
 };
 
 use super::fields::{Field, Fields};
 
-/// The keys of `deploy`. `autoscale`, `on_silence` and `schedule` are not in the Compose spec.
-pub const KEYS: [&str; 12] = [
+/// The keys of `deploy`. `autoscale`, `on_silence`, `prefer_backends` and `schedule` are extensions.
+pub const KEYS: [&str; 13] = [
     "autoscale",
     "endpoint_mode",
     "labels",
     "mode",
     "on_silence",
     "placement",
+    "prefer_backends",
     "replicas",
     "resources",
     "restart_policy",
@@ -168,6 +169,12 @@ impl<'a> Deploy<'a> {
         self.deploy
             .get("on_silence")?
             .read("must be keep, replace, replace:TIME or stop:TIME", silence)
+    }
+
+    pub fn prefer_backends(&self) -> BackendPreference {
+        let word = self.deploy.non_empty("prefer_backends");
+        let preference = word.and_then(|word| word.keyword_in_any_case(BackendPreference::WORDS));
+        preference.unwrap_or_default()
     }
 
     pub fn endpoint_mode(&self) -> EndpointMode {

@@ -81,6 +81,7 @@ pub fn service<'a>(
             ports,
         }),
         schedule: deploy.schedule(),
+        prefer_backends: deploy.prefer_backends().into(),
         routes: routes::routes(fields, &objects.secrets),
         ..ServiceSpec::default()
     };

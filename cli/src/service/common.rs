@@ -6,8 +6,8 @@ use swarm_flag_values as flag_values;
 use swarm_proto::defaults::UPDATE_PARALLELISM;
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::{
-    ContainerSpec, EndpointMode, FailureAction, PullPolicy, RestartCondition, ServiceSpec,
-    TaskSpec, UpdateConfig, UpdateOrder, service_mode,
+    BackendPreference, ContainerSpec, EndpointMode, FailureAction, PullPolicy, RestartCondition,
+    ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder, service_mode,
 };
 
 use super::flags::{Common, RollbackConfigFlags, UpdateConfigFlags};
@@ -26,6 +26,13 @@ pub(super) fn common(spec: &mut ServiceSpec, flags: &Common) -> Result<(), Strin
     if let Some(mode) = &flags.endpoint_mode {
         let mode: EndpointMode = flag_values::keyword("endpoint mode", mode)?;
         spec.endpoint.get_or_insert_default().mode = mode.into();
+    }
+    if let Some(word) = &flags.prefer_backends {
+        spec.set_prefer_backends(flag_values::keyword("backend preference", word)?);
+        // The label would override the flag.
+        if let Some(annotations) = &mut spec.annotations {
+            annotations.labels.remove(BackendPreference::LABEL);
+        }
     }
     Rolling::update(&flags.update).apply(&mut spec.update)?;
     Rolling::rollback(&flags.rollback).apply(&mut spec.rollback)?;

@@ -1,6 +1,6 @@
 //! Refuses the settings of a service that managers of an older release would drop or misread.
 
-use swarm_proto::level::DEPLOYMENTS;
+use swarm_proto::level::{DEPLOYMENTS, REGIONS};
 use swarm_proto::v1::ServiceSpec;
 
 use crate::daemon::Daemon;
@@ -8,29 +8,31 @@ use crate::failure::Result;
 
 /// Fails if the managers are too old for `spec`.
 pub async fn check(daemon: &Daemon, spec: &ServiceSpec) -> Result {
-    let Some(feature) = new_feature(spec) else {
+    let Some((feature, level)) = new_feature(spec) else {
         return Ok(());
     };
     // A node that is no manager reports level 0, and has its own error for the request.
-    if (1..DEPLOYMENTS).contains(&daemon.info().await?.feature_level) {
+    if (1..level).contains(&daemon.info().await?.feature_level) {
         let name = spec.name();
         return Err(format!(
-            "service {name}: a manager is too old for {feature}: upgrade all managers to feature level {DEPLOYMENTS} with `swarm upgrade`"
+            "service {name}: a manager is too old for {feature}: upgrade all managers to feature level {level} with `swarm upgrade`"
         )
         .into());
     }
     Ok(())
 }
 
-/// Names a feature of `spec` that needs the level [`DEPLOYMENTS`].
-fn new_feature(spec: &ServiceSpec) -> Option<&'static str> {
+/// Names a feature of `spec` that older managers lack, with its level.
+fn new_feature(spec: &ServiceSpec) -> Option<(&'static str, u32)> {
     let container = spec.container()?;
-    if container.secrets.iter().any(|it| it.variable().is_some()) {
-        Some("secrets as environment variables")
+    if spec.prefer_backends != 0 {
+        Some(("preferred backends", REGIONS))
+    } else if container.secrets.iter().any(|it| it.variable().is_some()) {
+        Some(("secrets as environment variables", DEPLOYMENTS))
     } else if container.port_check().is_some() {
-        Some("HTTP and TCP health checks")
+        Some(("HTTP and TCP health checks", DEPLOYMENTS))
     } else {
-        (!spec.hooks().is_empty()).then_some("pre_start hooks")
+        (!spec.hooks().is_empty()).then_some(("pre_start hooks", DEPLOYMENTS))
     }
 }
 

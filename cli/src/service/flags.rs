@@ -27,6 +27,9 @@ pub struct Common {
     /// Endpoint mode ("vip", "dnsrr")
     #[arg(long)]
     pub endpoint_mode: Option<String>,
+    /// Send connections to the nearest tasks that can serve them ("node", "site", "any")
+    #[arg(long)]
+    pub prefer_backends: Option<String>,
     /// Container hostname
     #[arg(long)]
     pub hostname: Option<String>,

@@ -7,8 +7,8 @@ use swarm_proto::names::file_path;
 use swarm_proto::ports::IPV6_LABEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    HealthConfig, HostOptions, ObjectKind, Resources, Service, UpdateConfig, UpdateState,
-    placement_preference,
+    BackendPreference, HealthConfig, HostOptions, ObjectKind, Resources, Service, UpdateConfig,
+    UpdateState, placement_preference,
 };
 
 use super::common;
@@ -217,6 +217,9 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
     }
     let endpoint = spec.endpoint.clone().unwrap_or_default();
     out.put("Endpoint Mode", endpoint.mode().word());
+    if spec.backend_preference() != BackendPreference::Any {
+        out.put("Prefer Backends", spec.backend_preference().word());
+    }
     // Prefer the endpoint's ports, which include the numbers assigned by the cluster.
     let given = service.endpoint.as_ref();
     let ports = given.map_or(&endpoint.ports, |given| &given.ports);

@@ -224,8 +224,8 @@ fn keep_addresses(old: &Service, new: &mut ServiceSpec) {
         .extend(unused.into_iter().map(PortConfig::as_requested));
 }
 
-/// Copies the autoscaling range, schedule, dependencies, pull policy and `--on-silence` (unreachable
-/// node) policy from `old` to `new`. Docker's API has no fields for them, so an update would
+/// Copies the autoscaling range, schedule, dependencies, backend preference, pull policy and
+/// `--on-silence` from `old` to `new`. Docker's API has no fields for them, so an update would
 /// otherwise erase them.
 fn keep_policies(old: &Service, new: &mut ServiceSpec) {
     let Some(old) = &old.spec else { return };
@@ -239,6 +239,7 @@ fn keep_policies(old: &Service, new: &mut ServiceSpec) {
     }
     new.schedule.clone_from(&old.schedule);
     new.depends_on.clone_from(&old.depends_on);
+    new.prefer_backends = old.prefer_backends;
     if let (Some(old), Some(new)) = (&old.task, &mut new.task) {
         new.silence = old.silence;
         if let (Some(old), Some(new)) = (&old.container, &mut new.container) {

@@ -266,6 +266,7 @@ impl Adoption {
             else {
                 continue;
             };
+            spec.set_prefer_backends(row.prefer_backends());
             let mut ports = endpoint.ports.iter();
             let publishes = ports.any(|port| port.publish_mode() == PublishMode::Ingress);
             if (publishes && !row.ports.is_empty())

@@ -1,9 +1,9 @@
 //! The keywords of enum values, as written in flags, Compose files and Docker's API.
 
 use crate::v1::{
-    DependencyCondition, EndpointMode, FailureAction, LocalState, MountType, NodeAvailability,
-    NodeRole, NodeState, Overlap, PortProtocol, PublishMode, PullPolicy, Reachability,
-    RestartCondition, RestartWhen, UpdateOrder, UpdateState,
+    BackendPreference, DependencyCondition, EndpointMode, FailureAction, LocalState, MountType,
+    NodeAvailability, NodeRole, NodeState, Overlap, PortProtocol, PublishMode, PullPolicy,
+    Reachability, RestartCondition, RestartWhen, UpdateOrder, UpdateState,
 };
 
 /// An enum whose values are written as keywords.
@@ -38,6 +38,7 @@ macro_rules! keywords {
 }
 
 keywords! {
+    BackendPreference { Node = "node", Site = "site", Any = "any" }
     DependencyCondition {
         Started = "service_started",
         Healthy = "service_healthy",

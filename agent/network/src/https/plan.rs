@@ -5,11 +5,17 @@ use std::net::{IpAddr, SocketAddr};
 
 use swarm_proto::v1::{EndpointEntry, ProxyRoute, ProxyRoutes, Route};
 
+use crate::failover::nearby::distance;
 use crate::model::NetworkView;
 
-/// Returns the routes of all services. `skipped` has the addresses of failed or unreachable tasks.
+/// Returns the routes of all services, for the node with the endpoint `own`.
+/// `skipped` has the addresses of failed or unreachable tasks.
 #[must_use]
-pub fn routes(view: &NetworkView, skipped: &BTreeSet<IpAddr>) -> ProxyRoutes {
+pub fn routes(
+    view: &NetworkView,
+    own: Option<&EndpointEntry>,
+    skipped: &BTreeSet<IpAddr>,
+) -> ProxyRoutes {
     let mut serving: BTreeMap<&str, Vec<&EndpointEntry>> = BTreeMap::new();
     for row in view.endpoints.values() {
         if row.ready && !row.draining && !row.routes.is_empty() {
@@ -20,14 +26,14 @@ pub fn routes(view: &NetworkView, skipped: &BTreeSet<IpAddr>) -> ProxyRoutes {
     for service in view.services.values() {
         let tasks = serving.get(service.service_id.as_str());
         routes.extend(service.routes.iter().map(|route| {
+            let (backends, distances) = (tasks.into_iter().flatten())
+                .filter_map(|it| Some((backend(it, route)?, distance(service, own, it))))
+                .unzip();
             ProxyRoute {
                 route: Some(route.clone()),
                 service: service.name.clone(),
-                backends: (tasks
-                    .into_iter()
-                    .flatten()
-                    .filter_map(|it| backend(it, route)))
-                .collect(),
+                backends,
+                distances,
             }
         }));
     }
@@ -90,7 +96,7 @@ mod tests {
             ..ServiceEntry::default()
         };
         view.services.insert("s".into(), Arc::new(service));
-        let planned = routes(&view, &BTreeSet::new());
+        let planned = routes(&view, None, &BTreeSet::new());
         assert_eq!(
             planned.routes[0].backends,
             ["10.255.1.0:80", "10.255.1.1:3000"]

@@ -78,7 +78,7 @@ impl Ingress {
         if let Some(earlier) = self.network().filter(|earlier| earlier != network) {
             self.leave(&earlier)?;
         }
-        let routes = https::routes(&view, &plan.skipped);
+        let routes = https::routes(&view, view.holder(plan.own.addr()), &plan.skipped);
         self.overlays.with_overlay(network, |overlay| {
             let host = self.host.lock();
             self.gateway.enable_forwarding(&host, plan.has_ipv6())?;

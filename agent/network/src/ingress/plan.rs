@@ -10,6 +10,7 @@ use swarm_proto::network::{INGRESS_IPV6, embed};
 use swarm_proto::v1::{EndpointEntry, PortConfig, PortProtocol};
 
 use super::overlaps::Overlaps;
+use crate::failover::nearby::{distance, nearest};
 use crate::host::family::Family;
 use crate::model::NetworkView;
 use crate::proxy::ProxyPort;
@@ -184,10 +185,12 @@ pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
                     number: published,
                 };
                 let backends = tasks.iter().flat_map(|(addr, task)| {
+                    let distance = distance(service, Some(own.as_ref()), task);
                     let own = task.ports.iter().filter(|own| is_same(own, config));
-                    own.filter_map(|own| Some((*addr, number(own.target_port)?)))
+                    own.filter_map(move |own| Some((distance, (*addr, number(own.target_port)?))))
                 });
-                plan.ports.insert(port, backends.collect());
+                let backends = nearest(backends.collect(), |it: &(IpAddr, u16)| it.0);
+                plan.ports.insert(port, backends);
                 let proxied = ProxyPort::of(protocol, published, at, config.dual_stack);
                 plan.proxied.extend(proxied.map(|proxied| (port, proxied)));
                 plan.names.insert(port, service.name.clone());

@@ -12,12 +12,14 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::net::IpAddr;
 
+use swarm_proto::v1::EndpointEntry;
 use swarm_sys::owner::Owner;
 
 use crate::dns::wire::{DNS_ADDR, DNS_PORT};
+use crate::failover::nearby::{distance, nearest};
 use crate::host::family::{Family, octets};
 use crate::host::nft::{Batch, Hook, Nft, TABLE, Value};
-use crate::model::NetworkView;
+use crate::model::{NetworkView, SandboxAttachment};
 
 const VIPS: &str = "vips";
 const SERVED: &str = "served";
@@ -37,24 +39,32 @@ pub enum BalanceChange {
 /// Computes the backends for one sandbox. Each sandbox gets them in a different order, so that load
 /// is spread evenly even if each client sends only one request.
 #[must_use]
-pub fn plan<'a>(owner: &Owner, views: impl IntoIterator<Item = &'a NetworkView>) -> Balance {
+pub fn plan<'a>(
+    owner: &Owner,
+    attachments: &[SandboxAttachment],
+    views: impl IntoIterator<Item = &'a NetworkView>,
+) -> Balance {
     let mut balance = Balance::new();
     for view in views {
-        let mut by_service: BTreeMap<&str, Vec<IpAddr>> = BTreeMap::new();
+        let own = own_row(owner, attachments, view);
+        let mut by_service: BTreeMap<&str, Vec<&EndpointEntry>> = BTreeMap::new();
         for endpoint in view.endpoints.values() {
             if endpoint.ready && !endpoint.draining {
                 by_service
                     .entry(endpoint.service_id.as_str())
                     .or_default()
-                    .extend(endpoint.addrs());
+                    .push(endpoint);
             }
         }
         for service in view.services.values() {
+            let tasks = by_service.get(service.service_id.as_str());
+            let ranked = tasks.into_iter().flatten().flat_map(|task| {
+                let distance = distance(service, own, task);
+                task.addrs().map(move |addr| (distance, addr))
+            });
+            let preferred: Vec<IpAddr> = nearest(ranked.collect(), |addr: &IpAddr| *addr);
             for vip in service.vips() {
-                let mut backends = by_service
-                    .get(service.service_id.as_str())
-                    .cloned()
-                    .unwrap_or_default();
+                let mut backends = preferred.clone();
                 backends.retain(|addr| Family::of(*addr) == Family::of(vip));
                 backends.sort_by_cached_key(|addr| {
                     let mut hasher = DefaultHasher::new();
@@ -68,6 +78,19 @@ pub fn plan<'a>(owner: &Owner, views: impl IntoIterator<Item = &'a NetworkView>)
         }
     }
     balance
+}
+
+/// Returns the sandbox's own endpoint. That of a standalone container is known only by its address.
+fn own_row<'a>(
+    owner: &Owner,
+    attachments: &[SandboxAttachment],
+    view: &'a NetworkView,
+) -> Option<&'a EndpointEntry> {
+    if let Some(row) = view.endpoints.get(owner.as_str()) {
+        return Some(row.as_ref());
+    }
+    let own = (attachments.iter()).find(|it| it.network_id.as_str() == view.network.id)?;
+    view.holder(own.addr.split('/').next()?.parse().ok()?)
 }
 
 /// Returns the changes that turn `old` into `new`.

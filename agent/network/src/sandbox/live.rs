@@ -316,7 +316,11 @@ impl LiveSandbox {
 
     fn set_balance(&mut self, views: &[Arc<NetworkView>], gone: &[IpAddr]) -> io::Result<()> {
         let owner = &self.plan.spec.owner;
-        let wanted = lb::plan(owner, views.iter().map(AsRef::as_ref));
+        let wanted = lb::plan(
+            owner,
+            &self.plan.spec.attachments,
+            views.iter().map(AsRef::as_ref),
+        );
         let families = self.plan.families();
         let nft = &self.netns.nft;
         let write = |rules: &dyn Fn(Family) -> Batch| {

@@ -46,6 +46,9 @@ pub struct ServiceSpec {
     /// Extension: where the service is reached by HTTPS.
     #[serde(skip_deserializing, skip_serializing_if = "is_default")]
     pub routes: Vec<Route>,
+    /// Extension: "node" or "site", if nearby backends are preferred.
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    pub prefer_backends: Option<String>,
 }
 
 /// The schedule of a job.
@@ -200,6 +203,10 @@ impl ServiceSpec {
                 overlap: schedule.overlap().word(),
             }),
             depends_on: depends_on.collect(),
+            prefer_backends: match spec.backend_preference() {
+                v1::BackendPreference::Any => None,
+                nearby => Some(nearby.word().to_owned()),
+            },
             routes: spec.routes().iter().map(Into::into).collect(),
             ..spec.into()
         };

@@ -209,6 +209,7 @@ prop_compose! {
             docker_extra: String::new(),
             schedule: None,
             depends_on: Vec::new(),
+ prefer_backends: 0,
         }
     }
 }

@@ -5,17 +5,18 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use swarm_proto::cron::CronSchedule;
+use swarm_proto::keyword::Keyword as _;
 use swarm_proto::network::is_ipv6;
 use swarm_proto::one_off::HOOKS_MAX;
 use swarm_proto::ports::{IPV6_LABEL, overlap};
 use swarm_proto::routes::ROUTES_MAX;
 use swarm_proto::template::{self, Placeholders, is_plain};
 use swarm_proto::v1::{
-    Annotations, ContainerSpec, Dependency, DependencyCondition, EndpointMode, EndpointSpec,
-    FailureAction, JobSchedule, NetworkAttachmentConfig, Overlap, Placement, PortConfig,
-    PortProtocol, PublishMode, ResourceRequirements, Resources, RestartCondition, RestartPolicy,
-    Route, ServiceMode, ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder, placement_preference,
-    service_mode,
+    Annotations, BackendPreference, ContainerSpec, Dependency, DependencyCondition, EndpointMode,
+    EndpointSpec, FailureAction, JobSchedule, NetworkAttachmentConfig, Overlap, Placement,
+    PortConfig, PortProtocol, PublishMode, ResourceRequirements, Resources, RestartCondition,
+    RestartPolicy, Route, ServiceMode, ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder,
+    placement_preference, service_mode,
 };
 use swarm_proto::validate::container::container_spec;
 use swarm_proto::validate::host::{host_options, log_driver};
@@ -46,6 +47,19 @@ pub fn service_spec(spec: &ServiceSpec) -> Result<(), Invalid> {
     service_update(None, spec)
 }
 
+fn backend_preference(spec: &ServiceSpec, annotations: &Annotations) -> Result<(), Invalid> {
+    let (key, number) = (BackendPreference::LABEL, spec.prefer_backends);
+    if (annotations.labels.get(key)).is_some_and(|it| BackendPreference::from_word(it).is_none()) {
+        let message = format!("invalid label {key}: must be node, site or any");
+        return Err(Invalid::argument(message).in_field("annotations.labels"));
+    }
+    if BackendPreference::try_from(number).is_err() {
+        let message = format!("unknown backend preference {number}: must be node, site or any");
+        return Err(Invalid::argument(message));
+    }
+    Ok(())
+}
+
 /// Validates a spec that follows `stored`. Accepts the invalid templates that it leaves unchanged,
 /// because earlier releases stored some, and such a service must still accept updates.
 ///
@@ -65,6 +79,7 @@ pub fn service_update(stored: Option<&ServiceSpec>, spec: &ServiceSpec) -> Resul
     }
     dependencies(&annotations.name, &spec.depends_on).in_field("depends_on")?;
     routes(spec.routes()).in_field("routes")?;
+    backend_preference(spec, annotations)?;
     let task = spec
         .task
         .as_ref()

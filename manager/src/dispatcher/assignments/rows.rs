@@ -54,6 +54,7 @@ pub(super) fn node_fields(node: &Node, encrypted: bool) -> Option<EndpointEntry>
     Some(EndpointEntry {
         node_id: node.id.clone(),
         vtep,
+        site: node.site().to_owned(),
         peer: (!known.tunnel_key.is_empty()).then_some(peer),
         ..EndpointEntry::default()
     })
@@ -274,6 +275,7 @@ fn service_row(network: &str, service: &Service) -> Option<ServiceEntry> {
             name: spec.name().to_owned(),
             ports: open_ports(Some(endpoint)),
             routes: endpoint.routes.clone(),
+            prefer_backends: spec.backend_preference().into(),
             ..ServiceEntry::default()
         });
     }
@@ -294,6 +296,7 @@ fn service_row(network: &str, service: &Service) -> Option<ServiceEntry> {
         vip6: vips.next().unwrap_or_default(),
         aliases: attachment.aliases.clone(),
         ports: Vec::new(),
+        prefer_backends: spec.backend_preference().into(),
     })
 }
 

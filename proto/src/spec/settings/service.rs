@@ -12,11 +12,11 @@ use crate::routes::BODY_MAX;
 use crate::v1::placement_preference::Preference;
 use crate::v1::service_mode::Mode;
 use crate::v1::{
-    Annotations, Autoscale, Dependency, EndpointSpec, GlobalJob, GlobalMode, JobSchedule,
-    LogDriver, Network, NetworkAttachmentConfig, OneOffSpec, Placement, PlacementPreference,
-    Platform, PortConfig, ReplicatedJob, ReplicatedMode, ResourceRequirements, Resources,
-    RestartPolicy, Route, Routes, ServiceMode, ServiceSpec, SilenceAction, SilencePolicy,
-    SpreadOver, TaskSpec, UpdateConfig, Usage,
+    Annotations, Autoscale, BackendPreference, Dependency, EndpointSpec, GlobalJob, GlobalMode,
+    JobSchedule, LogDriver, Network, NetworkAttachmentConfig, OneOffSpec, Placement,
+    PlacementPreference, Platform, PortConfig, ReplicatedJob, ReplicatedMode, ResourceRequirements,
+    Resources, RestartPolicy, Route, Routes, ServiceMode, ServiceSpec, SilenceAction,
+    SilencePolicy, SpreadOver, TaskSpec, UpdateConfig, Usage,
 };
 
 /// The source of the names of networks, which a stored spec has by ID.
@@ -46,6 +46,7 @@ impl Settings {
             schedule: job_schedule,
             depends_on,
             routes,
+            prefer_backends: _,
         } = spec.clone();
         mode(self.group("replicas"), service_mode.unwrap_or_default());
         endpoint(self.group("ports"), endpoint_spec.unwrap_or_default());
@@ -65,6 +66,11 @@ impl Settings {
         );
         self.group("").value("name", name);
         self.items("dependency", depends_on.iter().map(dependency));
+        let preference = Some(spec.backend_preference()).filter(|it| *it != BackendPreference::Any);
+        self.optional(
+            "preferred backends",
+            preference.map(BackendPreference::word),
+        );
         let extra = Some(docker_extra).filter(|json| json != "{}");
         self.hidden("other Docker API fields", extra.unwrap_or_default());
     }
