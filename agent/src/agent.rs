@@ -440,6 +440,23 @@ impl Agent {
         reference: &str,
         config: ExecConfig,
     ) -> Result<ExecSession, AgentError> {
+        let owner = Owner::from(&*self.running_task(reference)?.task);
+        Ok(self.runtime.exec(&owner, config).await?)
+    }
+
+    /// Returns the owner of a running task's network sandbox.
+    ///
+    /// # Errors
+    /// Fails as [`Self::exec`] does, and for a task with host networking.
+    pub fn sandbox_owner(&self, reference: &str) -> Result<Owner, AgentError> {
+        let view = self.running_task(reference)?;
+        if crate::tasks::spec::in_host_network(&view.task) {
+            return Err(AgentError::HostNetwork(task_short_name(&view.task)));
+        }
+        Ok(Owner::from(&*view.task))
+    }
+
+    fn running_task(&self, reference: &str) -> Result<TaskView, AgentError> {
         let view = find(self.known_tasks(), reference)?;
         if !view.running {
             return Err(AgentError::NotRunning {
@@ -447,8 +464,7 @@ impl Agent {
                 why: why_not_running(&view.status),
             });
         }
-        let owner = Owner::from(&*view.task);
-        Ok(self.runtime.exec(&owner, config).await?)
+        Ok(view)
     }
 
     /// Streams the logs of a task's container. Also works for an ended task whose log was kept.

@@ -28,6 +28,11 @@ pub enum AgentError {
         /// The task's status message or error.
         why: String,
     },
+    /// The ports of a task with host networking cannot be told from those of the host's programs.
+    #[error(
+        "task {0} uses the host's network, so it has no ports of its own: connect to its node, for example with `ssh -L`"
+    )]
+    HostNetwork(String),
     /// A task that never had a container has no logs.
     #[error("task {task} has no logs because it has not run: {why}")]
     NeverRan {

@@ -34,6 +34,7 @@ mod network;
 mod node;
 mod output;
 mod passphrase;
+mod port_forward;
 mod pretty;
 mod recovery;
 mod release;
@@ -83,6 +84,7 @@ enum Command {
     #[command(flatten)]
     Cluster(ClusterCommand),
     Exec(exec::Exec),
+    PortForward(port_forward::PortForward),
     Logs(logs::Logs),
     #[command(flatten)]
     Container(container::Command),
@@ -230,6 +232,7 @@ async fn run(command: Command, target: &Target) -> Result {
     let engine = || Engine::of(target);
     match command {
         Command::Exec(flags) => exec::run(flags, target).await,
+        Command::PortForward(flags) => port_forward::run(flags, target).await,
         Command::Logs(flags) => logs::run(flags, target).await,
         Command::Container(command) => container::run(command, &engine()).await,
         Command::Image(command) => image::run(command, &engine()).await,

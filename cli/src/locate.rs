@@ -11,7 +11,9 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use http::StatusCode;
 use swarm_docker_api::engine::container::{ContainerInspect, ContainerSummary};
-use swarm_proto::v1::{Filters, ListNodesRequest, ListTasksRequest, Node, NodeRole};
+use swarm_proto::v1::{
+    Filters, ListNodesRequest, ListTasksRequest, Node, NodeRole, Task, TaskState,
+};
 use tonic::{Code, Status};
 
 use self::select::{Candidate, TASK_ID_LABEL};
@@ -139,6 +141,51 @@ pub async fn containers(reference: &str, target: &Target) -> Result<Vec<Containe
     try_join_all(found.map(|(_, location)| location.into_container(reference, target))).await
 }
 
+/// Returns the IDs of the running tasks of a service or slot, each with the way to its node. Tasks
+/// that are starting or stopping count only if the managers name no others.
+pub async fn running_tasks(
+    reference: &str,
+    target: &Target,
+    daemon: &Daemon,
+) -> Result<Vec<(String, Target)>> {
+    let is_serving = |task: &Task| {
+        task.state() == TaskState::Running && task.desired_state == TaskState::Running as i32
+    };
+    let serving = search_managers(reference, daemon, true, is_serving);
+    // "db" must not lead to another service's task whose ID starts with these letters.
+    let is_usable = |task: &Candidate| {
+        task.is_running
+            && (task.service == reference
+                || reference.len() >= SHORT_ID
+                || !task.id.starts_with(reference))
+    };
+    let found = match tokio::time::timeout(FALLBACK_TIMEOUT, serving).await {
+        Ok(Ok(Ok(tasks))) if tasks.iter().any(is_usable) => reachable(tasks)?,
+        _ => search(reference, target, Scope::Nearest).await?,
+    };
+    let mut tasks = Vec::new();
+    for (_, location) in found {
+        match location {
+            Location::Local(task) if is_usable(&task) => tasks.push((task.id, target.clone())),
+            Location::Remote(task) if is_usable(&task) => {
+                tasks.push((task.id.clone(), target.for_task(&task.id)))
+            }
+            Location::Local(_) | Location::Remote(_) => {}
+            Location::Standalone(_) => {
+                return Err(format!(
+                    "{reference} is a standalone container: specify a service or a task"
+                )
+                .into());
+            }
+            Location::Unknown(unknown) => {
+                let status = Status::not_found(format!("no such task on this node: {reference}"));
+                return Err(unknown.explain(status, reference));
+            }
+        }
+    }
+    Ok(tasks)
+}
+
 /// Which tasks of a service are wanted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
@@ -260,6 +307,16 @@ async fn search_cluster(
     let Ok(daemon) = Daemon::connect(target).await else {
         return Ok(Err(Unknown::NoCluster));
     };
+    search_managers(reference, &daemon, has_local_access, |_| true).await
+}
+
+/// Like [`search_cluster`], on an open connection and among the tasks that pass `is_wanted`.
+async fn search_managers(
+    reference: &str,
+    daemon: &Daemon,
+    has_local_access: bool,
+    is_wanted: fn(&Task) -> bool,
+) -> Result<std::result::Result<Vec<Candidate>, Unknown>> {
     let info = daemon.info().await?;
     if info.node_id.is_empty() {
         return Ok(Err(Unknown::NoCluster));
@@ -296,7 +353,9 @@ async fn search_cluster(
     }
     let reference = global.as_deref().unwrap_or(reference);
     let nodes: BTreeMap<&str, &Node> = nodes.iter().map(|node| (&*node.id, node)).collect();
-    let tasks = of_name.iter().chain(&of_id).map(|task| Candidate {
+    of_name.extend(of_id);
+    of_name.retain(is_wanted);
+    let tasks = of_name.iter().map(|task| Candidate {
         is_local: has_local_access && task.node_id == info.node_id,
         ..Candidate::of_task(task, nodes.get(&*task.node_id).copied())
     });

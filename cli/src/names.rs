@@ -79,7 +79,9 @@ pub fn kinds(command: &str, id: &str) -> &'static [Kind] {
         | ("attach" | "top" | "stats", _, "container" | "containers") => {
             &[Container, Task, Service]
         }
-        ("service", "logs", "service") | ("network", "check", "ends") => &[Service, Task],
+        ("service", "logs", "service")
+        | ("port-forward", _, "service")
+        | ("network", "check", "ends") => &[Service, Task],
         ("why", _, "what") => &[Service, Task, Stack, Node, Network, ClusterVolume],
         ("show", _, "name") => &[Service, Task, Node, Network, Secret, Config, ClusterVolume],
         ("inspect", _, "names") => &[Container, Image, Node, Network, Volume, Service],

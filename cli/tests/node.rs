@@ -160,6 +160,15 @@ impl NodeLocal for Worker {
         Err(Status::unavailable("no registry"))
     }
 
+    type PortForwardStream = ResponseStream<v1::PortForwardResponse>;
+
+    async fn port_forward(
+        &self,
+        _: Request<Streaming<v1::PortForwardRequest>>,
+    ) -> Result<Response<Self::PortForwardStream>, Status> {
+        Err(Status::unimplemented("no ports"))
+    }
+
     type ExecStream = ResponseStream<ExecResponse>;
 
     /// Echoes its input, then exits with status 7.

@@ -27,6 +27,7 @@ pub mod member;
 pub mod metrics;
 pub mod node;
 mod pinned;
+mod port_forward;
 pub mod query_context;
 mod quorum_recovery;
 mod raft_dir;

@@ -180,6 +180,16 @@ impl NodeLocal for LocalService {
         Ok(response)
     }
 
+    type PortForwardStream = ResponseStream<v1::PortForwardResponse>;
+
+    async fn port_forward(
+        &self,
+        request: Request<Streaming<v1::PortForwardRequest>>,
+    ) -> Result<Response<Self::PortForwardStream>, Status> {
+        let responses = crate::port_forward::open(&self.node, request.into_inner()).await?;
+        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
+    }
+
     type ExecStream = ResponseStream<ExecResponse>;
 
     async fn exec(

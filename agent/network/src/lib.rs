@@ -143,7 +143,8 @@ pub trait Dataplane: Send + Sync + 'static {
     async fn ensure_sandbox(&self, spec: &SandboxSpec) -> Result<Sandbox, NetworkError>;
 
     /// Connects to a TCP port at one of the sandbox's own addresses. Tries loopback only if it has
-    /// no other. Fails if `owner` has no sandbox. The caller sets the time limit.
+    /// no other, or if `families` says so. Fails if `owner` has no sandbox.
+    /// The caller sets the time limit.
     async fn connect(
         &self,
         owner: &Owner,

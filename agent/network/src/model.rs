@@ -169,6 +169,8 @@ pub enum Families {
     Ipv4,
     /// IPv4 and IPv6.
     Both,
+    /// IPv4 and IPv6, starting with the container's loopback addresses.
+    BothWithLoopback,
 }
 
 /// A connection to a container's port.

@@ -18,7 +18,7 @@ const GROUPS: [(&str, &str); 8] = [
     ),
     (
         "Diagnostic Commands",
-        "events audit diff show whatif inspect stats top attach cp",
+        "events audit diff show whatif inspect stats top attach cp port-forward",
     ),
     (
         "Cluster Commands",

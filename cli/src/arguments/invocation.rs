@@ -49,7 +49,7 @@ impl Invocation {
         }
         Some(match self.command.as_str() {
             "exec" | "attach" | "logs" | "service logs" | "stats" => return None,
-            "system dial-stdio" => return None,
+            "port-forward" | "system dial-stdio" => return None,
             "run" if !self.is_set("detach") => return None,
             "start" if self.is_set("attach") || self.is_set("interactive") => return None,
             "run" | "start" | "restart" => Wait("Starting"),

@@ -14,6 +14,7 @@ use swarm_proto::v1::{
 use swarm_proto::{NetworkId, NodeId};
 use swarm_runtime::{ExecConfig, ExecSession, LogOptions, LogStream, ResolvedImage, RuntimeError};
 use swarm_store::Consensus as _;
+use swarm_sys::owner::Owner;
 use tonic::Status;
 
 use super::{Node, is_disconnected, not_in_swarm};
@@ -208,6 +209,16 @@ impl Node {
         agent.exec(task, config).await.map_err(agent_status)
     }
 
+    /// Returns the owner of the network sandbox of a task of this node.
+    ///
+    /// # Errors
+    /// Fails if the task is not running on this node, or uses the host's network.
+    pub async fn sandbox_owner(&self, task: &str) -> Result<Owner, Status> {
+        let member = self.member.read().await;
+        let agent = &member.as_ref().ok_or_else(not_in_swarm)?.agent;
+        agent.sandbox_owner(task).map_err(agent_status)
+    }
+
     /// Lists the ended tasks whose logs this node keeps.
     ///
     /// # Errors
@@ -279,9 +290,9 @@ fn agent_status(error: AgentError) -> Status {
         AgentError::Ambiguous(_) | AgentError::SeveralTasks { .. } => {
             Status::invalid_argument(error.to_string())
         }
-        AgentError::NotRunning { .. } | AgentError::NeverRan { .. } => {
-            Status::failed_precondition(error.to_string())
-        }
+        AgentError::NotRunning { .. }
+        | AgentError::NeverRan { .. }
+        | AgentError::HostNetwork(_) => Status::failed_precondition(error.to_string()),
         AgentError::Stopped => Status::unavailable(error.to_string()),
         AgentError::Local(_) | AgentError::Network(_) => Status::internal(error.to_string()),
     }

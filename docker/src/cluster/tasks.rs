@@ -28,8 +28,8 @@ pub async fn forward_run(req: ApiRequest) -> ApiResult {
     forward_task(req).await
 }
 
-/// Connects the client to the gRPC services of the task's node, for `NodeLocal.Exec`. Unlike a
-/// Docker exec instance, that process ends when its client disconnects.
+/// Connects the client to the gRPC services of the task's node, for `NodeLocal.Exec` and
+/// `PortForward`. Unlike a Docker exec instance, an `Exec` process ends when its client disconnects.
 pub async fn connect_exec(req: ApiRequest) -> ApiResult {
     let (_, member) = locate(&req).await?;
     forward(req, &member, GRPC).await

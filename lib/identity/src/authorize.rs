@@ -323,6 +323,7 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ),
     ("/swarm.v1.NodeLocal/ResolveImage", Allowed::Local(Deploy)),
     ("/swarm.v1.NodeLocal/Exec", Allowed::Local(Admin)),
+    ("/swarm.v1.NodeLocal/PortForward", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Logs", Allowed::Local(ReadAll)),
     (
         "/swarm.v1.NodeLocal/ListRetainedLogs",

@@ -1,8 +1,8 @@
-//! Connects to a container's port from inside its sandbox, for health checks.
+//! Connects to a container's port from inside its sandbox, for health checks and port forwarding.
 //!
 //! The sockets belong to the sandbox and go to its own addresses, so they reach no other program and
 //! depend on no endpoint table. Like the rules in [`super::listeners`], which deliver the requests
-//! of routes, this tries each address except loopback.
+//! of routes, a health check tries each address except loopback.
 
 use std::fs::File;
 use std::io;
@@ -31,7 +31,7 @@ pub async fn connect(netns: PathBuf, port: u16, families: Families) -> io::Resul
         match socket.connect(target).await {
             // A socket that gets `port` as its source port connects to itself.
             Ok(stream) if stream.local_addr()? == target => {}
-            Ok(stream) => return Ok(stream),
+            Ok(stream) => return stream.set_nodelay(true).map(|()| stream),
             Err(error) => first_error = first_error.or(Some(error)),
         }
     }
@@ -58,11 +58,16 @@ fn open_sockets(families: Families) -> io::Result<Vec<(TcpSocket, IpAddr)>> {
 /// Selects the addresses that clients can reach, or loopback in a sandbox without any network.
 fn candidates(addrs: impl Iterator<Item = IpAddr>, families: Families) -> Vec<IpAddr> {
     let reachable = addrs.filter(|addr| match addr {
-        _ if addr.is_loopback() => false,
+        // Other loopback addresses are not the container's: the DNS server has one.
+        _ if addr.is_loopback() => {
+            families == Families::BothWithLoopback
+                && (addr.is_ipv6() || *addr == IpAddr::V4(Ipv4Addr::LOCALHOST))
+        }
         IpAddr::V4(_) => true,
-        IpAddr::V6(addr) => families == Families::Both && !addr.is_unicast_link_local(),
+        IpAddr::V6(addr) => families != Families::Ipv4 && !addr.is_unicast_link_local(),
     });
     let mut addrs: Vec<IpAddr> = reachable.take(ADDRS_MAX).collect();
+    addrs.sort_by_key(|addr| !addr.is_loopback());
     if addrs.is_empty() {
         addrs.push(Ipv4Addr::LOCALHOST.into());
     }
@@ -72,6 +77,16 @@ fn candidates(addrs: impl Iterator<Item = IpAddr>, families: Families) -> Vec<Ip
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn port_forwarding_tries_loopback_first_but_not_the_dns_server() {
+        let all: [IpAddr; 4] =
+            ["127.0.0.1", "127.0.0.11", "10.0.0.2", "::1"].map(|addr| addr.parse().unwrap());
+        assert_eq!(
+            candidates(all.into_iter(), Families::BothWithLoopback),
+            [all[0], all[3], all[2]]
+        );
+    }
 
     #[test]
     fn loopback_is_tried_only_without_any_network() {
