@@ -149,6 +149,7 @@ impl ValueCompleter for Completer {
 fn existing(kinds: &[Kind]) -> Option<impl IntoIterator<Item = String>> {
     kinds.first()?;
     let target = target(line())?;
+    crate::ssh::mute();
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().build().ok()?;
     let names = runtime.block_on(names::existing(kinds, &target));

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use crate::engine::{Api, Target};
 use crate::failure::{Failure, Result};
-use crate::ssh::READY;
+use crate::ssh::{MULTIPLEXING, READY, multiplex};
 
 /// The commands that other programs run.
 #[derive(clap::Subcommand, Debug)]
@@ -24,27 +24,66 @@ pub enum Command {
         /// Print a line first, when the socket is connected
         #[arg(long)]
         announce: bool,
+        /// Carry many connections to any of the APIs, as HTTP/2 streams
+        #[arg(long, conflicts_with_all = ["api", "announce"])]
+        multiplex: bool,
     },
 }
 
-/// Relays data in both directions until swarmd closes the connection.
-pub fn run(Command::DialStdio { api, announce }: &Command, target: &Target) -> Result {
-    let path = target.socket_of(*api);
-    let socket =
-        UnixStream::connect(&path).map_err(|error| Failure::connect_failed(&path, &error))?;
-    let relay = || -> io::Result<()> {
-        let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-        if *announce {
-            output.write_all(READY.as_bytes())?;
-        }
-        let inward = socket.try_clone()?;
-        std::thread::Builder::new().spawn(move || {
-            let _ = copy(io::stdin(), &inward);
-            inward.shutdown(Shutdown::Write)
-        })?;
-        copy(&socket, output)
+/// Relays data in both directions until swarmd closes the connection, or the client its session.
+pub async fn run(command: &Command, target: &Target) -> Result {
+    let Command::DialStdio {
+        api,
+        announce,
+        multiplex,
+    } = command;
+    if *multiplex {
+        return serve(target).await;
+    }
+    let greeting = if *announce { READY } else { "" };
+    Ok(relay(&connect(target, *api)?, greeting).map_err(lost)?)
+}
+
+async fn serve(target: &Target) -> Result {
+    let (near, far) = UnixStream::pair().map_err(lost)?;
+    std::thread::Builder::new()
+        .spawn(move || {
+            let _ = relay(&far, MULTIPLEXING);
+            far.shutdown(Shutdown::Both)
+        })
+        .map_err(lost)?;
+    let open = |name: &str| -> std::result::Result<_, String> {
+        let api = <Api as clap::ValueEnum>::from_str(name, false)?;
+        let socket = connect(target, api).map_err(|failure| failure.reason())?;
+        asynchronous(socket).map_err(lost)
     };
-    relay().map_err(|error| format!("the connection was lost: {error}").into())
+    Ok(multiplex::serve(asynchronous(near).map_err(lost)?, open).await?)
+}
+
+fn connect(target: &Target, api: Api) -> Result<UnixStream> {
+    let path = target.socket_of(api);
+    UnixStream::connect(&path).map_err(|error| Failure::connect_failed(&path, &error))
+}
+
+fn asynchronous(socket: UnixStream) -> io::Result<tokio::net::UnixStream> {
+    socket.set_nonblocking(true)?;
+    tokio::net::UnixStream::from_std(socket)
+}
+
+fn lost(error: io::Error) -> String {
+    format!("the connection was lost: {error}")
+}
+
+/// Prints `greeting`, and connects standard input and output to `socket` until that is closed.
+fn relay(socket: &UnixStream, greeting: &str) -> io::Result<()> {
+    let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    output.write_all(greeting.as_bytes())?;
+    let inward = socket.try_clone()?;
+    std::thread::Builder::new().spawn(move || {
+        let _ = copy(io::stdin(), &inward);
+        inward.shutdown(Shutdown::Write)
+    })?;
+    copy(socket, output)
 }
 
 /// Like [`io::copy`], but without `splice`, which locks a pipe while it waits for a socket.

@@ -238,7 +238,7 @@ async fn run(command: Command, target: &Target) -> Result {
         Command::Image(command) => image::run(command, &engine()).await,
         Command::Volume(command) => volume::run(command, target).await,
         Command::Context(command) => context::run(command, target),
-        Command::System(command) => dial_stdio::run(&command, target),
+        Command::System(command) => dial_stdio::run(&command, target).await,
         Command::Login(flags) => login::login(flags, &engine()).await,
         Command::Logout(flags) => login::logout(&flags),
         Command::Version(flags) => version::run(flags, &engine()).await,

@@ -1,215 +1,134 @@
 //! Runs commands on other machines with the user's own `ssh` and its configuration.
+//!
+//! The process logs in to each machine once. The first session of that login carries all
+//! connections to swarmd ([`multiplex`]). Scripts, and the connections to a `swarm` that cannot
+//! multiplex, are further sessions of the same login.
 
+mod config;
 mod destination;
+mod login;
+mod messages;
+pub mod multiplex;
+mod session;
 
-use std::io;
-use std::os::fd::OwnedFd;
-use std::process::{ExitStatus, Stdio};
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use nix::sys::signal::{self, SigHandler, Signal};
-use tokio::io::{AsyncRead, AsyncReadExt as _};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
-use tokio::process::{Child, Command};
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, OwnedSemaphorePermit};
 
 pub use self::destination::Destination;
-use crate::output::activity;
+use self::login::Login;
+pub use self::messages::mute;
+use self::messages::{Messages, TEXT_MAX};
+use self::session::{DIAL, Session, not_started};
+pub use self::session::{MULTIPLEXING, READY};
 
-/// The line with which `swarm system dial-stdio --announce` reports that it has reached swarmd.
-pub const READY: &str = "swarm is ready\n";
-/// Maximum size of the text that is read from a command, in bytes.
-const TEXT_MAX: u64 = 256 << 10;
-/// How long to read standard error after a failure. A shared connection keeps it open.
-const ERROR_WAIT: Duration = Duration::from_millis(500);
-/// The exit status with which `ssh` reports its own errors.
-const SSH_FAILED: i32 = 255;
-/// Shell code that sets `$root` to the prefix that runs a command as root.
-const AS_ROOT: &str = r#"PATH=$PATH:/usr/local/bin; root=; [ "$(id -u)" = 0 ] || root="sudo -n""#;
+/// How long a failed login is not repeated, so that concurrent requests share its error.
+const FAILURE_KEPT: Duration = Duration::from_secs(2);
+/// How long a connection waits for a free session before it causes another login.
+const SESSION_WAIT: Duration = Duration::from_secs(3);
 
-/// Limits concurrent logins: by default, `sshd` drops connections while ten are not authenticated.
-static LOGINS: Semaphore = Semaphore::const_new(4);
+type Outcome = Result<Arc<Login>, (Instant, String)>;
 
-/// Causes of failure that `ssh` or the remote shell reports, each with what to do about it.
-const REMEDIES: [(&str, &str); 8] = [
-    (
-        "Permission denied (",
-        "the machine refused your SSH key: check the user name, or add the key with ssh-copy-id",
-    ),
-    (
-        "Too many authentication failures",
-        "the machine refused your SSH keys: select one with IdentityFile in ~/.ssh/config",
-    ),
-    (
-        "HOST IDENTIFICATION HAS CHANGED",
-        "its host key has changed: if it was reinstalled, remove the old key with ssh-keygen -R",
-    ),
-    (
-        "Host key verification failed",
-        "its host key is unknown: connect once with ssh to accept it",
-    ),
-    ("Could not resolve hostname", "check the host name"),
-    ("Connection refused", "check that sshd runs on that port"),
-    (
-        "sudo: a password is required",
-        "connect as root, or allow this user sudo without a password",
-    ),
-    (
-        "unknown command: swarm system",
-        "its swarm is too old for SSH: upgrade it",
-    ),
-];
+/// The latest login to each machine. The lock is held during a login, which may use the terminal.
+static LOGINS: Mutex<BTreeMap<String, Outcome>> = Mutex::const_new(BTreeMap::new());
 
-/// Returns the `ssh` command that runs `script` in `sh`. The script must be one line without single
-/// quotes or backslashes, which every login shell passes on unchanged.
-fn command(to: &Destination, script: &str) -> Command {
-    let mut command = Command::new("ssh");
-    command.args(["-T", "-o", "ConnectTimeout=30", "-o", "RemoteCommand=none"]);
-    command.args(["-o", "ServerAliveInterval=30"]);
-    command
-        .args(["-o", "ClearAllForwardings=yes"])
-        .args(to.arguments());
-    command.arg(format!("sh -c '{AS_ROOT}; {script}'"));
-    command.stderr(Stdio::piped()).kill_on_drop(true);
-    // Some commands pass Ctrl-C on to a container, so `ssh` ends with this process instead.
-    // SAFETY: the closure makes only async-signal-safe system calls, and installs no handler.
-    unsafe {
-        command.pre_exec(|| {
-            signal::signal(Signal::SIGINT, SigHandler::SigIgn)?;
-            // On other systems, `ssh` ends when the remote command finds its streams closed.
-            #[cfg(target_os = "linux")]
-            nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?;
-            Ok(())
-        })
-    };
-    command
+/// Returns the login to a machine. Logs in if there is none, if it has ended, or if `is_full`.
+async fn logged_in(to: &Destination, is_full: bool) -> Result<Arc<Login>, String> {
+    let mut logins = LOGINS.lock().await;
+    match logins.get(&to.to_string()) {
+        Some(Ok(login)) if login.is_alive() && !is_full => return Ok(login.clone()),
+        Some(Err((at, cause))) if at.elapsed() < FAILURE_KEPT => return Err(cause.clone()),
+        _ => {}
+    }
+    let login = Box::pin(Login::start(to, is_full)).await.map(Arc::new);
+    let outcome = login.clone().map_err(|cause| (Instant::now(), cause));
+    logins.insert(to.to_string(), outcome);
+    login
 }
 
-fn not_started(error: &io::Error) -> String {
-    match error.kind() {
-        io::ErrorKind::NotFound => "ssh is not installed on this machine".to_owned(),
-        _ => format!("cannot run ssh: {error}"),
+/// Returns a login that has room for another session, and the permit for it.
+async fn with_room(to: &Destination) -> Result<(Arc<Login>, OwnedSemaphorePermit), String> {
+    // Only the first in line counts the time, so short requests take turns on one login.
+    static QUEUE: Mutex<()> = Mutex::const_new(());
+    let _first = QUEUE.lock().await;
+    let mut is_full = false;
+    loop {
+        let login = logged_in(to, is_full).await?;
+        let permit = login.sessions.clone().acquire_owned();
+        if let Ok(Ok(permit)) = tokio::time::timeout(SESSION_WAIT, permit).await {
+            return Ok((login, permit));
+        }
+        is_full = true;
     }
+}
+
+/// Logs in to a machine, unless this process has done so.
+pub async fn log_in(to: &Destination) -> Result<(), String> {
+    logged_in(to, false).await.map(drop)
 }
 
 /// Connects to a socket of the machine's swarmd; `api` is a value of `dial-stdio --api`.
 pub async fn dial(to: &Destination, api: &str) -> Result<UnixStream, String> {
-    let script = format!(
-        r#"swarm=$(command -v swarm) || {{ echo "swarm is not installed there: run swarm node add" >&2; exit 1; }}; [ ! -w "${{SWARM_SOCKET:-/run/swarm/swarm.sock}}" ] || root=; exec $root "$swarm" system dial-stdio --announce --api {api}"#
+    let login = logged_in(to, false).await?;
+    if let Some(client) = &login.client {
+        return client.open(api).await;
+    }
+    let line = format!(
+        r#"swarm=$(command -v swarm) || {{ echo "swarm is not installed there: run swarm node add" >&2; exit 1; }}; {DIAL} --announce --api {api}"#
     );
-    let _logging_in = LOGINS.acquire().await;
-    let started = || -> io::Result<_> {
-        let (near, far) = std::os::unix::net::UnixStream::pair()?;
-        near.set_nonblocking(true)?;
-        let (input, output) = (OwnedFd::from(far.try_clone()?), OwnedFd::from(far));
-        let child = command(to, &script).stdin(input).stdout(output).spawn()?;
-        Ok((UnixStream::from_std(near)?, child))
-    };
-    let (mut stream, mut child) = started().map_err(|error| not_started(&error))?;
-    // `ssh` may ask for a passphrase.
-    if !activity::hidden(is_announced(&mut stream)).await {
+    Box::pin(open(to, &line)).await
+}
+
+/// Starts a script as [`run`] does, and returns a socket for its standard input and output.
+pub async fn start(to: &Destination, script: &str) -> Result<UnixStream, String> {
+    open(to, &as_root(&format!("echo {READY}{script}"))).await
+}
+
+/// Runs a line of shell code in a new session, and waits until it prints [`READY`].
+async fn open(to: &Destination, line: &str) -> Result<UnixStream, String> {
+    let room = with_room(to).await?;
+    let (mut session, mut stream) = Session::spawn(room.0.command(to, line), None)?;
+    if session.announcement(&mut stream).await.is_err() {
         drop(stream);
-        return Err(failure(child).await);
+        return Err(session.failure("").await);
     }
     tokio::spawn(async move {
-        if let Some(mut errors) = child.stderr.take() {
-            let _ = tokio::io::copy(&mut errors, &mut tokio::io::sink()).await;
-        }
-        child.wait().await
+        session.ended().await;
+        drop(room);
     });
     Ok(stream)
 }
 
-/// Reads up to the end of [`READY`], and no further. Skips what login scripts print before it.
-async fn is_announced(stream: impl AsyncRead + Unpin) -> bool {
-    let (mut stream, mut text) = (stream.take(TEXT_MAX), Vec::new());
-    while !text.ends_with(READY.as_bytes()) {
-        match stream.read_u8().await {
-            Ok(byte) => text.push(byte),
-            Err(_) => return false,
-        }
-    }
-    true
+fn as_root(script: &str) -> String {
+    let script = BASE64_STANDARD.encode(script);
+    format!(r#"set -- $SSH_CONNECTION; exec $root sh -c "$(echo {script} | base64 -d)" sh "$3""#)
 }
 
 /// Runs a script as root, and returns its standard output. `input` is its standard input. It gets
 /// the address at which the machine was reached as `$1`.
 pub async fn run(to: &Destination, script: &str, input: Stdio) -> Result<String, String> {
-    use base64::prelude::{BASE64_STANDARD, Engine as _};
-    let script = BASE64_STANDARD.encode(script);
-    let line = format!(
-        r#"set -- $SSH_CONNECTION; exec $root sh -c "$(echo {script} | base64 -d)" sh "$3""#
-    );
-    let child = command(to, &line)
+    let (login, _permit) = with_room(to).await?;
+    let child = login
+        .command(to, &as_root(script))
         .stdin(input)
         .stdout(Stdio::piped())
         .spawn();
     let mut child = child.map_err(|error| not_started(&error))?;
+    let mut messages = Messages::new(child.stderr.take(), None);
     let mut text = Vec::new();
     if let Some(output) = child.stdout.take() {
-        let _ = output.take(TEXT_MAX).read_to_end(&mut text).await;
+        let _ = messages
+            .during(output.take(TEXT_MAX).read_to_end(&mut text))
+            .await;
     }
-    match child.wait().await {
+    match messages.during(child.wait()).await {
         Ok(status) if status.success() => Ok(String::from_utf8_lossy(&text).into_owned()),
-        _ => Err(failure(child).await),
-    }
-}
-
-/// Returns why `ssh` has failed.
-async fn failure(mut child: Child) -> String {
-    let (errors, mut text) = (child.stderr.take(), Vec::new());
-    let status = child.wait().await.ok();
-    if let Some(errors) = errors {
-        let _ =
-            tokio::time::timeout(ERROR_WAIT, errors.take(TEXT_MAX).read_to_end(&mut text)).await;
-    }
-    explained(status, &String::from_utf8_lossy(&text))
-}
-
-/// Returns the last line of standard error, with its remedy if one is known.
-fn explained(status: Option<ExitStatus>, errors: &str) -> String {
-    let mut lines = errors
-        .lines()
-        .map(str::trim)
-        .filter(|line| !line.is_empty());
-    let code = status.and_then(|status| status.code());
-    let Some(last) = lines.next_back() else {
-        return format!("ssh has ended with status {}", code.unwrap_or(SSH_FAILED));
-    };
-    let last = last.trim_end_matches('.');
-    match REMEDIES.iter().find(|(cause, _)| errors.contains(cause)) {
-        Some((_, remedy)) => format!("{remedy} ({last})"),
-        None => last.to_owned(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn the_output_of_login_scripts_is_skipped() {
-        let text = format!("Welcome!\n{READY}data");
-        let mut rest = text.as_bytes();
-        assert!(is_announced(&mut rest).await);
-        assert_eq!(rest, b"data");
-        assert!(!is_announced(&b"Welcome!\n"[..]).await);
-    }
-
-    #[test]
-    fn a_failure_names_its_cause_and_remedy() {
-        let text = explained(
-            None,
-            "A banner\r\nroot@a: Permission denied (publickey).\r\n",
-        );
-        assert!(
-            text.starts_with("the machine refused your SSH key"),
-            "{text}"
-        );
-        assert!(
-            text.ends_with("(root@a: Permission denied (publickey))"),
-            "{text}"
-        );
-        assert_eq!(explained(None, "tar: disk full\n"), "tar: disk full");
+        status => Err(messages.failure(status.ok(), "").await),
     }
 }

@@ -13,7 +13,7 @@ use super::facts::{self, Facts};
 use crate::daemon::Daemon;
 use crate::engine::Target;
 use crate::failure::{Failure, Result};
-use crate::output::{self, activity, human};
+use crate::output::{self, human};
 use crate::ssh::{self, Destination};
 
 const INSTALL: &str = concat!(
@@ -33,9 +33,12 @@ pub struct Machine {
 impl Machine {
     /// Connects to a machine and collects its facts. Changes nothing.
     pub async fn examine(name: Destination) -> Result<Self> {
+        // The time at a prompt must not widen the tolerance for the machine's clock.
+        ssh::log_in(&name)
+            .await
+            .map_err(|cause| format!("{name}: {cause}"))?;
         let started = human::now().as_secs();
-        // The first connection may ask about the host key.
-        let text = activity::hidden(ssh::run(&name, facts::SCRIPT, Stdio::null())).await;
+        let text = ssh::run(&name, facts::SCRIPT, Stdio::null()).await;
         let text = text.map_err(|cause| format!("{name}: {cause}"))?;
         let facts = Facts::parse(&text, &(started..=human::now().as_secs()));
         let mut machine = Self {

@@ -1,0 +1,80 @@
+//! The user's SSH settings for a machine, as far as they decide which options a login adds.
+
+use std::process::Stdio;
+
+use tokio::process::Command;
+
+use super::destination::Destination;
+
+/// The output of `ssh -G`.
+pub struct Config(String);
+
+impl Config {
+    /// Reads the settings. An invalid configuration counts as empty; the login reports it.
+    pub async fn read(to: &Destination) -> Self {
+        Self(query(to, &["-G"]).await.unwrap_or_default())
+    }
+
+    fn is_set(&self, name: &str) -> bool {
+        let mut settings = self.0.lines().filter_map(|line| line.split_once(' '));
+        settings.any(|(key, value)| key == name && !["none", "no", "false", "0"].contains(&value))
+    }
+
+    /// Returns whether the user has a master connection that outlives this process, or gets one.
+    pub async fn has_master(&self, to: &Destination) -> bool {
+        let persists = self.is_set("controlmaster") && self.is_set("controlpersist");
+        self.is_set("controlpath") && (persists || query(to, &["-O", "check"]).await.is_some())
+    }
+
+    /// Returns the timeouts that the user has not set, and that do not cut a login short.
+    pub fn timeouts(&self) -> Vec<String> {
+        let mut options = Vec::new();
+        // The timeout would include the login to a proxy.
+        if !["connecttimeout", "proxycommand", "proxyjump"]
+            .iter()
+            .any(|name| self.is_set(name))
+        {
+            options.push("ConnectTimeout=30".to_owned());
+        }
+        // The product of the two also limits the wait for a server that asks for approval in a
+        // browser or on a phone. The multiplexer detects a lost connection itself.
+        if !self.is_set("serveraliveinterval") {
+            options.push("ServerAliveInterval=30".to_owned());
+            options.push("ServerAliveCountMax=2880".to_owned());
+        }
+        options
+    }
+}
+
+/// Runs an `ssh` that does not connect to the machine. Returns its output if it succeeds.
+async fn query(to: &Destination, flags: &[&str]) -> Option<String> {
+    let mut command = Command::new("ssh");
+    command
+        .args(flags)
+        .args(to.arguments())
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
+    let output = command.output().await.ok()?;
+    output
+        .status
+        .success()
+        .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_direct_connection_gets_a_timeout() {
+        for (text, expected) in [
+            ("connecttimeout none\nproxyusefdpass no", true),
+            ("connecttimeout 5", false),
+            ("proxycommand login --to %h", false),
+            ("proxyjump bastion", false),
+        ] {
+            let options = Config(text.to_owned()).timeouts().join(" ");
+            assert_eq!(options.contains("ConnectTimeout"), expected, "{text}");
+        }
+    }
+}
