@@ -184,7 +184,7 @@ async fn renew_sandbox(shared: &Shared, container: &mut Container) -> Result<(),
     let renewed =
         shared
             .runtime
-            .update_dns_files(&config.owner, config.etc_hosts, config.resolv_conf);
+            .update_dns_files(&config.owner, Some(config.etc_hosts), config.resolv_conf);
     renewed.await.map_err(runtime_error)
 }
 

@@ -136,6 +136,7 @@ impl Containers {
             execs: Execs::default(),
             events: EventLog::default(),
             mounted_by_runtime: Default::default(),
+            host_network_used: tokio::sync::Notify::new(),
             cancel: CancellationToken::new(),
             loops: TaskTracker::new(),
         });
@@ -148,6 +149,9 @@ impl Containers {
         let measuring = shared.volumes.clone().keep_measuring();
         let cancel = shared.cancel.clone();
         (shared.loops).spawn(cancel.run_until_cancelled_owned(measuring));
+        let following = crate::host_resolver::follow(shared.clone());
+        let cancel = shared.cancel.clone();
+        (shared.loops).spawn(cancel.run_until_cancelled_owned(following));
         Ok(Self(shared))
     }
 

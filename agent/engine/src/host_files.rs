@@ -9,6 +9,9 @@ use swarm_proto::v1::ContainerSpec;
 
 use crate::etc_files::{host_entry, resolv_conf};
 
+/// The path of the host's DNS settings.
+pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
+
 /// The host's hostname and name resolution files.
 pub struct HostFiles {
     hostname: String,
@@ -34,7 +37,7 @@ impl HostFiles {
         Self {
             hostname: hostname.to_string_lossy().into_owned(),
             hosts: read("/etc/hosts").await,
-            resolver: ResolvConf::parse(&read("/etc/resolv.conf").await),
+            resolver: ResolvConf::parse(&read(RESOLV_CONF).await),
         }
     }
 

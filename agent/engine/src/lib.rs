@@ -20,6 +20,7 @@ mod execs;
 mod handle;
 mod health;
 pub mod host_files;
+mod host_resolver;
 mod link;
 mod links;
 mod machine;

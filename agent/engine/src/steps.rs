@@ -82,7 +82,10 @@ async fn try_launch(
             let linked = linked(&shared.registry, &placed, true).map_err(own)?;
             container_config(&linked, mounts, Ok((&linked, &sandbox)))
         }
-        Mode::Host => container_config(container, mounts, Err(&HostFiles::read().await)),
+        Mode::Host => {
+            shared.host_network_used.notify_one();
+            container_config(container, mounts, Err(&HostFiles::read().await))
+        }
         Mode::Of(other) => {
             let (other, sandbox) = sandbox_of_other(shared, &other).await.map_err(own)?;
             match &sandbox {

@@ -205,11 +205,11 @@ pub trait StandaloneRuntime: Runtime {
     ) -> Result<(), RuntimeError>;
 
     /// Updates `/etc/hosts` and `/etc/resolv.conf` in a running container, preserving the
-    /// container's own edits.
+    /// container's own edits. Without `hosts`, that file stays as it is.
     async fn update_dns_files(
         &self,
         owner: &Owner,
-        hosts: String,
+        hosts: Option<String>,
         resolv_conf: String,
     ) -> Result<(), RuntimeError>;
 

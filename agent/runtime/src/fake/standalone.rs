@@ -237,7 +237,7 @@ impl StandaloneRuntime for FakeRuntime {
     async fn update_dns_files(
         &self,
         owner: &Owner,
-        _: String,
+        _: Option<String>,
         _: String,
     ) -> Result<(), RuntimeError> {
         self.known(owner).map(drop)

@@ -31,6 +31,9 @@ pub(super) fn update(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     let original = fs::read_to_string(dir.join(original_name(name)));
     // Containers created by an earlier release have no backup of the generated file.
     let original = original.unwrap_or_default();
+    if original == text {
+        return Ok(());
+    }
     let mut now = Vec::new();
     // Limit the read: the container can make the file arbitrarily large.
     let file = fs::File::open(dir.join(name))?;

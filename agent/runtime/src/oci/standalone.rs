@@ -260,12 +260,14 @@ impl StandaloneRuntime for OciRuntime {
     async fn update_dns_files(
         &self,
         owner: &Owner,
-        hosts: String,
+        hosts: Option<String>,
         resolv_conf: String,
     ) -> Result<(), RuntimeError> {
         let dir = self.existing(owner)?;
         blocking("update hosts and resolv.conf", move || {
-            etc::update(&dir, etc::HOSTS, &hosts)?;
+            if let Some(hosts) = &hosts {
+                etc::update(&dir, etc::HOSTS, hosts)?;
+            }
             etc::update(&dir, etc::RESOLV_CONF, &resolv_conf)
         })
         .await
