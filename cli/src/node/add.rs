@@ -6,6 +6,7 @@
 mod archives;
 mod facts;
 mod machine;
+mod ports;
 mod roles;
 
 use std::collections::BTreeSet;
@@ -14,10 +15,11 @@ use std::path::PathBuf;
 use futures::{StreamExt as _, stream};
 use swarm_proto::defaults::DATA_PATH_PORT;
 use swarm_proto::keyword::Keyword as _;
-use swarm_proto::v1::{InfoResponse, ListNodesRequest, LocalState, NodeRole};
+use swarm_proto::v1::{Cluster, InfoResponse, ListNodesRequest, LocalState, NodeRole};
 
 use self::archives::Archives;
 use self::machine::Machine;
+use self::ports::{PortTest, Survey};
 use crate::daemon::Daemon;
 use crate::engine::Target;
 use crate::failure::Result;
@@ -43,6 +45,12 @@ pub struct Add {
     /// Interface, or for one machine the address, that it advertises to the other nodes
     #[arg(long, default_value = "", hide_default_value = true)]
     advertise_addr: String,
+    /// Encrypt all overlay traffic of a new swarm (default: if it spans public addresses or NAT)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    encrypt_overlays: Option<bool>,
+    /// Do not test whether the machines reach each other on the swarm's ports
+    #[arg(long)]
+    skip_port_test: bool,
     /// Only warn if a machine fails a check
     #[arg(short, long)]
     force: bool,
@@ -63,8 +71,31 @@ pub async fn run(flags: Add, target: &Target) -> Result {
     let mut archives = Archives::open(&flags.archive, flags.release.as_ref()).await?;
     let selected = selected_manager(target).await?;
     let mut machines = examine(&flags.machines).await?;
-    check_members(&machines, plan(&flags, &machines, selected.as_ref())?.0).await?;
-    let needed = check(&flags, &machines, selected.as_ref(), &mut archives).await?;
+    let (manager, _) = plan(&flags, &machines, selected.as_ref())?;
+    check_members(&machines, manager).await?;
+    let cluster = match manager {
+        Some((daemon, _)) => Some(daemon.cluster().await?),
+        None => None,
+    };
+    let data_port = cluster
+        .as_ref()
+        .and_then(|it| u16::try_from(it.data_path_port).ok());
+    let data_port = data_port.filter(|port| *port > 0).unwrap_or(DATA_PATH_PORT);
+    let survey = test_ports(&flags, &machines, manager, target, data_port).await?;
+    for machine in machines.iter_mut().filter(|it| it.membership().is_none()) {
+        let name = machine.name.to_string();
+        let host = survey
+            .hosts
+            .iter()
+            .position(|host| host.is_new && host.name == name);
+        machine.is_behind_nat = host.is_some_and(|host| survey.is_behind_nat(host));
+    }
+    // The first machine creates the cluster, so the others must be able to reach it.
+    machines.sort_by_key(|machine| machine.is_behind_nat);
+    let (_, roles) = plan(&flags, &machines, selected.as_ref())?;
+    let is_encrypted = will_encrypt(&flags, cluster.as_ref(), &survey)?;
+    let closed = closed_ports(&flags, &machines, &roles, &survey, is_encrypted);
+    let needed = check(&flags, &machines, roles, data_port, closed, &mut archives).await?;
     let prepared = machines.iter_mut().zip(&needed);
     let prepared = prepared.map(|(machine, archive)| machine.prepare(archive.as_deref()));
     let prepared: Vec<Result> = stream::iter(prepared).buffered(PARALLEL).collect().await;
@@ -82,7 +113,12 @@ pub async fn run(flags: Add, target: &Target) -> Result {
             continue;
         }
         let daemon = machine
-            .enter(manager.as_ref(), role, &flags.advertise_addr)
+            .enter(
+                manager.as_ref(),
+                role,
+                &flags.advertise_addr,
+                flags.encrypt_overlays,
+            )
             .await?;
         let verb = if manager.is_some() {
             "joined"
@@ -162,7 +198,16 @@ fn plan<'a>(
         .collect();
     let managers = manager.map_or(0, |(_, info)| info.manager_count.max(1) as usize);
     let asked = flags.role.as_deref().and_then(NodeRole::from_word);
-    Ok((manager, roles::roles(&current, managers, asked)))
+    // The machines behind NAT come last, and are workers by default.
+    let is_eligible = |it: &&Machine| asked.is_some() || !it.is_behind_nat;
+    let eligible = machines.iter().take_while(is_eligible).count().max(1);
+    let mut roles = roles::roles(&current[..eligible], managers, asked);
+    roles.extend(
+        current[eligible..]
+            .iter()
+            .map(|role| role.unwrap_or(NodeRole::Worker)),
+    );
+    Ok((manager, roles))
 }
 
 /// Fails if a machine still takes itself for a member after `node rm`.
@@ -179,20 +224,85 @@ async fn check_members(machines: &[Machine], manager: Option<&Manager>) -> Resul
     list::finish(&Vec::from_iter(removed.map(|it| it.about(text))))
 }
 
-/// Checks the new machines. Returns for each machine the archive to install, if it needs one.
+/// Tests the ports between the machines, unless there is no new pair.
+async fn test_ports(
+    flags: &Add,
+    machines: &[Machine],
+    manager: Option<&Manager>,
+    target: &Target,
+    data_port: u16,
+) -> Result<Survey> {
+    let new = Vec::from_iter(machines.iter().filter(|it| it.membership().is_none()));
+    if flags.skip_port_test || new.len() + usize::from(manager.is_some()) < 2 {
+        return Ok(Survey::default());
+    }
+    let mut test = PortTest::default();
+    if let Some(manager) = manager {
+        test.add_members(manager, machines, target).await?;
+    }
+    for machine in new {
+        test.add_machine(machine, &flags.advertise_addr).await;
+    }
+    Ok(test.run(data_port).await)
+}
+
+/// Predicts whether all overlays are encrypted. Fails if the flag contradicts an existing cluster.
+fn will_encrypt(flags: &Add, cluster: Option<&Cluster>, survey: &Survey) -> Result<bool> {
+    let Some(cluster) = cluster else {
+        return Ok(flags
+            .encrypt_overlays
+            .unwrap_or_else(|| survey.is_exposed()));
+    };
+    let setting = cluster.spec.as_ref().and_then(|spec| spec.encrypt_overlays);
+    let is_on = setting.unwrap_or_else(|| cluster.encrypt_when_exposed && survey.is_exposed());
+    match flags.encrypt_overlays {
+        Some(asked) if asked != is_on => Err(format!(
+            "--encrypt-overlays applies only to a new swarm: run `swarm cluster update --encrypt-overlays={asked}`"
+        ).into()),
+        _ => Ok(is_on),
+    }
+}
+
+/// Prints the warnings of the port test, and returns the lines of its error.
+fn closed_ports(
+    flags: &Add,
+    machines: &[Machine],
+    roles: &[NodeRole],
+    survey: &Survey,
+    is_encrypted: bool,
+) -> Vec<String> {
+    let (mut managers, mut warnings) = (Vec::new(), survey.warnings());
+    for (machine, role) in machines.iter().zip(roles) {
+        if *role == NodeRole::Manager {
+            managers.push(machine.name.to_string());
+        } else if machine.is_behind_nat {
+            warnings.push(machine.about(match is_encrypted {
+                true => "is behind NAT, and can only be a worker",
+                false => "is behind NAT, where only encrypted networks work: run `swarm cluster update --encrypt-overlays`",
+            }));
+        }
+    }
+    let mut errors = survey.problems(&managers, is_encrypted);
+    if flags.force {
+        warnings.append(&mut errors);
+    } else if !errors.is_empty() {
+        errors.push("Open the ports, choose other addresses with --advertise-addr, or pass --skip-port-test.".to_owned());
+    }
+    output::eprint(&warnings.into_iter().collect());
+    errors
+}
+
+/// Checks the new machines, and fails with their problems after the `errors` of earlier checks.
+/// Returns for each machine the archive to install, if it needs one.
 async fn check(
     flags: &Add,
     machines: &[Machine],
-    selected: Option<&Manager>,
+    roles: Vec<NodeRole>,
+    data_port: u16,
+    mut errors: Vec<String>,
     archives: &mut Archives,
 ) -> Result<Vec<Option<PathBuf>>> {
-    let (manager, roles) = plan(flags, machines, selected)?;
-    let data_port = match manager {
-        Some((daemon, _)) => daemon.cluster().await?.data_path_port.try_into().ok(),
-        None => None,
-    };
-    let data_port = data_port.filter(|port| *port > 0).unwrap_or(DATA_PATH_PORT);
-    let (mut needed, mut errors) = (Vec::new(), Vec::new());
+    let mut needed = Vec::new();
     for (machine, role) in machines.iter().zip(roles) {
         let facts = &machine.facts;
         // The ports of a stopped swarmd's networks are still in use.

@@ -26,6 +26,8 @@ const START: &str = include_str!("start.sh");
 pub struct Machine {
     pub name: Destination,
     pub facts: Facts,
+    /// Whether the port test has found that it can only dial out.
+    pub is_behind_nat: bool,
     /// Its swarmd, if that runs.
     pub daemon: Option<(Daemon, InfoResponse)>,
 }
@@ -44,6 +46,7 @@ impl Machine {
         let mut machine = Self {
             name,
             facts,
+            is_behind_nat: false,
             daemon: None,
         };
         if machine.facts.is_running {
@@ -108,6 +111,7 @@ impl Machine {
         manager: Option<&Daemon>,
         role: NodeRole,
         advertise: &str,
+        encrypt_overlays: Option<bool>,
     ) -> Result<Daemon> {
         let (daemon, _) = self
             .daemon
@@ -117,6 +121,7 @@ impl Machine {
             let Some(manager) = manager else {
                 let request = InitRequest {
                     advertise_addr,
+                    encrypt_overlays,
                     ..InitRequest::default()
                 };
                 return Ok(daemon.local().init(request).await.map(drop)?);
