@@ -43,7 +43,7 @@ impl Machines {
                 "for dir in /usr/local /var/log /root; do mount -t tmpfs -o mode=755 fresh $dir; done
                 mkdir /usr/local/bin /run/sshd; mount --bind /dev/null /usr/bin/docker
                 echo 'echo Welcome' >/root/.bashrc
-                /usr/sbin/sshd -f /dev/null -h {dir}/host -o PidFile=none -o StrictModes=no -o PasswordAuthentication=no \
+                /usr/sbin/sshd -f /dev/null -h {dir}/host -E /run/sshd.log -o DisableForwarding=yes -o PidFile=none -o StrictModes=no -o PasswordAuthentication=no \
                     -o KbdInteractiveAuthentication=no -o AuthorizedKeysFile={dir}/user.pub"
             );
             sh(&cluster, host, &script)?;
