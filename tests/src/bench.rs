@@ -5,6 +5,7 @@
 
 pub mod api;
 pub mod baseline;
+mod distance;
 mod docker;
 mod engines;
 mod failover;
@@ -96,6 +97,11 @@ pub const PARTS: &[Part] = &[
         name: "writes",
         about: "writes, against etcd",
         run: writes::run,
+    },
+    Part {
+        name: "distance",
+        about: "writes, failover and transfers at 150 ms, against etcd and one TCP stream",
+        run: distance::run,
     },
     Part {
         name: "overlay",

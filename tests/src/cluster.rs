@@ -341,6 +341,19 @@ pub fn busybox() -> String {
     format!("{REGISTRY}/busybox")
 }
 
+/// Returns a script that writes two files in `dir`: `noise`, with random data, and `noise.tar`, an
+/// archive of busybox with that file.
+#[must_use]
+pub fn noise_image(dir: &std::path::Path, mebibytes: u64) -> String {
+    format!(
+        "cd {}; rm -rf layout; head -c {mebibytes}M /dev/urandom >noise
+        skopeo copy -q --src-tls-verify=false docker://{} oci:layout:1
+        umoci insert --image layout:1 noise /noise; tar -C layout -cf noise.tar .",
+        dir.display(),
+        busybox()
+    )
+}
+
 impl Deref for Cluster {
     type Target = Lab;
     fn deref(&self) -> &Lab {

@@ -184,10 +184,10 @@ async fn follow(
 }
 
 /// The starting offset in each host's log, for counting elections.
-struct Logs(BTreeMap<String, usize>);
+pub(crate) struct Logs(BTreeMap<String, usize>);
 
 impl Logs {
-    fn from_now(lab: &Lab) -> Self {
+    pub(crate) fn from_now(lab: &Lab) -> Self {
         let length = |host: &String| read_log(host).len();
         Self(
             lab.hosts()
@@ -200,8 +200,20 @@ impl Logs {
         )
     }
 
+    /// Counts how often a node was marked Down since the starting offsets.
+    pub(crate) fn downs(&self) -> usize {
+        let count = |(host, &from): (&String, &usize)| {
+            let log = read_log(host);
+            log.get(from..)
+                .unwrap_or_default()
+                .matches(NodeState::Down.as_str_name())
+                .count()
+        };
+        self.0.iter().map(count).sum()
+    }
+
     /// Counts the terms in which a leader was elected since the starting offsets.
-    fn elections(&self) -> usize {
+    pub(crate) fn elections(&self) -> usize {
         let mut terms: Vec<String> = Vec::new();
         for (host, &from) in &self.0 {
             let log = read_log(host);

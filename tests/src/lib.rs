@@ -8,6 +8,7 @@ pub mod acme_ca;
 pub mod bench;
 #[cfg(feature = "measure")]
 pub mod bug_injection;
+pub mod capture;
 pub mod cluster;
 pub mod compare;
 #[cfg(feature = "measure")]

@@ -44,18 +44,7 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
 
 fn measure(bench: &Bench, section: &mut Section) -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
-    block_on(async {
-        let mut api = Api::local("h1");
-        let made = api.create(service("bench", 0, "registry.invalid/none", &[]));
-        made.await.map(drop)
-    })?;
-    let mut kills = Samples::default();
-    for round in 0..bench.kills.unwrap_or(KILLS) {
-        let (old, writer) = pair(&cluster, round)?;
-        kills.push(killed(&mut cluster, &old, &writer)?);
-        cluster.start(&old)?;
-        cluster.wait_ready(crate::cluster::WAIT_TIMEOUT)?;
-    }
+    let kills = failovers(&mut cluster, bench.kills.unwrap_or(KILLS))?;
     section.add_samples(
         "leader killed → next write acknowledged",
         &kills,
@@ -80,6 +69,23 @@ fn measure(bench: &Bench, section: &mut Section) -> Result<()> {
         if Goal::AtMost(1.0).met(late) { "met" } else { "not met" }
     ));
     handed
+}
+
+/// Kills the leader `count` times, and returns the seconds until each next acknowledged write.
+pub(super) fn failovers(cluster: &mut Cluster, count: usize) -> Result<Samples> {
+    block_on(async {
+        let mut api = Api::local("h1");
+        let made = api.create(service("bench", 0, "registry.invalid/none", &[]));
+        made.await.map(drop)
+    })?;
+    let mut kills = Samples::default();
+    for round in 0..count {
+        let (old, writer) = pair(cluster, round)?;
+        kills.push(killed(cluster, &old, &writer)?);
+        cluster.start(&old)?;
+        cluster.wait_ready(crate::cluster::WAIT_TIMEOUT)?;
+    }
+    Ok(kills)
 }
 
 fn hand_overs(
@@ -117,6 +123,7 @@ fn hand_overs(
 fn pair(cluster: &Cluster, round: usize) -> Result<(String, String)> {
     let leader = leader(cluster)?;
     let mut others: Vec<String> = cluster.hosts();
+    others.truncate(cluster.managers());
     others.retain(|host| *host != leader);
     let writer = others[round % others.len()].clone();
     Ok((leader, writer))

@@ -177,8 +177,8 @@ fn row(
 
 /// The result of one load run.
 #[derive(Clone, Debug, Serialize)]
-struct Round {
-    seen: LoadResult,
+pub(super) struct Round {
+    pub(super) seen: LoadResult,
     /// How often a member synced per second.
     syncs: Option<f64>,
     /// Seconds of CPU that the three members took together.
@@ -186,7 +186,13 @@ struct Round {
 }
 
 /// Runs a load.
-fn load(cluster: &Cluster, etcd: &Etcd, kind: Kind, writers: usize, seconds: f64) -> Result<Round> {
+pub(super) fn load(
+    cluster: &Cluster,
+    etcd: &Etcd,
+    kind: Kind,
+    writers: usize,
+    seconds: f64,
+) -> Result<Round> {
     let (host, port, identity, pids) = match kind {
         Kind::Etcd => {
             let identity = etcd.dir.to_string_lossy().into_owned();
@@ -281,14 +287,14 @@ impl Counter {
 }
 
 /// Three members of etcd on the hosts of the managers.
-struct Etcd {
+pub(super) struct Etcd {
     /// Certificates.
     dir: PathBuf,
     members: Vec<Background>,
 }
 
 impl Etcd {
-    fn start(cluster: &Cluster) -> Result<Self> {
+    pub(super) fn start(cluster: &Cluster) -> Result<Self> {
         let dir = host_dir("etcd");
         fs::create_dir_all(&dir)?;
         let addrs = MEMBERS

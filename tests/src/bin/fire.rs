@@ -6,6 +6,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, Subcommand};
 use swarm_tests::cluster::Cluster;
+use swarm_tests::faults::parse_span;
+use swarm_tests::lab::{Lab, LabConfig};
 use swarm_tests::linearizability::{nemesis, run};
 use swarm_tests::{bug_injection, false_alarms, operator};
 
@@ -34,6 +36,9 @@ struct Args {
     /// Inject this bug from docs/internals/bug-injection.md into the managers, and pass only if it is detected
     #[arg(long)]
     bug: Option<String>,
+    /// Round-trip time between any two hosts, such as 150ms
+    #[arg(long, value_parser = parse_span)]
+    delay: Option<Duration>,
     #[command(subcommand)]
     part: Option<Part>,
 }
@@ -67,6 +72,15 @@ enum Part {
         /// How many of the four hosts are managers [default: 1 for an odd seed, else 3]
         #[arg(long)]
         managers: Option<usize>,
+        /// Round-trip time between any two hosts, such as 150ms
+        #[arg(long, value_parser = parse_span)]
+        delay: Option<Duration>,
+    },
+    /// Run the reference application on distant managers and workers behind NAT
+    Regions {
+        /// Minimum duration
+        #[arg(long, default_value_t = 20)]
+        minutes: u64,
     },
     /// Deploy good and broken releases of the reference application and check each reported outcome
     Deployments {
@@ -100,7 +114,8 @@ fn fire(args: Args) -> Result<()> {
             if let Some(bug) = bug {
                 bug_injection::inject(bug)?;
             }
-            let mut cluster = Cluster::up(managers, managers)?;
+            let config = LabConfig::new(managers, managers)?.apart(args.delay.unwrap_or_default());
+            let mut cluster = Cluster::of(Lab::up(&config)?);
             let options = run::Options {
                 ops: args.ops,
                 clients: args.clients,
@@ -132,9 +147,19 @@ fn fire(args: Args) -> Result<()> {
             steps,
             draw,
             managers,
+            delay,
         }) => {
             let managers = managers.unwrap_or(if draw.seed % 2 == 1 { 1 } else { 3 });
-            println!("{}", operator::app::run(&draw, steps, managers)?);
+            println!(
+                "{}",
+                operator::app::run(&draw, steps, managers, delay.unwrap_or_default())?
+            );
+        }
+        Some(Part::Regions { minutes }) => {
+            println!(
+                "{}",
+                operator::app::run_regions(Duration::from_secs(60 * minutes))?
+            );
         }
         Some(Part::Deployments { steps, draw }) => {
             println!("{}", operator::app::run_deployments(&draw, steps)?);

@@ -11,11 +11,13 @@ mod containers;
 mod deployments;
 mod disks;
 mod outages;
+mod regions;
 mod releases;
 mod verdict;
 mod world;
 
 use std::fmt;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use rand::rngs::StdRng;
@@ -24,7 +26,9 @@ use rand::{Rng as _, SeedableRng as _};
 use self::releases::Release;
 use self::verdict::Allowed;
 use self::world::World;
+use super::site::HOSTS;
 use super::steps::{Draw, Selection, Steps, Tally};
+use crate::lab::LabConfig;
 
 type Operation = fn(&mut World, &mut StdRng) -> Result<Allowed>;
 
@@ -111,14 +115,22 @@ impl fmt::Display for Summary {
 }
 
 /// Deploys the application on four hosts, of which `managers` are managers, and runs `count` steps.
-/// The first steps are one of each kind.
+/// The first steps are one of each kind. Hosts that are a `round_trip` apart have public addresses.
 ///
 /// # Errors
 /// Fails at the first violation; `docs/internals/testing.md` lists the rules.
-pub fn run(selection: &Selection, count: usize, managers: usize) -> Result<Summary> {
+pub fn run(
+    selection: &Selection,
+    count: usize,
+    managers: usize,
+    round_trip: Duration,
+) -> Result<Summary> {
     ensure!(matches!(managers, 1 | 3), "--managers must be 1 or 3");
     let steps = Steps::<Step>::new(selection.seed, &selection.only)?;
-    let mut world = World::start(managers)?;
+    let mut world = World::start(&LabConfig {
+        public: !round_trip.is_zero(),
+        ..LabConfig::new(HOSTS.len(), managers)?.apart(round_trip)
+    })?;
     let perform = |world: &mut World, step: &Step| {
         let allowed = (step.operation)(world, &mut StdRng::seed_from_u64(step.seed))?;
         world.check(&allowed)
@@ -133,8 +145,22 @@ pub fn run(selection: &Selection, count: usize, managers: usize) -> Result<Summa
 /// Fails at the first violation; `docs/internals/testing.md` lists the rules.
 pub fn run_deployments(selection: &Selection, count: usize) -> Result<Summary> {
     let steps = Steps::<Release>::new(selection.seed, &selection.only)?;
-    let mut world = World::start(3)?;
+    let mut world = World::start(&LabConfig::new(HOSTS.len(), 3)?)?;
     operate(&mut world, steps, count, deployments::perform).with_context(|| world.diagnosis())
+}
+
+/// Runs the application across regions and homes for at least `duration`, and returns a summary.
+///
+/// # Errors
+/// Fails at the first violation; `docs/internals/testing.md` lists the rules.
+pub fn run_regions(duration: Duration) -> Result<String> {
+    let mut world = regions::start()?;
+    let rounds = regions::operate(&mut world, duration, &mut StdRng::seed_from_u64(1))
+        .with_context(|| world.diagnosis())?;
+    let writes = world.finish().context("the final restart")?;
+    Ok(format!(
+        "{rounds} rounds, {writes} acknowledged writes, none lost"
+    ))
 }
 
 fn operate<S: Draw>(

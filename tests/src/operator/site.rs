@@ -6,10 +6,12 @@ use anyhow::Result;
 use tempfile::TempDir;
 
 use crate::cluster::{Cluster, WAIT_TIMEOUT};
-use crate::lab::wait_until;
+use crate::lab::{Lab, LabConfig, wait_until};
 
 /// The lab's hosts. The first ones are managers, and the last is a worker.
 pub(super) const HOSTS: [&str; 4] = ["h1", "h2", "h3", "h4"];
+/// The hosts of a lab that has a second worker.
+const MORE_HOSTS: [&str; 5] = ["h1", "h2", "h3", "h4", "h5"];
 /// The manager on which the operator works.
 pub(super) const CONSOLE: &str = HOSTS[0];
 const IS_WORKER: &str = "swarm node ls 2>&1 | grep 'Worker nodes'";
@@ -17,19 +19,30 @@ const IS_WORKER: &str = "swarm node ls 2>&1 | grep 'Worker nodes'";
 /// A cluster whose hosts have disks of their own, so that a power cut loses what was not synced.
 pub(super) struct Site {
     pub(super) cluster: Cluster,
+    pub(super) hosts: &'static [&'static str],
+    /// The hosts that clients can reach.
+    pub(super) entrances: Vec<&'static str>,
     /// Files that all hosts can reach.
     dir: TempDir,
 }
 
 impl Site {
-    pub(super) fn start(managers: usize, disk_megabytes: u64) -> Result<Self> {
-        let mut cluster = Cluster::up(HOSTS.len(), managers)?;
-        for host in HOSTS {
+    pub(super) fn start(config: &LabConfig, disk_megabytes: u64) -> Result<Self> {
+        let mut cluster = Cluster::of(Lab::up(config)?);
+        let hosts = &MORE_HOSTS[..config.hosts];
+        for host in hosts {
             cluster.add_disk(host, disk_megabytes)?;
         }
         cluster.wait_ready(WAIT_TIMEOUT)?;
         let dir = tempfile::tempdir()?;
-        Ok(Self { cluster, dir })
+        let is_open = |host: &&str| config.nat.iter().all(|(hidden, _)| hidden != host);
+        let entrances = hosts.iter().copied().filter(is_open).collect();
+        Ok(Self {
+            cluster,
+            hosts,
+            entrances,
+            dir,
+        })
     }
 
     pub(super) fn managers(&self) -> &'static [&'static str] {

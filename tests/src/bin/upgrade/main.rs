@@ -4,11 +4,13 @@ mod traffic;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::Parser;
 use swarm_proto::level::LEVEL;
 use swarm_tests::cluster::{Cluster, TaskLine, WAIT_TIMEOUT, busybox, nginx};
+use swarm_tests::faults::parse_span;
 use swarm_tests::lab::{Lab, LabConfig, wait_until};
 use swarm_tests::load::{Fetcher, Writer, container_pid};
 
@@ -24,6 +26,9 @@ struct Args {
     /// Directory with those that replace them
     #[arg(long)]
     to: PathBuf,
+    /// Round-trip time between any two hosts, such as 40ms
+    #[arg(long, value_parser = parse_span)]
+    delay: Option<Duration>,
 }
 
 const MANAGERS: [&str; 3] = ["h1", "h2", "h3"];
@@ -54,7 +59,7 @@ fn main() -> Result<()> {
         links: Vec::new(),
         public: false,
     };
-    let mut cluster = Cluster::of(Lab::up(&config)?);
+    let mut cluster = Cluster::of(Lab::up(&config.apart(args.delay.unwrap_or_default()))?);
     form(&cluster)?;
     create_services(&cluster)?;
     let has_volume = create_database(&cluster)?;

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::containers::Service;
-use crate::operator::site::{CONSOLE, HOSTS, Site};
+use crate::operator::site::{CONSOLE, Site};
 
 const SCRIPT: &str = include_str!("../../../clients/shop_clients.py");
 /// The route's certificate, in the site's directory.
@@ -47,6 +47,7 @@ impl Request {
 /// The running clients. They stop on drop.
 pub(super) struct Clients {
     process: Child,
+    count: usize,
     requests: Arc<Mutex<Vec<Request>>>,
 }
 
@@ -54,7 +55,7 @@ impl Clients {
     pub(super) fn start(site: &Site) -> Result<Self> {
         let mut command = site.cluster.switch_command("/usr/bin/python3")?;
         command.args(["-c", SCRIPT]).arg(site.path(CERTIFICATE));
-        for host in HOSTS {
+        for host in &site.entrances {
             command.arg(format!("{host}={}", site.cluster.addr(host)?));
         }
         let mut process = command
@@ -70,7 +71,12 @@ impl Clients {
                 log.lock().push(request);
             }
         });
-        Ok(Self { process, requests })
+        let count = site.entrances.len() * (Service::STORES.len() + 1);
+        Ok(Self {
+            process,
+            count,
+            requests,
+        })
     }
 
     /// Fails unless each client's latest request has started after `since`, and has succeeded.
@@ -86,10 +92,7 @@ impl Clients {
             );
             ensure!(request.started() > since, "{client:?} waits for a response");
         }
-        ensure!(
-            latest.len() == HOSTS.len() * (Service::STORES.len() + 1),
-            "a client waits for a response"
-        );
+        ensure!(latest.len() == self.count, "a client waits for a response");
         Ok(())
     }
 

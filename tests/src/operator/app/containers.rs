@@ -7,7 +7,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::Deserialize;
 
-use crate::operator::site::{CONSOLE, HOSTS, Site};
+use crate::operator::site::{CONSOLE, Site};
 
 /// A long-running service. It is displayed with the stack's prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -106,7 +106,7 @@ pub(super) fn converged(site: &Site) -> Result<Vec<Container>> {
         "not all tasks run"
     );
     let mut containers = Vec::new();
-    for host in HOSTS {
+    for host in site.hosts {
         containers.extend(on_host(site, host)?);
     }
     for container in &containers {

@@ -16,7 +16,7 @@ use super::clients::{CERTIFICATE, Clients, stored_keys};
 use super::containers::{self, Container, Service};
 use super::verdict::{Allowed, Version, judge_keys, judge_status, judge_version};
 use crate::cluster::WAIT_TIMEOUT;
-use crate::lab::{IMAGE_DIR, wait_until};
+use crate::lab::{IMAGE_DIR, LabConfig, wait_until};
 use crate::operator::site::{CONSOLE, HOSTS, Site};
 use crate::operator::status::Sampling;
 use crate::operator::steps::pick;
@@ -46,12 +46,12 @@ pub(super) struct World {
 }
 
 impl World {
-    pub(super) fn start(managers: usize) -> Result<Self> {
+    pub(super) fn start(config: &LabConfig) -> Result<Self> {
         ensure!(
             Path::new(IMAGE_DIR).join("production/version").exists(),
             "the application's images are not built: run `deploy/production/images`"
         );
-        let site = Site::start(managers, DISK_MEGABYTES)?;
+        let site = Site::start(config, DISK_MEGABYTES)?;
         fs::write(site.path("compose.yaml"), COMPOSE_FILE)?;
         let script = format!(
             "cd {}
@@ -86,7 +86,7 @@ impl World {
         self.wait_sh(CONSOLE, "swarm volume ls --all-nodes | grep shop_db")?;
         self.deploy()?;
         // The image does not sync pg_hba.conf, which it changes at its first start.
-        for host in HOSTS {
+        for host in self.hosts {
             self.sh(host, "sync -f /var/lib/swarm")?;
         }
         self.ignore_status();

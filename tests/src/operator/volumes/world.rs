@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use super::ledger::Ledger;
 use super::stack::{STACK, Service, compose_file};
 use crate::cluster::WAIT_TIMEOUT;
-use crate::lab::wait_until;
+use crate::lab::{LabConfig, wait_until};
 use crate::operator::site::{HOSTS, Site};
 
 const DISK_MEGABYTES: u64 = 1024;
@@ -41,7 +41,10 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn start() -> Result<Self> {
-        let site = Site::start(HOSTS.len() - 1, DISK_MEGABYTES)?;
+        let site = Site::start(
+            &LabConfig::new(HOSTS.len(), HOSTS.len() - 1)?,
+            DISK_MEGABYTES,
+        )?;
         let mut world = Self {
             ledger: Ledger(site.path("acknowledged")),
             replicas: BTreeMap::new(),
