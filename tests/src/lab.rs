@@ -128,6 +128,15 @@ impl LabConfig {
             public: false,
         })
     }
+
+    /// Puts any two hosts `round_trip` apart.
+    #[must_use]
+    pub fn apart(mut self, round_trip: Duration) -> Self {
+        let link = Link { delay: round_trip / 2, ..Link::default() };
+        let numbers = (1..=self.hosts).filter(|_| !round_trip.is_zero());
+        self.links = numbers.map(|number| (format!("h{number}"), link)).collect();
+        self
+    }
 }
 
 /// The directory of the binaries: `SWARM_BIN_DIR`, or the release build of this workspace.

@@ -51,7 +51,7 @@ const POLL_INTERVAL: u64 = 200 * MILLI;
 const DOWN_WITHIN: u64 = 5 * SECOND;
 
 /// Round trips between regions that extend [`DOWN_WITHIN`] and [`REMOVED_AFTER`].
-const DOWN_ROUND_TRIPS: u64 = 20;
+const DOWN_ROUND_TRIPS: u64 = 30;
 const REMOVED_ROUND_TRIPS: u64 = 8;
 /// Duration of the calm period of a seed with regions.
 const CALM_DURATION: u64 = 30 * SECOND;
