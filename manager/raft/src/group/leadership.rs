@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::minority_leader::MinorityLeader;
 use super::{Group, Progress};
 use crate::snapshot_policy::{AppliedTotals, IdleTimer, SnapshotThresholds};
+use crate::timing::LEASE_MAX;
 use crate::types::TypeConfig;
 
 impl Group {
@@ -155,10 +156,13 @@ impl Group {
     pub(super) fn has_quorum(&self, metrics: &RaftMetrics<TypeConfig>) -> bool {
         let alone = metrics.membership_config.voter_ids().count() == 1;
         let timeout = (self.timing.election_max * 4).max(Duration::from_secs(2));
+        // A deposed leader renews the leases of agents until this time has passed, so it must stay
+        // within the margin of `--on-silence stop`. openraft takes no write after it either.
+        let timeout = self.pool.stretch(timeout).min(LEASE_MAX).max(timeout);
         alone
             || metrics
                 .last_quorum_acked
-                .is_some_and(|acked| acked.elapsed() < self.pool.stretch(timeout))
+                .is_some_and(|acked| acked.elapsed() < timeout)
     }
 
     /// Records contact with a leader.
