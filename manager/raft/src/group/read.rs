@@ -92,11 +92,8 @@ impl Group {
         let is_distant = self.pool.paths().has_distant_peer(Instant::now());
         let term = self.own_term().filter(|_| is_distant)?;
         // This only fetches the commit index. The caller's write in `term` is the confirmation.
-        let (read, _) = self
-            .raft
-            .get_read_log_id(ReadPolicy::LeaseRead)
-            .await
-            .ok()?;
+        let fetching = self.raft.get_read_log_id(ReadPolicy::LeaseRead);
+        let (read, _) = tokio::time::timeout(READ_MAX, fetching).await.ok()?.ok()?;
         let state = self
             .state_with(read.index(), Instant::now() + READ_MAX)
             .await;
