@@ -99,6 +99,15 @@ pub(super) fn watched(messages: MessageStream, principal: Arc<Principal>) -> Mes
     }))
 }
 
+/// Returns whether [`check`] would pass, without logging a refusal.
+pub(super) fn allows(state: &State, principal: &Principal, actions: &[StoreAction]) -> bool {
+    if principal.has(Permission::Admin) {
+        return true;
+    }
+    let deployer = Deployer::new(state, &principal.rights);
+    principal.has(Permission::Deploy) && actions.iter().all(|action| deployer.may(action).is_ok())
+}
+
 /// Rejects a write if the user may not perform one of its actions.
 pub(super) fn check(
     state: &State,
