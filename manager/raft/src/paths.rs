@@ -10,7 +10,7 @@ use std::time::Duration;
 use swarm_proto::round_trip::{RoundTrip, retransmission_delay};
 use tokio::time::Instant;
 
-use crate::timing::LEASE_MAX;
+use crate::timing::{LEASE_MAX, RaftTiming};
 
 /// Time without a sample after which a path is forgotten.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
@@ -25,6 +25,10 @@ const STALL: std::ops::Range<Duration> = Duration::from_millis(60)..Duration::fr
 /// Number of stalls within [`STALL_MEMORY`] that lengthen the lease.
 const STALLS: usize = 3;
 const STALL_MEMORY: Duration = Duration::from_secs(30);
+/// Delays of the leader's message, beyond the heartbeat interval, that suggest a filling queue.
+const LATE: std::ops::Range<Duration> = Duration::from_millis(20)..Duration::from_millis(300);
+/// What a follower adds to the lease of a late message.
+const LATE_EXTENSION: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 struct Path {
@@ -68,14 +72,18 @@ pub(crate) struct Paths {
     lease_min: Duration,
     /// The lease in the leader's latest message.
     granted: Duration,
+    granted_at: Option<Instant>,
+    heartbeat: Duration,
     paths: BTreeMap<u64, Path>,
 }
 
 impl Paths {
-    pub(crate) fn new(lease_min: Duration) -> Self {
+    pub(crate) fn new(timing: RaftTiming) -> Self {
         Self {
-            lease_min,
+            lease_min: timing.election_max,
             granted: Duration::ZERO,
+            granted_at: None,
+            heartbeat: timing.heartbeat,
             paths: BTreeMap::new(),
         }
     }
@@ -97,7 +105,13 @@ impl Paths {
         lease: Duration,
         now: Instant,
     ) {
-        self.granted = lease;
+        self.granted = self.bounded(lease);
+        // A queue that is filling may drop the next message, which would bring the longer lease.
+        if let Some(previous) = self.granted_at.replace(now)
+            && LATE.contains(&(now - previous).saturating_sub(self.heartbeat))
+        {
+            self.granted += LATE_EXTENSION;
+        }
         if !round_trip.is_zero() {
             let path = self.entry(leader, now);
             path.round_trip.record(round_trip);
@@ -187,7 +201,7 @@ mod tests {
 
     impl Leader {
         fn on_a_lan() -> Self {
-            let mut leader = Self(Paths::new(MS * 200), Instant::now());
+            let mut leader = Self(Paths::new(RaftTiming::default()), Instant::now());
             assert_eq!(leader.lease_after(&[1; 16]), 200);
             leader
         }
@@ -221,6 +235,18 @@ mod tests {
         assert_eq!(leader.lease_after(&[200, 1]), 604);
         leader.0.forget_stalls();
         assert_eq!(leader.lease_after(&[1]), 200);
+    }
+
+    #[test]
+    fn a_follower_extends_the_lease_of_a_late_message_only() {
+        let Leader(mut paths, mut now) = Leader::on_a_lan();
+        let leases = [80_u32, 85, 140, 80, 2000].map(|gap| {
+            now += MS * gap;
+            // An older release sends no measurements.
+            paths.adopt(2, Duration::ZERO, Duration::ZERO, now);
+            paths.granted_lease().as_millis()
+        });
+        assert_eq!(leases, [200, 200, 300, 200, 200]);
     }
 
     #[test]

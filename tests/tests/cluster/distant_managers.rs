@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use swarm_tests::cluster::Cluster;
+use swarm_tests::cluster::{Cluster, busybox};
 use swarm_tests::lab::{Link, wait_until};
 
 use crate::support::Commands as _;
@@ -36,5 +36,36 @@ fn managers_300_ms_apart_keep_their_leader_and_replace_a_dead_one() -> Result<()
 
     cluster.kill(&leader)?;
     cluster.cli(follower, "network create -d overlay after")?;
+    Ok(())
+}
+
+#[test]
+fn bulk_data_on_the_leaders_slow_link_causes_no_election() -> Result<()> {
+    let cluster = Cluster::up(3, 3)?;
+    let leader = cluster.leader("h1")?;
+    let follower = if leader == "h1" { "h2" } else { "h1" };
+    let (constraint, image) = (format!("--constraint=node.hostname=={follower}"), busybox());
+    let args = [constraint.as_str(), &image, "sleep", "1000000"];
+    cluster.service(&leader, "box", 1, &args)?;
+    let changes =
+        || -> Result<usize> { Ok(cluster.log(follower)?.matches("raft leadership").count()) };
+    let before = changes()?;
+    // A short link, whose lease is a LAN's when the transfer starts, then a long one with 1% loss.
+    for (millis, loss, bytes) in [(0, 0, 12_000_000), (150, 100, 1_000_000)] {
+        let link = Link {
+            mbit: Some(20),
+            ..Link::delayed(millis)
+        };
+        cluster.set_link(&leader, link)?;
+        cluster.cli(&leader, &format!("network create -d overlay at-{millis}"))?;
+        if loss > 0 {
+            cluster.lose(&leader, loss)?;
+        }
+        let script = format!("head -c {bytes} /dev/urandom | swarm exec -i box.1 wc -c");
+        let count = cluster.script(&leader, &script)?;
+        ensure!(count == bytes.to_string(), "{count}");
+        cluster.cli(follower, &format!("network rm at-{millis}"))?;
+        ensure!(changes()? == before, "an election at {millis} ms");
+    }
     Ok(())
 }

@@ -73,7 +73,7 @@ impl Pool {
             progress_deadlines: Arc::default(),
             replication_paused: Arc::default(),
             isolated,
-            paths: Arc::new(Mutex::new(Paths::new(timing.election_max))),
+            paths: Arc::new(Mutex::new(Paths::new(timing))),
         }
     }
 
