@@ -1,16 +1,18 @@
 //! A registered session: sends heartbeats and statuses, and receives assignments.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, OptionFuture};
+use prost::Message as _;
 use swarm_proto::liveness::allowance_of;
 use swarm_proto::v1::agent_message::Message as ToManager;
 use swarm_proto::v1::manager_message::Message as FromManager;
 use swarm_proto::v1::{
-    AgentMessage, AssignmentsAck, Goodbye, HeartbeatAck, ManagerMessage, NodeDescription,
-    SessionInfo,
+    AgentMessage, Assignments, AssignmentsAck, Goodbye, HeartbeatAck, ManagerMessage,
+    NodeDescription, SessionInfo,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -34,6 +36,8 @@ use crate::timing::GOODBYE_TIMEOUT;
 const STUCK_MAX: u32 = 3;
 /// Maximum number of managers remembered.
 const MANAGERS_MAX: usize = 64;
+/// Bytes of waiting assignments at which the session stops reading.
+const BACKLOG_MAX: usize = 4 << 20;
 
 /// What a session borrows from the session loop.
 pub(super) struct Context<'a> {
@@ -63,9 +67,12 @@ pub(super) struct Live {
     addr: String,
     outbox: mpsc::Sender<AgentMessage>,
     inbox: Streaming<ManagerMessage>,
+    /// Assignments that wait for the worker. The session reads past them, so that a slow disk does
+    /// not hold up the responses that renew the lease.
+    backlog: VecDeque<Assignments>,
+    backlog_bytes: usize,
     assembler: Assembler,
-    /// Receives the result of the assignment set that the worker is applying. No message from the
-    /// manager is read until then.
+    /// Receives the result of the assignment set that the worker is applying.
     applying: Option<oneshot::Receiver<Result<(), ApplyError>>>,
     /// Whether an assignment set from this session has been applied.
     applied: bool,
@@ -90,6 +97,8 @@ impl Live {
             addr: addr.to_owned(),
             outbox,
             inbox,
+            backlog: VecDeque::new(),
+            backlog_bytes: 0,
             assembler: Assembler::default(),
             applying: None,
             applied: false,
@@ -106,10 +115,12 @@ impl Live {
         self.update_leader_search(at);
         let mut stuck = 0;
         loop {
+            self.apply_next(at)?;
             // Send one message at a time and only if the queue has room, so that this loop never
             // blocks.
             let room = self.outbox.capacity() > 0;
-            let is_waiting = self.applying.is_none() && self.path_search.is_none();
+            let is_reading = self.backlog_bytes < BACKLOG_MAX;
+            let is_waiting = is_reading && self.path_search.is_none();
             let overdue = self.heartbeats.overdue_at().filter(|_| is_waiting);
             tokio::select! {
                 // Wake up when the queue has room again.
@@ -126,10 +137,12 @@ impl Live {
                         return Err(SessionError::Stuck(self.addr.clone()));
                     }
                 }
-                next = self.inbox.next(), if self.applying.is_none() => self.take(next, at)?,
+                next = self.inbox.next(), if is_reading => self.take(next, at)?,
                 Some(result) = OptionFuture::from(self.applying.as_mut()) => {
                     self.applying = None;
-                    self.heartbeats.progress = Instant::now();
+                    if !is_reading {
+                        self.heartbeats.progress = Instant::now();
+                    }
                     match result {
                         Ok(Ok(())) => self.applied = true,
                         Ok(Err(ApplyError::Set(error))) => return Err(error.into()),
@@ -193,11 +206,22 @@ impl Live {
             }
             Some(FromManager::Open(open)) => self.open(open.connection, at),
             Some(FromManager::Assignments(piece)) => {
-                let Some(set) = self.assembler.push(piece)? else {
-                    return Ok(());
-                };
+                self.backlog_bytes += weight(&piece);
+                self.backlog.push_back(piece);
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes the next complete assignment set to the worker, unless it is applying one.
+    fn apply_next(&mut self, at: &Context<'_>) -> Result<(), SessionError> {
+        while self.applying.is_none()
+            && let Some(piece) = self.backlog.pop_front()
+        {
+            self.backlog_bytes -= weight(&piece);
+            if let Some(set) = self.assembler.push(piece)? {
                 let (done, result) = oneshot::channel();
-                // Only one assignment set is in flight, so this fails only if the worker has ended.
+                // A session has one set in flight, so this fails only if the worker has ended or hangs.
                 at.worker
                     .try_send(Request::Apply(set, done))
                     .map_err(|_| SessionError::Stopping)?;
@@ -314,6 +338,11 @@ impl Live {
             tracing::warn!("timed out telling the manager that this node is leaving");
         }
     }
+}
+
+/// Returns what a message counts towards [`BACKLOG_MAX`]; never zero.
+fn weight(piece: &Assignments) -> usize {
+    size_of::<Assignments>() + piece.encoded_len()
 }
 
 async fn has_room(outbox: &mpsc::Sender<AgentMessage>) {
