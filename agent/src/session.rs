@@ -86,6 +86,7 @@ impl SessionLoop {
         if let Some(given) = self.given.clone() {
             selector.prefer(given);
         }
+        let mut stall: Option<Duration> = None;
         let mut found: Option<Box<Found>> = None;
         loop {
             let known = self.state.borrow().info.clone();
@@ -99,7 +100,7 @@ impl SessionLoop {
             let cancel = self.cancel.clone();
             let attempt = async {
                 let result = self
-                    .session(addr.as_deref(), channel, selector.register_timeout())
+                    .session(addr.as_deref(), channel, stall, selector.register_timeout())
                     .await;
                 // A "node removed" error stops all tasks, but may come from a manager that was left
                 // out of a cluster recovery. The error itself does not show that, so verify the
@@ -123,6 +124,8 @@ impl SessionLoop {
             };
             tracing::info!(%error, "no session with a manager");
             let registered = self.state.borrow().manager.is_some();
+            let was_overdue = registered && matches!(error, SessionError::Overdue { .. });
+            stall = self.state.borrow().timing.patience.filter(|_| was_overdue);
             self.state.send_modify(|state| {
                 state.manager = None;
                 state.session_id = None;
@@ -174,6 +177,7 @@ impl SessionLoop {
         &mut self,
         addr: Option<&str>,
         channel: Option<Channel>,
+        stall: Option<Duration>,
         register_timeout: Duration,
     ) -> Result<(), SessionError> {
         let addr = addr.ok_or(SessionError::NoManager)?;
@@ -251,8 +255,9 @@ impl SessionLoop {
         if epoch(&registered.info) > epoch(&self.state.borrow().info) {
             self.reporter.revoke_acknowledgements();
         }
-        let heartbeats =
+        let mut heartbeats =
             Heartbeats::new(period, registered.acknowledges_heartbeats, Instant::now());
+        heartbeats.inherited_stall = stall;
         self.begin(addr, registered);
         let mut live = Live::new(addr, outbox, inbox, heartbeats);
         live.run(&mut self.context()).await

@@ -84,6 +84,12 @@ impl Delays {
         self.samples.typical()
     }
 
+    /// Returns the part of the allowance that is due to the longest recent delay.
+    #[must_use]
+    pub fn stall(&self) -> Duration {
+        self.samples.longest().saturating_sub(TOLERATED)
+    }
+
     /// Returns the path's allowance; zero on a LAN without stalls.
     #[must_use]
     pub fn allowance(&self) -> Duration {

@@ -32,6 +32,9 @@ pub(super) struct Heartbeats {
     delays: Delays,
     /// The least patience that the manager asks for; `None` until its first response.
     patience_min: Option<Duration>,
+    /// How long the previous session waited in vain. It counts as a stall, so that each change of
+    /// managers makes the next less likely.
+    pub inherited_stall: Option<Duration>,
     /// When the session last made progress with the manager's messages.
     pub progress: Instant,
     /// When the next heartbeat is due.
@@ -47,6 +50,7 @@ impl Heartbeats {
             pending: VecDeque::new(),
             delays: Delays::default(),
             patience_min: None,
+            inherited_stall: None,
             progress: now,
             due: now,
         }
@@ -87,6 +91,9 @@ impl Heartbeats {
         self.pending.retain(|it| it.0 > ack.sequence);
         let before = self.delays.allowance();
         self.delays.record(now.saturating_duration_since(sent));
+        if let Some(stall) = self.inherited_stall.take() {
+            self.delays.record(stall);
+        }
         self.patience_min = Some(allowance_of(ack.patience_ms));
         let rest = Duration::from_millis(ack.lease_ms.into()).min(lease(self.period));
         if self.delays.allowance() > before + HEARTBEAT {
@@ -106,7 +113,8 @@ impl Heartbeats {
 
     /// Returns how long a manager may take to respond; `None` until this one has responded.
     pub fn patience(&self) -> Option<Duration> {
-        let own = self.period.mul_f64(PATIENCE) + self.delays.allowance() / 6;
+        let extra = self.delays.stall().max(self.delays.allowance() / 6);
+        let own = self.period.mul_f64(PATIENCE) + extra;
         Some(own.max(self.patience_min?))
     }
 
@@ -149,6 +157,23 @@ mod tests {
         let first = heartbeats.send(now);
         assert_eq!(heartbeats.acknowledged(&ack(first, 0), now), None);
         assert_eq!(heartbeats.due, now + HEARTBEAT);
+    }
+
+    #[test]
+    fn a_node_stops_changing_between_busy_managers_and_asks_for_the_time_it_waits() {
+        let now = Instant::now();
+        let mut patience = None;
+        for _ in 0..4 {
+            let mut heartbeats = Heartbeats::new(HEARTBEAT, true, now);
+            heartbeats.inherited_stall = patience;
+            let first = heartbeats.send(now);
+            heartbeats.acknowledged(&ack(first, 9000), now);
+            patience = heartbeats.patience();
+            let allowance = allowance_of(heartbeats.send(now).allowance_ms.unwrap());
+            assert!(patience < Some(HEARTBEAT + allowance));
+            assert_eq!(heartbeats.round_trip(), Duration::ZERO);
+        }
+        assert!(patience > Some(Duration::from_millis(1500)));
     }
 
     proptest! {
