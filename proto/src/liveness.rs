@@ -9,7 +9,7 @@
 //!    heartbeat. The lease counts from the time `t` at which that report was sent.
 //! 2. The agent counts the rest of the lease from when it sent its heartbeat, so a delay can only
 //!    shorten it. The task's delay begins when the lease ends at the latest, whatever the state of
-//!    the connection: at `t + grace + LEASE_MARGIN`.
+//!    the connection: at `t + grace + LEASE_MARGIN`. A task that arrives later waits for a new lease.
 //! 3. The leader got the report after `t`, and an allowance is never negative, so the node is not
 //!    Down before `t + grace`. A new leader begins with a full grace period.
 //! 4. From then the orchestrator waits for the task's delay, its stop grace periods and

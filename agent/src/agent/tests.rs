@@ -18,8 +18,9 @@ use swarm_proto::v1::node_volumes_server::NodeVolumesServer;
 use swarm_proto::v1::tasks_server::TasksServer;
 use swarm_proto::v1::{
     AgentMessage, Annotations, AssignmentChange, Assignments, AssignmentsType, ContainerSpec,
-    EndpointEntry, HealthConfig, ManagerMessage, ManagerPeer, Meta, NetworkAttachment, Registered,
-    SessionInfo, StatusAck, TaskSpec, TaskState, TaskStatus, Version,
+    EndpointEntry, HealthConfig, HeartbeatAck, ManagerMessage, ManagerPeer, Meta,
+    NetworkAttachment, Registered, SessionInfo, SilenceAction, SilencePolicy, StatusAck, TaskSpec,
+    TaskState, TaskStatus, Version,
 };
 use swarm_runtime::ContainerState;
 use swarm_runtime::fake::FakeRuntime;
@@ -59,6 +60,8 @@ struct Manager {
     first: Mutex<Option<Assignments>>,
     session: Mutex<Option<mpsc::Sender<Result<ManagerMessage, Status>>>>,
     deaf: Mutex<bool>,
+    /// The lease to grant; `None` for a release that does not acknowledge heartbeats.
+    lease_ms: Mutex<Option<u32>>,
     records: Arc<volumes::Records>,
 }
 
@@ -88,7 +91,17 @@ impl Manager {
         let mut reply = None;
         self.received
             .send_modify(|received| match message.message.clone() {
-                Some(ToManager::Heartbeat(_)) => received.heartbeats += 1,
+                Some(ToManager::Heartbeat(heartbeat)) => {
+                    received.heartbeats += 1;
+                    reply = self.lease_ms.lock().map(|lease_ms| {
+                        FromManager::HeartbeatAck(HeartbeatAck {
+                            sequence: heartbeat.sequence,
+                            lease_ms,
+                            cluster_allowance_ms: 0,
+                            patience_ms: u32::MAX,
+                        })
+                    });
+                }
                 Some(ToManager::Goodbye(_)) => received.goodbyes += 1,
                 Some(ToManager::Ack(ack)) => received.acks.push(ack.revision),
                 Some(ToManager::Status(report)) if !*self.deaf.lock() => {
@@ -96,15 +109,15 @@ impl Manager {
                         let statuses = received.statuses.entry(update.task_id).or_default();
                         statuses.extend(update.status);
                     }
-                    reply = Some(StatusAck {
+                    reply = Some(FromManager::StatusAck(StatusAck {
                         sequence: report.sequence,
-                    });
+                    }));
                 }
                 _ => {}
             });
         if let (Some(reply), Some(session)) = (reply, self.session.lock().clone()) {
             let message = ManagerMessage {
-                message: Some(FromManager::StatusAck(reply)),
+                message: Some(reply),
             };
             // The session may be over.
             let _ = session.try_send(Ok(message));
@@ -129,7 +142,7 @@ impl Dispatcher for Service {
         let (sender, receiver) = mpsc::channel(64);
         let registered = FromManager::Registered(Registered {
             session_id: "s".to_owned(),
-            acknowledges_heartbeats: false,
+            acknowledges_heartbeats: manager.lease_ms.lock().is_some(),
             heartbeat_period: Some(prost_types::Duration {
                 seconds: 0,
                 nanos: 100_000_000,
@@ -347,6 +360,32 @@ async fn an_assigned_task_runs_and_its_revision_is_acknowledged() {
     ));
     let config = &rig.runtime.state().containers["a"].config;
     assert_eq!(config.name, "web.1.a");
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_task_that_stops_on_silence_starts_only_under_a_lease() {
+    let rig = Rig::new().await;
+    *rig.manager.lease_ms.lock() = Some(0);
+    let mut single = task("a", 1, TaskState::Running);
+    single.spec.as_mut().unwrap().silence = Some(SilencePolicy {
+        action: SilenceAction::Stop.into(),
+        after: Some(prost_types::Duration {
+            seconds: 60,
+            nanos: 0,
+        }),
+    });
+    rig.manager
+        .offer(1, vec![network(), Change::Task(single), one("b", 2)]);
+    let agent = rig.agent().await;
+    rig.manager
+        .received(|h| h.is("b", TaskState::Running) && h.heartbeats > 2)
+        .await;
+    assert_eq!(agent.containers_running(), 1);
+    *rig.manager.lease_ms.lock() = Some(6000);
+    rig.manager
+        .received(|h| h.is("a", TaskState::Running))
+        .await;
     agent.stop().await;
 }
 

@@ -234,13 +234,15 @@ impl Live {
     fn measure(&mut self, ack: &HeartbeatAck, at: &Context<'_>) {
         let granted = self.heartbeats.acknowledged(ack, Instant::now());
         at.state.send_if_modified(|state| {
+            let now = Instant::now();
+            let was_expired = state.timing.is_expired(now);
             state.timing = SessionTiming {
                 round_trip: self.heartbeats.round_trip(),
                 allowance: allowance_of(ack.cluster_allowance_ms),
                 lease_end: state.timing.lease_end.max(granted),
                 patience: self.heartbeats.patience(),
             };
-            false
+            was_expired && !state.timing.is_expired(now)
         });
     }
 

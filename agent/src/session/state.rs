@@ -23,7 +23,7 @@ pub struct SessionState {
     pub is_removed: bool,
     /// Whether a manager has reported, since the last session, that another machine runs this node.
     pub is_contested: bool,
-    /// The latest measurements. Their changes wake no receiver.
+    /// The latest measurements. Only the renewal of an expired lease wakes receivers.
     pub timing: SessionTiming,
 }
 
@@ -38,6 +38,13 @@ pub struct SessionTiming {
     pub lease_end: Option<Instant>,
     /// How long a manager may take to respond before others are tried.
     pub patience: Option<Duration>,
+}
+
+impl SessionTiming {
+    /// Whether the manager grants leases, and the node has none.
+    pub(crate) fn is_expired(&self, now: Instant) -> bool {
+        self.lease_end.is_some_and(|end| end <= now)
+    }
 }
 
 impl SessionState {

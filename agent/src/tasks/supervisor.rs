@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use swarm_engine::tasks::expanded::expand;
 use swarm_proto::TaskId;
@@ -74,6 +75,12 @@ pub(crate) fn data_path_port(info: Option<&SessionInfo>) -> u16 {
         .unwrap_or(DATA_PATH_PORT)
 }
 
+/// Returns the delay of `--on-silence stop`, if the task has one and is meant to run.
+fn stops_after(task: &Task) -> Option<Duration> {
+    let after = task.spec.as_ref()?.stops_after();
+    after.filter(|_| task.desired_state() <= TaskState::Running)
+}
+
 pub(crate) struct Runner {
     deps: Arc<Deps>,
     held: AssignmentState,
@@ -90,8 +97,9 @@ pub(crate) struct Runner {
     halted: bool,
     /// When the node lost contact with the leader; `None` while it has contact.
     leaderless_since: Option<Instant>,
-    /// When each task with `--on-silence stop` arrived.
-    arrivals: BTreeMap<TaskId, Instant>,
+    /// New tasks with `--on-silence stop` that wait for a lease. Without one, the assignment may be
+    /// so old that the task has been replaced.
+    deferred: BTreeMap<TaskId, Arc<Task>>,
     cancel: CancellationToken,
 }
 
@@ -117,7 +125,7 @@ impl Runner {
             collect,
             leaving: None,
             halted: false,
-            arrivals: BTreeMap::new(),
+            deferred: BTreeMap::new(),
             leaderless_since: Some(Instant::now()),
             cancel,
         }
@@ -139,6 +147,7 @@ impl Runner {
         }
         self.set_goal();
         loop {
+            self.start_deferred();
             let next_stop = self.stop_tasks_without_leader();
             tokio::select! {
                 () = self.cancel.cancelled() => break,
@@ -183,18 +192,10 @@ impl Runner {
             true => None,
             false => self.leaderless_since.or(Some(now)),
         };
-        self.arrivals.retain(|id, _| self.actors.contains_key(id));
         let waiting = self.actors.iter().filter_map(|(id, wanted)| {
             let task = Arc::clone(&wanted.borrow().task);
-            let after = task
-                .spec
-                .as_ref()?
-                .stops_after()
-                .filter(|_| task.desired_state() <= TaskState::Running)?;
-            // A node that has just returned can get a task before its next lease.
-            let arrived = *self.arrivals.entry(id.clone()).or_insert(now);
-            let expired = lease_end.map(|end| end.max(arrived));
-            let since = expired.into_iter().chain(self.leaderless_since).min()?;
+            let after = stops_after(&task)?;
+            let since = lease_end.into_iter().chain(self.leaderless_since).min()?;
             if now.saturating_duration_since(since) < after {
                 return since.checked_add(after);
             }
@@ -208,6 +209,15 @@ impl Runner {
             None
         });
         waiting.min()
+    }
+
+    /// Tries again to start the tasks that wait for a lease, as they are assigned now.
+    fn start_deferred(&mut self) {
+        for id in std::mem::take(&mut self.deferred).into_keys() {
+            if let Some(task) = self.held.tasks.get(&id).cloned() {
+                self.start(task);
+            }
+        }
     }
 
     fn halt(&mut self) {
@@ -239,6 +249,12 @@ impl Runner {
             self.update_task(&TaskId::from(&task.id), Some(task), false);
         }
         for id in plan.remove {
+            if let Some(task) = self.deferred.remove(&id) {
+                // The end of its loop deletes the stored task.
+                let desired = DesiredState::of(&task, true);
+                let machine = Machine::new(id.clone(), desired, &known_record(&task), None);
+                self.spawn(id.clone(), task, true, machine);
+            }
             if !self.actors.contains_key(&id) {
                 self.deps.reporter.forget(&id);
             }
@@ -261,6 +277,10 @@ impl Runner {
             return;
         }
         if self.halted {
+            return;
+        }
+        if stops_after(&task).is_some() && self.session.borrow().timing.is_expired(Instant::now()) {
+            self.deferred.insert(id, task);
             return;
         }
         let record = known_record(&task);
@@ -333,6 +353,7 @@ impl Runner {
         };
         if let Err(error) = self.switch_to(nothing).await {
             tracing::error!(%error, "cannot delete the node's tasks from the local store; stopping them anyway");
+            self.deferred.clear();
             for id in self.actors.keys() {
                 self.update_task(id, None, true);
             }
