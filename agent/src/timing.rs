@@ -36,7 +36,7 @@ pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time without a leader after which such a host stops waiting for the replacements.
 pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Timeout for opening a relay connection. The manager stops waiting after the same time.
+/// Timeout for opening a relay connection. The manager waits at least as long.
 pub(crate) const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of manager requests such as attaching a standalone container to a network, as in Docker.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);

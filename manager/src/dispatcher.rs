@@ -66,14 +66,15 @@ impl Dispatcher {
     ) -> Self {
         let cancel = CancellationToken::new();
         let running = TaskTracker::new();
+        let liveness = Liveness::new(consensus.clone(), node_id.clone(), connect);
         let relay = Relay::new(
             consensus.clone(),
             node_id.clone(),
             reach,
+            liveness.allowance(),
             running.clone(),
             cancel.clone(),
         );
-        let liveness = Liveness::new(consensus.clone(), node_id.clone(), connect);
         let machines = Machines::new(
             consensus.clone(),
             clock.clone(),

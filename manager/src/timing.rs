@@ -58,6 +58,9 @@ pub(crate) const CHANGES_PAUSE: Duration = Duration::from_millis(100);
 /// Timeout for a node to open a relayed connection to its API. With a longer timeout, one hung node
 /// delays cluster-wide container lists; with a shorter one, a busy node appears unreachable.
 pub(crate) const RELAY_MAX: Duration = Duration::from_secs(5);
+/// Time after which a node that has not opened such a connection is also looked for at the other
+/// managers. A longer time delays requests after a node has moved; a shorter one adds lookups.
+pub(crate) const RELAY_LOOKUP_DELAY: Duration = Duration::from_millis(250);
 
 /// Time for which the leader must keep rejecting this manager's liveness reports before this
 /// manager concludes that it was demoted. A newly elected leader may not have applied this node's

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, Stream, StreamExt as _};
@@ -25,7 +26,7 @@ use swarm_proto::v1::{
 use swarm_proto::{NodeId, SessionId};
 use swarm_store::Consensus;
 use tokio::io::copy_bidirectional_with_sizes;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -33,7 +34,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::liveness::Connect;
-use crate::timing::RELAY_MAX;
+use crate::timing::{RELAY_LOOKUP_DELAY, RELAY_MAX};
 
 /// Maximum message size: a 64 KiB chunk plus its envelope.
 const MESSAGE: usize = 80 << 10;
@@ -54,6 +55,8 @@ struct Inner {
     /// This manager's node.
     node_id: NodeId,
     connect: Connect,
+    /// The cluster's largest allowance for distance.
+    allowance: watch::Receiver<Duration>,
     sessions: Mutex<HashMap<NodeId, (SessionId, mpsc::WeakSender<SessionMessage>)>>,
     awaited: Mutex<HashMap<u64, Awaited>>,
     last: AtomicU64,
@@ -99,6 +102,7 @@ impl Relay {
         consensus: Arc<dyn Consensus>,
         node_id: NodeId,
         connect: Connect,
+        allowance: watch::Receiver<Duration>,
         running: TaskTracker,
         cancel: CancellationToken,
     ) -> Self {
@@ -106,6 +110,7 @@ impl Relay {
             consensus,
             node_id,
             connect,
+            allowance,
             sessions: Mutex::default(),
             awaited: Mutex::default(),
             last: AtomicU64::new(0),
@@ -148,18 +153,33 @@ impl Relay {
     pub async fn connect(&self, node_id: &NodeId) -> Result<Tunnel, Status> {
         let name = self.named(node_id)?;
         let opening = async {
-            match self.session(node_id) {
-                Some(session) => self.open_via_session(node_id, session).await,
-                None => self.open_via_managers(node_id, &name).await,
+            let Some(session) = self.session(node_id) else {
+                return self.open_via_managers(node_id, &name).await;
+            };
+            // A node that has left over a broken path could not close its session here.
+            let elsewhere = async {
+                tokio::time::sleep(RELAY_LOOKUP_DELAY).await;
+                self.open_via_managers(node_id, &name).await
+            };
+            tokio::select! {
+                biased;
+                opened = self.open_via_session(node_id, session) => opened,
+                Ok(tunnel) = Box::pin(elsewhere) => Ok(tunnel),
             }
         };
-        match tokio::time::timeout(RELAY_MAX, opening).await {
+        let limit = self.limit();
+        match tokio::time::timeout(limit, opening).await {
             Ok(Err(status)) if status.code() == Code::NotFound => Err(not_connected(&name)),
             Ok(opened) => opened,
             Err(_) => Err(Status::unavailable(format!(
-                "node {name} does not answer within {RELAY_MAX:?}"
+                "node {name} does not answer within {limit:.0?}"
             ))),
         }
+    }
+
+    /// Returns the timeout for opening a connection.
+    fn limit(&self) -> Duration {
+        RELAY_MAX + *self.0.allowance.borrow()
     }
 
     /// Returns the node's hostname, or an error if it cannot be reached through the relay.
@@ -213,15 +233,20 @@ impl Relay {
             .managers
             .lock()
             .retain(|addr, _| addrs.contains(addr));
-        let mut lookups: FuturesUnordered<_> = (addrs.into_iter())
+        // Several managers may have a session, of which the node uses one.
+        let mut attempts: FuturesUnordered<_> = (addrs.into_iter())
             .map(|addr| async move {
-                let has = self.has_session(&addr, node_id).await;
-                has.then_some(addr)
+                match self.has_session(&addr, node_id).await {
+                    true => Some(self.open_via(&addr, node_id).await),
+                    false => None,
+                }
             })
             .collect();
-        while let Some(found) = lookups.next().await {
-            if let Some(addr) = found {
-                return self.open_via(&addr, node_id).await;
+        while let Some(attempt) = attempts.next().await {
+            match attempt {
+                Some(Err(status)) if status.code() == Code::NotFound => {}
+                Some(opened) => return opened,
+                None => {}
             }
         }
         Err(not_connected(name))
@@ -326,7 +351,7 @@ impl relay_server::Relay for Relay {
         let node_id = NodeId::from(first(&mut inbound).await?.node_id);
         let session = self.session(&node_id).ok_or_else(no_session)?;
         let opened =
-            tokio::time::timeout(RELAY_MAX, self.open_via_session(&node_id, session)).await;
+            tokio::time::timeout(self.limit(), self.open_via_session(&node_id, session)).await;
         let mut node = opened.map_err(|_| {
             Status::unavailable("the node did not respond to the relayed request")
         })??;

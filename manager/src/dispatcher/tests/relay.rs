@@ -129,6 +129,25 @@ async fn any_manager_reaches_a_node_and_each_direction_ends_on_its_own() {
 }
 
 #[tokio::test]
+async fn an_abandoned_session_does_not_hide_the_current_one() {
+    let leader = served().await;
+    let mut w1 = agent(&leader, "w1").await;
+    leader
+        .until(|state| {
+            let described = state.node("w1").and_then(|node| node.description.as_ref());
+            described.is_some_and(|described| described.feature_level == LEVEL)
+        })
+        .await;
+    let follower = leader.follower().await;
+    let _abandoned = agent(&follower, "w1").await;
+    let (mut near, mut far) = pair(&follower, &leader, &mut w1, "w1").await;
+    far.write_all(&[7]).await.expect("written");
+    assert_eq!(near.read_u8().await.expect("read"), 7);
+    follower.stop().await;
+    leader.stop().await;
+}
+
+#[tokio::test]
 async fn a_stalled_reader_blocks_no_other_connection() {
     let served = served().await;
     let mut w1 = agent(&served, "w1").await;
