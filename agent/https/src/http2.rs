@@ -111,7 +111,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.ping = None;
             cx.waker().wake_by_ref();
         }
-        if let Some(window) = self.windows.widen_connection(unread) {
+        if let Some(window) = self.windows.widen_connection(unread, largest) {
             self.h2.set_target_window_size(window);
             cx.waker().wake_by_ref();
         }

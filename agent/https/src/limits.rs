@@ -16,8 +16,6 @@ pub const STREAMS_MAX: u32 = 128;
 pub const WINDOW: u32 = 512 << 10;
 /// The same for one request.
 pub const STREAM_WINDOW: u32 = WINDOW / 2;
-/// Size to which a connection's window can grow, in bytes.
-pub const WINDOW_MAX: u32 = 64 << 20;
 /// Bytes by which the windows of all connections together can grow.
 pub const UPLOAD_POOL: usize = 256 << 20;
 /// HTTP/2 flow control window of a gRPC response in bytes, which bounds what a slow client leaves

@@ -8,10 +8,14 @@ use parking_lot::Mutex;
 use swarm_proto::windows::BULK;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::limits::{STREAM_WINDOW, WINDOW, WINDOW_MAX};
+use crate::limits::{STREAM_WINDOW, WINDOW};
 
 /// Bytes of window per microsecond of round trip. Two thirds of it fill a gigabit link.
 const BYTES_PER_MICROSECOND: u128 = 192;
+/// Bytes of window that an upload earns per byte received. This outruns TCP's slow start.
+const GROWTH: u64 = 8;
+/// A connection borrows at most one in this many of the bytes that the others have left.
+const SHARES: u32 = 8;
 
 pub struct Windows {
     pool: Arc<Semaphore>,
@@ -36,18 +40,25 @@ impl Windows {
         self.loan.clone()
     }
 
-    /// Returns the stream window for a client at this distance. It leaves most of the pool to others.
+    /// Returns the stream window for a client at this distance. Two fit into its share.
     pub fn widen_streams(&mut self, round_trip: Duration) -> u32 {
         let wanted = (round_trip.as_micros() * BYTES_PER_MICROSECOND).min(BULK.into()) as u32;
-        let share = (self.pool.available_permits() / 8) as u32;
-        self.stream = wanted.min(share).max(STREAM_WINDOW);
+        self.stream = wanted.min(self.share() / 2).max(STREAM_WINDOW);
         self.stream
     }
 
+    /// Returns the bytes that this connection may borrow in total.
+    fn share(&self) -> u32 {
+        (self.pool.available_permits() as u32 + self.connection - WINDOW) / SHARES
+    }
+
     /// Returns a larger connection window if the `unread` bytes leave no room for another stream.
-    pub fn widen_connection(&mut self, unread: usize) -> Option<u32> {
-        let wanted = (unread as u32 + self.stream).next_multiple_of(STREAM_WINDOW);
-        let missing = wanted.min(WINDOW_MAX).saturating_sub(self.connection);
+    /// `largest` is the number of bytes that the longest current upload has sent.
+    pub fn widen_connection(&mut self, unread: usize, largest: u64) -> Option<u32> {
+        let room = (largest * GROWTH).clamp(STREAM_WINDOW.into(), self.stream.into()) as u32;
+        let wanted = (unread as u32 + room).next_multiple_of(STREAM_WINDOW);
+        let allowed = WINDOW + self.share() / STREAM_WINDOW * STREAM_WINDOW;
+        let missing = wanted.min(allowed).saturating_sub(self.connection);
         if missing == 0 {
             return None;
         }
@@ -63,23 +74,39 @@ mod tests {
     use super::*;
     use crate::limits::UPLOAD_POOL;
 
+    const FAR: Duration = Duration::from_millis(150);
+    const LARGE: u64 = 1 << 30;
+
     #[test]
-    fn windows_follow_distance_and_unread_data_within_the_pool() {
+    fn only_large_distant_or_paused_uploads_borrow() {
+        let mut windows = Windows::new(Arc::new(Semaphore::new(UPLOAD_POOL)));
+        assert_eq!(
+            windows.widen_streams(Duration::from_millis(1)),
+            STREAM_WINDOW
+        );
+        assert_eq!(
+            windows.widen_connection(STREAM_WINDOW as usize, LARGE),
+            None
+        );
+        assert_eq!(windows.widen_streams(FAR), BULK);
+        assert_eq!(windows.widen_connection(16_000, 50_000), None);
+        assert_eq!(windows.widen_connection(0, LARGE), Some(BULK));
+        assert_eq!(
+            windows.widen_connection(BULK as usize, LARGE),
+            Some(2 * BULK)
+        );
+    }
+
+    #[test]
+    fn stalled_connections_leave_a_share_to_the_next() {
         let pool = Arc::new(Semaphore::new(UPLOAD_POOL));
         let mut all = Vec::from_iter((0..100).map(|_| Windows::new(Arc::clone(&pool))));
-        let (near, far) = (Duration::from_millis(1), Duration::from_millis(150));
-        assert_eq!(all[0].widen_streams(near), STREAM_WINDOW);
-        assert_eq!(all[0].widen_connection(STREAM_WINDOW as usize), None);
-        assert_eq!(all[1].widen_streams(far), BULK);
-        assert_eq!(all[1].widen_connection(BULK as usize), Some(2 * BULK));
         for windows in &mut all {
-            windows.widen_streams(far);
-            while (windows.widen_connection(windows.connection as usize)).is_some() {}
-            assert!(windows.connection <= WINDOW_MAX);
+            windows.widen_streams(FAR);
+            while (windows.widen_connection(windows.connection as usize, LARGE)).is_some() {}
+            assert!(windows.connection >= 2 * windows.stream);
         }
-        let borrowed: u32 = all.iter().map(|it| it.connection - WINDOW).sum();
-        assert_eq!(borrowed as usize, UPLOAD_POOL);
-        assert_eq!(all[99].stream, STREAM_WINDOW);
+        assert_eq!((all[4].stream, all[99].stream), (BULK, STREAM_WINDOW));
         drop(all);
         assert_eq!(pool.available_permits(), UPLOAD_POOL);
     }
