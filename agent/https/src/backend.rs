@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, Response};
@@ -12,12 +13,16 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 use rustix::net::sockopt;
 use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::body::RequestBody;
 use crate::headers::Kind;
-use crate::limits::{BACKEND_STREAM_WINDOW, KEEPALIVE, POOL_MAX, POOL_TIMEOUT, SEND_TIMEOUT};
+use crate::limits::{
+    BACKEND_STREAM_WINDOW, DISTANT, KEEPALIVE, POOL_MAX, POOL_TIMEOUT, SEND_TIMEOUT,
+    WIDE_STREAM_WINDOW, WIDE_STREAMS_MAX,
+};
 
 pub struct Backend {
     pub addr: SocketAddr,
@@ -26,6 +31,8 @@ pub struct Backend {
     device: Option<&'static str>,
     /// `None` once the backend is withdrawn.
     pool: Mutex<Option<Pool>>,
+    /// One permit for each request that may still use a wide window.
+    wide_streams: Arc<Semaphore>,
 }
 
 #[derive(Default)]
@@ -33,12 +40,26 @@ struct Pool {
     /// The idle HTTP/1.1 connections, oldest first.
     idle: VecDeque<(http1::SendRequest<RequestBody>, Instant)>,
     shared: Option<http2::SendRequest<RequestBody>>,
+    /// The connection with wide windows, if the backend is distant.
+    wide: Option<http2::SendRequest<RequestBody>>,
+}
+
+impl Pool {
+    fn http2(&mut self, is_wide: bool) -> &mut Option<http2::SendRequest<RequestBody>> {
+        match is_wide {
+            true => &mut self.wide,
+            false => &mut self.shared,
+        }
+    }
 }
 
 /// A connection on which one request can be sent.
 pub enum Link {
     Http1(http1::SendRequest<RequestBody>),
-    Http2(http2::SendRequest<RequestBody>),
+    Http2 {
+        sender: http2::SendRequest<RequestBody>,
+        _wide: Option<OwnedSemaphorePermit>,
+    },
 }
 
 impl Link {
@@ -48,7 +69,7 @@ impl Link {
     ) -> Result<Response<Incoming>, TrySendError<Request<RequestBody>>> {
         match self {
             Self::Http1(sender) => sender.try_send_request(request).await,
-            Self::Http2(sender) => sender.try_send_request(request).await,
+            Self::Http2 { sender, .. } => sender.try_send_request(request).await,
         }
     }
 }
@@ -72,6 +93,7 @@ impl Backend {
             failed: CancellationToken::new(),
             device,
             pool: Mutex::new(Some(Pool::default())),
+            wide_streams: Arc::new(Semaphore::new(WIDE_STREAMS_MAX)),
         }
     }
 
@@ -84,11 +106,24 @@ impl Backend {
         }
     }
 
+    /// Reserves a wide window, if the backend is distant and one is left.
+    fn reserve_wide(&self, has_connected_slowly: bool) -> Option<OwnedSemaphorePermit> {
+        if !has_connected_slowly && self.pool.lock().as_ref()?.wide.is_none() {
+            return None;
+        }
+        Arc::clone(&self.wide_streams).try_acquire_owned().ok()
+    }
+
     /// Returns an open connection that suits `kind`, if there is one.
     pub async fn reuse(&self, kind: Kind) -> Option<Link> {
         if kind == Kind::Grpc {
-            let shared = self.pool.lock().as_ref()?.shared.clone();
-            return shared.filter(|it| !it.is_closed()).map(Link::Http2);
+            let wide = self.reserve_wide(false);
+            let sender = self.pool.lock().as_mut()?.http2(wide.is_some()).clone();
+            let sender = sender.filter(|it| !it.is_closed())?;
+            return Some(Link::Http2 {
+                sender,
+                _wide: wide,
+            });
         }
         loop {
             let (mut sender, since) = self.pool.lock().as_mut()?.idle.pop_back()?;
@@ -128,6 +163,7 @@ impl Backend {
         if let Some(device) = self.device {
             socket.bind_device(Some(device.as_bytes()))?;
         }
+        let started = Instant::now();
         let connecting = self.failed.run_until_cancelled(socket.connect(self.addr));
         let stream = tokio::time::timeout(timeout, connecting).await?;
         let stream = stream.ok_or(io::ErrorKind::HostUnreachable)??;
@@ -138,16 +174,52 @@ impl Backend {
             tokio::spawn(connection.with_upgrades());
             return Ok(Link::Http1(sender));
         }
+        let wide = self.reserve_wide(started.elapsed() >= DISTANT);
+        let window = match wide {
+            Some(_) => WIDE_STREAM_WINDOW,
+            None => BACKEND_STREAM_WINDOW,
+        };
         // All clients share this connection, so only a stream's own window may ever fill up.
         let handshake = http2::Builder::new(TokioExecutor::new())
-            .initial_stream_window_size(BACKEND_STREAM_WINDOW)
+            .initial_stream_window_size(window)
             .initial_connection_window_size(swarm_proto::windows::CONNECTION)
             .handshake(stream);
         let (sender, connection) = handshake.await.map_err(io::Error::other)?;
         tokio::spawn(connection);
         if let Some(pool) = &mut *self.pool.lock() {
-            pool.shared = Some(sender.clone());
+            *pool.http2(wide.is_some()) = Some(sender.clone());
         }
-        Ok(Link::Http2(sender))
+        Ok(Link::Http2 {
+            sender,
+            _wide: wide,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_distant_backend_has_a_limited_number_of_wide_windows() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let backend = Backend::new(listener.local_addr().unwrap(), None);
+        let is_wide = |link: &Link| matches!(link, Link::Http2 { _wide: Some(_), .. });
+        let mut connecting = Box::pin(backend.connect(Kind::Grpc, SEND_TIMEOUT));
+        assert!(futures::FutureExt::now_or_never(&mut connecting).is_none());
+        tokio::time::pause();
+        tokio::time::advance(DISTANT).await;
+        tokio::time::resume();
+        let mut links = vec![connecting.await.unwrap()];
+        for _ in 1..WIDE_STREAMS_MAX {
+            links.push(backend.reuse(Kind::Grpc).await.unwrap());
+        }
+        assert!(links.iter().all(is_wide));
+        assert!(backend.reuse(Kind::Grpc).await.is_none());
+        assert!(!is_wide(
+            &backend.connect(Kind::Grpc, SEND_TIMEOUT).await.unwrap()
+        ));
+        links.pop();
+        assert!(is_wide(&backend.reuse(Kind::Grpc).await.unwrap()));
     }
 }

@@ -21,6 +21,12 @@ pub const UPLOAD_POOL: usize = 256 << 20;
 /// HTTP/2 flow control window of a gRPC response in bytes, which bounds what a slow client leaves
 /// in the proxy.
 pub const BACKEND_STREAM_WINDOW: u32 = swarm_proto::windows::NARROW;
+/// The same for up to [`WIDE_STREAMS_MAX`] responses of a distant backend.
+pub const WIDE_STREAM_WINDOW: u32 = 2 << 20;
+/// Maximum number of concurrent requests to one backend that have [`WIDE_STREAM_WINDOW`].
+pub const WIDE_STREAMS_MAX: usize = 8;
+/// Time to connect from which a backend counts as distant.
+pub const DISTANT: Duration = Duration::from_millis(5);
 
 /// Time from a connection's start until the headers of its first request must be complete.
 pub const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
