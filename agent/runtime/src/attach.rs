@@ -26,7 +26,7 @@ const QUEUE: usize = 4;
 /// Maximum bytes of output buffered in memory.
 const IN_MEMORY: usize = 1 << 20;
 /// Maximum bytes of output buffered in total. Beyond this, the container blocks until the client
-/// reads.
+/// reads, or the shim drops it as stalled.
 const BACKLOG_MAX: u64 = 1 << 30;
 /// Maximum bytes of input per frame.
 const PIECE: usize = 32 << 10;
