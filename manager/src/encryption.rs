@@ -313,6 +313,21 @@ mod tests {
     }
 
     #[test]
+    fn no_unassigned_task_on_an_encrypted_overlay_fits_an_older_node() {
+        let world = World::new(false, false);
+        world.write(create(task("before", "s", &["n"])));
+        world.set(true);
+        assert_eq!(world.step(), On);
+        world.write(create(task("after", "s", &["n"])));
+        for id in ["before", "after"] {
+            assert_eq!(
+                level::to_run(world.0.state().task(id).unwrap()),
+                level::REGIONS
+            );
+        }
+    }
+
+    #[test]
     fn a_second_interface_is_not_taken_for_nat() {
         for (seen, is_nat) in [
             ("127.0.0.1", false),

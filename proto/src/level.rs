@@ -94,6 +94,9 @@ pub const RELAY: u32 = 3;
 /// Returns the feature level that a node must have to run this task.
 #[must_use]
 pub fn to_run(task: &Task) -> u32 {
+    if task.networks.iter().any(|network| network.level >= REGIONS) {
+        return REGIONS;
+    }
     if task.is_one_off() || task.spec.as_deref().is_some_and(needs_deployments) {
         return DEPLOYMENTS;
     }

@@ -243,6 +243,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_older_node_prevents_the_encryption_of_all_overlays() {
+        let fixture = Fixture::new();
+        let mut old = swarm_store::testing::node("old", "10.0.0.1");
+        old.description.get_or_insert_default().feature_level = level::REGIONS - 1;
+        fixture.write([swarm_store::testing::create(old)]);
+        let request = UpdateClusterRequest {
+            version: fixture.control.get_cluster().await.unwrap().version(),
+            spec: Some(ClusterSpec {
+                encrypt_overlays: Some(true),
+                ..Default::default()
+            }),
+        };
+        let refused = fixture.control.update_cluster(request).await.unwrap_err();
+        assert!(refused.message().contains("node old is too old"));
+    }
+
+    #[tokio::test]
     async fn a_client_that_does_not_know_the_encryption_setting_keeps_it() {
         let fixture = Fixture::new();
         for (encrypt_overlays, stored) in [(Some(true), true), (None, true), (Some(false), false)] {

@@ -68,8 +68,12 @@ fn node_fields_on(network: &Network, node: &Node) -> Option<EndpointEntry> {
         (fields.standby_vtep, fields.standby_peer) = (standby.vtep, standby.peer);
     }
     if network.is_encrypted() && network.follows_cluster_encryption() {
-        // An agent that is rolled back to a release without the setting would send cleartext there.
+        // An agent that is rolled back to a release without the setting would send cleartext to the
+        // VTEP, or to the first endpoint, which it takes for the node's public address.
         fields.vtep.clear();
+        if let Some(peer) = &mut fields.peer {
+            peer.tunnel_endpoints.insert(0, String::new());
+        }
     }
     Some(fields)
 }

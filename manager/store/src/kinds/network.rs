@@ -222,7 +222,31 @@ impl Draft {
         for mut network in following {
             network.inherit_encryption(cluster);
             network.meta = self.updated_meta(&network.meta);
+            let id = network.id.clone();
             self.put(network);
+            self.update_attachment_levels(&id);
+        }
+    }
+
+    /// Copies a network's feature level to its unassigned tasks, where the scheduler reads it.
+    fn update_attachment_levels(&mut self, network: &str) {
+        let level = self.attachment(network).level;
+        let unassigned: Vec<Task> = self
+            .state
+            .tasks_on_network(network)
+            .filter(|task| task.state() < TaskState::Assigned)
+            .map(|task| Task::clone(task))
+            .collect();
+        for mut task in unassigned {
+            let stale = task
+                .networks
+                .iter_mut()
+                .find(|it| it.network_id == network && it.level != level);
+            if let Some(attachment) = stale {
+                attachment.level = level;
+                task.meta = self.updated_meta(&task.meta);
+                self.put(task);
+            }
         }
     }
 
