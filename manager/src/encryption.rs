@@ -14,7 +14,8 @@ use swarm_proto::level;
 use swarm_proto::network::tunnel_port;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{
-    Cluster, EncryptionReport, EncryptionStage, EncryptionWait, Node, NodeState,
+    Cluster, Departure, EncryptionReport, EncryptionStage, EncryptionWait, Node, NodeState,
+    TaskState,
 };
 use swarm_store::{Event, State};
 
@@ -50,9 +51,8 @@ pub fn is_exposed(node: &Node) -> bool {
             .is_ok_and(|seen| is_translated(seen.to_canonical()))
 }
 
-/// Whether a node is on an overlay that follows the setting. A node that is down does not count:
-/// it gets the current stage when it returns.
-fn takes_part(state: &State, node: &Node) -> bool {
+/// Whether a node is on an overlay that follows the setting.
+fn uses_overlay(state: &State, node: &Node) -> bool {
     let follows = |id: &str| {
         state
             .network(id)
@@ -64,9 +64,24 @@ fn takes_part(state: &State, node: &Node) -> bool {
         .filter(|_| state.publishes() && node.feature_level() >= level::REGIONS);
     let tasks = state
         .tasks_on_node(&node.id)
-        .filter(|task| !is_terminal(task.state()));
+        .filter(|task| task.state() >= TaskState::Assigned && !is_terminal(task.state()));
     let mut attachments = ingress.chain(tasks.flat_map(|task| &task.networks));
-    node.state() != NodeState::Down && attachments.any(|attachment| follows(&attachment.network_id))
+    attachments.any(|attachment| follows(&attachment.network_id))
+}
+
+/// Whether a step waits for this node. One that is down gets the current stage when it returns.
+fn takes_part(state: &State, node: &Node) -> bool {
+    node.state() != NodeState::Down && uses_overlay(state, node)
+}
+
+/// Whether a node has missed the switch to encryption, and may still run containers.
+fn is_left_behind(state: &State, cluster: &Cluster, node: &Node) -> bool {
+    cluster.encryption_stage() == EncryptionStage::On
+        && !cluster.is_switching_encryption()
+        && node.state() == NodeState::Down
+        && node.departure() != Departure::Shutdown
+        && confirmation(cluster, node).is_none()
+        && uses_overlay(state, node)
 }
 
 /// Returns the stage after the current one, on the way to the setting.
@@ -126,6 +141,13 @@ pub fn waits(state: &State) -> Vec<EncryptionWait> {
             }
         }
     }
+    for node in state
+        .nodes()
+        .filter(|node| is_left_behind(state, cluster, node))
+    {
+        let name = node.hostname();
+        blocked.push(format!("node {name} is down and has not switched, so its containers may still send cleartext: bring it back, or power it off and run `swarm node rm {name}`"));
+    }
     let marked = |texts: Vec<String>, blocked: bool| {
         texts
             .into_iter()
@@ -159,7 +181,7 @@ fn advance(state: &State) -> Option<Cluster> {
     if !is_due {
         return None;
     }
-    let is_idle = !state.nodes().any(|node| takes_part(state, node));
+    let is_idle = !state.nodes().any(|node| uses_overlay(state, node));
     let mut new = Cluster::clone(old);
     new.encrypt_when_exposed = false;
     if decides && is_idle && state.node_older_than(level::REGIONS).is_none() {
@@ -234,6 +256,9 @@ mod tests {
                 if is_in_use {
                     let mut task = task(&format!("t{id}"), "s", &["n"]);
                     task.node_id = id.to_owned();
+                    task.status
+                        .get_or_insert_default()
+                        .set_state(TaskState::Assigned);
                     world.write(create(task));
                 }
             }
@@ -305,6 +330,7 @@ mod tests {
         assert_eq!([world.step(), world.step()], [Sending; 2]);
         world.confirm("a", &[]);
         assert_eq!(world.step(), On);
+        assert!(waits(&world.0.state())[0].text.contains("node b is down"));
         world.set(false);
         for stage in [Sending, Accepting, Off] {
             world.confirm("a", &[]);
@@ -325,6 +351,16 @@ mod tests {
                 level::REGIONS
             );
         }
+    }
+
+    #[test]
+    fn a_pending_global_task_does_not_hold_the_switch() {
+        let world = World::new(false, false);
+        let mut pending = task("t", "s", &["n"]);
+        pending.node_id = "a".to_owned();
+        world.write(create(pending));
+        world.set(true);
+        assert_eq!(world.step(), On);
     }
 
     #[test]

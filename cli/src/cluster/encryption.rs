@@ -16,7 +16,8 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long one stage may take otherwise.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Returns once every node that is up follows the setting `on`. Fails if the change is stuck.
+/// Returns once the nodes follow the setting `on`. Fails if the change is stuck, or if a node that
+/// is down may still send cleartext.
 pub(super) async fn wait(on: bool, daemon: &Daemon) -> Result {
     let (latest, seen) = watch::channel(Cluster::default());
     tokio::select! {
@@ -29,7 +30,7 @@ pub(super) async fn wait(on: bool, daemon: &Daemon) -> Result {
         .unwrap_or_default();
     for node in nodes.iter().filter(|node| node.state() == NodeState::Down) {
         output::warn(&format!(
-            "node {} is down, and switches when it returns; until then the others drop its overlay traffic",
+            "node {} is down, and follows the setting when it returns",
             node.hostname()
         ));
     }

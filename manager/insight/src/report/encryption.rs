@@ -20,14 +20,17 @@ pub(super) fn check(state: &State, found: &mut Findings) {
     let Some(cluster) = state.cluster() else {
         return;
     };
-    if cluster.is_switching_encryption() {
+    if cluster.is_switching_encryption() || waits(state).iter().any(|wait| wait.blocked) {
         switching(state, cluster, found);
     }
     cleartext(state, cluster, found);
 }
 
 fn switching(state: &State, cluster: &Cluster, found: &mut Findings) {
-    let text = format!("encryption is {}", cluster.encryption_word());
+    let text = match cluster.is_switching_encryption() {
+        true => format!("encryption is {}", cluster.encryption_word()),
+        false => "encryption is on, but not on every node".to_owned(),
+    };
     let advice = format!(
         "the change completes once all nodes are ready; to cancel it: `swarm cluster update --encrypt-overlays={}`",
         cluster.encrypt_overlays() != Some(true)
