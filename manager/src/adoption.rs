@@ -295,7 +295,9 @@ impl Adoption {
                 (info.encrypt_overlays, info.encryption),
             ))
         });
-        let settings = tally(settings, |a, b| a.0 == b.0);
+        let mut settings = tally(settings, |a, b| a.0 == b.0);
+        // A decided setting never becomes absent, so nodes without one are older or out of date.
+        settings.sort_by_key(|variant| variant.items[0].0.is_none());
         self.disagreements.extend(dispute(
             "encryption of all overlays",
             &settings,

@@ -163,7 +163,8 @@ impl Node {
 }
 
 /// Returns warnings about credentials that a restore makes valid again, although they may have been
-/// revoked since. `source` is how the warnings refer to the restored backup or log.
+/// revoked since, and about encryption that it may turn off.
+/// `source` is how the warnings refer to the restored backup or log.
 pub(super) fn credential_warnings(cluster: &Cluster, source: &str) -> Vec<String> {
     let mut warnings = vec![format!(
         "The join tokens were restored from {source}; run `swarm join-token --rotate` to replace \
@@ -185,6 +186,12 @@ pub(super) fn credential_warnings(cluster: &Cluster, source: &str) -> Vec<String
         warnings.push(format!(
             "This manager is locked with the unlock key of {source}. Run `swarm unlock-key` before it \
              is restarted, and keep that key."
+        ));
+    }
+    if cluster.encrypt_overlays() != Some(true) {
+        warnings.push(format!(
+            "The encryption of all overlays is off, as in {source}. If it was turned on later, run \
+             `swarm cluster update --encrypt-overlays`."
         ));
     }
     let users: Vec<&str> = cluster

@@ -224,3 +224,15 @@ fn a_one_off_task_is_reported_and_not_adopted() {
     assert_eq!(made.state.tasks().count(), 2);
     assert!(lines(&made.lost)[0].starts_with("one-off task web.run"));
 }
+
+#[test]
+fn nodes_without_the_encryption_setting_do_not_outvote_it() {
+    let made = adopted(three(|all| {
+        let info = all[0].info.as_mut().unwrap();
+        info.encrypt_overlays = Some(true);
+        info.encryption
+            .get_or_insert_default()
+            .set_stage(swarm_proto::v1::EncryptionStage::On);
+    }));
+    assert_eq!(made.state.cluster().unwrap().encryption_word(), "on");
+}
