@@ -75,11 +75,16 @@ impl OverlayConfig {
         // through the device of its primary address.
         let first = segments.iter().map(|(_, ipv6)| *ipv6).min();
         segments.retain(|(_, ipv6)| Some(*ipv6) == first && network.kind() == Driver::Overlay);
-        // The cluster's setting lowers only the MTU of routes. A smaller interface would silently drop
+        // A switch of the encryption lowers only the MTU of routes. A smaller interface would drop
         // the packets of connections that agreed on their segment size before the change.
-        let (set, payload) = match network.is_encrypted() && network.follows_cluster_encryption() {
-            true => (DeviceSet::Cluster, underlay.max_payload()),
-            false => (DeviceSet::Own, underlay.of(network).max_payload()),
+        let has_switched = network.encryption.is_some_and(|now| now.step > 0);
+        let payload = match has_switched {
+            true => underlay.max_payload(),
+            false => underlay.of(network).max_payload(),
+        };
+        let set = match network.is_encrypted() && network.follows_cluster_encryption() {
+            true => DeviceSet::Cluster,
+            false => DeviceSet::Own,
         };
         let mtu = match (network.mtu, network.kind()) {
             // Never go below the IPv6 minimum MTU, even if the VXLAN packets must be fragmented.
