@@ -80,6 +80,8 @@ impl Managers {
                 availability: NodeAvailability::Drain.into(),
                 // Room for an address on every node.
                 default_addr_pool_mask_length: 16,
+                // The addresses count as public, and the simulated agents have no keys.
+                encrypt_overlays: Some(false),
                 ..InitRequest::default()
             })
             .await?;

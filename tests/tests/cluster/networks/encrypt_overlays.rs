@@ -7,10 +7,11 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use nix::sched::{CloneFlags, setns};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
-use swarm_tests::lab::{Lab, LabConfig, host_dir, wait_until};
+use swarm_tests::lab::{Lab, LabConfig, Nat, host_dir, wait_until};
 use swarm_tests::load::{ExternalClients, Fetcher};
 
 use super::{Running, Steps as _, firewall, form};
+use crate::https::{create_certificate, curl};
 use crate::support::Commands as _;
 
 const SWITCH_ON: &str = "cluster update --encrypt-overlays";
@@ -48,6 +49,16 @@ fn on_switch<T: Send>(
 
 /// Whether the switch sees VXLAN or b's page between the nodes, on `back` or on the ingress network.
 fn leaks(cluster: &Cluster) -> Result<bool> {
+    leaks_during(cluster, || {
+        let h1 = cluster.addr("h1")?;
+        ensure!(cluster.fetch("a", "b")? == "page-of-b");
+        ensure!(cluster.in_switch(&format!("curl -sSm 5 {h1}:8080"))? == "page-of-b\n");
+        Ok(())
+    })
+}
+
+/// Whether the switch sees VXLAN or b's page in h1's UDP traffic during `work`.
+fn leaks_during(cluster: &Cluster, work: impl FnOnce() -> Result<()>) -> Result<bool> {
     let (file, h1) = (host_dir("h1").join("captured"), cluster.addr("h1")?);
     let mut tcpdump = Command::new("tcpdump");
     tcpdump.args(["-i", "h1", "-s", "600", "-nlA", "--immediate-mode", "udp"]);
@@ -57,8 +68,7 @@ fn leaks(cluster: &Cluster) -> Result<bool> {
     let mut tcpdump = Running(on_switch(cluster, || tcpdump.spawn())?);
     let mut output = BufReader::new(tcpdump.0.stderr.take().context("a pipe")?).lines();
     ensure!(output.any(|line| line.is_ok_and(|line| line.contains("listening on"))));
-    ensure!(cluster.fetch("a", "b")? == "page-of-b");
-    ensure!(cluster.in_switch(&format!("curl -sSm 5 {h1}:8080"))? == "page-of-b\n");
+    work()?;
     let seen = wait_until(WAIT_TIMEOUT, "all is captured", || {
         cluster.in_switch(&format!("bash -c 'echo the-last-packet >/dev/udp/{h1}/9'"))?;
         let text = String::from_utf8_lossy(&std::fs::read(&file)?).into_owned();
@@ -147,6 +157,41 @@ fn a_cluster_on_public_addresses_is_encrypted_from_the_start() -> Result<()> {
     cluster.cli("h1", "cluster update --task-history-limit 3")?;
     cluster.wait_output("h1", "info", "Overlay Encryption: on")?;
     ensure!(!leaks(&cluster)?);
+    ensure!(
+        cluster
+            .inside("a", "ip link show eth0")?
+            .contains("mtu 1370")
+    );
+    let curl = curl(&cluster, "h1", &create_certificate(&cluster, "create")?)?;
+    cluster.cli(
+        "h1",
+        "service update -d --route-add host=shop.example,port=80,tls-secret=pem b",
+    )?;
+    let request = format!("{curl} https://shop.example | grep page-of-b");
+    ensure!(!leaks_during(&cluster, || cluster
+        .wait_script("h1", &request)
+        .map(drop))?);
     cluster.cli("h1", "network update --rotate-keys ingress")?;
     cluster.reaches("a", "b")
+}
+
+#[test]
+fn the_switch_connects_two_workers_behind_separate_nats() -> Result<()> {
+    let mut config = LabConfig::new(3, 1)?;
+    config.nat = ["h2", "h3"]
+        .map(|host| (host.to_owned(), Nat::Symmetric))
+        .into();
+    let cluster = Cluster::of(Lab::up(&config)?);
+    cluster.wait_output("h1", "info", "Overlay Encryption: on")?;
+    cluster.cli("h1", SWITCH_OFF)?;
+    cluster.cli("h1", "network create back")?;
+    cluster.server("a", "h2", "--network back")?;
+    cluster.server("b", "h3", "--network back")?;
+    cluster.cli("h1", SWITCH_ON)?;
+    ensure!(!leaks_during(&cluster, || {
+        ensure!(cluster.fetch("a", "b")? == "page-of-b");
+        ensure!(cluster.fetch("b", "a/large")?.len() == 1_000_000);
+        Ok(())
+    })?);
+    Ok(())
 }
