@@ -107,6 +107,8 @@ pub(crate) const DETOUR_RETRY: Duration = Duration::from_millis(800);
 pub(crate) const DETOUR_REFRESH: Duration = Duration::from_secs(4);
 /// Time for a handshake through a relay, and then for the first probe, before another is tried.
 pub(crate) const DETOUR_GRACE: Duration = Duration::from_secs(2);
+/// Like [`HANDSHAKE_TIMEOUT`], from when a relay has reached the peer. Allows for a lost handshake.
+pub(crate) const DETOUR_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a detour that does not work is kept. It exceeds [`DETOUR_REFRESH`].
 pub(crate) const DETOUR_LINGER: Duration = Duration::from_secs(10);
 /// Longest gap between the replies of a working direct path. Allows for one lost ping.

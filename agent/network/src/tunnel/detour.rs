@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use super::device::{Change, Key, Remote};
 use super::signal::{Signal, Signals};
-use crate::timing::{DETOUR_GRACE, DETOUR_LINGER, DETOUR_REFRESH, DETOUR_RETRY, PONG_GAP};
+use crate::timing::{
+    DETOUR_GRACE, DETOUR_LINGER, DETOUR_REFRESH, DETOUR_RETRY, DETOUR_TIMEOUT, PONG_GAP,
+};
 
 /// Consecutive replies on the direct path after which it is used, and the detour is closed.
 const PONGS_TO_RETURN: u32 = 3;
@@ -46,8 +48,13 @@ pub struct Situation {
 
 #[derive(Debug, Default)]
 struct Detour {
-    /// The relay's address and port, once a handshake has completed.
+    /// The relay's address and port, from the last handshake. It outlasts a change of the key or
+    /// the relay, so that packets wait for the next handshake and the peer's tasks stay in DNS.
     via: Option<SocketAddr>,
+    /// Whether the device has completed a handshake with the current keys.
+    is_connected: bool,
+    /// When a relay first reached the peer, while there is no handshake.
+    found: Option<Instant>,
     is_routed: bool,
     /// The peer's endpoints as relays see them, newest first.
     seen: Vec<SocketAddr>,
@@ -70,7 +77,7 @@ fn is_recent(event: Option<Instant>, limit: Duration, now: Instant) -> bool {
 
 impl Detour {
     fn is_lost(&self, member: &Member) -> bool {
-        member.is_unreachable || (member.lacks_handshake && self.via.is_none())
+        member.is_unreachable || (!self.is_connected && (member.lacks_handshake || self.is_routed))
     }
 
     fn is_open(&self, now: Instant) -> bool {
@@ -79,6 +86,7 @@ impl Detour {
 
     fn record_seen(&mut self, seen: SocketAddr, now: Instant) {
         self.alive = Some(now);
+        self.found.get_or_insert(now);
         let addr = seen.ip().to_canonical();
         let is_unusable = addr.is_loopback() || addr.is_unspecified() || addr.is_multicast();
         if !is_unusable && !self.seen.contains(&seen) {
@@ -140,11 +148,14 @@ impl Detours {
                 return false;
             };
             let is_lost = detour.is_lost(member);
-            if detour.via.is_some() && !is_lost {
+            if detour.is_connected && !is_lost {
                 detour.alive = Some(now);
             }
             let is_open = detour.is_open(now);
-            detour.is_routed = is_open && detour.via.is_some() && detour.pongs < PONGS_TO_RETURN;
+            if !is_open {
+                (detour.via, detour.found) = (None, None);
+            }
+            detour.is_routed = detour.via.is_some() && detour.pongs < PONGS_TO_RETURN;
             let offer = offers.get(&peer).copied();
             if is_open && (offer.is_some() || !stale.remove(&member.key)) {
                 change.add.push(Remote {
@@ -188,10 +199,13 @@ impl Detours {
         }
         for (addr, detour) in &mut self.0 {
             let via = connected.get(addr).copied();
-            if via.is_some() && via != detour.via {
-                detour.dialed = Some(now);
+            if via.is_some() {
+                if via != detour.via || !detour.is_connected {
+                    detour.dialed = Some(now);
+                }
+                (detour.via, detour.found) = (via, None);
             }
-            detour.via = via;
+            detour.is_connected = via.is_some();
             if !is_recent(detour.ponged, PONG_GAP, now) {
                 detour.pongs = 0;
             }
@@ -269,10 +283,13 @@ impl Detours {
             .flat_map(|detour| &detour.seen)
     }
 
-    /// Whether a handshake through a relay is about to complete.
+    /// Whether a handshake through a relay is expected, because the peer has just answered there.
     pub fn awaits(&self, now: Instant) -> bool {
         self.0.values().any(|detour| {
-            detour.via.is_none() && is_recent(detour.alive, DETOUR_RETRY, now) && detour.pongs == 0
+            !detour.is_connected
+                && detour.pongs == 0
+                && is_recent(detour.alive, DETOUR_GRACE, now)
+                && is_recent(detour.found, DETOUR_TIMEOUT, now)
         })
     }
 }

@@ -10,8 +10,9 @@ const OFFER: Signal = Signal::Offer {
     port: 50000,
 };
 
-/// A node on whose detour device each handshake succeeds.
+/// A node on whose detour device each handshake succeeds, unless it `loses_handshakes`.
 struct Node {
+    loses_handshakes: bool,
     detours: Detours,
     at: Situation,
     now: Instant,
@@ -25,6 +26,7 @@ impl Node {
             lacks_handshake: false,
         };
         Self {
+            loses_handshakes: false,
             detours: Detours::default(),
             at: Situation {
                 own: Ipv4Addr::new(9, 0, 0, 1),
@@ -55,7 +57,7 @@ impl Node {
             .remotes
             .retain(|it| !change.remove.contains(&it.key));
         for mut remote in change.add {
-            remote.handshake_done = remote.endpoint.is_some();
+            remote.handshake_done = remote.endpoint.is_some() && !self.loses_handshakes;
             self.at.remotes.push(remote);
         }
         self.at.routes = self.detours.routes();
@@ -113,4 +115,35 @@ fn only_members_are_accepted_and_only_one_end_dials() {
     let sent = node.step(true, &[invite(PEER), (NEAR, OFFER)]);
     assert!(sent.contains(&(NEAR, Signal::Accept { peer: PEER })));
     assert_eq!(node.at.remotes[0].endpoint, None);
+}
+
+#[test]
+fn the_route_stays_while_the_handshake_for_a_new_key_is_repeated() {
+    let mut node = Node::relayed();
+    node.loses_handshakes = true;
+    node.at.members.get_mut(&PEER).unwrap().key = [2; 32];
+    node.step(false, &[]);
+    let sent = node.step(false, &[]);
+    assert!(sent.contains(&(NEAR, Signal::Request { peer: PEER })));
+    assert!(node.at.routes.contains(&PEER));
+    node.loses_handshakes = false;
+    node.step(false, &[(NEAR, OFFER)]);
+    assert!(node.at.remotes[0].handshake_done && node.at.routes.contains(&PEER));
+}
+
+#[test]
+fn new_containers_wait_for_a_slow_detour_but_not_for_one_that_keeps_failing() {
+    let mut node = Node::new();
+    node.loses_handshakes = true;
+    node.step(true, &[]);
+    assert!(!node.detours.awaits(node.now), "the peer may be down");
+    node.step(true, &[(NEAR, OFFER)]);
+    assert!(node.detours.awaits(node.now + Duration::from_millis(1200)));
+    for seconds in 1..30 {
+        node.step(true, &[(NEAR, OFFER)]);
+        assert_eq!(
+            node.detours.awaits(node.now),
+            seconds < DETOUR_TIMEOUT.as_secs()
+        );
+    }
 }
