@@ -22,7 +22,7 @@ use crate::overlay::{OverlayConfig, Overlays};
 use crate::sandbox::Sandboxes;
 use crate::sync::blocking;
 use crate::tables::Tables;
-use crate::timing::{HANDSHAKE_POLL_INTERVAL, HANDSHAKE_TIMEOUT};
+use crate::timing::{DETOUR_TIMEOUT, HANDSHAKE_POLL_INTERVAL, HANDSHAKE_TIMEOUT};
 use crate::underlay::DataPath;
 
 /// The data plane components that an endpoint table is applied to.
@@ -100,7 +100,8 @@ impl Updater {
         self.targets.dns.remove_network(network).await
     }
 
-    /// Waits at most [`HANDSHAKE_TIMEOUT`] for pending WireGuard handshakes with new peers.
+    /// Waits at most [`HANDSHAKE_TIMEOUT`] for the WireGuard handshake with a new peer, and
+    /// [`DETOUR_TIMEOUT`] more if a relay reaches that peer.
     /// Meanwhile, reprograms each network in which a peer's reachability changes.
     pub async fn await_handshakes(&self) -> Result<(), NetworkError> {
         let begin = Instant::now();
@@ -110,7 +111,7 @@ impl Updater {
             let poll = move |meshes: &Meshes| Ok(meshes.poll_handshakes(underlay));
             let is_pending = blocking(&self.meshes, poll).await?;
             self.apply_stale().await?;
-            if !is_pending || begin.elapsed() >= HANDSHAKE_TIMEOUT {
+            if !is_pending || begin.elapsed() >= HANDSHAKE_TIMEOUT + DETOUR_TIMEOUT {
                 return Ok(());
             }
             sleep(HANDSHAKE_POLL_INTERVAL).await;
