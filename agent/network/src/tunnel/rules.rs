@@ -83,6 +83,15 @@ pub fn forward(netns: &Netns, relay: &Relay) -> io::Result<()> {
     batch.add_rule("through", |rule| {
         rule.drop();
     });
+    // After a reboot, datagrams arrive before their port is forwarded. Unless they are dropped,
+    // conntrack records their flow as untranslated for as long as the sender retries.
+    batch.add_chain("early", Some(Hook::filter(libc::NF_INET_LOCAL_IN, 0)));
+    batch.add_rule("early", |rule| {
+        rule.protocol(UDP).destination_port(DETOUR_PORT).accept();
+    });
+    batch.add_rule("early", |rule| {
+        rule.protocol(UDP).source_port(DETOUR_PORT).drop();
+    });
     // The target accepts only this node's address from this node's tunnel.
     batch.add_chain("out", Some(Hook::nat(libc::NF_INET_POST_ROUTING, 100)));
     batch.add_rule("out", |rule| {
