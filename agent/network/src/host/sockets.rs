@@ -22,6 +22,9 @@ const CLOSING: u8 = 11;
 /// take 1.4 s on a LAN.
 const RETRANSMISSIONS_MAX: u8 = 3;
 
+/// The longest round trip that a drain allows for, so that one client cannot hold up the others.
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
+
 /// A socket, as the kernel lists it.
 #[derive(Clone, Copy, Debug)]
 pub struct SocketInfo {
@@ -47,6 +50,8 @@ pub struct SocketInfo {
     retransmissions: u8,
     /// Time since data was last sent or received.
     idle: Duration,
+    /// TCP's smoothed round-trip time, up to [`ROUND_TRIP_MAX`].
+    round_trip: Duration,
 }
 
 impl SocketInfo {
@@ -125,6 +130,7 @@ fn all(protocol: u8) -> io::Result<Vec<SocketInfo>> {
                     _ => 0,
                 },
                 idle: info.map_or(Duration::ZERO, idle),
+                round_trip: info.map_or(Duration::ZERO, round_trip),
             })
         });
         match dumped {
@@ -161,6 +167,12 @@ fn has_unsent(info: &[u8]) -> bool {
 fn idle(info: &[u8]) -> Duration {
     let newest = last_data(info).map_or(0, |(sent, received)| sent.min(received));
     Duration::from_millis(newest.into())
+}
+
+fn round_trip(info: &[u8]) -> Duration {
+    const RTT: usize = 68;
+    let micros = info.get(RTT..).and_then(as_u32).unwrap_or(0);
+    Duration::from_micros(micros.into()).min(ROUND_TRIP_MAX)
 }
 
 /// Lists the sockets that a process has open.
@@ -235,11 +247,19 @@ impl Connections {
     }
 
     /// Whether closing an inbound connection could lose a request: a request is in progress, or a
-    /// client was active within `pause` and may send another. A client whose response is queued but
-    /// unsent does not count, because it sends nothing until that response arrives.
+    /// client was active within `pause` plus its round trip, and may send another. A client whose
+    /// response is queued but unsent does not count, because it sends nothing until that arrives.
     pub fn expect_requests(&self, ports: &BTreeSet<u16>, pause: Duration) -> bool {
         let mut open = self.inbound(ports).filter(|socket| socket.is_open());
-        open.any(|socket| socket.unanswered || (!socket.unsent && socket.idle < pause))
+        open.any(|socket| {
+            socket.unanswered || (!socket.unsent && socket.idle < pause + socket.round_trip)
+        })
+    }
+
+    /// Returns the longest round trip of the inbound connections to `ports`.
+    pub fn longest_round_trip(&self, ports: &BTreeSet<u16>) -> Duration {
+        let all = self.inbound(ports).map(|socket| socket.round_trip);
+        all.max().unwrap_or_default()
     }
 
     /// Whether the kernel is still delivering the last data or the FIN of an inbound connection
@@ -277,6 +297,7 @@ mod tests {
             unsent: false,
             retransmissions: 0,
             idle: Duration::from_secs(60),
+            round_trip: Duration::ZERO,
         };
         change(&mut socket);
         Connections(vec![socket])
@@ -312,6 +333,20 @@ mod tests {
         assert!(expects(true, true, Duration::ZERO));
         assert!(expects(true, false, IDLE));
         assert!(!expects(false, false, IDLE));
+    }
+
+    #[test]
+    fn a_distant_client_gets_a_round_trip_more_for_its_next_request() {
+        let mut info = [0; 160];
+        info[68..72].copy_from_slice(&600_000u32.to_ne_bytes());
+        for (millis, is_expected) in [(599, true), (600, false)] {
+            let found = one(ESTABLISHED, |it| {
+                it.idle = IDLE + Duration::from_millis(millis);
+                it.round_trip = round_trip(&info);
+            });
+            assert_eq!(found.expect_requests(&[80].into(), IDLE), is_expected);
+        }
+        assert_eq!(round_trip(&[0xff; 160]), ROUND_TRIP_MAX);
     }
 
     #[test]

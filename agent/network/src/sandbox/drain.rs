@@ -35,6 +35,8 @@ use crate::timing::{
 const TABLE: &str = "swarm-drain";
 /// Name of the nftables chain and port set in [`TABLE`] that delay a draining task's responses.
 const HELD: &str = "held";
+/// Round trips that are added to [`FLUSH_TIMEOUT`], for slow start and a retransmission.
+const FLUSH_ROUND_TRIPS: u32 = 5;
 
 /// The listening ports of the sandboxes that are being drained. They are saved here because the
 /// listening sockets disappear when the container exits.
@@ -77,14 +79,20 @@ impl Drains {
         }
     }
 
-    /// Waits at most [`FLUSH_TIMEOUT`] for a drained sandbox's sockets to deliver their last data.
-    /// Returns at once if the sandbox was not drained.
+    /// Waits at most [`FLUSH_TIMEOUT`] and [`FLUSH_ROUND_TRIPS`] for a drained sandbox's sockets to
+    /// deliver their last data. Returns at once if the sandbox was not drained.
     pub async fn flush(&self, owner: &Owner, netns: &Path) -> io::Result<()> {
         let Some(ports) = self.0.lock().remove(owner) else {
             return Ok(());
         };
         let flushing = |connections: Connections| connections.are_flushing(&ports);
-        Namespace::open(netns)?.wait(FLUSH_TIMEOUT, flushing).await
+        let netns = Namespace::open(netns)?;
+        let round_trip = netns
+            .run(Connections::list)
+            .await?
+            .longest_round_trip(&ports);
+        let limit = FLUSH_TIMEOUT + round_trip * FLUSH_ROUND_TRIPS;
+        netns.wait(limit, flushing).await
     }
 }
 
@@ -160,10 +168,15 @@ async fn until_unused(
 }
 
 /// Delays the responses sent from `ports`. Returns once every active client is waiting for a
-/// response, or after [`QUIESCE_TIMEOUT`]. The delay then lasts for another [`RESPONSE_HOLD`].
+/// response, or after [`QUIESCE_TIMEOUT`] and a round trip. The delay then lasts for another
+/// [`RESPONSE_HOLD`].
 async fn hold_responses(netns: &Namespace, ports: &BTreeSet<u16>) -> io::Result<()> {
-    let hold = || {
-        let [v4, v6] = Family::BOTH.map(|family| hold_rules(family, ports));
+    let round_trip = netns
+        .run(Connections::list)
+        .await?
+        .longest_round_trip(ports);
+    let hold = |time: Duration| {
+        let [v4, v6] = Family::BOTH.map(|family| hold_rules(family, ports, time));
         netns.run(move || {
             let nft = Nft::open()?;
             // The kernel may have no IPv6.
@@ -171,19 +184,19 @@ async fn hold_responses(netns: &Namespace, ports: &BTreeSet<u16>) -> io::Result<
             nft.commit(v4)
         })
     };
-    hold().await?;
+    hold(RESPONSE_HOLD + round_trip).await?;
     let active = |connections: Connections| connections.expect_requests(ports, CLIENT_PAUSE);
-    netns.wait(QUIESCE_TIMEOUT, active).await?;
-    hold().await
+    netns.wait(QUIESCE_TIMEOUT + round_trip, active).await?;
+    hold(RESPONSE_HOLD).await
 }
 
 /// Returns rules that delay responses from `ports`: they drop the last segment of each write unless
 /// it carries a FIN, and TCP keeps that segment queued and retries. The ports expire from the
 /// nftables set by themselves, so responses resume soon even if the agent crashes.
-fn hold_rules(family: Family, ports: &BTreeSet<u16>) -> Batch {
+fn hold_rules(family: Family, ports: &BTreeSet<u16>, time: Duration) -> Batch {
     let mut batch = Batch::of(family, TABLE);
     batch.replace_table();
-    batch.add_expiring_set(HELD, (TYPE_PORT, 2), RESPONSE_HOLD);
+    batch.add_expiring_set(HELD, (TYPE_PORT, 2), time);
     let element = |port: &u16| (port.to_be_bytes().to_vec(), Value::None);
     batch.add_elements(HELD, &ports.iter().map(element).collect::<Vec<_>>());
     let before_conntrack = Hook {
