@@ -17,7 +17,7 @@ use crate::host::ping::{SMALL, ping};
 use crate::sandbox::Sandboxes;
 use crate::sandbox::lb::Balance;
 use crate::tables::Tables;
-use crate::timing::{PROBE_TIMEOUT, TRIAL_TIMEOUT};
+use crate::timing::TRIAL_TIMEOUT;
 
 /// Tests one connection between two tasks. Returns the results of the checks on the client's node.
 pub fn run(tables: &Tables, sandboxes: &Sandboxes, trial: &Trial) -> CheckedPath {
@@ -155,21 +155,38 @@ fn balancer(balance: &Balance, vip: IpAddr, addrs: &BTreeSet<IpAddr>, target: &s
     })
 }
 
-/// Measures packet loss. Returns (lost, sent) if it is more than a long path normally has.
-fn losses(addr: IpAddr, round_trip: Duration) -> io::Result<Option<(usize, usize)>> {
+/// Measures packet loss with `send`, which sends that many pings and returns how many were lost.
+/// Returns (lost, sent) if the loss is more than such a path normally has.
+fn losses(
+    round_trip: Duration,
+    mut send: impl FnMut(usize) -> io::Result<usize>,
+) -> io::Result<Option<(usize, usize)>> {
     /// Pings per round. The number is small because many tests run concurrently. All rounds
-    /// together detect 30% packet loss with 99% probability.
-    const AT_ONCE: usize = 8;
+    /// together detect 30% packet loss with about 99% probability.
+    const AT_ONCE: usize = 4;
     const ROUNDS: usize = 5;
-    /// With 1% loss on each leg of a relayed path, one test in 200 loses more.
-    const LOST_MAX: usize = 5;
-    let timeout = TRIAL_TIMEOUT.min(PROBE_TIMEOUT + round_trip);
-    let mut lost = 0;
-    for round in 1..=ROUNDS {
-        let answers = ping(&[(addr, SMALL); AT_ONCE], timeout)?;
-        lost += answers.iter().filter(|answer| answer.is_none()).count();
-        if lost > LOST_MAX {
-            return Ok(Some((lost, round * AT_ONCE)));
+    /// A path with this round trip leaves the LAN. If it is relayed, 1% loss per link loses 4% of
+    /// the pings, and it takes a larger sample to tell that from 10%.
+    const DISTANT: Duration = Duration::from_millis(10);
+    const AT_ONCE_AFTER_LOSS: usize = 32;
+    const DISTANT_LOST_MAX: usize = 6;
+    let is_distant = round_trip >= DISTANT;
+    let (mut lost, mut sent) = (0, 0);
+    for _ in 0..ROUNDS {
+        let count = if is_distant && lost > 0 {
+            AT_ONCE_AFTER_LOSS
+        } else {
+            AT_ONCE
+        };
+        lost += send(count)?;
+        sent += count;
+        let tolerated = if is_distant {
+            DISTANT_LOST_MAX.max(sent / 10)
+        } else {
+            1
+        };
+        if lost > tolerated {
+            return Ok(Some((lost, sent)));
         }
     }
     Ok(None)
@@ -187,7 +204,11 @@ fn test_connection(addr: IpAddr, size: u32, port: u16, target: &str) -> io::Resu
             .copied()
     };
     let (large, small) = (fastest(0), fastest(1));
-    if let Some((lost, sent)) = small.map(|took| losses(addr, took)).transpose()?.flatten() {
+    let send = |count: usize| -> io::Result<usize> {
+        let answers = ping(&vec![(addr, SMALL); count], TRIAL_TIMEOUT)?;
+        Ok(answers.iter().filter(|answer| answer.is_none()).count())
+    };
+    if let Some((lost, sent)) = small.map(|took| losses(took, send)).transpose()?.flatten() {
         return Ok(HopKind::Path.broken(
             format!("{addr} responds, but {lost} of {sent} small packets were lost"),
             "look for a congested or faulty link between the nodes: run `ip -s link` on both",
@@ -226,4 +247,25 @@ fn test_connection(addr: IpAddr, size: u32, port: u16, target: &str) -> io::Resu
         )),
         (None, None, _) => probe.broken(format!("{addr} does not respond"), filter),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_reported(millis: u64, one_in: usize) -> bool {
+        let mut pings = (0..one_in).cycle();
+        let send = |count: usize| Ok(pings.by_ref().take(count).filter(|at| *at == 0).count());
+        losses(Duration::from_millis(millis), send)
+            .unwrap()
+            .is_some()
+    }
+
+    #[test]
+    fn only_a_distant_path_may_lose_a_few_percent() {
+        assert!(is_reported(1, 16));
+        assert!(!is_reported(1, 100));
+        assert!(!is_reported(600, 16));
+        assert!(is_reported(600, 9));
+    }
 }
