@@ -21,6 +21,7 @@ use super::dns::{client, upstream};
 use super::host::netlink::{self, Request};
 use super::host::{firewall, nft, route};
 use super::sandbox::{self, lb};
+pub use super::tunnel::fuzzing::tunnel_signal;
 pub use super::tunnel::userspace::fuzzing::tunnel_frame;
 use super::underlay::Underlay;
 use super::{NetworkView, SandboxSpec, overlay};
@@ -241,6 +242,7 @@ pub mod seeds {
     use hickory_proto::rr::{RData, Record};
 
     use super::*;
+    pub use crate::tunnel::fuzzing::seeds as tunnel_signal;
     pub use crate::tunnel::userspace::fuzzing::seeds as tunnel_frame;
 
     /// Returns seeds for [`super::dns_query`].

@@ -11,6 +11,8 @@
 mod detour;
 mod device;
 mod dialer;
+#[cfg(feature = "fuzzing")]
+pub(super) mod fuzzing;
 mod interface;
 mod kernel;
 mod keys;

@@ -93,6 +93,7 @@ targets! {
     transfer_receiver: transfer::receiver, transfer::receiver_seeds;
     transfer_sender: transfer::sender, transfer::sender_seeds;
     tunnel_frame: network::tunnel_frame, network::seeds::tunnel_frame;
+    tunnel_signal: network::tunnel_signal, network::seeds::tunnel_signal;
     users: runtime::users, runtime::seeds::users;
     websocket: docker::websocket, docker::seeds::websocket;
 }

@@ -169,6 +169,7 @@ replay! {
     transfer_receiver
     transfer_sender
     tunnel_frame
+    tunnel_signal
     users
     websocket
 }
