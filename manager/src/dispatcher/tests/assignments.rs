@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use prost::Message as _;
-use swarm_proto::NodeId;
+use swarm_proto::network::{RELAY_TABLE, option};
 use swarm_proto::v1::assignment_change::Change as Kind;
 use swarm_proto::v1::{
     AssignmentChange, AssignmentsType, EndpointMode, EndpointSpec, ObjectKind, StoreAction, Task,
     TaskState,
 };
+use swarm_proto::{NodeId, level};
 use swarm_store::testing::{
     create, network, node, remove, report, service, task, transaction, update,
 };
@@ -86,7 +87,7 @@ impl Held {
                     "{self:?}"
                 );
             }
-            if *kind == 1 {
+            if *kind == 1 && network != RELAY_TABLE {
                 let used = self.0.values().any(|kind| match kind {
                     Kind::Task(task) => task.networks.iter().any(|on| on.network_id == *network),
                     _ => false,
@@ -136,7 +137,14 @@ fn step() -> impl Strategy<Value = Step> {
 fn action(state: &State, step: &Step, at: i64) -> Option<StoreAction> {
     let id = |prefix: &str, number: &u8| format!("{prefix}{number}");
     Some(match step {
-        Step::Network(n) => create(network(&id("n", n), &id("net", n), "")),
+        Step::Network(n) => {
+            let mut made = network(&id("n", n), &id("net", n), "");
+            if *n == 2 {
+                let options = &mut made.spec.as_mut()?.driver_opts;
+                options.insert(option::ENCRYPTED.to_owned(), String::new());
+            }
+            create(made)
+        }
         Step::Service(s, on, vip) => {
             let mut on: Vec<_> = on.iter().map(|n| id("n", n)).collect();
             on.sort();
@@ -184,6 +192,10 @@ fn action(state: &State, step: &Step, at: i64) -> Option<StoreAction> {
         Step::Report(t, state) => report(&id("t", t), *state, at),
         Step::Vtep(n, v) => {
             let mut changed = node(&id("w", n), &format!("192.0.2.{v}"));
+            // Each address comes with its own key, and the first with a release without relays.
+            let described = changed.description.as_mut()?;
+            described.tunnel_key = vec![*v; 32].into();
+            described.feature_level = level::REGIONS - u32::from(*v == 0);
             match state.node(&changed.id) {
                 Some(known) => {
                     changed.meta = known.meta;
@@ -309,6 +321,37 @@ proptest! {
                 prop_assert_eq!(&held.essential(), &complete.essential());
             }
         }
+    }
+}
+
+#[test]
+fn a_node_without_tasks_holds_the_relay_table_while_it_can_use_it() {
+    let store = Store::new(State::default());
+    let mut set = NodeAssignments::of(&store.state(), &NodeId::from("w0"));
+    let (mut held, mut tables) = (Held::default(), Tables::default());
+    // Each step, and the first bytes of the keys that the node then holds.
+    let script = [
+        (Step::Vtep(0, 1), vec![]),
+        (Step::Network(0), vec![]),
+        (Step::Network(2), vec![1_u8]),
+        (Step::Vtep(1, 2), vec![1, 2]),
+        (Step::Vtep(1, 3), vec![1, 3]),
+        (Step::Vtep(0, 0), vec![]),
+        (Step::Vtep(0, 1), vec![1, 3]),
+        (Step::Remove(ObjectKind::Node, 1), vec![1]),
+        (Step::Remove(ObjectKind::Network, 2), vec![]),
+    ];
+    for (index, (step, expected)) in (1..).zip(script) {
+        let prior = store.state();
+        let _ = store.commit(index, &transaction(action(&prior, &step, 0)));
+        let delta = Delta::new(&prior, &[Change::between(&prior, store.state())]).unwrap();
+        tables.forget(&delta);
+        held.follow(set.advance(&delta, &mut tables));
+        let keys = held.0.values().filter_map(|kind| match kind {
+            Kind::Endpoint(row) => Some(row.peer.as_ref()?.tunnel_key[0]),
+            _ => None,
+        });
+        assert_eq!(keys.collect::<Vec<u8>>(), expected, "{step:?}");
     }
 }
 
