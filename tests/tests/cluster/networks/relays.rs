@@ -40,6 +40,12 @@ fn expect_way(cluster: &Cluster, relays: &[&str]) -> Result<String> {
     })
 }
 
+/// Runs a script in the namespace of a host's WireGuard devices.
+fn in_mesh(cluster: &Cluster, host: &str, script: &str) -> Result<String> {
+    let enter = "nsenter --net=/run/swarm/mesh/encrypted bash -e";
+    cluster.host_sh(host, &format!("{enter} <<'END'\n{script}\nEND"))
+}
+
 #[test]
 fn nodes_behind_symmetric_nats_talk_through_a_manager_even_while_it_restarts() -> Result<()> {
     let mut cluster = pair(3, Some(Nat::Symmetric))?;
@@ -79,4 +85,51 @@ fn a_broken_path_takes_one_relay_after_another_and_returns() -> Result<()> {
     expect_way(&cluster, &[if first == "h1" { "h4" } else { "h1" }])?;
     cluster.heal()?;
     expect_way(&cluster, &[""]).map(drop)
+}
+
+#[test]
+fn a_path_that_is_broken_one_way_is_relayed_also_with_a_strict_rp_filter() -> Result<()> {
+    let cluster = pair(3, None)?;
+    for host in ["h1", "h2", "h3"] {
+        in_mesh(
+            &cluster,
+            host,
+            "echo 1 | tee /proc/sys/net/ipv4/conf/*/rp_filter",
+        )?;
+    }
+    firewall(&cluster, "h3", "ip saddr 172.30.99.2")?;
+    expect_way(&cluster, &["h1"]).map(drop)
+}
+
+#[test]
+fn a_relay_has_no_access_to_the_overlay_until_it_runs_a_task_there() -> Result<()> {
+    let cluster = pair(3, None)?;
+    let show = "ip -o -4 address show swarm-tunnel | awk '{print $4}' | cut -d/ -f1";
+    let addr = in_mesh(&cluster, "h2", show)?;
+    let relay = in_mesh(&cluster, "h1", show)?;
+    // Count the relay's datagrams before and after the node's own rules.
+    for (chain, priority) in [("arrived", -10), ("passed", 10)] {
+        let hook = format!("type filter hook input priority {priority}");
+        let rule = format!("ip saddr {} udp dport 4789 counter", relay.trim());
+        in_mesh(
+            &cluster,
+            "h2",
+            &format!("nft 'table ip seen {{ chain {chain} {{ {hook}; {rule}; }}; }}'"),
+        )?;
+    }
+    let has_counted = |chain: &str| -> Result<bool> {
+        let listed = in_mesh(&cluster, "h2", &format!("nft list chain ip seen {chain}"))?;
+        Ok(!listed.contains("packets 0 "))
+    };
+    wait_until(WAIT_TIMEOUT, "a datagram arrives", || {
+        in_mesh(
+            &cluster,
+            "h1",
+            &format!("echo >/dev/udp/{}/4789", addr.trim()),
+        )?;
+        Ok(has_counted("arrived")?.then_some(()))
+    })?;
+    ensure!(!has_counted("passed")?);
+    cluster.server("c", "h1", "--network sealed")?;
+    cluster.reaches("c", "a")
 }
