@@ -17,7 +17,7 @@ use crate::host::ping::{SMALL, ping};
 use crate::sandbox::Sandboxes;
 use crate::sandbox::lb::Balance;
 use crate::tables::Tables;
-use crate::timing::TRIAL_TIMEOUT;
+use crate::timing::{PROBE_TIMEOUT, TRIAL_TIMEOUT};
 
 /// Tests one connection between two tasks. Returns the results of the checks on the client's node.
 pub fn run(tables: &Tables, sandboxes: &Sandboxes, trial: &Trial) -> CheckedPath {
@@ -205,7 +205,8 @@ fn test_connection(addr: IpAddr, size: u32, port: u16, target: &str) -> io::Resu
     };
     let (large, small) = (fastest(0), fastest(1));
     let send = |count: usize| -> io::Result<usize> {
-        let answers = ping(&vec![(addr, SMALL); count], TRIAL_TIMEOUT)?;
+        let timeout = TRIAL_TIMEOUT.min(PROBE_TIMEOUT + small.unwrap_or_default());
+        let answers = ping(&vec![(addr, SMALL); count], timeout)?;
         Ok(answers.iter().filter(|answer| answer.is_none()).count())
     };
     if let Some((lost, sent)) = small.map(|took| losses(took, send)).transpose()?.flatten() {
