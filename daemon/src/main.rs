@@ -11,6 +11,7 @@ use swarm_daemon::log_filter;
 use swarm_daemon::startup::{current_binary, serve};
 use swarm_daemon::upgrade::builds::Builds;
 use swarm_daemon::upgrade::process::{Handover, ProcessRole};
+use swarm_daemon::upgrade::service::prepare_downgrade;
 use tracing_subscriber::EnvFilter;
 
 /// Log filter used when `RUST_LOG` is unset or invalid.
@@ -142,7 +143,10 @@ fn run(args: Args) -> Result<()> {
         .context("cannot start the async runtime")?;
     let result = runtime.block_on(async {
         match process.role.clone() {
-            ProcessRole::Supervisor(trial) => process.supervise(trial).await,
+            ProcessRole::Supervisor(trial) => {
+                prepare_downgrade(&process, &trial, &args.run_dir).await;
+                process.supervise(trial).await
+            }
             ProcessRole::Node | ProcessRole::Candidate(_) => serve(args, file, process).await,
         }
     });

@@ -221,6 +221,16 @@ pub trait Dataplane: Send + Sync + 'static {
     }
 }
 
+/// Removes what a release below feature level 13 would leave in place for good: the routes of
+/// detours, and the rules of relays. No data plane may be running in `run_dir`.
+///
+/// # Errors
+/// Fails if the WireGuard namespace cannot be opened or changed.
+pub fn remove_detours(run_dir: &std::path::Path) -> io::Result<()> {
+    let netns = host::netns::Netns::open(&run_dir.join("mesh/encrypted"))?;
+    netns.as_ref().map_or(Ok(()), tunnel::remove_detours)
+}
+
 /// Runs the DNS helper (`names`), the WireGuard helper (`tunnel`), the IPv6 proxy (`proxy`) or the
 /// HTTPS proxy (`https`) if the first command-line argument selects one. Returns `None` otherwise.
 #[must_use]

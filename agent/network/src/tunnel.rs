@@ -50,7 +50,8 @@ pub(super) struct Contact<'a> {
     pub endpoints: &'a [SocketAddr],
     /// Whether the node shares an encrypted network with this one.
     pub is_member: bool,
-    /// Whether the node may be asked to relay.
+    /// Whether the node may relay or be relayed to. False without a relay table, as during the
+    /// trial of an upgrade from a release that would not remove a detour.
     pub can_relay: bool,
     /// Whether the node is unreachable now, and whether it has been for several seconds.
     pub is_unreachable: bool,
@@ -182,7 +183,9 @@ impl Tunnel {
         } else if state.is_some() {
             netns.route.remove_link(DETOUR_LINK)?;
         }
-        outbox.extend(self.serve(netns, inbox)?);
+        if contacts.iter().any(|contact| contact.can_relay) {
+            outbox.extend(self.serve(netns, inbox)?);
+        }
         Ok(outbox)
     }
 
@@ -193,7 +196,8 @@ impl Tunnel {
     }
 
     fn situation(&self, own: Ipv4Addr, contacts: &[Contact<'_>]) -> Situation {
-        let members = contacts.iter().filter(|it| it.is_member).map(|contact| {
+        let members = contacts.iter().filter(|it| it.is_member && it.can_relay);
+        let members = members.map(|contact| {
             let member = Member {
                 key: contact.key,
                 is_unreachable: contact.is_unreachable,
@@ -227,6 +231,12 @@ impl Tunnel {
         }
         Ok(outbox)
     }
+}
+
+/// Removes the detour device with its routes, and the rules of detours and relays.
+pub(super) fn remove_detours(netns: &Netns) -> io::Result<()> {
+    let removed = netns.route.remove_link(DETOUR_LINK);
+    rules::clear(netns).and(removed)
 }
 
 /// Returns the peers that have a route through the interface with index `link`.

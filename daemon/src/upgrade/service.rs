@@ -238,6 +238,23 @@ async fn check(program: &Path, config: &Path) -> Result<(), String> {
     .map_err(|why| format!("the new swarmd does not accept the node's settings: {why}"))
 }
 
+/// Removes the kernel state that the build of `trial` is too old to manage. If the trial fails,
+/// this build creates that state again.
+pub async fn prepare_downgrade(process: &Handover, trial: &Trial, run_dir: &Path) {
+    let Some(program) = process.builds.path(&trial.build) else {
+        return;
+    };
+    let printed = run(&program, &["--feature-level".as_ref()]).await;
+    let has = printed.unwrap_or_default().trim().parse::<u32>();
+    if has.is_ok_and(|has| has < level::REGIONS) {
+        let run_dir = run_dir.to_owned();
+        let removed = tokio::task::spawn_blocking(move || swarm_network::remove_detours(&run_dir));
+        if let Ok(Err(error)) = removed.await {
+            tracing::warn!(%error, "cannot remove the relayed WireGuard tunnels for an older release; reboot this node if its encrypted networks fail");
+        }
+    }
+}
+
 /// Checks that `program` is the small shim of this build.
 async fn check_shim(program: &Path) -> Result<(), Status> {
     match run(program, &[shim_program::ID_FLAG.as_ref()]).await {

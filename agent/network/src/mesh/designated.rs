@@ -20,8 +20,8 @@ pub fn choose(table: &NetworkView) -> BTreeSet<Ipv4Addr> {
         .filter_map(|row| Some((row.peer.as_ref()?.relay_rank(), row.node_id.as_str())))
         .collect();
     nodes.sort_unstable();
-    // An unfinished upgrade may be rolled back, and an older release would never remove the rule
-    // that drops the relays' VXLAN packets.
+    // An unfinished upgrade may be undone by hand, and an older release would never remove the
+    // rule that drops the relays' VXLAN packets.
     if nodes.len() < 3 || nodes[0].0 == RelayRank::Unsupported {
         return BTreeSet::new();
     }

@@ -10,6 +10,11 @@ use crate::host::family::Family;
 use crate::host::netns::{Netns, run_in, sysctl};
 use crate::host::nft::{Batch, Hook};
 
+// The names of the tables.
+const OUTSIDERS: &str = "swarm-outsiders";
+const DETOUR: &str = "swarm-detour";
+const RELAY: &str = "swarm-relay";
+
 const UDP: u8 = libc::IPPROTO_UDP as u8;
 
 /// Full-size packets cross a relay in two fragments. With the default timeout of 30 s, those whose
@@ -32,7 +37,7 @@ fn set_sysctls(netns: &Netns, values: &[(&str, &str)]) -> io::Result<()> {
 
 /// Drops the VXLAN packets of `outsiders`: the peers that share no network with this node.
 pub fn exclude(netns: &Netns, outsiders: &BTreeSet<IpAddr>, vxlan_port: u16) -> io::Result<()> {
-    let mut batch = empty_table("swarm-outsiders");
+    let mut batch = empty_table(OUTSIDERS);
     if !outsiders.is_empty() {
         batch.add_chain("in", Some(Hook::filter(libc::NF_INET_LOCAL_IN, 0)));
         let set = batch.add_addresses(outsiders);
@@ -48,7 +53,7 @@ pub fn exclude(netns: &Netns, outsiders: &BTreeSet<IpAddr>, vxlan_port: u16) -> 
 
 /// Prepares the namespace for the detour device.
 pub fn allow_detours(netns: &Netns) -> io::Result<()> {
-    let mut batch = empty_table("swarm-detour");
+    let mut batch = empty_table(DETOUR);
     // Detours must not nest: two that use each other would loop.
     batch.add_chain("out", Some(Hook::filter(libc::NF_INET_POST_ROUTING, 0)));
     batch.add_rule("out", |rule| {
@@ -65,7 +70,7 @@ pub fn allow_detours(netns: &Netns) -> io::Result<()> {
 /// Forwards the relay's ports to the detour devices of their targets, and nothing else. Established
 /// flows continue without their rule.
 pub fn forward(netns: &Netns, relay: &Relay) -> io::Result<()> {
-    let mut batch = empty_table("swarm-relay");
+    let mut batch = empty_table(RELAY);
     batch.add_chain("in", Some(Hook::nat(libc::NF_INET_PRE_ROUTING, -100)));
     for (port, target) in &relay.ports {
         batch.add_rule("in", |rule| {
@@ -99,4 +104,12 @@ pub fn forward(netns: &Netns, relay: &Relay) -> io::Result<()> {
     });
     netns.nft.commit(batch)?;
     set_sysctls(netns, &[("ipv4/ip_forward", "1"), FRAGMENT_TIMEOUT])
+}
+
+/// Stops forwarding, and removes all of these rules.
+pub fn clear(netns: &Netns) -> io::Result<()> {
+    set_sysctls(netns, &[("ipv4/ip_forward", "0")])?;
+    [OUTSIDERS, DETOUR, RELAY]
+        .into_iter()
+        .try_for_each(|name| netns.nft.commit(empty_table(name)))
 }
