@@ -244,9 +244,12 @@ impl Engine {
 
     /// Opens a tunnel to the gRPC services of the node, or of the node of the target's task.
     pub async fn grpc(&self) -> Result<TokioIo<Upgraded>> {
-        let call = match &self.target.task {
-            Some(task) => ApiRequest::post(&["containers", task, "exec"]),
-            None => ApiRequest::post(&["swarm", "grpc"]),
+        let call = match (&self.target.task, self.target.forwarded_port) {
+            (Some(task), Some(port)) => {
+                ApiRequest::post(&["containers", task, "port-forward", &port.to_string()])
+            }
+            (Some(task), None) => ApiRequest::post(&["containers", task, "exec"]),
+            (None, _) => ApiRequest::post(&["swarm", "grpc"]),
         };
         self.upgraded(call.request(body::empty())?).await
     }

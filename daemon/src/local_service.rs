@@ -186,7 +186,9 @@ impl NodeLocal for LocalService {
         &self,
         request: Request<Streaming<v1::PortForwardRequest>>,
     ) -> Result<Response<Self::PortForwardStream>, Status> {
-        let responses = crate::port_forward::open(&self.node, request.into_inner()).await?;
+        let caller = swarm_identity::principal_of(&request);
+        let responses =
+            crate::port_forward::open(&self.node, &caller, request.into_inner()).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
     }
 

@@ -5,6 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _, stream};
+use swarm_identity::Principal;
 use swarm_network::{Connection, Families};
 use swarm_proto::v1::{PortForwardRequest, PortForwardResponse};
 use tokio::io::{AsyncWriteExt as _, ReadHalf, WriteHalf};
@@ -27,6 +28,7 @@ type Reply = Result<PortForwardResponse, Status>;
 /// Connects to the port that the first request names. The relay ends when the receiver is dropped.
 pub async fn open(
     node: &Node,
+    caller: &Principal,
     mut requests: Streaming<PortForwardRequest>,
 ) -> Result<mpsc::Receiver<Reply>, Status> {
     let first = requests.message().await?.unwrap_or_default();
@@ -40,6 +42,7 @@ pub async fn open(
     if port == 0 {
         return Ok(replies);
     }
+    caller.log(&format!("port-forward to port {port} of task {owner}"));
     let dataplane = node.dataplane();
     let connect = dataplane.connect(&owner, port, Families::BothWithLoopback);
     let connection = (tokio::time::timeout(CONNECT_TIMEOUT, connect).await)

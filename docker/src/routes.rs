@@ -94,6 +94,8 @@ fn of_tasks() -> Vec<Route> {
         post("/swarm/containers/{task}/wait", forward_task),
         post("/swarm/containers/{task}/kill", forward_task),
         post("/swarm/containers/{task}/exec", connect_exec),
+        // The port is only for the audit log.
+        post("/swarm/containers/{task}/port-forward/{port}", connect_exec),
     ]
 }
 
@@ -245,6 +247,11 @@ mod tests {
                 compared += usize::from(own.is_some());
             }
         }
-        assert_eq!(compared, tasks.len());
+        let need = |path: &str| find(&tasks, &Method::POST, path).unwrap().0.need;
+        assert_eq!(
+            need("swarm/containers/t/port-forward/80"),
+            need("swarm/containers/t/exec")
+        );
+        assert_eq!(compared + 1, tasks.len());
     }
 }

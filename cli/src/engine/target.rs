@@ -78,6 +78,9 @@ pub struct Target {
     /// The ID of a task to whose node the manager forwards all requests.
     #[arg(skip)]
     pub task: Option<String>,
+    /// The port of `task` that `port-forward` connects to, for the manager's audit log.
+    #[arg(skip)]
+    pub forwarded_port: Option<u16>,
 }
 
 impl Target {

@@ -33,7 +33,11 @@ impl Tunnel {
 
     /// Connects to a port of a task on the node that `target` leads to.
     pub async fn open(target: &Target, task: &str, port: u16) -> Result<Self> {
-        let daemon = Daemon::connect(target).await?;
+        let target = Target {
+            forwarded_port: Some(port),
+            ..target.clone()
+        };
+        let daemon = Daemon::connect(&target).await?;
         let (requests, queue) = mpsc::channel(QUEUE);
         // Cannot fail: the queue is empty.
         let _ = requests.try_send(PortForwardRequest {

@@ -1,6 +1,6 @@
 //! `swarm port-forward`, to tasks on another node.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use swarm_tests::cluster::{Cluster, busybox};
 use swarm_tests::lab::host_dir;
 
@@ -72,6 +72,17 @@ fn forwarded_ports_outlast_failed_connections_and_tasks_and_need_an_admin() -> R
         "timeout 60 swarm port-forward far 7000",
         "cannot listen",
     )?;
+
+    for (host, parts) in [
+        ("h1", ["audit", "ann", "/port-forward/80"]),
+        ("h2", ["audit", "port-forward", "port 80 of task"]),
+    ] {
+        let log = cluster.log(host)?;
+        let is_logged = log
+            .lines()
+            .any(|line| parts.iter().all(|part| line.contains(part)));
+        ensure!(is_logged, "{parts:?}: {log}");
+    }
 
     // kubernetes/kubectl#1169: one failed connection ended the command.
     cluster.script("h1", "! curl -s 127.0.0.1:8081")?;

@@ -56,6 +56,23 @@ fn a_command_logs_in_once_and_leaves_nothing_running() -> Result<()> {
 }
 
 #[test]
+fn port_forward_reaches_another_node_with_one_login() -> Result<()> {
+    let mut lab = Machines::up()?;
+    lab.run("swarm node add a.example b.example")?;
+    lab.env += "; export SWARM_HOST=ssh://a.example";
+    lab.run(&format!(
+        "swarm service create -q --update-monitor 1s --init --name web --constraint node.role==worker {} httpd -f -h /etc",
+        busybox()
+    ))?;
+    let script = "mkfifo up; timeout 120 swarm port-forward web 8080:80 >up & read line <up
+        count=$(curl -sSZ --parallel-immediate -m 60 'http://127.0.0.1:8080/hosts?[1-20]' | grep -c ip6-allnodes)
+        kill $!; [ $count = 20 ]";
+    assert_eq!(logins(&lab, script)?, 1);
+    lab.cluster.wait_script("h4", NOTHING_LEFT)?;
+    Ok(())
+}
+
+#[test]
 fn what_ssh_and_a_forced_command_say_is_shown() -> Result<()> {
     let lab = Machines::up()?;
     lab.run(r#"key=$(cat user.pub); printf 'command="echo Log in as admin.\033c; exit 142" %s\n' "$key" >user.pub"#)?;
