@@ -12,6 +12,7 @@ pub mod multiplex;
 mod session;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -71,6 +72,16 @@ async fn with_room(to: &Destination) -> Result<(Arc<Login>, OwnedSemaphorePermit
 /// Logs in to a machine, unless this process has done so.
 pub async fn log_in(to: &Destination) -> Result<(), String> {
     logged_in(to, false).await.map(drop)
+}
+
+/// Returns the address that `ssh` connects to, in the family of `like`; `None` for a proxy or tunnel.
+pub async fn direct_address(to: &Destination, like: IpAddr) -> Option<IpAddr> {
+    let config = config::Config::read(to).await;
+    let host = config.direct_host()?.to_owned();
+    let found = tokio::net::lookup_host((host, 0_u16)).await.ok()?;
+    found
+        .map(|it| it.ip())
+        .find(|it| it.is_ipv4() == like.is_ipv4() && !it.is_loopback())
 }
 
 /// Connects to a socket of the machine's swarmd; `api` is a value of `dial-stdio --api`.

@@ -224,7 +224,7 @@ async fn check_members(machines: &[Machine], manager: Option<&Manager>) -> Resul
     list::finish(&Vec::from_iter(removed.map(|it| it.about(text))))
 }
 
-/// Tests the ports between the machines, unless there is no new pair.
+/// Tests the ports between the machines, or from here if there is only one.
 async fn test_ports(
     flags: &Add,
     machines: &[Machine],
@@ -233,17 +233,20 @@ async fn test_ports(
     data_port: u16,
 ) -> Result<Survey> {
     let new = Vec::from_iter(machines.iter().filter(|it| it.membership().is_none()));
-    if flags.skip_port_test || new.len() + usize::from(manager.is_some()) < 2 {
+    if flags.skip_port_test || new.is_empty() {
         return Ok(Survey::default());
     }
     let mut test = PortTest::default();
     if let Some(manager) = manager {
         test.add_members(manager, machines, target).await?;
     }
-    for machine in new {
+    for machine in &new {
         test.add_machine(machine, &flags.advertise_addr).await;
     }
-    Ok(test.run(data_port).await)
+    Ok(match (new.as_slice(), manager) {
+        ([only], None) => test.run_from_here(&only.name).await,
+        _ => test.run(data_port).await,
+    })
 }
 
 /// Predicts whether all overlays are encrypted. Fails if the flag contradicts an existing cluster.
@@ -271,7 +274,7 @@ fn closed_ports(
     survey: &Survey,
     is_encrypted: bool,
 ) -> Vec<String> {
-    let (mut managers, mut warnings) = (Vec::new(), survey.warnings());
+    let (mut managers, mut warnings) = (Vec::new(), survey.warnings(is_encrypted));
     for (machine, role) in machines.iter().zip(roles) {
         if *role == NodeRole::Manager {
             managers.push(machine.name.to_string());

@@ -15,9 +15,24 @@ impl Config {
         Self(query(to, &["-G"]).await.unwrap_or_default())
     }
 
+    fn get(&self, name: &str) -> Option<&str> {
+        self.0
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))
+    }
+
     fn is_set(&self, name: &str) -> bool {
-        let mut settings = self.0.lines().filter_map(|line| line.split_once(' '));
-        settings.any(|(key, value)| key == name && !["none", "no", "false", "0"].contains(&value))
+        self.get(name)
+            .is_some_and(|value| !["none", "no", "false", "0"].contains(&value))
+    }
+
+    fn has_proxy(&self) -> bool {
+        self.is_set("proxycommand") || self.is_set("proxyjump")
+    }
+
+    /// Returns the machine's host name, unless it is reached through a proxy.
+    pub fn direct_host(&self) -> Option<&str> {
+        self.get("hostname").filter(|_| !self.has_proxy())
     }
 
     /// Returns whether the user has a master connection that outlives this process, or gets one.
@@ -30,10 +45,7 @@ impl Config {
     pub fn timeouts(&self) -> Vec<String> {
         let mut options = Vec::new();
         // The timeout would include the login to a proxy.
-        if !["connecttimeout", "proxycommand", "proxyjump"]
-            .iter()
-            .any(|name| self.is_set(name))
-        {
+        if !self.is_set("connecttimeout") && !self.has_proxy() {
             options.push("ConnectTimeout=30".to_owned());
         }
         // The product of the two also limits the wait for a server that asks for approval in a

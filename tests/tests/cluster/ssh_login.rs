@@ -116,17 +116,17 @@ fn node_add_prints_the_missing_firewall_rules_before_any_change() -> Result<()> 
     lab.cluster.script("h1", "[ ! -e /usr/local/bin/swarmd ]")?;
 
     // A member is tested too, although the kernel holds its port.
-    block("h1", "4790")?;
+    block("h1", "443, 4790")?;
     block("h2", "2377")?;
-    lab.run("swarm node add a.example")?;
+    let text = lab.prints("swarm node add a.example", "ufw allow 443/tcp")?;
+    ensure!(!text.contains("80/tcp"), "{text}");
     lab.cluster.script(
         "h1",
         "ip link add held type vxlan id 1 dstport 4789; ip link set held up || true",
     )?;
     let add = "swarm -H ssh://a.example node add b.example";
-    let text = lab.prints(&format!("! {add}"), &format!("{rule} 4790 proto udp"))?;
+    let text = lab.prints(add, &format!("{rule} 4790 proto udp"))?;
     ensure!(!text.contains("4789"), "{text}");
-    block("h1", "443")?;
-    assert_eq!(logins(&lab, add)?, 1);
+    assert_eq!(logins(&lab, &add.replace("b.example", "c.example"))?, 1);
     Ok(())
 }

@@ -7,20 +7,26 @@ mod paths;
 mod probe;
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use futures::future::join_all;
 use swarm_proto::defaults::API_PORT;
+use swarm_proto::routes;
 use swarm_proto::v1::{InfoResponse, ListNodesRequest, Node};
+use tokio::net::TcpStream;
 
-use self::paths::Host;
 pub use self::paths::Survey;
+use self::paths::{Host, Path, Purpose};
 use self::probe::{Description, Probe};
 use super::machine::Machine;
 use crate::daemon::Daemon;
 use crate::engine::Target;
 use crate::failure::Result;
 use crate::output;
-use crate::ssh::Destination;
+use crate::ssh::{self, Destination};
+
+/// Timeout for a connection from this machine, the same as that of the probes.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The hosts of a test, and the probes on them by the index of the host.
 #[derive(Default)]
@@ -123,6 +129,40 @@ impl PortTest {
             self.probes.push((self.hosts.len(), probe));
         }
         self.hosts.push(host);
+    }
+
+    /// Tests the ports of routes on the only machine, which has no peer to test them from.
+    pub async fn run_from_here(mut self, machine: &Destination) -> Survey {
+        let Some((own, mut probe)) = self.probes.pop() else {
+            return Survey::default();
+        };
+        let mut paths = Vec::new();
+        let planned = routes::PORTS.map(|port| Path {
+            from: own,
+            to: own,
+            purpose: Purpose::Routes,
+            port,
+            is_open: false,
+            source: None,
+        });
+        if let Some(address) = ssh::direct_address(machine, self.hosts[own].address).await
+            && probe.listen("", own, &self.hosts, &planned).await.is_some()
+        {
+            let tested = planned.map(|path| async move {
+                let connect = TcpStream::connect((address, path.port));
+                let result = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;
+                Path {
+                    is_open: matches!(result, Ok(Ok(_))),
+                    ..path
+                }
+            });
+            paths = join_all(tested).await;
+        }
+        probe.stop().await;
+        Survey {
+            hosts: self.hosts,
+            paths,
+        }
     }
 
     /// Tests all paths at once. `data_port` is the first of the cluster's two UDP ports.

@@ -117,10 +117,18 @@ impl Survey {
 
     /// Returns whether a host reaches another one through NAT, which does not reach it in turn.
     pub fn is_behind_nat(&self, host: usize) -> bool {
-        (0..self.hosts.len()).any(|peer| {
+        // A connection to a new machine's private address may have reached another machine.
+        let has_arrived =
+            |path: &Path| path.source.is_some() || (path.is_open && !self.hosts[host].is_new);
+        let is_reached_by = |peer: usize| self.between(peer, host).any(has_arrived);
+        let peers = || self.hosts.iter().enumerate();
+        // The public peers with a probe stand in for those without one.
+        let is_routed = peers().any(|(peer, it)| is_public(it.address) && is_reached_by(peer));
+        peers().any(|(peer, it)| {
             self.source(host, peer).is_none()
                 && self.between(host, peer).next().is_some()
-                && !self.between(peer, host).any(|path| path.source.is_some())
+                && !is_reached_by(peer)
+                && (it.is_probed || !is_routed)
         })
     }
 
@@ -133,69 +141,86 @@ impl Survey {
     /// Returns a message about the closed ports that the cluster needs, with the commands that open
     /// them. `managers` has the names of the new machines that become managers.
     pub fn problems(&self, managers: &[String], is_encrypted: bool) -> Vec<String> {
+        let is_behind_nat = Vec::from_iter((0..self.hosts.len()).map(|it| self.is_behind_nat(it)));
         let mut lines = Vec::new();
         for (to, host) in self.hosts.iter().enumerate() {
             let is_manager =
                 host.api_port.is_some() && (!host.is_new || managers.contains(&host.name));
-            if self.is_behind_nat(to) {
+            if is_behind_nat[to] {
                 if is_manager {
                     lines.push(format!("{}: it is behind NAT, but all nodes must reach a manager: make it a worker, or forward its ports and advertise the public address with --advertise-addr", host.name));
                 }
                 continue;
             }
-            let mut closed: BTreeMap<_, BTreeSet<usize>> = BTreeMap::new();
-            for path in self.paths.iter().filter(|it| it.to == to && !it.is_open) {
-                let is_needed = match path.purpose {
-                    Purpose::Control => is_manager,
-                    Purpose::Overlay => !is_encrypted,
-                    Purpose::EncryptedOverlay => true,
-                    Purpose::Routes => false,
-                };
-                if is_needed {
-                    let protocol = if path.purpose.is_udp() { "udp" } else { "tcp" };
-                    closed
-                        .entry((protocol, path.port))
-                        .or_default()
-                        .insert(path.from);
-                }
-            }
-            let mut rules = Vec::new();
-            for ((protocol, port), mut peers) in closed {
-                let names = Vec::from_iter(peers.iter().map(|it| self.hosts[*it].name.as_str()));
-                lines.push(format!(
-                    "{}: {} port {port} of {} is not reachable from {}",
-                    host.name,
-                    protocol.to_uppercase(),
-                    host.address,
-                    names.join(", ")
-                ));
-                // The nodes that could not be tested need the port too.
-                peers.extend(
-                    (0..self.hosts.len()).filter(|it| host.is_new && !self.hosts[*it].is_probed),
-                );
-                let sources = BTreeSet::from_iter(peers.iter().map(|it| self.source(*it, to)));
-                // A router's address may change, so its rule allows all sources.
-                match sources.contains(&None) {
-                    true => rules.push((protocol, port, None)),
-                    false => rules.extend(sources.into_iter().map(|it| (protocol, port, it))),
-                }
-            }
-            lines.extend(remedy(host, &rules));
+            lines.extend(self.closed(to, |path| match path.purpose {
+                Purpose::Control => is_manager,
+                Purpose::Overlay => !is_encrypted && !is_behind_nat[path.from],
+                Purpose::EncryptedOverlay => is_encrypted,
+                Purpose::Routes => false,
+            }));
         }
         lines
     }
 
-    /// Returns a message about the ports of routes that no other host reaches.
-    pub fn warnings(&self) -> Vec<String> {
+    /// Describes the closed paths to a host that pass `is_needed`, and how to open them.
+    fn closed(&self, to: usize, is_needed: impl Fn(&Path) -> bool) -> Vec<String> {
+        let (host, mut lines) = (&self.hosts[to], Vec::new());
+        let mut closed: BTreeMap<_, BTreeSet<usize>> = BTreeMap::new();
+        for path in &self.paths {
+            if path.to == to && !path.is_open && is_needed(path) {
+                let protocol = if path.purpose.is_udp() { "udp" } else { "tcp" };
+                closed
+                    .entry((protocol, path.port))
+                    .or_default()
+                    .insert(path.from);
+            }
+        }
+        let mut rules = Vec::new();
+        for ((protocol, port), mut peers) in closed {
+            let names = Vec::from_iter(peers.iter().map(|it| self.hosts[*it].name.as_str()));
+            lines.push(format!(
+                "{}: {} port {port} of {} is not reachable from {}",
+                host.name,
+                protocol.to_uppercase(),
+                host.address,
+                names.join(", ")
+            ));
+            // The nodes that could not be tested need the port too.
+            peers.extend(
+                (0..self.hosts.len()).filter(|it| host.is_new && !self.hosts[*it].is_probed),
+            );
+            let sources = BTreeSet::from_iter(peers.iter().map(|it| self.source(*it, to)));
+            // A router's address may change, so its rule allows all sources.
+            match sources.contains(&None) {
+                true => rules.push((protocol, port, None)),
+                false => rules.extend(sources.into_iter().map(|it| (protocol, port, it))),
+            }
+        }
+        lines.extend(remedy(host, &rules));
+        lines
+    }
+
+    /// Returns a message about the closed ports that only encrypted networks or routes need.
+    pub fn warnings(&self, is_encrypted: bool) -> Vec<String> {
         let mut lines = Vec::new();
         for (to, host) in self.hosts.iter().enumerate() {
+            if self.is_behind_nat(to) {
+                continue;
+            }
+            let mut closed = self.closed(to, |it| {
+                !is_encrypted && it.purpose == Purpose::EncryptedOverlay
+            });
+            if let Some(first) = closed.first_mut() {
+                *first = format!("WARNING: {first}, which encrypted networks need");
+            }
+            lines.extend(closed);
             let mut rules = Vec::new();
             for port in routes::PORTS {
                 let paths = self
                     .paths
                     .iter()
                     .filter(|it| (it.to, it.purpose, it.port) == (to, Purpose::Routes, port));
-                if paths.map(|it| it.is_open).max() == Some(false) && !self.is_behind_nat(to) {
+                if paths.map(|it| it.is_open).max() == Some(false) {
                     lines.push(format!("WARNING: {}: TCP port {port} is not reachable, which HTTPS routes on this node need", host.name));
                     rules.push(("tcp", port, None));
                 }
@@ -280,9 +305,38 @@ mod tests {
         );
         let text = found.problems(&managers, false).concat();
         assert!(text.contains("address=10.0.0.1 port port=4789 protocol=udp"));
-        assert!(found.warnings().concat().contains("ufw allow 443/tcp"));
+        assert!(found.warnings(true).concat().contains("ufw allow 443/tcp"));
         found.hosts[0].firewall = None;
         assert!(found.problems(&managers, true)[1].contains("provider"));
+    }
+
+    #[test]
+    fn the_encrypted_port_is_only_a_warning_without_encryption() {
+        let addresses = ["10.0.0.1", "10.0.0.2"];
+        let found = survey(addresses, |it| {
+            (it.port != 4790).then_some(addresses[it.from])
+        });
+        assert!(found.problems(&[], false).is_empty());
+        assert!(found.warnings(false)[2].ends_with("port 4790 proto udp"));
+        assert!(found.problems(&[], true)[0].contains("4790"));
+        assert!(found.warnings(true).is_empty());
+    }
+
+    #[test]
+    fn an_unlisted_manager_does_not_put_a_reachable_machine_behind_nat() {
+        let addresses = ["203.0.113.1", "10.0.0.2"];
+        let mut found = survey(addresses, |it| Some(addresses[it.from]));
+        let unlisted = Host {
+            is_new: false,
+            is_probed: false,
+            ..found.hosts[0].clone()
+        };
+        found.hosts.push(unlisted);
+        let paths = plan(&found.hosts, 4789);
+        found
+            .paths
+            .extend(paths.into_iter().filter(|it| it.to == 2));
+        assert!(!found.is_behind_nat(1));
     }
 
     #[test]
@@ -292,7 +346,7 @@ mod tests {
         });
         assert!(found.is_behind_nat(1) && !found.is_behind_nat(0) && found.is_exposed());
         assert!(found.problems(&["h0".to_owned()], true).is_empty());
-        assert!(found.warnings().is_empty());
+        assert!(found.warnings(true).is_empty());
         assert!(found.problems(&["h1".to_owned()], true)[0].contains("behind NAT"));
 
         let closed = survey(["203.0.113.1", "192.168.1.2"], |_| None);
