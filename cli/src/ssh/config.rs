@@ -1,10 +1,17 @@
 //! The user's SSH settings for a machine, as far as they decide which options a login adds.
 
 use std::process::Stdio;
+use std::time::Duration;
 
 use tokio::process::Command;
 
 use super::destination::Destination;
+
+/// Timeout for a login whose messages appear on a terminal.
+const ATTENDED_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for other logins: the default `LoginGraceTime` of `sshd`.
+const UNATTENDED_TIMEOUT: Duration = Duration::from_secs(120);
+const KEEPALIVE_SECONDS: u64 = 30;
 
 /// The output of `ssh -G`.
 pub struct Config(String);
@@ -41,18 +48,30 @@ impl Config {
         self.is_set("controlpath") && (persists || query(to, &["-O", "check"]).await.is_some())
     }
 
-    /// Returns the timeouts that the user has not set, and that do not cut a login short.
-    pub fn timeouts(&self) -> Vec<String> {
+    /// Returns how long a login may take. A longer `ConnectTimeout` extends it.
+    pub fn login_timeout(&self, is_attended: bool) -> Duration {
+        let own = self
+            .get("connecttimeout")
+            .and_then(|it| it.parse::<u32>().ok());
+        Duration::from_secs(own.map_or(0, u64::from)).max(match is_attended {
+            true => ATTENDED_TIMEOUT,
+            false => UNATTENDED_TIMEOUT,
+        })
+    }
+
+    /// Returns the timeouts that the user has not set, and that leave a login the time `login`.
+    pub fn timeouts(&self, login: Duration) -> Vec<String> {
         let mut options = Vec::new();
         // The timeout would include the login to a proxy.
         if !self.is_set("connecttimeout") && !self.has_proxy() {
             options.push("ConnectTimeout=30".to_owned());
         }
         // The product of the two also limits the wait for a server that asks for approval in a
-        // browser or on a phone. The multiplexer detects a lost connection itself.
+        // browser or on a phone. The multiplexer detects a lost connection sooner.
         if !self.is_set("serveraliveinterval") {
-            options.push("ServerAliveInterval=30".to_owned());
-            options.push("ServerAliveCountMax=2880".to_owned());
+            let count = login.as_secs() / KEEPALIVE_SECONDS + 1;
+            options.push(format!("ServerAliveInterval={KEEPALIVE_SECONDS}"));
+            options.push(format!("ServerAliveCountMax={count}"));
         }
         options
     }
@@ -78,6 +97,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn every_login_has_a_timeout_that_the_user_can_extend() {
+        let timeout = |text: &str, is_attended| Config(text.to_owned()).login_timeout(is_attended);
+        assert_eq!(timeout("proxyjump bastion", false), UNATTENDED_TIMEOUT);
+        assert_eq!(timeout("connecttimeout 5", true), ATTENDED_TIMEOUT);
+        assert_eq!(timeout("connecttimeout 900", false).as_secs(), 900);
+    }
+
+    #[test]
     fn only_a_direct_connection_gets_a_timeout() {
         for (text, expected) in [
             ("connecttimeout none\nproxyusefdpass no", true),
@@ -85,7 +112,9 @@ mod tests {
             ("proxycommand login --to %h", false),
             ("proxyjump bastion", false),
         ] {
-            let options = Config(text.to_owned()).timeouts().join(" ");
+            let options = Config(text.to_owned())
+                .timeouts(UNATTENDED_TIMEOUT)
+                .join(" ");
             assert_eq!(options.contains("ConnectTimeout"), expected, "{text}");
         }
     }

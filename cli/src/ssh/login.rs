@@ -3,7 +3,7 @@
 //! Unless the user has a master connection, its `ssh` is a master with a private socket. It stays in
 //! the foreground, because `ControlPersist` discards what a `ProxyCommand` tells the user.
 
-use std::io::{self, PipeWriter, Write as _};
+use std::io::{self, IsTerminal as _, PipeWriter, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -34,10 +34,11 @@ pub struct Login {
 }
 
 impl Login {
-    /// Logs in, for as long as the user needs. `is_extra` bypasses the user's master connection.
+    /// Logs in. `is_extra` bypasses the user's master connection.
     pub async fn start(to: &Destination, is_extra: bool) -> Result<Self, String> {
         let config = Config::read(to).await;
-        let (mut options, mut dir) = (config.timeouts(), None);
+        let timeout = config.login_timeout(io::stderr().is_terminal());
+        let (mut options, mut dir) = (config.timeouts(timeout), None);
         let mut first = Vec::new();
         if is_extra || !config.has_master(to).await {
             dir = socket_dir().ok();
@@ -58,7 +59,13 @@ impl Login {
         let mut reaper =
             Reaper::spawn(&session, dir).map_err(|error| format!("cannot run /bin/sh: {error}"))?;
         // `ssh` may ask for a passphrase.
-        let announced = activity::hidden(session.announcement(&mut stream)).await;
+        let announced = activity::hidden(session.announcement(&mut stream));
+        let Ok(announced) = tokio::time::timeout(timeout, announced).await else {
+            return Err(format!(
+                "the SSH login timed out after {} s: try it with ssh, or set a longer ConnectTimeout",
+                timeout.as_secs()
+            ));
+        };
         reaper.advance();
         let (client, transport) = match announced {
             Ok(MULTIPLEXING) => {
