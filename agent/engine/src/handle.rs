@@ -136,7 +136,7 @@ impl Containers {
             execs: Execs::default(),
             events: EventLog::default(),
             mounted_by_runtime: Default::default(),
-            host_network_used: tokio::sync::Notify::new(),
+            host_resolver_used: tokio::sync::Notify::new(),
             cancel: CancellationToken::new(),
             loops: TaskTracker::new(),
         });

@@ -16,7 +16,7 @@ pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
 pub struct HostFiles {
     hostname: String,
     hosts: String,
-    resolver: ResolvConf,
+    pub(crate) resolver: ResolvConf,
 }
 
 /// The hostname, `/etc/hosts` and `/etc/resolv.conf` of one container.

@@ -1,6 +1,6 @@
-//! Keeps `/etc/resolv.conf` of containers and tasks on the host network in step with the host's.
+//! Keeps `/etc/resolv.conf` on the host network and the default bridge in step with the host's.
 //!
-//! They query the host's DNS servers directly. A bind mount of the host's file would not show a
+//! Containers there query the host's DNS servers directly. A bind mount of the host's file would not show a
 //! file that a rename has replaced, nor the container's own DNS settings.
 
 use std::io;
@@ -10,11 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use swarm_network::dns::resolvconf::ResolvConf;
+use swarm_sys::owner::Owner;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+use crate::etc_files::resolv_conf;
 use crate::host_files::{HostFiles, RESOLV_CONF};
-use crate::sandbox::{Mode, mode, spec};
+use crate::sandbox::{Mode, direct_dns_servers, mode, only_on_default_bridge, spec};
 use crate::shared::Shared;
 use crate::view::ContainerView;
 
@@ -28,57 +31,79 @@ const LINKS_MAX: usize = 8;
 /// Updates the files whenever the host's changes. Also does so after a container has started, which
 /// may have been created before a change.
 pub(crate) async fn follow(shared: Arc<Shared>) {
+    let mut known = None;
     if containers(&shared).is_empty() {
-        shared.host_network_used.notified().await;
+        known = Some(HostFiles::read().await.resolver);
+        shared.host_resolver_used.notified().await;
     }
     let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok();
     loop {
         tokio::time::sleep(DEBOUNCE).await;
         let watched = watch(inotify.as_ref(), Path::new(RESOLV_CONF));
-        update(&shared).await;
+        update(&shared, &mut known).await;
         let changed = async {
             if watched.await.is_err() {
                 tokio::time::sleep(UNWATCHED_INTERVAL).await;
             }
         };
         tokio::select! {
-            () = shared.host_network_used.notified() => {}
+            () = shared.host_resolver_used.notified() => {}
             () = changed => {}
         }
     }
 }
 
-fn containers(shared: &Shared) -> Vec<ContainerView> {
-    let mut all = shared.registry.all();
-    all.retain(|view| view.is_running() && is_on_host_network(shared, view));
-    all
+/// Returns the running containers that follow the host, each with the one whose network it uses.
+fn containers(shared: &Shared) -> Vec<(ContainerView, ContainerView)> {
+    let running = shared
+        .registry
+        .all()
+        .into_iter()
+        .filter(ContainerView::is_running);
+    let following = running.filter_map(|view| {
+        let of = match mode(view.container.networking.as_ref()) {
+            Mode::Of(other) => shared.registry.find(&other).ok()?,
+            Mode::Host | Mode::Own => view.clone(),
+        };
+        // A task on a bridge uses the embedded DNS server.
+        let is_bridged =
+            !matches!(of.owner, Owner::Task(_)) && only_on_default_bridge(&of.container);
+        (is_bridged || is_on_host_network(&of)).then_some((view, of))
+    });
+    following.collect()
 }
 
-fn is_on_host_network(shared: &Shared, view: &ContainerView) -> bool {
-    let mode_of = |view: &ContainerView| mode(view.container.networking.as_ref());
-    match mode_of(view) {
-        Mode::Host => true,
-        Mode::Own => false,
-        Mode::Of(other) => shared
-            .registry
-            .find(&other)
-            .is_ok_and(|other| mode_of(&other) == Mode::Host),
-    }
+fn is_on_host_network(view: &ContainerView) -> bool {
+    mode(view.container.networking.as_ref()) == Mode::Host
 }
 
-async fn update(shared: &Shared) {
+/// Makes one pass. `known` has the host's settings at the previous one.
+async fn update(shared: &Shared, known: &mut Option<ResolvConf>) {
     // The containers keep their servers while the file is being replaced.
     if !Path::new(RESOLV_CONF).exists() {
         return;
     }
     let host = HostFiles::read().await;
-    for view in containers(shared) {
-        let Ok(files) = host.of(&spec(&view.container)) else {
+    let has_changed = known.as_ref() != Some(&host.resolver);
+    *known = Some(host.resolver.clone());
+    for (view, of) in containers(shared) {
+        let text = if is_on_host_network(&of) {
+            let Ok(files) = host.of(&spec(&view.container)) else {
+                continue;
+            };
+            files.resolv_conf
+        } else if has_changed {
+            let spec = spec(&of.container);
+            resolv_conf(
+                &spec,
+                &host.resolver,
+                &direct_dns_servers(&spec, &host.resolver),
+            )
+        } else {
+            // `network connect` writes the file too, often just after a start.
             continue;
         };
-        let updated = shared
-            .runtime
-            .update_dns_files(&view.owner, None, files.resolv_conf);
+        let updated = shared.runtime.update_dns_files(&view.owner, None, text);
         if let Err(error) = updated.await {
             tracing::warn!(container = %view.container.name, %error, "cannot update resolv.conf");
         }

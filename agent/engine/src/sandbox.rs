@@ -298,7 +298,7 @@ fn full_name(container: &Container, hostname: &str) -> String {
 }
 
 /// Whether the container's only network is the default bridge, where names are not resolved by DNS.
-fn only_on_default_bridge(container: &Container) -> bool {
+pub(crate) fn only_on_default_bridge(container: &Container) -> bool {
     let networking = container.networking.as_ref();
     let endpoints = networking.map_or(&[][..], |networking| &networking.endpoints);
     !endpoints.is_empty()
@@ -309,7 +309,7 @@ fn only_on_default_bridge(container: &Container) -> bool {
 
 /// Returns the DNS servers that the container can query directly. Returns none if any of the host's
 /// servers has a loopback or link-local address; the embedded DNS server then forwards queries.
-fn direct_dns_servers(spec: &ContainerSpec, host: &ResolvConf) -> Vec<String> {
+pub(crate) fn direct_dns_servers(spec: &ContainerSpec, host: &ResolvConf) -> Vec<String> {
     if !spec.dns_nameservers.is_empty() {
         return spec.dns_nameservers.clone();
     }

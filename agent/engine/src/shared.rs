@@ -36,8 +36,8 @@ pub(crate) struct Shared {
     pub networks: Networks,
     pub execs: Execs,
     pub events: EventLog,
-    /// Notified when a container on the host network starts or is adopted.
-    pub host_network_used: tokio::sync::Notify,
+    /// Notified when a container that may query the host's DNS servers starts or is adopted.
+    pub host_resolver_used: tokio::sync::Notify,
     /// Stops all loops. Containers keep running.
     pub cancel: CancellationToken,
     pub loops: TaskTracker,

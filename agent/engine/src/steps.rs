@@ -71,6 +71,7 @@ async fn try_launch(
     namespaces::check(&shared.registry, container).map_err(own)?;
     let mounts = ready_mounts(shared, container).await.map_err(own)?;
     let mut networking = container.networking.clone().unwrap_or_default();
+    shared.host_resolver_used.notify_one();
     let config = match mode(Some(&networking)) {
         Mode::Own => {
             let mut placed = container.clone();
@@ -82,10 +83,7 @@ async fn try_launch(
             let linked = linked(&shared.registry, &placed, true).map_err(own)?;
             container_config(&linked, mounts, Ok((&linked, &sandbox)))
         }
-        Mode::Host => {
-            shared.host_network_used.notify_one();
-            container_config(container, mounts, Err(&HostFiles::read().await))
-        }
+        Mode::Host => container_config(container, mounts, Err(&HostFiles::read().await)),
         Mode::Of(other) => {
             let (other, sandbox) = sandbox_of_other(shared, &other).await.map_err(own)?;
             match &sandbox {

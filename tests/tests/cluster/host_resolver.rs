@@ -1,4 +1,4 @@
-//! Containers on the host network follow the host's DNS servers.
+//! Containers on the host network and the default bridge follow the host's DNS servers.
 
 use anyhow::Result;
 use swarm_tests::cluster::{Cluster, busybox};
@@ -26,5 +26,15 @@ fn the_host_network_follows_the_name_servers_also_after_a_restart() -> Result<()
     has("task.1", "127.0.0.3")?;
     has("alone", "127.0.0.3")?;
     has("own", "127.0.0.9")?;
+
+    cluster.cli(
+        "h1",
+        &format!("run -d --init --name bridged {} sleep 600", busybox()),
+    )?;
+    let own = cluster.addr("h1")?.to_string();
+    for (server, seen) in [(own.as_str(), own.as_str()), ("127.0.0.2", "127.0.0.11")] {
+        cluster.script("h1", &format!("echo nameserver {server} >/etc/resolv.conf"))?;
+        has("bridged", seen)?;
+    }
     Ok(())
 }

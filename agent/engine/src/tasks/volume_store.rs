@@ -119,7 +119,7 @@ impl TaskVolumes for Containers {
     fn task_changed(&self, before: Option<&TaskView>, now: Option<&TaskView>) {
         let host = now.and_then(|view| view.task.spec.as_ref()?.host.as_ref());
         if host.is_some_and(|host| host.network_mode == "host") {
-            self.shared().host_network_used.notify_one();
+            self.shared().host_resolver_used.notify_one();
         }
         // A RUNNING task whose process ended while the agent was down has no phase at first. It
         // counts as running, so that its exit emits one event.
