@@ -13,7 +13,7 @@ fn wait_answers(cluster: &Cluster, root: &str, nodes: &str) -> Result<()> {
     let repeat = |get: &str| {
         format!("for _ in 1 2 3 4 5 6; do {get} || echo failed; done | sort -u | xargs")
     };
-    let vip = quote(&repeat("wget -qO- http://web"));
+    let vip = quote(&repeat("timeout 5 wget -qO- http://web"));
     for script in [
         format!("swarm exec client sh -c {vip}"),
         format!("swarm exec alone sh -c {vip}"),
@@ -32,9 +32,9 @@ fn wait_answers(cluster: &Cluster, root: &str, nodes: &str) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn the_nearest_tasks_answer_and_others_take_over_without_a_manager() -> Result<()> {
-    let mut cluster = Cluster::up(3, 1)?;
+/// Starts `web` on three nodes, and its clients on h2. Also returns the root certificate.
+fn deploy() -> Result<(Cluster, String)> {
+    let cluster = Cluster::up(3, 1)?;
     let (root, image) = (create_certificate(&cluster, "create")?, busybox());
     cluster.cli("h1", "network create --driver overlay --attachable net")?;
     let flags = "--init --mode global --network net --prefer-backends node --publish 8080:80 \
@@ -51,6 +51,48 @@ fn the_nearest_tasks_answer_and_others_take_over_without_a_manager() -> Result<(
     )?;
     cluster.cli("h2", &format!("run -d --name alone {idle}"))?;
     wait_answers(&cluster, &root, "h2")?;
+    Ok((cluster, root))
+}
+
+#[test]
+fn an_update_fails_no_request_and_an_unreachable_site_is_skipped() -> Result<()> {
+    let (mut cluster, root) = deploy()?;
+    let check = "--health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s";
+    let port = format!("curl -fsSm 5 http://{}:8080", cluster.addr("h2")?);
+    let script = format!(
+        "touch /run/visiting; while [ -e /run/visiting ]; do
+            {port} || echo failed; swarm exec alone timeout 5 wget -qO- http://web || echo failed
+        done >/run/answers 2>&1 </dev/null &"
+    );
+    cluster.script("h2", &script)?;
+    let visitor = Visitor::start(&cluster, "h1", "h2", &root)?;
+    cluster.script("h1", &format!("swarm service update {check} web"))?;
+    visitor.stop()?;
+    let answers = cluster.script("h2", "rm /run/visiting; sort -u /run/answers")?;
+    ensure!(
+        answers.contains("h2") && !answers.contains("failed"),
+        "{answers}"
+    );
+    wait_answers(&cluster, &root, "h2")?;
+
+    cluster.script(
+        "h1",
+        "for n in h2 h3; do swarm node update --label-add site=a $n; done",
+    )?;
+    cluster.script("h2", "swarm exec web kill 1 || true")?;
+    wait_answers(&cluster, &root, "h3")?;
+    // No manager marks h3 down.
+    cluster.kill("h1")?;
+    cluster.cut("h3", "h1")?;
+    cluster.cut("h3", "h2")?;
+    wait_answers(&cluster, &root, "h1")?;
+    cluster.heal()?;
+    wait_answers(&cluster, &root, "h3")
+}
+
+#[test]
+fn the_nearest_tasks_answer_and_others_take_over_without_a_manager() -> Result<()> {
+    let (mut cluster, root) = deploy()?;
     cluster.wait_script(
         "h2",
         "[ $(swarm exec client nslookup -type=a tasks.web. | grep -c ^Name) = 3 ]",
@@ -79,11 +121,6 @@ fn the_nearest_tasks_answer_and_others_take_over_without_a_manager() -> Result<(
         "swarm service inspect --format '{{.Spec.PreferBackends}}' web | grep -x node",
     )?;
     cluster.cli_fails("h1", "service update --prefer-backends rack web", "site")?;
-
-    let visitor = Visitor::start(&cluster, "h1", "h2", &root)?;
-    cluster.cli("h1", "service update --force web")?;
-    visitor.stop()?;
-    wait_answers(&cluster, &root, "h2")?;
 
     cluster.kill("h1")?;
     for (failing, next) in [("h2", "h3"), ("h3", "h1")] {

@@ -292,6 +292,21 @@ fn extension_keys_select_an_http_or_tcp_check() {
 }
 
 #[test]
+fn a_key_or_a_label_selects_the_preferred_backends() {
+    use swarm_proto::v1::BackendPreference::{Any, Node, Site};
+    for (keys, expected) in [
+        ("prefer_backends: node", Node),
+        ("prefer_backends: ''", Any),
+        ("labels: {swarm.prefer-backends: site}", Site),
+    ] {
+        let stack = stack(&format!("deploy: {{{keys}}}"), "");
+        assert_eq!(stack.services[0].backend_preference(), expected, "{keys}");
+    }
+    let text = "services: {web: {image: nginx, deploy: {prefer_backends: rack}}}";
+    assert!(loaded(text, &[], &[]).is_err());
+}
+
+#[test]
 fn irregular_health_checks_behave_as_in_docker() {
     for (test, expected, warnings) in [
         (
