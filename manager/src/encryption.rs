@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     /// The nodes a and b on a private LAN, and the network n.
-    struct World(Store);
+    struct World(std::sync::Arc<Store>);
 
     impl World {
         fn new(is_new: bool, is_in_use: bool) -> Self {

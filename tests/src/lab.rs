@@ -132,7 +132,10 @@ impl LabConfig {
     /// Puts any two hosts `round_trip` apart.
     #[must_use]
     pub fn apart(mut self, round_trip: Duration) -> Self {
-        let link = Link { delay: round_trip / 2, ..Link::default() };
+        let link = Link {
+            delay: round_trip / 2,
+            ..Link::default()
+        };
         let numbers = (1..=self.hosts).filter(|_| !round_trip.is_zero());
         self.links = numbers.map(|number| (format!("h{number}"), link)).collect();
         self

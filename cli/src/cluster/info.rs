@@ -42,7 +42,8 @@ pub async fn run(flags: Info, daemon: &Daemon) -> Result {
             {
                 output::warn(&format!("WARNING: {}", failure.text().unwrap_or_default()));
             } else if info.control_available
-                && let Ok(Ok(cluster)) = timeout(cluster_timeout(info.cluster_allowance_ms), daemon.cluster()).await
+                && let Ok(Ok(cluster)) =
+                    timeout(cluster_timeout(info.cluster_allowance_ms), daemon.cluster()).await
             {
                 output::line(&format!(
                     " Overlay Encryption: {}",
