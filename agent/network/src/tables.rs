@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use parking_lot::Mutex;
-use swarm_proto::network::Driver;
+use swarm_proto::network::{Driver, RELAY_TABLE};
 use swarm_proto::v1::EndpointEntry;
 use swarm_proto::{NetworkId, NodeId, TaskId};
 use tokio::sync::{Notify, watch};
@@ -122,9 +122,11 @@ impl Tables {
             .collect()
     }
 
-    /// Returns all tables as the managers sent them.
+    /// Returns the tables of all networks as the managers sent them, without the relay table.
     pub fn all(&self) -> Vec<Arc<NetworkView>> {
-        self.views.lock().values().cloned().collect()
+        let views = self.views.lock();
+        let networks = views.values().filter(|view| view.network.id != RELAY_TABLE);
+        networks.cloned().collect()
     }
 
     /// Returns a network's table for DNS and load balancing; see [`skip_backends`]. On an encrypted

@@ -70,6 +70,11 @@ pub fn plain(
             ),
             "rejoin one of the two nodes with another --data-path-addr",
         ),
+        _ if *vtep == addr => HopKind::Path.broken(
+            format!("{hostname} has the same data-path address as this node, {addr}"),
+            "if they are behind separate NATs, run `swarm cluster update --encrypt-overlays`: only \
+             encrypted networks connect such nodes",
+        ),
         None => HopKind::Route.broken(
             format!("this node has no route to {hostname} ({vtep})"),
             route_advice,

@@ -112,8 +112,7 @@ fn switching_encryption_on_and_off_fails_no_request_and_keeps_connections() -> R
     cluster.wait_output("h1", "status", SWITCH_ON)?;
     ensure!(leaks(&cluster)?, "the capture sees nothing");
 
-    let task = cluster.tasks("h1", "a")?.remove(0).id;
-    let inside = Fetcher::start(&cluster, "h1", &task, "http://b")?;
+    let inside = Fetcher::start(&cluster, "h1", "a.1", "http://b")?;
     let outside = ExternalClients::start(&cluster, &[format!("{h1}:8081")])?;
     for (command, is_on) in [(SWITCH_ON, true), (SWITCH_OFF, false)] {
         cluster.cli("h1", command)?;
@@ -138,8 +137,7 @@ fn switching_encryption_on_and_off_fails_no_request_and_keeps_connections() -> R
 fn a_closed_tunnel_port_fails_the_switch_but_no_request() -> Result<()> {
     let mut cluster = site("--encrypt-overlays=false")?;
     firewall(&cluster, "h1", "udp dport 4790")?;
-    let task = cluster.tasks("h1", "a")?.remove(0).id;
-    let load = Fetcher::start(&cluster, "h1", &task, "http://b")?;
+    let load = Fetcher::start(&cluster, "h1", "a.1", "http://b")?;
     cluster.cli_fails("h1", SWITCH_ON, "h1 does not reach h2: let UDP port 4790")?;
     cluster.kill("h1")?;
     cluster.start("h1")?;
@@ -187,6 +185,7 @@ fn the_switch_connects_two_workers_behind_separate_nats() -> Result<()> {
     cluster.cli("h1", "network create back")?;
     cluster.server("a", "h2", "--network back")?;
     cluster.server("b", "h3", "--network back")?;
+    cluster.wait_script("h1", "swarm net check | grep 'behind separate NATs'")?;
     cluster.cli("h1", SWITCH_ON)?;
     ensure!(!leaks_during(&cluster, || {
         ensure!(cluster.fetch("a", "b")? == "page-of-b");
