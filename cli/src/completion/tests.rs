@@ -18,7 +18,7 @@ const OBJECTS: [&str; 9] = [
 
 /// The arguments that take free text or a new name, although they are positional or their
 /// placeholder names an object. An entry without an argument stands for the whole command.
-const FREE_TEXT: [&str; 15] = [
+const FREE_TEXT: [&str; 16] = [
     "cert create name",
     "config create name",
     "context create context_name",
@@ -28,6 +28,7 @@ const FREE_TEXT: [&str; 15] = [
     "service run command",
     "node set-address",
     "port private_port",
+    "port-forward mappings",
     "rename new_name",
     "secret create name",
     "tag target_image",

@@ -34,7 +34,7 @@ fn forwarded_ports_outlast_failed_connections_and_tasks_and_need_an_admin() -> R
     cluster.start("h1")?;
     cluster.wait_ready_nodes("h1", 2)?;
     let serve = quote(
-        "echo $SLOT$MARK >/tmp/index.html; httpd -p 127.0.0.1:80 -h /tmp; exec tcpsvd -c 50 0 7000 cat",
+        "echo $SLOT$MARK >/tmp/index.html; httpd -p 127.0.0.1:80 -h /tmp; exec nc -ll -p 7000 -e cat",
     );
     let flags = "--init --replicas 2 --constraint node.hostname==h2 --env SLOT={{.Task.Slot}} --update-monitor 1s";
     cluster.create_service(

@@ -76,7 +76,10 @@ fn port_forward_reaches_another_node_with_one_login() -> Result<()> {
 fn what_ssh_and_a_forced_command_say_is_shown() -> Result<()> {
     let lab = Machines::up()?;
     lab.run(r#"key=$(cat user.pub); printf 'command="echo Log in as admin.\033c; exit 142" %s\n' "$key" >user.pub"#)?;
-    let text = lab.prints("! swarm node add a.example", "a.example: Log in as admin.")?;
+    let text = lab.prints(
+        "! swarm node add a.example",
+        "a.example: Welcome Log in as admin.",
+    )?;
     ensure!(!text.contains('\u{1b}'), "{text:?}");
     lab.run(r#"echo 'ProxyCommand sh -c "echo Visit login.example >&2; exec sleep 987"' >>/etc/ssh/ssh_config"#)?;
     lab.prints(

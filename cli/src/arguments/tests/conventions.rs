@@ -11,7 +11,8 @@ const NOT_READING: &str = "attach, cert create, cert revoke, cluster update, com
     image push, image rm, node add, system dial-stdio, cp, create, dashboard, exec, import, init, join, \
     kill, leave, load, login, logout, man, network connect, network create, network disconnect, \
     network prune, network rm, network update, node demote, node drain, node promote, node rm, \
-    node set-address, node update, pause, pull, rebalance, recover, rename, restart, restore, rm, \
+    node set-address, node update, pause, port-forward, pull, rebalance, recover, rename, \
+    restart, restore, rm, \
     rmi, run, save, secret create, secret rm, secret update, service create, service rm, \
     service rollback, service run, service scale, service update, stack deploy, stack rm, stack undo, start, \
     stop, tag, unlock, unpause, update, upgrade, volume adopt, volume assign, volume backup, \
