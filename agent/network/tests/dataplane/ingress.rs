@@ -5,6 +5,7 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use swarm_network::{Dataplane, NetworkView, Sandbox, SandboxAttachment, SandboxSpec};
@@ -110,8 +111,10 @@ pub fn request(from: &Path, to: &str, udp: bool) -> std::io::Result<(String, Str
     let response = match udp {
         false => fetch(from, to)?,
         true => within(from, || {
-            let is_ipv6 = to.starts_with('[');
-            let socket = UdpSocket::bind(if is_ipv6 { "[::]:0" } else { "0.0.0.0:0" })?;
+            // A random port can repeat, and then continues the flow of an earlier request.
+            static PORT: AtomicU16 = AtomicU16::new(20_000);
+            let any = if to.starts_with('[') { "::" } else { "0.0.0.0" };
+            let socket = UdpSocket::bind((any, PORT.fetch_add(1, Ordering::Relaxed)))?;
             socket.set_read_timeout(Some(Duration::from_secs(3)))?;
             socket.connect(to)?;
             socket.send(b"?")?;
