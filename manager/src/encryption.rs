@@ -35,6 +35,18 @@ pub fn is_exposed(node: &Node) -> bool {
     let Ok(own) = known.data_path_addr.parse::<IpAddr>() else {
         return false;
     };
+    is_public(own) || known.engine_labels.contains_key(PUBLIC_ADDR_LABEL) || is_masqueraded(node)
+}
+
+/// Whether a node is behind NAT and has no public address at which others could reach it.
+#[must_use]
+pub fn is_masqueraded(node: &Node) -> bool {
+    let Some(known) = &node.description else {
+        return false;
+    };
+    let Ok(own) = known.data_path_addr.parse::<IpAddr>() else {
+        return false;
+    };
     // A host with several interfaces may connect from any of its subnets.
     let is_translated = |seen: IpAddr| {
         let mut subnets = known
@@ -43,9 +55,9 @@ pub fn is_exposed(node: &Node) -> bool {
             .filter_map(|route| route.parse::<IpNet>().ok());
         seen != own && !known.routes.is_empty() && !subnets.any(|subnet| subnet.contains(&seen))
     };
-    is_public(own)
-        || known.engine_labels.contains_key(PUBLIC_ADDR_LABEL)
-        || node
+    !is_public(own)
+        && !known.engine_labels.contains_key(PUBLIC_ADDR_LABEL)
+        && node
             .machine_addr()
             .parse::<IpAddr>()
             .is_ok_and(|seen| is_translated(seen.to_canonical()))

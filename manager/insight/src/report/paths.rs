@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use swarm_manager::encryption::is_masqueraded;
 use swarm_proto::defaults::DATA_PATH_PORT;
 use swarm_proto::network::tunnel_port;
 use swarm_proto::v1::{Hop, HopKind, HopState};
@@ -156,6 +157,12 @@ fn add(state: &State, code: Code, fault: &Fault<'_>, found: &mut Findings) {
             )),
         ),
     };
+    let advice = match node_behind_nat(state, fault) {
+        Some(host) if matches!(code, Code::PathBroken) => format!(
+            "{host} is behind NAT, which only encrypted networks cross: run `swarm cluster update --encrypt-overlays`. If the nodes share a private network, {advice}"
+        ),
+        _ => advice,
+    };
     let finding = found.add_general(code, subject, text, advice);
     describe(state, fault, &mut found[finding]);
 }
@@ -172,6 +179,19 @@ fn ports(state: &State, fault: &Fault<'_>) -> String {
     let ports: BTreeSet<u16> = ports.collect();
     let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
     ports.join(" and ")
+}
+
+/// Returns the hostname of a node whose NAT lies on a faulty unencrypted path.
+fn node_behind_nat(state: &State, fault: &Fault<'_>) -> Option<String> {
+    fault.reports.iter().find_map(|report| {
+        let (from, to) = (state.node(report.from)?, state.node(&report.hop.peer_id)?);
+        // Nodes behind the same router reach each other without it.
+        if report.hop.kind() == HopKind::Encryption || from.machine_addr() == to.machine_addr() {
+            return None;
+        }
+        let node = [from, to].into_iter().find(|node| is_masqueraded(node))?;
+        Some(node.hostname().to_owned())
+    })
 }
 
 /// Returns the advice of a suspect that has found a wrong route, which no firewall rule would fix.

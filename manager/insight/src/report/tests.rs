@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    Autoscale, Dependency, DependencyCondition, Explanation, ObjectKind, ReplicatedMode, Report,
-    Service, Severity,
+    Autoscale, Dependency, DependencyCondition, Explanation, HopKind, Node, ObjectKind,
+    ReplicatedMode, Report, Service, Severity,
 };
 use swarm_store::State;
 use swarm_store::testing::{cluster, create, node, transaction, update};
@@ -161,6 +161,28 @@ fn rare_crashes_are_no_crash_loop_although_the_policy_counts_them_all() {
             (finding.severity(), &*finding.details[0]),
             (severity, detail)
         );
+    }
+}
+
+#[test]
+fn an_unencrypted_path_through_nat_gets_the_advice_to_encrypt() {
+    for (seen, kind, expected) in [
+        ("198.51.100.4", HopKind::Path, true),
+        ("198.51.100.4", HopKind::Encryption, false),
+        ("192.168.77.2", HopKind::Path, false),
+    ] {
+        let mut world = World::new();
+        let mut home = Node::clone(world.state().node("h4").unwrap());
+        home.status.get_or_insert_default().addr = seen.to_owned();
+        let description = home.description.get_or_insert_default();
+        description.data_path_addr = "192.168.77.2".to_owned();
+        description.routes = vec!["192.168.77.0/24".to_owned()];
+        world.write(update(home));
+        world.block("h4", kind);
+        let findings = report_of(&world).findings;
+        let broken = findings.iter().find(|one| one.code == "path-broken");
+        let advice = &broken.unwrap().advice;
+        assert_eq!(advice.starts_with("h4 is behind NAT"), expected, "{advice}");
     }
 }
 
