@@ -155,7 +155,10 @@ impl Detours {
             if !is_open {
                 (detour.via, detour.found) = (None, None);
             }
-            detour.is_routed = detour.via.is_some() && detour.pongs < PONGS_TO_RETURN;
+            // The direct path may have recovered during the handshake. Detours do not nest, so a
+            // needless route would cut off the pairs that are relayed over that path.
+            let is_needed = detour.is_routed || is_lost || detour.pongs == 0;
+            detour.is_routed = is_needed && detour.via.is_some() && detour.pongs < PONGS_TO_RETURN;
             let offer = offers.get(&peer).copied();
             if is_open && (offer.is_some() || !stale.remove(&member.key)) {
                 change.add.push(Remote {

@@ -147,3 +147,14 @@ fn new_containers_wait_for_a_slow_detour_but_not_for_one_that_keeps_failing() {
         );
     }
 }
+
+#[test]
+fn a_direct_path_that_recovers_during_the_handshake_is_used_until_it_fails_again() {
+    let mut node = Node::new();
+    node.step(true, &[]);
+    node.step(true, &[(NEAR, OFFER)]);
+    node.step(false, &[(PEER, Signal::Pong)]);
+    assert!(node.at.remotes[0].handshake_done && node.at.routes.is_empty());
+    node.step(true, &[]);
+    assert_eq!(node.detours.relay_of(PEER), Some(NEAR));
+}
