@@ -50,6 +50,10 @@ impl ContactTracker {
 
     pub(super) fn accepted(&mut self, now: Instant, by_itself: bool) {
         self.accepted = Some((now, by_itself));
+        // Until now, a new leader needed its allowance for the time that the election took.
+        if by_itself {
+            self.delays = Delays::default();
+        }
     }
 
     /// Renews the leases of the nodes in an accepted report, and forgets those that have ended.

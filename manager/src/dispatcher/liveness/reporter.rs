@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use swarm_proto::NodeId;
-use swarm_proto::liveness::{Delays, allowance_of, to_millis};
+use swarm_proto::liveness::{allowance_of, to_millis};
 use swarm_proto::v1::LivenessReport;
 use swarm_proto::v1::liveness_client::LivenessClient;
 use swarm_store::Leadership;
@@ -193,7 +193,6 @@ impl Liveness {
     ) -> Result<bool, ReportError> {
         let now = leadership.borrow().clone();
         if now.is_leader {
-            self.shared.contact.lock().delays = Delays::default();
             return match self.receive(report, &self.shared.node_id) {
                 true => Ok(true),
                 false => Err(ReportError::later(

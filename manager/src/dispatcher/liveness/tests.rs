@@ -444,3 +444,20 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_new_leader_keeps_its_allowance_until_it_accepts_its_own_report() {
+    let start = Instant::now();
+    let mut contact = ContactTracker::new(start);
+    for _ in 0..20 {
+        contact.delays.record(SECOND);
+    }
+    contact.accepted(start, false);
+    let elected = start + SECOND * 3;
+    assert_eq!(
+        contact.leader_contact(elected, SECOND, false),
+        LeaderContact::Connected
+    );
+    contact.accepted(elected, true);
+    assert!(contact.delays.allowance().is_zero());
+}
