@@ -1,8 +1,9 @@
 //! Decides which peers are reached through a relay, and through which one. Does no I/O.
 //!
 //! A node that loses a peer asks several relays, and takes the first offer, which is the shortest
-//! detour. Each end uses the detour from its handshake until the direct path has answered
-//! [`PONGS_TO_RETURN`] pings, and then keeps it open until the other end has returned too.
+//! detour. It changes to a relay that later proves much nearer. Each end uses the detour from its
+//! handshake until the direct path has answered [`PONGS_TO_RETURN`] pings, and then keeps it open
+//! until the other end has returned too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -23,6 +24,8 @@ const RELAYS_ASKED: usize = 8;
 const QUICK_REQUESTS: usize = 10;
 /// Observed endpoints that are kept per peer. Relays at different sites may see different ones.
 const SEEN_MAX: usize = 2;
+/// Another relay takes over if it saves this much and a third of the round trip.
+const SAVING_MIN: Duration = Duration::from_millis(30);
 
 /// A node that shares an encrypted network with this one.
 #[derive(Clone, Copy, Debug)]
@@ -66,6 +69,8 @@ struct Detour {
     /// The requests since the peer was lost, and the position of the next one among the relays.
     requests: usize,
     next_relay: usize,
+    /// The shortest time from a request to the offer of the relay in use.
+    round_trip: Option<Duration>,
     pinged: Option<Instant>,
     ponged: Option<Instant>,
     pongs: u32,
@@ -93,6 +98,19 @@ impl Detour {
             self.seen.insert(0, seen);
             self.seen.truncate(SEEN_MAX);
         }
+    }
+
+    /// Times an offer, which has been to the peer and back. Returns whether its relay is so much
+    /// nearer that a new handshake pays.
+    fn time_offer(&mut self, relay: Ipv4Addr, now: Instant) -> bool {
+        let Some((via, requested)) = self.via.zip(self.requested) else {
+            return false;
+        };
+        let took = now - requested;
+        if via.ip() == relay {
+            self.round_trip = Some(self.round_trip.map_or(took, |known| known.min(took)));
+        }
+        (self.round_trip).is_some_and(|known| took + SAVING_MIN.max(known / 3) <= known)
     }
 
     /// Returns the relays to ask now. While the detour works, the end that `refreshes` keeps
@@ -204,7 +222,7 @@ impl Detours {
             let via = connected.get(addr).copied();
             if via.is_some() {
                 if via != detour.via || !detour.is_connected {
-                    detour.dialed = Some(now);
+                    (detour.dialed, detour.round_trip) = (Some(now), None);
                 }
                 (detour.via, detour.found) = (via, None);
             }
@@ -248,7 +266,8 @@ impl Detours {
                         continue;
                     };
                     detour.record_seen(seen, now);
-                    if detour.is_lost(member) && !is_recent(detour.dialed, DETOUR_GRACE, now) {
+                    let is_wanted = detour.is_lost(member) || detour.time_offer(from, now);
+                    if is_wanted && !is_recent(detour.dialed, DETOUR_GRACE, now) {
                         detour.dialed = Some(now);
                         offers.insert(peer, SocketAddr::from((from, port)));
                     }

@@ -192,5 +192,7 @@ fn the_switch_connects_two_workers_behind_separate_nats() -> Result<()> {
         ensure!(cluster.fetch("b", "a/large")?.len() == 1_000_000);
         Ok(())
     })?);
+    cluster.cli_fails("h1", SWITCH_OFF, "is behind NAT")?;
+    ensure!(cluster.fetch("a", "b")? == "page-of-b");
     Ok(())
 }

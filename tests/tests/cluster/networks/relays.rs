@@ -3,7 +3,8 @@
 use anyhow::{Result, ensure};
 use serde_json::Value;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::{Lab, LabConfig, Nat, wait_until};
+use swarm_tests::lab::{Lab, LabConfig, Link, Nat, wait_until};
+use swarm_tests::load::Fetcher;
 
 use super::{Steps as _, firewall};
 use crate::support::Commands as _;
@@ -85,6 +86,23 @@ fn a_broken_path_takes_one_relay_after_another_and_returns() -> Result<()> {
     expect_way(&cluster, &[if first == "h1" { "h4" } else { "h1" }])?;
     cluster.heal()?;
     expect_way(&cluster, &[""]).map(drop)
+}
+
+#[test]
+fn a_nearer_relay_and_a_new_key_take_over_and_no_request_fails() -> Result<()> {
+    let cluster = pair(4, None)?;
+    cluster.set_link("h4", Link::delayed(100))?;
+    firewall(&cluster, "h1", "udp dport 4790")?;
+    cluster.cut("h2", "h3")?;
+    expect_way(&cluster, &["h4"])?;
+    let load = Fetcher::start(&cluster, "h2", "a.1", "http://b")?;
+    firewall(&cluster, "h1", "")?;
+    expect_way(&cluster, &["h1"])?;
+    cluster.cli("h1", "network update --rotate-keys sealed")?;
+    expect_way(&cluster, &["h1"])?;
+    let (good, bad, why) = load.stop(&cluster, "h2")?;
+    ensure!(good > 0 && bad == 0, "{why}");
+    Ok(())
 }
 
 #[test]

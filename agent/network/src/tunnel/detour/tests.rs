@@ -52,6 +52,10 @@ impl Node {
     fn step(&mut self, is_unreachable: bool, inbox: &[(Ipv4Addr, Signal)]) -> Signals {
         self.now += Duration::from_secs(1);
         self.at.members.get_mut(&PEER).unwrap().is_unreachable = is_unreachable;
+        self.receive(inbox)
+    }
+
+    fn receive(&mut self, inbox: &[(Ipv4Addr, Signal)]) -> Signals {
         let (change, outbox) = self.detours.plan(&self.at, inbox, self.now);
         self.at
             .remotes
@@ -157,4 +161,23 @@ fn a_direct_path_that_recovers_during_the_handshake_is_used_until_it_fails_again
     assert!(node.at.remotes[0].handshake_done && node.at.routes.is_empty());
     node.step(true, &[]);
     assert_eq!(node.detours.relay_of(PEER), Some(NEAR));
+}
+
+#[test]
+fn only_a_much_nearer_relay_takes_over() {
+    for (in_use, other, changes) in [(160, 5, true), (160, 130, false), (20, 1, false)] {
+        let mut node = Node::relayed();
+        let mut used = Vec::new();
+        for _ in 0..60 {
+            for (relay, signal) in node.step(false, &[]) {
+                if signal == (Signal::Request { peer: PEER }) {
+                    node.now += Duration::from_millis(if relay == NEAR { in_use } else { other });
+                    node.receive(&[(relay, OFFER)]);
+                }
+            }
+            used.push(node.detours.relay_of(PEER).unwrap());
+        }
+        used.dedup();
+        assert_eq!(used, [NEAR, FAR][..=usize::from(changes)]);
+    }
 }
