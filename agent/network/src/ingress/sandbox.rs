@@ -138,9 +138,12 @@ pub fn rules(
             .set_zone_from_source_mac()
             .accept();
     });
-    // Accept ICMP, which path MTU discovery needs.
+    // Path MTU discovery needs ICMP errors, which find their connection only in its zone.
     batch.add_rule("enter", |rule| {
-        rule.arrives_by(LINK, true).protocol(family.icmp()).accept();
+        rule.arrives_by(LINK, true)
+            .protocol(family.icmp())
+            .set_zone_from_source_mac()
+            .accept();
     });
     batch.add_rule("enter", |rule| {
         rule.arrives_by(LINK, true).drop();

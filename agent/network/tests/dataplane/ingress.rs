@@ -166,6 +166,23 @@ async fn every_node_forwards_a_published_port_and_keeps_the_client_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_large_response_reaches_a_client_behind_a_narrow_link() {
+    let lab = Lab::new(2).await;
+    let mut view = ingress(2);
+    let spec = add_published(&mut view, 11, 2);
+    lab.set_network(&view).await;
+    let task = make(&lab, 2, &spec).await;
+    serve(&task.netns, 80, "x".repeat(30_000).leak());
+    for (node, mtu) in [(1, 1200), (2, 1000)] {
+        let narrow = format!("ip route add 192.0.2.254 dev up0 mtu {mtu}");
+        assert!(command(&lab.netns(node), &narrow).0);
+        let page = fetch(&lab.switch(), &format!("192.0.2.{node}:8080"));
+        assert_eq!(page.unwrap().len(), 30_000);
+    }
+    lab.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn one_client_port_can_connect_through_all_nodes_at_once() {
     let lab = Lab::new(3).await;
     let mut view = ingress(3);
