@@ -1,5 +1,5 @@
-//! The `ImageTransfer` gRPC service: users push images to the cluster, and managers read blobs
-//! from this node to relay them to another.
+//! The `ImageTransfer` gRPC service: users push images to the cluster, and managers copy blobs
+//! to and from this node.
 
 use std::sync::Arc;
 
@@ -34,6 +34,19 @@ fn images_of(runtime: &dyn Runtime) -> Result<&dyn SharedImages, Status> {
     runtime.shared_images().ok_or_else(missing)
 }
 
+/// Runs `work` until the client leaves, and sends its result as the last response.
+fn respond<T: Send + 'static>(
+    responses: mpsc::Sender<T>,
+    work: impl Future<Output = T> + Send + 'static,
+) {
+    tokio::spawn(async move {
+        tokio::select! {
+            () = responses.closed() => {}
+            last = work => drop(responses.send(last).await),
+        }
+    });
+}
+
 #[tonic::async_trait]
 impl ImageTransfer for Service {
     type PushStream = ReceiverStream<Result<PushResponse, Status>>;
@@ -55,12 +68,21 @@ impl ImageTransfer for Service {
         });
         let not_a_manager = || Status::unavailable(self.slot.unavailable_reason());
         let (push, runtime) = (push.await.ok_or_else(not_a_manager)?, self.node.runtime());
-        tokio::spawn(async move {
-            let pushing = async { push.run(images_of(&*runtime)?, request.into_inner()).await };
-            tokio::select! {
-                () = responses.closed() => {}
-                last = pushing => drop(responses.send(last).await),
-            }
+        respond(responses, async move {
+            push.run(images_of(&*runtime)?, request.into_inner()).await
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    type ReceiveStream = Self::PushStream;
+
+    async fn receive(
+        &self,
+        request: Request<Streaming<PushRequest>>,
+    ) -> Result<Response<Self::ReceiveStream>, Status> {
+        let (runtime, (responses, stream)) = (self.node.runtime(), mpsc::channel(4));
+        respond(responses.clone(), async move {
+            swarm_push::receive(images_of(&*runtime)?, request.into_inner(), responses).await
         });
         Ok(Response::new(ReceiverStream::new(stream)))
     }

@@ -151,6 +151,34 @@ impl Cluster {
         self.wait_running(host, name, count)
     }
 
+    /// Restarts the manager `host` with its TLS listener. Returns a `swarm` command that uses it as an
+    /// admin, from any host.
+    ///
+    /// # Errors
+    /// Fails if the manager does not return.
+    pub fn remote_cli(&mut self, host: &str) -> Result<String> {
+        self.stop(host)?;
+        self.host_sh(
+            host,
+            "echo 'docker-listen = \"0.0.0.0:2376\"' >>/etc/swarm/swarmd.toml",
+        )?;
+        self.start(host)?;
+        self.wait_ready(WAIT_TIMEOUT)?;
+        let dir = crate::lab::host_dir(host)
+            .join("admin")
+            .display()
+            .to_string();
+        self.host_sh(
+            host,
+            &format!("swarm cert create -o {dir} --role admin ann"),
+        )?;
+        let cli = format!("swarm -H tcp://{}:2376 --cert-path {dir}", self.addr(host)?);
+        wait_until(WAIT_TIMEOUT, "the listener responds", || {
+            self.host_sh(host, &format!("{cli} node ls")).map(Some)
+        })?;
+        Ok(cli)
+    }
+
     /// Creates a service with one idle busybox task on `host`, attached to `network`.
     ///
     /// # Errors

@@ -15,7 +15,7 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
-use sha2::{Digest, Sha256};
+use swarm_image_format::digest::Hasher;
 
 pub use self::error::LayerError;
 pub use self::unpacker::LiveTreeOptions;
@@ -68,14 +68,14 @@ fn decompress_into(
 ) -> Result<String, LayerError> {
     let mut reader = HashingReader {
         inner: decompress(archive)?,
-        hash: Sha256::new(),
+        hash: Hasher::default(),
         left: max_bytes,
         over: false,
     };
     feeder.feed(&mut reader);
     match reader.over {
         true => Err(LayerError::TooLarge { limit: max_bytes }),
-        false => Ok(format!("sha256:{}", hex::encode(reader.hash.finalize()))),
+        false => Ok(reader.hash.digest()),
     }
 }
 
@@ -121,7 +121,7 @@ pub fn unpack_into(
 /// A reader that hashes its input and enforces a size limit.
 struct HashingReader<R> {
     inner: R,
-    hash: Sha256,
+    hash: Hasher,
     left: u64,
     over: bool,
 }

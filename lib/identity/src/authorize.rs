@@ -311,6 +311,7 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ),
     ("/swarm.v1.ImageTransfer/Push", Allowed::Local(Deploy)),
     ("/swarm.v1.ImageTransfer/ReadBlob", Allowed::Local(Admin)),
+    ("/swarm.v1.ImageTransfer/Receive", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Init", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Join", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Leave", Allowed::Local(Admin)),

@@ -2,12 +2,35 @@
 
 use std::io::{self, Read, Write};
 
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
+
+/// A digest that is being computed. Unlike sha2, ring uses vector instructions on processors that
+/// have none for SHA-256.
+#[derive(Clone)]
+pub struct Hasher(Context);
+
+impl Default for Hasher {
+    fn default() -> Self {
+        Self(Context::new(&SHA256))
+    }
+}
+
+impl Hasher {
+    /// Adds data.
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    /// Returns the "sha256:…" digest of the data so far.
+    pub fn digest(&self) -> String {
+        format!("sha256:{}", hex::encode(self.0.clone().finish()))
+    }
+}
 
 /// A writer that computes the digest and size of what passes through it.
 pub struct Digester<W> {
     inner: W,
-    hash: Sha256,
+    hash: Hasher,
     size: u64,
 }
 
@@ -16,15 +39,14 @@ impl<W: Write> Digester<W> {
     pub fn new(inner: W) -> Self {
         Self {
             inner,
-            hash: Sha256::new(),
+            hash: Hasher::default(),
             size: 0,
         }
     }
 
     /// Returns the digest and the size in bytes. Does not flush the inner writer.
     pub fn finish(self) -> (String, u64) {
-        let digest = format!("sha256:{}", hex::encode(self.hash.finalize()));
-        (digest, self.size)
+        (self.hash.digest(), self.size)
     }
 }
 
@@ -61,5 +83,7 @@ pub fn parse_digest(digest: &str) -> Option<&str> {
 
 /// Returns the "sha256:…" digest of `bytes`.
 pub fn digest_of(bytes: &[u8]) -> String {
-    format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
+    let mut hash = Hasher::default();
+    hash.update(bytes);
+    hash.digest()
 }

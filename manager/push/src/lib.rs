@@ -1,15 +1,17 @@
 //! The push of an image to the cluster: stores it on this manager, records it, and waits for its
 //! second copy.
 
+mod forward;
 mod upload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sha2::{Digest as _, Sha256};
+use futures::FutureExt as _;
 use swarm_identity::Principal;
-use swarm_image::SharedImages;
+use swarm_image::{BlobSource, SharedImages};
+use swarm_image_format::digest::digest_of;
 use swarm_manager::control::Control;
 use swarm_manager::images::sources::Source;
 use swarm_manager::images::upkeep::{self, COPIES};
@@ -25,6 +27,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Status, Streaming};
 
+use self::forward::Forwarder;
 use self::upload::{Client, Responses, Upload};
 
 /// How long a push waits for the image's second copy.
@@ -66,16 +69,13 @@ impl Push {
 
     /// Receives the image into `images`, and returns the last response.
     pub async fn run(
-        mut self,
+        self,
         images: &dyn SharedImages,
         mut requests: Streaming<PushRequest>,
     ) -> Result<PushResponse, Status> {
-        let first = timeout(HEAD_TIMEOUT, requests.message()).await;
-        let first = first.unwrap_or(Ok(None))?.and_then(|it| it.message);
-        let Some(push_request::Message::Head(head)) = first else {
-            return Err(Status::invalid_argument("a push must begin with its head"));
-        };
-        let mut image = self.describe(&head)?;
+        let head = read_head(&mut requests).await?;
+        let mut image = describe(&head)?;
+        image.labels.extend(self.user.rights.labels.clone());
         let state = self.control.admit_image(&image).await?;
         // Knowing the digest of another team's layer proves no right to it.
         let rights = &self.user.rights;
@@ -83,16 +83,36 @@ impl Push {
         let only_from =
             (rights.are_limited()).then(|| visible().map(|it| it.reference()).collect());
         let upload = Upload {
-            manifest: (head.manifest, image.digest.clone()),
             elsewhere: self.blobs_elsewhere(&state, visible()).into(),
             relay: self.relay.clone(),
-            client: Client::new(requests, self.responses.clone()),
+            client: Client::new(head.manifest.clone(), requests, self.responses.clone()),
         };
+        // The other node would complete a limited user's image with layers of other teams.
+        let forwarder = Forwarder::plan(&state, &self.node_id, image.clone(), &head);
+        let Some(forwarder) = forwarder.filter(|_| !rights.are_limited()) else {
+            return self.store(images, image, Arc::new(upload), only_from).await;
+        };
+        image.copies.entry(forwarder.node_id.clone()).or_default();
+        let (upload, transfer) = forwarder.follow(upload, images, self.relay.clone());
+        tokio::select! {
+            result = self.store(images, image, Arc::new(upload), only_from) => result,
+            never = transfer.then(|()| std::future::pending()) => never,
+        }
+    }
+
+    /// Stores and records the image, and waits for its copies.
+    async fn store(
+        mut self,
+        images: &dyn SharedImages,
+        mut image: ClusterImage,
+        upload: Arc<dyn BlobSource>,
+        only_from: Option<BTreeSet<String>>,
+    ) -> Result<PushResponse, Status> {
         // Nothing protects the image from garbage collection before the node has seen its record.
         let _hold = images.hold().await;
         let reference = image.reference();
         let received = images
-            .receive(&reference, Arc::new(upload), only_from.as_ref())
+            .receive(&reference, upload, only_from.as_ref())
             .await?;
         (image.platform, image.volumes) = (Some(received.platform), received.volumes);
         (image.blobs, image.size_bytes) = (received.blobs, received.size);
@@ -102,28 +122,6 @@ impl Push {
             .await?;
         let message = Some(Message::Pushed(self.await_copies(&id).await?));
         Ok(PushResponse { message })
-    }
-
-    fn describe(&self, head: &PushHead) -> Result<ClusterImage, Status> {
-        let name = ImageRef::parse(&head.name).map_err(|_| {
-            let name = String::from_iter(head.name.chars().take(255));
-            Status::invalid_argument(format!(
-                "invalid image name {name:?}: expected NAME[:TAG], with the name in lower case"
-            ))
-        })?;
-        if name.digest().is_some() {
-            return Err(Status::invalid_argument(
-                "push the image under a tag, not a digest",
-            ));
-        }
-        let mut labels = head.labels.clone();
-        labels.extend(self.user.rights.labels.clone());
-        Ok(ClusterImage {
-            name: name.whole(),
-            digest: format!("sha256:{}", hex::encode(Sha256::digest(&head.manifest))),
-            labels,
-            ..ClusterImage::default()
-        })
     }
 
     /// Returns another node for each blob of `images`.
@@ -181,6 +179,49 @@ impl Push {
             }
         }
     }
+}
+
+/// Stores an image that a manager forwards to this node.
+pub async fn receive(
+    images: &dyn SharedImages,
+    mut requests: Streaming<PushRequest>,
+    responses: Responses,
+) -> Result<PushResponse, Status> {
+    let head = read_head(&mut requests).await?;
+    let reference = describe(&head)?.reference();
+    let manager = Arc::new(Client::new(head.manifest, requests, responses));
+    let _hold = images.hold().await;
+    images.receive(&reference, manager, None).await?;
+    Ok(PushResponse::default())
+}
+
+async fn read_head(requests: &mut Streaming<PushRequest>) -> Result<PushHead, Status> {
+    let first = timeout(HEAD_TIMEOUT, requests.message()).await;
+    let first = first.unwrap_or(Ok(None))?.and_then(|it| it.message);
+    let Some(push_request::Message::Head(head)) = first else {
+        return Err(Status::invalid_argument("a push must begin with its head"));
+    };
+    Ok(head)
+}
+
+fn describe(head: &PushHead) -> Result<ClusterImage, Status> {
+    let name = ImageRef::parse(&head.name).map_err(|_| {
+        let name = String::from_iter(head.name.chars().take(255));
+        Status::invalid_argument(format!(
+            "invalid image name {name:?}: expected NAME[:TAG], with the name in lower case"
+        ))
+    })?;
+    if name.digest().is_some() {
+        return Err(Status::invalid_argument(
+            "push the image under a tag, not a digest",
+        ));
+    }
+    Ok(ClusterImage {
+        name: name.whole(),
+        digest: digest_of(&head.manifest),
+        labels: head.labels.clone(),
+        ..ClusterImage::default()
+    })
 }
 
 fn outcome(state: &State, image: &ClusterImage) -> Result<PushedImage, Status> {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures::{TryStreamExt as _, stream};
 use swarm_image::{BlobSource, BlobStream};
 use swarm_image_format::CHUNK_MAX;
+use swarm_image_format::digest::digest_of;
 use swarm_manager::Relay;
 use swarm_manager::images::blob_relay;
 use swarm_manager::images::sources::Source;
@@ -18,8 +19,6 @@ const BROKEN_OFF: &str = "the client has broken off the upload";
 pub(super) type Responses = mpsc::Sender<Result<PushResponse, Status>>;
 
 pub(super) struct Upload {
-    /// The manifest, and its digest.
-    pub manifest: (Bytes, String),
     /// A node that has the blob, for each one that has not been tried there.
     pub elsewhere: parking_lot::Mutex<BTreeMap<String, Source>>,
     pub relay: Relay,
@@ -29,6 +28,8 @@ pub(super) struct Upload {
 /// The client sends whole blobs, in the order in which they were requested. Requests run ahead of
 /// the data, so that the link is not idle for a round trip after each blob.
 pub(super) struct Client {
+    /// The manifest's digest, and the manifest.
+    manifest: (String, Bytes),
     responses: Responses,
     /// Yields the client's stream once all blobs that were requested so far have been read.
     last: Mutex<oneshot::Receiver<Streaming<PushRequest>>>,
@@ -41,11 +42,15 @@ struct Turn {
 }
 
 impl Client {
-    pub fn new(requests: Streaming<PushRequest>, responses: Responses) -> Self {
+    pub fn new(manifest: Bytes, requests: Streaming<PushRequest>, responses: Responses) -> Self {
         let (first, last) = oneshot::channel();
         let _ = first.send(requests);
         let last = Mutex::new(last);
-        Self { responses, last }
+        Self {
+            manifest: (digest_of(&manifest), manifest),
+            responses,
+            last,
+        }
     }
 
     /// Requests a blob, and waits until it is next. Returns `None` if the upload has broken off.
@@ -65,10 +70,7 @@ impl Client {
 
 #[async_trait::async_trait]
 impl BlobSource for Upload {
-    async fn open(&self, _: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
-        if digest == self.manifest.1 {
-            return Ok(Box::pin(stream::iter([Ok(self.manifest.0.clone())])));
-        }
+    async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
         let source = self.elsewhere.lock().remove(digest);
         if let Some(source) = source
             && let Ok(chunks) = blob_relay::read(&self.relay, &source, digest, offset).await
@@ -76,8 +78,18 @@ impl BlobSource for Upload {
             let chunks = chunks.map_err(|status| status.message().to_owned());
             return Ok(Box::pin(chunks.map_ok(|chunk| chunk.data)));
         }
+        self.client.open(image, digest, offset).await
+    }
+}
+
+#[async_trait::async_trait]
+impl BlobSource for Client {
+    async fn open(&self, _: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
+        if digest == self.manifest.0 {
+            return Ok(Box::pin(stream::iter([Ok(self.manifest.1.clone())])));
+        }
         let digest = digest.to_owned();
-        let turn = self.client.request(WantedBlob { digest, offset }).await;
+        let turn = self.request(WantedBlob { digest, offset }).await;
         let turn = turn.ok_or(BROKEN_OFF)?;
         Ok(Box::pin(stream::try_unfold(Some(turn), next_chunk)))
     }

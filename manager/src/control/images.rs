@@ -69,7 +69,7 @@ impl Control {
             let mut new = ClusterImage {
                 id: old.map_or_else(random_id, |old| old.id.clone()),
                 meta: old.and_then(|old| old.meta),
-                copies: old.map(|old| old.copies.clone()).unwrap_or_default(),
+                copies: old.map_or(&image.copies, |old| &old.copies).clone(),
                 push_index: state.index(),
                 ..image.clone()
             };

@@ -72,7 +72,8 @@ fn consensus(bench: &Bench) -> Result<Section> {
 }
 
 fn transfers(bench: &Bench) -> Result<Section> {
-    let cluster = Cluster::up(2, 1)?;
+    let mut cluster = Cluster::up(2, 1)?;
+    let remote = cluster.remote_cli("h1")?;
     let (dir, far) = (host_dir("h1"), cluster.addr("h2")?);
     let sh = |host, script: &str| {
         cluster.host_sh(host, &format!("set -e; cd {}; {script}", dir.display()))
@@ -103,21 +104,28 @@ fn transfers(bench: &Bench) -> Result<Section> {
         "curl -fsS --http2 --noproxy '*' --cacert cert.pem --resolve shop.example:443:{far} -T noise https://shop.example/"
     );
     let mut cases = [
-        ("one TCP stream", format!("iperf3 -c {far} -n {MIB}M")),
+        ("one TCP stream", "h1", format!("iperf3 -c {far} -n {MIB}M")),
         (
             "image push",
-            "swarm image push --tag noise:1 noise.tar".to_owned(),
+            "h2",
+            format!("{remote} image push --tag noise:1 noise.tar"),
         ),
         (
             "volume move",
+            "h1",
             "swarm volume move --from h1 data h2".to_owned(),
         ),
-        ("cp to a task", "swarm cp noise web.1:/noise".to_owned()),
+        (
+            "cp to a task",
+            "h1",
+            "swarm cp noise web.1:/noise".to_owned(),
+        ),
         (
             "cp from a task",
+            "h1",
             "swarm cp web.1:/noise - >/dev/null".to_owned(),
         ),
-        ("HTTP/2 upload", upload),
+        ("HTTP/2 upload", "h1", upload),
     ]
     .map(|case| (case, Samples::default()));
     for _ in 0..bench.rounds {
@@ -129,10 +137,10 @@ fn transfers(bench: &Bench) -> Result<Section> {
                 busybox()
             ),
         )?;
-        for ((_, script), rates) in &mut cases {
+        for ((_, host, script), rates) in &mut cases {
             nix::unistd::sync();
             let begin = Instant::now();
-            sh("h1", script)?;
+            sh(*host, script)?;
             rates.push(MIB as f64 / begin.elapsed().as_secs_f64());
         }
         sh("h1", "swarm image rm noise:1")?;
@@ -146,11 +154,11 @@ fn transfers(bench: &Bench) -> Result<Section> {
         })?;
     }
     let mut section = Section::with_percentiles("Transfers at 150 ms, in MiB/s");
-    for ((name, _), rates) in &cases {
+    for ((name, ..), rates) in &cases {
         section.add_samples(name, rates, None);
     }
     let [(_, tcp), ours @ ..] = &cases;
-    for ((name, _), rates) in ours {
+    for ((name, ..), rates) in ours {
         section.headline(
             format!("{name} at 150 ms / one TCP stream"),
             rates.ratio_to(tcp),
@@ -158,7 +166,7 @@ fn transfers(bench: &Bench) -> Result<Section> {
         );
     }
     section.note(format!(
-        "{MIB} MiB of random data, from the start of each command to its exit. A push ends when the distant node has its copy."
+        "{MIB} MiB of random data, from the start of each command to its exit. A push crosses the link twice: to the manager, and on to the node of the second copy."
     ));
     Ok(section)
 }

@@ -1,8 +1,8 @@
 //! Streams whose reader pauses, and bulk data on a slow link.
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::{Cluster, busybox};
-use swarm_tests::lab::Link;
+use swarm_tests::cluster::{Cluster, busybox, noise_image};
+use swarm_tests::lab::{Link, host_dir};
 
 use crate::support::Commands as _;
 
@@ -49,4 +49,45 @@ fn cp_fills_a_long_slow_link_in_both_directions() -> Result<()> {
         cmp $dir/sent $dir/back
     "#;
     cluster.script("h1", script).map(drop)
+}
+
+#[test]
+fn a_push_reaches_the_second_node_while_it_arrives_and_outlasts_a_restart_there() -> Result<()> {
+    let mut cluster = Cluster::up(2, 1)?;
+    let (remote, dir) = (cluster.remote_cli("h1")?, host_dir("h1"));
+    let enter = format!("cd {}", dir.display());
+    for restarts in [false, true] {
+        // This succeeds once h2 has a session.
+        cluster.wait_script("h1", "swarm net check")?;
+        cluster.script("h1", &noise_image(&dir, 30))?;
+        cluster.set_link(
+            "h2",
+            Link {
+                mbit: Some(4),
+                ..Link::default()
+            },
+        )?;
+        let push = format!("{remote} image push --tag noise:{restarts} noise.tar");
+        cluster.script("h2", &format!("{enter}; {push} >pushed 2>&1 </dev/null &"))?;
+        cluster.wait_script(
+            "h2",
+            "find /var/lib/swarm/ -name '*.part' -size +2M | grep .",
+        )?;
+        cluster.script(
+            "h1",
+            "find /var/lib/swarm/ -name '*.part' -size +2M | grep .",
+        )?;
+        if restarts {
+            cluster.kill("h2")?;
+            cluster.start("h2")?;
+            cluster.wait_ready_nodes("h1", 2)?;
+        }
+        cluster.set_link("h2", Link::default())?;
+        cluster.wait_script(
+            "h2",
+            &format!("{enter}; cat pushed >&2; grep 'stored on h., h.' pushed"),
+        )?;
+        cluster.script("h2", &format!("{enter}; swarm run --rm -v $PWD/noise:/sent $(grep @sha256 pushed) cmp /sent /noise"))?;
+    }
+    Ok(())
 }

@@ -11,7 +11,7 @@ fn unpack_bytes(archive: &[u8], max_bytes: u64) -> Result<tempfile::TempDir, Lay
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(archive).unwrap();
     std::io::Seek::rewind(&mut file).unwrap();
-    let diff_id = format!("sha256:{}", hex::encode(Sha256::digest(archive)));
+    let diff_id = crate::digest::digest_of(archive);
     unpack(file, dir.path(), &diff_id, max_bytes).map(|_| dir)
 }
 

@@ -181,8 +181,10 @@ impl Puller {
     ) -> Result<Result<(), LayerError>, ImageError> {
         let path = self.store.download(&layer.digest, diff_id);
         let failed = |err| write_error(&path, &err);
+        let turn = remote.pull.peers.order.lock().await;
         let part = Part::open(&path, layer.size).await.map_err(failed)?;
         let follower = part.follow().await.map_err(failed)?;
+        drop(turn);
         let (guard, progress) = (Arc::new(guard), part.progress.subscribe());
         let unpack = |blob: Box<dyn Read + Send>| {
             let (diff_id, digest, path) = (diff_id.to_owned(), layer.digest.clone(), path.clone());

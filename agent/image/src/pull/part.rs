@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use sha2::{Digest, Sha256};
+use swarm_image_format::digest::Hasher;
 use swarm_space::Guard;
 use tokio::fs::{File, OpenOptions};
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
@@ -23,7 +23,7 @@ pub(super) struct Part {
     pub path: PathBuf,
     pub size: u64,
     file: File,
-    hash: Sha256,
+    hash: Hasher,
     space: Guard,
     /// Also notifies when the file grows.
     pub progress: watch::Sender<Progress>,
@@ -38,7 +38,7 @@ impl Part {
             path: path.to_owned(),
             size: 0,
             file: options.open(path).await?,
-            hash: Sha256::new(),
+            hash: Hasher::default(),
             space: Guard::default(),
             progress: watch::Sender::default(),
         };
@@ -75,7 +75,7 @@ impl Part {
     pub async fn clear(&mut self) -> io::Result<()> {
         self.progress
             .send_modify(|it| it.has_restarted |= self.size > 0);
-        (self.hash, self.size) = (Sha256::new(), 0);
+        (self.hash, self.size) = (Hasher::default(), 0);
         self.file.set_len(0).await?;
         self.file.rewind().await.map(drop)
     }
@@ -86,8 +86,7 @@ impl Part {
 
     /// Whether the data so far has this size and digest.
     pub fn matches(&self, size: u64, digest: &str) -> bool {
-        self.size == size
-            && digest == format!("sha256:{}", hex::encode(self.hash.clone().finalize()))
+        self.size == size && digest == self.hash.digest()
     }
 
     /// Ends the download, and returns whether it has this size and digest. If not, deletes the file.

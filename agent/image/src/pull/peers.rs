@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 
 use super::PARALLEL_LAYERS;
 use crate::digest::digest_of;
@@ -39,6 +39,9 @@ pub(super) struct Peers {
     pub are_only_source: bool,
     /// The download slots of a pull without a registry. A slow push thus delays no other pull.
     pub slots: Option<Semaphore>,
+    /// Held while a download is prepared, so that all nodes request an image's layers in the same
+    /// order. A manager can then forward a push as it arrives.
+    pub order: Mutex<()>,
     /// Set once the pull has turned to the registry, so that it waits for other nodes only once.
     has_failed: AtomicBool,
 }
@@ -49,6 +52,7 @@ impl Peers {
             source: source.map(|source| source.for_pull().unwrap_or(source)),
             are_only_source,
             slots: are_only_source.then(|| Semaphore::new(PARALLEL_LAYERS)),
+            order: Mutex::default(),
             has_failed: AtomicBool::new(false),
         }
     }

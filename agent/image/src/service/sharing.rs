@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::io::SeekFrom;
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
-use sha2::{Digest as _, Sha256};
 use swarm_image_format::CHUNK_MAX;
+use swarm_image_format::digest::Hasher;
 use swarm_proto::v1::Platform;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
@@ -109,6 +110,10 @@ pub trait SharedImages: Send + Sync {
         offset: u64,
         wait: bool,
     ) -> Result<Option<BlobStream>, ImageError>;
+
+    /// Reads one unverified chunk of a blob that is stored or arriving, whatever image it belongs to.
+    /// The chunk is empty if the node has nothing at `offset`.
+    async fn read_arrived(&self, digest: &str, offset: u64) -> Result<Vec<u8>, ImageError>;
 }
 
 #[async_trait::async_trait]
@@ -199,13 +204,25 @@ impl SharedImages for ImageService {
             store: self.store.clone(),
             damaged: Arc::clone(&self.sharing.damaged),
             digest: digest.to_owned(),
-            hash: (offset == 0).then(Sha256::new),
+            hash: (offset == 0).then(Hasher::default),
             file,
         };
         Ok(Some(Box::pin(futures::stream::try_unfold(
             reader,
             BlobReader::next,
         ))))
+    }
+
+    async fn read_arrived(&self, digest: &str, offset: u64) -> Result<Vec<u8>, ImageError> {
+        let (store, digest) = (self.store.clone(), digest.to_owned());
+        blocking(move || {
+            let mut chunk = vec![0; CHUNK_MAX / 4];
+            let file = store.open_arrived(&digest);
+            let count = file.map_or(Ok(0), |file| file.read_at(&mut chunk, offset))?;
+            chunk.truncate(count);
+            Ok(chunk)
+        })
+        .await
     }
 }
 
@@ -227,7 +244,7 @@ struct BlobReader {
     damaged: Arc<Notify>,
     digest: String,
     /// `None` if only a part is read.
-    hash: Option<Sha256>,
+    hash: Option<Hasher>,
     file: File,
 }
 
@@ -239,7 +256,7 @@ impl BlobReader {
             self.hash.iter_mut().for_each(|hash| hash.update(&chunk));
             return Ok(Some((chunk.freeze(), self)));
         }
-        let found = (self.hash).map(|hash| format!("sha256:{}", hex::encode(hash.finalize())));
+        let found = self.hash.map(|hash| hash.digest());
         if found.is_some_and(|found| found != self.digest) {
             tracing::warn!(blob = self.digest, "discarding a damaged blob");
             self.store.discard_content(&self.digest);

@@ -48,6 +48,19 @@ impl ImageStore {
         paths.into_iter().find(|path| path.is_file())
     }
 
+    /// Opens the blob `digest`, or else its partial download.
+    pub(crate) fn open_arrived(&self, digest: &str) -> Option<File> {
+        let hex = parse_digest(digest)?;
+        let stored = || File::open(self.blob_file(digest)?).ok();
+        let partial = || {
+            let mut all = fs::read_dir(self.root.join("downloads")).ok()?.flatten();
+            let found = all.find(|it| it.file_name().to_string_lossy().starts_with(hex))?;
+            File::open(found.path()).ok()
+        };
+        // The download may complete in between.
+        stored().or_else(partial).or_else(stored)
+    }
+
     /// Adds `file` as the blob `digest`, by a hard link. The file must be inside the store, and the
     /// caller must have verified its digest.
     pub(crate) fn link_content(&self, digest: &str, file: &Path) -> io::Result<()> {

@@ -184,4 +184,13 @@ impl SharedImages for SimImages {
         let content = self.disk.lock().stored.get(&digest_in(image)).cloned();
         Ok(content.map(|content| Box::pin(stream::iter([Ok(content)])) as BlobStream))
     }
+
+    async fn read_arrived(&self, digest: &str, offset: u64) -> Result<Vec<u8>, ImageError> {
+        let content = self.disk.lock().stored.get(digest).cloned();
+        Ok(content
+            .into_iter()
+            .flatten()
+            .skip(offset as usize)
+            .collect())
+    }
 }
