@@ -5,7 +5,6 @@
 //! use and run on Raft's runtime.
 
 mod pool;
-mod trim;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -19,8 +18,7 @@ use futures::stream::BoxStream;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use serde::Serialize;
@@ -33,7 +31,6 @@ use tonic::{Code, Response, Status};
 
 use self::pool::send_detached;
 pub(crate) use self::pool::{Lane, Pool, RAFT_MESSAGE_MAX};
-use self::trim::trim;
 use crate::log::LogEnd;
 use crate::log_database::entry_size;
 use crate::pipeline::{self, Acknowledgement, Append, Appended, Follower};
@@ -235,23 +232,8 @@ impl Remote {
         self.call(Lane::Control, CONTROL_MAX, request, send).await
     }
 
-    /// Like [`Self::send_append`], but first tries without the entries that the member had when it
-    /// voted.
-    async fn send_missing(self, rpc: Append, bytes: usize, pipelined: bool) -> Appended {
-        let ends = &self.network.pool.log_ends;
-        let end = ends.lock().get(&self.to).copied().filter(|_| !pipelined);
-        if let Some(rest) = end.and_then(|end| trim(&rpc, end)) {
-            let response = self.send_append(rest, bytes, false).await?;
-            if !matches!(response, AppendEntriesResponse::Conflict) {
-                return Ok(response);
-            }
-            ends.lock().remove(&self.to);
-        }
-        self.send_append(rpc, bytes, pipelined).await
-    }
-
     /// Sends entries or a heartbeat. `bytes` is the size of all entries in flight.
-    async fn send_append(&self, rpc: Append, bytes: usize, pipelined: bool) -> Appended {
+    async fn send_append(self, rpc: Append, bytes: usize, pipelined: bool) -> Appended {
         let pool = &self.network.pool;
         if pool.replication_paused.load(Ordering::Relaxed) {
             return Err(rpc_error(Status::unavailable(
@@ -300,7 +282,7 @@ impl Follower for Remote {
         bytes: usize,
         is_pipelined: bool,
     ) -> BoxFuture<'static, Appended> {
-        Box::pin(self.clone().send_missing(request, bytes, is_pipelined))
+        Box::pin(self.clone().send_append(request, bytes, is_pipelined))
     }
 
     fn needs_more(&self, sent: Option<LogId>) -> BoxFuture<'static, ()> {
@@ -353,14 +335,10 @@ impl RaftNetworkV2<TypeConfig> for Remote {
         rpc: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let response: VoteResponse<TypeConfig> = self
-            .control(&rpc, |mut client, message| async move {
-                client.vote(message).await
-            })
-            .await?;
-        let end = response.last_log_id.map(|end| (self.to, end));
-        self.network.pool.log_ends.lock().extend(end);
-        Ok(response)
+        self.control(&rpc, |mut client, message| async move {
+            client.vote(message).await
+        })
+        .await
     }
 
     async fn pre_vote(

@@ -16,7 +16,6 @@ use tonic::transport::Channel;
 
 use crate::paths::Paths;
 use crate::timing::{RaftTiming, SYNC_MAX};
-use crate::types::LogId;
 
 /// Maximum size of a Raft message in bytes. Fits a full append message or the largest transaction.
 pub(crate) const RAFT_MESSAGE_MAX: usize = 4 << 20;
@@ -55,8 +54,6 @@ pub(crate) struct Pool {
     /// Whether all requests fail without being sent.
     isolated: Arc<AtomicBool>,
     paths: Arc<Mutex<Paths>>,
-    /// The last entry of each member, as of its latest response to a vote request.
-    pub(super) log_ends: Arc<Mutex<HashMap<u64, LogId>>>,
 }
 
 impl Pool {
@@ -76,7 +73,6 @@ impl Pool {
             progress_deadlines: Arc::default(),
             replication_paused: Arc::default(),
             isolated,
-            log_ends: Arc::default(),
             paths: Arc::new(Mutex::new(Paths::new(timing))),
         }
     }
