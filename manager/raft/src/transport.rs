@@ -5,6 +5,7 @@
 //! use and run on Raft's runtime.
 
 mod pool;
+mod probes;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -240,6 +241,9 @@ impl Remote {
                 "replication is paused because this leader has no quorum",
             )));
         }
+        if let Some(response) = pool.probes.lock().answer(self.to, &rpc) {
+            return Ok(response);
+        }
         let within = pool.stretch(self.network.entries_timeout)
             + MIB_SENT_MAX.mul_f64(bytes as f64 / (1 << 20) as f64);
         let call = self.call(
@@ -335,10 +339,14 @@ impl RaftNetworkV2<TypeConfig> for Remote {
         rpc: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.control(&rpc, |mut client, message| async move {
-            client.vote(message).await
-        })
-        .await
+        let response = self
+            .control(&rpc, |mut client, message| async move {
+                client.vote(message).await
+            })
+            .await?;
+        let probes = &self.network.pool.probes;
+        probes.lock().record(self.to, &rpc, &response);
+        Ok(response)
     }
 
     async fn pre_vote(

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::probes::Probes;
 use crate::paths::Paths;
 use crate::timing::{RaftTiming, SYNC_MAX};
 
@@ -54,6 +55,7 @@ pub(crate) struct Pool {
     /// Whether all requests fail without being sent.
     isolated: Arc<AtomicBool>,
     paths: Arc<Mutex<Paths>>,
+    pub(super) probes: Arc<Mutex<Probes>>,
 }
 
 impl Pool {
@@ -74,6 +76,7 @@ impl Pool {
             replication_paused: Arc::default(),
             isolated,
             paths: Arc::new(Mutex::new(Paths::new(timing))),
+            probes: Arc::default(),
         }
     }
 

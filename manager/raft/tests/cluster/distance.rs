@@ -1,6 +1,7 @@
 //! Tests of members that are far apart.
 
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -73,6 +74,28 @@ async fn distant_members_join_fail_over_and_restart() {
     let lead = leader(&hosts).await;
     write_and_read(&hosts, 5..8).await;
     within("leaving", hosts[lead].node().leave()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_leader_sends_no_old_entries_to_find_the_end_of_a_log() {
+    let mut hosts = group([0; 3]).await;
+    for number in 0..100 {
+        let mut large = numbered(number);
+        large.proposer = "x".repeat(50_000);
+        hosts[0].node().propose(large).await.unwrap();
+    }
+    write_and_read(&hosts, 100..120).await;
+    let old = leader(&hosts).await;
+    hosts[old].kill();
+    let sent = || -> u64 {
+        let counts = hosts.iter().map(|host| &host.cable.sent);
+        counts.map(|count| count.load(Ordering::SeqCst)).sum()
+    };
+    let before = sent();
+    leader(&hosts).await;
+    write_and_read(&hosts, 120..122).await;
+    let bytes = sent() - before;
+    assert!(bytes < 200_000, "{bytes} bytes");
 }
 
 #[tokio::test(flavor = "multi_thread")]

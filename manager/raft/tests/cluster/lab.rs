@@ -50,6 +50,8 @@ pub(crate) struct Cable {
     hung: Arc<AtomicBool>,
     /// Receive rate limit per connection in bytes per second; 0 is unlimited.
     rate: Arc<AtomicU64>,
+    /// Bytes written to all connections.
+    pub(crate) sent: Arc<AtomicU64>,
     /// Round trip in milliseconds that is added to connections opened after it was first set.
     delay: Arc<Mutex<Option<u64>>>,
     /// Addresses that this host cannot connect to or exchange data with.
@@ -210,7 +212,9 @@ impl AsyncWrite for Wire<BoxStream> {
         if self.1.hangs() {
             return Poll::Pending;
         }
-        Pin::new(&mut self.0).poll_write(context, bytes)
+        let count = ready!(Pin::new(&mut self.0).poll_write(context, bytes))?;
+        self.1.sent.fetch_add(count as u64, Ordering::SeqCst);
+        Poll::Ready(Ok(count))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
