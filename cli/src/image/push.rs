@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use swarm_flag_values as flag_values;
 use swarm_image_format::{Bundle, archive};
@@ -41,7 +41,9 @@ pub struct Push {
 pub enum Source {
     /// The local Docker, by name or ID.
     Docker(String),
-    /// An archive.
+    /// An archive in a regular file.
+    File(File, PathBuf),
+    /// An archive that can be read only once.
     Archive(Box<dyn Read + Send>),
 }
 
@@ -81,7 +83,10 @@ impl Source {
             Ok(Self::Archive(Box::new(io::stdin())))
         } else if may_be_archive(path) || is_archive || ImageRef::parse(text).is_err() {
             let file = File::open(path).map_err(|error| format!("open {text}: {error}"))?;
-            Ok(Self::Archive(Box::new(file)))
+            Ok(match path.is_file() {
+                true => Self::File(file, path.to_owned()),
+                false => Self::Archive(Box::new(file)),
+            })
         } else {
             Ok(Self::Docker(tagged(text)))
         }
@@ -158,6 +163,9 @@ pub async fn push(
     let (path, quiet) = (dir.path().to_owned(), options.quiet);
     let bundles = tokio::task::spawn_blocking(move || match source {
         Source::Docker(image) => docker::save(&tagged(&image), &path, &platform, quiet),
+        Source::File(file, place) => {
+            Bundle::read_file(Metered::new(file, "Read", quiet), &place, &path, &platform)
+        }
         Source::Archive(file) => Bundle::read(Metered::new(file, "Read", quiet), &path, &platform),
     });
     let bundles = bundles.await.map_err(|error| error.to_string())??;

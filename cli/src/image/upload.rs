@@ -1,10 +1,9 @@
 //! Sends the blobs of an image that the cluster asks for.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, Read as _, Seek as _, SeekFrom};
-use std::path::Path;
+use std::io::{self, Read as _};
 
+use swarm_image_format::load::Extracted;
 use swarm_image_format::{Bundle, CHUNK_MAX};
 use swarm_proto::v1::push_response::Message;
 use swarm_proto::v1::{BlobChunk, PushHead, PushRequest, PushedImage, push_request};
@@ -49,16 +48,21 @@ pub async fn send(
         }
         Err(status) => return Err(status.into()),
     };
-    let mut sent = BTreeSet::new();
+    let (mut asked, mut sent) = (BTreeSet::new(), BTreeSet::new());
     loop {
         let response = responses.message().await?;
         match response.ok_or("swarmd has ended the push early")?.message {
             Some(Message::Wanted(blob)) => {
                 let unknown = || format!("swarmd asks for {}, which the image lacks", blob.digest);
-                let path = bundle.files.get(&blob.digest).ok_or_else(unknown)?.clone();
+                let file = bundle.files.get(&blob.digest).ok_or_else(unknown)?.clone();
                 let requests = requests.clone();
+                // The manager asks again for a blob that fails its verification.
+                let is_suspect = !asked.insert(blob.digest.clone());
                 let bytes = tokio::task::spawn_blocking(move || {
-                    send_blob(&path, blob.offset, &requests, quiet)
+                    if is_suspect {
+                        verify(&file)?;
+                    }
+                    send_blob(&file, blob.offset, &requests, quiet)
                 });
                 let bytes = bytes.await.map_err(io::Error::other).flatten();
                 let bytes =
@@ -84,17 +88,25 @@ pub async fn send(
     }
 }
 
+/// Fails unless the blob matches its digest. Blocks.
+fn verify(blob: &Extracted) -> io::Result<()> {
+    match blob.compute_digest()? == blob.digest {
+        true => Ok(()),
+        false => Err(io::Error::other(
+            "digest mismatch: the archive is damaged, or has changed during the push; export the image again",
+        )),
+    }
+}
+
 /// Sends a file from `offset` on. Returns the number of bytes on the wire, or `None` if the server
 /// has stopped reading, in which case its response says why. Blocks.
 fn send_blob(
-    path: &Path,
+    blob: &Extracted,
     mut offset: u64,
     requests: &mpsc::Sender<PushRequest>,
     quiet: bool,
 ) -> io::Result<Option<u64>> {
-    let mut file = File::open(path)?;
-    let size = file.metadata()?.len();
-    file.seek(SeekFrom::Start(offset))?;
+    let (mut file, size) = (blob.open(offset)?, blob.size);
     let mut compressor = zstd::bulk::Compressor::new(LEVEL)?;
     let (mut meter, mut sent) = ((!quiet).then(|| Meter::new("Pushed")), 0);
     loop {

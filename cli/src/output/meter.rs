@@ -1,6 +1,6 @@
 //! The progress line of a transfer.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::time::{Duration, Instant};
 
 use super::activity;
@@ -71,6 +71,12 @@ impl<T> Metered<T> {
 impl<T: Read> Read for Metered<T> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.inner.read(buffer).inspect(|bytes| self.count(*bytes))
+    }
+}
+
+impl<T: Seek> Seek for Metered<T> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        self.inner.seek(to)
     }
 }
 

@@ -6,7 +6,7 @@
 //! files.
 
 use std::ffi::OsStr;
-use std::io::{self, BufRead as _, BufReader, Read};
+use std::io::{self, BufRead as _, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
@@ -313,6 +313,27 @@ impl<R: Read> Archive<R> {
             bytes -= take(&mut self.buffer, &mut self.reader, &mut scratch[..wanted])? as u64;
         }
         Ok(())
+    }
+}
+
+impl<R: Read + Seek> Archive<R> {
+    /// Skips the current file, which has `size` bytes, and returns the position of its data. Does
+    /// nothing if the file is sparse.
+    pub(crate) fn seek_past(&mut self, size: u64) -> io::Result<Option<u64>> {
+        let is_whole = matches!(&self.pieces[..], [it] if it.offset == 0 && it.length == size);
+        if !is_whole || self.left != size || self.buffer.len() as u64 > size {
+            return Ok(None);
+        }
+        let start = (self.reader.stream_position()?).saturating_sub(self.buffer.len() as u64);
+        let end = start.saturating_add(size);
+        if end > self.reader.seek(SeekFrom::End(0))? {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        self.reader.seek(SeekFrom::Start(end))?;
+        self.buffer.clear();
+        self.pieces.clear();
+        self.left = 0;
+        Ok(Some(start))
     }
 }
 

@@ -1,13 +1,13 @@
 //! Prepares the images of an archive for sending them blob by blob. All functions block.
 
 use std::collections::BTreeMap;
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::io::{self, Read, Seek};
+use std::path::Path;
 
 use swarm_proto::v1::Platform;
 
 use crate::config::ImageConfig;
-use crate::load::{Files, Selected};
+use crate::load::{Extracted, Files, Selected};
 use crate::platform::Platforms;
 
 /// One image of an archive, for one platform.
@@ -22,7 +22,7 @@ pub struct Bundle {
     /// The digests of its layers.
     pub layers: Vec<String>,
     /// The file of each layer and of the configuration, by digest.
-    pub files: BTreeMap<String, PathBuf>,
+    pub files: BTreeMap<String, Extracted>,
 }
 
 impl Bundle {
@@ -33,7 +33,30 @@ impl Bundle {
     /// Fails if the archive is invalid or incomplete, or cannot be written.
     pub fn read(archive: impl Read, dir: &Path, platform: &str) -> Result<Vec<Self>, String> {
         let machine = Platforms::only(platform)?;
-        let files = Files::collect(archive, dir, crate::UNPACKED_MAX).map_err(|err| {
+        Self::all(
+            Files::collect(archive, dir, crate::UNPACKED_MAX),
+            dir,
+            &machine,
+        )
+    }
+
+    /// Like [`Self::read`] for the regular file at `path`. The large layers of an uncompressed OCI
+    /// layout stay in that file, and are not verified.
+    ///
+    /// # Errors
+    /// As for [`Self::read`].
+    pub fn read_file(
+        archive: impl Read + Seek,
+        path: &Path,
+        dir: &Path,
+        platform: &str,
+    ) -> Result<Vec<Self>, String> {
+        let machine = Platforms::only(platform)?;
+        Self::all(Files::locate(archive, path, dir), dir, &machine)
+    }
+
+    fn all(files: io::Result<Files>, dir: &Path, machine: &Platforms) -> Result<Vec<Self>, String> {
+        let files = files.map_err(|err| {
             format!(
                 "cannot extract the image archive into {}: {err}",
                 dir.display()
@@ -41,8 +64,8 @@ impl Bundle {
         })?;
         let origins = files.origins();
         let mut bundles: Vec<Self> = Vec::new();
-        for image in files.images(&machine)? {
-            for selected in files.select(&image, &origins, &machine)? {
+        for image in files.images(machine)? {
+            for selected in files.select(&image, &origins, machine)? {
                 let bundle = Self::of(&files, selected)?;
                 match bundles.iter_mut().find(|it| it.manifest == bundle.manifest) {
                     Some(known) => known.names.extend(bundle.names),
@@ -70,7 +93,7 @@ impl Bundle {
                 os: config.os,
             },
             layers: layers.iter().map(|file| file.digest.clone()).collect(),
-            files: (all.map(|file| (file.digest.clone(), file.place.clone()))).collect(),
+            files: (all.map(|file| (file.digest.clone(), file.clone()))).collect(),
         })
     }
 }
@@ -132,6 +155,39 @@ mod tests {
         }
         let two_names = layout(&[], named);
         assert_eq!(architectures(&two_names, "amd64").unwrap(), ARCHITECTURES);
+    }
+
+    #[test]
+    fn a_large_layer_stays_in_its_archive() {
+        let layer = vec![7_u8; crate::MAX_JSON as usize + 1];
+        let (digest, size) = (digest_of(&layer), layer.len() as u64);
+        let archive = |claim: &str, listed_size: u64| {
+            let mut builder = tar::Builder::new(Vec::<u8>::new());
+            let mut header = tar::Header::new_gnu();
+            header.set_size(size);
+            builder
+                .append_data(&mut header, layout_path(claim), layer.as_slice())
+                .unwrap();
+            let rest = layout(&[Descriptor::new("", claim, listed_size)], |_| json!({}));
+            [builder.get_ref().as_slice(), rest.as_slice()].concat()
+        };
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read = |bytes: &[u8]| {
+            std::fs::write(file.path(), bytes).unwrap();
+            let dir = tempfile::tempdir().unwrap();
+            Bundle::read_file(file.as_file(), file.path(), dir.path(), "amd64")
+        };
+        // The second has a wrong name, which no valid manifest confirms.
+        for bytes in [archive(&digest, size), archive(&digest_of(b"x"), 1)] {
+            let (found, dir) = (read(&bytes).unwrap(), tempfile::tempdir().unwrap());
+            let extracted = Bundle::read(bytes.as_slice(), dir.path(), "amd64").unwrap();
+            assert_eq!(found[0].manifest, extracted[0].manifest);
+            let blob = &found[0].files[&digest];
+            assert_eq!(blob.place, file.path());
+            assert_eq!(blob.compute_digest().unwrap(), digest);
+            assert_eq!(blob.open(size - 2).unwrap().limit(), 2);
+            assert!(read(&bytes[..9000]).unwrap_err().contains("end of file"));
+        }
     }
 
     /// moby/moby#49473

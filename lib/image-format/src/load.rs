@@ -4,11 +4,12 @@
 //! is untrusted: its paths are used only as lookup keys, and sizes and counts are limited.
 //! All functions block.
 
+mod in_place;
 mod origin;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Read, Write as _};
+use std::io::{self, Read, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::FileExt;
 use std::path::{Component, Path, PathBuf};
 
@@ -38,10 +39,28 @@ pub struct Files(BTreeMap<PathBuf, Extracted>);
 pub struct Extracted {
     /// The path on disk.
     pub place: PathBuf,
-    /// The digest of the file's contents, whatever its name claims.
+    /// Where the contents start in `place`. Zero unless [`crate::Bundle::read_file`] has left the
+    /// file in its archive.
+    pub start: u64,
+    /// The digest of the file's contents. For a file that is left in its archive, it may be only what
+    /// a manifest claims.
     pub digest: String,
     /// The size in bytes.
     pub size: u64,
+}
+
+impl Extracted {
+    /// Returns the contents from `offset` on.
+    pub fn open(&self, offset: u64) -> io::Result<io::Take<File>> {
+        let (mut file, offset) = (File::open(&self.place)?, offset.min(self.size));
+        file.seek(SeekFrom::Start(self.start + offset))?;
+        Ok(file.take(self.size - offset))
+    }
+
+    /// Reads the contents, and returns their digest.
+    pub fn compute_digest(&self) -> io::Result<String> {
+        Ok(digest::copy(self.open(0)?, io::sink(), self.size)?.0)
+    }
 }
 
 /// An image in an archive.
@@ -93,6 +112,7 @@ impl Files {
             digest::copy(contents, Guarded::new(File::create_new(&place)?), max_bytes)?;
         let file = Extracted {
             place,
+            start: 0,
             digest: digest.clone(),
             size,
         };
@@ -102,7 +122,17 @@ impl Files {
 
     /// Writes all files of an archive, plain or compressed, into the empty directory `dir`.
     pub fn collect(archive: impl Read, dir: &Path, max_bytes: u64) -> io::Result<Self> {
-        let mut archive = Archive::new(decompress(archive)?);
+        Self::collect_except(decompress(archive)?, dir, max_bytes, |_, _, _| Ok(None))
+    }
+
+    /// Extracts the files of a plain archive, except those that `locate` finds by path and size.
+    fn collect_except<R: Read>(
+        archive: R,
+        dir: &Path,
+        max_bytes: u64,
+        locate: impl Fn(&mut Archive<R>, &Path, u64) -> io::Result<Option<Extracted>>,
+    ) -> io::Result<Self> {
+        let mut archive = Archive::new(archive);
         let (mut files, mut links) = (BTreeMap::new(), Vec::new());
         let mut left = max_bytes;
         let mut count = 0;
@@ -124,8 +154,11 @@ impl Files {
                     let rest = left.checked_sub(size);
                     left = rest.ok_or_else(|| io::Error::other("the archive is too large"))?;
                     count += 1;
-                    let place = dir.join(count.to_string());
-                    files.insert(path, extract(&mut archive, place, size)?);
+                    let file = match locate(&mut archive, &path, size)? {
+                        Some(file) => file,
+                        None => extract(&mut archive, dir.join(count.to_string()), size)?,
+                    };
+                    files.insert(path, file);
                 }
                 // `docker save` stores a layer that several images share once, and links to it.
                 Kind::Symlink(target) => {
@@ -182,7 +215,7 @@ impl Files {
         let mut layers = Vec::new();
         for layer in &image.layers {
             let file = self.file(layer)?;
-            let compression = File::open(&file.place).and_then(Compression::of_file);
+            let compression = file.open(0).and_then(Compression::of_file);
             let compression = compression.map_err(|err| format!("{}: {err}", layer.display()))?;
             let media_type = compression.layer_media_type();
             layers.push(Descriptor::new(media_type, &file.digest, file.size));
@@ -321,6 +354,7 @@ fn extract(archive: &mut Archive<impl Read>, place: PathBuf, size: u64) -> io::R
     let (digest, size) = hash.finish();
     Ok(Extracted {
         place,
+        start: 0,
         digest,
         size,
     })

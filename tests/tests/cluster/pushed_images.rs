@@ -1,7 +1,7 @@
 //! Images that are pushed to the cluster, and layers that nodes get from each other.
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::{Cluster, busybox, nginx};
+use swarm_tests::cluster::{Cluster, busybox, nginx, noise_image};
 use swarm_tests::lab::host_dir;
 
 use crate::support::{Commands as _, quote};
@@ -109,6 +109,36 @@ fn docker_deploys_a_pushed_image_by_its_tag() -> Result<()> {
     )?;
     cluster.cli_fails("h1", "image push /etc/passwd", "archive")?;
     cluster.cli_fails("h1", "image push missing.tar", "No such file")?;
+    Ok(())
+}
+
+#[test]
+fn large_layers_are_verified_and_reach_only_the_nodes_that_keep_them() -> Result<()> {
+    let (cluster, dir) = (Cluster::up(3, 1)?, host_dir("h1"));
+    cluster.script("h1", &noise_image(&dir, 17))?;
+    let inside = |script: &str| format!("cd {}; {script}", dir.display());
+    let archives = "head -c 66M /dev/urandom >more; umoci insert --image layout:1 more /more
+        tar -C layout -cf noise.tar .
+        printf damaged | dd of=$(find layout -size +60M) bs=1 seek=99999 conv=notrunc
+        tar -C layout -cf bad.tar .";
+    cluster.script("h1", &inside(archives))?;
+    let push = |file: &str| inside(&format!("swarm image push -q --tag noise:1 {file}"));
+    cluster.script_fails("h1", &push("bad.tar"), "the archive is damaged")?;
+    ensure!(cluster.cli("h1", "image ls -q")?.is_empty());
+
+    let image = cluster.script("h1", &push("noise.tar"))?;
+    let holders = holders(&cluster, "h1")?;
+    ensure!(holders.len() == 2, "{holders:?}");
+    let compare = format!(
+        "swarm run --rm -v $PWD:/sent {image} sh -c 'cmp /sent/noise /noise && cmp /sent/more /more'"
+    );
+    for host in ["h1", "h2", "h3"] {
+        let script = match holders.iter().any(|it| it == host) {
+            true => compare.as_str(),
+            false => "! find /var/lib/swarm/ -name noise | grep .",
+        };
+        cluster.script(host, &inside(script))?;
+    }
     Ok(())
 }
 
