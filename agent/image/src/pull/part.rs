@@ -8,6 +8,10 @@ use swarm_space::Guard;
 use tokio::fs::{File, OpenOptions};
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+/// Minimum number of bytes that arrive between two background syncs.
+const SYNC_STEP: u64 = 64 << 20;
 
 /// How far a download is.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,6 +29,10 @@ pub(super) struct Part {
     file: File,
     hash: Hasher,
     space: Guard,
+    /// The latest background sync.
+    sync: Option<JoinHandle<io::Result<()>>>,
+    /// Bytes appended since it began.
+    unsynced: u64,
     /// Also notifies when the file grows.
     pub progress: watch::Sender<Progress>,
 }
@@ -40,6 +48,8 @@ impl Part {
             file: options.open(path).await?,
             hash: Hasher::default(),
             space: Guard::default(),
+            sync: None,
+            unsynced: 0,
             progress: watch::Sender::default(),
         };
         let mut buffer = vec![0; 128 << 10];
@@ -68,7 +78,32 @@ impl Part {
         self.file.write_all(bytes).await?;
         // The write continues in the background. Followers find it at the next notification.
         self.progress.send_modify(|_| {});
+        self.unsynced += bytes.len() as u64;
+        if self.unsynced >= SYNC_STEP && self.sync.as_ref().is_none_or(JoinHandle::is_finished) {
+            self.finish_sync().await?;
+            self.start_sync();
+        }
         Ok(())
+    }
+
+    /// Starts to write the download and the files unpacked from it to disk, so that little is left for
+    /// the sync that commits the layer.
+    fn start_sync(&mut self) {
+        let path = self.path.clone();
+        let sync = move || -> io::Result<()> {
+            let file = std::fs::File::open(path)?;
+            Ok(nix::unistd::syncfs(&file)?)
+        };
+        self.sync = Some(tokio::task::spawn_blocking(sync));
+        self.unsynced = 0;
+    }
+
+    /// Returns the result of the background sync. A later sync would not report its error again.
+    async fn finish_sync(&mut self) -> io::Result<()> {
+        match self.sync.take() {
+            Some(sync) => sync.await.map_err(io::Error::other)?,
+            None => Ok(()),
+        }
     }
 
     /// Starts over. If that discards data, the followers fail.
@@ -92,6 +127,7 @@ impl Part {
     /// Ends the download, and returns whether it has this size and digest. If not, deletes the file.
     pub async fn verify(mut self, size: u64, digest: &str) -> io::Result<bool> {
         self.flush().await?;
+        self.finish_sync().await?;
         let is_right = self.matches(size, digest);
         if !is_right {
             let _ = tokio::fs::remove_file(&self.path).await;
@@ -127,8 +163,6 @@ impl Read for Follower {
 
 #[cfg(test)]
 mod tests {
-    use tokio::task::JoinHandle;
-
     use super::*;
     use crate::digest::digest_of;
 
