@@ -3,8 +3,10 @@
 //! This only saves time. The node verifies every blob, and pulls whatever it lacks once the image is
 //! recorded. Layers are read from the manager's disk, so a slow node does not slow down the client.
 
+use std::task::Poll;
+
 use bytes::Bytes;
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use swarm_image::{BlobSource, BlobStream, SharedImages};
 use swarm_image_format::document::Document;
 use swarm_image_format::{CHUNK_MAX, MAX_JSON};
@@ -21,7 +23,7 @@ use tonic::Status;
 /// Size in bytes from which forwarding an image is worth its connection.
 const SIZE_MIN: u64 = 4 << 20;
 /// Number of chunks that may wait for the network.
-const QUEUE: usize = 4;
+const QUEUE: usize = 16;
 
 /// A source that reports its progress to a [`Forwarder`].
 pub(super) struct Watched<S> {
@@ -36,7 +38,13 @@ impl<S: BlobSource> BlobSource for Watched<S> {
     async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
         let (arrived, is_config) = (self.arrived.clone(), digest == self.config);
         let chunks = self.source.open(image, digest, offset).await?;
-        Ok(Box::pin(chunks.inspect_ok(move |chunk| {
+        // A chunk is announced before it is written, so the last one needs another notification.
+        let written = self.arrived.clone();
+        let end = stream::poll_fn(move |_| {
+            written.send_modify(|_| {});
+            Poll::Ready(None::<Result<Bytes, String>>)
+        });
+        Ok(Box::pin(chunks.chain(end).inspect_ok(move |chunk| {
             arrived.send_modify(|config| {
                 if is_config && config.len() as u64 <= MAX_JSON {
                     config.extend_from_slice(chunk);

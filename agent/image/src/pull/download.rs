@@ -129,6 +129,10 @@ impl Puller {
                         break;
                     }
                 }
+                // A source that forwards the layer reads the rest from disk when its stream ends.
+                if part.size == layer.size {
+                    part.flush().await?;
+                }
             }
             if part.matches(layer.size, digest) {
                 return Ok(Ok(()));
