@@ -132,6 +132,16 @@ async fn make(lab: &Lab, host: usize, spec: &SandboxSpec) -> Sandbox {
     lab.hosts[host - 1].ensure_sandbox(spec).await.unwrap()
 }
 
+/// Starts `nodes` nodes, and a task with published ports on the node `host`.
+async fn one_published_task(nodes: u8, host: u8) -> (Lab, Sandbox) {
+    let lab = Lab::new(nodes.into()).await;
+    let mut view = ingress(nodes);
+    let spec = add_published(&mut view, 11, host);
+    lab.set_network(&view).await;
+    let task = make(&lab, host.into(), &spec).await;
+    (lab, task)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_forwards_a_published_port_and_keeps_the_client_address() {
     let lab = Lab::new(3).await;
@@ -167,11 +177,7 @@ async fn every_node_forwards_a_published_port_and_keeps_the_client_address() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_response_reaches_a_client_behind_a_narrow_link() {
-    let lab = Lab::new(2).await;
-    let mut view = ingress(2);
-    let spec = add_published(&mut view, 11, 2);
-    lab.set_network(&view).await;
-    let task = make(&lab, 2, &spec).await;
+    let (lab, task) = one_published_task(2, 2).await;
     serve(&task.netns, 80, "x".repeat(30_000).leak());
     for (node, mtu) in [(1, 1200), (2, 1000)] {
         let narrow = format!("ip route add 192.0.2.254 dev up0 mtu {mtu}");
@@ -184,11 +190,7 @@ async fn a_large_response_reaches_a_client_behind_a_narrow_link() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_client_port_can_connect_through_all_nodes_at_once() {
-    let lab = Lab::new(3).await;
-    let mut view = ingress(3);
-    let spec = add_published(&mut view, 11, 3);
-    lab.set_network(&view).await;
-    let task = make(&lab, 3, &spec).await;
+    let (lab, task) = one_published_task(3, 3).await;
     let listener = within(&task.netns, || TcpListener::bind("0.0.0.0:80").unwrap());
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
@@ -246,11 +248,7 @@ fn connect_from(from: SocketAddr, to: SocketAddr) -> TcpStream {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_task_reaches_its_own_published_port_through_any_node() {
-    let lab = Lab::new(2).await;
-    let mut view = ingress(2);
-    let spec = add_published(&mut view, 11, 1);
-    lab.set_network(&view).await;
-    let task = make(&lab, 1, &spec).await;
+    let (lab, task) = one_published_task(2, 1).await;
     answer(&task, "one");
     for udp in [false, true] {
         for node in ["192.0.2.1:8080", "192.0.2.2:8080"] {
