@@ -13,7 +13,7 @@ use swarm_proto::v1::{
     LocalNetwork, LocalState, LogLine, LogsRequest, LogsResponse, NodeRole, ResolveImageRequest,
     ResolveImageResponse, exec_request, exec_response,
 };
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixListener;
 use tokio::process::Command;
 use tokio_stream::wrappers::UnixListenerStream;
@@ -359,5 +359,41 @@ async fn a_worker_serves_local_commands_but_not_cluster_commands() {
         (result.out.as_str(), result.err.as_str()),
         ("tail Some(5)\n", "oops\n")
     );
+    server.abort();
+}
+
+/// Serves a service, the list of nodes and a log with one line. Anything else is null.
+async fn serve_one_log(listener: UnixListener) {
+    let line = "com.docker.swarm.node.id=n,com.docker.swarm.service.id=s,com.docker.swarm.task.id=t,slot=1 hi\n";
+    let length = char::from(u8::try_from(line.len()).unwrap());
+    let log = format!("\u{1}\0\0\0\0\0\0{length}{line}");
+    let bodies = std::collections::HashMap::from([
+        ("/services/web", r#"{"ID":"s","Spec":{"Name":"web"}}"#),
+        ("/nodes", r#"[{"ID":"n","Description":{"Hostname":"h1"}}]"#),
+        ("/services/s/logs", log.as_str()),
+    ]);
+    while let Ok((mut stream, _)) = listener.accept().await {
+        let mut lines = BufReader::new(&mut stream).lines();
+        let request = lines.next_line().await.unwrap().unwrap();
+        while !lines.next_line().await.unwrap().unwrap().is_empty() {}
+        let path = request.split([' ', '?']).nth(1).unwrap();
+        let body = bodies.get(path).copied().unwrap_or("null");
+        let response = format!(
+            "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        stream.write_all(response.as_bytes()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn service_logs_names_tasks_without_a_request_per_node() {
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("swarm.sock");
+    let _grpc = UnixListener::bind(&socket).unwrap();
+    let docker = UnixListener::bind(directory.path().join("docker.sock")).unwrap();
+    let server = tokio::spawn(serve_one_log(docker));
+    let result = swarm(&socket, &["service", "logs", "web"], "").await;
+    assert_eq!(result.out, "web.1.t@h1    | hi\n", "{}", result.err);
     server.abort();
 }
