@@ -89,8 +89,15 @@ pub async fn run(flags: Logs, daemon: &Daemon) -> Result {
         .some("tail", tail.as_deref())
         .some("since", since.as_ref().map(in_seconds).as_deref())
         .some("until", until.as_ref().map(in_seconds).as_deref());
-    let mut log = Log::open(&engine, call, flags.follow, tty).await?;
-    let mut names = Names::new(engine, &flags);
+    let mut names = Names::new(engine.clone(), &flags);
+    let has_prefixes = flags.json.is_set() || !(tty || flags.raw);
+    let preload = async {
+        if kind == "services" && has_prefixes && !flags.no_resolve {
+            names.preload(&found).await;
+        }
+    };
+    let (log, ()) = tokio::join!(Log::open(&engine, call, flags.follow, tty), preload);
+    let mut log = log?;
     if tty && !flags.json.is_set() {
         while let Some(chunk) = log.next().await? {
             show(chunk.stderr, &chunk.data)?;
@@ -144,6 +151,20 @@ impl<'a> Names<'a> {
             flags,
             known,
             objects: HashMap::new(),
+        }
+    }
+
+    /// Caches `service` and all nodes, so that the output does not wait for a request per node. If
+    /// the list fails, the nodes are inspected as they appear.
+    async fn preload(&mut self, service: &Value) {
+        let nodes: Result<Vec<Value>> = self.engine.fetch(ApiRequest::get(&["nodes"])).await;
+        for object in nodes
+            .unwrap_or_default()
+            .into_iter()
+            .chain([service.clone()])
+        {
+            let id = object["ID"].as_str().unwrap_or_default().to_owned();
+            self.objects.insert(id, object);
         }
     }
 
