@@ -8,7 +8,8 @@ mod merge;
 mod resume;
 
 use std::collections::{HashMap, HashSet};
-use std::future::ready;
+use std::convert::Infallible;
+use std::future::{pending, ready};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -174,7 +175,11 @@ pub async fn of_service(req: ApiRequest) -> ApiResult {
         ..ListTasksRequest::default()
     };
     let mut tasks = req.api.tasks(tasks).await?;
-    let ended = ended_tasks::of_service(&req.api, &service, &request).await?;
+    let ended = tokio::select! {
+        biased;
+        ended = ended_tasks::of_service(&req.api, &service, &request) => ended?,
+        never = readers.connect_ahead(&tasks) => match never {},
+    };
     // A client that asks for slots inspects no task, so it also accepts a line without one.
     let no_task = readers.with_slots.then(Task::default);
     let omissions = stream::iter(omissions(&ended, tasks.first().or(no_task.as_ref())));
@@ -301,6 +306,17 @@ impl Readers {
         let connected =
             reader.get_or_init(async || Ok(local(self.api.connections()?, node).await?));
         connected.await.clone()
+    }
+
+    /// Connects to the nodes of the running `tasks` until it is dropped. An attempt that is
+    /// unfinished by then is repeated when a log is opened.
+    async fn connect_ahead(&self, tasks: &[Task]) -> Infallible {
+        let attempts: Vec<_> = (tasks.iter())
+            .filter(|task| task.state() == TaskState::Running)
+            .map(|task| self.of(&task.node_id))
+            .collect();
+        futures::future::join_all(attempts).await;
+        pending().await
     }
 
     /// Opens a task's log. Returns `None` if the task has never run or its log is gone.
