@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -93,6 +93,7 @@ impl dispatcher_server::Dispatcher for Sessions {
             node_id: node_id.clone(),
             outbound,
             withheld: Mutex::default(),
+            is_returning: AtomicBool::default(),
             tenure: Mutex::default(),
             awaited: AtomicU64::new(0),
             sent: AtomicU64::new(0),
@@ -118,6 +119,8 @@ struct Session {
     /// This happens while some managers are too old for its fields, or another node has its
     /// hostname.
     withheld: Mutex<Option<Box<NodeDescription>>>,
+    /// Whether the stored description keeps a departure until the node is Ready.
+    is_returning: AtomicBool,
     tenure: Mutex<Tenure>,
     /// The newest assignment revision sent to the agent. Its acknowledgement frees space in the
     /// flow-control window.
@@ -258,6 +261,7 @@ impl Session {
             let due = Instant::now() + period;
             // Stop reading from an agent that has too many unprocessed reports.
             let room = waiting.len() < REPORTS_AHEAD;
+            let is_idle = processing.is_none();
             // Read pending messages before checking the timeout.
             let message = tokio::select! {
                 biased;
@@ -271,6 +275,10 @@ impl Session {
                 Ok(permit) = self.outbound.reserve(), if unacknowledged > 0 => {
                     let ack = self.heartbeat_ack(std::mem::take(&mut unacknowledged));
                     permit.send(Ok(Box::new(ack)));
+                    continue;
+                }
+                whole = self.description_after_return(), if is_idle => {
+                    waiting.extend(whole.map(|whole| agent_message::Message::Description(*whole)));
                     continue;
                 }
                 message = inbound.message(), if room => message,

@@ -1,5 +1,7 @@
 //! Validates and stores the description that an agent sends of its node.
 
+use std::sync::atomic::Ordering;
+
 use prost::Message as _;
 use swarm_proto::level;
 use swarm_proto::v1::{Departure, NodeDescription, NodeObservation, NodeStatus, store_action};
@@ -69,6 +71,22 @@ impl Session {
             .then(|| recorded.clone())
     }
 
+    /// Waits until a node that announced its departure is Ready again, and returns the description
+    /// that ends the announcement. Otherwise that would also excuse the node's next failure.
+    pub(super) async fn description_after_return(&self) -> Option<Box<NodeDescription>> {
+        if !self.is_returning.load(Ordering::Relaxed) {
+            return std::future::pending().await;
+        }
+        let store = self.sessions.consensus.store();
+        let mut state = store.state();
+        while state.node(&self.node_id).is_some_and(|node| is_lost(node)) {
+            state = store.wait_for(state.index() + 1).await;
+        }
+        self.is_returning.store(false, Ordering::Relaxed);
+        let whole = self.withheld.lock().take();
+        whole.filter(|_| !self.is_displaced())
+    }
+
     /// Submits the node's description and address for writing, if they changed.
     pub(super) async fn describe(
         &self,
@@ -127,6 +145,7 @@ impl Session {
                 .lock()
                 .get_or_insert_with(|| Box::new(described.clone()));
             described.set_departure(node.departure());
+            self.is_returning.store(true, Ordering::Relaxed);
         }
         if level < 2 {
             described.taken_ports.clear();

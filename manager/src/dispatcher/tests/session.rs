@@ -402,12 +402,20 @@ async fn a_returning_node_keeps_its_departure_until_it_is_ready() {
             .get_or_insert_default()
             .set_departure(departure);
         served.consensus.write([create(away)]).expect("valid");
+        let (_, mut changes) = served.consensus.store().watch();
+        // The agent sends no heartbeat, as if its host had failed right after it returned.
         let _w1 = served.agent("w1").await;
-        let is_described = |node: &Arc<Node>| node.hostname() == "host";
-        let state = served
-            .until(|state| state.node("w1").is_some_and(is_described))
+        let is_over = |node: &Arc<Node>| node.departure() == Departure::None;
+        served
+            .until(|state| state.node("w1").is_some_and(is_over))
             .await;
-        assert_eq!(state.node("w1").unwrap().departure(), departure);
+        let mut described = Vec::new();
+        while let Some(change) = changes.try_next().unwrap() {
+            let node = change.state.node("w1").unwrap();
+            assert!(node.is_ready() || node.departure() == departure);
+            described.extend((node.hostname() == "host").then(|| node.departure()));
+        }
+        assert_eq!(described.first(), Some(&departure));
         served.stop().await;
     }
 }
