@@ -192,8 +192,11 @@ impl Liveness {
         timeout: Duration,
     ) -> Result<bool, ReportError> {
         let now = leadership.borrow().clone();
-        if now.is_leader {
-            return match self.receive(report, &self.shared.node_id) {
+        // A manager that is elected but not ready must not dial itself: its recorded address may be
+        // a former one, and the timeout would delay the next report.
+        let is_elected = (now.leader.iter()).any(|leader| leader.node_id == self.shared.node_id);
+        if now.is_leader || is_elected {
+            return match now.is_leader && self.receive(report, &self.shared.node_id) {
                 true => Ok(true),
                 false => Err(ReportError::later(
                     "this manager has just become the leader and is not ready yet",

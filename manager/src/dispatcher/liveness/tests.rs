@@ -461,3 +461,33 @@ fn a_new_leader_keeps_its_allowance_until_it_accepts_its_own_report() {
     contact.accepted(elected, true);
     assert!(contact.delays.allowance().is_zero());
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_elected_manager_dials_only_another_leader() {
+    for (leader, is_dialed) in [("m", false), ("other", true)] {
+        let consensus = swarm_store::testing::LocalConsensus::new();
+        consensus.set_leadership(swarm_store::Leadership {
+            term: 2,
+            is_leader: false,
+            leader: Some(swarm_store::Member {
+                raft_id: 1,
+                node_id: leader.into(),
+                addr: "192.0.2.1:2377".into(),
+                voter: true,
+                reachable: true,
+                round_trip: None,
+            }),
+        });
+        let (dialed, dials) = std::sync::mpsc::channel();
+        let connect: Connect = Arc::new(move |_| {
+            dialed.send(()).unwrap();
+            Err("unreachable".into())
+        });
+        let cancel = tokio_util::sync::CancellationToken::new();
+        let reporter = Liveness::new(consensus, by(), connect).run_reporter(cancel);
+        tokio::time::timeout(SECOND * 3, reporter)
+            .await
+            .unwrap_err();
+        assert_eq!(dials.try_recv().is_ok(), is_dialed, "{leader}");
+    }
+}
