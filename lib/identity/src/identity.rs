@@ -33,7 +33,7 @@ use self::trust::{Distrust, Trust};
 use crate::PeerIdentity;
 use crate::ca::RootDigest;
 use crate::cert::{self, CertError, Leaf, Renewal, Validity};
-use crate::net::{BoxStream, Net, PingWatch, Tcp};
+use crate::net::{BoxStream, Net, PingWatch, Tcp, restart_if_abandoned};
 use crate::verify::{self, provider};
 
 /// Timeout of the TCP connect. On channels other than an agent's session, it also covers the TLS
@@ -397,10 +397,9 @@ fn connect_checked(
         .keep_alive_timeout(PING_MAX)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(windows::BULK)
-        .initial_connection_window_size(windows::CONNECTION)
-        .connect_timeout(timeouts.connect);
+        .initial_connection_window_size(windows::CONNECTION);
     let target: Arc<str> = addr.into();
-    let connector = tower::service_fn(move |_: http::Uri| {
+    let attempt = move || {
         let (net, target, config) = (Arc::clone(&net), Arc::clone(&target), config());
         let check = check.clone();
         async move {
@@ -410,21 +409,22 @@ fn connect_checked(
                     .await
                     .map_err(|_| timeout_error(&target, CONNECT_TIMEOUT))??;
                 let name = ServerName::try_from(ROLE_MANAGER).expect("a constant DNS name");
-                TlsConnector::from(config).connect(name, stream).await
+                let stream = TlsConnector::from(config).connect(name, stream).await?;
+                if let Some(check) = check {
+                    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+                    let leaf = Leaf::from_der(chain.first().map_or(&[][..], |der| der.as_ref()));
+                    let node_id = leaf.map_err(std::io::Error::other)?.identity.node_id;
+                    check(node_id).await.map_err(std::io::Error::other)?;
+                }
+                let stream = PingWatch::new(stream, socket_of, timeouts.timeout);
+                Ok::<_, std::io::Error>(TokioIo::new(stream))
             };
-            let stream = tokio::time::timeout(timeouts.connect, connect)
+            tokio::time::timeout(timeouts.connect, connect)
                 .await
-                .map_err(|_| timeout_error(&target, timeouts.connect))??;
-            if let Some(check) = check {
-                let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                let leaf = Leaf::from_der(chain.first().map_or(&[][..], |der| der.as_ref()));
-                let node_id = leaf.map_err(std::io::Error::other)?.identity.node_id;
-                check(node_id).await.map_err(std::io::Error::other)?;
-            }
-            let stream = PingWatch::new(stream, socket_of, timeouts.timeout);
-            Ok::<_, std::io::Error>(TokioIo::new(stream))
+                .map_err(|_| timeout_error(&target, timeouts.connect))?
         }
-    });
+    };
+    let connector = tower::service_fn(move |_: http::Uri| restart_if_abandoned(attempt.clone()));
     Ok(endpoint.connect_with_connector_lazy(connector))
 }
 

@@ -3,6 +3,7 @@
 //! Production uses [`Tcp`]; simulations substitute their own network. Mutual TLS and the layers
 //! above it are the same for both. This module does not handle certificates.
 
+mod attempt;
 mod path;
 mod pings;
 
@@ -18,6 +19,7 @@ use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
+pub(crate) use self::attempt::restart_if_abandoned;
 use self::path::Path;
 pub(crate) use self::path::PathTracker;
 pub use self::path::UNACKNOWLEDGED_MAX;

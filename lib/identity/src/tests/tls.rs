@@ -778,28 +778,47 @@ impl net::Acceptor for End {
     }
 }
 
-#[tokio::test]
-async fn mutual_tls_is_the_same_on_another_network() {
+/// Returns a function that makes managers on a new network of pipes.
+fn managers_on_pipes() -> impl Fn(&str, &RootCa) -> Arc<Identity> {
     let (connect, accept) = tokio::sync::mpsc::channel(1);
     let net: Arc<dyn Net> = Arc::new(End(Arc::new(Pipes {
         connect,
         accept: accept.into(),
     })));
-    let root = RootCa::create(SystemTime::now()).unwrap();
-    let on = |node: &str, root: &RootCa| {
-        Identity::on(
-            testing::material(root, node, NodeRole::Manager),
-            Arc::clone(&net),
-        )
-        .unwrap()
-    };
-    let listener = Listener::bind("any", on("n1", &root)).await.unwrap();
+    move |node, root| {
+        let material = testing::material(root, node, NodeRole::Manager);
+        Identity::on(material, Arc::clone(&net)).unwrap()
+    }
+}
+
+async fn serve_on_pipes(identity: Arc<Identity>) -> AbortOnDropHandle<()> {
+    let listener = Listener::bind("any", identity).await.unwrap();
     assert_eq!(listener.local_addr().unwrap().port(), 2377);
     let serve = grpc_server()
         .layer(AuthorizeLayer::new())
         .add_service(LivenessServer::new(TestLiveness))
         .serve_with_incoming(listener.incoming());
-    let _server = AbortOnDropHandle::new(tokio::spawn(serve));
+    AbortOnDropHandle::new(tokio::spawn(async move { serve.await.unwrap() }))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_does_not_fail_for_the_connection_attempt_of_a_cancelled_one() {
+    let on = managers_on_pipes();
+    let root = RootCa::create(SystemTime::now()).unwrap();
+    let mut client = LivenessClient::new(on("n2", &root).channel("manager:2377").unwrap());
+    let unanswered = client.report(LivenessReport::default());
+    let cancelled = tokio::time::timeout(Duration::from_millis(250), unanswered).await;
+    assert!(cancelled.is_err());
+    let _server = serve_on_pipes(on("n1", &root)).await;
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    client.report(LivenessReport::default()).await.unwrap();
+}
+
+#[tokio::test]
+async fn mutual_tls_is_the_same_on_another_network() {
+    let on = managers_on_pipes();
+    let root = RootCa::create(SystemTime::now()).unwrap();
+    let _server = serve_on_pipes(on("n1", &root)).await;
     report(&on("n2", &root), "manager:2377").await.unwrap();
     let stranger = on("n2", &RootCa::create(SystemTime::now()).unwrap());
     report(&stranger, "manager:2377").await.unwrap_err();
