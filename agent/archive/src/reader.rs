@@ -67,6 +67,12 @@ impl<R: Read> Reader<R> {
     /// # Errors
     /// Fails if the archive is invalid or the disk is full. The caller must then delete `target`.
     pub fn unpack(mut self, target: &Path) -> Result<(), RestoreError> {
+        let failed = |error| RestoreError::Write {
+            path: target.to_owned(),
+            error,
+        };
+        // Opened first, so that `syncfs` also reports an error that another sync has reported.
+        let dir = std::fs::File::open(target).map_err(failed)?;
         unpack(&mut self.archive, target)?;
         let mut rest = self.archive.into_inner().take(TRAILER_MAX);
         let trailer = io::copy(&mut rest, &mut io::sink()).map_err(RestoreError::Damaged)?;
@@ -74,10 +80,6 @@ impl<R: Read> Reader<R> {
             let reason = "data follows the end of the archive";
             return Err(RestoreError::Damaged(io::Error::other(reason)));
         }
-        let synced = std::fs::File::open(target).and_then(|dir| Ok(nix::unistd::syncfs(dir)?));
-        synced.map_err(|error| RestoreError::Write {
-            path: target.to_owned(),
-            error,
-        })
+        nix::unistd::syncfs(dir).map_err(|errno| failed(errno.into()))
     }
 }

@@ -92,6 +92,14 @@ pub struct ImageStore {
     root: PathBuf,
 }
 
+/// The temporary directory of a layer that is being written.
+pub(crate) struct NewLayer {
+    pub dir: PathBuf,
+    /// Opened before the first write. `syncfs` reports an error that another sync has already
+    /// reported only through a descriptor that is older than the error.
+    handle: File,
+}
+
 impl ImageStore {
     /// Creates the directories and starts deleting temporary files left by an earlier process.
     pub(crate) fn open(root: &Path) -> io::Result<Self> {
@@ -138,18 +146,19 @@ impl ImageStore {
 
     /// Creates an empty temporary directory for a layer. [`Self::commit_layer`] gives it its final
     /// name.
-    pub(crate) fn new_layer(&self) -> io::Result<PathBuf> {
+    pub(crate) fn new_layer(&self) -> io::Result<NewLayer> {
         let dir = self.temporary();
         let files = dir.join("fs");
         fs::create_dir_all(&files).map_err(|err| at(&files, err))?;
         set_mode(&files, 0o755)?;
-        Ok(dir)
+        let handle = File::open(&dir).map_err(|err| at(&dir, err))?;
+        Ok(NewLayer { dir, handle })
     }
 
     /// Syncs a finished layer and renames it to its final name.
     pub(crate) fn commit_layer(
         &self,
-        dir: &Path,
+        NewLayer { dir, handle }: &NewLayer,
         diff_id: &str,
         implicit: &ImplicitEntries,
     ) -> io::Result<()> {
@@ -160,10 +169,9 @@ impl ImageStore {
         let target = self.layers_dir().join(Self::layer_name(diff_id));
         let keep = || {
             fs::write(dir.join("diff-id"), diff_id)?;
-            let handle = File::open(dir)?;
             // Call `syncfs` once instead of `fsync` per file, because a layer has thousands of
             // small files.
-            nix::unistd::syncfs(&handle)?;
+            nix::unistd::syncfs(handle)?;
             if target.exists() {
                 // The directory was left by an interrupted removal or, very improbably, belongs to
                 // another layer with the same digest prefix.
@@ -241,19 +249,19 @@ impl ImageStore {
         if self.has_layer(&id) {
             return Ok(Some(id));
         }
-        let dir = self.new_layer()?;
-        let made = implicit::supplement(&stack, &dir.join("fs")).and_then(|needed| {
+        let new = self.new_layer()?;
+        let made = implicit::supplement(&stack, &new.dir.join("fs")).and_then(|needed| {
             if needed && layers.len() == MAX_LAYERS {
                 let text =
                     format!("the image needs an extra layer to correct directory ownership and hard links, but already has the maximum of {MAX_LAYERS} layers");
                 return Err(io::Error::other(text));
             }
             if needed {
-                self.commit_layer(&dir, &id, &ImplicitEntries::default())?;
+                self.commit_layer(&new, &id, &ImplicitEntries::default())?;
             }
             Ok(needed.then_some(id))
         });
-        remove_tree(&dir)?;
+        remove_tree(&new.dir)?;
         made
     }
 

@@ -293,10 +293,10 @@ fn unpack_or_verify(
     if store.has_layer(diff_id) {
         return layer::verify(blob, diff_id, max_bytes);
     }
-    let dir = store.new_layer()?;
-    let result = layer::unpack(blob, &dir.join("fs"), diff_id, max_bytes)
-        .and_then(|implicit| Ok(store.commit_layer(&dir, diff_id, &implicit)?));
-    let _ = swarm_sys::tree::remove_tree(&dir);
+    let new = store.new_layer()?;
+    let result = layer::unpack(blob, &new.dir.join("fs"), diff_id, max_bytes)
+        .and_then(|implicit| Ok(store.commit_layer(&new, diff_id, &implicit)?));
+    let _ = swarm_sys::tree::remove_tree(&new.dir);
     result
 }
 

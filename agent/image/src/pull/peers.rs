@@ -37,7 +37,8 @@ pub(super) struct Peers {
     source: Option<Arc<dyn BlobSource>>,
     /// Whether the image has no registry.
     pub are_only_source: bool,
-    /// The download slots of a pull without a registry. A slow push thus delays no other pull.
+    /// The download slots of a pull without a registry. A slow push thus delays only the pulls
+    /// that need its layers.
     pub slots: Option<Semaphore>,
     /// Held while a download is prepared, so that all nodes request an image's layers in the same
     /// order. A manager can then forward a push as it arrives.

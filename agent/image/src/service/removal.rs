@@ -244,10 +244,10 @@ mod tests {
     /// Stores an image whose layers have these sizes. Layers of the same size are identical.
     fn add_image(store: &ImageStore, name: &str, sizes: &[usize]) {
         for &size in sizes {
-            let dir = store.new_layer().unwrap();
-            std::fs::write(dir.join("fs/file"), vec![0; size]).unwrap();
+            let new = store.new_layer().unwrap();
+            std::fs::write(new.dir.join("fs/file"), vec![0; size]).unwrap();
             store
-                .commit_layer(&dir, &layer_id(size), &ImplicitEntries::default())
+                .commit_layer(&new, &layer_id(size), &ImplicitEntries::default())
                 .unwrap();
         }
         let config = serde_json::json!({ "config": { "Labels": { name: "" } } }).to_string();

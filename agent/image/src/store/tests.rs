@@ -151,3 +151,30 @@ fn only_lower_case_sha256_digests_name_files() {
     assert_eq!(parse_digest(&digest_of(b"x").to_uppercase()), None);
     assert_eq!(parse_digest("sha512:00"), None);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_layer_is_not_committed_after_a_write_error_that_another_sync_has_reported() {
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let run = |script: &str| {
+        let mut shell = std::process::Command::new("sh");
+        let status = shell.args(["-ec", script]).current_dir(&dir).status();
+        assert!(status.unwrap().success(), "{script}");
+    };
+    // The file system is larger than the space behind it, so writes fail only when they are synced.
+    run(
+        "mount --make-rprivate /; mkdir back disk; mount -t tmpfs -o size=8m none back
+         mkfs.ext4 -q -O ^has_journal back/image 1G; mount -o loop,errors=continue back/image disk",
+    );
+    let store = ImageStore::open(&dir.path().join("disk/store")).unwrap();
+    run("sync -f disk");
+    let layer = store.new_layer().unwrap();
+    fs::write(layer.dir.join("fs/file"), vec![1; 16 << 20]).unwrap();
+    run("if sync -f disk; then exit 1; fi; mount -o remount,size=64m back; sync -f disk || true");
+    let id = digest_of(b"layer");
+    let committed = store.commit_layer(&layer, &id, &ImplicitEntries::default());
+    let is_stored = store.has_layer(&id);
+    run("umount -l disk back");
+    assert!(committed.is_err() && !is_stored, "{committed:?}");
+}

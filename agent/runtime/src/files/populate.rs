@@ -85,10 +85,12 @@ fn copy_through_scratch(root: &OwnedFd, from: &Path, fill: &Fill, to: &File) -> 
             return Ok(());
         }
         tree::remove_tree(&scratch)?;
-        let prepared = fs::create_dir_all(&files)
-            .and_then(|()| copy(root, from, File::open(&files)?))
-            .and_then(|()| metadata::copy(File::open(&files)?, to, b"security."))
-            .and_then(|()| mark_complete(&scratch, &fill.sub_path));
+        let prepared = fs::create_dir_all(&files).and_then(|()| {
+            let opened = File::open(&files)?;
+            copy(root, from, File::open(&files)?)?;
+            metadata::copy(&opened, to, b"security.")?;
+            mark_complete(&scratch, &opened, &fill.sub_path)
+        });
         if prepared.is_err() {
             // The next call tries again if this fails too.
             let _ = tree::remove_tree(&scratch);
@@ -104,14 +106,15 @@ fn copy_through_scratch(root: &OwnedFd, from: &Path, fill: &Fill, to: &File) -> 
     }
 }
 
-/// Writes the copy to disk, and then the file that declares it complete.
-fn mark_complete(scratch: &Path, sub_path: &str) -> io::Result<()> {
-    let (files, complete) = (File::open(scratch.join(FILES))?, scratch.join(COMPLETE));
+/// Writes the copy to disk, and then the file that declares it complete. `files` must have been
+/// opened before the copy, or `syncfs` misses an error that another sync has reported.
+fn mark_complete(scratch: &Path, files: &File, sub_path: &str) -> io::Result<()> {
+    let complete = scratch.join(COMPLETE);
     // Most mounts have nothing to copy, and their containers need not wait for the disk.
-    if is_empty(&files)? {
+    if is_empty(files)? {
         return fs::write(complete, sub_path);
     }
-    syncfs(&files)?;
+    syncfs(files)?;
     fs::write(&complete, sub_path)?;
     File::open(complete)?.sync_all()?;
     File::open(scratch)?.sync_all()
