@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use swarm_proto::round_trip::RoundTrip;
+
 use super::device::{Change, Key, Remote};
 use super::signal::{Signal, Signals};
 use crate::timing::{
@@ -69,8 +71,10 @@ struct Detour {
     /// The requests since the peer was lost, and the position of the next one among the relays.
     requests: usize,
     next_relay: usize,
-    /// The shortest time from a request to the offer of the relay in use.
-    round_trip: Option<Duration>,
+    /// The relays that have not answered the latest request.
+    asked: Vec<Ipv4Addr>,
+    /// The latest times from a request to the offer of the relay in use.
+    round_trip: RoundTrip,
     pinged: Option<Instant>,
     ponged: Option<Instant>,
     pongs: u32,
@@ -106,11 +110,16 @@ impl Detour {
         let Some((via, requested)) = self.via.zip(self.requested) else {
             return false;
         };
+        // Any other offer answers an earlier request, and would seem faster than it was.
+        if self.asked.extract_if(.., |it| *it == relay).count() == 0 {
+            return false;
+        }
         let took = now - requested;
         if via.ip() == relay {
-            self.round_trip = Some(self.round_trip.map_or(took, |known| known.min(took)));
+            self.round_trip.record(took);
         }
-        (self.round_trip).is_some_and(|known| took + SAVING_MIN.max(known / 3) <= known)
+        let known = self.round_trip.shortest();
+        took + SAVING_MIN.max(known / 3) <= known
     }
 
     /// Returns the relays to ask now. While the detour works, the end that `refreshes` keeps
@@ -141,7 +150,8 @@ impl Detour {
         (self.requested, self.next_relay) = (Some(now), first + count);
         self.requests += usize::from(is_lost);
         let turn = relays[first..].iter().chain(&relays[..first]);
-        turn.take(count).copied().collect()
+        self.asked = turn.take(count).copied().collect();
+        self.asked.clone()
     }
 }
 
@@ -222,7 +232,7 @@ impl Detours {
             let via = connected.get(addr).copied();
             if via.is_some() {
                 if via != detour.via || !detour.is_connected {
-                    (detour.dialed, detour.round_trip) = (Some(now), None);
+                    (detour.dialed, detour.round_trip) = (Some(now), RoundTrip::default());
                 }
                 (detour.via, detour.found) = (via, None);
             }

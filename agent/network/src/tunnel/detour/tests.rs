@@ -67,6 +67,23 @@ impl Node {
         self.at.routes = self.detours.routes();
         outbox
     }
+
+    /// Returns the relays that it uses during three minutes in which [`NEAR`] and [`FAR`] take these
+    /// times to answer, in ms.
+    fn relays_used(&mut self, [near, far]: [u64; 2]) -> Vec<Ipv4Addr> {
+        let mut used = Vec::new();
+        for _ in 0..180 {
+            for (relay, signal) in self.step(false, &[]) {
+                if signal == (Signal::Request { peer: PEER }) {
+                    self.now += Duration::from_millis(if relay == NEAR { near } else { far });
+                    self.receive(&[(relay, OFFER)]);
+                }
+            }
+            used.push(self.detours.relay_of(PEER).unwrap());
+        }
+        used.dedup();
+        used
+    }
 }
 
 #[test]
@@ -166,18 +183,25 @@ fn a_direct_path_that_recovers_during_the_handshake_is_used_until_it_fails_again
 #[test]
 fn only_a_much_nearer_relay_takes_over() {
     for (in_use, other, changes) in [(160, 5, true), (160, 130, false), (20, 1, false)] {
-        let mut node = Node::relayed();
-        let mut used = Vec::new();
-        for _ in 0..60 {
-            for (relay, signal) in node.step(false, &[]) {
-                if signal == (Signal::Request { peer: PEER }) {
-                    node.now += Duration::from_millis(if relay == NEAR { in_use } else { other });
-                    node.receive(&[(relay, OFFER)]);
-                }
-            }
-            used.push(node.detours.relay_of(PEER).unwrap());
-        }
-        used.dedup();
+        let used = Node::relayed().relays_used([in_use, other]);
         assert_eq!(used, [NEAR, FAR][..=usize::from(changes)]);
     }
+}
+
+#[test]
+fn a_relay_that_becomes_slow_is_replaced() {
+    let mut node = Node::relayed();
+    assert_eq!(node.relays_used([20, 40]), [NEAR]);
+    assert_eq!(node.relays_used([300, 40]), [NEAR, FAR]);
+}
+
+#[test]
+fn a_late_offer_is_not_timed_against_the_request_to_another_relay() {
+    let mut node = Node::relayed();
+    assert_eq!(node.relays_used([100, 200]), [NEAR]);
+    let request = (NEAR, Signal::Request { peer: PEER });
+    while !node.step(false, &[]).contains(&request) {}
+    node.receive(&[(FAR, OFFER)]);
+    node.step(false, &[]);
+    assert_eq!(node.detours.relay_of(PEER), Some(NEAR));
 }
