@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use http::StatusCode;
 use swarm_docker_api::engine::container::{ContainerInspect, ContainerSummary};
+use swarm_proto::liveness::allowance_of;
 use swarm_proto::v1::{
     Filters, ListNodesRequest, ListTasksRequest, Node, NodeRole, Task, TaskState,
 };
@@ -151,7 +152,7 @@ pub async fn running_tasks(
     let is_serving = |task: &Task| {
         task.state() == TaskState::Running && task.desired_state == TaskState::Running as i32
     };
-    let serving = search_managers(reference, daemon, true, is_serving);
+    let serving = search_managers(reference, daemon, true, FALLBACK_TIMEOUT, is_serving);
     // "db" must not lead to another service's task whose ID starts with these letters.
     let is_usable = |task: &Candidate| {
         task.is_running
@@ -159,8 +160,8 @@ pub async fn running_tasks(
                 || reference.len() >= SHORT_ID
                 || !task.id.starts_with(reference))
     };
-    let found = match tokio::time::timeout(FALLBACK_TIMEOUT, serving).await {
-        Ok(Ok(Ok(tasks))) if tasks.iter().any(is_usable) => reachable(tasks)?,
+    let found = match serving.await {
+        Ok(Ok(tasks)) if tasks.iter().any(is_usable) => reachable(tasks)?,
         _ => search(reference, target, Scope::Nearest).await?,
     };
     let mut tasks = Vec::new();
@@ -214,13 +215,12 @@ async fn search(reference: &str, target: &Target, scope: Scope) -> Result<Matche
     if local.is_final {
         return Ok(local.found);
     }
-    let cluster = search_cluster(reference, target, local.refusal.is_none());
-    let cluster = match local.found.is_empty() {
-        true => cluster.await,
-        false => (tokio::time::timeout(FALLBACK_TIMEOUT, cluster).await)
-            .unwrap_or_else(|_| Err("the managers do not respond".into())),
+    let patience = match local.found.is_empty() {
+        true => QUORUM_TIMEOUT,
+        false => FALLBACK_TIMEOUT,
     };
-    let unknown = match cluster {
+    let cluster = search_cluster(reference, target, local.refusal.is_none(), patience);
+    let unknown = match cluster.await {
         Ok(Ok(tasks)) => return reachable(tasks),
         Ok(Err(unknown)) => unknown,
         Err(failure) if failure.has_code(Code::InvalidArgument) => return Err(failure),
@@ -297,17 +297,19 @@ async fn search_node(reference: &str, target: &Target, scope: Scope) -> Result<L
 }
 
 /// Returns the matching tasks of all nodes, or the reason that there are none. Unless
-/// `has_local_access` is set, this node's tasks are also reached through the manager.
+/// `has_local_access` is set, this node's tasks are also reached through the manager. `patience` is
+/// the time that a quorum has on a LAN.
 async fn search_cluster(
     reference: &str,
     target: &Target,
     has_local_access: bool,
+    patience: Duration,
 ) -> Result<std::result::Result<Vec<Candidate>, Unknown>> {
     // Members of the `docker` group may use only the Docker API's socket.
     let Ok(daemon) = Daemon::connect(target).await else {
         return Ok(Err(Unknown::NoCluster));
     };
-    search_managers(reference, &daemon, has_local_access, |_| true).await
+    search_managers(reference, &daemon, has_local_access, patience, |_| true).await
 }
 
 /// Like [`search_cluster`], on an open connection and among the tasks that pass `is_wanted`.
@@ -315,6 +317,7 @@ async fn search_managers(
     reference: &str,
     daemon: &Daemon,
     has_local_access: bool,
+    patience: Duration,
     is_wanted: fn(&Task) -> bool,
 ) -> Result<std::result::Result<Vec<Candidate>, Unknown>> {
     let info = daemon.info().await?;
@@ -345,7 +348,7 @@ async fn search_managers(
         }),
         daemon.nodes(ListNodesRequest::default()),
         // The lists have no timeout, because they may be long.
-        daemon.check_quorum(QUORUM_TIMEOUT),
+        daemon.check_quorum(patience + allowance_of(info.cluster_allowance_ms)),
     )?;
     let global = select::global_task_name(reference, &nodes).filter(|_| of_name.is_empty());
     if let Some(name) = &global {

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use swarm_docker::EngineInfo;
@@ -85,5 +86,9 @@ impl Nodes for NodeConnector {
             }
             Nodes::connect(&relay, &node_id).await
         })
+    }
+
+    fn allowance(&self) -> Duration {
+        (self.node.upgrade()).map_or(Duration::ZERO, |node| node.allowance())
     }
 }

@@ -50,10 +50,8 @@ impl ClusterAccess for NodeQueryContext {
         ground.await.ok_or_else(refused)
     }
 
-    fn allowance(&self) -> Duration {
-        self.node
-            .upgrade()
-            .map_or(Duration::ZERO, |node| node.allowance())
+    fn node_timeout(&self, on_a_lan: Duration) -> Duration {
+        self.nodes.timeout(on_a_lan)
     }
 
     async fn info(&self, node_id: &str) -> Result<InfoResponse, String> {
@@ -104,7 +102,7 @@ impl ClusterAccess for NodeQueryContext {
     }
 
     async fn is_reachable(&self, addr: &str) -> bool {
-        let limit = CONNECT_TIMEOUT + self.allowance() / 4;
+        let limit = CONNECT_TIMEOUT + self.nodes.allowance() / 4;
         let connected = tokio::time::timeout(limit, TcpStream::connect(addr)).await;
         matches!(connected, Ok(Ok(_)))
     }

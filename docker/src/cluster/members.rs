@@ -254,7 +254,9 @@ where
     B: hyper::body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<tower::BoxError>,
 {
-    let requests = send_request(api.connections()?, &member.node.id, request);
+    let nodes = api.connections()?;
+    let within = nodes.timeout(within);
+    let requests = send_request(nodes, &member.node.id, request);
     let response = tokio::time::timeout(within, requests).await;
     let response = response.map_err(|_| timed_out(member))?;
     let response = response.map_err(|status| unreachable(member, status.into()))?;

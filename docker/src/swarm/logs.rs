@@ -356,7 +356,8 @@ impl Readers {
         request: LogsRequest,
     ) -> Result<Option<Batches>, ApiError> {
         let opening = async { Ok::<_, ApiError>(self.of(node_id).await?.logs(request).await) };
-        let opened = tokio::time::timeout(OPEN_TIMEOUT, opening).await;
+        let limit = self.api.connections()?.timeout(OPEN_TIMEOUT);
+        let opened = tokio::time::timeout(limit, opening).await;
         let timed_out = |_| {
             ApiError::from(Status::unavailable(
                 "the task's node did not respond in time",

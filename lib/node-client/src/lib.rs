@@ -6,6 +6,7 @@
 pub mod retained_logs;
 
 use std::io;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -35,6 +36,15 @@ pub trait Nodes: Send + Sync + 'static {
     /// Fails with `NotFound` if the node does not exist, `Unimplemented` if its version is too old
     /// to be reached, and `Unavailable` if it does not respond.
     fn connect(&self, node_id: &str) -> BoxFuture<'_, Result<Box<dyn Io>, Status>>;
+
+    /// Returns the cluster's largest allowance for distance; see [`swarm_proto::liveness`].
+    fn allowance(&self) -> Duration;
+
+    /// Extends the timeout of a request to a node for the cluster's distances. An allowance has
+    /// twelve round trips; a request through another manager takes about 14, and more with losses.
+    fn timeout(&self, on_a_lan: Duration) -> Duration {
+        on_a_lan + self.allowance() * 2
+    }
 }
 
 /// Sends one request to a node on a new connection. The URI must have no scheme or host.

@@ -12,8 +12,7 @@ use tonic::Status;
 
 use crate::{Nodes, local};
 
-/// Timeout for a node's list. One hung node delays the logs of every service by this long. A
-/// request through another manager takes about 14 round trips.
+/// Timeout on a LAN for a node's list. One hung node delays the logs of every service by this long.
 const LIST_TIMEOUT: Duration = Duration::from_secs(7);
 /// Number of nodes that are queried at a time.
 const CONCURRENCY: usize = 128;
@@ -146,7 +145,7 @@ async fn list(
             .list_retained_logs(request)
             .await
     };
-    let response = tokio::time::timeout(LIST_TIMEOUT, listing).await;
+    let response = tokio::time::timeout(nodes.timeout(LIST_TIMEOUT), listing).await;
     let response =
         response.unwrap_or_else(|_| Err(Status::unavailable("it did not respond in time")));
     (node_id, response.map(tonic::Response::into_inner))
@@ -154,11 +153,37 @@ async fn list(
 
 #[cfg(test)]
 mod tests {
+    use futures::future::BoxFuture;
     use swarm_proto::id::random_id;
     use swarm_proto::time::timestamp;
     use swarm_proto::v1::RetainedLog;
 
     use super::*;
+
+    /// Nodes with this allowance, which refuse a connection after 10 s.
+    struct Slow(Duration);
+
+    impl Nodes for Slow {
+        fn connect(&self, _: &str) -> BoxFuture<'_, Result<Box<dyn crate::Io>, Status>> {
+            Box::pin(async {
+                tokio::time::sleep(Duration::from_secs(10)).await;
+                Err(Status::unavailable("refused"))
+            })
+        }
+
+        fn allowance(&self) -> Duration {
+            self.0
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_distant_node_gets_more_time() {
+        for (allowance, outcome) in [(0, "it did not respond in time"), (3, "refused")] {
+            let nodes = Slow(Duration::from_secs(allowance));
+            let (_, listed) = list(&nodes, "a".into(), Default::default()).await;
+            assert_eq!(listed.unwrap_err().message(), outcome);
+        }
+    }
 
     #[test]
     fn the_newest_logs_of_the_service_are_kept_and_no_node_speaks_for_another() {

@@ -220,7 +220,8 @@ impl Reader {
             let node = connection.get_or_try_init(|| local(&*self.nodes, &task.node_id));
             node.await?.clone().logs(request).await
         };
-        let mut batches = match tokio::time::timeout(OPEN_TIMEOUT, opening).await {
+        let limit = self.nodes.timeout(OPEN_TIMEOUT);
+        let mut batches = match tokio::time::timeout(limit, opening).await {
             Ok(Ok(batches)) => batches.into_inner(),
             // The task never had a container, or its node has deleted the log.
             Ok(Err(status)) if status.code() == Code::NotFound => return Ok(()),

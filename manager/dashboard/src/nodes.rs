@@ -41,7 +41,7 @@ where
                 return Err(node.hostname().to_owned());
             }
             let response = async { request(local(nodes, &node.id).await?).await };
-            match tokio::time::timeout(NODE_TIMEOUT, response).await {
+            match tokio::time::timeout(nodes.timeout(NODE_TIMEOUT), response).await {
                 Ok(Ok(response)) => Ok((node.id.clone(), response.into_inner())),
                 Ok(Err(_)) | Err(_) => Err(node.hostname().to_owned()),
             }

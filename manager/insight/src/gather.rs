@@ -136,7 +136,7 @@ async fn query_host(
 ) -> (String, Result<HostFacts, String>) {
     let info = async {
         let sent = clock();
-        let limit = NODE_TIMEOUT + access.allowance();
+        let limit = access.node_timeout(NODE_TIMEOUT);
         let info = timeout(limit, access.info(&node_id)).await;
         let info = info.unwrap_or_else(|_| Err(no_response(limit)));
         info.map(|info| HostFacts::of(info, sent, clock()))
@@ -157,7 +157,7 @@ pub(crate) async fn last_lines(
     task_id: &str,
 ) -> Vec<String> {
     let fetched = timeout(
-        NODE_TIMEOUT + access.allowance(),
+        access.node_timeout(NODE_TIMEOUT),
         access.last_lines(node_id, task_id, LINES as u64),
     )
     .await;

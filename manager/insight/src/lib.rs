@@ -48,9 +48,9 @@ pub trait ClusterAccess: Send + Sync + 'static {
     /// Fails if this node is not a running manager; the status tells the user what to do.
     async fn context(&self) -> Result<QueryContext, Status>;
 
-    /// Returns the time to add to the timeout of a request to a node, for the cluster's distances.
-    fn allowance(&self) -> Duration {
-        Duration::ZERO
+    /// Extends the timeout of a request to a node for the cluster's distances.
+    fn node_timeout(&self, on_a_lan: Duration) -> Duration {
+        on_a_lan
     }
 
     /// Fetches a node's `Info`.

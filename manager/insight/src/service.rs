@@ -276,11 +276,9 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
         let (Ok(state) | Err(state)) = self.read().await?;
         let plan = Plan::new(&state, request.get_ref())?;
         let queries = stream::iter(plan.nodes.clone()).map(|(node, trials)| async move {
-            let result = timeout(CHECK_TIMEOUT, self.access.check(&node, trials)).await;
-            (
-                node,
-                result.unwrap_or_else(|_| Err(no_response(CHECK_TIMEOUT))),
-            )
+            let limit = self.access.node_timeout(CHECK_TIMEOUT);
+            let result = timeout(limit, self.access.check(&node, trials)).await;
+            (node, result.unwrap_or_else(|_| Err(no_response(limit))))
         });
         let results = queries.buffer_unordered(CONCURRENCY_MAX).collect().await;
         Ok(Response::new(plan.conclude(&state, &results)))

@@ -48,6 +48,10 @@ impl Nodes for Relay {
         let node_id = NodeId::from(node_id);
         Box::pin(async move { Ok(Box::new(Self::connect(self, &node_id).await?) as Box<dyn Io>) })
     }
+
+    fn allowance(&self) -> Duration {
+        *self.0.allowance.borrow()
+    }
 }
 
 struct Inner {
@@ -179,7 +183,7 @@ impl Relay {
 
     /// Returns the timeout for opening a connection.
     fn limit(&self) -> Duration {
-        RELAY_MAX + *self.0.allowance.borrow()
+        RELAY_MAX + self.allowance()
     }
 
     /// Returns the node's hostname, or an error if it cannot be reached through the relay.
