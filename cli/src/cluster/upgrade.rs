@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 use swarm_proto::level;
+use swarm_proto::liveness::allowance_of;
 use swarm_proto::v1::{
     BeginTrialRequest, BuildChunk, BuildStatus, CheckNetworksRequest, EndTrialRequest,
     GetTaskRequest, Hop, HopState, Node, NodeRole, NodeSpec, ProbeRequest, TaskState,
@@ -27,8 +28,10 @@ use crate::{node, output};
 
 /// Interval for polling a node's status. A watch stream would break when the node restarts.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout of one request to a node, since a faulty swarmd binary may hang.
+/// Timeout on a LAN of one request to a node, since a faulty swarmd binary may hang.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// The allowances for distance that a health check needs: two for each of its relayed requests.
+const ALLOWANCES: u32 = 4;
 /// Time allowed for swarmd to restart with a binary that is known to work.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -111,9 +114,11 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
     let nodes = select_nodes(daemon, &flags.nodes).await?;
     let unchanged = |cause| Failure::Lines(vec![cause, "Nothing was changed.".to_owned()]);
     let (title, builds) = flags.source.load(&nodes).await.map_err(unchanged)?;
+    let info = daemon.info().await?;
     let rollout = Rollout {
         daemon,
-        local_node_id: daemon.info().await?.node_id,
+        local_node_id: info.node_id,
+        distance: allowance_of(info.cluster_allowance_ms) * ALLOWANCES,
         flags,
     };
     let mut pending = Vec::new();
@@ -171,45 +176,12 @@ async fn broken_hops(daemon: &Daemon) -> Result<Vec<Hop>> {
         .collect())
 }
 
-/// Retries `attempt` until it succeeds. Fails with the last error once `within` has passed.
-async fn retry_within<T>(within: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let last = RefCell::new(Failure::from("the node did not respond"));
-    let attempts = async {
-        loop {
-            match timeout(REQUEST_TIMEOUT, attempt()).await {
-                Ok(Ok(done)) => return done,
-                Ok(Err(failure)) => drop(last.replace(failure)),
-                Err(_) => {}
-            }
-            sleep(PROBE_INTERVAL).await;
-        }
-    };
-    let done = timeout(within, attempts).await;
-    done.map_err(|_| last.into_inner())
-}
-
-/// Sends a request that restarts the node. The response may be lost, so only an explicit
-/// rejection counts as an error.
-async fn request_restart(
-    call: impl Future<Output = std::result::Result<Response<BuildStatus>, Status>>,
-) -> Result {
-    match timeout(REQUEST_TIMEOUT, call).await {
-        Ok(Err(status))
-            if matches!(
-                status.code(),
-                Code::FailedPrecondition | Code::InvalidArgument
-            ) =>
-        {
-            Err(status.into())
-        }
-        _ => Ok(()),
-    }
-}
-
 struct Rollout<'a> {
     daemon: &'a Daemon,
     /// ID of the node that the CLI is connected to.
     local_node_id: String,
+    /// The time that the cluster's distances add to a request or a health check.
+    distance: Duration,
     flags: Upgrade,
 }
 
@@ -224,8 +196,54 @@ impl Rollout<'_> {
         }
     }
 
+    fn request_timeout(&self) -> Duration {
+        REQUEST_TIMEOUT + self.distance
+    }
+
+    /// Returns the time for a node to pass the health checks before and after `--monitor`.
     fn trial_time(&self) -> Duration {
-        self.flags.timeout.saturating_add(self.flags.monitor)
+        let on_a_lan = self.flags.timeout.saturating_add(self.flags.monitor);
+        on_a_lan.saturating_add(self.distance * 2)
+    }
+
+    /// Retries `attempt` until it succeeds. Fails with the last error once `within` has passed.
+    async fn retry_within<T>(
+        &self,
+        within: Duration,
+        attempt: impl AsyncFn() -> Result<T>,
+    ) -> Result<T> {
+        let last = RefCell::new(Failure::from("the node did not respond"));
+        let attempts = async {
+            loop {
+                match timeout(self.request_timeout(), attempt()).await {
+                    Ok(Ok(done)) => return done,
+                    Ok(Err(failure)) => drop(last.replace(failure)),
+                    Err(_) => {}
+                }
+                sleep(PROBE_INTERVAL).await;
+            }
+        };
+        let done = timeout(within, attempts).await;
+        done.map_err(|_| last.into_inner())
+    }
+
+    /// Sends a request that restarts the node. The response may be lost, so only an explicit
+    /// rejection counts as an error.
+    async fn request_restart(
+        &self,
+        call: impl Future<Output = std::result::Result<Response<BuildStatus>, Status>>,
+    ) -> Result {
+        match timeout(self.request_timeout(), call).await {
+            Ok(Err(status))
+                if matches!(
+                    status.code(),
+                    Code::FailedPrecondition | Code::InvalidArgument
+                ) =>
+            {
+                Err(status.into())
+            }
+            _ => Ok(()),
+        }
     }
 
     async fn probe(&self, node: &Node) -> Result<BuildStatus> {
@@ -242,7 +260,7 @@ impl Rollout<'_> {
     /// Waits until the node responds and has no upgrade in progress. The node need not be healthy,
     /// because the upgrade may be meant to fix it.
     async fn wait_until_idle(&self, node: &Node, within: Duration) -> Result<BuildStatus> {
-        retry_within(within, async || {
+        self.retry_within(within, async || {
             Some(self.probe(node).await?)
                 .filter(|status| !status.on_trial)
                 .ok_or("another upgrade is in progress on the node".into())
@@ -285,7 +303,7 @@ impl Rollout<'_> {
     /// Uploads the small shim to a node on trial, because the previous build may not accept it. A
     /// failure is only a warning: swarmd then runs the shims from its own binary.
     async fn upload_shim(&self, node: &Node, shim: &Binary) {
-        let reason = match timeout(REQUEST_TIMEOUT, self.upload(node, shim)).await {
+        let reason = match timeout(self.request_timeout(), self.upload(node, shim)).await {
             Ok(Ok(())) => return,
             Ok(Err(failure)) => failure.reason(),
             Err(_) => "the upload timed out".to_owned(),
@@ -308,7 +326,7 @@ impl Rollout<'_> {
                 ..old.clone()
             }))
         };
-        retry_within(REQUEST_TIMEOUT, async || {
+        self.retry_within(self.request_timeout(), async || {
             node::change(self.daemon, &node.id, changed).await.map(drop)
         })
         .await
@@ -322,10 +340,16 @@ impl Rollout<'_> {
             return Ok(());
         }
         // Record the network faults that exist already, so that they do not fail the health check.
-        let broken = retry_within(REQUEST_TIMEOUT, async || broken_hops(self.daemon).await).await?;
+        let broken = self
+            .retry_within(self.request_timeout(), async || {
+                broken_hops(self.daemon).await
+            })
+            .await?;
         // Allow for the request that ends the trial, and for the upload of the shim before it.
         let requests = 1 + u32::from(shim.is_some());
-        let within = self.trial_time().saturating_add(requests * REQUEST_TIMEOUT);
+        let within = self
+            .trial_time()
+            .saturating_add(requests * self.request_timeout());
         self.set_grace_period(node, Some(within.saturating_add(RESTART_TIMEOUT)))
             .await?;
         let tried = async {
@@ -335,7 +359,8 @@ impl Rollout<'_> {
                 within: within.try_into().ok(),
             };
             output::warn(&format!("{}: restarting", node.hostname()));
-            request_restart(self.daemon.upgrade().begin_trial(begin)).await?;
+            self.request_restart(self.daemon.upgrade().begin_trial(begin))
+                .await?;
             let verdict = self.monitor_trial(node, &before, &broken).await;
             if let Some(shim) = shim.filter(|_| verdict.is_ok()) {
                 self.upload_shim(node, shim).await;
@@ -344,13 +369,16 @@ impl Rollout<'_> {
                 node_id: self.address(node),
                 keep: verdict.is_ok(),
             };
-            verdict.and(request_restart(self.daemon.upgrade().end_trial(end)).await)
+            verdict.and(
+                self.request_restart(self.daemon.upgrade().end_trial(end))
+                    .await,
+            )
         };
         let tried = tried.await;
         let after = self
             .wait_until_idle(node, within.saturating_add(RESTART_TIMEOUT))
             .await?;
-        retry_within(RESTART_TIMEOUT, async || {
+        self.retry_within(RESTART_TIMEOUT, async || {
             self.check_ready(node, &self.probe(node).await?).await
         })
         .await?;
@@ -370,7 +398,7 @@ impl Rollout<'_> {
     /// Checks that the node becomes healthy with the new binary and stays healthy for `--monitor`.
     async fn monitor_trial(&self, node: &Node, before: &BuildStatus, broken: &[Hop]) -> Result {
         let healthy_since = RefCell::new(None);
-        let last = retry_within(self.trial_time(), async || {
+        let last = self.retry_within(self.trial_time(), async || {
             let since = healthy_since.take();
             let now = self
                 .probe(node)

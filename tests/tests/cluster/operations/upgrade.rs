@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use swarm_tests::cluster::Cluster;
+use swarm_tests::lab::Link;
 
 use super::Workload;
 use crate::support::Commands as _;
@@ -63,6 +64,21 @@ fn a_build_with_the_shim_of_another_runs_containers_from_swarmd() -> Result<()> 
 /// Writes a build that passes the preflight checks and runs `flaw` before it starts swarmd.
 fn flawed(cluster: &Cluster, flaw: &str) -> Result<()> {
     cluster.script("h1", &format!("cat >/etc/swarm/new <<'END'\n#!/bin/sh\n[ $# != 0 ] || {{ {flaw}; }}\nexec swarmd \"$@\"\nEND")).map(drop)
+}
+
+#[test]
+fn a_good_build_passes_its_health_check_on_a_distant_node() -> Result<()> {
+    let cluster = Cluster::up(2, 2)?;
+    cluster.cli("h1", "network create --driver overlay net")?;
+    cluster.client("h1", "a", "h1", "net")?;
+    cluster.client("h1", "b", "h2", "net")?;
+    cluster.set_link("h2", Link::delayed(300))?;
+    cluster.wait_output("h1", "status", "a write takes at least 3")?;
+    flawed(&cluster, "true")?;
+    // Enough for a restart and both health checks on a LAN.
+    let output = cluster.script("h1", &format!("{UPGRADE} --timeout 8s h2"))?;
+    ensure!(output.contains("h2: upgraded"), "{output}");
+    Ok(())
 }
 
 #[test]
