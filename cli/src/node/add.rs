@@ -15,7 +15,10 @@ use std::path::PathBuf;
 use futures::{StreamExt as _, stream};
 use swarm_proto::defaults::DATA_PATH_PORT;
 use swarm_proto::keyword::Keyword as _;
-use swarm_proto::v1::{Cluster, InfoResponse, ListNodesRequest, LocalState, NodeRole};
+use swarm_proto::task_state::is_terminal;
+use swarm_proto::v1::{
+    Cluster, InfoResponse, ListNodesRequest, ListTasksRequest, LocalState, NodeRole,
+};
 
 use self::archives::Archives;
 use self::machine::Machine;
@@ -92,8 +95,13 @@ pub async fn run(flags: Add, target: &Target) -> Result {
     }
     // The first machine creates the cluster, so the others must be able to reach it.
     machines.sort_by_key(|machine| machine.is_behind_nat);
-    let (_, roles) = plan(&flags, &machines, selected.as_ref())?;
-    let is_encrypted = will_encrypt(&flags, cluster.as_ref(), &survey)?;
+    let (manager, roles) = plan(&flags, &machines, selected.as_ref())?;
+    let is_encrypted = match cluster.as_ref().zip(manager) {
+        Some((cluster, (daemon, _))) => will_encrypt(&flags, cluster, daemon, &survey).await?,
+        None => (flags.encrypt_overlays).unwrap_or_else(|| survey.is_exposed()),
+    };
+    // The port test may have found a NAT that the managers cannot see.
+    let encrypt_overlays = flags.encrypt_overlays.or(is_encrypted.then_some(true));
     let closed = closed_ports(&flags, &machines, &roles, &survey, is_encrypted);
     let needed = check(&flags, &machines, roles, data_port, closed, &mut archives).await?;
     let prepared = machines.iter_mut().zip(&needed);
@@ -117,7 +125,7 @@ pub async fn run(flags: Add, target: &Target) -> Result {
                 manager.as_ref(),
                 role,
                 &flags.advertise_addr,
-                flags.encrypt_overlays,
+                encrypt_overlays,
             )
             .await?;
         let verb = if manager.is_some() {
@@ -249,15 +257,23 @@ async fn test_ports(
     })
 }
 
-/// Predicts whether all overlays are encrypted. Fails if the flag contradicts an existing cluster.
-fn will_encrypt(flags: &Add, cluster: Option<&Cluster>, survey: &Survey) -> Result<bool> {
-    let Some(cluster) = cluster else {
-        return Ok(flags
-            .encrypt_overlays
-            .unwrap_or_else(|| survey.is_exposed()));
+/// Predicts whether an existing cluster encrypts all overlays once the machines have joined. Fails if
+/// the flag contradicts that.
+async fn will_encrypt(
+    flags: &Add,
+    cluster: &Cluster,
+    daemon: &Daemon,
+    survey: &Survey,
+) -> Result<bool> {
+    let is_on = match cluster.encrypt_overlays() {
+        Some(setting) => setting,
+        // The managers turn encryption on by themselves only while no overlay is in use.
+        None if cluster.encrypt_when_exposed && survey.is_exposed() => {
+            let tasks = daemon.tasks(ListTasksRequest::default()).await?;
+            (tasks.iter()).all(|task| task.networks.is_empty() || is_terminal(task.state()))
+        }
+        None => false,
     };
-    let setting = cluster.spec.as_ref().and_then(|spec| spec.encrypt_overlays);
-    let is_on = setting.unwrap_or_else(|| cluster.encrypt_when_exposed && survey.is_exposed());
     match flags.encrypt_overlays {
         Some(asked) if asked != is_on => Err(format!(
             "--encrypt-overlays applies only to a new swarm: run `swarm cluster update --encrypt-overlays={asked}`"
@@ -284,6 +300,9 @@ fn closed_ports(
                 false => "is behind NAT, where only encrypted networks work: run `swarm cluster update --encrypt-overlays`",
             }));
         }
+    }
+    if !is_encrypted && flags.encrypt_overlays.is_none() && survey.is_exposed() {
+        warnings.push("WARNING: overlay traffic will leave your private network unencrypted: run `swarm cluster update --encrypt-overlays`".to_owned());
     }
     let mut errors = survey.problems(&managers, is_encrypted);
     if flags.force {

@@ -133,3 +133,22 @@ fn node_add_prints_the_missing_firewall_rules_before_any_change() -> Result<()> 
     assert_eq!(logins(&lab, &add.replace("b.example", "c.example"))?, 1);
     Ok(())
 }
+
+#[test]
+fn node_add_says_that_a_public_machine_does_not_encrypt_overlays_in_use() -> Result<()> {
+    let mut lab = Machines::up()?;
+    let public = "198.51.100.2";
+    (lab.cluster).script("h1", &format!("ip route add {public} dev eth0"))?;
+    (lab.cluster).script("h2", &format!("ip addr add {public} dev eth0"))?;
+    lab.run("swarm node add a.example")?;
+    lab.env += "; export SWARM_HOST=ssh://a.example";
+    lab.run(&format!(
+        "swarm service create -q --update-monitor 1s --init --name web -p 8080:80 {} httpd -f",
+        busybox()
+    ))?;
+    let add = format!("swarm node add --advertise-addr {public} b.example");
+    let remedy = "run `swarm cluster update --encrypt-overlays";
+    lab.prints(&format!("! {add} --encrypt-overlays"), remedy)?;
+    lab.prints(&add, &format!("unencrypted: {remedy}"))?;
+    Ok(())
+}
