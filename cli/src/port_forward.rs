@@ -5,7 +5,7 @@
 
 mod tunnel;
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -77,7 +77,11 @@ pub async fn run(flags: PortForward, target: &Target) -> Result {
         let listener = (TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await).map_err(failed)?;
         let addr = listener.local_addr().map_err(failed)?;
         lines.push(format!("Forwarding {addr} to {service}:{remote}"));
-        listeners.push(TcpListenerStream::new(listener).map(move |client| (client, remote)));
+        // Some clients try only the IPv6 address of `localhost`, which a machine may lack.
+        let ipv6 = TcpListener::bind((Ipv6Addr::LOCALHOST, addr.port())).await;
+        for listener in [listener].into_iter().chain(ipv6) {
+            listeners.push(TcpListenerStream::new(listener).map(move |client| (client, remote)));
+        }
     }
     output::lines(lines)?;
     futures::stream::select_all(listeners)

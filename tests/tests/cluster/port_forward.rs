@@ -67,6 +67,7 @@ fn forwarded_ports_outlast_failed_connections_and_tasks_and_need_an_admin() -> R
     let slot = cluster.wait_script("h1", &format!("grep -o '127.0.0.1:[0-9]*' {dir}/slot"))?;
     let both = format!("curl -sS 127.0.0.1:8080 {slot} | xargs");
     cluster.wait_script("h1", &format!("{both} | grep -x '1 2'"))?;
+    cluster.script("h1", "curl -sSg 'http://[::1]:8080' | grep -x 1")?;
     cluster.script_fails(
         "h1",
         "timeout 60 swarm port-forward far 7000",
