@@ -164,7 +164,8 @@ fn through_relay(host: &str) -> String {
         )
     };
     let (down, up) = (redirect(&wire, host), redirect(host, &wire));
-    format!("{down} && ip link set {host} nomaster && {up}")
+    // The relay takes over before the bridge lets go, so that no frame is lost.
+    format!("{down} && {up} && ip link set {host} nomaster")
 }
 
 /// Returns a script that skips `script` for a host without power, which has no veth.
