@@ -859,6 +859,8 @@ async fn a_node_that_was_removed_stops_its_tasks_and_can_still_leave() {
     session.send(Err(removed)).await.unwrap();
     rig.runtime.wait_for(|s| s.containers.is_empty()).await;
     rig.dataplane.wait_for(|s| s.networks.is_empty()).await;
+    let ended = [("a".into(), Transitions::ENDED)].into();
+    assert_eq!(rig.dataplane.state().failed_endpoints, ended);
     agent.leave().await.unwrap();
     assert!(rig.runtime.state().containers.is_empty());
 }

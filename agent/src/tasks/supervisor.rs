@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_engine::tasks::expanded::expand;
+use swarm_network::failover::Transitions;
 use swarm_proto::TaskId;
 use swarm_proto::defaults::DATA_PATH_PORT;
 use swarm_proto::names::is_attachment;
@@ -322,8 +323,10 @@ impl Runner {
         let before = self.deps.status_cache.remove(id);
         self.deps.volumes.task_changed(before.as_ref(), None);
         self.deps.task_removed.notify_one();
-        if self.leaving.is_none() {
-            self.deps.reporter.forget(id);
+        match self.leaving {
+            None => self.deps.reporter.forget(id),
+            // The tables no longer change, so the tasks that are still stopping would call this one.
+            Some(_) => (self.deps.status_cache).set_transitions(id, Transitions::ENDED),
         }
         if let Some(task) = self.held.tasks.get(id).cloned() {
             // The task was assigned again during its removal. Mark it started, so it never reruns.
