@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_proto::all_pages;
+use swarm_proto::liveness::allowance_of;
 use swarm_proto::paging::PAGE_SIZE;
 use swarm_proto::v1::{
     Finding, GetReportRequest, ListServicesRequest, ObjectKind, PortConfig, PublishMode, Service,
@@ -42,7 +43,7 @@ const COLUMNS: Columns = &[
     ("Problems", "PROBLEMS"),
 ];
 
-/// How long to wait for the findings. The list is printed without them after that.
+/// How long to wait for the findings on a LAN. The list is printed without them after that.
 const FINDINGS_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Prints the list of services.
@@ -109,9 +110,16 @@ async fn findings(daemon: &Daemon, format: &Format) -> Vec<Finding> {
     let request = GetReportRequest {
         findings_only: true,
     };
-    match tokio::time::timeout(FINDINGS_TIMEOUT, findings::fetch(daemon, request)).await {
-        Ok(Ok(report)) => report.findings,
-        Ok(Err(_)) | Err(_) => Vec::new(),
+    let overdue = async {
+        tokio::time::sleep(FINDINGS_TIMEOUT).await;
+        // The manager gives each node two allowances for distance.
+        if let Ok(info) = daemon.info().await {
+            tokio::time::sleep(allowance_of(info.cluster_allowance_ms) * 2).await;
+        }
+    };
+    tokio::select! {
+        report = findings::fetch(daemon, request) => report.map(|it| it.findings).unwrap_or_default(),
+        () = overdue => Vec::new(),
     }
 }
 
