@@ -269,8 +269,13 @@ async fn will_encrypt(
         Some(setting) => setting,
         // The managers turn encryption on by themselves only while no overlay is in use.
         None if cluster.encrypt_when_exposed && survey.is_exposed() => {
-            let tasks = daemon.tasks(ListTasksRequest::default()).await?;
-            (tasks.iter()).all(|task| task.networks.is_empty() || is_terminal(task.state()))
+            let request = ListTasksRequest {
+                with_one_offs: true,
+                ..ListTasksRequest::default()
+            };
+            daemon.tasks(request).await?.iter().all(|task| {
+                task.networks.is_empty() || task.node_id.is_empty() || is_terminal(task.state())
+            })
         }
         None => false,
     };
