@@ -79,6 +79,12 @@ pub async fn run(flags: PortForward, target: &Target) -> Result {
         lines.push(format!("Forwarding {addr} to {service}:{remote}"));
         // Some clients try only the IPv6 address of `localhost`, which a machine may lack.
         let ipv6 = TcpListener::bind((Ipv6Addr::LOCALHOST, addr.port())).await;
+        if (ipv6.as_ref()).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse) {
+            output::warn(&format!(
+                "WARNING: another program listens on [::1]:{}: connect to {addr}, not to localhost",
+                addr.port()
+            ));
+        }
         for listener in [listener].into_iter().chain(ipv6) {
             listeners.push(TcpListenerStream::new(listener).map(move |client| (client, remote)));
         }
