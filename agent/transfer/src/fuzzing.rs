@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::blocks;
 use crate::hash::Key;
 use crate::receive::index::Index;
-use crate::wire::{Pass, Request, Writer};
+use crate::wire::{Lifetime, Pass, Request, Writer};
 
 fn key() -> Key {
     let bytes = Vec::from_iter((0..192_u8).map(|n| n.wrapping_mul(157)));
@@ -15,7 +15,7 @@ fn key() -> Key {
 
 /// Creates an index with a fixed key, so that the checksums of a recorded stream stay valid.
 pub fn fix_key(scratch: &Path) {
-    let mut index = Index::open(scratch, 0).expect("the directory is writable");
+    let mut index = Index::open(scratch, 0, Lifetime::Durable).expect("the directory is writable");
     index.key = key();
     index.commit().expect("the directory is writable");
 }

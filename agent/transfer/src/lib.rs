@@ -6,6 +6,8 @@
 //! the peer's call; a pass on a new stream resumes the copy. All calls block, and have no timeouts
 //! of their own.
 //!
+//! Within one node, [`copy()`] runs both sides of a pass, and [`clone_tree`] copies with reflinks.
+//!
 //! # Protocol
 //!
 //! A frame is a 32-bit length and a `postcard` value. Either side can send a failure in place of
@@ -36,13 +38,17 @@
 //! [`swarm_sys::metadata`] has the rule for attributes that the receiver cannot store.
 
 mod blocks;
+mod control;
 mod digest;
 mod error;
 mod frame;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod hash;
+mod local;
 mod receive;
+mod reflink;
+mod rounds;
 mod send;
 mod stamp;
 #[cfg(test)]
@@ -51,8 +57,13 @@ mod tree;
 mod usage;
 mod wire;
 
+pub use control::Control;
 pub use error::Error;
+pub use local::copy;
 pub use receive::receive;
+pub use reflink::{can_clone, clone_tree};
+pub use rounds::has_caught_up;
 pub use send::send;
+pub use stamp::tracks_writes;
 pub use usage::{Usage, measure};
-pub use wire::{Mode, Pass};
+pub use wire::{Lifetime, Mode, Pass};

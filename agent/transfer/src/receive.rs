@@ -16,7 +16,7 @@ use std::path::Path;
 
 use self::index::Index;
 use crate::error::{Context, Error, Result};
-use crate::wire::{Hello, Mode, Pass, Reader, VERSION, Writer};
+use crate::wire::{Hello, Lifetime, Mode, Pass, Reader, VERSION, Writer};
 use crate::{digest, tree};
 
 /// Receives one pass into the directory `root`, from a peer that calls [`send`](crate::send()).
@@ -34,13 +34,32 @@ pub fn receive(
     to_peer: impl Write + Send,
     progress: &(dyn Fn(u64, u64) + Sync),
 ) -> Result<(Mode, Pass), Error> {
+    receive_for(
+        Lifetime::Durable,
+        root,
+        scratch,
+        from_peer,
+        to_peer,
+        progress,
+    )
+}
+
+/// Like [`receive`], for a copy with this lifetime.
+pub(crate) fn receive_for(
+    lifetime: Lifetime,
+    root: &Path,
+    scratch: &Path,
+    from_peer: impl Read + Send,
+    to_peer: impl Write + Send,
+    progress: &(dyn Fn(u64, u64) + Sync),
+) -> Result<(Mode, Pass)> {
     let (mut reader, mut writer) = (Reader::new(from_peer), Writer::new(to_peer));
     let mut prepare = || {
         let hello = read_hello(&mut reader)?;
         std::fs::create_dir_all(root).on("create", b"")?;
         let root = tree::open_root(root)?;
         space::check(root.as_fd(), scratch, hello.usage)?;
-        let index = Index::open(scratch, hello.usage.inodes).in_scratch()?;
+        let index = Index::open(scratch, hello.usage.inodes, lifetime).in_scratch()?;
         Ok((hello, root, index))
     };
     let (hello, root, mut index) = prepare().inspect_err(|err| writer.report(err))?;

@@ -1,23 +1,21 @@
 //! The sending side of a pass. It only reads the tree, and keeps nothing between passes.
 
-use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 
-use rustix::fs::{FileType, OFlags};
 use rustix::io::Errno;
-use swarm_sys::inode::{Kind, Stat};
+use swarm_sys::inode::Kind;
 use swarm_sys::metadata::{Handle, Metadata, Xattrs};
 
 use crate::blocks::{self, Block, CHUNK_SIZE, Checksum, Chunks};
 use crate::digest;
 use crate::error::{Context, Error, Result};
 use crate::hash::Key;
-use crate::stamp::Stamps;
+use crate::stamp::{self, Stamps};
 use crate::tree::{self, Entry, Step, if_present};
 use crate::usage::Usage;
-use crate::wire::{Content, Hello, Mode, Offer, Pass, Reader, Request, VERSION, Writer};
+use crate::wire::{Content, Hello, Lifetime, Mode, Offer, Pass, Reader, Request, VERSION, Writer};
 
 /// Sends one pass over the tree at `root` to a peer that calls [`receive`](crate::receive()).
 ///
@@ -29,16 +27,23 @@ pub fn send(
     from_peer: impl Read + Send,
     to_peer: impl Write + Send,
 ) -> Result<Pass, Error> {
+    send_for(Lifetime::Durable, root, mode, from_peer, to_peer)
+}
+
+/// Like [`send`], for a copy with this lifetime.
+pub(crate) fn send_for(
+    lifetime: Lifetime,
+    root: &Path,
+    mode: Mode,
+    from_peer: impl Read,
+    to_peer: impl Write,
+) -> Result<Pass> {
     let mut writer = Writer::new(to_peer);
     let result = tree::open_root(root).and_then(|root| {
-        let stamps = Stamps::begin(root.as_fd(), mode == Mode::Live)?;
-        run(
-            root.as_fd(),
-            mode,
-            stamps,
-            Reader::new(from_peer),
-            &mut writer,
-        )
+        let sync = (mode, lifetime) == (Mode::Live, Lifetime::Durable);
+        let stamps = Stamps::begin(root.as_fd(), sync)?;
+        let reader = Reader::new(from_peer);
+        run(root.as_fd(), mode, lifetime, stamps, reader, &mut writer)
     });
     result.inspect_err(|err| writer.report(err))
 }
@@ -46,6 +51,7 @@ pub fn send(
 pub(crate) fn run(
     root: BorrowedFd<'_>,
     mode: Mode,
+    lifetime: Lifetime,
     stamps: Stamps,
     mut reader: Reader<impl Read>,
     writer: &mut Writer<impl Write>,
@@ -56,6 +62,7 @@ pub(crate) fn run(
     let source = Source {
         root,
         mode,
+        lifetime,
         stamps,
         key: reader.read()?,
     };
@@ -87,6 +94,7 @@ pub(crate) fn run(
 struct Source<'a> {
     root: BorrowedFd<'a>,
     mode: Mode,
+    lifetime: Lifetime,
     stamps: Stamps,
     key: Key,
 }
@@ -148,11 +156,19 @@ impl Source<'_> {
         buffer: &mut [u8],
         writer: &mut Writer<impl Write>,
     ) -> Result<()> {
-        let Some((file, stat)) = self.open_file(path, inode).on("open", path)? else {
+        let Some((file, stat)) = tree::open_file(self.root, path, inode).on("open", path)? else {
             self.allow_change(path)?;
             return writer.write(&Content::Gone);
         };
         let metadata = Metadata::read(Handle::Open(file.as_fd()), &stat).on("read", path)?;
+        let mut stamp = self.stamps.of(&stat, &self.key);
+        if self.lifetime == Lifetime::Temporary && stamp.is_some() {
+            match self.mode {
+                Mode::Live => stamp::write_back(&file).on("sync", path)?,
+                // The writers are only paused, and may have dirty pages in their mappings.
+                Mode::Final => stamp = None,
+            }
+        }
         let mut checksum = Checksum::default();
         let mut chunks = Chunks::new(&file, stat.size);
         let mut compared = Vec::new();
@@ -182,33 +198,12 @@ impl Source<'_> {
                 (offset, data) = (offset + u64::from(len), rest);
             }
         }
-        let stamp = self.stamps.of(&stat, &self.key);
         writer.write(&Content::End {
             size: stat.size,
             checksum,
             metadata,
             stamp,
         })
-    }
-
-    /// Opens the regular file at `path`, or returns `None` if that is not `inode` any longer.
-    fn open_file(&self, path: &[u8], inode: u64) -> io::Result<Option<(File, Stat)>> {
-        // Check the type first: the container may have put a device there, and opening a device
-        // can have effects on the host.
-        let Some(handle) = if_present(tree::open(self.root, path, OFlags::PATH))? else {
-            return Ok(None);
-        };
-        let stat = Stat::of(&handle)?;
-        if stat.file_type != FileType::RegularFile || stat.inode != inode {
-            return Ok(None);
-        }
-        let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let path = Handle::Open(handle.as_fd()).path();
-        match rustix::fs::open(path, flags, rustix::fs::Mode::empty()) {
-            // The container holds a lease on the file. A later pass sends it.
-            Err(Errno::WOULDBLOCK) => Ok(None),
-            file => Ok(Some((file?.into(), stat))),
-        }
     }
 
     /// Fails in a final pass, in which the entry at `path` must not have changed.

@@ -9,9 +9,12 @@
 //! - on a file system that does not report writes through a shared mapping.
 //!
 //! The others report only the first such write to a page after it was written back. A live pass
-//! therefore starts by writing back all pages.
+//! therefore starts by writing back all pages. For a temporary copy, that would include the copy's
+//! own pages, so each file is written back before it is read instead.
 
-use std::os::fd::BorrowedFd;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -22,7 +25,7 @@ use crate::error::{Context, Result};
 use crate::hash::Key;
 
 /// The age at which a file gets a stamp. It exceeds the coarsest timestamps, of one second.
-const SETTLE_TIME: Duration = Duration::from_secs(2);
+pub const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// The magic numbers of ext4, XFS, Btrfs and F2FS, which report writes through a shared mapping.
 const TRACKING_FILE_SYSTEMS: [u32; 4] = [0xEF53, 0x5846_5342, 0x9123_683E, 0xF2F5_2010];
@@ -41,18 +44,19 @@ pub struct Stamps {
 pub struct Stamp(u64);
 
 impl Stamps {
-    /// Prepares a pass over the tree at `root`. It must be called before any file is read.
-    pub fn begin(root: BorrowedFd<'_>, in_use: bool) -> Result<Self> {
-        let file_system = rustix::fs::fstatfs(root).on("inspect", b"")?.f_type as u32;
+    /// Prepares a pass over the tree at `root`, and writes back all pages if `sync` is set. It must
+    /// be called before any file is read.
+    pub fn begin(root: BorrowedFd<'_>, sync: bool) -> Result<Self> {
+        let is_tracked = tracks_writes(root).on("inspect", b"")?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).ok();
         let settled_before = now
-            .filter(|_| TRACKING_FILE_SYSTEMS.contains(&file_system))
+            .filter(|_| is_tracked)
             .and_then(|now| now.checked_sub(SETTLE_TIME))
             .map(|time| Time {
                 seconds: time.as_secs() as i64,
                 nanos: time.subsec_nanos(),
             });
-        if settled_before.is_some() && in_use {
+        if settled_before.is_some() && sync {
             rustix::fs::syncfs(root).on("sync", b"")?;
         }
         Ok(Self { settled_before })
@@ -62,5 +66,25 @@ impl Stamps {
     pub fn of(&self, stat: &Stat, key: &Key) -> Option<Stamp> {
         let version = (stat.device, stat.inode, stat.size, stat.mtime, stat.ctime);
         (stat.ctime < self.settled_before?).then(|| Stamp(key.hash(&(*PROCESS, version)) as u64))
+    }
+}
+
+/// Whether a pass can skip the unchanged files on the file system of `dir` without reading them.
+///
+/// # Errors
+/// Fails if the file system cannot be inspected.
+pub fn tracks_writes(dir: impl AsFd) -> io::Result<bool> {
+    Ok(TRACKING_FILE_SYSTEMS.contains(&(rustix::fs::fstatfs(dir)?.f_type as u32)))
+}
+
+/// Writes back a file's pages, so that the next write to any of them changes its stamp.
+pub fn write_back(file: &File) -> io::Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
+        | libc::SYNC_FILE_RANGE_WRITE
+        | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: the call takes no pointers, and `file` is open.
+    match unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
     }
 }

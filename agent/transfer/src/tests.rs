@@ -1,6 +1,7 @@
 //! Tests of whole passes.
 
 mod hostile;
+mod local;
 mod pair;
 mod random;
 mod root;

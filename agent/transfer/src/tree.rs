@@ -4,6 +4,7 @@
 //! memory. Paths are bytes, relative to the root, whose own path is empty.
 
 use std::ffi::{CStr, CString};
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::path::Path;
@@ -11,6 +12,7 @@ use std::path::Path;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use swarm_sys::inode::Stat;
+use swarm_sys::metadata::Handle;
 
 use crate::error::{Context, Result};
 
@@ -79,6 +81,26 @@ pub fn open(dir: impl AsFd, mut path: &[u8], flags: OFlags) -> Result<OwnedFd, E
         path = &path[slash + 1..];
     }
     step(&above, path, flags)
+}
+
+/// Opens the regular file at `path` below `dir`, or returns `None` if that is not `inode` any longer.
+pub fn open_file(dir: BorrowedFd<'_>, path: &[u8], inode: u64) -> io::Result<Option<(File, Stat)>> {
+    // Check the type first: the container may have put a device there, and opening a device
+    // can have effects on the host.
+    let Some(handle) = if_present(open(dir, path, OFlags::PATH))? else {
+        return Ok(None);
+    };
+    let stat = Stat::of(&handle)?;
+    if stat.file_type != FileType::RegularFile || stat.inode != inode {
+        return Ok(None);
+    }
+    let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let path = Handle::Open(handle.as_fd()).path();
+    match rustix::fs::open(path, flags, Mode::empty()) {
+        // The container holds a lease on the file. A later pass sends it.
+        Err(Errno::WOULDBLOCK) => Ok(None),
+        file => Ok(Some((file?.into(), stat))),
+    }
 }
 
 /// Returns the path of `name` in the directory at `parent`.

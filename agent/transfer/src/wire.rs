@@ -34,6 +34,15 @@ pub enum Mode {
     Final,
 }
 
+/// How long a copy is needed. It is not sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lifetime {
+    /// Each pass writes the copy to disk.
+    Durable,
+    /// The caller deletes the copy and its index after a crash, so neither is synced.
+    Temporary,
+}
+
 /// The totals of a pass. Both sides return the same.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pass {

@@ -21,7 +21,7 @@ use super::metadata::apply;
 use crate::blocks::{self, Block, CHUNK_SIZE, Checksum};
 use crate::error::{Context, Error, Result};
 use crate::tree;
-use crate::wire::{Content, Reader, Request, Writer};
+use crate::wire::{Content, Lifetime, Reader, Request, Writer};
 
 /// The amount of data after which a file's write-back is started, to shorten the sync at the end.
 const WRITE_BACK_BYTES: u64 = 8 << 20;
@@ -265,7 +265,7 @@ impl<'a> Patch<'a> {
             .on("write", &self.job.path)?;
         self.has_changed = true;
         self.dirty_bytes += data.len() as u64;
-        if self.dirty_bytes >= WRITE_BACK_BYTES {
+        if self.dirty_bytes >= WRITE_BACK_BYTES && index.lifetime == Lifetime::Durable {
             self.dirty_bytes = 0;
             start_write_back(&self.file).on("write", &self.job.path)?;
         }

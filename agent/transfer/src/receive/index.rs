@@ -18,6 +18,7 @@ use super::table::Table;
 use crate::error::{Context, Result};
 use crate::hash::Key;
 use crate::stamp::Stamp;
+use crate::wire::Lifetime;
 
 /// The version of the scratch files. An index of another version is discarded.
 const FORMAT: u32 = 1;
@@ -63,6 +64,8 @@ pub struct Index {
     pub key: Key,
     /// Paths, lists of blocks and skipped attributes.
     pub heap: Log,
+    /// Whether the copy and the index are synced.
+    pub lifetime: Lifetime,
     /// Maps the sender's inode numbers to those of the copy.
     sources: Table<u64, 24>,
     /// Maps the copy's inode numbers to their records.
@@ -76,13 +79,15 @@ pub struct Index {
 impl Index {
     /// Opens the index in `dir` for a tree of about `inodes` inodes, and marks it as invalid until
     /// [`Self::commit`].
-    pub fn open(dir: &Path, inodes: u64) -> io::Result<Self> {
+    pub fn open(dir: &Path, inodes: u64, lifetime: Lifetime) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let header = fs::read(dir.join(HEADER)).ok();
         let header = header.and_then(|bytes| postcard::from_bytes::<Header>(&bytes).ok());
         let header = header.filter(|header| header.format == FORMAT);
         remove(&dir.join(HEADER))?;
-        File::open(dir)?.sync_all()?;
+        if lifetime == Lifetime::Durable {
+            File::open(dir)?.sync_all()?;
+        }
         let (key, seed) = match header {
             Some(header) => (header.key, header.seed),
             None => {
@@ -95,6 +100,7 @@ impl Index {
         Ok(Self {
             key,
             heap: Log::open(&dir.join(HEAP))?,
+            lifetime,
             sources: Table::open(&dir.join(SOURCES), seed, inodes)?,
             replicas: Table::open(&dir.join(REPLICAS), seed, inodes)?,
             skipped: Table::open(&dir.join(SKIPPED), seed, 0)?,
@@ -103,9 +109,12 @@ impl Index {
         })
     }
 
-    /// Writes the copy at `root` and the index to disk.
+    /// Writes the copy at `root` and the index to disk, unless they are temporary.
     pub fn sync(&mut self, root: BorrowedFd<'_>) -> Result<()> {
         self.heap.flush().in_scratch()?;
+        if self.lifetime == Lifetime::Temporary {
+            return Ok(());
+        }
         rustix::fs::syncfs(root).on("sync", b"")?;
         let dir = File::open(&self.dir).in_scratch()?;
         if Stat::of(&dir).in_scratch()?.device != Stat::of(root).in_scratch()?.device {

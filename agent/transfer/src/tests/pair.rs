@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 use crate::stamp::Stamps;
 use crate::wire::{Reader, Writer};
-use crate::{Error, Mode, Pass, receive, send, tree};
+use crate::{Error, Lifetime, Mode, Pass, receive, send, tree};
 
 pub type Outcome = (Result<Pass, Error>, Result<(Mode, Pass), Error>);
 
@@ -46,7 +46,7 @@ impl Pair {
         Self::within(tempfile::tempdir().unwrap())
     }
 
-    fn within(dir: TempDir) -> Self {
+    pub fn within(dir: TempDir) -> Self {
         let [source, target, scratch] =
             ["source", "target", "scratch"].map(|name| dir.path().join(name));
         fs::create_dir(&source).unwrap();
@@ -139,7 +139,14 @@ impl Pair {
                 offset: 0,
             });
             let root = tree::open_root(&self.source).unwrap();
-            let sent = send::run(root.as_fd(), mode, stamps, Reader::new(&a), &mut writer);
+            let sent = send::run(
+                root.as_fd(),
+                mode,
+                Lifetime::Durable,
+                stamps,
+                Reader::new(&a),
+                &mut writer,
+            );
             let sent = sent.inspect_err(|err| writer.report(err));
             drop(a);
             (sent, receiver.join().unwrap())

@@ -1,14 +1,17 @@
 //! Tests that need root.
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::{PermissionsExt, lchown, symlink};
+use std::os::unix::fs::{FileExt as _, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use rustix::fs::{CWD, FileType, makedev, mknodat};
+use swarm_sys::inode::Time;
+use swarm_sys::metadata::Handle;
 
 use super::pair::{Fault, Pair, noise};
-use crate::{Error, Mode, measure};
+use crate::{Control, Error, Mode, can_clone, clone_tree, measure};
 
 /// A mount that lasts as long as the value.
 struct Mount(PathBuf);
@@ -28,6 +31,20 @@ impl Mount {
             Some(options),
         )
         .unwrap();
+        Self(path.to_owned())
+    }
+
+    /// Mounts a new file system of this kind over the directory `path`, which keeps its image.
+    fn disk(kind: &str, path: &Path) -> Self {
+        let script =
+            format!("truncate -s 300M disk && mkfs.{kind} -q disk && mount -o loop disk \"$PWD\"");
+        let mut shell = Command::new("sh");
+        let output = shell
+            .args(["-c", &script])
+            .current_dir(path)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
         Self(path.to_owned())
     }
 
@@ -191,4 +208,58 @@ fn a_target_without_extended_attributes_refuses_only_essential_ones() {
     xattr::set(pair.source("file"), "user.note", b"x").unwrap();
     let err = pair.try_pass(Mode::Final, Fault::None).1.unwrap_err();
     assert!(err.to_string().contains("user.note"), "{err}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_clone_keeps_every_kind_of_file_and_ignores_later_writes() {
+    for kind in ["xfs", "btrfs"] {
+        let dir = tempfile::tempdir().unwrap();
+        let _mount = Mount::disk(kind, dir.path());
+        let pair = Pair::within(tempfile::tempdir_in(dir.path()).unwrap());
+        assert!(can_clone(&pair.source, dir.path()));
+        assert!(!can_clone(&pair.source, Path::new("/dev/shm")));
+        fs::create_dir_all(pair.source("a/b")).unwrap();
+        let file = pair.open("a/file");
+        if kind == "btrfs" {
+            rustix::fs::ioctl_setflags(&file, rustix::fs::IFlags::NOCOW).unwrap();
+        }
+        file.write_all_at(&noise(1, 1 << 20), 1 << 20).unwrap();
+        lchown(pair.source("a/file"), Some(999), Some(70)).unwrap();
+        file.set_permissions(Permissions::from_mode(0o6555))
+            .unwrap();
+        xattr::set(pair.source("a/file"), "user.note", b"x").unwrap();
+        fs::hard_link(pair.source("a/file"), pair.source("a/b/hard")).unwrap();
+        pair.open("empty");
+        for (name, kind) in [
+            ("fifo", FileType::Fifo),
+            ("null", FileType::CharacterDevice),
+        ] {
+            mknodat(CWD, pair.source(name), kind, 0o640.into(), makedev(1, 3)).unwrap();
+        }
+        symlink("/etc/passwd", pair.source("link")).unwrap();
+        // Reading a symlink updates an access time that is not later than its last change.
+        let (future, link) = (
+            Time {
+                seconds: 1 << 33,
+                nanos: 0,
+            },
+            pair.source("link"),
+        );
+        let link = Handle::Named(CWD, link.as_os_str());
+        link.set_times(future, Time::default()).unwrap();
+        for dir in ["", "a"] {
+            xattr::set(pair.source(dir), "system.posix_acl_default", &acl()).unwrap();
+        }
+        let control = Control::default();
+        clone_tree(&pair.source, &pair.target, &pair.scratch, &control).unwrap();
+        pair.assert_equal();
+        file.write_all_at(b"later", 0).unwrap();
+        assert_eq!(fs::read(pair.target.join("a/file")).unwrap()[..5], [0; 5]);
+
+        control.stop();
+        let (to, scratch) = (dir.path().join("to"), dir.path().join("scratch"));
+        let stopped = clone_tree(&pair.source, &to, &scratch, &control).unwrap_err();
+        assert!(stopped.to_string().contains("stopped"), "{stopped}");
+    }
 }

@@ -1,0 +1,101 @@
+//! Tests of copies within one node.
+
+use std::fs;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{FileExt as _, symlink};
+use std::time::Duration;
+
+use super::pair::{Pair, noise};
+use crate::{Control, Error, Lifetime, Mode, Pass, copy};
+
+fn pass(pair: &Pair, mode: Mode, lifetime: Lifetime, control: &Control) -> Result<Pass, Error> {
+    let Pair {
+        source,
+        target,
+        scratch,
+        ..
+    } = pair;
+    copy(source, target, scratch, mode, lifetime, control, &|_, _| {})
+}
+
+#[test]
+fn a_final_pass_sends_only_what_has_changed_and_counts_its_work() {
+    for lifetime in [Lifetime::Durable, Lifetime::Temporary] {
+        let (pair, control) = (Pair::new(), Control::default());
+        fs::write(pair.source("file"), noise(1, 1 << 20)).unwrap();
+        symlink("file", pair.source("link")).unwrap();
+        pass(&pair, Mode::Live, lifetime, &control).unwrap();
+        let work = control.work();
+        assert!(work >= 1 << 20);
+        pair.open("file").write_all_at(b"new", 0).unwrap();
+        let last = pass(&pair, Mode::Final, lifetime, &control).unwrap();
+        assert_eq!(last.sent_bytes, 16 << 10);
+        assert!(control.work() > work);
+        pair.assert_equal();
+    }
+}
+
+#[test]
+fn a_copy_ends_when_it_is_stopped_or_either_side_fails() {
+    let (pair, control) = (Pair::new(), Control::default());
+    fs::write(pair.source("file"), noise(1, 8 << 20)).unwrap();
+    let Pair {
+        source,
+        target,
+        scratch,
+        ..
+    } = &pair;
+    let (mode, lifetime) = (Mode::Live, Lifetime::Temporary);
+    let stopped = copy(
+        source,
+        target,
+        scratch,
+        mode,
+        lifetime,
+        &control,
+        &|_, _| control.stop(),
+    );
+    assert!(matches!(stopped, Err(Error::Connection(_))), "{stopped:?}");
+    assert!(control.work() < 8 << 20);
+
+    let invalid = source.join("file/below");
+    for (from, to, cause) in [
+        (&invalid, target, "cannot open"),
+        (source, &invalid, "cannot create"),
+    ] {
+        let failed = copy(
+            from,
+            to,
+            scratch,
+            mode,
+            lifetime,
+            &Control::default(),
+            &|_, _| {},
+        );
+        let text = failed.unwrap_err().to_string();
+        assert!(text.contains(cause), "{text}");
+    }
+}
+
+/// Only the first write to a dirty page of a mapping changes the file's times.
+#[test]
+fn a_temporary_copy_sees_writes_to_a_page_that_has_long_been_dirty() {
+    let (pair, control) = (Pair::on_disk(), Control::default());
+    let file = pair.open("file");
+    file.set_len(4096).unwrap();
+    let (access, fd) = (libc::PROT_READ | libc::PROT_WRITE, file.as_raw_fd());
+    // SAFETY: the kernel chooses an unused address.
+    let page = unsafe { libc::mmap(std::ptr::null_mut(), 4096, access, libc::MAP_SHARED, fd, 0) };
+    assert_ne!(page, libc::MAP_FAILED);
+    // SAFETY: the page is mapped and writable.
+    let write = |byte: u8| unsafe { page.cast::<u8>().write_volatile(byte) };
+    for (byte, mode) in [(1, Mode::Live), (2, Mode::Final), (3, Mode::Final)] {
+        write(byte);
+        // A file gets a stamp only at this age.
+        std::thread::sleep(crate::stamp::SETTLE_TIME + Duration::from_millis(20));
+        pass(&pair, mode, Lifetime::Temporary, &control).unwrap();
+        assert_eq!(fs::read(pair.target.join("file")).unwrap()[0], byte);
+    }
+    // SAFETY: the page is not used again.
+    unsafe { libc::munmap(page, 4096) };
+}
