@@ -5,7 +5,6 @@
 //! All functions block.
 
 mod error;
-mod manifest;
 mod reader;
 #[cfg(test)]
 mod tests;
@@ -17,12 +16,12 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use swarm_backup::manifest::{MANIFEST_FILE, MANIFEST_MAX, Manifest};
 use swarm_sys::pack::Packer;
 
 pub use self::error::RestoreError;
-use self::manifest::{DATA_DIR, MANIFEST_FILE};
-pub use self::manifest::{FORMAT, Manifest, Owner, Ownership};
 pub use self::reader::Reader;
+use self::unpack::DATA_DIR;
 
 /// The zstd level. The fastest regular level keeps containers paused for the shortest time.
 const LEVEL: i32 = 1;
@@ -31,7 +30,7 @@ const LEVEL: i32 = 1;
 /// `progress` as it goes. `scratch` is an empty file for the writer's own use.
 ///
 /// # Errors
-/// Fails if a file cannot be read, or `out` cannot be written.
+/// Fails if the manifest is too large, a file cannot be read, or `out` cannot be written.
 pub fn write(
     manifest: &Manifest,
     root: &OwnedFd,
@@ -39,10 +38,17 @@ pub fn write(
     progress: &AtomicU64,
     out: impl Write,
 ) -> io::Result<()> {
+    let json = serde_json::to_vec_pretty(manifest)?;
+    if json.len() as u64 > MANIFEST_MAX {
+        return Err(io::Error::other(format!(
+            "the volume's labels, owners and slots exceed {} MiB, so no restore could read them; remove some",
+            MANIFEST_MAX >> 20
+        )));
+    }
     let mut inner = zstd::Encoder::new(out, LEVEL)?;
     inner.include_checksum(true)?;
     let mut packer = Packer::of_backup(Counted { inner, progress }, root, scratch)?;
-    packer.file(MANIFEST_FILE, &serde_json::to_vec_pretty(manifest)?)?;
+    packer.file(MANIFEST_FILE, &json)?;
     packer.add(root, Path::new(""), DATA_DIR)?;
     packer.finish()?.inner.finish()?.flush()
 }

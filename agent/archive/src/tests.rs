@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use swarm_backup::encryption::{Encryption, ScheduleKey};
+use swarm_backup::manifest::FORMAT;
 use tar::EntryType;
 
 use super::*;
@@ -256,4 +257,19 @@ fn an_attribute_of_another_file_system_is_skipped() {
     ]);
     let error = restore(&archive, &dir.path().join("refused")).unwrap_err();
     assert!(error.to_string().contains("not supported"), "{error}");
+}
+
+#[test]
+fn a_manifest_that_no_restore_could_read_fails_the_backup() {
+    let dir = tempfile::tempdir().unwrap();
+    let manifest = Manifest {
+        labels: [(String::new(), "x".repeat(MANIFEST_MAX as usize))].into(),
+        ..manifest()
+    };
+    let (root, scratch) = (
+        File::open(&dir).unwrap().into(),
+        tempfile::tempfile().unwrap(),
+    );
+    let error = write(&manifest, &root, scratch, &0.into(), io::sink()).unwrap_err();
+    assert!(error.to_string().contains("exceed 4 MiB"), "{error}");
 }

@@ -27,8 +27,9 @@ use swarm_sys::tree::{self, DEPTH_MAX};
 use xattr::FileExt as _;
 
 use crate::error::RestoreError;
-use crate::manifest::DATA_DIR;
 
+/// Name of the archive's directory with the volume's files.
+pub(crate) const DATA_DIR: &str = "data";
 /// Maximum bytes of extended attributes that the open directories hold in memory together.
 const PENDING_ATTRIBUTES_MAX: usize = 16 << 20;
 

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use swarm_proto::v1::{Volume, VolumeReport, VolumeRole};
+use swarm_proto::v1::{SlotClaim, Volume, VolumeReport, VolumeRole};
 use tokio::sync::watch;
 
 /// The part of a copy's record that the managers decide.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Assignment {
     /// What may be done with the copy.
     pub role: VolumeRole,
@@ -14,6 +14,8 @@ pub struct Assignment {
     pub reserved_for: String,
     /// Hostname of the node to which the volume is moving or has moved.
     pub moved_to: String,
+    /// The slots that use the volume; `None` leaves the stored claim.
+    pub claim: Option<SlotClaim>,
     /// The ID and generation of the copy that the decision is about; `None` for any copy. Another
     /// copy can take over a name at any time, and is then left unchanged.
     pub subject: Option<(String, u64)>,

@@ -12,6 +12,7 @@ mod creation;
 mod directory;
 mod for_tasks;
 mod import;
+mod lineage;
 mod mount;
 mod plugins;
 mod remote;
@@ -269,8 +270,8 @@ impl Volumes {
         VolumeDir::new(&self.dir.join(STAGED), name)
     }
 
-    /// Returns an unused path for a directory that is to be deleted.
-    fn trash_path(&self) -> PathBuf {
+    /// Returns an unused path for a directory that is to be deleted, at the latest at the next start.
+    pub fn trash_path(&self) -> PathBuf {
         (self.dir).join(format!("{REMOVED}{}", swarm_proto::id::random_id()))
     }
 

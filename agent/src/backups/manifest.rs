@@ -1,9 +1,11 @@
 //! Converts between a volume's record and the manifest of its archive.
 
 use jiff::Timestamp;
-use swarm_archive::{FORMAT, Manifest, Owner, Ownership};
+use swarm_backup::manifest::{FORMAT, Lineage, Manifest, Owner, Ownership};
 use swarm_proto::id::is_id;
-use swarm_proto::v1::{Volume, VolumeAccess, VolumeOwner, VolumeOwnership};
+use swarm_proto::v1::{
+    Volume, VolumeAccess, VolumeAncestor, VolumeAncestry, VolumeOwner, VolumeOwnership,
+};
 use swarm_proto::volume_record::SCOPE_LABEL;
 
 /// The label by which `volume prune` recognises an anonymous volume.
@@ -22,6 +24,11 @@ pub(super) fn describe(volume: Volume, hostname: &str, size: u64) -> Manifest {
         time: format!("{:.0}", Timestamp::now()),
         size,
         labels: volume.labels,
+        lineage: Some(Lineage::new(
+            volume.serial,
+            volume.ancestry.unwrap_or_default(),
+            volume.claim.unwrap_or_default(),
+        )),
         ownership: ownership.map(|known| Ownership {
             access: known.access().as_str_name().to_owned(),
             owners: known.owners.into_iter().map(owner).collect(),
@@ -32,6 +39,7 @@ pub(super) fn describe(volume: Volume, hostname: &str, size: u64) -> Manifest {
 /// Returns the record of a restored volume, which is always a named, local directory.
 pub(super) fn restored(manifest: Manifest, name: &str) -> Volume {
     let owner = |Owner { service_id, labels }| VolumeOwner { service_id, labels };
+    let ancestry = ancestry(&manifest);
     let mut labels = manifest.labels;
     labels.retain(|key, value| key != ANONYMOUS_LABEL && (key != SCOPE_LABEL || value == "local"));
     Volume {
@@ -39,6 +47,8 @@ pub(super) fn restored(manifest: Manifest, name: &str) -> Volume {
         created_at: Some(std::time::SystemTime::now().into()),
         labels,
         restored_from: Some(manifest.id).filter(|id| is_id(id)).unwrap_or_default(),
+        serial: ancestry.first_serial,
+        ancestry: Some(ancestry),
         ownership: manifest.ownership.map(|stored| VolumeOwnership {
             access: (VolumeAccess::from_str_name(&stored.access))
                 .unwrap_or(VolumeAccess::Admins)
@@ -47,6 +57,18 @@ pub(super) fn restored(manifest: Manifest, name: &str) -> Volume {
         }),
         ..Volume::default()
     }
+}
+
+/// Returns the backups from which the archive's data stems, starting with the archive itself.
+fn ancestry(manifest: &Manifest) -> VolumeAncestry {
+    let lineage = manifest.lineage.clone().unwrap_or_default();
+    let mut ancestry = lineage.ancestry().through(VolumeAncestor {
+        volume_id: manifest.id.clone(),
+        serial: lineage.serial,
+    });
+    // The archive is untrusted, and these IDs reach the managers.
+    ancestry.ancestors.retain(|it| is_id(&it.volume_id));
+    ancestry
 }
 
 #[cfg(test)]
@@ -82,5 +104,54 @@ mod tests {
         };
         let restriction = restored(describe(original, "h1", 0), "copy").restriction();
         assert_eq!(restriction.unwrap().access(), VolumeAccess::Admins);
+    }
+
+    fn ancestors(volume: &Volume) -> Vec<(String, u64)> {
+        let all = volume.ancestry.clone().unwrap().ancestors.into_iter();
+        all.map(|it| (it.volume_id, it.serial)).collect()
+    }
+
+    #[test]
+    fn a_restored_volume_descends_from_each_backup_but_claims_no_slot() {
+        let backed_up = |volume, identity: &str, serial| {
+            let claim = swarm_proto::v1::SlotClaim {
+                slots: vec![Default::default()],
+                ..Default::default()
+            };
+            let (identity, claim) = (identity.to_owned(), Some(claim));
+            describe(
+                Volume {
+                    identity,
+                    serial,
+                    claim,
+                    ..volume
+                },
+                "h1",
+                0,
+            )
+        };
+        let first = backed_up(Volume::default(), "a", 7);
+        assert_eq!(first.lineage.as_ref().unwrap().claim().slots.len(), 1);
+        let second = backed_up(restored(first.clone(), "db"), "b", 9);
+        let volume = restored(second.clone(), "db");
+        assert_eq!(ancestors(&volume), [(second.id, 9), (first.id, 7)]);
+        assert_eq!((volume.serial, volume.claim), (10, None));
+    }
+
+    #[test]
+    fn a_manifest_without_lineage_or_a_valid_id_restores() {
+        let id = Volume::default().id();
+        for (id, expected) in [
+            (&*id, vec![(id.clone(), 0)]),
+            ("", vec![]),
+            ("a\\u001b", vec![]),
+        ] {
+            let json = format!(
+                r#"{{"format": 1, "id": "{id}", "name": "db", "node": "h1", "time": "2026-01-01T00:00:00Z",
+                "size": 1, "labels": {{}}, "ownership": null}}"#
+            );
+            let volume = restored(serde_json::from_str(&json).unwrap(), "db");
+            assert_eq!((ancestors(&volume), volume.serial), (expected, 1));
+        }
     }
 }

@@ -4,22 +4,15 @@ use std::collections::BTreeMap;
 
 use swarm_engine::copies::Assignment;
 use swarm_proto::v1::{
-    AssignedVolume, MovePhase, MovedVolume, TransferReceipt, Volume, VolumeAssignments, VolumeMove,
-    VolumeRole,
+    AssignedVolume, MovePhase, MovedVolume, SlotClaim, TransferReceipt, Volume, VolumeAssignments,
+    VolumeMove, VolumeRole,
 };
 use swarm_proto::volume_record::is_built_in;
 
-use super::transfer::Pass;
-
 /// Number of moves that a node starts at once, as source or target.
 const MOVES_MAX: usize = 4;
-/// A round with at most this much data and this many changed entries takes well under a second.
-const FEW_BYTES: u64 = 16 << 20;
-const FEW_ENTRIES: u64 = 500;
-/// Maximum number of rounds while the tasks run.
-const ROUNDS_MAX: usize = 8;
 
-/// Returns the copies whose role or reservation must change, by name.
+/// Returns the copies whose role, reservation or claim must change, by name.
 ///
 /// A copy stays as it is unless its record either has a higher generation or names this very copy.
 /// In the other cases, such as after a restore, the managers have yet to process the node's report.
@@ -45,6 +38,7 @@ fn present(copy: &Volume) -> Assignment {
         role: copy.role(),
         reserved_for: copy.reserved_for.clone(),
         moved_to: copy.moved_to.clone(),
+        claim: None,
         subject: Some((copy.id(), copy.generation)),
     }
 }
@@ -74,6 +68,8 @@ fn assignment(
         return None;
     }
     let moving = moves.iter().find(|moving| moving.includes(&record.id));
+    let is_stored =
+        |claim: &SlotClaim| (copy.claim.as_ref()).is_some_and(|own| own.says_the_same(claim));
     Some(Assignment {
         role: match moving.map(VolumeMove::phase) {
             None => VolumeRole::Active,
@@ -81,6 +77,7 @@ fn assignment(
             Some(_) => VolumeRole::Moving,
         },
         moved_to: String::new(),
+        claim: record.claim.clone().filter(|claim| !is_stored(claim)),
         ..reserved
     })
 }
@@ -178,28 +175,19 @@ pub(super) fn staged_record(
         reserved_for: record.reserved_for.clone(),
         last_used_at: offered.last_used_at,
         restored_from: offered.restored_from.clone(),
+        ancestry: offered.ancestry.clone(),
+        serial: offered.serial,
+        claim: offered.claim.clone(),
+        imported_from: offered.imported_from.clone(),
+        imported_at: offered.imported_at,
+        imported_nested: offered.imported_nested.clone(),
         ..Volume::default()
     })
 }
 
-/// Whether another round would not shorten the downtime. A round is one pass over each volume.
-///
-/// The first round never suffices, because it does not show how fast the data changes.
-pub(super) fn has_caught_up(rounds: &[Pass]) -> bool {
-    let [earlier @ .., previous, last] = rounds else {
-        return false;
-    };
-    let still_shrinks = |of: fn(&Pass) -> u64, few| {
-        // The size of the first round is that of the volume, or of the rest after an interruption.
-        of(last) > few && (earlier.is_empty() || of(last) < of(previous) / 4 * 3)
-    };
-    rounds.len() >= ROUNDS_MAX
-        || !(still_shrinks(|pass| pass.sent_bytes, FEW_BYTES)
-            || still_shrinks(|pass| pass.changed_entries, FEW_ENTRIES))
-}
-
 #[cfg(test)]
 mod tests {
+    use swarm_proto::v1::{ClaimedSlot, HistoryPoint, VolumeAncestry};
     use swarm_proto::volume_record::volume_id;
 
     use super::*;
@@ -296,6 +284,7 @@ mod tests {
             role: VolumeRole::Superseded,
             reserved_for: "shop".into(),
             moved_to: String::new(),
+            claim: None,
             subject: Some((volume_id("secret"), 1)),
         };
         let steps = reassignments("me", &[copy(VolumeRole::Superseded)], &assignments);
@@ -371,23 +360,6 @@ mod tests {
     }
 
     #[test]
-    fn rounds_end_when_few_changes_remain_or_they_stop_shrinking() {
-        let caught_up = |mebibytes: &[u64]| {
-            let pass = |sent: &u64| Pass {
-                sent_bytes: sent << 20,
-                ..Pass::default()
-            };
-            has_caught_up(&mebibytes.iter().map(pass).collect::<Vec<_>>())
-        };
-        assert!(!caught_up(&[0]));
-        assert!(caught_up(&[1000, 5]));
-        assert!(!caught_up(&[1, 300]));
-        assert!(!caught_up(&[1000, 300, 100]));
-        assert!(caught_up(&[1000, 300, 290]));
-        assert!(caught_up(&[12800, 6400, 3200, 1600, 800, 400, 200, 100]));
-    }
-
-    #[test]
     fn moves_that_await_their_turn_hold_up_no_others() {
         let numbered = |number: usize| VolumeMove {
             id: number.to_string(),
@@ -396,5 +368,71 @@ mod tests {
         };
         let moves: Vec<_> = (0..=2 * MOVES_MAX).map(numbered).collect();
         assert_eq!(startable(&moves).len(), 2 * MOVES_MAX);
+    }
+
+    fn claim(slot: u64, index: u64) -> Option<SlotClaim> {
+        Some(SlotClaim {
+            slots: vec![ClaimedSlot {
+                service_name: "db".into(),
+                slot,
+            }],
+            as_of: Some(HistoryPoint {
+                index,
+                ..HistoryPoint::default()
+            }),
+            ..SlotClaim::default()
+        })
+    }
+
+    #[test]
+    fn a_claim_is_stored_only_if_it_is_news_about_this_copy() {
+        let copies = [Volume {
+            claim: claim(1, 5),
+            ..copy(VolumeRole::Active)
+        }];
+        for (record, claim, is_stored) in [
+            (record("me", 1), claim(2, 9), true),
+            (record("me", 1), claim(1, 9), false),
+            (record("me", 1), None, false),
+            (record("other", 1), claim(2, 9), false),
+            (record("other", 2), claim(2, 9), false),
+        ] {
+            let assignments = VolumeAssignments {
+                volumes: vec![AssignedVolume {
+                    claim: claim.clone(),
+                    ..record
+                }],
+                ..VolumeAssignments::default()
+            };
+            let step = reassignments("me", &copies, &assignments).pop();
+            assert_eq!(
+                step.and_then(|(_, it)| it.claim),
+                claim.filter(|_| is_stored)
+            );
+        }
+    }
+
+    #[test]
+    fn a_move_carries_the_lineage_and_the_import() {
+        let offered = Volume {
+            ancestry: Some(VolumeAncestry {
+                first_serial: 3,
+                ..VolumeAncestry::default()
+            }),
+            serial: 4,
+            claim: claim(1, 5),
+            imported_from: "engine".into(),
+            imported_at: Some(std::time::UNIX_EPOCH.into()),
+            imported_nested: vec!["inner".into()],
+            ..copy(VolumeRole::Active)
+        };
+        let staged = staged_record(&offered, &moved(), &record("source", 1));
+        assert_eq!(
+            staged,
+            Ok(Volume {
+                generation: 2,
+                ..offered
+            })
+        );
     }
 }

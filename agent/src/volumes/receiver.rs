@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::attempt::Attempt;
-use super::plan::{has_caught_up, staged_record};
+use super::plan::staged_record;
 use super::transfer::{Mode, Pass, Retries, TransferError};
 use super::wire;
 
@@ -86,7 +86,7 @@ impl<'a> Receiver<'a> {
             (round, peer) = self.round(peer, Mode::Live).await?;
             self.rounds.push(round);
             self.pulled.cancelled().await;
-            if has_caught_up(&self.rounds) {
+            if swarm_transfer::has_caught_up(&self.rounds) {
                 tokio::select! {
                     _ = attempt.update(Update::CaughtUp(true)) => break,
                     () = stopping() => {}

@@ -158,7 +158,7 @@ impl Reconciler {
         }
     }
 
-    /// Stores the roles and reservations. Returns when to retry, if any could not be stored.
+    /// Stores the roles, reservations and claims. Returns when to retry, if any could not be stored.
     async fn assign_roles(&mut self, assigned: &Assigned) -> Option<Duration> {
         let copies = &self.node.copies;
         let steps = plan::reassignments(&self.node_id, &copies.volumes(), &assigned.assignments);

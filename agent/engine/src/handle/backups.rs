@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use swarm_proto::v1::Volume;
+use swarm_proto::v1::{SlotClaim, Volume};
 use swarm_sys::owner::Owner;
 
 use super::{Containers, Result};
@@ -29,6 +29,21 @@ impl Containers {
             .await
     }
 
+    /// Gives the volume the serial number of a new backup, and returns the record for that backup.
+    /// Its claim is `claim`, or else the stored one.
+    ///
+    /// # Errors
+    /// Fails if the volume is missing, or its record cannot be written.
+    pub async fn number_backup(&self, name: &str, claim: Option<SlotClaim>) -> Result<Volume> {
+        self.0.volumes.number_backup(name, claim).await
+    }
+
+    /// Returns an unused path next to the volumes. The next process deletes what is left there.
+    #[must_use]
+    pub fn temporary_volume_path(&self) -> PathBuf {
+        self.0.volumes.trash_path()
+    }
+
     /// Creates a staged copy for the data that is to replace that of the volume of the same name.
     ///
     /// # Errors
@@ -38,7 +53,7 @@ impl Containers {
     }
 
     /// Gives a volume the data of its staged replacement, which the caller has synced, and returns
-    /// the volume's record. The record stays the same, so its slots still return to the volume. The
+    /// the volume's record. The identity stays the same, so its slots still return to the volume. The
     /// former data becomes a superseded volume.
     ///
     /// # Errors

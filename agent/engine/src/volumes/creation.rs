@@ -8,7 +8,7 @@ use swarm_proto::volume_record::{check_scope_label, is_built_in};
 
 use super::mount::Options;
 use super::rules::{self, ANONYMOUS, LOCAL};
-use super::{Result, Volumes, cannot};
+use super::{Result, Volumes, cannot, lineage};
 use crate::error::ContainerError;
 
 impl Volumes {
@@ -54,7 +54,7 @@ impl Volumes {
                 Some(missing) => {
                     check_driver(&missing, &wanted)?;
                     tracing::warn!(volume = %name, "creating a missing volume again, with a new identity");
-                    missing
+                    lineage::emptied(missing)
                 }
                 None if is_named && wanted.driver.is_empty() && wanted.options.is_empty() => {
                     let found = self.plugins.find(&name).await;

@@ -23,7 +23,10 @@ impl Volumes {
     /// Returns the staged copy of an unfinished import of this name.
     pub fn staged_import(&self, name: &str) -> Option<Staged> {
         let mut all = self.staged().into_iter();
-        all.find(|one| one.volume.name == name && !one.volume.imported_from.is_empty())
+        // A copy of a higher generation is an imported volume that is being moved here.
+        all.find(|Staged { volume, .. }| {
+            volume.name == name && volume.generation == 0 && !volume.imported_from.is_empty()
+        })
     }
 
     /// Creates the staged copy for an import, or returns that of an earlier pass.
@@ -51,6 +54,7 @@ impl Volumes {
                 return Err(ContainerError::conflict(why));
             }
             volume.imported_at = Some(SystemTime::now().into());
+            volume.imported_nested = source.imported_nested;
             Ok(())
         };
         self.replace_data_with(&name, check).await?;
@@ -87,7 +91,8 @@ fn outcome(source: &Volume, existing: Option<&Volume>) -> ImportOutcome {
         Some(volume)
             if volume.last_used_at.is_some()
                 || volume.role() != VolumeRole::Active
-                || !volume.restored_from.is_empty() =>
+                || !volume.restored_from.is_empty()
+                || volume.ancestry.is_some() =>
         {
             ImportOutcome::KeptUsed
         }

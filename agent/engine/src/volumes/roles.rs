@@ -84,6 +84,7 @@ impl Volumes {
             role: assignment.role.into(),
             reserved_for: assignment.reserved_for,
             moved_to: assignment.moved_to,
+            claim: assignment.claim.or_else(|| volume.claim.clone()),
             thawed,
             ..volume.clone()
         };

@@ -59,6 +59,7 @@ pub(super) fn renewed(volume: Volume) -> Volume {
         reserved_for: String::new(),
         moved_to: String::new(),
         thawed: false,
+        claim: None,
         ..volume
     }
 }

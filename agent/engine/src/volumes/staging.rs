@@ -10,7 +10,7 @@ use swarm_sys::deletion;
 
 use super::directory::{self, VolumeDir, existing};
 use super::rules::{self, LOCAL};
-use super::{Result, STAGED, Volumes, cannot};
+use super::{Result, STAGED, Volumes, cannot, lineage};
 use crate::copies::Staged;
 use crate::error::ContainerError;
 
@@ -117,7 +117,10 @@ impl Volumes {
             let mut volume = before.clone();
             update(&mut volume)?;
             let staged = volumes.staging_directory(&name);
-            let origin = staged.read().map_err(failed)?.map(|new| new.restored_from);
+            lineage::inherit(
+                &mut volume,
+                staged.read().map_err(failed)?.unwrap_or_default(),
+            );
             let former = volumes.kept_aside(&before);
             let (kept, own) = (volumes.directory(&former.name), volumes.directory(&name));
             let exchanged = (staged.write(&former))
@@ -135,9 +138,6 @@ impl Volumes {
             own.sync().and_then(|()| kept.sync()).map_err(failed)?;
             volumes.measure_soon(&name);
             volumes.measure_soon(&former.name);
-            if let Some(origin) = origin.filter(|id| !id.is_empty() && *id != volume.id()) {
-                volume.restored_from = origin;
-            }
             // The data is in place, so the replacement has succeeded even if this fails.
             if volume != before
                 && let Err(error) = volumes.record(&volume)

@@ -4,7 +4,7 @@ use std::fs;
 
 use futures::FutureExt as _;
 use swarm_disk::{SystemDisk, Threads};
-use swarm_proto::v1::Mount;
+use swarm_proto::v1::{HistoryPoint, Mount, SlotClaim, VolumeAncestor, VolumeAncestry};
 use tempfile::TempDir;
 
 use super::*;
@@ -45,7 +45,7 @@ async fn assign(volumes: &Arc<Volumes>, role: VolumeRole) -> Result<()> {
         role,
         reserved_for: "shop".to_owned(),
         moved_to: "h2".to_owned(),
-        subject: None,
+        ..Assignment::default()
     };
     volumes.assign("db", assignment, BTreeSet::new()).await
 }
@@ -423,4 +423,104 @@ async fn an_import_replaces_only_its_own_unused_data() {
     assert_eq!(volumes.import_outcome(&from_docker("a")), Ok(KeptUsed));
     assert!(volumes.finish_import(from_docker("a")).await.is_err());
     assert_eq!(row(&volumes, "db"), "second");
+}
+
+fn claim_at(index: u64) -> Option<SlotClaim> {
+    Some(SlotClaim {
+        as_of: Some(HistoryPoint {
+            index,
+            ..HistoryPoint::default()
+        }),
+        ..SlotClaim::default()
+    })
+}
+
+async fn claim(volumes: &Arc<Volumes>, claim: Option<SlotClaim>) {
+    let assignment = Assignment {
+        claim,
+        ..Assignment::default()
+    };
+    volumes
+        .assign("db", assignment, BTreeSet::new())
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn a_claim_is_kept_and_reported_until_the_identity_changes() {
+    let (root, volumes, _) = with_db().await;
+    claim(&volumes, claim_at(7)).await;
+    claim(&volumes, None).await;
+    volumes.leave_swarm().await.unwrap();
+    let volumes = open(&root).await;
+    assert_eq!(volumes.report().copies[0].claim, claim_at(7));
+    volumes.renew_identity("db").await.unwrap();
+    assert_eq!(volumes.report().copies[0].claim, None);
+}
+
+#[tokio::test]
+async fn serial_numbers_rise_across_restarts_and_keep_up_with_the_log() {
+    let (root, volumes, _) = with_db().await;
+    assert_eq!(volumes.number_backup("db", None).await.unwrap().serial, 1);
+    claim(&volumes, claim_at(7)).await;
+    for (given, serial, index) in [
+        (None, 7, 7),
+        (None, 8, 7),
+        (claim_at(20), 20, 20),
+        (claim_at(3), 21, 3),
+    ] {
+        let volume = open(&root).await.number_backup("db", given).await.unwrap();
+        assert_eq!((volume.serial, volume.claim), (serial, claim_at(index)));
+    }
+    assert_eq!(volumes.get("db").unwrap().claim, claim_at(7));
+}
+
+#[tokio::test]
+async fn a_restore_in_place_outranks_earlier_backups_and_an_empty_successor_has_no_ancestry() {
+    let (root, volumes, db) = with_db().await;
+    claim(&volumes, claim_at(50)).await;
+    volumes.number_backup("db", None).await.unwrap();
+    let ancestry = VolumeAncestry::default().through(VolumeAncestor {
+        volume_id: "other".to_owned(),
+        serial: 3,
+    });
+    let restored = Volume {
+        restored_from: "other".to_owned(),
+        serial: ancestry.first_serial,
+        ancestry: Some(ancestry.clone()),
+        ..named("db")
+    };
+    volumes.stage_replacement(restored).await.unwrap();
+    volumes.replace_data("db").await.unwrap();
+    let volume = volumes.get("db").unwrap();
+    assert_eq!(
+        (volume.id(), volume.serial, volume.claim),
+        (db.id(), 51, None)
+    );
+    assert_eq!(
+        volume.ancestry,
+        Some(VolumeAncestry {
+            first_serial: 51,
+            ..ancestry
+        })
+    );
+    let former = volumes.get("db.superseded-0").unwrap();
+    assert_eq!((former.ancestry, former.claim), (None, None));
+
+    fs::rename(volumes.path("db"), root.path().join("lost")).unwrap();
+    let (empty, _) = volumes.ensure(named("db")).await.unwrap();
+    assert_eq!((empty.ancestry, &*empty.restored_from), (None, ""));
+}
+
+#[tokio::test]
+async fn an_imported_volume_that_is_being_moved_here_is_no_unfinished_import() {
+    let root = tempfile::tempdir().unwrap();
+    let volumes = open(&root).await;
+    let moved = Volume {
+        identity: "secret".to_owned(),
+        generation: 1,
+        ..from_docker("a")
+    };
+    volumes.stage(moved).await.unwrap();
+    assert_eq!(volumes.staged_import("db"), None);
 }

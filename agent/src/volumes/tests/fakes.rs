@@ -242,6 +242,7 @@ impl VolumeCopies for Copies {
             role: assignment.role.into(),
             reserved_for: assignment.reserved_for,
             moved_to: assignment.moved_to,
+            claim: assignment.claim.or(self.volumes().remove(0).claim),
             ..self.volumes().remove(0)
         });
         Ok(())
