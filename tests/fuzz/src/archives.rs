@@ -4,7 +4,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
-use swarm_archive::{FORMAT, Manifest, Reader, RestoreError};
+use swarm_archive::{Reader, RestoreError};
+use swarm_backup::manifest::{FORMAT, Manifest};
 use swarm_image_format::digest::digest_of;
 use swarm_image_format::load::Files;
 use swarm_image_format::platform::Platforms;

@@ -6,6 +6,7 @@
 //! corpus and mutations of it, on any toolchain) and libFuzzer (`libfuzzer/`, `run`) use it.
 
 mod archives;
+mod backups;
 mod compose;
 mod scratch;
 mod transfer;
@@ -55,6 +56,8 @@ use swarm_store::fuzzing as store;
 targets! {
     assignments: agent::assignments, agent::seeds::assignments;
     backup_archive: archives::backup, archives::backup_seeds;
+    backup_file_name: backups::file_name, backups::file_name_seeds;
+    backup_manifest: backups::manifest, backups::manifest_seeds;
     certificate: identity::certificate, identity::seeds::certificate;
     certificate_request: identity::certificate_request, identity::seeds::certificate_request;
     compose_file: compose::compose_file, compose::compose_seeds;
@@ -83,6 +86,7 @@ targets! {
     network_create: network_create, cli::seeds::network_spec;
     raft_message: raft::raft_message, raft::seeds::raft_message;
     registry_answer: runtime::registry_answer, runtime::seeds::registry_answer;
+    s3_address: backups::s3_address, backups::s3_address_seeds;
     sealed: raft::sealed, raft::seeds::sealed;
     service_create: service_create, cli::seeds::service_spec;
     snapshot_file: raft::snapshot_file, raft::seeds::snapshot_file;

@@ -128,6 +128,8 @@ replay! {
     assignments
     #[ignore = "needs root"]
     backup_archive
+    backup_file_name
+    backup_manifest
     certificate
     certificate_request
     compose_file
@@ -158,6 +160,7 @@ replay! {
     network_create
     raft_message
     registry_answer
+    s3_address
     sealed
     service_create
     snapshot_file
