@@ -6,6 +6,7 @@ pub mod docker;
 mod ls;
 pub mod pull;
 pub mod push;
+pub mod restore;
 pub mod stored;
 mod upload;
 

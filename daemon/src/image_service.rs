@@ -1,5 +1,5 @@
-//! The `ImageTransfer` gRPC service: users push images to the cluster, and managers copy blobs
-//! to and from this node.
+//! The `ImageTransfer` gRPC service: users push images to the cluster and export them, and managers
+//! copy blobs to and from this node.
 
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use futures::stream::BoxStream;
 use swarm_identity::principal_of;
 use swarm_image::SharedImages;
 use swarm_proto::v1::image_transfer_server::{ImageTransfer, ImageTransferServer};
-use swarm_proto::v1::{BlobChunk, PushRequest, PushResponse, ReadBlobRequest};
-use swarm_push::Push;
+use swarm_proto::v1::{BlobChunk, ExportImageRequest, PushRequest, PushResponse, ReadBlobRequest};
+use swarm_push::{Export, Push};
 use swarm_runtime::Runtime;
 use swarm_store::Consensus as _;
 use tokio::sync::mpsc;
@@ -85,6 +85,23 @@ impl ImageTransfer for Service {
             swarm_push::receive(images_of(&*runtime)?, request.into_inner(), responses).await
         });
         Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    type ExportStream = Export;
+
+    async fn export(
+        &self,
+        request: Request<ExportImageRequest>,
+    ) -> Result<Response<Self::ExportStream>, Status> {
+        let manager = self.node.query_manager(|running| {
+            let relay = running.manager().relay().clone();
+            (Arc::clone(running.raft()), relay)
+        });
+        let not_a_manager = || Status::unavailable(self.slot.unavailable_reason());
+        let (raft, relay) = manager.await.ok_or_else(not_a_manager)?;
+        // A backup is also written without a quorum.
+        let state = raft.read().await.unwrap_or_else(|_| raft.store().state());
+        swarm_push::export(&state, &relay, &request.get_ref().id).map(Response::new)
     }
 
     type ReadBlobStream = BoxStream<'static, Result<BlobChunk, Status>>;

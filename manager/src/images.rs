@@ -4,6 +4,7 @@
 //! content, and [`sources`] those from which another node gets it through the [`blob_relay`].
 
 pub mod blob_relay;
+pub(crate) mod reported;
 pub mod sources;
 pub mod tags;
 #[cfg(test)]
@@ -14,6 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use swarm_proto::image::ImageRef;
+use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{ClusterImage, PersonRole, Rights, ServiceSpec};
 use swarm_store::State;
 
@@ -69,4 +71,18 @@ pub fn users(state: &State) -> BTreeMap<&str, String> {
         users.extend(digests.map(|digest| (digest, format!("service {}", service.name()))));
     }
     users
+}
+
+/// Whether no reachable node has the image, and at most a history names it. A restore leaves such
+/// records, because backups have only the images in use.
+#[must_use]
+pub fn is_lost_and_idle(state: &State, image: &ClusterImage) -> bool {
+    let specs = state.services().filter_map(|service| service.spec.as_ref());
+    let live = state.tasks().filter(|task| !is_terminal(task.state()));
+    let mut running = live.filter_map(|task| task.container());
+    upkeep::reachable_copies(state, image) == 0
+        && specs
+            .flat_map(digests_in_cluster)
+            .all(|digest| digest != image.digest)
+        && !running.any(|it| it.image_in_cluster && it.image.ends_with(&image.digest))
 }

@@ -157,8 +157,7 @@ pub async fn push(
     options: Options,
     architectures: &Architectures,
 ) -> Result<PushedImage> {
-    let dir =
-        scratch_dir().map_err(|error| format!("cannot create a temporary directory: {error}"))?;
+    let dir = scratch_dir()?;
     let platform = (options.platform.clone()).unwrap_or_else(|| architectures.usual_platform());
     let (path, quiet) = (dir.path().to_owned(), options.quiet);
     let bundles = tokio::task::spawn_blocking(move || match source {
@@ -183,20 +182,22 @@ pub async fn push(
         name,
         manifest: bundle.manifest.clone().into(),
         labels: options.labels,
+        restores: String::new(),
     };
     upload::send(daemon, head, &bundle, quiet).await
 }
 
 /// Creates a directory for the layers. Prefers `/var/tmp`, because `/tmp` is often in memory.
-fn scratch_dir() -> io::Result<tempfile::TempDir> {
+pub fn scratch_dir() -> Result<tempfile::TempDir> {
     let mut builder = tempfile::Builder::new();
     builder.prefix("swarm-push-");
-    match std::env::var_os("TMPDIR") {
+    let dir = match std::env::var_os("TMPDIR") {
         Some(_) => builder.tempdir(),
         None => builder
             .tempdir_in("/var/tmp")
             .or_else(|_| builder.tempdir()),
-    }
+    };
+    dir.map_err(|error| format!("cannot create a temporary directory: {error}").into())
 }
 
 /// Returns the image to push, with its name. Of several images, `name` must be a tag of one.

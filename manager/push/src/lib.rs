@@ -1,6 +1,7 @@
 //! The push of an image to the cluster: stores it on this manager, records it, and waits for its
-//! second copy.
+//! second copy. [`export`] reads an image back.
 
+mod export;
 mod forward;
 mod upload;
 
@@ -20,13 +21,14 @@ use swarm_proto::NodeId;
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::push_response::Message;
 use swarm_proto::v1::{
-    ClusterImage, PushHead, PushRequest, PushResponse, PushedImage, push_request,
+    ClusterImage, PersonRole, PushHead, PushRequest, PushResponse, PushedImage, push_request,
 };
 use swarm_store::{State, Store};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Status, Streaming};
 
+pub use self::export::{Export, export};
 use self::forward::Forwarder;
 use self::upload::{Client, Responses, Upload};
 
@@ -74,6 +76,9 @@ impl Push {
         mut requests: Streaming<PushRequest>,
     ) -> Result<PushResponse, Status> {
         let head = read_head(&mut requests).await?;
+        if !head.restores.is_empty() {
+            return self.restore(images, head, requests).await;
+        }
         let mut image = describe(&head)?;
         image.labels.extend(self.user.rights.labels.clone());
         let state = self.control.admit_image(&image).await?;
@@ -98,6 +103,30 @@ impl Push {
             result = self.store(images, image, Arc::new(upload), only_from) => result,
             never = transfer.then(|()| std::future::pending()) => never,
         }
+    }
+
+    /// Stores the content of an image that is already recorded, and waits for its copies.
+    async fn restore(
+        mut self,
+        images: &dyn SharedImages,
+        head: PushHead,
+        requests: Streaming<PushRequest>,
+    ) -> Result<PushResponse, Status> {
+        let rights = &self.user.rights;
+        if !rights.include(PersonRole::Admin) || rights.are_limited() {
+            return Err(Status::permission_denied(
+                "only an admin can restore an image",
+            ));
+        }
+        let digest = digest_of(&head.manifest);
+        let image = self.control.recorded_image(&head.restores, &digest).await?;
+        let client = Client::new(head.manifest, requests, self.responses.clone());
+        let _hold = images.hold().await;
+        (images.receive(&image.reference(), Arc::new(client), None)).await?;
+        let user = Arc::clone(&self.user);
+        self.control.record_copy(user, &image.id).await?;
+        let message = Some(Message::Pushed(self.await_copies(&image.id).await?));
+        Ok(PushResponse { message })
     }
 
     /// Stores and records the image, and waits for its copies.
@@ -164,7 +193,7 @@ impl Push {
             let pending = (image.copies.iter()).filter(|(_, it)| !it.stored && it.error.is_empty());
             let pending = pending.filter_map(|(id, _)| state.node(id));
             let pending: Vec<_> = pending.filter(|node| upkeep::is_reachable(node)).collect();
-            let is_safe = image.holders().count() >= COPIES;
+            let is_safe = upkeep::reachable_copies(&state, &image) >= COPIES;
             if is_safe || pending.is_empty() || deadline <= Instant::now() {
                 return outcome(&state, &image);
             }

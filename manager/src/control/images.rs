@@ -1,8 +1,8 @@
-//! Requests for the images that are stored in the cluster: record, list and remove.
+//! Requests for the images that are stored in the cluster: record, adopt, list and remove.
 
 use std::sync::Arc;
 
-use swarm_identity::Principal;
+use swarm_identity::{Principal, principal_of};
 use swarm_proto::actions::{create, remove, update};
 use swarm_proto::id::random_id;
 use swarm_proto::image::ImageRef;
@@ -10,15 +10,15 @@ use swarm_proto::level::{DEPLOYMENTS, IMAGES};
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::cluster_images_server::{ClusterImages, ClusterImagesServer};
 use swarm_proto::v1::{
-    ClusterImage, ListImagesRequest, ListImagesResponse, ObjectKind, RemoveImageRequest,
-    RemoveImageResponse, object,
+    AdoptImageRequest, AdoptImageResponse, ClusterImage, ListImagesRequest, ListImagesResponse,
+    ObjectKind, RemoveImageRequest, RemoveImageResponse, object,
 };
 use swarm_proto::validate::text;
 use swarm_store::State;
 use tonic::{Request, Response, Status};
 
 use super::{Control, bounded, error};
-use crate::images::{self, upkeep};
+use crate::images::{self, reported, upkeep};
 
 /// Maximum number of images in a cluster.
 const IMAGES_MAX: usize = 5000;
@@ -52,6 +52,47 @@ impl Control {
     pub async fn record_image(
         &self,
         user: Arc<Principal>,
+        image: ClusterImage,
+    ) -> Result<String, Status> {
+        self.record_image_on(&self.node_id, user, image).await
+    }
+
+    /// Returns the record `id`, to restore the content with this digest.
+    ///
+    /// # Errors
+    /// Fails without a quorum, or if no such record has that digest.
+    pub async fn recorded_image(&self, id: &str, digest: &str) -> Result<ClusterImage, Status> {
+        let image = recorded(&*self.state().await?, id)?;
+        if image.digest != digest {
+            return Err(Status::invalid_argument(format!(
+                "the archive has the image {digest}, not {}",
+                image.short_reference()
+            )));
+        }
+        Ok(image)
+    }
+
+    /// Records that `user` has restored the content of the image `id` on this node.
+    ///
+    /// # Errors
+    /// Fails if the record was removed, or if the write fails.
+    pub async fn record_copy(&self, user: Arc<Principal>, id: &str) -> Result<(), Status> {
+        let control = Self {
+            principal: Some(user),
+            ..self.clone()
+        };
+        let decide = |state: &State| {
+            let mut image = recorded(state, id)?;
+            upkeep::add_copy(state, &mut image, &self.node_id);
+            Ok((vec![vec![update(image)]], ()))
+        };
+        control.write_decided(|| async {}, decide).await
+    }
+
+    async fn record_image_on(
+        &self,
+        node_id: &str,
+        user: Arc<Principal>,
         mut image: ClusterImage,
     ) -> Result<String, Status> {
         image.pushed_by = Some(user.rights.clone());
@@ -76,10 +117,7 @@ impl Control {
             if state.feature_level() < DEPLOYMENTS {
                 new.pusher.clear();
             }
-            // The earlier copies may all be lost, and failed ones may succeed now.
-            new.copies.retain(|_, copy| copy.error.is_empty());
-            new.copies.entry(self.node_id.to_string()).or_default();
-            upkeep::place(state, &mut new);
+            upkeep::add_copy(state, &mut new, node_id);
             let (id, new) = (new.id.clone(), object::Object::ClusterImage(new));
             let action = if old.is_some() {
                 update(new)
@@ -92,8 +130,38 @@ impl Control {
     }
 }
 
+fn recorded(state: &State, id: &str) -> Result<ClusterImage, Status> {
+    let image = state.image(id).map(|image| ClusterImage::clone(image));
+    image.ok_or_else(|| {
+        Status::not_found("the cluster has no record of the image: use `swarm image push`")
+    })
+}
+
 #[tonic::async_trait]
 impl ClusterImages for Control {
+    async fn adopt_image(
+        &self,
+        request: Request<AdoptImageRequest>,
+    ) -> Result<Response<AdoptImageResponse>, Status> {
+        let user = principal_of(&request);
+        let AdoptImageRequest { image, node_id } = request.into_inner();
+        let given = image.unwrap_or_default();
+        let mut image = reported::record(&given.name, &given)
+            .map_err(|why| Status::invalid_argument(format!("cannot adopt the image: {why}")))?;
+        image.labels = given.labels;
+        image.labels.extend(user.rights.labels.clone());
+        let state = self.admit_image(&image).await?;
+        let node = state.node(&node_id);
+        if !node.is_some_and(|node| upkeep::is_reachable(node)) {
+            return Err(Status::failed_precondition(format!(
+                "cannot adopt {}: its node is not a ready member of the cluster; see `swarm node ls`",
+                image.short_name()
+            )));
+        }
+        self.record_image_on(&node_id, user, image).await?;
+        Ok(Response::new(AdoptImageResponse {}))
+    }
+
     async fn list_images(
         &self,
         request: Request<ListImagesRequest>,
@@ -138,6 +206,7 @@ impl ClusterImages for Control {
             let reference = image.short_reference();
             if let Some(user) = users.get(image.digest.as_str())
                 && !is_kept_otherwise(&state, image)
+                && !images::is_lost_and_idle(&state, image)
             {
                 let user = if rights.are_limited() {
                     "a service"

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use swarm_proto::task_state::is_terminal;
-use swarm_proto::v1::TaskState;
+use swarm_proto::v1::{ClusterImage, TaskState};
 use swarm_store::State;
 
 use super::upkeep::is_reachable;
@@ -30,6 +30,34 @@ fn rank(seed: &str, node_id: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     (seed, node_id).hash(&mut hasher);
     hasher.finish()
+}
+
+/// Returns the reachable nodes that may have the content of `image`: its keepers, and then some
+/// that run it.
+#[must_use]
+pub fn holding(state: &State, image: &ClusterImage) -> Vec<Source> {
+    let source = |id: &str, image: String| {
+        let node = state.node(id).filter(|node| is_reachable(node))?;
+        Some(Source {
+            node_id: node.id.clone(),
+            image,
+            wait: false,
+        })
+    };
+    let records = state.images().filter(|it| it.digest == image.digest);
+    let mut copies = Vec::from_iter(records.flat_map(|record| {
+        (record.copies.iter()).map(|(id, copy)| (!copy.stored, id, record.reference()))
+    }));
+    copies.sort_unstable();
+    let keepers = (copies.into_iter()).filter_map(|(_, id, reference)| source(id, reference));
+    let mut asked = BTreeSet::new();
+    let users = state.tasks().filter_map(|task| {
+        let used = task.container().filter(|it| it.image_in_cluster)?;
+        let runs_it = used.image.ends_with(&image.digest) && task.running_since.is_some();
+        (runs_it && asked.insert(&task.node_id))
+            .then(|| source(&task.node_id, used.image.clone()))?
+    });
+    keepers.chain(users.take(TASK_NODES_MAX)).collect()
 }
 
 /// Returns the nodes that `node_id` may ask for the blobs of `image`, best first. Returns `None` if

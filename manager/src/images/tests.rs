@@ -170,3 +170,47 @@ fn a_digest_alone_does_not_lead_to_the_nodes_that_keep_an_image() {
         assert_eq!(sources::of(&state, "n3", &reference).unwrap().len(), count);
     }
 }
+
+#[test]
+fn a_lost_image_matters_only_while_a_service_is_deployed_with_it() {
+    let [old, new] = [1, 2].map(|number| image(number, &Rights::default(), &["n1"]));
+    let state = after(&cluster(), [create(old.clone()), create(new.clone())]);
+    let state = with_tasks(&state, &spec(&old.reference(), true), &[]);
+    let mut web = swarm_proto::v1::Service::clone(state.service("web").unwrap());
+    web.previous_spec.clone_from(&web.spec);
+    web.spec.as_mut().unwrap().task = Some(spec(&new.reference(), true).into());
+    let state = after(&state, [update(web)]);
+    assert!(users(&state).contains_key(&*old.digest) && !is_lost_and_idle(&state, &old));
+    let state = after(&state, [observe("n1", NodeState::Down)]);
+    assert!(is_lost_and_idle(&state, &old) && !is_lost_and_idle(&state, &new));
+}
+
+#[test]
+fn an_export_asks_the_reachable_keepers_and_then_the_nodes_that_run_the_image() {
+    let mut record = image(1, &Rights::default(), &["n2", "n3"]);
+    record.copies.insert("n1".to_owned(), ImageCopy::default());
+    let state = after(&cluster(), [create(record.clone())]);
+    let state = with_tasks(&state, &spec(&record.reference(), true), &["n4"]);
+    let changes = [
+        report("n4", TaskState::Running, 1),
+        observe("n3", NodeState::Down),
+    ];
+    let asked = sources::holding(&after(&state, changes), &record);
+    let asked = Vec::from_iter(asked.iter().map(|it| it.node_id.as_str()));
+    assert_eq!(asked, ["n2", "n1", "n4"]);
+}
+
+#[test]
+fn a_node_describes_only_the_content_of_an_image() {
+    let mut given = image(1, &rights(PersonRole::Admin, ""), &["n1"]);
+    assert!(reported::record("app:1", &given).is_err());
+    given.blobs = vec![given.digest.clone()];
+    let record = reported::record("app:1", &given).unwrap();
+    assert_eq!(record.reference(), given.reference());
+    assert!(record.pushed_by.is_none() && record.copies.is_empty() && record.id.is_empty());
+    for name in ["", "App", &given.reference()] {
+        assert!(reported::record(name, &given).is_err(), "{name}");
+    }
+    given.digest = "sha256:../x".to_owned();
+    assert!(reported::record("app:1", &given).is_err());
+}

@@ -32,6 +32,13 @@ pub fn is_reachable(node: &Node) -> bool {
     node.is_ready() && node.feature_level() >= IMAGES
 }
 
+/// Returns the number of reachable nodes that have reported a copy of the image.
+#[must_use]
+pub fn reachable_copies(state: &State, image: &ClusterImage) -> usize {
+    let nodes = image.holders().filter_map(|id| state.node(id));
+    nodes.filter(|node| is_reachable(node)).count()
+}
+
 /// Adds nodes to the image's copies until enough have it or are getting it. Drops the others only
 /// once enough have it.
 pub fn place(state: &State, image: &mut ClusterImage) {
@@ -64,6 +71,14 @@ pub fn place(state: &State, image: &mut ClusterImage) {
     });
     let chosen = free.into_iter().take(COPIES - expected);
     (image.copies).extend(chosen.map(|id| (id.to_owned(), ImageCopy::default())));
+}
+
+/// Adds the node that has just received the image's content to its copies.
+pub(crate) fn add_copy(state: &State, image: &mut ClusterImage, node_id: &str) {
+    // The earlier copies may all be lost, and failed ones may succeed now.
+    image.copies.retain(|_, copy| copy.error.is_empty());
+    image.copies.entry(node_id.to_owned()).or_default();
+    place(state, image);
 }
 
 /// Returns the changes that are due, and the time since the Unix epoch at which the next one is.
