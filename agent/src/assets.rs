@@ -1,7 +1,6 @@
 //! Follows this node's assets: passes the certificates of routes to the HTTPS proxy, and keeps the
 //! images that the managers have placed here.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::Poll;
@@ -14,7 +13,6 @@ use swarm_proto::v1::node_assets_client::NodeAssetsClient;
 use swarm_proto::v1::{
     Assets, GetBlobRequest, ImageCopy, KeptImage, ReportImageRequest, WatchAssetsRequest,
 };
-use swarm_runtime::Runtime;
 use swarm_sys::retry::pause;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -51,15 +49,6 @@ pub(crate) async fn follow(deps: Arc<Deps>, cancel: CancellationToken) {
         never = follower.keep() => match never {},
     }
     images.set_peers(None);
-}
-
-/// Makes the cluster's images ordinary ones, when the node leaves.
-pub async fn release(runtime: &dyn Runtime) {
-    if let Some(images) = runtime.shared_images()
-        && let Err(error) = images.set_reserved(BTreeSet::new()).await
-    {
-        tracing::warn!(%error, "cannot release the cluster's images");
-    }
 }
 
 impl Follower<'_> {

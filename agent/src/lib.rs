@@ -2,7 +2,7 @@
 //! Does not depend on Raft or the cluster store.
 
 pub mod agent;
-pub mod assets;
+mod assets;
 pub mod assignments;
 pub mod backups;
 pub mod calls;

@@ -23,7 +23,6 @@ use swarm_identity::{Granted, Identity, keep_renewed};
 use swarm_manager::dispatcher::PUBLIC_ADDR_LABEL;
 use swarm_proto::backoff::Backoff;
 use swarm_proto::v1::{NodeDescription, NodeRole};
-use swarm_runtime::Runtime;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::WatchStream;
@@ -64,7 +63,6 @@ pub struct Membership {
     description: HostDescription,
     /// The description that the agent sends to the managers.
     published: watch::Sender<NodeDescription>,
-    runtime: Arc<dyn Runtime>,
     manager: Arc<Mutex<Option<RunningManager>>>,
     pub(crate) context: ManagerContext,
     cancel: CancellationToken,
@@ -186,7 +184,6 @@ impl Membership {
             managers,
             description,
             published,
-            runtime: env.runtime,
             manager,
             context,
             cancel,
@@ -226,7 +223,6 @@ impl Membership {
                  next start of swarmd"
             ),
         }
-        swarm_agent::assets::release(&*self.runtime).await;
         // Skip a manager that is still starting: either it has not joined the Raft group yet, or
         // the other managers will remove it.
         if let Ok(manager) = self.manager.try_lock()

@@ -1,5 +1,7 @@
 //! `swarm leave`: ends the membership and removes the swarm's containers, networks and keys.
 
+use std::collections::BTreeSet;
+
 use anyhow::Context as _;
 use swarm_proto::v1::{LeaveClusterResponse, NodeRole};
 use swarm_runtime::RuntimeError;
@@ -108,8 +110,9 @@ impl Node {
         Ok(LeaveClusterResponse { warning })
     }
 
-    /// Removes the containers and networks of a swarm that this node has left. Standalone
-    /// containers remain. Returns a warning on failure; the next start retries.
+    /// Removes the containers and networks of a swarm that this node has left, and makes its images
+    /// ordinary ones. Standalone containers remain. Returns a warning on failure; the next start
+    /// retries.
     pub(super) async fn clean(&self) -> Option<String> {
         if !Settings::needs_cleanup(&self.env.data_dir) {
             return None;
@@ -124,6 +127,11 @@ impl Node {
                      {CLEANUP_TIMEOUT:?}"
                 )),
             }
+        }
+        if let Some(images) = self.env.runtime.shared_images()
+            && let Err(error) = images.set_reserved(BTreeSet::new()).await
+        {
+            errors.push(format!("cannot release the swarm's images: {error}"));
         }
         let containers = async {
             for container in self.env.runtime.list().await? {

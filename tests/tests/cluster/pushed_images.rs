@@ -1,7 +1,10 @@
 //! Images that are pushed to the cluster, and layers that nodes get from each other.
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::{Cluster, busybox, nginx, noise_image};
+use swarm_proto::v1::cluster_images_client::ClusterImagesClient;
+use swarm_proto::v1::image_transfer_client::ImageTransferClient;
+use swarm_proto::v1::{ExportImageRequest, ListImagesRequest};
+use swarm_tests::cluster::{Cluster, busybox, nginx, noise_image, with_socket};
 use swarm_tests::lab::host_dir;
 
 use crate::support::{Commands as _, quote};
@@ -202,4 +205,53 @@ fn removing_the_node_with_the_last_copy_warns() -> Result<()> {
     let (_, text) = cluster.try_cli_merged("h1", "node rm --force h2")?;
     ensure!(text.contains("last kept copy of image own:1"), "{text}");
     Ok(())
+}
+
+#[test]
+fn an_export_keeps_the_digest_and_a_lost_earlier_image_can_be_removed() -> Result<()> {
+    let mut cluster = Cluster::up(2, 1)?;
+    let archive = write_archive(&cluster, "own:1", "one")?;
+    let first = cluster.script("h1", &format!("swarm image push -q {archive}"))?;
+    let exported = with_socket("h1", async |channel| {
+        let mut images = ClusterImagesClient::new(channel.clone());
+        let listed = images.list_images(ListImagesRequest::default()).await?;
+        let id = listed.into_inner().images.remove(0).id;
+        let mut transfer = ImageTransferClient::new(channel);
+        let mut chunks = transfer.export(ExportImageRequest { id }).await?;
+        let mut bytes = Vec::new();
+        while let Some(chunk) = chunks.get_mut().message().await? {
+            bytes.extend_from_slice(&chunk.data);
+        }
+        Ok(bytes)
+    })?;
+    let file = host_dir("h1").join("exported.tar");
+    std::fs::write(&file, exported)?;
+    let again = cluster.script("h1", &format!("swarm image push -q {}", file.display()))?;
+    ensure!(again == first, "{first} has become {again}");
+
+    // Both copies are lost, and only the service's history names the image.
+    cluster.script(
+        "h1",
+        "swarm service create -d --name own --replicas 0 own:1
+        swarm service update -d --image nginx own; swarm backup /etc/swarm/file",
+    )?;
+    cluster.cli_fails("h1", "image rm own:1", "earlier image")?;
+    // A leave that is interrupted after its first step still releases the node's copy.
+    cluster.script_fails("h2", &format!("swarm rmi {first}"), "cluster")?;
+    cluster.kill("h2")?;
+    cluster.script("h2", "cd /var/lib/swarm; mv node.json left.json")?;
+    cluster.start("h2")?;
+    cluster.wait_script("h2", &format!("swarm rmi {first}"))?;
+    cluster.script(
+        "h1",
+        &format!(
+            "swarm leave --force; swarm rmi {first}; swarm restore --forget-nodes /etc/swarm/file"
+        ),
+    )?;
+    cluster.wait_ready_nodes("h1", 1)?;
+    cluster.script(
+        "h1",
+        "swarm image ls | grep own; ! swarm status | grep own:1",
+    )?;
+    cluster.cli("h1", "image rm own:1").map(drop)
 }
