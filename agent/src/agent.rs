@@ -132,6 +132,7 @@ async fn report_and_collect_volumes(deps: Arc<Deps>, cancel: CancellationToken) 
 pub struct Agent {
     runtime: Arc<dyn Runtime>,
     dataplane: Arc<dyn Dataplane>,
+    volumes: Arc<dyn TaskVolumes>,
     attachments: Attachments,
     status_cache: Arc<StatusCache>,
     reporter: Arc<Reporter>,
@@ -327,6 +328,7 @@ impl Agent {
         Self {
             runtime: config.runtime,
             dataplane: config.dataplane,
+            volumes: config.volumes,
             attachments: config.attachments,
             status_cache,
             reporter,
@@ -395,8 +397,15 @@ impl Agent {
             self.goal.borrow().held.clone(),
             self.link.state.borrow().info.clone(),
         );
+        let served = self.dataplane.certificates().await.unwrap_or_default();
+        let report = self.volumes.copies().map(|copies| copies.report());
+        let mut volumes = report.unwrap_or_default().copies;
+        volumes.retain(|copy| copy.claim.iter().any(|claim| !claim.slots.is_empty()));
         Ok(Holdings {
             info,
+            certificates: served.certificates,
+            images: crate::recovery_inventory::images(&held, &*self.runtime).await,
+            volumes,
             ..crate::recovery_inventory::collect(
                 &held,
                 &self.status_cache,

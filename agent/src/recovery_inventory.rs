@@ -1,11 +1,13 @@
-//! Collects this node's tasks, networks, secrets and configs for `swarm recover --from-agents`.
+//! Collects this node's tasks, networks, secrets, configs and images for `swarm recover --from-agents`.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
+use swarm_image::{BlobSource, BlobStream};
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::network::RELAY_TABLE;
 use swarm_proto::v1::{
-    Annotations, Config, FileSpec, HeldNetwork, Holdings, ObjectKind, Secret, Task,
+    Annotations, ClusterImage, Config, FileSpec, HeldNetwork, Holdings, ObjectKind, Secret, Task,
 };
 use swarm_runtime::{Container, ContainerState, Runtime};
 use swarm_sys::owner::Owner;
@@ -47,6 +49,53 @@ pub(crate) fn collect(
         }
     }
     holdings
+}
+
+/// Describes the content of the pushed images of the node's tasks, as far as it has all of it.
+pub(crate) async fn images(held: &AssignmentState, runtime: &dyn Runtime) -> Vec<ClusterImage> {
+    let Some(store) = runtime.shared_images() else {
+        return Vec::new();
+    };
+    let mut references = BTreeSet::new();
+    for spec in held.tasks.values().flat_map(|task| task.spec.as_deref()) {
+        let own = spec.container.iter().filter(|it| it.image_in_cluster);
+        references.extend(own.map(|it| &it.image));
+        let hooks = spec.pre_start.iter().filter(|it| it.image_in_cluster);
+        references.extend(hooks.map(|it| &it.image));
+    }
+    let (_hold, mut images) = (store.hold().await, Vec::new());
+    for image in references {
+        let digest = image.rsplit('@').next().unwrap_or_default();
+        // Without the manifest, `receive` would only wait for its retries.
+        let manifest = store.read_blob(image, digest, 0, false).await;
+        if !manifest.is_ok_and(|found| found.is_some()) {
+            continue;
+        }
+        match store.receive(image, Arc::new(NoPeers), None).await {
+            Ok(found) => images.push(ClusterImage {
+                digest: digest.to_owned(),
+                platform: Some(found.platform),
+                volumes: found.volumes,
+                blobs: found.blobs,
+                size_bytes: found.size,
+                ..ClusterImage::default()
+            }),
+            Err(error) => {
+                tracing::warn!(image, %error, "cannot read an image for cluster recovery")
+            }
+        }
+    }
+    images
+}
+
+/// A source without blobs: no manager relays any during a recovery.
+struct NoPeers;
+
+#[async_trait::async_trait]
+impl BlobSource for NoPeers {
+    async fn open(&self, _: &str, digest: &str, _: u64) -> Result<BlobStream, String> {
+        Err(format!("this node lacks {digest}"))
+    }
 }
 
 /// Adds the task's secrets and configs to `holdings`, skipping IDs that are already in `found`. A

@@ -10,7 +10,7 @@ use swarm_manager::ca::GATHERING;
 use swarm_proto::metadata::with_warnings;
 use swarm_proto::v1::recovery_server::{Recovery, RecoveryServer};
 use swarm_proto::v1::{
-    AcceptRequest, AdoptRequest, Adopted, BackupChunk, BackupRequest, NodeAddresses, Nothing,
+    self, AcceptRequest, AdoptRequest, Adopted, BackupChunk, BackupRequest, NodeAddresses, Nothing,
     RecoverRequest, Recovered, RestoreRequest, SurveyResponse, UnlockRequest,
 };
 use swarm_store::{Consensus as _, State};
@@ -41,6 +41,18 @@ impl Service {
 
 fn invalid(error: impl ToString) -> Status {
     Status::invalid_argument(error.to_string())
+}
+
+/// Returns what a dry run shows of a backup's node.
+fn described(node: &v1::Node) -> v1::Node {
+    v1::Node {
+        id: node.id.clone(),
+        role: node.role,
+        spec: node.spec.clone(),
+        description: node.description.clone(),
+        status: node.status.clone(),
+        ..v1::Node::default()
+    }
 }
 
 #[tonic::async_trait]
@@ -108,6 +120,8 @@ impl Recovery for Service {
             let contents = Recovered {
                 objects: counts(&state),
                 nodes,
+                point: state.cluster().map(|cluster| cluster.point(state.index())),
+                former_nodes: state.nodes().map(|node| described(node)).collect(),
                 ..Recovered::default()
             };
             return Ok(with_warnings(contents, age_notice(&state).as_slice()));

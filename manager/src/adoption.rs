@@ -6,7 +6,9 @@
 //! about how recent its data is (its state revision), so revisions only break ties. A report lists
 //! privileged services and disagreements, and names the nodes involved.
 
+mod assets;
 mod services;
+mod volumes;
 mod vote;
 
 use std::cmp::Reverse;
@@ -42,6 +44,8 @@ pub struct Adoption {
     pub disagreements: BTreeSet<String>,
     /// The labels that each node reports for itself, one line per node.
     pub labels: BTreeSet<String>,
+    /// Slots that wait for a volume, one line each.
+    pub without_data: BTreeSet<String>,
 }
 
 /// Services and nodes that the operator excludes from the recovery.
@@ -141,6 +145,9 @@ pub fn adopt(
     made.files(&sources, ObjectKind::Secret);
     made.files(&sources, ObjectKind::Config);
     made.services(&sources, &tables, &excluded.services);
+    made.certificates(&sources);
+    made.images(&sources);
+    made.volumes(&sources, &tables);
     made.note_absent(&sources, &tables, ignored);
     Ok(made)
 }
@@ -308,6 +315,8 @@ impl Adoption {
             cluster.spec.get_or_insert_default().encrypt_overlays = setting;
             cluster.encryption = encryption;
         }
+        // The default CA must not learn the host names of a cluster that used a private one.
+        cluster.acme_unconfirmed = true;
         // Replace the join tokens. During the recovery, a token also let its holder submit
         // services, so those tokens must not stay valid.
         if let Some(root) = &mut cluster.root_ca {

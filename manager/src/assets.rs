@@ -66,7 +66,11 @@ fn is_relevant(change: &Change) -> bool {
     };
     change.events.iter().any(|event| match event {
         Event::Cluster { .. } | Event::Certificate { .. } | Event::ClusterImage { .. } => true,
-        Event::Secret { old, .. } => old.is_some(),
+        // A route can name a secret that a recovery has lost.
+        Event::Secret { old, new } => {
+            let is_named = |name: &str| (change.state.routes()).any(|it| it.1.tls_secret == name);
+            old.is_some() || new.iter().any(|secret| is_named(secret.name()))
+        }
         Event::Service { old, new } => old.iter().chain(new).any(has_assets),
         Event::StackRevision { .. } => has_images(),
         Event::Node { old, new } => {

@@ -88,6 +88,12 @@ pub fn config(state: &State) -> AcmeConfig {
     spec.and_then(|spec| spec.acme.clone()).unwrap_or_default()
 }
 
+/// Whether a recovery has lost the ACME settings, and no admin has named the CA since.
+#[must_use]
+pub fn awaits_ca(state: &State) -> bool {
+    state.cluster().is_some_and(|it| it.acme_unconfirmed)
+}
+
 /// Validates ACME settings.
 pub(crate) fn check_config(config: &AcmeConfig) -> Result<(), String> {
     let is_word = |text: &str| text.len() <= 2048 && text.bytes().all(|it| it.is_ascii_graphic());
@@ -123,11 +129,15 @@ pub fn renewal_time(certificate: &Certificate, config: &AcmeConfig) -> Duration 
     })
 }
 
-/// Returns when to order each certificate that comes by ACME, as a time since the Unix epoch.
+/// Returns when to order each certificate that comes by ACME, as a time since the Unix epoch. That
+/// is never while the cluster [awaits its CA](awaits_ca).
 #[must_use]
 pub fn schedule(state: &State) -> BTreeMap<&str, Duration> {
     let config = config(state);
     let due = |name: &str, host: &Host<'_>| {
+        if awaits_ca(state) {
+            return Some(Duration::MAX);
+        }
         let certificate = state.certificate_of(name)?;
         // A user who has changed the service or the settings may have removed the cause.
         let failure = certificate.failure.as_ref().filter(|failure| {
@@ -253,5 +263,14 @@ mod tests {
         let state = after(&state, remove(ObjectKind::Service, "web"));
         assert_eq!(unused(&state)[0].1, 90 * DAY);
         assert_eq!(served(&state).certificates, []);
+    }
+
+    #[test]
+    fn nothing_is_ordered_or_removed_while_the_ca_is_unknown() {
+        let mut cluster = swarm_store::testing::cluster("c1");
+        cluster.acme_unconfirmed = true;
+        let state = after(&issued("", None), create(cluster));
+        assert_eq!(schedule(&state)["a.example"], Duration::MAX);
+        assert!(unused(&state).is_empty() && served(&state).certificates.len() == 1);
     }
 }

@@ -166,6 +166,10 @@ impl Dataplane for FakeDataplane {
         self.change(|state| state.certificates = certificates);
     }
 
+    async fn certificates(&self) -> Option<HostCertificates> {
+        self.look(|state| Some(state.certificates.clone()))
+    }
+
     async fn https_metrics(&self) -> Option<ProxyMetrics> {
         self.look(|state| state.https_metrics.clone())
     }

@@ -540,6 +540,11 @@ impl Dataplane for KernelDataplane {
         let _ = blocking(&self.https, set).await;
     }
 
+    async fn certificates(&self) -> Option<HostCertificates> {
+        let served = blocking(&self.https, |https| Ok(https.certificates()));
+        served.await.ok().flatten()
+    }
+
     async fn https_metrics(&self) -> Option<ProxyMetrics> {
         blocking(&self.https, |https| Ok(https.metrics()))
             .await

@@ -199,6 +199,11 @@ pub trait Dataplane: Send + Sync + 'static {
     /// Sets the certificates of routes. They are kept only in memory.
     async fn set_certificates(&self, _certificates: HostCertificates) {}
 
+    /// Returns the certificates that the HTTPS proxy serves, if it runs.
+    async fn certificates(&self) -> Option<HostCertificates> {
+        None
+    }
+
     /// Returns the counters of the HTTPS proxy, if it runs.
     async fn https_metrics(&self) -> Option<ProxyMetrics> {
         None

@@ -62,8 +62,10 @@ pub(crate) fn join(warnings: impl Iterator<Item = Reason>) -> Option<Reason> {
 /// Returns a warning if the mount gives other options than the existing volume has. It names the
 /// options but not their values, which may contain passwords.
 pub(crate) fn options_differ(mount: &Mount, volume: &Volume) -> Option<Reason> {
-    // A plugin does not reveal the options of a volume that was created without swarmd.
-    let is_unknown = !is_built_in(&volume.driver) && volume.options.is_empty();
+    // A plugin does not reveal the options of a volume that was created without swarmd, and a
+    // restore drops them.
+    let is_unknown = volume.options.is_empty()
+        && !(is_built_in(&volume.driver) && volume.restored_from.is_empty());
     let differing: Vec<&str> = (mount.volume_options.iter())
         .filter(|(key, value)| volume.options.get(*key) != Some(value))
         .map(|(key, _)| key.as_str())

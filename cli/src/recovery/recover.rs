@@ -20,7 +20,9 @@ A locked manager also appears unreachable: run `swarm unlock` on it instead.";
 const RETAINED_LOG_WARNING: &str = "WARNING! This node will become the only manager, with the state in the retained log. Nodes that join it will lose all changes made after that log ends.";
 const NOT_RECOVERED_NOTE: &str = "Agents do not store the following, so configure them again: swarm settings including autolock, client certificates, update policies, autoscaling ranges,
 and objects without a task (idle services, jobs, unused networks, secrets and configs). Redeploying the stacks restores most of them.
-A recreated service can start on any node: if its volumes still exist, constrain it to their node.";
+A recreated service whose volumes were on a lost node starts empty: restore them first.
+No certificate is ordered until you name the CA with `swarm cluster update --acme-directory URL`.";
+const WITHOUT_DATA_ERROR: &str = "The swarm is recovered, but the slots listed as without data wait for their volumes. Join their hosts again, restore the volumes with `swarm volume restore`, choose a copy with `swarm volume adopt NAME NODE`, or start empty with `swarm volume forget NAME --node NODE`.";
 
 /// Recover a swarm that has lost its quorum: show each manager's state, then continue with this
 /// manager alone
@@ -116,7 +118,13 @@ pub async fn run(flags: Recover, daemon: &Daemon) -> Result {
         Ok(found) if flags.format.is_json(flags.dry_run) => {
             output::json(&adopted_as_json(found.get_ref()))
         }
-        Ok(found) => output::lines(adopted_lines(found.get_ref(), dry_run)),
+        Ok(found) => {
+            output::lines(adopted_lines(found.get_ref(), dry_run))?;
+            match dry_run || found.get_ref().without_data.is_empty() {
+                true => Ok(()),
+                false => Err(WITHOUT_DATA_ERROR.into()),
+            }
+        }
         // The error message lists problems that the user must review, one per line.
         Err(status) if flags.finish && status.code() == tonic::Code::FailedPrecondition => {
             let text = Failure::from(status).text().unwrap_or_default();
@@ -143,6 +151,7 @@ fn adopted_lines(found: &Adopted, dry_run: bool) -> Vec<String> {
     lines.extend((found.missing.iter()).map(|node| format!("Missing: node {node}")));
     for (title, items) in [
         (absent, &found.lost),
+        ("Without data", &found.without_data),
         ("Labels", &found.labels),
         ("Privileged", &found.privileged),
         ("Disagreement", &found.disagreements),
@@ -159,6 +168,7 @@ fn adopted_as_json(found: &Adopted) -> Value {
         "Nodes": found.nodes,
         "MissingNodes": found.missing,
         "Lost": found.lost,
+        "WithoutData": found.without_data,
         "Labels": found.labels,
         "Privileged": found.privileged,
         "Disagreements": found.disagreements,

@@ -304,6 +304,7 @@ fn adoption_of(
         privileged,
         disagreements,
         labels,
+        without_data,
     } = adoption::adopt(
         gathering,
         context.inventories().all(gathering).map_err(failed)?,
@@ -321,6 +322,7 @@ fn adoption_of(
         privileged: privileged.into_iter().collect(),
         disagreements: disagreements.into_iter().collect(),
         labels: labels.into_iter().collect(),
+        without_data: without_data.into_iter().collect(),
     };
     Ok((state, adopted))
 }

@@ -248,6 +248,6 @@ pub(super) fn recovered(before: &State, state: &State) -> Recovered {
         objects: counts(state),
         nodes: others().map(|node| node.hostname().to_owned()).collect(),
         demoted: demoted.map(|node| node.hostname().to_owned()).collect(),
-        warnings: Vec::new(),
+        ..Recovered::default()
     }
 }

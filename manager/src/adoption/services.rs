@@ -15,7 +15,7 @@ use swarm_proto::v1::{
 use swarm_store::{State, files_of};
 
 use super::vote::{Variant, dispute, tally};
-use super::{Adoption, Source, Tables, is_of_service};
+use super::{Adoption, Source, Tables, is_of_service, volumes};
 use crate::control::validate;
 use crate::orchestrator::view::is_wanted;
 
@@ -80,8 +80,8 @@ impl Adoption {
                 .chain(elsewhere)
                 .collect();
             let holders = variants[0].holders();
-            if !is_attachment(chosen) && !self.service(chosen, &holders, slots.len() as u64, tables)
-            {
+            let replicas = volumes::replicas(chosen, &slots);
+            if !is_attachment(chosen) && !self.service(chosen, &holders, replicas, tables) {
                 continue;
             }
             for &(holder, task) in tasks() {

@@ -1,6 +1,7 @@
 use swarm_proto::v1::{
-    Annotations, ContainerSpec, FileReference, HostOptions, Peer, Secret, SessionInfo, TaskSpec,
-    Version,
+    Annotations, ClaimedSlot, ClusterImage, ContainerSpec, FileReference, HistoryPoint,
+    HostOptions, Mount, MountType, Peer, PersonRole, Secret, SessionInfo, SlotClaim, TaskSpec,
+    TaskState, Version, VolumeCopy, VolumeDetails,
 };
 use swarm_store::testing::{cluster, create, network, node, task, transaction};
 
@@ -235,4 +236,163 @@ fn nodes_without_the_encryption_setting_do_not_outvote_it() {
             .set_stage(swarm_proto::v1::EncryptionStage::On);
     }));
     assert_eq!(made.state.cluster().unwrap().encryption_word(), "on");
+}
+
+#[test]
+fn a_pushed_image_is_recorded_as_a_deployers_on_the_nodes_that_have_it() {
+    let digest = format!("sha256:{:064}", 1);
+    let with_holders = |count: usize| {
+        adopted(three(|all| {
+            for held in all.iter_mut() {
+                let container = spec_of(held).container.as_mut().unwrap();
+                (container.image, container.image_in_cluster) = (format!("app:1@{digest}"), true);
+            }
+            for held in &mut all[..count] {
+                held.images.push(ClusterImage {
+                    digest: digest.clone(),
+                    blobs: vec![digest.clone()],
+                    ..ClusterImage::default()
+                });
+            }
+        }))
+    };
+    let made = with_holders(2);
+    let image = made.state.images().next().unwrap();
+    assert_eq!(image.short_reference(), format!("app:1@{digest}"));
+    assert_eq!(Vec::from_iter(image.copies.keys()), ["h1", "h2"]);
+    assert_eq!(image.pushed_by.as_ref().unwrap().role(), PersonRole::Deploy);
+    assert!(made.lost.is_empty() && crate::certificates::awaits_ca(&made.state));
+    assert!(lines(&with_holders(0).lost)[0].contains("push it again for service web"));
+}
+
+/// Makes the tasks run in these slots of `web`, each with a volume "data".
+fn run_in_slots(all: &mut [Holdings; 3], slots: [u64; 3]) {
+    for (held, slot) in all.iter_mut().zip(slots) {
+        let container = spec_of(held).container.as_mut().unwrap();
+        container.mounts.push(Mount {
+            r#type: MountType::Volume.into(),
+            source: "data".to_owned(),
+            target: "/data".to_owned(),
+            ..Mount::default()
+        });
+        held.tasks[0].slot = slot;
+        (held.tasks[0].status.get_or_insert_default()).set_state(TaskState::Running);
+    }
+}
+
+/// Lists a task of `web` on the node "gone" in an endpoint table.
+fn lose_slot(held: &mut Holdings, slot: u64) {
+    held.networks.push(HeldNetwork {
+        network: Some(network("n1", "net", "10.1.0.0/24")),
+        endpoints: vec![EndpointEntry {
+            task_id: "lost".to_owned(),
+            service_id: "s1".to_owned(),
+            slot,
+            node_id: "gone-id".to_owned(),
+            peer: Some(Peer {
+                hostname: "gone".to_owned(),
+                ..Peer::default()
+            }),
+            ..EndpointEntry::default()
+        }],
+        ..HeldNetwork::default()
+    });
+}
+
+/// Gives the node a volume "data" that a slot used at `index` of an epoch.
+fn claim(held: &mut Holdings, service: &str, slot: u64, (epoch, index): (u64, u64)) {
+    held.volumes.push(VolumeCopy {
+        identity: held.tasks[0].node_id.clone(),
+        details: Some(VolumeDetails {
+            name: "data".to_owned(),
+            ..VolumeDetails::default()
+        }),
+        claim: Some(SlotClaim {
+            slots: vec![ClaimedSlot {
+                service_name: service.to_owned(),
+                slot,
+            }],
+            as_of: Some(HistoryPoint {
+                epoch,
+                index,
+                ..HistoryPoint::default()
+            }),
+            ..SlotClaim::default()
+        }),
+        ..VolumeCopy::default()
+    });
+}
+
+/// Returns "SERVICE.SLOT HOST" for each binding, with "?" after a disputed one.
+fn bindings(made: &Adoption) -> Vec<String> {
+    let mut all = BTreeSet::new();
+    for volume in made.state.volumes_after("") {
+        all.extend(volume.bindings.iter().map(|it| {
+            let mark = if it.disputed { "?" } else { "" };
+            format!("{}.{} {}{mark}", it.service_name, it.slot, volume.hostname)
+        }));
+    }
+    all.into_iter().collect()
+}
+
+#[test]
+fn the_slots_of_lost_nodes_wait_for_their_volumes() {
+    let made = adopted(three(|all| {
+        run_in_slots(all, [2, 3, 5]);
+        lose_slot(&mut all[0], 1);
+    }));
+    assert_eq!(bindings(&made), ["web.1 gone", "web.4 unknown-4"]);
+    assert!(made.state.volumes_after("").all(|volume| volume.presumed));
+    assert_eq!(
+        lines(&made.without_data),
+        [
+            "web.1: volume data was on gone",
+            "web.4: volume data was on unknown-4"
+        ]
+    );
+    let mut expected = made.state.service("s1").unwrap().spec.clone().unwrap();
+    expected.replicate(5, None);
+    assert_eq!(made.state.service("s1").unwrap().spec, Some(expected));
+
+    let global = adopted(three(|all| {
+        run_in_slots(all, [0; 3]);
+        lose_slot(&mut all[0], 0);
+    }));
+    assert_eq!(bindings(&global), ["web.0 gone"]);
+}
+
+#[test]
+fn claims_bind_the_slots_that_no_task_shows() {
+    let with_claims = |service: &str, slot: u64, later: (u64, u64)| {
+        adopted(three(|all| {
+            run_in_slots(all, [1, 2, 4]);
+            claim(&mut all[0], service, slot, (0, 5));
+            claim(&mut all[1], service, slot, later);
+        }))
+    };
+    let filled = with_claims("web", 3, (0, 6));
+    assert_eq!(bindings(&filled), ["web.3 h2"]);
+    assert!(filled.without_data.is_empty());
+    let gap = "web.3 unknown-3";
+    assert_eq!(bindings(&with_claims("web", 1, (0, 6))), [gap]);
+    let global = with_claims("idle", 0, (0, 6));
+    assert_eq!(bindings(&global), ["idle.0 h1", "idle.0 h2", gap]);
+
+    let forked = with_claims("web", 3, (7, 8));
+    assert!(matches!(&bindings(&forked)[..], [one] if one.ends_with('?')));
+    assert!(lines(&forked.without_data)[0].contains("diverged copies"));
+}
+
+#[test]
+fn a_claim_does_not_take_the_slot_of_a_lost_node_without_an_admin() {
+    let made = adopted(three(|all| {
+        run_in_slots(all, [2, 3, 4]);
+        lose_slot(&mut all[0], 1);
+        claim(&mut all[1], "web", 1, (0, 5));
+    }));
+    assert_eq!(bindings(&made), ["web.1 h2?"]);
+    assert_eq!(
+        lines(&made.without_data),
+        ["web.1: volume data has diverged copies on h2 and gone"]
+    );
 }

@@ -116,6 +116,13 @@ impl Https {
         }
     }
 
+    /// Returns the certificates that are served, also before a manager has sent any to this `swarmd`.
+    pub fn certificates(&self) -> Option<HostCertificates> {
+        let state = self.state.lock();
+        let ask = || control::read(self.call(Request::GetCertificates, None).ok()?).ok();
+        state.certificates.clone().or_else(ask)
+    }
+
     /// Stops the proxy, and waits for it to exit. Requests in progress get a few seconds to finish.
     pub async fn end(self: &Arc<Self>) {
         let stop = |https: &Self| {

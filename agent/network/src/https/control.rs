@@ -11,7 +11,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 /// The version of the proxy. Increment it to have running proxies replaced at an upgrade.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 /// Maximum size of an attached message in bytes.
 const ATTACHMENT_MAX: u64 = 256 << 20;
 
@@ -26,6 +26,8 @@ pub enum Request {
     SetRoutes,
     /// Has `HostCertificates` attached.
     SetCertificates,
+    /// Asks for the last `HostCertificates`. Since version 2.
+    GetCertificates,
     /// Asks for `ProxyMetrics`.
     GetMetrics,
     /// Closes the listening sockets. The proxy exits after its last request.

@@ -13,6 +13,7 @@ use nix::unistd::{self, Gid, Uid};
 use swarm_https::{Proxy, Scheme};
 use swarm_proto::defaults::INGRESS_LINK;
 use swarm_proto::routes::PORTS;
+use swarm_proto::v1::HostCertificates;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 
@@ -30,6 +31,8 @@ struct Server {
     proxy: Proxy,
     /// Duplicates of the listening sockets by port, for the next `swarmd` process.
     listeners: BTreeMap<u16, OwnedFd>,
+    /// For `swarm recover --from-agents`: after a restart of `swarmd`, no other process has them.
+    certificates: HostCertificates,
 }
 
 /// Runs the proxy until it is stopped. Standard input is the listening control socket.
@@ -48,6 +51,7 @@ pub fn main(log_dir: Option<OsString>) -> io::Result<()> {
             .build()?,
         proxy: Proxy::new(Some(INGRESS_LINK), Path::new("/"))?,
         listeners: BTreeMap::new(),
+        certificates: HostCertificates::default(),
     };
     loop {
         match Connection::accept(control.as_fd()) {
@@ -127,10 +131,12 @@ impl Server {
             }
             Request::SetRoutes => self.proxy.set_routes(&control::read(attached)?),
             Request::SetCertificates => {
-                for host in self.proxy.set_certificates(&control::read(attached)?) {
+                self.certificates = control::read(attached)?;
+                for host in self.proxy.set_certificates(&self.certificates) {
                     eprintln!("swarmd https: the certificate of {host} is unusable");
                 }
             }
+            Request::GetCertificates => return control::attachment(&self.certificates).map(Some),
             Request::GetMetrics => return control::attachment(&self.proxy.metrics()).map(Some),
             Request::Stop => self.listeners.clear(),
         }

@@ -6,7 +6,7 @@ use swarm_identity::host_certificate;
 use swarm_manager::certificates::{self, secret_named};
 use swarm_manager::images::{self, upkeep};
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{ClusterImage, Severity};
+use swarm_proto::v1::{AcmeConfig, ClusterImage, Severity};
 use swarm_store::State;
 
 use super::code::Code;
@@ -30,6 +30,7 @@ pub(super) fn check(view: &View<'_>, found: &mut Findings) {
     for (name, host) in certificates::hosts(view.state) {
         let trouble = match host.secret {
             Some(secret) => of_secret(view, name, secret),
+            None if certificates::awaits_ca(view.state) => Some(of_unknown_ca(view, name)),
             None => of_order(view, name),
         };
         if let Some(Trouble {
@@ -48,8 +49,9 @@ pub(super) fn check(view: &View<'_>, found: &mut Findings) {
     if view.state.images().next().is_some() {
         let users = images::users(view.state);
         let matters = |image: &ClusterImage| {
-            users.contains_key(&*image.digest)
-                || image.copies.values().any(|copy| !copy.error.is_empty())
+            let has_failed = image.copies.values().any(|copy| !copy.error.is_empty());
+            (users.contains_key(&*image.digest) || has_failed)
+                && !images::is_lost_and_idle(view.state, image)
         };
         let checked = view.state.images().filter(|image| matters(image));
         checked.for_each(|image| of_image(view.state, image, found));
@@ -75,6 +77,27 @@ fn of_secret(view: &View<'_>, host: &str, secret: &str) -> Option<Trouble> {
         advice: format!("store a new certificate and its key in the secret {secret}"),
         is_served,
     })
+}
+
+fn of_unknown_ca(view: &View<'_>, host: &str) -> Trouble {
+    let record = view.state.certificate_of(host);
+    let end = record.and_then(|record| record.issued.as_ref()?.not_after);
+    let left = since_epoch(&end.unwrap_or_default()).saturating_sub(view.now);
+    let text = match left.is_zero() {
+        true => format!("{host} has no certificate, and none is ordered"),
+        false => format!(
+            "the certificate of {host} expires in {}, and is not renewed",
+            format_duration(left)
+        ),
+    };
+    Trouble {
+        text: format!("{text}: the recovery has lost the ACME settings"),
+        advice: format!(
+            "name the CA with `swarm cluster update --acme-directory URL`; Let's Encrypt is {}",
+            AcmeConfig::default().url()
+        ),
+        is_served: !left.is_zero(),
+    }
 }
 
 fn of_order(view: &View<'_>, host: &str) -> Option<Trouble> {
@@ -105,7 +128,7 @@ fn of_order(view: &View<'_>, host: &str) -> Option<Trouble> {
 
 fn of_image(state: &State, image: &ClusterImage, found: &mut Findings) {
     let is_reachable = |id: &&str| state.node(id).is_some_and(|it| upkeep::is_reachable(it));
-    let copies = image.holders().filter(is_reachable).count();
+    let copies = upkeep::reachable_copies(state, image);
     let mut pending = (image.copies.iter()).filter(|(_, it)| !it.stored && it.error.is_empty());
     let is_copying = pending.any(|(id, _)| is_reachable(&id.as_str()));
     if copies >= upkeep::COPIES.min(state.nodes().count()) || is_copying {

@@ -1,10 +1,14 @@
 //! Recovery from a lost quorum, lost managers, changed addresses and expired certificates.
 
 use anyhow::{Context as _, Result, ensure};
-use swarm_tests::cluster::Cluster;
+use swarm_tests::acme_ca::Ca;
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
+use swarm_tests::lab::wait_until;
 
 use super::Workload;
 use crate::address_changes::readdress;
+use crate::https::{create_certificate, curl};
+use crate::pushed_images::write_archive;
 use crate::support::Commands as _;
 
 /// Prints the state that a recovery must preserve.
@@ -148,6 +152,66 @@ fn one_of_the_workers_can_be_the_new_manager() -> Result<()> {
     assert_eq!(cluster.script("h2", PRESERVED_STATE)?, facts);
     cluster.script("h2", "swarm run --rm --network open busybox ping -c 1 own")?;
     workload.ensure_undisturbed(&cluster)
+}
+
+#[test]
+fn a_recovery_from_agents_keeps_certificates_and_images_and_starts_no_slot_empty() -> Result<()> {
+    let mut cluster = Cluster::up(3, 1)?;
+    let ca = Ca::start(&cluster, "h3", 86_400)?;
+    let own_root = create_certificate(&cluster, "create")?;
+    let archive = write_archive(&cluster, "own:1", "one")?;
+    cluster.script("h1", &format!(
+        "swarm cluster update {}; swarm image push -q {archive}; swarm network create -d overlay net
+        swarm service create -q --name db --replicas 3 --network net --mount 'src=s-{{{{.Task.Slot}}}},dst=/d' nginx
+        swarm service create -q --name web --constraint node.hostname==h3 --init --route acme.example:80 \
+            --route host=shop.example,port=80,tls-secret=pem own:1 httpd -f -h /",
+        ca.flags()
+    ))?;
+    let tasks = cluster.wait_running("h1", "db", 3)?;
+    let lost = tasks.iter().find(|task| task.node == "h1");
+    let lost = &lost.context("db has no task on h1")?.name;
+    cluster.sh("h1", lost, "echo row >/d/row; sync")?;
+    let mut fetch = String::from("true");
+    for via in ["h2", "h3"] {
+        for (host, root) in [("shop", &own_root), ("acme", &ca.root())] {
+            let curl = curl(&cluster, via, root)?;
+            fetch += &format!("; {curl} https://{host}.example/version | grep -x one");
+        }
+    }
+    cluster.wait_script("h2", &fetch)?;
+    cluster.stop("h1")?;
+    // After a restart, only the proxies have the certificates.
+    for host in ["h2", "h3"] {
+        cluster.kill(host)?;
+        cluster.start(host)?;
+    }
+    let accept = cluster.wait_script("h2", "swarm recover --from-agents | grep -- --accept")?;
+    cluster.wait_script("h3", &accept)?;
+    let (code, text) = cluster.try_cli_merged("h2", "recover --finish")?;
+    let named = format!("Without data: {lost}: volume s-");
+    ensure!(code == Some(1) && text.contains(&named), "{text}");
+    cluster.wait_ready_nodes("h2", 2)?;
+    cluster.wait_output("h2", "service ps --no-trunc db", "its volumes are on h1")?;
+    cluster.wait_script("h2", "swarm image ls | grep 'own:1.*h2,h3$'")?;
+    cluster.script("h2", &fetch)?;
+
+    // A new task gets the image, and no certificate is ordered before the CA is named.
+    let constraints = "--constraint-rm node.hostname==h3 --constraint-add node.hostname==h2";
+    cluster.cli("h2", &format!("service update -q {constraints} web"))?;
+    cluster.wait_script("h2", "swarm status | grep -- --acme-directory")?;
+    cluster.wait_script("h2", &fetch)?;
+    ensure!(ca.issued()? == 1);
+    cluster.cli("h2", &format!("cluster update {}", ca.flags()))?;
+    wait_until(WAIT_TIMEOUT, "the certificate is renewed", || {
+        Ok((ca.issued()? == 2).then_some(()))
+    })?;
+
+    // The lost host comes back, and its slot gets its data.
+    cluster.start("h1")?;
+    let join = cluster.script("h2", "swarm join-token worker | grep SWMTKN")?;
+    cluster.script("h1", &format!("swarm leave --force; {join}"))?;
+    cluster.wait_script("h1", &format!("swarm exec {lost} grep -x row /d/row"))?;
+    cluster.wait_script("h2", &fetch).map(drop)
 }
 
 #[test]
