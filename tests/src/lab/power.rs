@@ -39,6 +39,20 @@ impl Lab {
         self.start(host)
     }
 
+    /// Gives a host that is off an empty disk in place of the one from [`Lab::add_disk`].
+    ///
+    /// # Errors
+    /// Fails if the host has no disk of its own.
+    pub fn replace_disk(&self, host: &str) -> Result<()> {
+        let image = disk_image(host);
+        let size = fs::metadata(&image)?.len();
+        // The old loop device may still have the file open.
+        fs::remove_file(&image)?;
+        File::create(&image)?.set_len(size)?;
+        self.in_switch(&format!("mkfs.ext4 -q -m 0 {}", image.display()))
+            .map(drop)
+    }
+
     /// Returns a host's data directory, as seen from outside the host.
     ///
     /// # Errors

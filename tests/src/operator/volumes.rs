@@ -1,10 +1,11 @@
 //! A workload whose tasks write to volumes of every kind. No slot may lose an acknowledged record.
 //!
-//! `step` draws the operations, `actions` performs them, and `ledger` holds the acknowledged
+//! `step` draws the operations, `actions` and `disasters` perform them, and `ledger` holds the acknowledged
 //! records. Meanwhile, `status_check` verifies that `swarm status` is never healthy while a slot
 //! stays silent.
 
 mod actions;
+mod disasters;
 mod ledger;
 mod stack;
 mod status_check;
@@ -51,6 +52,7 @@ impl fmt::Display for Summary {
 pub fn run(selection: &Selection, count: usize) -> Result<Summary> {
     let steps = Steps::new(selection.seed, &selection.only)?;
     let mut world = World::start()?;
+    disasters::back_up(&mut world, true)?;
     let status = status_check::start(&world.ledger.0)?;
     let mut moves = 0;
     let steps = steps.run(count, |step| {

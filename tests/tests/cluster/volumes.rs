@@ -1,6 +1,8 @@
 //! Volumes of services: a task runs where its data is.
 
+mod lineage;
 mod moves;
+mod pauses;
 mod records;
 mod spread;
 mod tasks;
@@ -125,7 +127,7 @@ fn a_database_keeps_its_data_and_its_clients_over_a_restart_of_its_node() -> Res
 #[test]
 fn a_random_operator_loses_no_acknowledged_record() -> Result<()> {
     // One step of each kind. `tests/fire volumes` runs longer.
-    let summary = operator::volumes::run(&operator::Selection::new(1, &[]), 16)?;
+    let summary = operator::volumes::run(&operator::Selection::new(1, &[]), 18)?;
     ensure!(summary.moves > 0 && summary.records > 0, "{summary}");
     Ok(())
 }

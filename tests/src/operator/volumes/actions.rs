@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
+use super::disasters;
 use super::stack::{STACK, Service};
 use super::step::{Fault, Move, Party, Step};
 use super::world::World;
@@ -41,6 +42,12 @@ pub(super) fn perform(world: &mut World, step: &Step) -> Result<bool> {
         Step::RestoreVolume => restore_volume(world)?,
         Step::RestoreCluster(which) => return restore_cluster(world, which),
         Step::Recover => world.recover()?,
+        Step::LoseNode {
+            host,
+            fresh,
+            returns,
+        } => disasters::lose_node(world, host, fresh, returns)?,
+        Step::LoseCluster(fresh) => disasters::lose_cluster(world, fresh)?,
         Step::Kill(host) => restart(world, host)?,
         Step::PowerCut { host, until_down } => cut_power(world, host, until_down)?,
     }

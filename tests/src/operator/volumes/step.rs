@@ -47,12 +47,28 @@ pub(super) enum Step {
     RestoreCluster(Move),
     /// Recovers from the loss of two of three managers.
     Recover,
+    /// Loses a host, and restores its volumes on others. The host may return afterwards.
+    LoseNode {
+        host: &'static str,
+        fresh: Fresh,
+        returns: bool,
+    },
+    /// Loses all hosts, and restores the cluster on new ones.
+    LoseCluster(Fresh),
     Kill(&'static str),
     /// Cuts a host's power, briefly or until the managers have marked it down.
     PowerCut {
         host: &'static str,
         until_down: bool,
     },
+}
+
+/// What is backed up just before a disaster. The rest is as old as an earlier step has left it.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Fresh {
+    Nothing,
+    Volumes,
+    Everything,
 }
 
 /// A slot and where its volumes go.
@@ -107,6 +123,8 @@ impl Draw for Step {
             Self::RestoreVolume => "backup and restore of a volume",
             Self::RestoreCluster(_) => "backup and restore of the cluster",
             Self::Recover => "recover",
+            Self::LoseNode { .. } => "lost node",
+            Self::LoseCluster(_) => "lost cluster",
             Self::Kill(_) => "kill swarmd",
             Self::PowerCut { .. } => "power cut",
         }
@@ -114,7 +132,7 @@ impl Draw for Step {
 }
 
 /// Returns one step of each kind, with its weight.
-fn choices(rng: &mut StdRng) -> [(usize, Step); 16] {
+fn choices(rng: &mut StdRng) -> [(usize, Step); 18] {
     let (host, service) = (pick(rng, &HOSTS), pick(rng, &Service::ALL));
     let which = Move {
         slot: rng.random_range(0..60),
@@ -137,6 +155,7 @@ fn choices(rng: &mut StdRng) -> [(usize, Step); 16] {
         fault,
         after,
     };
+    let fresh = pick(rng, &[Fresh::Nothing, Fresh::Volumes, Fresh::Everything]);
     // Never zero for more than one service, so that there is always a volume to move.
     let replicas = rng.random_range(u64::from(service != Service::Plain)..=service.replicas_max());
     [
@@ -171,6 +190,15 @@ fn choices(rng: &mut StdRng) -> [(usize, Step); 16] {
         (2, Step::RestoreVolume),
         (1, Step::RestoreCluster(which)),
         (1, Step::Recover),
+        (
+            2,
+            Step::LoseNode {
+                host: pick(rng, &HOSTS[1..]),
+                fresh,
+                returns: rng.random(),
+            },
+        ),
+        (1, Step::LoseCluster(fresh)),
         (5, Step::Kill(host)),
         (
             3,
@@ -199,8 +227,8 @@ mod tests {
         };
         assert_eq!(steps(1), steps(1));
         assert_ne!(steps(1), steps(2));
-        let kinds: BTreeSet<&str> = steps(3)[..16].iter().map(Step::kind).collect();
-        assert_eq!(kinds.len(), 16);
+        let kinds: BTreeSet<&str> = steps(3)[..18].iter().map(Step::kind).collect();
+        assert_eq!(kinds.len(), 18);
     }
 
     #[test]

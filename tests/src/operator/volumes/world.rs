@@ -36,6 +36,8 @@ pub(super) struct World {
     pub(super) replicas: BTreeMap<Service, u64>,
     /// The running slots, as of the last check.
     pub(super) slots: Vec<Slot>,
+    /// What each slot had acknowledged when the last backup of all volumes began.
+    pub(super) backed_up: BTreeMap<String, String>,
     version: u64,
 }
 
@@ -49,6 +51,7 @@ impl World {
             ledger: Ledger(site.path("acknowledged")),
             replicas: BTreeMap::new(),
             slots: Vec::new(),
+            backed_up: BTreeMap::new(),
             version: 0,
             site,
         };
