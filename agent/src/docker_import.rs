@@ -2,10 +2,11 @@
 //! Engine on the same host. Serves requests for this node, and forwards the others.
 //!
 //! The CLI makes all decisions. `engine` is the client for Docker's API, and `image` and `volume`
-//! copy one object each.
+//! copy one object each. `nested` turns anonymous volumes into directories of a copy.
 
 mod engine;
 mod image;
+mod nested;
 mod volume;
 
 use std::sync::Arc;
@@ -90,7 +91,7 @@ impl DockerImport for Service {
     ) -> Result<Response<ImportImageResponse>, Status> {
         let mut request = request.into_inner();
         let response = match self.route(&mut request.engine).await? {
-            Route::Local(engine) => image::import(&engine, &*self.runtime, &request).await?,
+            Route::Local(engine) => image::import(&engine, &self.runtime, &request).await?,
             Route::Forward(mut node) => {
                 let response = node.import_image(request).await;
                 response.map_err(needing("imports"))?.into_inner()

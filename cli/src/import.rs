@@ -2,10 +2,12 @@
 //!
 //! `snapshot` reads both systems, `selection` groups the services, and `plan` turns each group into
 //! a `batch`, without I/O. `execute` carries a batch out, and `revert` undoes it. The nodes do the
-//! copying, and relay all requests to Docker.
+//! copying, and relay all requests to Docker. `remains` lists what only Docker has.
 
 mod anonymous;
 mod batch;
+mod check;
+mod containers;
 mod copy;
 mod deploy;
 mod docker;
@@ -17,12 +19,15 @@ mod model;
 mod mounts;
 mod options;
 mod plan;
+mod remains;
 mod report;
 mod revert;
 mod secrets;
 mod selection;
 mod snapshot;
 mod source;
+mod versions;
+mod way_back;
 
 use std::collections::BTreeSet;
 
@@ -43,59 +48,48 @@ pub async fn run(flags: Import, daemon: &Daemon) -> Result {
     let place = &snapshot::find_manager(daemon, &flags.from).await?;
     let docker = Docker { daemon, place };
     let mut snapshot = Snapshot::read(docker, &flags).await?;
+    if flags.check {
+        return check::run(daemon, &snapshot).await;
+    }
     let groups = selection::groups(&snapshot, &flags)?;
     if flags.revert {
         return revert(docker, &snapshot, &groups, &flags).await;
     }
     let names = groups.iter().flat_map(|it| it.services.clone()).collect();
     (snapshot.resolve_images(daemon, &names, flags.with_registry_auth)).await;
-    let is_json = flags.format.is_json(flags.dry_run);
     let mut batches = Vec::new();
     for group in &groups {
-        let batch = checked_plan(daemon, &snapshot, group, &flags).await;
-        if !is_json {
-            output::lines(report::lines(&batch))?;
-        }
-        batches.push(batch);
+        batches.push(checked_plan(daemon, &snapshot, group, &flags).await);
     }
-    let left_behind = plan::left_behind(&snapshot, &flags);
-    if is_json {
-        return output::json(&report::as_json(&batches, &left_behind));
+    batch::check_space(&mut batches);
+    let survey = check::survey_images(daemon, &snapshot).await;
+    let left_behind = remains::after(&snapshot, &survey, &batches);
+    if flags.format.is_json(flags.dry_run) {
+        output::json(&report::as_json(&batches, &left_behind))?;
+        return refusals(&batches);
     }
+    output::lines(batches.iter().flat_map(report::lines))?;
     output::lines(section("Stays in Docker", &left_behind))?;
     if flags.dry_run {
-        return output::line(WRITES_ARE_LOST);
+        output::line(WRITES_ARE_LOST)?;
+        return refusals(&batches);
     }
     let is_due = |batch: &Batch| batch.problems.is_empty() && !batch.is_empty();
-    let approved = approve(batches.iter().filter(|it| is_due(it)), &flags)?;
-    let mut interrupts = Interrupts::catch()?;
-    secrets::clean_up(docker, &snapshot.hosts).await?;
-    for (group, _) in groups.iter().zip(&batches).filter(|(_, it)| is_due(it)) {
-        // Earlier batches have created shared objects, and Docker's tasks may have moved.
-        snapshot = Snapshot {
-            pullable: snapshot.pullable,
-            ..interrupts.allow(Snapshot::read(docker, &flags)).await?
-        };
-        let planning = async { Ok(checked_plan(daemon, &snapshot, group, &flags).await) };
-        let batch = &interrupts.allow(planning).await?;
-        refusals([batch])?;
-        if batch
-            .secrets
-            .iter()
-            .any(|(_, it)| !approved.contains(it.name()))
-        {
-            return Err(format!("the secrets of {} have changed; try again", batch.title).into());
-        }
-        let (snapshot, interrupts) = (&snapshot, &mut interrupts);
-        if !batch.is_empty() {
-            Run {
-                docker,
-                snapshot,
-                batch,
-                interrupts,
-            }
-            .execute()
-            .await?;
+    let mut session = Session {
+        docker,
+        flags: &flags,
+        approved: approve(batches.iter().filter(|it| is_due(it)), &flags)?,
+        interrupts: Interrupts::catch()?,
+        snapshot,
+    };
+    secrets::clean_up(docker, &session.snapshot.hosts).await?;
+    let mut due = groups.iter().zip(&batches).filter(|(_, it)| is_due(it));
+    while let Some((group, _)) = due.next() {
+        if let Err(failure) = session.import(group).await {
+            let mut lines = failure.lines();
+            lines.extend(refusals(&batches).err().iter().flat_map(Failure::lines));
+            lines.extend(due.map(|(_, it)| format!("Not imported yet: {}.", it.title)));
+            return Err(Failure::Lines(lines));
         }
     }
     refusals(&batches)?;
@@ -103,6 +97,46 @@ pub async fn run(flags: Import, daemon: &Daemon) -> Result {
         say("Nothing to import.");
     }
     Ok(())
+}
+
+/// An import that the user has approved.
+struct Session<'a> {
+    docker: Docker<'a>,
+    flags: &'a Import,
+    snapshot: Snapshot,
+    /// The names of the secrets that may be read.
+    approved: BTreeSet<String>,
+    interrupts: Interrupts,
+}
+
+impl Session<'_> {
+    async fn import(&mut self, group: &Group) -> Result {
+        let (docker, flags, interrupts) = (self.docker, self.flags, &mut self.interrupts);
+        // Earlier batches have created shared objects, and Docker's tasks may have moved.
+        self.snapshot = Snapshot {
+            pullable: std::mem::take(&mut self.snapshot.pullable),
+            ..interrupts.allow(Snapshot::read(docker, flags)).await?
+        };
+        let snapshot = &self.snapshot;
+        let planning = async { Ok(checked_plan(docker.daemon, snapshot, group, flags).await) };
+        let mut batches = [interrupts.allow(planning).await?];
+        batch::check_space(&mut batches);
+        refusals(&batches)?;
+        let [batch] = &batches;
+        if (batch.secrets.iter()).any(|(_, it)| !self.approved.contains(it.name())) {
+            return Err(format!("the secrets of {} have changed; try again", batch.title).into());
+        }
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let run = Run {
+            docker,
+            snapshot,
+            batch,
+            interrupts,
+        };
+        run.execute().await
+    }
 }
 
 async fn checked_plan(
@@ -170,18 +204,20 @@ async fn revert(
     if flags.takes_all() && !flags.yes && !flags.dry_run {
         return Err("name the stacks or services to revert, or revert all with --yes".into());
     }
-    let revert = Revert::plan(snapshot, groups);
+    let mut revert = Revert::plan(snapshot, groups);
+    revert.pin_images(docker.daemon, snapshot).await;
     if flags.format.is_json(flags.dry_run) {
-        return output::json(&revert.as_json());
+        output::json(&revert.as_json())?;
+        return revert.check();
     }
     if revert.is_empty() {
         return output::line("Nothing to revert: no import has stopped these services in Docker.");
     }
     output::lines(revert.lines())?;
+    revert.check()?;
     if flags.dry_run {
         return Ok(());
     }
-    revert.check()?;
     confirm(
         flags,
         "The services are down until Docker has started them.",

@@ -1,5 +1,6 @@
 //! [`ImageService`]: the operations on a node's images.
 
+mod adoption;
 mod export;
 mod loading;
 mod lookup;

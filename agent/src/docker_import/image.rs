@@ -3,12 +3,26 @@
 use futures::TryStreamExt as _;
 use swarm_docker_api::import::{Image, copy_tag};
 use swarm_proto::v1::{ImportImageRequest, ImportImageResponse};
+use swarm_runtime::OciRuntime;
 use swarm_runtime::image_service::{Images, Progress};
 use tonic::Status;
 
 use super::engine::{Engine, escaped};
 
 pub(super) async fn import(
+    engine: &Engine,
+    runtime: &OciRuntime,
+    request: &ImportImageRequest,
+) -> Result<ImportImageResponse, Status> {
+    let mut response = copy(engine, runtime, request).await?;
+    if !request.dry_run && !request.share_as.is_empty() {
+        Images::tag(runtime, &response.image_id, &request.share_as).await?;
+        response.shared = Some(runtime.share_image(&request.share_as).await?);
+    }
+    Ok(response)
+}
+
+async fn copy(
     engine: &Engine,
     images: &dyn Images,
     request: &ImportImageRequest,
@@ -22,6 +36,7 @@ pub(super) async fn import(
         image_id: source.id.clone(),
         existed: images.inspect(&source.id).await.is_ok(),
         warnings: Vec::new(),
+        shared: None,
     };
     for tag in source.repo_tags.iter().chain(&own_tag) {
         let found = images.inspect(tag).await.ok();

@@ -452,7 +452,7 @@ pub fn job(replicas: Option<u64>) -> Mode {
 
 /// Converts a platform such as "linux/amd64" into placement constraints.
 fn of_platform(field: &Field<'_>) -> Vec<String> {
-    let Some(text) = field.text() else {
+    let Some(text) = field.text().filter(|text| !text.is_empty()) else {
         return Vec::new();
     };
     let mut parts = text.split('/');

@@ -4,16 +4,14 @@
 //! gets a container that mounts them, and is never started.
 
 use serde_json::{Value, json};
-use swarm_docker_api::import::Container;
+use swarm_docker_api::import::{Container, Mount};
 
 use super::batch::Batch;
+use super::containers::KEEPER;
 use super::docker::Docker;
 use super::hosts::Host;
 use super::mounts::is_anonymous;
 use crate::failure::Result;
-
-/// The start of such a container's name. The name of the task's container follows.
-const PREFIX: &str = "swarm-import-volumes.";
 
 pub async fn keep(manager: Docker<'_>, hosts: &[Host], batch: &Batch) -> Result {
     let is_moving = |name: &str| batch.services.iter().any(|it| it.source.name() == name);
@@ -24,10 +22,29 @@ pub async fn keep(manager: Docker<'_>, hosts: &[Host], batch: &Batch) -> Result 
             .iter()
             .filter(|it| it.service().is_some_and(is_moving))
         {
+            check_unchanged(host, task, batch)?;
             keep_those_of(docker, task).await?;
         }
     }
     Ok(())
+}
+
+/// Fails if the task has replaced one whose anonymous volume is being copied. It has a new one.
+fn check_unchanged(host: &Host, task: &Container, batch: &Batch) -> Result {
+    let mut planned = host.containers.iter();
+    let is_new = planned.all(|it| it.name() != task.name());
+    let has_nested = |mount: &Mount| {
+        let mut volumes = batch.volumes.iter();
+        volumes.any(|it| it.place == host.place && it.name == mount.name && !it.nested.is_empty())
+    };
+    match is_new && task.mounts.iter().any(has_nested) {
+        true => Err(format!(
+            "Docker has started task {} meanwhile; try again",
+            task.name()
+        )
+        .into()),
+        false => Ok(()),
+    }
 }
 
 async fn keep_those_of(docker: Docker<'_>, task: &Container) -> Result {
@@ -36,7 +53,7 @@ async fn keep_those_of(docker: Docker<'_>, task: &Container) -> Result {
         let options = json!({"NoCopy": true});
         json!({"Type": "volume", "Source": mount.name, "Target": mount.destination, "VolumeOptions": options})
     }));
-    let name = format!("{PREFIX}{}", task.name());
+    let name = format!("{KEEPER}{}", task.name());
     let inspect = async |name: &str| {
         docker
             .find::<Value>(&format!("/containers/{name}/json"))

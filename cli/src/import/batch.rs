@@ -2,10 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_proto::v1::{FileSpec, ImportOutcome, NetworkSpec, RegistryAuth, ServiceSpec};
+use swarm_proto::v1::{
+    FileSpec, ImportOutcome, NestedVolume, NetworkSpec, RegistryAuth, ServiceSpec,
+};
 
 use super::docker::Place;
 use super::source::Source;
+use crate::output::human::show_bytes;
 
 #[derive(Debug, Default)]
 pub struct Batch {
@@ -18,10 +21,11 @@ pub struct Batch {
     pub configs: Vec<FileSpec>,
     /// Each with Docker's ID, and without its data.
     pub secrets: Vec<(String, FileSpec)>,
-    /// Each with Docker's name for it.
-    pub images: Vec<(Place, String)>,
+    pub images: Vec<ImageCopy>,
     pub pulls: Vec<Pull>,
     pub volumes: Vec<Volume>,
+    /// The anonymous volumes that the new tasks lack. The checks drop those that are empty.
+    pub detached: Vec<Detached>,
     pub services: Vec<Service>,
     /// What needs no import, because it is here already.
     pub present: BTreeSet<String>,
@@ -36,6 +40,31 @@ pub struct NodeLabels {
     pub added: BTreeMap<String, String>,
 }
 
+/// The label of a cluster's image that an import has copied. Its value is the image's ID in Docker.
+pub const DOCKER_ID: &str = "swarm.import.image";
+
+/// An image that a node gets from the Docker Engine on its host.
+#[derive(Debug, PartialEq)]
+pub struct ImageCopy {
+    pub place: Place,
+    /// Its name or ID in Docker.
+    pub image: String,
+    pub id: String,
+    /// The tag under which it becomes one of the cluster's images.
+    pub share_as: Option<String>,
+}
+
+/// An anonymous volume that does not come with its service.
+#[derive(Debug)]
+pub struct Detached {
+    pub volume: Volume,
+    /// The start of a message about it, and what the way back does with it.
+    pub subject: String,
+    pub way_back: String,
+    /// The user has agreed that the service starts without it.
+    pub may_leave: bool,
+}
+
 /// An image that a node gets from its registry while Docker still runs the tasks.
 #[derive(Debug, PartialEq)]
 pub struct Pull {
@@ -45,12 +74,14 @@ pub struct Pull {
 }
 
 /// One node's volume.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Volume {
     pub place: Place,
     pub name: String,
     /// The slots that start on it, such as "db.1".
     pub slots: BTreeSet<String>,
+    /// The anonymous volumes that become its directories.
+    pub nested: Vec<NestedVolume>,
     /// The services may run on a volume that exists here, instead of on Docker's data.
     pub may_keep: bool,
     /// Docker runs none of the services, so a volume that an earlier import left is not outdated.
@@ -58,12 +89,35 @@ pub struct Volume {
     /// What the node expects to do, and the size in bytes. Set by the checks.
     pub outcome: ImportOutcome,
     pub size: u64,
+    /// The bytes that are still to be copied, and those that the node can take. Set by the checks.
+    pub needed: u64,
+    pub free: Option<u64>,
+}
+
+impl Volume {
+    pub fn new(place: &Place, name: &str) -> Self {
+        Self {
+            place: place.clone(),
+            name: name.to_owned(),
+            ..Self::default()
+        }
+    }
+
+    /// Whether the checks have found a volume here that Docker's data does not replace.
+    pub fn is_kept(&self) -> bool {
+        matches!(
+            self.outcome,
+            ImportOutcome::KeptUsed | ImportOutcome::KeptOther
+        )
+    }
 }
 
 #[derive(Debug)]
 pub struct Service {
     pub source: Source,
     pub spec: ServiceSpec,
+    /// The ID of the node that has each slot's volumes, by the slot's number here.
+    pub volume_nodes: BTreeMap<u64, String>,
 }
 
 impl Batch {
@@ -91,5 +145,29 @@ impl Batch {
 
     pub fn refuse(&mut self, text: String) {
         self.problems.insert(text);
+    }
+}
+
+/// Refuses each batch whose volumes do not fit on a node together with those of earlier batches.
+pub fn check_space(batches: &mut [Batch]) {
+    let mut nodes: BTreeMap<String, BTreeMap<String, u64>> = BTreeMap::new();
+    for batch in batches.iter_mut().filter(|it| it.problems.is_empty()) {
+        let (mut with_batch, mut lacks) = (nodes.clone(), BTreeMap::new());
+        for volume in batch.volumes.iter().filter(|it| it.needed > 0) {
+            let sizes = with_batch.entry(volume.place.node_id.clone()).or_default();
+            sizes.insert(volume.name.clone(), volume.needed);
+            let needed = sizes.values().fold(0, |sum, it| it.saturating_add(sum));
+            if let Some(free) = volume.free.filter(|free| *free < needed) {
+                lacks.insert(&volume.place.hostname, [needed, free].map(show_bytes));
+            }
+        }
+        if lacks.is_empty() {
+            nodes = with_batch;
+        }
+        for (node, [needed, free]) in lacks {
+            batch.problems.insert(format!(
+                "the volumes on {node} need {needed} in all, and {free} are free there: make room"
+            ));
+        }
     }
 }

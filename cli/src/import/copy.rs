@@ -1,17 +1,18 @@
 //! Has the nodes copy images and volumes from Docker, and pull the other images.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use swarm_docker_api::engine::progress::ProgressMessage;
 use swarm_proto::v1::{
-    ImportImageRequest, ImportOutcome, ImportPass, ImportVolumeProgress, ImportVolumeRequest,
+    AdoptImageRequest, ImportImageRequest, ImportImageResponse, ImportOutcome, ImportPass,
+    ImportVolumeProgress, ImportVolumeRequest,
 };
+use tonic::Status;
 
-use super::batch::{Batch, Pull, Volume};
-use super::docker::Place;
+use super::batch::{Batch, DOCKER_ID, ImageCopy, Pull, Volume};
 use super::report::{say, without_digest};
 use crate::daemon::Daemon;
 use crate::engine::{ApiRequest, JsonLines};
@@ -48,21 +49,42 @@ pub async fn pull_images(daemon: &Daemon, batch: &Batch) -> Result {
     pulls.buffer_unordered(PULLS_MAX).try_collect().await
 }
 
-/// Copies an image, or only checks that it can be copied. Returns the node's warnings.
+/// Copies an image, or only checks that it can be copied.
 pub async fn image(
     daemon: &Daemon,
-    place: &Place,
-    image: &str,
+    copy: &ImageCopy,
     dry_run: bool,
-) -> Result<Vec<String>> {
+) -> Result<ImportImageResponse> {
     let request = ImportImageRequest {
-        engine: Some(place.engine.clone()),
-        image: image.to_owned(),
+        engine: Some(copy.place.engine.clone()),
+        image: copy.image.clone(),
         dry_run,
+        share_as: copy.share_as.clone().unwrap_or_default(),
     };
     let response = daemon.docker_import().import_image(request).await;
-    let failed = |status| place.failed(&format!("cannot copy image {image}"), status);
-    Ok(response.map_err(failed)?.into_inner().warnings)
+    let failed = |status| (copy.place).failed(&format!("cannot copy image {}", copy.image), status);
+    Ok(response.map_err(failed)?.into_inner())
+}
+
+/// Copies the batch's images. The first copy of a shared one becomes an image of the cluster.
+pub async fn images(daemon: &Daemon, batch: &Batch) -> Result {
+    let mut adopted = BTreeSet::new();
+    for copy in &batch.images {
+        let (name, place) = (&copy.image, &copy.place);
+        say(&format!("Copying image {name} on {}", place.hostname));
+        let shared = image(daemon, copy, false).await?.shared;
+        if copy.share_as.as_ref().is_some_and(|it| adopted.insert(it)) {
+            let failed = |status| place.failed(&format!("cannot share image {name}"), status);
+            let mut shared = shared.ok_or_else(|| failed(Status::unimplemented("")))?;
+            shared.labels.insert(DOCKER_ID.to_owned(), copy.id.clone());
+            let request = AdoptImageRequest {
+                image: Some(shared),
+                node_id: place.node_id.clone(),
+            };
+            daemon.images().adopt_image(request).await.map_err(failed)?;
+        }
+    }
+    Ok(())
 }
 
 /// Runs one pass over a volume, and returns its last message.
@@ -78,6 +100,7 @@ pub async fn volume(
         engine: Some(volume.place.engine.clone()),
         name: volume.name.clone(),
         pass: pass.into(),
+        nested: volume.nested.clone(),
     };
     let response = daemon.docker_import().import_volume(request).await;
     let mut messages = response.map_err(failed)?.into_inner();
@@ -87,9 +110,14 @@ pub async fn volume(
         last = message;
     }
     match last.outcome() == ImportOutcome::Unspecified && pass != ImportPass::Discard {
-        true => Err(failed(tonic::Status::aborted("the node did not finish"))),
+        true => Err(failed(Status::aborted("the node did not finish"))),
         false => Ok(last),
     }
+}
+
+/// Whether a check has found no entry in the volume but its root directory.
+pub fn is_empty(checked: &ImportVolumeProgress) -> bool {
+    checked.outcome() == ImportOutcome::Created && checked.files <= 1
 }
 
 /// Explains why the services must not start with this outcome, if that is so.

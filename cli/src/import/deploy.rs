@@ -1,21 +1,22 @@
 //! Validates and creates a batch's objects in this cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
     CreateFileRequest, CreateNetworkRequest, CreateServiceRequest, FileSpec, GetNodeRequest,
-    ImportOutcome, ImportPass, Node, ObjectKind, PortConfig, PublishMode, ServiceSpec, StackHead,
-    StackPart, UpdateNodeRequest,
+    ImportOutcome, ImportPass, Node, ObjectKind, PortConfig, PublishMode, ServiceSpec, StackAction,
+    StackHead, StackPart, StackPlan, UpdateNodeRequest,
 };
+use tonic::Code;
 
-use super::batch::{Batch, NodeLabels};
+use super::batch::{Batch, Detached, NodeLabels};
 use super::copy;
 use super::report::say;
 use crate::daemon::Daemon;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::output;
 use crate::volume::inventory;
 
@@ -31,6 +32,14 @@ pub async fn check(daemon: &Daemon, nodes: &[Node], batch: &mut Batch) {
         match copy::volume(daemon, volume, ImportPass::Check, |_| {}).await {
             Ok(found) => {
                 (volume.outcome, volume.size) = (found.outcome(), found.total_bytes);
+                (volume.needed, volume.free) = (found.needed_bytes, found.free_bytes);
+                // An older node would leave the nested volumes out.
+                if volume.size > 0 && volume.free.is_none() && !volume.nested.is_empty() {
+                    let node = &volume.place.hostname;
+                    batch.refuse(format!(
+                        "node {node} is too old to copy anonymous volumes: upgrade its swarmd"
+                    ));
+                }
                 batch
                     .problems
                     .extend(copy::objection(volume, volume.outcome));
@@ -41,18 +50,39 @@ pub async fn check(daemon: &Daemon, nodes: &[Node], batch: &mut Batch) {
         }
     }
     batch.volumes = volumes;
-    for (place, image) in batch.images.clone() {
-        match copy::image(daemon, &place, &image, true).await {
-            Ok(warnings) => (batch.warnings).extend(
-                warnings
-                    .iter()
-                    .map(|it| format!("node {}: {it}", place.hostname)),
-            ),
-            Err(failure) => batch.refuse(failure.reason()),
+    for copy in &batch.images {
+        match copy::image(daemon, copy, true).await {
+            Ok(found) => {
+                let node = &copy.place.hostname;
+                (batch.warnings)
+                    .extend(found.warnings.iter().map(|it| format!("node {node}: {it}")));
+            }
+            Err(failure) => drop(batch.problems.insert(failure.reason())),
         }
+    }
+    for detached in std::mem::take(&mut batch.detached) {
+        check_detached(daemon, &detached, batch).await;
     }
     let problems = try_deployment(daemon, nodes, batch).await;
     batch.problems.extend(problems);
+}
+
+/// Reports an anonymous volume that the new task lacks, unless it is known to be empty.
+async fn check_detached(daemon: &Daemon, detached: &Detached, batch: &mut Batch) {
+    let found = copy::volume(daemon, &detached.volume, ImportPass::Check, |_| {}).await;
+    let (subject, name) = (&detached.subject, &detached.volume.name);
+    if found.is_ok_and(|it| copy::is_empty(&it)) {
+        return;
+    }
+    match detached.may_leave {
+        true => batch.warn(format!(
+            "{subject}: the new task starts without its data, and {}",
+            detached.way_back
+        )),
+        false => batch.refuse(format!(
+            "{subject}, whose data the new task would lack: agree with --leave-anonymous-volumes, or copy it to an unmounted volume with --volume {name}"
+        )),
+    }
 }
 
 /// Returns the managers' objections to the batch's objects.
@@ -102,13 +132,8 @@ fn holder<'a>(nodes: &'a [Node], port: &PortConfig) -> Option<&'a Node> {
     (nodes.iter()).find(|node| is_ingress && node.program_at(port).is_some())
 }
 
-/// Sends a deployment, and returns its warnings.
-async fn send(
-    daemon: &Daemon,
-    stack: &str,
-    parts: Vec<Part>,
-    dry_run: bool,
-) -> Result<Vec<String>> {
+/// Sends a deployment, and returns what the managers have made of it.
+async fn send(daemon: &Daemon, stack: &str, parts: Vec<Part>, dry_run: bool) -> Result<StackPlan> {
     let head = Part::Head(StackHead {
         name: stack.to_owned(),
         prune: false,
@@ -121,7 +146,7 @@ async fn send(
         .control()
         .deploy_stack(futures::stream::iter(parts))
         .await?;
-    Ok(plan.into_inner().warnings)
+    Ok(plan.into_inner())
 }
 
 /// Creates what the services refer to. The objects keep their labels, and so their stacks.
@@ -203,21 +228,57 @@ pub async fn wait_for_reports(daemon: &Daemon, batch: &Batch) -> Result {
     }
 }
 
-/// Creates the services: those of each stack in one deployment.
-pub async fn create_services(daemon: &Daemon, batch: &Batch) -> Result {
+/// Creates the services: those of each stack in one deployment. Adds to `created` the names of those
+/// that it has created, or may have because a request got no clear response.
+pub async fn create_services(
+    daemon: &Daemon,
+    batch: &Batch,
+    created: &mut BTreeSet<String>,
+) -> Result {
+    // A deployment would overwrite a service that somebody has created since the plan.
+    let here = daemon.services(Default::default()).await?;
     let mut stacks: BTreeMap<Option<&str>, Vec<ServiceSpec>> = BTreeMap::new();
     for service in &batch.services {
-        say(&format!("Creating service {}", service.spec.name()));
+        let name = service.spec.name();
+        if here.iter().any(|other| other.name() == name) {
+            return Err(format!("service {name} has been created here meanwhile").into());
+        }
         (stacks.entry(service.source.stack()).or_default()).push(service.spec.clone());
     }
+    let announce = |spec: &ServiceSpec| {
+        say(&format!("Creating service {}", spec.name()));
+        spec.name().to_owned()
+    };
     for spec in stacks.remove(&None).unwrap_or_default() {
+        let name = announce(&spec);
         let request = CreateServiceRequest { spec: Some(spec) };
-        daemon.control().create_service(request).await?;
+        let done = (daemon.control().create_service(request).await).map_err(Failure::from);
+        created.extend(done.as_ref().err().is_none_or(is_unclear).then_some(name));
+        done?;
     }
     for (stack, specs) in stacks {
+        let names: Vec<String> = specs.iter().map(announce).collect();
         let parts = specs.into_iter().map(Part::Service).collect();
-        let warnings = send(daemon, stack.unwrap_or_default(), parts, false).await?;
-        warnings.iter().for_each(|text| output::warn(text));
+        let done = send(daemon, stack.unwrap_or_default(), parts, false).await;
+        if done.as_ref().is_err_and(is_unclear) {
+            created.extend(names);
+        }
+        let plan = done?;
+        let new = (plan.steps.iter())
+            .filter(|it| it.kind() == ObjectKind::Service && it.action() == StackAction::Create);
+        created.extend(new.map(|step| step.name.clone()));
+        plan.warnings.iter().for_each(|text| output::warn(text));
     }
     Ok(())
+}
+
+/// Whether a request may have taken effect despite this error.
+fn is_unclear(failure: &Failure) -> bool {
+    let is_cut = |code| {
+        matches!(
+            code,
+            Code::DeadlineExceeded | Code::Cancelled | Code::Internal
+        )
+    };
+    failure.is_transient() || matches!(failure, Failure::Daemon(status) if is_cut(status.code()))
 }

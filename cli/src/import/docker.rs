@@ -14,6 +14,8 @@ use crate::failure::{Failure, Result};
 
 /// Time between two requests while waiting for Docker, which has no events for tasks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum time for Docker to assign a task to a node, or to accept an update.
+pub const SCHEDULE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The address of a host's Docker Engine.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -89,6 +91,23 @@ impl<'a> Docker<'a> {
     pub async fn post(&self, path: &str, body: &Value) -> Result<Bytes> {
         let response = self.call("POST", path, body.to_string().into()).await?;
         Ok(response.unwrap_or_default())
+    }
+
+    /// Gives the service or node at `path` the spec that `change` makes of its present one.
+    pub async fn update(&self, path: &str, change: impl Fn(&Value) -> Value) -> Result {
+        let attempt = async || {
+            let object: Value = self.get(path).await?;
+            let path = format!("{path}/update?version={}", object["Version"]["Index"]);
+            match self.post(&path, &change(&object["Spec"])).await {
+                // Docker's managers also change an object's version, to record its status. Docker
+                // has no status code for this conflict.
+                Err(failure) if failure.reason().ends_with("update out of sequence") => {
+                    Ok(Err(failure.reason()))
+                }
+                done => done.map(|_| Ok(())),
+            }
+        };
+        poll(SCHEDULE_TIMEOUT, attempt).await
     }
 
     /// Removes an object, if it exists.

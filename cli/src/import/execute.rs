@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::{StreamExt as _, stream};
 use swarm_proto::v1::{FileSpec, ImportOutcome, ImportPass};
 
 use super::batch::Batch;
@@ -13,12 +14,16 @@ use super::docker::Docker;
 use super::interrupt::Interrupts;
 use super::report::{WRITES_ARE_LOST, say};
 use super::snapshot::Snapshot;
-use super::{anonymous, copy, deploy, handover, secrets};
+use super::source::Source;
+use super::{anonymous, copy, deploy, handover, secrets, way_back};
+use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::service::{self, progress};
 
-/// Maximum time to wait for the imported services to converge.
+/// Maximum time to wait for an imported service to converge.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Maximum number of services that are watched at a time.
+const WAITS_MAX: usize = 64;
 
 pub struct Run<'a> {
     pub docker: Docker<'a>,
@@ -33,34 +38,25 @@ impl Run<'_> {
             title, arguments, ..
         } = self.batch;
         say(&format!("Importing {title}"));
+        let mut created = BTreeSet::new();
         if let Err(failure) = self.hand_over().await {
-            return Err(self.undo(&failure, false).await);
+            return Err(self.undo(&failure, &created).await);
         }
         if self.batch.services.is_empty() {
             return Ok(());
         }
         let (daemon, batch) = (self.docker.daemon, self.batch);
-        if let Err(failure) = deploy::create_services(daemon, batch).await {
-            return Err(self.undo(&failure, true).await);
+        if let Err(failure) = deploy::create_services(daemon, batch, &mut created).await {
+            return Err(self.undo(&failure, &created).await);
         }
         let way_back = format!("The way back is `swarm import --revert {arguments}`.");
         say(&format!("Deployed {title}. {way_back} {WRITES_ARE_LOST}"));
-        let waiting = async {
-            for name in batch.services.iter().map(|it| it.spec.name()) {
-                progress::wait(daemon, &service::get(daemon, name).await?, name, false).await?;
-            }
-            Ok(())
-        };
-        let converged = self.interrupts.allow(async {
-            let waited = tokio::time::timeout(CONVERGE_TIMEOUT, waiting).await;
-            waited.unwrap_or_else(|_| Err("timed out; it keeps trying".into()))
-        });
+        let converged = self.interrupts.allow(converge(daemon, batch));
         converged.await.map_err(|failure| {
-            let why = format!(
-                "deployed {title}, but it has not converged: {}",
-                failure.reason()
-            );
-            Failure::Lines(vec![why, format!("See `swarm status`. {way_back}")])
+            let mut lines = vec![format!("deployed {title}, but it has not converged:")];
+            lines.extend(failure.lines());
+            lines.push(format!("See `swarm status`. {way_back}"));
+            Failure::Lines(lines)
         })
     }
 
@@ -72,10 +68,7 @@ impl Run<'_> {
         let secrets = self.read_secrets().await?;
         let while_running = async {
             deploy::create_objects(daemon, batch, secrets).await?;
-            for (place, image) in &batch.images {
-                say(&format!("Copying image {image} on {}", place.hostname));
-                copy::image(daemon, place, image, false).await?;
-            }
+            copy::images(daemon, batch).await?;
             copy::pull_images(daemon, batch).await?;
             copy::volumes(daemon, batch, ImportPass::First).await
         };
@@ -114,9 +107,9 @@ impl Run<'_> {
         read.and_then(|secrets| cleaned.map(|()| secrets))
     }
 
-    /// Returns the services to Docker after `failure`, and returns the error to report. A failed
-    /// deployment may have succeeded in part, or without a response.
-    async fn undo(&self, failure: &Failure, was_deploying: bool) -> Failure {
+    /// Returns the services to Docker after `failure`, and returns the error to report. `created`
+    /// are the services that this run has created, or may have.
+    async fn undo(&self, failure: &Failure, created: &BTreeSet<String>) -> Failure {
         let Batch {
             title,
             arguments,
@@ -124,21 +117,34 @@ impl Run<'_> {
             ..
         } = self.batch;
         let mut names: BTreeSet<String> = services.iter().map(|it| it.spec.name().into()).collect();
+        let mut lines = vec![format!("cannot import {title}: {}", failure.reason())];
         let undone = async {
             let daemon = self.docker.daemon;
             let mut volumes = self.batch.volumes.iter();
             if volumes.any(|it| it.is_resumed && it.outcome == ImportOutcome::KeptUsed) {
                 return Err("the data here is newer than Docker's".into());
             }
-            if was_deploying {
-                handover::stop_here(daemon, &names).await?;
-            } else if let Ok(here) = daemon.services(Default::default()).await {
-                // Another import, which ran at the same time, has deployed these.
-                names.retain(|name| here.iter().all(|service| service.name() != name));
+            if !created.is_empty() {
+                handover::stop_here(daemon, created).await?;
             }
-            handover::start_in_docker(self.docker, &names).await
+            // Somebody else has deployed these, such as another import that ran at the same time.
+            for service in daemon
+                .services(Default::default())
+                .await
+                .unwrap_or_default()
+            {
+                let name = service.name();
+                if !created.contains(name) && names.remove(name) {
+                    lines.push(format!(
+                        "Service {name} exists here, but this import has not created it, so it is neither removed nor started in Docker."
+                    ));
+                }
+            }
+            let pins = way_back::pins(daemon, self.snapshot, &names).await;
+            way_back::start(self.docker, &names, &pins).await
         };
         let state = match undone.await {
+            Ok(()) if lines.len() > 1 => "Any other services stay in Docker.".to_owned(),
             Ok(()) => "The services stay in Docker.".to_owned(),
             Err(failure) => format!(
                 "The services may be stopped in Docker, and were not started again: {}. Continue with `swarm import {arguments}`, or go back with `swarm import --revert {arguments}`.",
@@ -146,9 +152,34 @@ impl Run<'_> {
             ),
         };
         copy::discard(self.docker.daemon, self.batch).await;
-        Failure::Lines(vec![
-            format!("cannot import {title}: {}", failure.reason()),
-            state,
-        ])
+        lines.push(state);
+        Failure::Lines(lines)
+    }
+}
+
+/// Waits for all services at once, except for those that were down in Docker or have no replicas.
+/// Fails with a line for each that has not converged.
+async fn converge(daemon: &Daemon, batch: &Batch) -> Result {
+    let wait = async |source: &Source| {
+        let name = source.name();
+        let waiting =
+            async { progress::wait(daemon, &service::get(daemon, name).await?, name, true).await };
+        let why = match tokio::time::timeout(CONVERGE_TIMEOUT, waiting).await {
+            Ok(Ok(())) => {
+                say(&format!("Service {name} converged"));
+                return None;
+            }
+            Ok(Err(failure)) => failure.reason(),
+            Err(_) => "timed out; it keeps trying".to_owned(),
+        };
+        Some(format!("service {name}: {why}"))
+    };
+    let sources = batch.services.iter().map(|service| &service.source);
+    let awaited = sources.filter(|it| it.replicas() > 0 && !it.is_down);
+    let ended = stream::iter(awaited).map(wait).buffer_unordered(WAITS_MAX);
+    let lines: Vec<String> = ended.filter_map(std::future::ready).collect().await;
+    match lines.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::Lines(lines)),
     }
 }

@@ -20,6 +20,13 @@ pub struct Host {
     pub images: Vec<Image>,
     /// The running containers.
     pub containers: Vec<Container>,
+    /// The other containers, newest first.
+    pub stopped: Vec<Container>,
+    /// The ID of the host's Docker Engine, and its directory, such as /var/lib/docker.
+    pub engine_id: String,
+    pub root_dir: String,
+    /// Docker uses containerd's image store, in which built images have digests too.
+    pub has_containerd_store: bool,
 }
 
 impl Host {
@@ -63,8 +70,8 @@ pub fn pair(
 ) -> Result<Vec<Host>, String> {
     // A host that joins Docker Swarm again leaves a node of the same name behind, which is down.
     theirs.sort_by_key(|node| (!node.is_ready(), node.hostname().to_owned()));
-    let host = |docker| Host {
-        docker,
+    let host = |docker: model::Node| Host {
+        docker: docker.unpaused(),
         ..Host::default()
     };
     let mut hosts: Vec<Host> = theirs.into_iter().map(host).collect();

@@ -7,6 +7,11 @@ use serde::Deserialize;
 use serde_json::Value;
 use swarm_docker_api::swarm::file::FileSpec;
 
+/// The networks that Docker creates by itself.
+pub const BUILT_IN: [&str; 4] = ["bridge", "host", "none", "docker_gwbridge"];
+/// The label of a Docker node that the way back has paused.
+pub const PAUSED: &str = "swarm.import.paused";
+
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Node {
@@ -40,6 +45,19 @@ impl Node {
     pub fn is_ready(&self) -> bool {
         self.status.state == "ready"
     }
+
+    /// Whether Docker may start tasks on the node.
+    pub fn takes_tasks(&self) -> bool {
+        self.is_ready() && !matches!(self.spec.availability.as_str(), "pause" | "drain")
+    }
+
+    /// Returns the node as it is without a pause that an interrupted way back has left.
+    pub fn unpaused(mut self) -> Self {
+        if self.spec.labels.remove(PAUSED).is_some() && self.spec.availability == "pause" {
+            "active".clone_into(&mut self.spec.availability);
+        }
+        self
+    }
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -56,6 +74,8 @@ pub struct Service {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Task {
+    #[serde(rename = "ID")]
+    pub id: String,
     #[serde(rename = "ServiceID")]
     pub service_id: String,
     #[serde(rename = "NodeID")]

@@ -1,13 +1,17 @@
 //! Works out which volumes a Docker service's slots mount, and on which hosts. Pure.
 
+use std::path::Path;
+
 use serde_json::Value;
 use swarm_docker_api::common::{Mount, read};
 use swarm_proto::template::{Input, Placeholders, SPEC_MAX};
 use swarm_proto::v1::{self, Annotations, MountType};
 
 use super::hosts::Host;
-use super::snapshot::Snapshot;
 use super::source::Source;
+
+/// The directories of a host that do not outlast a boot.
+const VOLATILE: [&str; 5] = ["/dev", "/proc", "/sys", "/run", "/var/run"];
 
 /// Returns the service's mounts. Skips invalid ones, for which the service is refused anyway.
 pub fn all(source: &Source) -> Vec<v1::Mount> {
@@ -23,15 +27,35 @@ pub fn lasting(source: &Source) -> Vec<v1::Mount> {
     mounts
 }
 
-/// Returns a warning if the way back may start a slot on another node than its own volume.
+/// Returns the first mount that differs between the service's slots.
+pub fn per_slot(source: &Source) -> Option<v1::Mount> {
+    let mut mounts = all(source).into_iter();
+    mounts.find(|mount| mount.depends_on(Input::Slot) && !is_per_task(mount))
+}
+
+/// Returns the paths that the service binds, each with whether it may write to it. Omits sockets
+/// and the kernel's files, which hold no data.
+pub fn binds(source: &Source) -> Vec<(String, bool)> {
+    let has_data = |mount: &v1::Mount| {
+        let path = Path::new(&mount.source);
+        mount.r#type() == MountType::Bind && !VOLATILE.iter().any(|dir| path.starts_with(dir))
+    };
+    let binds = all(source).into_iter().filter(has_data);
+    binds.map(|it| (it.source, !it.read_only)).collect()
+}
+
+/// Whether it matters to the service's data on which hosts its slots run.
+pub fn has_host_data(source: &Source) -> bool {
+    !lasting(source).is_empty() || binds(source).iter().any(|(_, writes)| *writes)
+}
+
+/// Returns a warning if the way back may start a slot on another volume than its own.
 pub fn way_back_warning(source: &Source) -> Option<String> {
-    let mut mounts = lasting(source).into_iter();
-    let own = mounts.find(|mount| mount.depends_on(Input::Slot))?;
     Some(format!(
-        "service {}: on the way back, Docker may start slot {} and later ones on other nodes, where their volumes {} are empty; check with `docker service ps`",
+        "service {}: on the way back, Docker gives slot {} and later ones other numbers, and so other data in {}; check with `docker service ps`",
         source.name(),
-        source.first_unsteerable_slot()?,
-        own.source
+        source.first_renumbered_slot()?,
+        per_slot(source)?.source
     ))
 }
 
@@ -96,7 +120,7 @@ impl Use<'_> {
 
 /// Returns the volumes that the service uses: those on the nodes where its slots last ran, and
 /// those with options on any node, which may all be the same storage.
-pub fn uses<'a>(snapshot: &'a Snapshot, source: &Source) -> Vec<Use<'a>> {
+pub fn uses<'a>(hosts: &'a [Host], source: &Source) -> Vec<Use<'a>> {
     let mut slots: Vec<_> = (source.slots.iter())
         .map(|(slot, node)| (*slot, node.as_ref()))
         .collect();
@@ -106,7 +130,7 @@ pub fn uses<'a>(snapshot: &'a Snapshot, source: &Source) -> Vec<Use<'a>> {
     let mut found = Vec::new();
     for mount in lasting(source) {
         for &(slot, node) in &slots {
-            found.extend(snapshot.hosts.iter().filter_map(|host| {
+            found.extend(hosts.iter().filter_map(|host| {
                 let name = name_in_docker(source, &mount, slot, host);
                 let is_mount = !host.volume(&name)?.is_plain();
                 let writes = !mount.read_only;

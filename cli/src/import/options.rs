@@ -17,8 +17,11 @@ pub struct Import {
     #[arg(short, long)]
     pub(super) yes: bool,
     /// Remove the services here, and start them in Docker again on the data they had there
-    #[arg(long, conflicts_with_all = ["volume", "keep_volume", "with_registry_auth"])]
+    #[arg(long, conflicts_with_all = ["volume", "keep_volume", "leave_anonymous_volumes", "with_registry_auth"])]
     pub(super) revert: bool,
+    /// Show what only Docker has, and fail if its data is still needed
+    #[arg(long, conflicts_with_all = ["dry_run", "yes", "revert", "service", "volume", "keep_volume", "leave_anonymous_volumes", "with_registry_auth", "stacks"])]
+    pub(super) check: bool,
     /// Docker's socket on one node
     #[arg(long, value_name = "NODE=SOCKET", value_parser = node_socket)]
     pub(super) node_socket: Vec<(String, String)>,
@@ -34,6 +37,9 @@ pub struct Import {
     /// Use the volume that exists here instead of Docker's data
     #[arg(long, value_name = "NAME")]
     pub(super) keep_volume: Vec<String>,
+    /// Start services without the data in their anonymous volumes
+    #[arg(long)]
+    pub(super) leave_anonymous_volumes: bool,
     /// Send registry authentication details to Swarm agents
     #[arg(long)]
     pub(super) with_registry_auth: bool,

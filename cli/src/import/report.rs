@@ -45,8 +45,12 @@ fn steps(batch: &Batch) -> Vec<String> {
     steps.extend((batch.networks.iter()).map(|spec| format!("network {}", spec.name())));
     steps.extend((batch.configs.iter()).map(|spec| format!("config {}", spec.name())));
     steps.extend((batch.secrets.iter()).map(|(_, spec)| format!("secret {}", spec.name())));
-    for (place, image) in &batch.images {
-        steps.push(format!("image {image} on {} (copied)", place.hostname));
+    for copy in &batch.images {
+        let (image, node) = (&copy.image, &copy.place.hostname);
+        steps.push(match &copy.share_as {
+            Some(name) => format!("image {image} on {node} (copied, for all nodes as {name})"),
+            None => format!("image {image} on {node} (copied)"),
+        });
     }
     for Pull { place, image, .. } in &batch.pulls {
         let image = without_digest(image);
@@ -114,8 +118,11 @@ fn volume_line(volume: &Volume) -> String {
         .iter()
         .map(|slot| format!(", for {slot}"))
         .collect();
+    let nested = volume.nested.iter();
+    let nested =
+        String::from_iter(nested.map(|it| format!(", with an anonymous volume as {}/", it.path)));
     format!(
-        "volume {} on {} ({result}){slots}",
+        "volume {} on {} ({result}){slots}{nested}",
         volume.name, volume.place.hostname
     )
 }

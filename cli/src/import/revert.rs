@@ -7,17 +7,21 @@ use swarm_proto::v1::{Mount, MountType, Node, NodeState};
 use swarm_proto::volume_record::is_built_in;
 
 use super::docker::Docker;
+use super::interrupt::Interrupts;
 use super::report::{WRITES_ARE_LOST, section};
 use super::selection::Group;
 use super::snapshot::Snapshot;
 use super::source::{Phase, Source};
-use super::{handover, mounts};
+use super::way_back::{self, Pins};
+use super::{containers, handover, mounts};
+use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 
 /// The services to remove here, and those to start in Docker.
 pub struct Revert {
     here: BTreeSet<String>,
     in_docker: BTreeSet<String>,
+    pins: Pins,
     warnings: BTreeSet<String>,
     /// What prevents the way back, each with its remedy.
     problems: BTreeSet<String>,
@@ -28,9 +32,8 @@ impl Revert {
         let sources = || groups.iter().flat_map(|group| group.sources(snapshot));
         let stopped = || sources().filter(|source| source.is_changed);
         let in_docker: BTreeSet<String> = stopped().map(|it| it.name().to_owned()).collect();
-        // Jobs are imported without a change in Docker.
-        let jobs =
-            sources().filter(|it| it.is_job() && it.phase == Phase::Finished && snapshot.has(it));
+        // Finished services are imported without a change in Docker.
+        let jobs = sources().filter(|it| it.phase == Phase::Finished && snapshot.has(it));
         let mut here: BTreeSet<String> = jobs.map(|it| it.name().to_owned()).collect();
         here.extend(in_docker.iter().cloned());
         // A stack may have got further services here, which use its ports and volumes.
@@ -40,12 +43,12 @@ impl Revert {
         let further = stacks.iter().flat_map(|it| snapshot.here.services_of(it));
         here.extend(further.map(|service| service.name().to_owned()));
         let uses: Vec<_> = stopped()
-            .flat_map(|it| mounts::uses(snapshot, it))
+            .flat_map(|it| mounts::uses(&snapshot.hosts, it))
             .collect();
         let mut warnings = BTreeSet::new();
         let imported = (snapshot.services.iter()).filter(|it| it.is_changed && snapshot.has(it));
         for staying in imported.filter(|it| !here.contains(it.name())) {
-            let mut shared = mounts::uses(snapshot, staying);
+            let mut shared = mounts::uses(&snapshot.hosts, staying);
             shared.retain(|theirs| uses.iter().any(|it| it.conflicts_with(theirs)));
             warnings.extend(shared.iter().map(|volume| {
                 let (service, name) = (staying.name(), &volume.name);
@@ -55,15 +58,49 @@ impl Revert {
         let mut revert = Self {
             here,
             in_docker,
+            pins: Pins::new(),
             warnings,
             problems: BTreeSet::new(),
         };
         for source in stopped().filter(|it| it.phase == Phase::Stopped && it.replicas() > 0) {
             revert.check_volumes(snapshot, source);
             revert.check_other_writers(snapshot, source);
-            revert.warnings.extend(mounts::way_back_warning(source));
+            revert.warn_about_tasks(snapshot, source);
         }
         revert
+    }
+
+    /// Finds the services that need their image pinned, so that they do not start on a newer one.
+    pub async fn pin_images(&mut self, daemon: &Daemon, snapshot: &Snapshot) {
+        self.pins = way_back::pins(daemon, snapshot, &self.in_docker).await;
+        self.warnings.extend(self.pins.iter().map(|(name, image)| {
+            format!("service {name} gets the image {image}, which it ran, because its tag may mean another one now")
+        }));
+    }
+
+    /// Reports how Docker's new tasks may differ from those that the import has stopped.
+    fn warn_about_tasks(&mut self, snapshot: &Snapshot, source: &Source) {
+        let name = source.name();
+        self.warnings.extend(mounts::way_back_warning(source));
+        for one in containers::anonymous(&snapshot.hosts, source) {
+            let text = format!("{}: {}", one.describe(name), one.way_back(name));
+            self.warnings.insert(text);
+        }
+        if way_back::needs_pauses(source) {
+            self.warnings.insert(format!(
+                "service {name}: Docker's nodes are paused in turn while its slots start, so that each gets its own data"
+            ));
+        }
+        for id in source.homes() {
+            let node = snapshot.host(id).map(|host| &host.docker);
+            if node.is_some_and(|node| node.takes_tasks()) {
+                continue;
+            }
+            let node = node.map_or(id, |node| node.hostname());
+            self.warnings.extend(mounts::binds(source).iter().map(|(path, _)| {
+                format!("service {name} starts without the files in {path} on {node}, because Docker starts no tasks there")
+            }));
+        }
     }
 
     /// Reports nodes that are down, if a task that still runs there would write to the same data as
@@ -164,7 +201,9 @@ impl Revert {
 
     pub async fn execute(&self, docker: Docker<'_>) -> Result {
         handover::stop_here(docker.daemon, &self.here).await?;
-        handover::start_in_docker(docker, &self.in_docker).await
+        // A signal must not leave Docker's nodes paused, or its services half started.
+        let _deferred = Interrupts::catch()?;
+        way_back::start(docker, &self.in_docker, &self.pins).await
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::mounts::{self, Use};
 use super::options::Import;
 use super::snapshot::Snapshot;
-use super::source::{Phase, Source};
+use super::source::Source;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Group {
@@ -47,8 +47,9 @@ impl Group {
     /// Returns the volumes of the services that are still to be imported.
     fn uses<'a>(&self, snapshot: &'a Snapshot) -> Vec<Use<'a>> {
         let sources = self.sources(snapshot);
-        let due = sources.filter(|it| it.phase != Phase::Finished && !snapshot.has(it));
-        due.flat_map(|it| mounts::uses(snapshot, it)).collect()
+        let due = sources.filter(|it| !snapshot.has(it));
+        due.flat_map(|it| mounts::uses(&snapshot.hosts, it))
+            .collect()
     }
 }
 

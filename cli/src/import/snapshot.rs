@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::Value;
-use swarm_docker_api::import::Volume;
+use swarm_docker_api::import::{Container, Volume};
 use swarm_proto::v1::{
     self, DockerEngine, GetStackHistoryRequest, RegistryAuth, ResolveImageRequest,
 };
@@ -16,6 +16,7 @@ use super::hosts::{self, Host};
 use super::model::{File, Service, Task};
 use super::options::Import;
 use super::source::Source;
+use super::{containers, versions};
 use crate::auth;
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -27,7 +28,7 @@ pub const SECRET_READER: &str = "swarm-import-secrets";
 /// Time after which an image counts as unavailable from its registry.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of hosts or registries that are queried at a time.
-const CONCURRENCY: usize = 16;
+pub const CONCURRENCY: usize = 16;
 
 #[derive(Debug, Default)]
 pub struct Snapshot {
@@ -51,6 +52,7 @@ pub struct Here {
     pub secrets: Vec<v1::Secret>,
     pub configs: Vec<v1::Config>,
     pub volumes: Vec<v1::ClusterVolume>,
+    pub images: Vec<v1::ClusterImage>,
     /// The result of [`deployments`] for the services that an import has stopped.
     pub deployments: BTreeMap<String, u64>,
 }
@@ -105,7 +107,10 @@ pub async fn services(docker: Docker<'_>) -> Result<(Vec<Source>, Vec<Task>)> {
     }
     let source = |service: Service| {
         let tasks = by_service.get(service.id.as_str());
-        Source::new(service, tasks.map_or(&[], Vec::as_slice))
+        let tasks = tasks.map_or(&[][..], Vec::as_slice);
+        let mut source = Source::new(service, tasks);
+        source.note_crashes(tasks, jiff::Timestamp::now());
+        source
     };
     let mut sources: Vec<Source> = services.into_iter().map(source).collect();
     sources.retain(|source| source.name() != SECRET_READER);
@@ -142,6 +147,7 @@ impl Snapshot {
             secrets: daemon.secrets(Default::default()).await?,
             configs: daemon.configs(Default::default()).await?,
             volumes: inventory::volumes(daemon, Default::default()).await?,
+            images: pushed_images(daemon).await?,
             deployments: BTreeMap::new(),
         };
         let nodes = docker.get("/nodes").await?;
@@ -151,7 +157,10 @@ impl Snapshot {
             host.unavailable = read_host(daemon, host).await.err().map(|it| it.reason());
         });
         reading.await;
-        let (services, tasks) = services(docker).await?;
+        let (mut services, tasks) = services(docker).await?;
+        for source in services.iter_mut().filter(|it| it.images.is_empty()) {
+            source.images = containers::images(&hosts, source, &tasks);
+        }
         let stopped = services.iter().filter(|it| it.stopped_after.is_some());
         here.deployments = deployments(daemon, stopped.collect()).await?;
         Ok(Self {
@@ -169,18 +178,11 @@ impl Snapshot {
     /// Asks the registries for the images of these services, unless they exist here already.
     pub async fn resolve_images(&mut self, daemon: &Daemon, names: &BTreeSet<String>, auth: bool) {
         let wanted = (self.services.iter()).filter(|it| names.contains(it.name()) && !self.has(it));
-        let images: BTreeSet<String> = wanted.map(|it| it.image().to_owned()).collect();
+        let images = BTreeSet::from_iter(wanted.map(|it| versions::pinned(&self.hosts, it)));
         let resolve = async |image: String| {
             let auth = auth.then(|| auth::for_image(&image)).flatten();
-            let request = ResolveImageRequest {
-                image: image.clone(),
-                auth: auth.clone(),
-                local: false,
-                service: None,
-            };
-            let mut node = daemon.local();
-            let found = tokio::time::timeout(REGISTRY_TIMEOUT, node.resolve_image(request)).await;
-            matches!(found, Ok(Ok(_))).then_some((image, auth))
+            let found = in_registry(daemon, &image, auth.clone()).await;
+            found.map(|_| (image, auth))
         };
         let found = stream::iter(images)
             .map(resolve)
@@ -197,10 +199,53 @@ impl Snapshot {
         self.hosts.iter().find(|host| host.docker.id == docker_id)
     }
 
+    /// Returns the record of the volume here into which an import has copied a volume of this host.
+    pub fn import_of(&self, host: &Host, name: &str) -> Option<&v1::ClusterVolume> {
+        // A copy may have moved to another node, but cloned hosts have the same engine ID.
+        let mut others = self
+            .hosts
+            .iter()
+            .filter(|it| it.docker.id != host.docker.id);
+        let is_unique = others.all(|it| it.engine_id != host.engine_id);
+        self.here.volumes.iter().find(|volume| {
+            let import = volume.details.as_ref().and_then(|it| it.import.as_ref());
+            import.is_some_and(|import| {
+                import.engine_id == host.engine_id
+                    && (volume.name() == name || import.nested.iter().any(|it| it == name))
+            }) && !volume.missing
+                && (is_unique || volume.node_id == host.node.id)
+        })
+    }
+
     /// Returns Docker's network with this ID or name.
     pub fn network(&self, reference: &str) -> Option<&Value> {
         let by = |key: &str| self.networks.iter().find(|it| it[key] == reference);
         by("Id").or_else(|| by("Name"))
+    }
+}
+
+/// Returns the image with its digest, if its registry gives it.
+pub async fn in_registry(
+    daemon: &Daemon,
+    image: &str,
+    auth: Option<RegistryAuth>,
+) -> Option<String> {
+    let request = ResolveImageRequest {
+        image: image.to_owned(),
+        auth,
+        local: false,
+        service: None,
+    };
+    let mut node = daemon.local();
+    let found = tokio::time::timeout(REGISTRY_TIMEOUT, node.resolve_image(request)).await;
+    let found = found.ok()?.ok()?.into_inner();
+    (!found.in_cluster).then_some(found.image)
+}
+
+async fn pushed_images(daemon: &Daemon) -> Result<Vec<v1::ClusterImage>> {
+    match daemon.images().list_images(v1::ListImagesRequest {}).await {
+        Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Vec::new()),
+        listed => Ok(listed?.into_inner().images),
     }
 }
 
@@ -226,11 +271,17 @@ async fn read_host(daemon: &Daemon, host: &mut Host) -> Result {
         )
         .into());
     }
-    (host.volumes, host.images, host.containers) = (
+    let containers: Vec<Container> = docker.get("/containers/json?all=true").await?;
+    (host.volumes, host.images) = (
         docker.get::<List>("/volumes").await?.volumes,
         docker.get("/images/json").await?,
-        docker.get("/containers/json").await?,
     );
+    let runs = |it: &Container| matches!(&*it.state, "running" | "paused" | "restarting");
+    (host.containers, host.stopped) = containers.into_iter().partition(runs);
+    let text = |key: &str| info[key].as_str().unwrap_or_default().to_owned();
+    (host.engine_id, host.root_dir) = (text("ID"), text("DockerRootDir"));
+    host.has_containerd_store =
+        (info["DriverStatus"].to_string()).contains("io.containerd.snapshotter");
     Ok(())
 }
 

@@ -4,7 +4,7 @@
 //! it removes in a label, which makes Docker's own state the only record of an import's progress.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,10 @@ const NO_NODE: &str = "node.id==swarm-import-stopped";
 const RETURNING: &str = "node.id!=swarm-import-returning";
 /// Maximum time for Docker to stop a task, beyond its grace period.
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
+/// A service with two failed tasks within this time counts as crashing.
+const CRASH_WINDOW: Duration = Duration::from_secs(120);
+/// Maximum number of slots of a service without volumes that start where they ran, on either side.
+pub const STEERED_MAX: usize = 200;
 
 /// What Docker forgets when a service is stopped.
 #[derive(Debug, Serialize, Deserialize)]
@@ -32,6 +36,10 @@ struct Saved {
     slots: BTreeMap<u64, Option<String>>,
     /// See [`Source::stopped_after`].
     deployment: Option<u64>,
+    #[serde(default)]
+    images: BTreeSet<String>,
+    #[serde(default)]
+    is_down: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +70,10 @@ pub struct Source {
     /// The number of the stack's latest deployment in this cluster when an import stopped the
     /// service, or 0 if there was none. A later deployment shows that the import got to its end.
     pub stopped_after: Option<u64>,
+    /// The IDs of the images that its last tasks ran.
+    pub images: BTreeSet<String>,
+    /// Whether some of its tasks do not run in Docker, or did not when an import stopped it.
+    pub is_down: bool,
     /// The slots at the time of the stop, until all have been started again.
     homes: BTreeMap<u64, Option<String>>,
     /// How many of those have been started again.
@@ -82,6 +94,8 @@ impl Source {
             phase: Phase::Active,
             is_changed: saved.is_some(),
             stopped_after: None,
+            images: BTreeSet::new(),
+            is_down: false,
             homes: BTreeMap::new(),
             returned: 0,
         };
@@ -89,15 +103,47 @@ impl Source {
             source.restore(saved);
         }
         if source.phase == Phase::Active {
-            let has_ended = source.is_job() || tasks.iter().any(|it| it.state() == "complete");
+            // Docker creates a task's successor as soon as it decides to restart it.
+            let has_ended = |task: &&Task| {
+                task.state() == "complete"
+                    || (source.gives_up()
+                        && source.replicas() > 0
+                        && task.desired_state != "remove")
+            };
+            let has_ended = source.is_job() || tasks.iter().any(has_ended);
             if has_ended && !tasks.iter().any(|task| task.is_live()) {
                 source.phase = Phase::Finished;
+            } else {
+                source.is_down = source.lacks_tasks(tasks);
             }
             if !source.is_global() {
                 source.slots = slots(tasks, source.replicas().max(1));
             }
         }
         source
+    }
+
+    /// Whether the restart policy can leave a slot without a task.
+    pub fn gives_up(&self) -> bool {
+        let policy = &self.spec["TaskTemplate"]["RestartPolicy"];
+        policy["Condition"] == "none" || policy["MaxAttempts"].as_u64().is_some_and(|it| it > 0)
+    }
+
+    fn lacks_tasks(&self, tasks: &[&Task]) -> bool {
+        match self.is_global() {
+            true => (tasks.iter())
+                .any(|it| matches!(&*it.desired_state, "ready" | "running") && !it.is_serving()),
+            false => (tasks.iter().filter(|it| it.is_serving()).count() as u64) < self.replicas(),
+        }
+    }
+
+    /// Counts a service that keeps crashing as down, although its tasks may run at this moment.
+    pub fn note_crashes(&mut self, tasks: &[&Task], now: jiff::Timestamp) {
+        let is_recent = |task: &&&Task| {
+            task.state() == "failed"
+                && now.duration_since(task.created()).unsigned_abs() < CRASH_WINDOW
+        };
+        self.is_down |= self.phase == Phase::Active && tasks.iter().filter(is_recent).count() > 1;
     }
 
     fn restore(&mut self, saved: Saved) {
@@ -109,13 +155,13 @@ impl Source {
         }
         if is_excluded || self.replicas() == 0 {
             (self.phase, self.slots) = (Phase::Stopped, saved.slots.clone());
-            self.stopped_after = saved.deployment;
+            (self.stopped_after, self.is_down) = (saved.deployment, saved.is_down);
         } else {
             self.returned = self.replicas();
         }
         if self.phase == Phase::Stopped || is_returning {
             set(&mut self.spec, "Mode", saved.mode);
-            self.homes = saved.slots;
+            (self.homes, self.images) = (saved.slots, saved.images);
         }
         if self.spec["EndpointSpec"]["Ports"].is_null() {
             set(&mut self.spec, "EndpointSpec", saved.endpoint_spec);
@@ -129,6 +175,7 @@ impl Source {
         &self,
         slots: &BTreeMap<u64, Option<String>>,
         deployment: Option<u64>,
+        is_down: bool,
     ) -> Value {
         let mut spec = self.spec.clone();
         let saved = json!(Saved {
@@ -138,6 +185,8 @@ impl Source {
             ports: self.ports.clone(),
             slots: slots.clone(),
             deployment,
+            images: self.images.clone(),
+            is_down,
         });
         spec["Labels"][STOPPED] = saved.to_string().into();
         spec
@@ -146,7 +195,7 @@ impl Source {
     /// Returns the spec that stops the service's tasks and frees its ports. `deployment` becomes
     /// [`Self::stopped_after`].
     pub fn stopped_spec(&self, deployment: Option<u64>) -> Value {
-        let mut spec = self.labelled_spec(&self.slots, deployment);
+        let mut spec = self.labelled_spec(&self.slots, deployment, self.is_down);
         match self.is_global() {
             true => spec["TaskTemplate"]["Placement"]["Constraints"] = json!([NO_NODE]),
             false => spec["Mode"] = json!({"Replicated": {"Replicas": 0}}),
@@ -164,10 +213,10 @@ impl Source {
     /// slot, which Docker prefers because it has no task yet. Running tasks are kept, because their
     /// nodes still meet the constraints.
     pub fn return_steps(&self, nodes: &[&str]) -> impl Iterator<Item = (u64, Value)> {
-        let homes: Vec<&str> = self.homes.values().filter_map(Option::as_deref).collect();
+        let homes = self.homes();
         let last = self.replicas().min(homes.len() as u64);
         (self.returned + 1..=last).map(move |replicas| {
-            let mut spec = self.labelled_spec(&self.homes, None);
+            let mut spec = self.labelled_spec(&self.homes, None, false);
             spec["Mode"] = json!({"Replicated": {"Replicas": replicas}});
             let constraints = &mut spec["TaskTemplate"]["Placement"]["Constraints"];
             let mut all = constraints.as_array().cloned().unwrap_or_default();
@@ -179,19 +228,29 @@ impl Source {
         })
     }
 
-    /// Returns the first slot that [`Self::return_steps`] cannot give the same number and node.
-    /// Docker numbers the slots in order, and picks any admitted node with the fewest tasks.
-    pub fn first_unsteerable_slot(&self) -> Option<u64> {
+    /// Returns the Docker node of each slot that [`Self::return_steps`] starts, in order.
+    pub fn homes(&self) -> Vec<&str> {
+        self.homes.values().filter_map(Option::as_deref).collect()
+    }
+
+    /// Whether the constraints of [`Self::return_steps`] leave Docker a choice for some slot. It
+    /// picks any admitted node with the fewest tasks.
+    pub fn leaves_choice(&self) -> bool {
         let mut tasks: BTreeMap<&str, u64> = BTreeMap::new();
-        let homes = (self.slots.iter()).filter_map(|(slot, home)| Some((*slot, home.as_deref()?)));
-        for (number, (slot, home)) in (1..).zip(homes) {
+        self.homes().into_iter().any(|home| {
             let before = tasks.remove(home).unwrap_or_default();
-            if slot != number || tasks.values().any(|other| *other <= before) {
-                return Some(slot);
-            }
+            let has_rival = tasks.values().any(|other| *other <= before);
             tasks.insert(home, before + 1);
-        }
-        None
+            has_rival
+        })
+    }
+
+    /// Returns the first slot that gets another number on the way back, because Docker numbers new
+    /// slots without gaps.
+    pub fn first_renumbered_slot(&self) -> Option<u64> {
+        let ran = self.slots.iter().filter(|(_, home)| home.is_some());
+        let mut pairs = (1..).zip(ran.map(|(slot, _)| *slot));
+        pairs.find_map(|(number, slot)| (number != slot).then_some(slot))
     }
 
     /// Returns the spec that undoes the changes of an import.
@@ -249,6 +308,20 @@ impl Source {
     /// Whether Docker runs tasks of the service, or may start one at any time.
     pub fn may_run(&self) -> bool {
         self.phase == Phase::Active && self.replicas() > 0
+    }
+
+    /// Returns each slot's number in Docker, its number here, and the Docker node on which it last
+    /// ran. Our slots are numbered from 1 without gaps.
+    pub fn numbered_slots(&self) -> impl Iterator<Item = (u64, u64, Option<&str>)> {
+        let count = self.slots.len() as u64;
+        let mut free = (1..=count).filter(|slot| !self.slots.contains_key(slot));
+        self.slots.iter().map(move |(&theirs, node)| {
+            let ours = match (1..=count).contains(&theirs) {
+                true => theirs,
+                false => free.next().unwrap_or(theirs),
+            };
+            (theirs, ours, node.as_deref())
+        })
     }
 
     /// Whether a slot last ran on this Docker node.
@@ -416,5 +489,35 @@ mod tests {
             source(spec(replicas(2)), Value::Null, &tasks).slots,
             expected.into()
         );
+    }
+
+    #[test]
+    fn a_task_that_the_restart_policy_has_given_up_is_finished() {
+        for (policy, phase) in [
+            (json!({"Condition": "none"}), Phase::Finished),
+            (json!({"MaxAttempts": 3}), Phase::Finished),
+            (json!({"Condition": "any", "MaxAttempts": 0}), Phase::Active),
+        ] {
+            let mut spec = spec(replicas(1));
+            spec["TaskTemplate"]["RestartPolicy"] = policy;
+            let failed = task(1, "a", 0, "failed");
+            let ended = source(spec.clone(), Value::Null, std::slice::from_ref(&failed));
+            assert_eq!(ended.phase, phase);
+            let retried = source(spec, Value::Null, &[failed, task(1, "a", 1, "ready")]);
+            assert_eq!((retried.phase, retried.is_down), (Phase::Active, true));
+        }
+    }
+
+    #[test]
+    fn a_service_that_keeps_crashing_is_down_also_after_its_stop() {
+        let states = [(0, "failed"), (10, "failed"), (20, "running")];
+        let tasks = states.map(|(second, state)| task(1, "a", second, state));
+        for (now, is_down) in [("00:00:30", true), ("01:00:00", false)] {
+            let mut found = source(spec(replicas(1)), Value::Null, &tasks);
+            let now = format!("2026-01-01T{now}Z").parse().unwrap();
+            found.note_crashes(&tasks.each_ref(), now);
+            let stopped = source(found.stopped_spec(None), Value::Null, &[]);
+            assert_eq!([found.is_down, stopped.is_down], [is_down; 2]);
+        }
     }
 }

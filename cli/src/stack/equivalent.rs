@@ -9,12 +9,15 @@ use swarm_proto::v1::{
     LogDriver, Network, NetworkSpec, PortConfig, PublishMode, PullPolicy, ServiceSpec, TaskSpec,
 };
 
-use super::SLOT_NODES;
+use super::{IMAGE, SLOT_NODES};
 
 /// Gives `new`, whose image is already pinned, what `swarm import` has added to the deployed spec
 /// `old`, and each part of it that has the same meaning.
 pub fn keep(old: &ServiceSpec, new: &mut ServiceSpec, names: &dyn NetworkNames) {
     let is_from_docker = !old.docker_extra.is_empty();
+    if is_from_docker {
+        keep_pin(old, new);
+    }
     if let (Some(old), Some(new)) = (&old.task, &mut new.task) {
         keep_if(&old.log_driver, &mut new.log_driver, |driver| {
             driver.map(effective)
@@ -41,6 +44,22 @@ pub fn keep(old: &ServiceSpec, new: &mut ServiceSpec, names: &dyn NetworkNames) 
     keep_spelling(&old, new, names);
 }
 
+/// Keeps the exact image that the service has, if its file names the same one as before, and neither
+/// a registry nor the cluster has resolved that name.
+fn keep_pin(old: &ServiceSpec, new: &mut ServiceSpec) {
+    let written = |spec: &ServiceSpec| spec.annotations.as_ref()?.labels.get(IMAGE).cloned();
+    let is_same = written(old).is_some() && written(old) == written(new);
+    let after = new.task.as_mut().and_then(|task| task.container.as_mut());
+    if let (Some(before), Some(after)) = (old.container(), after)
+        && is_same
+        && before.image.contains('@')
+        && !after.image.contains('@')
+        && after.pull_policy() != PullPolicy::Never
+    {
+        after.image.clone_from(&before.image);
+    }
+}
+
 /// Keeps Docker's list of the platforms of an unchanged image, or the pull policy with which an
 /// import has marked it as copied.
 fn keep_image_details(old: &TaskSpec, new: &mut TaskSpec) {
@@ -48,7 +67,8 @@ fn keep_image_details(old: &TaskSpec, new: &mut TaskSpec) {
     let Some((before, after)) = containers.filter(|(old, new)| old.image == new.image) else {
         return;
     };
-    let is_copied = before.pull_policy() == PullPolicy::Missing && !before.image.contains('@');
+    let is_copied = before.pull_policy() == PullPolicy::Missing
+        && (before.image_in_cluster || !before.image.contains('@'));
     if is_copied && after.pull_policy() == PullPolicy::Unspecified {
         after.pull_policy = before.pull_policy;
     }
@@ -170,6 +190,29 @@ mod tests {
             let mut new = with(image, PullPolicy::Unspecified);
             keep(&old, &mut new, &Vec::new());
             assert_eq!(new.task, with(image, policy).task);
+        }
+    }
+
+    #[test]
+    fn an_imported_pin_stays_until_the_name_changes_or_resolves() {
+        let with = |written: &str, image: &str| {
+            let mut spec = ServiceSpec::default();
+            let labels = &mut spec.annotations.get_or_insert_default().labels;
+            labels.insert(IMAGE.to_owned(), written.to_owned());
+            let task = spec.task.get_or_insert_default();
+            task.container.get_or_insert_default().image = image.to_owned();
+            spec
+        };
+        let mut old = with("app:1", "app:imported-ab@sha256:ab");
+        old.docker_extra = "{}".to_owned();
+        for (written, image, expected) in [
+            ("app:1", "app:1", "app:imported-ab@sha256:ab"),
+            ("app:1", "app:1@sha256:cd", "app:1@sha256:cd"),
+            ("app:2", "app:2", "app:2"),
+        ] {
+            let mut new = with(written, image);
+            keep(&old, &mut new, &Vec::new());
+            assert_eq!(new.container().unwrap().image, expected);
         }
     }
 

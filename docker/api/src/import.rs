@@ -8,6 +8,9 @@ use serde::Deserialize;
 use swarm_proto::image::ImageRef;
 use swarm_proto::volume_record::is_built_in;
 
+/// The warning with which a node's check reports that its imported volume is outdated.
+pub const CHANGED_SINCE_IMPORT: &str = "Docker's copy has changed since its import";
+
 /// A volume of the Docker Engine.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -27,13 +30,24 @@ impl Volume {
     }
 }
 
-/// A container in the Docker Engine's list of running containers.
+/// A container in the Docker Engine's list of containers.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Container {
     pub names: Vec<String>,
     pub labels: BTreeMap<String, String>,
     pub mounts: Vec<Mount>,
+    #[serde(rename = "ImageID")]
+    pub image_id: String,
+    pub state: String,
+    pub network_settings: NetworkSettings,
+}
+
+/// The networks of a [`Container`], by name.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworkSettings {
+    pub networks: BTreeMap<String, serde_json::Value>,
 }
 
 /// A mount of a [`Container`].

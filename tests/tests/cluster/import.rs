@@ -68,8 +68,8 @@ fn expect_serving(cluster: &Cluster, program: &str, rows: u32) -> Result<()> {
     Ok(())
 }
 
-/// Starts a Docker Swarm with the stack, and then forms a cluster on the same hosts.
-fn side_by_side(cluster: &mut Cluster) -> Result<Vec<Engine>> {
+/// Starts a Docker Swarm on the cluster's hosts, while `swarmd` is stopped.
+fn docker_swarm(cluster: &mut Cluster) -> Result<Vec<Engine>> {
     let mut engines = Vec::new();
     for host in HOSTS {
         cluster.stop(host)?;
@@ -85,6 +85,12 @@ fn side_by_side(cluster: &mut Cluster) -> Result<Vec<Engine>> {
         &format!("docker swarm init --advertise-addr {first}"),
     )?;
     let join = sh(cluster, "h1", "docker swarm join-token worker | grep token")?;
+    sh(cluster, "h2", &join)?;
+    sh(cluster, "h3", &join)?;
+    Ok(engines)
+}
+
+fn deploy_shop(cluster: &Cluster) -> Result<()> {
     let stack = STACK.replace("REGISTRY", REGISTRY);
     for (name, text) in [
         ("stack.yml", &*stack),
@@ -94,8 +100,6 @@ fn side_by_side(cluster: &mut Cluster) -> Result<Vec<Engine>> {
     ] {
         std::fs::write(host_dir("h1").join("run").join(name), text)?;
     }
-    sh(cluster, "h2", &join)?;
-    sh(cluster, "h3", &join)?;
     let build = format!(
         "docker commit $(docker create {REGISTRY}/postgres) home-made:1; docker container prune -f"
     );
@@ -108,8 +112,12 @@ fn side_by_side(cluster: &mut Cluster) -> Result<Vec<Engine>> {
     )?;
     let fill = "create table t as select generate_series(1, 1000)";
     wait(cluster, "h2", &sql("docker", fill))?;
-    sh(cluster, "h1", &format!("{label} h1; {label} h2"))?;
+    sh(cluster, "h1", &format!("{label} h1; {label} h2")).map(drop)
+}
 
+/// Forms a cluster beside the Docker Swarm.
+fn form(cluster: &mut Cluster) -> Result<()> {
+    let first = cluster.addr("h1")?.to_owned();
     HOSTS.iter().try_for_each(|host| cluster.start(host))?;
     let init = format!("swarm init --advertise-addr {first} | grep 'swarm join --token.*:2477'");
     let join = sh(cluster, "h1", &init)?;
@@ -122,13 +130,15 @@ fn side_by_side(cluster: &mut Cluster) -> Result<Vec<Engine>> {
     sh(cluster, "h2", &join)?;
     sh(cluster, "h3", &join)?;
     cluster.wait_ready_nodes("h1", 3)?;
-    Ok(engines)
+    Ok(())
 }
 
 #[test]
 fn a_stack_moves_in_from_docker_swarm_and_back() -> Result<()> {
     let mut cluster = Cluster::unformed(3)?;
-    let _engines = side_by_side(&mut cluster)?;
+    let _engines = docker_swarm(&mut cluster)?;
+    deploy_shop(&cluster)?;
+    form(&mut cluster)?;
     let cluster = &cluster;
     expect_serving(cluster, "docker", 1000)?;
     let untouched = "[ -z \"$(swarm service ls -q; swarm secret ls -q)\" ]";
@@ -154,10 +164,15 @@ fn a_stack_moves_in_from_docker_swarm_and_back() -> Result<()> {
         &format!("{} touch /scratch/note", in_tool("docker")),
     )?;
 
+    // The note would be left behind, which needs consent. A dry run says so with its exit status.
+    let refused = "if swarm import --dry-run >said || swarm import --yes shop; then exit 1; fi";
+    let why = "grep 'at /scratch on h2.*--leave-anonymous-volumes' said";
+    sh(cluster, "h1", &format!("{refused}; {why}; {untouched}"))?;
+
     sh(
         cluster,
         "h1",
-        "swarm import --yes shop >said; grep 'Pulling image.*postgres.* on h3' said",
+        "swarm import --yes --leave-anonymous-volumes shop >said; grep 'Pulling image.*postgres.* on h3' said",
     )?;
     expect_serving(cluster, "swarm", 1000)?;
     let key = sh(
@@ -216,4 +231,159 @@ fn a_stack_moves_in_from_docker_swarm_and_back() -> Result<()> {
     sh(cluster, "h1", &kill)?;
     sh(cluster, "h1", keep)?;
     expect_serving(cluster, "swarm", 1001)
+}
+
+/// Services that take something from their hosts, without a constraint that says so.
+const TIED: &str = r#"
+version: '3.8'
+x-base: &base
+  image: REGISTRY/busybox
+  command: sleep 10000
+  stop_grace_period: 0s
+  deploy: {endpoint_mode: dnsrr}
+services:
+  migrate:
+    <<: *base
+    command: sh -c 'echo ran >>/out/log; exit 1'
+    volumes: ['archive:/out']
+    deploy: {endpoint_mode: dnsrr, restart_policy: {condition: none}}
+  wiki: {<<: *base, image: 'REGISTRY/moving', volumes: ['/etc:/host:ro']}
+  own: {<<: *base, image: 'home-made:1', volumes: ['data:/data']}
+  shard: {<<: *base, volumes: ['shard:/data']}
+  broken: {<<: *base, command: 'false'}
+volumes: {archive: {}, data: {}, shard: {name: 'shard{{.Task.Slot}}'}}
+"#;
+
+/// Returns a script that runs a command in a task of the stack `app` on the script's host.
+fn in_task(program: &str, task: &str, command: &str) -> String {
+    format!("{program} exec $({program} ps -qf name=app_{task}) sh -c '{command}'")
+}
+
+/// Waits until each task runs on the host where it first ran, with its data and its image.
+fn expect_in_place(cluster: &Cluster, program: &str) -> Result<()> {
+    for (host, task, command) in [
+        ("h3", "wiki", "[ $VERSION = 1 ]"),
+        ("h3", "own", "true"),
+        ("h3", "shard.1", "grep -x 1 /data/slot"),
+        ("h2", "shard.2", "grep -x 2 /data/slot"),
+        ("h2", "shard.3", "grep -x 3 /data/slot"),
+    ] {
+        wait(cluster, host, &in_task(program, task, command))?;
+    }
+    Ok(())
+}
+
+/// Deploys [`TIED`] on h3, with two more shards on h2. Then moves the tag of `wiki`.
+fn deploy_tied(cluster: &Cluster) -> Result<()> {
+    let build = |change: &str, name: &str| {
+        let commit =
+            format!("docker commit -c '{change}' $(docker create {REGISTRY}/busybox) {name}");
+        format!("{commit}; docker container prune -f")
+    };
+    let moving = format!("{REGISTRY}/moving");
+    let push = |version| {
+        let build = build(&format!("ENV VERSION={version}"), &moving);
+        sh(
+            cluster,
+            "h1",
+            &format!("{build}; docker push {moving}; docker rmi {moving}"),
+        )
+    };
+    push(1)?;
+    sh(cluster, "h3", &build("VOLUME /data/inner", "home-made:1"))?;
+    let file = host_dir("h1").join("run").join("app.yml");
+    std::fs::write(file, TIED.replace("REGISTRY", REGISTRY))?;
+    let set = "docker node update --availability";
+    let deploy = "docker stack deploy --resolve-image never -c app.yml app";
+    sh(
+        cluster,
+        "h1",
+        &format!("{set} pause h1; {set} pause h2; {deploy}"),
+    )?;
+    wait(
+        cluster,
+        "h3",
+        &in_task("docker", "own", "echo row >/data/inner/table"),
+    )?;
+    wait(cluster, "h3", &in_task("docker", "wiki", "true"))?;
+    wait(cluster, "h1", "docker service ps app_migrate | grep Failed")?;
+    let mark = |host, slot| {
+        let command = format!("echo {slot} >/data/slot");
+        wait(
+            cluster,
+            host,
+            &in_task("docker", &format!("shard.{slot}"), &command),
+        )
+    };
+    mark("h3", 1)?;
+    let scale = "docker service scale -d app_shard=3";
+    sh(
+        cluster,
+        "h1",
+        &format!("{set} pause h3; {set} active h2; {scale}"),
+    )?;
+    mark("h2", 2)?;
+    mark("h2", 3)?;
+    sh(cluster, "h1", &format!("{set} active h1; {set} active h3"))?;
+    push(2).map(drop)
+}
+
+#[test]
+fn an_import_accounts_for_everything_and_tasks_stay_on_their_hosts() -> Result<()> {
+    let mut cluster = Cluster::unformed(3)?;
+    let _engines = docker_swarm(&mut cluster)?;
+    deploy_tied(&cluster)?;
+    form(&mut cluster)?;
+    let cluster = &cluster;
+    let fill = format!("docker run --rm --network none -v old:/v {REGISTRY}/busybox touch /v/file");
+    sh(cluster, "h2", &fill)?;
+    let needed = || {
+        let script =
+            "if swarm import --check >said; then exit 1; fi; sed '1,/^Still needed/d' said";
+        sh(cluster, "h1", script)
+    };
+    let before = needed()?;
+    for name in [
+        "volume app_archive on h3",
+        "image home-made:1 on h3",
+        "service app_own",
+    ] {
+        assert!(before.contains(name), "{before}");
+    }
+
+    // The service that crashes does not hold the import up, and the failed one does not run again.
+    sh(cluster, "h1", "swarm import --yes app")?;
+    expect_in_place(cluster, "swarm")?;
+    sh(
+        cluster,
+        "h3",
+        &in_task("swarm", "own", "grep -x row /data/inner/table"),
+    )?;
+    let log = format!("swarm run --rm -v app_archive:/out {REGISTRY}/busybox cat /out/log");
+    assert_eq!(sh(cluster, "h3", &format!("{log} 2>/dev/null"))?, "ran");
+    let elsewhere = "swarm service create -d --name other --constraint node.hostname==h1 home-made:1 sleep 10000";
+    sh(cluster, "h1", elsewhere)?;
+    wait(cluster, "h1", "swarm ps | grep other")?;
+
+    let after = needed()?;
+    assert!(
+        after.starts_with("volume old on h2") && after.lines().count() == 1,
+        "{after}"
+    );
+    sh(
+        cluster,
+        "h1",
+        "swarm import --yes --volume old app; swarm import --check",
+    )?;
+    sh(cluster, "h2", &fill)?;
+    assert!(needed()?.contains("old on h2: Docker's copy has changed"));
+
+    let revert = "swarm import --yes --revert app >said; grep 'mount-add.*dst=/data/inner' said";
+    sh(cluster, "h1", revert)?;
+    expect_in_place(cluster, "docker")?;
+    let nodes = sh(cluster, "h1", "docker node ls --format '{{.Availability}}'")?;
+    assert_eq!(nodes, "Active\nActive\nActive");
+    let runs = "docker service ps -q app_migrate | wc -l";
+    assert_eq!(sh(cluster, "h1", runs)?, "1");
+    Ok(())
 }

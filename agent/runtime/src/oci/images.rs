@@ -7,7 +7,7 @@ use futures::TryStreamExt;
 use serde_json::Value;
 use swarm_image::{ImageUser, ImageUsers};
 use swarm_proto::id::docker_id;
-use swarm_proto::v1::RegistryAuth;
+use swarm_proto::v1::{ClusterImage, RegistryAuth};
 use swarm_sys::byte_stream::ByteStream;
 use swarm_sys::owner::Owner;
 
@@ -20,6 +20,14 @@ use crate::shim::record;
 use crate::{ContainerState, RuntimeError};
 
 impl OciRuntime {
+    /// Prepares the image with the tag `name` to become one of the cluster's, and describes it.
+    ///
+    /// # Errors
+    /// Fails if the node lacks the image or its archives.
+    pub async fn share_image(&self, name: &str) -> Result<ClusterImage, RuntimeError> {
+        Ok(self.images.share(name).await?)
+    }
+
     /// Returns the containers that use each image, by image ID.
     fn users(&self) -> io::Result<ImageUsers> {
         let mut users = ImageUsers::new();

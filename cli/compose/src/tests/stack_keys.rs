@@ -83,7 +83,7 @@ fn what_docker_ignores_is_left_out_with_a_warning() {
 fn an_empty_string_selects_the_default() {
     let empty = stack(
         "pid: '', ipc: '', isolation: '', restart: '', userns_mode: '', network_mode: '', \
-         deploy: {mode: '', endpoint_mode: '', resources: {limits: {cpus: ''}}}",
+         platform: '', deploy: {mode: '', endpoint_mode: '', resources: {limits: {cpus: ''}}}",
         "networks: {default: {driver: ''}}",
     );
     let plain = stack("", "");

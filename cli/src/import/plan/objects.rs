@@ -6,16 +6,14 @@ use ipnet::IpNet;
 use serde_json::Value;
 use swarm_docker_api::common::{ConvertError, is_unset, read};
 use swarm_docker_api::swarm::network::CreateNetwork;
-use swarm_proto::v1::{ContainerSpec, FileReference, FileSpec, NetworkSpec};
+use swarm_proto::v1::{ContainerSpec, FileReference, FileSpec, IpamPool, NetworkSpec};
 
 use crate::import::batch::{Batch, NodeLabels};
-use crate::import::model::File;
+use crate::import::model::{BUILT_IN, File};
 use crate::import::selection::Group;
 use crate::import::snapshot::Snapshot;
 use crate::stack::NAMESPACE;
 
-/// The networks that Docker creates by itself.
-pub const BUILT_IN: [&str; 4] = ["bridge", "host", "none", "docker_gwbridge"];
 /// The driver option in which Docker reports a network's VNIs.
 const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
@@ -130,50 +128,52 @@ fn add_network(snapshot: &Snapshot, network: &Value, batch: &mut Batch) -> Resul
         batch.skip("network", name);
         return Ok(());
     }
-    let spec = network_spec(snapshot, network).map_err(|error| {
+    let mut spec = network_spec(network).map_err(|error| {
         format!("network {name}: {error}; create it here with `swarm network create`")
-    });
-    batch.networks.push(spec?);
+    })?;
+    let pools = &mut spec.ipam.get_or_insert_default().configs;
+    pools.retain_mut(|pool| keep_pool(snapshot, network, pool, batch));
+    batch.networks.push(spec);
     Ok(())
 }
 
-/// Returns the network as its user created it, without what Docker has allocated. The stack's
-/// Compose file could not be deployed over a network with other settings than it states.
-fn network_spec(snapshot: &Snapshot, network: &Value) -> Result<NetworkSpec, ConvertError> {
+/// Returns the network without the VNIs that Docker has allocated.
+fn network_spec(network: &Value) -> Result<NetworkSpec, ConvertError> {
     let mut request: CreateNetwork = read(network.clone())?;
     request.options.remove(VNI_OPTION);
     // Docker Swarm has no networks without IPv4, whatever this field says.
     request.enable_ipv4 = None;
-    let mut spec = request.into_spec("swarm")?;
-    // Only a task shows the network's spec.
-    let attachments = snapshot
-        .tasks
-        .iter()
-        .flat_map(|it| &it.networks_attachments);
-    let mut networks = attachments.map(|attachment| &attachment["Network"]);
-    let given = networks.find(|other| other["ID"] == network["Id"]);
-    let given = given.map(|it| it["Spec"]["IPAMOptions"]["Configs"].as_array());
-    spec.ipam
-        .get_or_insert_default()
-        .configs
-        .retain_mut(|pool| {
-            let Some(given) = given else {
-                return !looks_allocated(&pool.subnet);
-            };
-            let given =
-                (given.into_iter().flatten()).find(|it| it["Subnet"] == pool.subnet.as_str());
-            pool.gateway = given.map_or("", |it| text(&it["Gateway"])).to_owned();
-            given.is_some()
-        });
-    Ok(spec)
+    request.into_spec("swarm")
 }
 
-/// Whether Docker's default pool, 10.0.0.0/8 in steps of /24, would give this subnet early on.
-fn looks_allocated(subnet: &str) -> bool {
-    let Ok(IpNet::V4(net)) = subnet.parse() else {
-        return false;
+/// Whether the network keeps a subnet. It does unless that is taken here, and is not known to be one
+/// that its user has stated.
+fn keep_pool(snapshot: &Snapshot, network: &Value, pool: &mut IpamPool, batch: &mut Batch) -> bool {
+    // Only a task shows the network's spec.
+    let attachments = (snapshot.tasks.iter()).flat_map(|it| &it.networks_attachments);
+    let mut networks = attachments.map(|attachment| &attachment["Network"]);
+    let spec = networks.find(|other| other["ID"] == network["Id"]);
+    let given = spec.and_then(|it| it["Spec"]["IPAMOptions"]["Configs"].as_array());
+    let given = (given.into_iter().flatten()).find(|it| it["Subnet"] == pool.subnet.as_str());
+    if let Some(given) = given {
+        text(&given["Gateway"]).clone_into(&mut pool.gateway);
+        return true;
+    }
+    let overlaps = |other: IpNet| {
+        let subnet = pool.subnet.parse::<IpNet>();
+        subnet.is_ok_and(|subnet| subnet.contains(&other) || other.contains(&subnet))
     };
-    net.prefix_len() == 24 && net.addr().octets().starts_with(&[10, 0])
+    let mut ours = snapshot.here.networks.iter();
+    let Some(holder) = ours.find(|it| it.cidrs().any(overlaps)) else {
+        return true;
+    };
+    batch.warn(format!(
+        "network {} gets a new subnet, because network {} overlaps {} here",
+        text(&network["Name"]),
+        holder.name(),
+        pool.subnet
+    ));
+    false
 }
 
 fn warn_if_shared(snapshot: &Snapshot, group: &Group, network: &Value, batch: &mut Batch) {
@@ -182,11 +182,17 @@ fn warn_if_shared(snapshot: &Snapshot, group: &Group, network: &Value, batch: &m
             && source.may_run()
             && source.networks().any(|id| network["Id"] == id)
     });
-    let staying: Vec<&str> = staying.map(|source| source.name()).collect();
+    let mut staying: Vec<String> = staying.map(|source| source.name().to_owned()).collect();
+    let name = text(&network["Name"]);
+    for host in &snapshot.hosts {
+        let attached = (host.containers.iter())
+            .filter(|it| it.service().is_none() && it.network_settings.networks.contains_key(name));
+        let node = host.docker.hostname();
+        staying.extend(attached.map(|it| format!("container {} on {node}", it.name())));
+    }
     if !staying.is_empty() {
         batch.warn(format!(
-            "network {} is shared with services that are still in Docker ({}); the two sides cannot reach each other over it",
-            text(&network["Name"]),
+            "network {name} is shared with what is still in Docker ({}); the two sides cannot reach each other over it",
             staying.join(", ")
         ));
     }

@@ -12,7 +12,7 @@ use crate::import::batch::{Batch, Service};
 use crate::import::hosts::Host;
 use crate::import::mounts;
 use crate::import::snapshot::Snapshot;
-use crate::import::source::Source;
+use crate::import::source::{Phase, Source};
 
 /// The paths of Docker's socket, as stack files write them.
 const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
@@ -49,8 +49,26 @@ pub fn add(snapshot: &Snapshot, source: &Source, batch: &mut Batch) {
     check_ports(snapshot, &spec, batch);
     warn_about_mounts(source, batch);
     batch.warnings.extend(mounts::way_back_warning(source));
+    if source.phase == Phase::Finished && !source.is_job() && !source.ports.is_null() {
+        batch.warn(format!(
+            "service {name} is stopped in Docker to free its ports, so going back runs it there again"
+        ));
+    }
+    if source.is_down {
+        let ended = match source.gives_up() {
+            true => "; those that have ended start again here",
+            false => "",
+        };
+        batch.warn(format!(
+            "service {name} has tasks that do not run in Docker, so the import does not wait for it{ended}"
+        ));
+    }
     let source = source.clone();
-    batch.services.push(Service { source, spec });
+    batch.services.push(Service {
+        source,
+        spec,
+        volume_nodes: Default::default(),
+    });
 }
 
 fn with_network_names(snapshot: &Snapshot, mut spec: Value) -> Value {
@@ -97,7 +115,7 @@ fn translate(snapshot: &Snapshot, source: &Source, constraint: &mut String, batc
                     continue;
                 };
                 let text = format!("service {name} has the constraint {constraint}, but {remedy}");
-                match source.has_slot_on(&host.docker.id) && !mounts::lasting(source).is_empty() {
+                match source.has_slot_on(&host.docker.id) && mounts::has_host_data(source) {
                     true => batch.refuse(text),
                     false => batch.warn(text),
                 }
@@ -231,7 +249,7 @@ fn warn_about_mounts(source: &Source, batch: &mut Batch) {
                 "service {name} binds {from}, which has none of this cluster's containers and volumes"
             ),
             MountType::Bind if !mount.read_only && !is_placed => format!(
-                "service {name} writes to the host's {from} and no constraint names its node, so its tasks may start on other nodes than in Docker"
+                "service {name} writes to the host's {from} and no constraint names its node, so a task starts without those files while its node takes no tasks"
             ),
             MountType::Volume if !from.is_empty() && mounts::is_per_task(&mount) => format!(
                 "service {name}: each task has a new volume at {to}, so the data there does not come"

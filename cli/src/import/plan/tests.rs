@@ -4,13 +4,14 @@ use serde_json::{Value, json};
 use swarm_docker_api::common::read;
 use swarm_proto::v1::{self, PullPolicy};
 
-use crate::import::batch::Batch;
+use crate::import::batch::{Batch, check_space};
 use crate::import::model::Task;
 use crate::import::options::Import;
+use crate::import::remains::{self, Content, Survey};
 use crate::import::revert::Revert;
 use crate::import::snapshot::Snapshot;
 use crate::import::source::Source;
-use crate::import::{hosts, selection};
+use crate::import::{containers, hosts, selection, versions};
 use crate::stack::SLOT_NODES;
 
 fn parse<T: serde::de::DeserializeOwned>(value: Value) -> T {
@@ -41,6 +42,7 @@ fn swarm(volumes: [&[&str]; 3]) -> Snapshot {
     let ours = [1, 2, 3].map(our_node);
     let mut hosts = hosts::pair(parse(json!(theirs)), &ours, "n1", &Import::default()).unwrap();
     for (host, names) in hosts.iter_mut().zip(volumes) {
+        host.engine_id = format!("engine-{}", host.docker.id);
         host.volumes = names
             .iter()
             .map(|name| parse(json!({"Name": name})))
@@ -71,8 +73,9 @@ fn add(
     }});
     edit(&mut service);
     let status = json!({"State": "running", "ContainerStatus": {"ContainerID": "c"}});
-    let task =
-        |(slot, node): &(u64, &str)| parse(json!({"Slot": slot, "NodeID": node, "Status": status}));
+    let task = |(slot, node): &(u64, &str)| {
+        parse(json!({"Slot": slot, "NodeID": node, "DesiredState": "running", "Status": status}))
+    };
     let tasks: Vec<Task> = slots.iter().map(task).collect();
     (swarm.services).push(Source::new(parse(service), &Vec::from_iter(&tasks)));
 }
@@ -234,15 +237,265 @@ fn volumes_are_checked_against_those_that_are_here() {
     let refusal = selection::groups(&swarm, &flags).err().unwrap();
     assert_eq!(refusal, "--keep-volume: there is no volume odl");
 
-    let left = |swarm: &Snapshot| super::left_behind(swarm, &flags).pop_first().unwrap();
-    assert!(left(&swarm).ends_with("add --volume old@h1"));
+    let left = |swarm: &Snapshot| remains::after(swarm, &Survey::default(), &[]).pop_first();
+    assert!(left(&swarm).unwrap().ends_with("--volume old@h1"));
+    swarm.here.volumes.push(record("old", "n1", None));
+    assert!(left(&swarm).unwrap().contains("no import has copied"));
+}
+
+/// Returns the record of a volume here, which an import may have copied from an engine.
+fn record(name: &str, node: &str, engine: Option<&str>) -> v1::ClusterVolume {
     let mut ours = v1::ClusterVolume {
-        node_id: "n1".into(),
+        node_id: node.into(),
         ..v1::ClusterVolume::default()
     };
-    ours.details.get_or_insert_default().name = "old".into();
-    swarm.here.volumes.push(ours);
-    assert!(left(&swarm).ends_with("is already here"));
+    let details = ours.details.get_or_insert_default();
+    details.name = name.into();
+    details.import = engine.map(|id| v1::VolumeImport {
+        engine_id: id.into(),
+        nested: vec![ANONYMOUS.into()],
+        ..v1::VolumeImport::default()
+    });
+    ours
+}
+
+const IMAGE_ID: &str = "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+const ANONYMOUS: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+
+#[test]
+fn a_volume_is_needed_until_a_record_shows_that_this_copy_was_imported() {
+    let mut swarm = swarm([&["data", ANONYMOUS], &["data"], &["empty"]]);
+    let mut survey = Survey::default();
+    let key = |node: &str, name: &str| (node.to_owned(), name.to_owned());
+    survey.volumes.insert(key("d3", "empty"), Content::Empty);
+    let needed = |swarm: &Snapshot, survey: &Survey| {
+        let lines = remains::now(swarm, survey).needed.into_iter();
+        Vec::from_iter(lines.map(|it| it.split(':').next().unwrap().replace(ANONYMOUS, "A")))
+    };
+    let all = ["volume A on h1", "volume data on h1", "volume data on h2"];
+    assert_eq!(needed(&swarm, &survey), all);
+    // The copy from h1 has moved to h2 since.
+    swarm.here.volumes = vec![record("data", "n2", Some("engine-d1"))];
+    assert_eq!(needed(&swarm, &survey), all[2..]);
+    survey.volumes.insert(key("d1", "data"), Content::Data);
+    assert_eq!(needed(&swarm, &survey), all[1..]);
+    let changed = Content::Doubtful("changed".into());
+    survey.volumes.insert(key("d1", "data"), changed);
+    assert_eq!(needed(&swarm, &survey), all[1..]);
+    // Cloned hosts have the same engine ID, which then says nothing about the host.
+    survey.volumes.remove(&key("d1", "data"));
+    swarm.hosts[1].engine_id = "engine-d1".into();
+    assert_eq!(needed(&swarm, &survey), all[..2]);
+}
+
+#[test]
+fn services_images_secrets_and_unreadable_hosts_keep_docker_needed() {
+    let mut swarm = swarm([&[]; 3]);
+    add(&mut swarm, "shop_web", "data", &[(1, "d1")], |_| {});
+    swarm.hosts[0].images = parse(json!([{"Id": "a", "RepoTags": ["own:1"]},
+        {"Id": "b", "RepoTags": ["nginx:1"], "RepoDigests": ["nginx@sha256:b"]}]));
+    swarm.hosts[2].unavailable = Some("h3 is down".into());
+    swarm.secrets = parse(json!([{"Spec": {"Name": "key"}}]));
+    let mut survey = Survey::default();
+    let needed = Vec::from_iter(remains::now(&swarm, &survey).needed);
+    let starts = [
+        "h3 is down",
+        "image own:1",
+        "secret key",
+        "service shop_web",
+    ];
+    assert_eq!(needed.len(), starts.len(), "{needed:?}");
+    assert!(needed.iter().zip(starts).all(|(a, b)| a.starts_with(b)));
+    survey.images.insert("a".into());
+    assert_eq!(remains::now(&swarm, &survey).needed.len(), 3);
+}
+
+#[test]
+fn the_volumes_of_a_finished_service_come_once() {
+    let mut swarm = swarm([&["archive"], &[], &[]]);
+    add(&mut swarm, "shop_backup", "archive", &[], |service| {
+        service["Spec"]["Mode"] = json!({"ReplicatedJob": {}});
+    });
+    let batch = plan(&swarm);
+    assert_eq!(copies(&batch), ["archive@h1"]);
+    assert!(batch.services.is_empty());
+    assert!(remains::after(&swarm, &Survey::default(), &[batch]).is_empty());
+    swarm.here.volumes = vec![record("archive", "n1", Some("engine-d1"))];
+    assert!(plan(&swarm).is_empty());
+}
+
+#[test]
+fn slots_without_volumes_start_where_they_ran_and_a_writable_bind_insists() {
+    let mut swarm = swarm([&[]; 3]);
+    add(
+        &mut swarm,
+        "shop_wiki",
+        "/srv",
+        &[(1, "d3"), (5, "d1")],
+        |service| {
+            service["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Type"] = json!("bind");
+        },
+    );
+    let batch = plan(&swarm);
+    assert_eq!((slot_nodes(&batch), batch.problems.len()), ("1=n3,2=n1", 0));
+    let spec = swarm.hosts[2].node.spec.get_or_insert_default();
+    spec.set_availability(v1::NodeAvailability::Drain);
+    assert_refused(&plan(&swarm), "binds /srv and ran on h3");
+
+    swarm.services.clear();
+    let slots = Vec::from_iter((1..=300).map(|slot| (slot, "d1")));
+    add(&mut swarm, "shop_web", "none", &slots, |_| {});
+    assert_eq!(slot_nodes(&plan(&swarm)).split(',').count(), 200);
+}
+
+/// Returns the container of a task of `shop_db`, with the anonymous volume at `path`.
+fn task_container(name: &str, path: &str) -> swarm_docker_api::import::Container {
+    let labels = json!({"com.docker.swarm.service.name": "shop_db"});
+    parse(
+        json!({"Names": [name], "Labels": labels, "ImageID": IMAGE_ID,
+        "Mounts": [{"Name": ANONYMOUS, "Destination": path}]}),
+    )
+}
+
+#[test]
+fn an_anonymous_volume_comes_only_inside_a_named_one() {
+    let mut swarm = swarm([&["data", ANONYMOUS], &[], &[]]);
+    add(&mut swarm, "shop_db", "data", &[(1, "d1")], |_| {});
+    let nested = |swarm: &Snapshot| {
+        let mut batch = plan(swarm);
+        let paths = batch.volumes.remove(0).nested.into_iter().map(|it| it.path);
+        (Vec::from_iter(paths), batch.detached.len())
+    };
+    swarm.hosts[0].containers = vec![task_container("/shop_db.1.t", "/database")];
+    assert_eq!(nested(&swarm), (vec![], 1));
+    assert!(!plan(&swarm).detached[0].may_leave);
+    swarm.hosts[0].containers = vec![task_container("/shop_db.1.t", "/data/pg/15")];
+    assert_eq!(nested(&swarm), (vec!["pg/15".into()], 0));
+
+    // Another service sees the files below the mount point.
+    add(&mut swarm, "shop_web", "data", &[(1, "d1")], |_| {});
+    assert_eq!(nested(&swarm), (vec![], 1));
+    swarm.services.pop();
+
+    // After the stop, only the container that keeps the volume shows it.
+    stop_all(&mut swarm, 0);
+    swarm.hosts[0].containers.clear();
+    let mut keeper = task_container("/swarm-import-volumes.shop_db.1.t", "/data/pg/15");
+    keeper.labels.clear();
+    swarm.hosts[0].stopped = vec![keeper];
+    assert_eq!(nested(&swarm), (vec!["pg/15".into()], 0));
+    let remedy = format!("--mount-add 'src={ANONYMOUS},dst=/data/pg/15' shop_db");
+    assert!(way_back(&swarm).0.contains(&remedy));
+}
+
+#[test]
+fn a_service_keeps_the_image_that_it_ran_in_both_directions() {
+    let mut swarm = swarm([&[]; 3]);
+    add(&mut swarm, "shop_db", "data", &[(1, "d2")], |_| {});
+    swarm.hosts[1].containers = vec![task_container("/shop_db.1.t", "/")];
+    let tasks: Vec<Task> =
+        parse(json!([{"ID": "t", "Spec": {"ContainerSpec": {"Image": "app:1"}}}]));
+    swarm.services[0].images = containers::images(&swarm.hosts, &swarm.services[0], &tasks);
+    stop_all(&mut swarm, 0);
+    let (id, digest) = (IMAGE_ID, format!("sha256:{}", "ab".repeat(32)));
+    let back =
+        |swarm: &Snapshot, now| versions::for_way_back(&swarm.hosts, &swarm.services[0], now);
+
+    // It was pulled.
+    let pinned = format!("app:1@{digest}");
+    swarm.hosts[1].images = parse(json!([{"Id": id, "RepoDigests": [format!("app@{digest}")]}]));
+    swarm.pullable.insert(pinned.clone(), None);
+    assert_eq!(container(&plan(&swarm)).image, pinned);
+    assert_eq!(
+        back(&swarm, Some("app:1@sha256:newer")),
+        Some(pinned.clone())
+    );
+    assert_eq!(
+        versions::for_way_back(&swarm.hosts, &swarm.services[0], Some(&pinned)),
+        None
+    );
+
+    // It was built there, and another host has another image of that name.
+    swarm.hosts[0].images = parse(json!([{"Id": "sha256:other", "RepoTags": ["app:1"]}]));
+    swarm.hosts[1].images = parse(json!([{"Id": id, "RepoTags": ["app:1"]}]));
+    let shared = |swarm: &Snapshot| {
+        let batch = plan(swarm);
+        let [copy] = &batch.images[..] else {
+            panic!("{:?}", batch.images)
+        };
+        assert_eq!(copy.share_as.as_ref(), Some(&container(&batch).image));
+        format!(
+            "{} on {} as {}",
+            copy.image,
+            copy.place.hostname,
+            container(&batch).image
+        )
+    };
+    assert_eq!(shared(&swarm), "app:1 on h2 as app:1");
+    assert_eq!(back(&swarm, None), None);
+
+    // The cluster has another image of that name.
+    swarm.here.images.push(v1::ClusterImage {
+        name: "docker.io/library/app:1".into(),
+        ..v1::ClusterImage::default()
+    });
+    assert_eq!(shared(&swarm), "app:1 on h2 as app:imported-0123456789ab");
+    swarm.here.images.clear();
+
+    // It has been built again since.
+    swarm.hosts[1].images = parse(json!([{"Id": "sha256:new", "RepoTags": ["app:1"]}, {"Id": id}]));
+    assert_eq!(
+        shared(&swarm),
+        format!("{id} on h2 as app:imported-0123456789ab")
+    );
+    assert_eq!(back(&swarm, None).as_deref(), Some(id));
+}
+
+#[test]
+fn volumes_must_fit_on_their_node_together() {
+    let mut swarm = swarm([&["a", "b", "c"], &[], &[]]);
+    for (service, volume) in [("a_db", "a"), ("b_db", "b"), ("c_db", "c")] {
+        add(&mut swarm, service, volume, &[(1, "d1")], |_| {});
+    }
+    let flags = Import::default();
+    let groups = selection::groups(&swarm, &flags).unwrap();
+    let mut batches = Vec::from_iter(
+        groups[..3]
+            .iter()
+            .map(|it| super::batch(&swarm, it, &flags)),
+    );
+    for (batch, needed) in batches.iter_mut().zip([60, 60, 40]) {
+        (batch.volumes[0].needed, batch.volumes[0].free) = (needed, Some(100));
+    }
+    check_space(&mut batches);
+    assert_refused(&batches[1], "the volumes on h1 need");
+    assert!(batches[0].problems.is_empty() && batches[2].problems.is_empty());
+}
+
+#[test]
+fn a_network_keeps_a_free_subnet_and_names_the_containers_that_stay_on_it() {
+    let mut swarm = swarm([&[]; 3]);
+    swarm.networks.push(
+        json!({"Id": "id1", "Name": "back", "Scope": "swarm", "Driver": "overlay",
+        "IPAM": {"Config": [{"Subnet": "10.0.9.0/24"}]}}),
+    );
+    add(&mut swarm, "shop_web", "data", &[], |service| {
+        service["Spec"]["TaskTemplate"]["Networks"] = json!([{"Target": "id1"}]);
+    });
+    swarm.hosts[1].containers =
+        parse(json!([{"Names": ["/debug"], "NetworkSettings": {"Networks": {"back": {}}}}]));
+    let pools = |batch: &Batch| batch.networks[0].ipam.clone().unwrap().configs;
+    let warns = |batch: &Batch, text| batch.warnings.iter().any(|it| it.contains(text));
+    let batch = plan(&swarm);
+    assert_eq!(pools(&batch)[0].subnet, "10.0.9.0/24");
+    assert!(warns(&batch, "container debug on h2"));
+
+    let mut taken = v1::Network::default();
+    taken.subnets.push(Default::default());
+    taken.subnets[0].pool.get_or_insert_default().subnet = "10.0.0.0/16".into();
+    swarm.here.networks.push(taken);
+    let batch = plan(&swarm);
+    assert!(pools(&batch).is_empty() && warns(&batch, "gets a new subnet"));
 }
 
 #[test]
@@ -284,7 +537,7 @@ fn references_and_dynamic_ports_are_translated() {
         spec.endpoint.as_ref().unwrap().ports[0].published_port,
         30007
     );
-    assert!(network.driver_opts.is_empty() && network.ipam.as_ref().unwrap().configs.is_empty());
+    assert!(network.driver_opts.is_empty());
 
     swarm.secrets[0].spec.templating = Some(parse(json!({"Name": "golang"})));
     assert_refused(&plan(&swarm), "secret key is a template");
@@ -300,10 +553,11 @@ fn an_image_is_copied_unless_its_registry_gives_it() {
         service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"] = pinned.clone().into();
     });
     let batch = plan(&swarm);
-    assert_eq!(
-        batch.images,
-        [(swarm.hosts[1].place.clone(), pinned.clone())]
-    );
+    let copies = batch
+        .images
+        .iter()
+        .map(|it| (&*it.place.hostname, &it.image));
+    assert_eq!(Vec::from_iter(copies), [("h2", &pinned)]);
     assert_eq!(container(&batch).image, "app:imported-abababababab");
     assert_eq!(container(&batch).pull_policy(), PullPolicy::Missing);
     swarm.pullable.insert(pinned.clone(), None);
@@ -463,19 +717,51 @@ fn the_way_back_does_not_start_a_slot_empty_without_notice() {
 }
 
 #[test]
-fn both_plans_warn_if_docker_may_return_a_slot_to_another_node() {
+fn the_way_back_pauses_nodes_if_docker_could_choose_another_one_for_a_slot() {
     for (third, fourth, is_certain) in
         [("d3", "d1", false), ("d2", "d3", false), ("d3", "d4", true)]
     {
         let mut swarm = swarm([&[]; 3]);
         let slots = [(1, "d1"), (2, "d2"), (3, third), (4, fourth)];
         add(&mut swarm, "shop_db", "v{{.Task.Slot}}", &slots, |_| {});
-        let before = Vec::from_iter(plan(&swarm).warnings).join("\n");
         stop_all(&mut swarm, 0);
-        for text in [before, way_back(&swarm).0] {
-            assert_eq!(text.contains("on the way back"), !is_certain, "{text}");
-        }
+        let text = way_back(&swarm).0;
+        assert_eq!(text.contains("paused in turn"), !is_certain, "{text}");
     }
+}
+
+#[test]
+fn both_plans_warn_if_docker_will_renumber_a_slot() {
+    let mut swarm = swarm([&[]; 3]);
+    add(
+        &mut swarm,
+        "shop_db",
+        "v{{.Task.Slot}}",
+        &[(1, "d1"), (3, "d2")],
+        |_| {},
+    );
+    let before = Vec::from_iter(plan(&swarm).warnings).join("\n");
+    stop_all(&mut swarm, 0);
+    for text in [before, way_back(&swarm).0] {
+        assert!(
+            text.contains("gives slot 3 and later ones other numbers"),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn a_pause_that_the_way_back_has_left_is_not_the_users() {
+    let mut node = docker_node("d1", "h1", "", "ready");
+    node["Spec"] = json!({"Availability": "pause", "Labels": {"swarm.import.paused": "true"}});
+    let hosts = hosts::pair(
+        parse(json!([node])),
+        &[our_node(1)],
+        "n1",
+        &Import::default(),
+    )
+    .unwrap();
+    assert!(hosts[0].docker.takes_tasks() && hosts[0].docker.spec.labels.is_empty());
 }
 
 #[test]

@@ -1,21 +1,20 @@
 //! Decides which copies of volumes come, and on which node each slot starts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::level::PULL_POLICY;
 use swarm_proto::template::Input;
-use swarm_proto::v1::{ImportOutcome, Mount, NodeRole, VolumeScope};
+use swarm_proto::v1::{Mount, NodeRole, VolumeScope};
 
 use crate::import::batch::{Batch, Volume};
 use crate::import::hosts::Host;
-use crate::import::mounts::{self, is_anonymous, name_here, name_in_docker};
+use crate::import::mounts::{self, name_here, name_in_docker};
 use crate::import::options::Import;
 use crate::import::selection::Group;
 use crate::import::snapshot::Snapshot;
 use crate::import::source::{Phase, Source};
-use crate::stack::SLOT_NODES;
 
-/// The first feature level at which managers read the label [`SLOT_NODES`].
+/// The first feature level at which managers read the label with the slots' nodes.
 const SLOT_NODES_LEVEL: u32 = PULL_POLICY;
 
 pub fn add(snapshot: &Snapshot, group: &Group, flags: &Import, batch: &mut Batch) {
@@ -29,11 +28,15 @@ pub fn add(snapshot: &Snapshot, group: &Group, flags: &Import, batch: &mut Batch
         batch,
     };
     for service in &mut services {
-        let nodes = planner.add_service(&service.source);
-        if !nodes.is_empty() {
+        service.volume_nodes = planner.add_service(&service.source);
+        if !service.volume_nodes.is_empty() {
             planner.check_managers();
-            let labels = &mut service.spec.annotations.get_or_insert_default().labels;
-            labels.insert(SLOT_NODES.to_owned(), nodes.join(","));
+        }
+    }
+    for source in group.sources(snapshot) {
+        let is_started = services.iter().any(|it| it.source.name() == source.name());
+        if source.phase == Phase::Finished && !is_started && !snapshot.has(source) {
+            planner.add_finished(source, !services.is_empty());
         }
     }
     for (name, node) in &flags.volume {
@@ -60,16 +63,15 @@ struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    /// Adds the service's volumes. Returns the entries of its [`SLOT_NODES`] label.
-    fn add_service(&mut self, source: &Source) -> Vec<String> {
-        self.warn_about_anonymous(source);
+    /// Adds the service's volumes. Returns the ID of the node that has each slot's.
+    fn add_service(&mut self, source: &Source) -> BTreeMap<u64, String> {
         let mounts = mounts::lasting(source);
         if mounts.is_empty() {
-            return Vec::new();
+            return BTreeMap::new();
         }
         self.check_hosts(source);
         // Every node needs the definition of a volume with options, to take over a task.
-        for one in mounts::uses(self.snapshot, source) {
+        for one in mounts::uses(&self.snapshot.hosts, source) {
             if one.host.volume(&one.name).is_some_and(|it| !it.is_plain()) {
                 self.add_copy(one.host, &one.name, None);
             }
@@ -79,24 +81,53 @@ impl<'a> Planner<'a> {
                 self.add_slot(source, &mounts, (0, 0), host);
             }
         }
-        // Our slots are numbered from 1 without gaps.
-        let count = source.slots.len() as u64;
-        let mut free = (1..=count).filter(|slot| !source.slots.contains_key(slot));
-        let mut entries = Vec::new();
-        for (&theirs, node) in &source.slots {
-            let ours = match (1..=count).contains(&theirs) {
-                true => theirs,
-                false => free.next().unwrap_or(theirs),
-            };
-            let host = node.as_ref().and_then(|id| self.snapshot.host(id));
+        let mut entries = BTreeMap::new();
+        for (theirs, ours, node) in source.numbered_slots() {
+            let host = node.and_then(|id| self.snapshot.host(id));
             if let Some(host) = host.or_else(|| self.only_holder(source, &mounts, theirs))
                 && self.add_slot(source, &mounts, (theirs, ours), host)
             {
-                entries.push(format!("{ours}={}", host.node.id));
+                entries.insert(ours, host.node.id.clone());
                 self.check_can_run(source, host);
             }
         }
         entries
+    }
+
+    /// Adds the volumes of a service that is not started here, on each host where it ran. A volume
+    /// that is here already is only considered again if its stack moves, or if the user names it.
+    fn add_finished(&mut self, source: &Source, is_moving: bool) {
+        let snapshot = self.snapshot;
+        let uses = mounts::uses(&snapshot.hosts, source).into_iter();
+        let mut copies = Vec::from_iter(uses.map(|one| (one.host, one.name)));
+        let tasks = (snapshot.tasks.iter()).filter(|it| it.service_id == source.id && it.has_run());
+        for (task, host) in tasks.filter_map(|it| Some((it, snapshot.host(&it.node_id)?))) {
+            let mounts = mounts::lasting(source);
+            copies.extend(
+                mounts
+                    .iter()
+                    .map(|it| (host, name_in_docker(source, it, task.slot, host))),
+            );
+        }
+        for (host, name) in copies {
+            let is_here = snapshot
+                .here
+                .volumes
+                .iter()
+                .any(|it| it.name() == name && it.node_id == host.node.id)
+                || snapshot.import_of(host, &name).is_some();
+            let is_named = self.flags.volume.iter().any(|(named, _)| *named == name);
+            if (is_moving || is_named || !is_here)
+                && host.volume(&name).is_some()
+                && !self.batch.copies(&host.place, &name)
+            {
+                self.batch.volumes.push(Volume {
+                    // No task starts on it, so one that must not be overwritten prevents nothing.
+                    may_keep: !is_named,
+                    ..Volume::new(&host.place, &name)
+                });
+            }
+        }
     }
 
     /// Refuses while a manager is too old to send a slot to its node, since any may become the leader.
@@ -218,13 +249,10 @@ impl<'a> Planner<'a> {
         {
             Some(volume) => volume.slots.extend(slot),
             None => volumes.push(Volume {
-                place: host.place.clone(),
-                name: name.to_owned(),
                 slots: slot.into_iter().collect(),
                 may_keep,
                 is_resumed: self.is_resumed,
-                outcome: ImportOutcome::Unspecified,
-                size: 0,
+                ..Volume::new(&host.place, name)
             }),
         }
     }
@@ -270,7 +298,7 @@ impl<'a> Planner<'a> {
                 format!("service {name}"),
                 format!("add `{argument}` to move it too, or stop it"),
             );
-            for one in mounts::uses(self.snapshot, source) {
+            for one in mounts::uses(&self.snapshot.hosts, source) {
                 self.check_user(one.host, &one.name, one.writes, &user, &remedy);
             }
         }
@@ -320,25 +348,6 @@ impl<'a> Planner<'a> {
                 if !self.batch.copies(&host.place, name) {
                     let node = &host.place.hostname;
                     self.batch.warn(format!("volume {name} on {node} stays in Docker: no current task of these services uses that copy"));
-                }
-            }
-        }
-    }
-
-    /// Lists the volumes that the service's containers have because of their image's `VOLUME`.
-    fn warn_about_anonymous(&mut self, source: &Source) {
-        let (service, declared) = (source.name(), mounts::all(source));
-        for host in &self.snapshot.hosts {
-            let containers = host
-                .containers
-                .iter()
-                .filter(|it| it.service() == Some(service));
-            for mount in containers.flat_map(|container| &container.mounts) {
-                let (name, path, node) = (&mount.name, &mount.destination, &host.place.hostname);
-                if is_anonymous(name) && declared.iter().all(|it| it.source != *name) {
-                    self.batch.warn(format!(
-                        "service {service} has the anonymous volume {name} at {path} on {node}: it stays in Docker, and the new task starts without its data; to copy it, add --volume {name}"
-                    ));
                 }
             }
         }

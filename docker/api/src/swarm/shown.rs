@@ -1,6 +1,9 @@
 //! A service's spec as clients get it: with the fields that protobuf cannot represent, and with the
 //! empty fields that the `docker` command sends and its users rely on. Pure.
 
+use std::collections::BTreeMap;
+
+use serde_json::json;
 use swarm_proto::defaults::{STACK_LABEL, UPDATE_MONITOR};
 use swarm_proto::v1;
 
@@ -22,6 +25,10 @@ const OF_STACK_DEPLOY: &str = r#"{"TaskTemplate": {
     "ContainerSpec": {"Privileges": {"NoNewPrivileges": false}},
     "Resources": {}, "Placement": {}
 }, "EndpointSpec": {"Mode": "vip"}}"#;
+
+/// The key in the stored extra fields of a `ContainerSpec` that has the source of each tmpfs mount,
+/// by its target.
+const TMPFS_SOURCES: &str = "TmpfsSources";
 
 /// Whether the spec was written through gRPC. One from the Docker API is returned as it was sent.
 pub(super) fn is_native(spec: &v1::ServiceSpec) -> bool {
@@ -45,8 +52,17 @@ pub(super) fn spec(mut converted: ServiceSpec, spec: &v1::ServiceSpec) -> WithEx
         return WithExtra::new(converted, OF_SERVICE_CREATE);
     }
     let mut extra = extra::parse(&spec.docker_extra);
-    let sent = (extra.pointer_mut("/TaskTemplate/ContainerSpec"))
-        .and_then(|container| container.as_object_mut()?.shift_remove("Hosts"));
+    let mut take = |key: &str| {
+        let container = extra.pointer_mut("/TaskTemplate/ContainerSpec")?;
+        container.as_object_mut()?.shift_remove(key)
+    };
+    let (sent, sources) = (take("Hosts"), take(TMPFS_SOURCES).unwrap_or_default());
+    let containers = converted.task_template.container_spec.iter_mut();
+    for mount in containers.flat_map(|container| &mut container.mounts) {
+        if let ("tmpfs", Some(source)) = (&*mount.r#type, sources[&mount.target].as_str()) {
+            source.clone_into(&mut mount.source);
+        }
+    }
     let sent = sent.and_then(|lines| serde_json::from_value::<Vec<String>>(lines).ok());
     let entries = |lines: &[String]| -> Vec<String> {
         lines.iter().flat_map(|line| host_entries(line)).collect()
@@ -78,10 +94,22 @@ pub fn task_spec(task: &v1::Task) -> TaskSpec {
     spec
 }
 
-/// Marks a spec as sent through the Docker API, so that it is returned without added fields.
+/// Marks a spec as sent through the Docker API, so that it is returned without added fields, and
+/// with the sources of its tmpfs mounts, which the managers drop.
 pub fn mark_as_sent(spec: &mut v1::ServiceSpec) {
     if is_native(spec) {
         "{}".clone_into(&mut spec.docker_extra);
+    }
+    let mounts = spec.container().into_iter().flat_map(|it| &it.mounts);
+    let sources: BTreeMap<&String, &String> = mounts
+        .filter(|mount| mount.r#type() == v1::MountType::Tmpfs && !mount.source.is_empty())
+        .map(|mount| (&mount.target, &mount.source))
+        .collect();
+    if !sources.is_empty() {
+        let added = json!({"TaskTemplate": {"ContainerSpec": {TMPFS_SOURCES: sources}}});
+        let mut extra = extra::parse(&spec.docker_extra);
+        extra::merge(&mut extra, added);
+        spec.docker_extra = extra.to_string();
     }
 }
 
@@ -115,7 +143,7 @@ fn keep<T: Clone + PartialEq>(old: &T, unchanged: &T, new: &mut T) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::Value;
 
     use super::*;
 
@@ -168,5 +196,19 @@ mod tests {
             .hosts
             .clear();
         assert_eq!(shown(&stored).pointer(HOSTS), None);
+    }
+
+    #[test]
+    fn the_source_of_a_tmpfs_mount_is_returned_although_the_managers_drop_it() {
+        let mounts = json!([{"Type": "tmpfs", "Source": "tmpfs", "Target": "/tmp"}]);
+        let sent = json!({"TaskTemplate": {"ContainerSpec": {"Mounts": mounts}}});
+        let mut stored = from_request(sent).unwrap();
+        mark_as_sent(&mut stored);
+        let task = stored.task.as_mut().unwrap();
+        task.container.as_mut().unwrap().mounts[0].source.clear();
+        let shown = to_json(&spec((&stored).into(), &stored));
+        let container = &shown["TaskTemplate"]["ContainerSpec"];
+        assert_eq!(container["Mounts"], mounts);
+        assert!(container[TMPFS_SOURCES].is_null());
     }
 }

@@ -316,6 +316,20 @@ fn static_address(fixture: &Fixture, name: &str) -> Option<String> {
 }
 
 #[tokio::test]
+async fn a_file_without_subnets_accepts_those_that_the_network_has() {
+    let fixture = Fixture::new();
+    deploy(&fixture, with_addresses(&[""])).await.unwrap();
+    let mut parts = with_addresses(&[""]);
+    for part in &mut parts {
+        if let Part::Network(spec) = part {
+            spec.ipam = None;
+        }
+    }
+    let steps = deploy(&fixture, parts).await.unwrap().steps;
+    assert!(steps.iter().all(|step| step.action() == StackAction::Keep));
+}
+
+#[tokio::test]
 async fn virtual_ips_leave_the_static_addresses_free() {
     let fixture = Fixture::new();
     let stack = || with_addresses(&["", "10.99.0.2", "10.99.0.3"]);

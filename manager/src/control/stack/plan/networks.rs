@@ -67,7 +67,12 @@ impl Planner<'_> {
                 "attachable",
                 old.attachable != spec.attachable,
             ),
-            ("ipam", "ipam", !first.iter().all(is_kept)),
+            // A file that states no subnet accepts any, such as those that an import has kept.
+            (
+                "ipam",
+                "ipam",
+                !wanted.is_empty() && !first.iter().all(is_kept),
+            ),
         ];
         if let Some((setting, field, _)) = settings.iter().find(|(.., differs)| *differs) {
             let message = format!(

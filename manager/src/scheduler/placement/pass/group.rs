@@ -1,6 +1,7 @@
 //! Places one group of pending tasks, which have the same service and spec: first those that are
 //! tied to a node, then those that prefer the holder of a volume, and the rest by spreading.
 
+mod imported;
 mod successors;
 
 use std::collections::BTreeMap;
@@ -286,6 +287,7 @@ impl Group<'_> {
 
     /// Spreads the tasks over the nodes that fit. Returns those for which no node has room.
     fn spread(&mut self, tasks: Tasks) -> Tasks {
+        let tasks = self.place_imported(tasks);
         // The room that an old task has freed belongs to its own successor, not to another slot's.
         let (entitled, mut others): (Tasks, Tasks) = tasks.into_iter().partition(|task| {
             is_pending_with(task, WAITS_FOR_ROOM) && self.predecessors.get(task).is_none()
