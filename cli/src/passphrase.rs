@@ -15,6 +15,11 @@ pub struct Passphrase {
 }
 
 impl Passphrase {
+    /// Whether the command line names a file.
+    pub fn names_file(&self) -> bool {
+        self.passphrase_file.is_some()
+    }
+
     /// Whether [`Self::get`] would consume standard input.
     pub fn needs_stdin(&self) -> bool {
         self.passphrase_file.is_none()

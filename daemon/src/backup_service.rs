@@ -47,13 +47,13 @@ impl VolumeBackups for Service {
         let terms = Terms::read(request.metadata())?;
         let mut request = request.into_inner();
         let node_id = std::mem::take(&mut request.node_id);
-        let labels = self.node.query_manager(|manager| {
+        let completed = self.node.query_manager(|manager| {
             let (state, own) = (manager.raft().store().state(), manager.node_id());
-            remote::service_labels(&state, if node_id.is_empty() { &own } else { &node_id })
+            let holder: &str = if node_id.is_empty() { &own } else { &node_id };
+            remote::complete(&mut request, &terms, &state, holder);
         });
-        if request.services.is_empty() {
-            request.services = labels.await.unwrap_or_default();
-        }
+        // A worker has nothing to add.
+        let _ = completed.await;
         if node_id.is_empty() {
             let messages = export::start(&self.local, request, terms);
             return Ok(Response::new(ReceiverStream::new(messages).boxed()));

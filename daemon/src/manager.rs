@@ -180,8 +180,8 @@ pub struct RunningManager {
     /// Tasks for autolock, Docker's events, scheduled backups, and detecting that the cluster was
     /// recovered without this manager.
     background: JoinSet<()>,
-    /// The failures of the scheduled backups of the cluster's state, and of its volumes.
-    backup_errors: [watch::Receiver<String>; 2],
+    /// The failures of the scheduled backups of the cluster's state, its volumes and its images.
+    backup_errors: [watch::Receiver<String>; 3],
 }
 
 impl RunningManager {
@@ -273,22 +273,18 @@ impl RunningManager {
                 }
             })
         };
-        let (backup_errors, backup_error) = watch::channel(String::new());
-        let (volume_errors, volume_error) = watch::channel(String::new());
+        let errors: swarm_backup_schedule::Errors = Default::default();
+        let backup_errors = errors.each_ref().map(watch::Sender::subscribe);
         let mut background = JoinSet::new();
         background.spawn(autolock::follow(raft.clone(), context.key_store.clone()));
         background.spawn(docker_events::follow(raft.clone(), context.slot.events()));
-        background.spawn(swarm_backup_schedule::state::run(
-            raft.clone(),
-            context.identity.node_id(),
-            backup_errors,
-        ));
-        background.spawn(swarm_backup_schedule::volumes::run(
-            raft.clone(),
-            manager.relay().clone(),
-            context.identity.node_id(),
-            volume_errors,
-        ));
+        let backups = swarm_backup_schedule::Context {
+            consensus: raft.clone(),
+            control: manager.control().clone(),
+            relay: manager.relay().clone(),
+            own: context.identity.node_id(),
+        };
+        background.spawn(swarm_backup_schedule::run(backups, errors));
         background.spawn(quorum_recovery::follow_epoch(
             Arc::clone(&raft),
             Arc::clone(&context.identity),
@@ -297,7 +293,7 @@ impl RunningManager {
         ));
         let running = Self {
             background,
-            backup_errors: [backup_error, volume_error],
+            backup_errors,
             raft,
             manager,
             cancel,

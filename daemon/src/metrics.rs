@@ -565,6 +565,13 @@ fn collect_cluster(scrape: &mut Scrape, cluster: &Cluster) {
     for (host, end) in &cluster.certificates {
         set(&expiries, &by("host", host), *end);
     }
+    let backups = scrape.gauge(
+        "swarm_last_backup_seconds",
+        "When the last good backup began, as a Unix time; for volumes, the oldest of those in use",
+    );
+    for (kind, time) in &cluster.backups {
+        set(&backups, &by("kind", kind), *time);
+    }
     let findings = scrape.gauge(
         "swarm_health_findings",
         "Findings of swarm status by code and severity",

@@ -10,6 +10,7 @@
 mod agent_api;
 mod assets;
 mod attachment;
+mod backups;
 mod binds;
 mod client_certificate;
 mod cluster;

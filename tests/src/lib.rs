@@ -24,6 +24,7 @@ pub mod load;
 pub mod machines;
 #[cfg(feature = "measure")]
 pub mod operator;
+pub mod s3;
 #[cfg(feature = "measure")]
 pub mod steady_load;
 pub mod visitor;

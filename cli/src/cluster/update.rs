@@ -10,8 +10,11 @@ use crate::failure::Result;
 use crate::output;
 use crate::output::human::parse_duration;
 
+/// Maximum attempts of an update that conflicts with another.
+const ATTEMPTS: usize = 5;
+
 /// Update the settings of the swarm
-#[derive(clap::Args, Debug, Default)]
+#[derive(clap::Args, Clone, Debug, Default)]
 pub struct Update {
     /// Task history retention limit
     #[arg(long)]
@@ -99,6 +102,17 @@ pub(super) async fn set_cert_expiry(expiry: Duration, daemon: &Daemon) -> Result
 
 /// Applies the flags to the cluster spec. Returns whether autolock changed from off to on.
 async fn write(flags: Update, daemon: &Daemon) -> Result<bool> {
+    // The managers change the cluster's object too, for example to record a backup.
+    for _ in 1..ATTEMPTS {
+        match write_once(flags.clone(), daemon).await {
+            Err(failure) if failure.has_code(tonic::Code::Aborted) => {}
+            result => return result,
+        }
+    }
+    write_once(flags, daemon).await
+}
+
+async fn write_once(flags: Update, daemon: &Daemon) -> Result<bool> {
     let cluster = daemon.cluster().await?;
     let version = cluster.version();
     let mut spec = cluster.spec.unwrap_or_default();

@@ -1,13 +1,15 @@
 //! `swarm status`
 
 use serde_json::json;
-use swarm_proto::v1::{Finding, GetReportRequest, ObjectKind, Report, Severity, WorkerRoundTrip};
+use swarm_proto::v1::{
+    BackupRecord, Finding, GetReportRequest, ObjectKind, Report, Severity, WorkerRoundTrip,
+};
 
 use super::events::is_json;
 use super::findings::{self, word};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
-use crate::output::{self, Text};
+use crate::output::{self, Text, human};
 
 /// Show problems in the swarm; exits with status 2 if there is an error
 #[derive(clap::Args, Debug)]
@@ -59,8 +61,32 @@ json!({"NodeID": to.node_id, "Hostname": to.hostname, "Millis": millis(to.micros
         "TasksRunning": report.tasks_running,
         "SurvivesAnyNode": report.survives_any_node,
         "WorkerRoundTrips": report.worker_round_trips.iter().map(worker_json).collect::<Vec<_>>(),
+        "LastBackup": backup_json(report.last_backup.as_ref()),
+        "OldestVolumeBackup": backup_json(report.oldest_volume_backup.as_ref()),
         "Because": report.because,
         "SinglePointsOfFailure": report.single_points_of_failure,
+    })
+}
+
+fn backup_json(record: Option<&BackupRecord>) -> serde_json::Value {
+    json!(record.and_then(|record| record.time).map(|time| {
+        let age = human::now().saturating_sub(human::since_epoch(&time));
+        json!({"Time": human::rfc3339(Some(&time)), "AgeSeconds": age.as_secs()})
+    }))
+}
+
+/// Describes the ages of the last backups, if there are any.
+fn backups(report: &Report, now: std::time::Duration) -> Option<String> {
+    let age = |record: &BackupRecord| human::ago(record.time.as_ref(), now);
+    let state = report.last_backup.as_ref().map(age);
+    let volumes = report.oldest_volume_backup.as_ref().map(age);
+    Some(match (state, volumes) {
+        (None, None) => return None,
+        (Some(state), None) => format!("Last backup: {state}"),
+        (state, Some(volumes)) => {
+            let state = state.as_deref().unwrap_or("none of the state");
+            format!("Last backup: {state} (oldest volume: {volumes})")
+        }
     })
 }
 
@@ -118,14 +144,20 @@ fn text(report: &Report) -> Text {
     if let Some(line) = distant_workers(report) {
         text.line(&line);
     }
+    if let Some(line) = backups(report, human::now()) {
+        text.line(&line);
+    }
     for finding in &report.findings {
         text.line("");
         add_finding(&mut text, finding);
     }
-    text.line(match report.findings.is_empty() {
-        true => "No problems found.",
-        false => "",
-    });
+    if !report.findings.is_empty() {
+        text.line("");
+    }
+    // Every cluster with volumes has this note until its first backup.
+    if report.findings.iter().all(|it| it.code == "no-backup") {
+        text.line("No problems found.");
+    }
     let survives = match report.survives_any_node {
         true => "yes".to_owned(),
         false => format!("no, because {}", report.because),
@@ -251,6 +283,25 @@ mod tests {
         assert!(
             printed.ends_with("no, because there is only one node\n"),
             "{printed}"
+        );
+    }
+
+    #[test]
+    fn the_ages_of_the_last_backups_are_shown() {
+        let hours = |count: u64| std::time::Duration::from_secs(count * 3600);
+        let at = |hour| BackupRecord {
+            time: Some(swarm_proto::time::timestamp(hours(hour))),
+            ..BackupRecord::default()
+        };
+        let report = Report {
+            last_backup: Some(at(8)),
+            oldest_volume_backup: Some(at(5)),
+            ..Report::default()
+        };
+        let line = backups(&report, hours(10)).unwrap();
+        assert_eq!(
+            line,
+            "Last backup: 2 hours ago (oldest volume: 5 hours ago)"
         );
     }
 }

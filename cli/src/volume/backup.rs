@@ -1,17 +1,21 @@
 //! `swarm volume backup`, and the volumes of `swarm backup --volumes`.
 
 use std::fs::File;
-use std::io::{self, IsTerminal as _, Write};
+use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
 
 use futures::future::join_all;
 use jiff::Timestamp;
-use swarm_backup::directory::Series;
+use swarm_backup::destination::{Destination, Sink, Stream};
 use swarm_backup::encryption::{Encryption, MAGIC};
 use swarm_backup::file::NewFile;
+use swarm_backup::layout::VolumeFile;
 use swarm_backup::selection::{select, unreported};
 use swarm_backup::terms::Terms;
 use swarm_backup::turns::{Turn, Turns};
+use swarm_backup::writer::{Content, Writer};
 use swarm_proto::v1::{
     BackupConsistency, BackupVolumeRequest, ClusterVolume, ListServicesRequest, ListVolumesRequest,
     Node, VolumeScope,
@@ -21,19 +25,21 @@ use tonic::Request;
 
 use super::inventory;
 use super::locations::{Locations, hostnames};
+use crate::backup::location::{self, Access};
+use crate::backup::record::record;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output;
 use crate::output::meter::Meter;
 use crate::passphrase::Passphrase;
 
-/// Back up a volume to an encrypted file; its containers are paused while it is read
+/// Back up a volume to an encrypted file or to S3; its containers are paused for a moment
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "To back up volumes on a schedule, see `swarm backup --every 6h --volumes DIR`."
 )]
 pub struct Backup {
-    /// Output file, or "-" for STDOUT (default: STDOUT)
+    /// Output file, s3://BUCKET[/PATH], or "-" for STDOUT (default: STDOUT)
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     /// The node that has the volume; required if several nodes have one of that name
@@ -51,6 +57,8 @@ pub struct Backup {
     no_pause: bool,
     #[command(flatten)]
     passphrase: Passphrase,
+    #[command(flatten)]
+    access: Access,
     /// Volume name
     volume: String,
 }
@@ -71,33 +79,79 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
         after: flags.after.unwrap_or_default(),
         no_pause: flags.no_pause,
     };
-    let request = Request::new(BackupVolumeRequest {
+    let mut request = Request::new(BackupVolumeRequest {
         name: name.clone(),
         node_id: known.address(&node_id),
         consistency: (asked != BackupConsistency::default()).then_some(asked),
         ..BackupVolumeRequest::default()
     });
-    let encryption = Encryption::passphrase(&flags.passphrase.get(true)?);
+    let encryption = Arc::new(Encryption::passphrase(&flags.passphrase.get(true)?));
     let Some(path) = path else {
+        let out = (Box::new(Stream(io::stdout())) as _, "the output");
+        let written = download(daemon, request, &encryption, out, Turn::default());
+        return written.await.map(drop);
+    };
+    let given = path.display().to_string();
+    let failed = |error| cannot_write(&given, &error);
+    // Write directly to a device or a pipe, instead of replacing it.
+    if path.metadata().is_ok_and(|there| !there.is_file()) || path.starts_with("/dev/stdout") {
+        let out = Box::new(Stream(File::create(&path).map_err(failed)?));
+        let written = download(daemon, request, &encryption, (out, &given), Turn::default());
+        return written.await.map(drop);
+    }
+    let volume = (known.named(&name)).find(|one| one.node_id == node_id && !one.missing);
+    let place = given.split('?').next().unwrap_or_default();
+    let (destination, file) = if !given.contains("://") {
+        (Destination::Directory(PathBuf::new()), given.clone())
+    } else if place.ends_with(".age") {
+        location::open_parent(&given, &flags.access, Some(daemon)).await?
+    } else {
+        let unknown = format!(
+            "this node has no record of a volume {name}: check the name, or give the URL of an object that ends with .age"
+        );
+        let (volume, message) = (volume.ok_or(unknown)?, request.into_inner());
+        request = filed_under(volume, message)?;
+        let destination = location::open(&given, &flags.access, Some(daemon)).await?;
+        (destination, path_for(volume)?)
+    };
+    let (shown, began) = (destination.show(&file), SystemTime::now());
+    until_interrupted(async {
+        let sink: Box<dyn Sink> = match &destination {
+            Destination::Directory(_) => Box::new(NewFile::create(&path, MAGIC).map_err(failed)?),
+            Destination::S3(bucket) => Box::new(bucket.upload(&file)),
+        };
         let written = download(
             daemon,
             request,
             &encryption,
-            io::stdout(),
-            "the output",
+            (sink, &shown),
             Turn::default(),
         );
-        return written.await.map(drop);
+        let warning = written.await?;
+        if let Some(volume) = volume {
+            record(daemon, &volume.id, (&destination, &file), began, warning).await;
+        }
+        output::line(&format!("Volume {name} saved to {shown}."))
+    })
+    .await
+}
+
+/// Returns the path within a destination for a backup that begins now.
+fn path_for(volume: &ClusterVolume) -> Result<String> {
+    let file = VolumeFile::of(volume, Timestamp::now());
+    Ok(file.map_err(|why| cannot_read(volume, why))?.path())
+}
+
+/// Makes the node refuse another volume of the same name.
+fn filed_under(
+    volume: &ClusterVolume,
+    message: BackupVolumeRequest,
+) -> Result<Request<BackupVolumeRequest>> {
+    let terms = Terms {
+        volume_id: Some(volume.id.clone()),
+        interval: None,
     };
-    // Write directly to a device or a pipe, instead of replacing it.
-    if path.metadata().is_ok_and(|there| !there.is_file()) || path.starts_with("/dev/stdout") {
-        let shown = path.display().to_string();
-        let file = File::create(&path).map_err(|error| cannot_write(&shown, &error))?;
-        let written = download(daemon, request, &encryption, file, &shown, Turn::default());
-        return written.await.map(drop);
-    }
-    until_interrupted(save(daemon, request, &encryption, &path, Turn::default())).await?;
-    output::line(&format!("Volume {name} saved to {}.", path.display()))
+    Ok(terms.request(message)?)
 }
 
 /// Returns the ID of the node from which to read the volume `name`.
@@ -119,14 +173,14 @@ fn holder(known: &Locations, name: &str) -> Result<String> {
     }
 }
 
-/// The volumes to write into a directory of backups.
-pub struct Directory {
+/// The volumes to write into a directory or a bucket.
+pub struct Volumes {
     /// Each with the reason why it cannot be read, if there is one.
     volumes: Vec<(ClusterVolume, Option<&'static str>)>,
     known: Locations,
 }
 
-impl Directory {
+impl Volumes {
     /// Selects the volumes with these names, or all local ones.
     pub async fn plan(names: &[String], daemon: &Daemon) -> Result<Self> {
         let known = Locations {
@@ -146,41 +200,35 @@ impl Directory {
         Ok(Self { volumes, known })
     }
 
-    /// Backs up the volumes in turn. Continues after a failure, and reports all at the end.
-    pub async fn write(self, dir: &Path, passphrase: &str, daemon: &Daemon) -> Result {
-        let encryption = Encryption::passphrase(passphrase);
+    /// Backs up the volumes in turn. Continues after a failure, and returns all of them.
+    pub async fn write(
+        self,
+        destination: &Destination,
+        encryption: &Arc<Encryption>,
+        daemon: &Daemon,
+    ) -> Vec<Failure> {
         let turns = Turns::default();
         let one = async |volume: &ClusterVolume| {
             let turn = turns.wait(volume).await;
             let (name, host) = (volume.name(), &volume.hostname);
-            let series = Series::open(dir, volume);
-            let series = series.map_err(|error| cannot_read(volume, &error.to_string()))?;
-            let request = BackupVolumeRequest {
+            let message = BackupVolumeRequest {
                 name: name.to_owned(),
                 node_id: self.known.address(&volume.node_id),
                 ..BackupVolumeRequest::default()
             };
-            let terms = Terms {
-                volume_id: Some(volume.id.clone()),
-                interval: None,
-            };
-            let path = series.path_at(Timestamp::now());
-            save(daemon, terms.request(request)?, &encryption, &path, turn).await?;
-            let path = path.display();
-            output::line(&format!("Volume {name} on {host} saved to {path}."))
+            let (request, path) = (filed_under(volume, message)?, path_for(volume)?);
+            let (shown, began) = (destination.show(&path), SystemTime::now());
+            let sink = destination.create(&path, MAGIC, "").await;
+            let sink = sink.map_err(|error| cannot_write(&shown, &error))?;
+            let warning = download(daemon, request, encryption, (sink, &shown), turn).await?;
+            record(daemon, &volume.id, (destination, &path), began, warning).await;
+            output::line(&format!("Volume {name} on {host} saved to {shown}."))
         };
-        until_interrupted(async {
-            let backups = self
-                .volumes
-                .iter()
-                .map(async |(volume, problem)| match problem {
-                    Some(why) => Some(cannot_read(volume, why).into()),
-                    None => one(volume).await.err(),
-                });
-            let errors: Vec<_> = join_all(backups).await.into_iter().flatten().collect();
-            output::list::finish(&errors)
-        })
-        .await
+        let backups = (self.volumes.iter()).map(async |(volume, problem)| match problem {
+            Some(why) => Some(cannot_read(volume, why).into()),
+            None => one(volume).await.err(),
+        });
+        join_all(backups).await.into_iter().flatten().collect()
     }
 }
 
@@ -194,33 +242,18 @@ pub fn warn_of_unreported<'a>(nodes: impl IntoIterator<Item = &'a Node>) {
     }
 }
 
-/// Writes the backup to a file that appears only when it is complete.
-async fn save(
+/// Encrypts the volume's archive to `sink`, which errors call `shown`. Prints and returns the node's
+/// warning. After a failure, a stream lacks its final block, so no tool accepts it.
+async fn download(
     daemon: &Daemon,
     request: Request<BackupVolumeRequest>,
-    encryption: &Encryption,
-    path: &Path,
-    turn: Turn<'_>,
-) -> Result {
-    let shown = path.display().to_string();
-    let file = NewFile::create(path, MAGIC).map_err(|error| cannot_write(&shown, &error))?;
-    let file = download(daemon, request, encryption, file, &shown, turn).await?;
-    file.commit().map_err(|error| cannot_write(&shown, &error))
-}
-
-/// Encrypts the volume's archive to `out`, which errors call `shown`. After a failure, the output
-/// lacks its final block, so no tool accepts it.
-async fn download<W: Write>(
-    daemon: &Daemon,
-    request: Request<BackupVolumeRequest>,
-    encryption: &Encryption,
-    out: W,
-    shown: &str,
+    encryption: &Arc<Encryption>,
+    (sink, shown): (Box<dyn Sink>, &str),
     mut turn: Turn<'_>,
-) -> Result<W> {
+) -> Result<String> {
     let failed = |error| cannot_write(shown, &error);
-    // Derive the key first, so that no container is paused meanwhile.
-    let mut file = encryption.wrap(out).map_err(failed)?;
+    let writer = Writer::start(sink, encryption.clone(), Content::Volume).await;
+    let mut writer = writer.map_err(failed)?;
     let name = request.get_ref().name.clone();
     let response = daemon.volume_backups().backup_volume(request).await?;
     let (mut chunks, mut meter) = (response.into_inner(), Meter::new("Read"));
@@ -234,19 +267,23 @@ async fn download<W: Write>(
         _ => Failure::from(status),
     };
     while let Some(chunk) = chunks.message().await.map_err(interrupted)? {
-        file.write_all(&chunk.data).map_err(failed)?;
-        turn.observe(chunk.read_bytes);
+        turn.observe(&chunk);
+        (writer.write(chunk.data, chunk.total_bytes).await).map_err(failed)?;
         meter.show(chunk.read_bytes, chunk.total_bytes);
         if chunk.complete {
-            let mut out = file.finish().map_err(failed)?;
-            return out.flush().map(|()| out).map_err(failed);
+            writer.finish().await.map_err(failed)?;
+            drop(meter);
+            if !chunk.warning.is_empty() {
+                output::warn(&format!("WARNING: volume {name}: {}", chunk.warning));
+            }
+            return Ok(chunk.warning);
         }
     }
     Err(format!("cannot back up volume {name}: its node has aborted the backup").into())
 }
 
 /// Drops `work` on SIGINT or SIGTERM, so that its unfinished file is deleted.
-async fn until_interrupted(work: impl Future<Output = Result>) -> Result {
+pub async fn until_interrupted(work: impl Future<Output = Result>) -> Result {
     let watch = |kind| signal(kind).map_err(|error| format!("cannot handle signals: {error}"));
     let mut interrupt = watch(SignalKind::interrupt())?;
     let mut terminate = watch(SignalKind::terminate())?;

@@ -6,13 +6,15 @@
 //!
 //! Deriving a key from a passphrase takes 256 MiB, so only the CLI does it, never swarmd.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io::{self, BufReader, Read, Write};
 
 use age::secrecy::ExposeSecret as _;
 pub use age::stream::StreamWriter;
 use age::{DecryptError, Decryptor, EncryptError, Encryptor, Identity, Recipient, scrypt, x25519};
-use age_core::format::{FileKey, Stanza};
+use age_core::format::{FILE_KEY_BYTES, FileKey, Stanza};
+use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
 
 /// The first bytes of every age file.
 pub const MAGIC: &[u8] = b"age-encryption.org/v1\n";
@@ -108,6 +110,12 @@ impl ScheduleKey {
         })
     }
 
+    /// Returns the short digest by which file names refer to this key.
+    #[must_use]
+    pub fn id(&self) -> String {
+        hex::encode(&Sha256::digest(&self.recipient)[..4])
+    }
+
     /// Returns the encryption to this key.
     ///
     /// # Errors
@@ -139,55 +147,84 @@ impl Recipient for WithKeyFile {
     }
 }
 
-/// Opens both kinds of backup.
-struct Passphrase(scrypt::Identity);
+/// Opens both kinds of backup with a passphrase. Remembers the keys that it has derived, because
+/// each takes about a second.
+pub struct Keyring {
+    passphrase: scrypt::Identity,
+    /// By the body of the header's stanza; `None` if the passphrase does not open it.
+    known: Mutex<HashMap<Vec<u8>, Option<Known>>>,
+}
 
-impl Passphrase {
-    fn open_key_file(&self, key_file: &[u8]) -> Result<x25519::Identity, DecryptError> {
-        let mut text = String::new();
-        let identity: &dyn Identity = &self.0;
-        let mut file = Decryptor::new_buffered(key_file)?.decrypt([identity].into_iter())?;
-        file.read_to_string(&mut text)?;
-        text.trim().parse().map_err(|_| DecryptError::InvalidHeader)
+#[derive(Clone)]
+enum Known {
+    Schedule(x25519::Identity),
+    File([u8; FILE_KEY_BYTES]),
+}
+
+impl Keyring {
+    /// Derives nothing yet.
+    #[must_use]
+    pub fn new(passphrase: &str) -> Self {
+        let mut passphrase = scrypt::Identity::new(passphrase.to_owned().into());
+        passphrase.set_max_work_factor(WORK_FACTOR_MAX);
+        let known = Mutex::default();
+        Self { passphrase, known }
+    }
+
+    /// Returns how many keys have been derived.
+    #[must_use]
+    pub fn derivations(&self) -> usize {
+        self.known.lock().len()
+    }
+
+    /// Decrypts a backup. The file is known to be whole only when the returned reader reports its
+    /// end. Convert the reader's errors to [`OpenError`] for their messages.
+    ///
+    /// # Errors
+    /// Fails if the file is not a backup, its header is damaged, or the passphrase is wrong.
+    pub fn open<R: Read>(&self, mut file: R) -> Result<impl Read + use<R>, OpenError> {
+        let mut head = Vec::new();
+        (&mut file).take(HEADER_MAX).read_to_end(&mut head)?;
+        if !head.iter().zip(MAGIC).all(|(byte, magic)| byte == magic) {
+            return Err(OpenError::Foreign);
+        }
+        // age would buffer a header of any size, so check that its last line is near.
+        if !head.windows(5).any(|bytes| bytes == b"\n--- ") {
+            return Err(OpenError::Damaged);
+        }
+        let identity: &dyn Identity = self;
+        let file = BufReader::new(io::Cursor::new(head).chain(file));
+        Ok(Decryptor::new_buffered(file)?.decrypt([identity].into_iter())?)
+    }
+
+    fn derive(&self, stanza: &Stanza) -> Option<Known> {
+        if stanza.tag != KEY_STANZA {
+            let key = self.passphrase.unwrap_stanza(stanza)?.ok()?;
+            return Some(Known::File(*key.expose_secret()));
+        }
+        let (identity, mut text): (&dyn Identity, _) = (&self.passphrase, String::new());
+        let key_file = Decryptor::new_buffered(&stanza.body[..]).ok()?;
+        let mut key_file = key_file.decrypt([identity].into_iter()).ok()?;
+        key_file.read_to_string(&mut text).ok()?;
+        text.trim().parse().ok().map(Known::Schedule)
     }
 }
 
-impl Identity for Passphrase {
+impl Identity for Keyring {
     fn unwrap_stanza(&self, stanza: &Stanza) -> Option<Result<FileKey, DecryptError>> {
-        self.0.unwrap_stanza(stanza)
+        self.unwrap_stanzas(std::slice::from_ref(stanza))
     }
 
     fn unwrap_stanzas(&self, stanzas: &[Stanza]) -> Option<Result<FileKey, DecryptError>> {
-        let Some(key_file) = stanzas.iter().find(|stanza| stanza.tag == KEY_STANZA) else {
-            return self.0.unwrap_stanzas(stanzas);
-        };
-        match self.open_key_file(&key_file.body) {
-            Ok(identity) => identity.unwrap_stanzas(stanzas),
-            Err(error) => Some(Err(error)),
+        let key_file = stanzas.iter().find(|stanza| stanza.tag == KEY_STANZA);
+        let stanza = key_file.or(stanzas.first())?;
+        let mut known = self.known.lock();
+        let key = known.entry(stanza.body.clone());
+        match key.or_insert_with(|| self.derive(stanza)).clone()? {
+            Known::Schedule(identity) => identity.unwrap_stanzas(stanzas),
+            Known::File(key) => Some(Ok(FileKey::new(Box::new(key)))),
         }
     }
-}
-
-/// Decrypts a backup. The file is known to be whole only when the returned reader reports its end.
-/// Convert the reader's errors to [`OpenError`] for their messages.
-///
-/// # Errors
-/// Fails if the file is not a backup, its header is damaged, or the passphrase is wrong.
-pub fn open<R: Read>(mut file: R, passphrase: &str) -> Result<impl Read + use<R>, OpenError> {
-    let mut head = Vec::new();
-    (&mut file).take(HEADER_MAX).read_to_end(&mut head)?;
-    if !head.iter().zip(MAGIC).all(|(byte, magic)| byte == magic) {
-        return Err(OpenError::Foreign);
-    }
-    // age would buffer a header of any size, so check that its last line is near.
-    if !head.windows(5).any(|bytes| bytes == b"\n--- ") {
-        return Err(OpenError::Damaged);
-    }
-    let mut identity = scrypt::Identity::new(passphrase.to_owned().into());
-    identity.set_max_work_factor(WORK_FACTOR_MAX);
-    let identity: &dyn Identity = &Passphrase(identity);
-    let file = BufReader::new(io::Cursor::new(head).chain(file));
-    Ok(Decryptor::new_buffered(file)?.decrypt([identity].into_iter())?)
 }
 
 #[cfg(test)]
@@ -196,7 +233,9 @@ mod tests {
 
     fn read(file: &[u8], passphrase: &str) -> Result<Vec<u8>, OpenError> {
         let mut data = Vec::new();
-        open(file, passphrase)?.read_to_end(&mut data)?;
+        Keyring::new(passphrase)
+            .open(file)?
+            .read_to_end(&mut data)?;
         Ok(data)
     }
 

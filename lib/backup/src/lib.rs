@@ -1,13 +1,16 @@
-//! What the CLI and the managers' schedule share to write and read backups of volumes.
+//! What the CLI, the managers' schedule and the nodes share to write and read backups.
 //!
-//! A volume's node produces an unencrypted archive (`swarm-archive`). The receiver encrypts it
-//! ([`encryption`]) and stores it ([`file`](mod@file)), on its own or in a directory of backups
-//! ([`directory`]). [`selection`] decides which volumes such a directory covers, and
-//! [`terms`] are the conditions on which each is requested.
+//! A volume's node produces an unencrypted archive (`swarm-archive`), which starts with a
+//! [`manifest`]. The receiver encrypts it ([`encryption`]) with a [`writer`], into a single
+//! [`file`](mod@file) or a [`destination`], whose names follow a [`layout`]. [`selection`] decides
+//! which volumes a destination gets, and [`terms`] are the conditions on which each is requested.
 
-pub mod directory;
+pub mod destination;
 pub mod encryption;
 pub mod file;
+pub mod layout;
+pub mod manifest;
 pub mod selection;
 pub mod terms;
 pub mod turns;
+pub mod writer;

@@ -83,8 +83,10 @@ pub fn select<'a>(
             false => names.iter().any(|name| name == volume.name()),
         };
         let node = node(&volume.node_id);
-        // A lost volume that no slot waits for is not a failure of every later backup.
-        let is_abandoned = (node.is_none() || volume.missing) && volume.bindings.is_empty();
+        // A lost volume that no slot waits for is not a failure of every later backup. A global
+        // service has no slot on a removed node.
+        let is_unused = (volume.bindings.iter()).all(|it| it.slot == 0 && node.is_none());
+        let is_abandoned = (node.is_none() || volume.missing) && is_unused;
         if is_wanted && !is_abandoned {
             chosen.push((volume, unavailable(volume, node)));
         }
@@ -115,6 +117,7 @@ mod tests {
     fn volume(name: &str, node: &str, scope: VolumeScope, users: &[&str]) -> ClusterVolume {
         let binding = |name: &&str| VolumeBinding {
             service_name: (*name).to_owned(),
+            slot: u64::from(*name != "global"),
             ..VolumeBinding::default()
         };
         ClusterVolume {
@@ -135,6 +138,7 @@ mod tests {
         let volumes = [
             volume("both", "up", Local, &["cache", "db"]),
             volume("cached", "up", Local, &["cache"]),
+            volume("logs", "gone", Local, &["global"]),
             volume("lost", "gone", Local, &["db"]),
             volume("nfs", "up", Shared, &[]),
             volume("nfs", "up", Shared, &[]),

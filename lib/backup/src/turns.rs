@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_proto::v1::ClusterVolume;
+use swarm_proto::v1::{ClusterVolume, VolumeArchiveChunk};
 use tokio::sync::{Mutex, MutexGuard, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
@@ -68,9 +68,10 @@ pub struct Turn<'a> {
 
 impl Turn<'_> {
     /// Notes the progress in a message from the volume's node, which sends one at least each second.
-    pub fn observe(&mut self, read_bytes: u64) {
+    pub fn observe(&mut self, chunk: &VolumeArchiveChunk) {
+        let read_bytes = chunk.read_bytes;
         match self.progress {
-            Some((before, since)) if before == read_bytes => {
+            Some((before, since)) if before == read_bytes && chunk.data.is_empty() => {
                 drop(self.reading.take_if(|_| since.elapsed() >= STALL));
             }
             _ => self.progress = Some((read_bytes, Instant::now())),

@@ -1,6 +1,66 @@
-//! The backups that managers take on the cluster's schedule: of its [`state`], and of its [`volumes`].
+//! The backups that managers take on the cluster's schedule: of its state, its volumes, and the
+//! pushed images that are in use.
 
+mod images;
 pub mod remote;
-pub mod state;
+mod retention;
+mod schedule;
+mod state;
 mod timing;
-pub mod volumes;
+mod volumes;
+
+use swarm_proto::v1::BackupSchedule;
+use swarm_store::State;
+use tokio::sync::watch;
+
+pub use self::schedule::Context;
+use self::schedule::Schedule;
+
+/// The current failures of the backups of the state, the volumes and the images. A text is empty if
+/// there is none.
+pub type Errors = [watch::Sender<String>; 3];
+
+fn schedule_of(state: &State) -> Option<&BackupSchedule> {
+    state.cluster()?.backup_schedule.as_ref()
+}
+
+/// Takes this manager's share of the backups. Runs until the future is dropped.
+pub async fn run(context: Context, errors: Errors) {
+    let store = context.consensus.store();
+    loop {
+        let mut state = store.state();
+        let settings = schedule_of(&state).cloned();
+        let changed = async {
+            while schedule_of(&state) == settings.as_ref() {
+                state = store.wait_for(state.index() + 1).await;
+            }
+        };
+        let follow = async {
+            if let Some(settings) = &settings {
+                follow(&context, settings, &errors).await;
+            }
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            biased;
+            () = changed => {}
+            () = follow => {}
+        }
+        for one in &errors {
+            one.send_replace(String::new());
+        }
+    }
+}
+
+async fn follow(context: &Context, settings: &BackupSchedule, errors: &Errors) {
+    match Schedule::open(context, settings).await {
+        Ok(schedule) => {
+            tokio::join!(
+                state::follow(&schedule, &errors[0]),
+                volumes::follow(&schedule, &errors[1]),
+                images::follow(&schedule, &errors[2]),
+            );
+        }
+        Err(error) => drop(errors[0].send_replace(format!("{}: {error:#}", settings.dir))),
+    }
+}

@@ -1,113 +1,173 @@
-//! Scheduled backups. Every manager writes its own, so any surviving manager has a backup.
+//! Scheduled backups of the state. Every manager writes its own, so any surviving manager has one.
 //!
 //! The time of the last backup is read from the file names, so a manager catches up after downtime.
+//! A restore finds a volume or an image only through a state that names it, so a change to those
+//! prompts an early backup. That lasts until the next one, and displaces no regular backup.
 
-use std::fs::{self, DirBuilder, File};
-use std::io::Write as _;
-use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path, PathBuf};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use jiff::Timestamp;
-use jiff::civil::DateTime;
-use jiff::tz::TimeZone;
-use swarm_backup::directory::newest_first;
+use swarm_backup::layout::{StateFile, until_due};
 use swarm_identity::backup::BackupKey;
-use swarm_proto::NodeId;
-use swarm_proto::time::span;
-use swarm_proto::v1::BackupSchedule;
-use swarm_space::Guarded;
-use swarm_store::{Consensus, State};
+use swarm_proto::defaults::BACKUP_MAGIC;
+use swarm_proto::v1::ClusterVolume;
+use swarm_store::State;
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::timing::BACKUP_RETRY;
+use crate::retention::Series;
+use crate::schedule::Schedule;
+use crate::timing::{BACKUP_RETRY, SETTLE};
 
-/// Format of the prefix of a backup's file name. The node ID follows the prefix, because several
-/// managers may write to the same directory.
-const NAME: &str = "swarm-%Y%m%dT%H%M%SZ";
+/// The warning in the record of a backup after which older ones could not be deleted.
+const UNDELETABLE: &str = "the credentials may not delete objects";
 
-fn schedule_of(state: &State) -> Option<&BackupSchedule> {
-    state.cluster()?.backup_schedule.as_ref()
+/// What a manager knows about its backups.
+#[derive(Default)]
+struct Progress {
+    /// The time of the newest regular one.
+    newest: Option<Timestamp>,
+    /// The [`fingerprint`] of the state that was saved last, or else of the first that was seen.
+    saved: Option<u64>,
+    /// The index of the state that was examined last.
+    index: u64,
+    is_undeletable: bool,
 }
 
-/// Writes backups on the cluster's schedule. Publishes the last attempt's error to `errors`, or an
-/// empty string on success. Runs until the future is dropped.
-pub async fn run(consensus: Arc<dyn Consensus>, node: NodeId, errors: watch::Sender<String>) {
-    let store = consensus.store();
+/// Writes the backups, and publishes the last attempt's error. Never returns.
+pub(crate) async fn follow(schedule: &Schedule<'_>, errors: &watch::Sender<String>) {
+    let (store, mut progress) = (schedule.context.consensus.store(), Progress::default());
     loop {
-        let mut state = store.state();
-        let schedule = schedule_of(&state).cloned();
-        let mut wait = Duration::MAX;
-        let mut error = String::new();
-        if let Some(schedule) = &schedule {
-            wait = match attempt(&*consensus, &node).await {
-                Ok(wait) => wait,
-                Err(failure) => {
-                    error = format!("{}: {failure:#}", schedule.dir);
-                    tracing::error!(error, "scheduled backup failed");
-                    span(schedule.every.as_ref(), BACKUP_RETRY)
-                }
-            }
-            .min(BACKUP_RETRY);
-        }
-        errors.send_replace(error);
-        let changed = async {
-            while schedule_of(&state) == schedule.as_ref() {
-                state = store.wait_for(state.index() + 1).await;
+        let began = Instant::now();
+        let wait = match attempt(schedule, &mut progress).await {
+            Ok(wait) => wait,
+            Err(failure) => {
+                let error = format!("{}: {failure:#}", schedule.settings.dir);
+                tracing::error!(error, "scheduled backup failed");
+                errors.send_replace(error);
+                sleep(schedule.every.min(BACKUP_RETRY)).await;
+                continue;
             }
         };
-        // Check again after the timeout or a change of the schedule, whichever comes first.
-        let _ = tokio::time::timeout(wait, changed).await;
+        errors.send_replace(String::new());
+        // Early backups take at most a tenth of the time.
+        let settle = SETTLE.max(began.elapsed() * 10);
+        let changed = async {
+            let mut index = progress.index;
+            loop {
+                store.wait_for(index + 1).await;
+                sleep(settle).await;
+                let state = store.state();
+                if Some(fingerprint(&state)) != progress.saved {
+                    return;
+                }
+                index = state.index();
+            }
+        };
+        let _ = timeout(wait.min(BACKUP_RETRY), changed).await;
     }
 }
 
-async fn attempt(consensus: &dyn Consensus, node: &NodeId) -> Result<Duration> {
+/// Digests which data the slots use, and which pushed images are in use.
+fn fingerprint(state: &State) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    for volume in state.volumes_after("") {
+        uses(volume).iter().for_each(|it| it.hash(&mut hasher));
+    }
+    for image in state.images().filter(|it| it.unused_since.is_none()) {
+        image.digest.hash(&mut hasher);
+    }
+    hasher.finish()
+}
+
+/// Describes each slot's use of the volume. `volume restore --replace` changes only the serial number.
+fn uses(volume: &ClusterVolume) -> Vec<(&str, u64, &str, u64, Option<u64>)> {
+    let (id, serial) = (&*volume.id, volume.ancestry().first_serial);
+    let slots = volume.bindings.iter();
+    Vec::from_iter(slots.map(|it| (id, serial, &*it.service_name, it.slot, it.chosen_in)))
+}
+
+/// Writes a backup if one is due, and returns the time until the next regular one. Deletes old
+/// backups only after the new one is durable.
+async fn attempt(schedule: &Schedule<'_>, progress: &mut Progress) -> Result<Duration> {
     // Use a linearizable read, or a partitioned manager would save stale state as a new backup.
-    let (state, end) = (consensus.read().await?, format!("-{node}.backup"));
-    tokio::task::spawn_blocking(move || write_if_due(&state, &end, Timestamp::now())).await?
-}
-
-/// Writes a backup if one is due, and returns the time until the next one. Deletes old backups
-/// only after the new one is durable.
-fn write_if_due(state: &State, end: &str, now: Timestamp) -> Result<Duration> {
-    let Some(schedule) = schedule_of(state) else {
-        return Ok(BACKUP_RETRY);
-    };
-    let (dir, every) = (
-        Path::new(&schedule.dir),
-        span(schedule.every.as_ref(), BACKUP_RETRY),
-    );
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    let older = own_files(dir, end, now)?;
-    // Skip backups dated in the future: they were written while the clock was wrong.
-    let age = older
-        .iter()
-        .find_map(|(at, _)| Duration::try_from(now.duration_since(*at)).ok());
-    if let Some(age) = age.filter(|age| *age < every) {
-        return Ok(every - age);
+    let state = schedule.context.consensus.read().await?;
+    let (now, current) = (Timestamp::now(), fingerprint(&state));
+    let is_saved = *progress.saved.get_or_insert(current) == current;
+    progress.index = state.index();
+    let known = until_due(progress.newest, now, schedule.every);
+    if let Some(wait) = known.filter(|_| is_saved && schedule.is_bucket()) {
+        return Ok(wait);
     }
-    let key = BackupKey::from_bytes(&schedule.key)
-        .context("the backup schedule has no encryption key")?;
-    let mut file = tempfile::NamedTempFile::new_in(dir)?;
-    Guarded::new(&mut file).write_all(&key.seal(&state.encode()))?;
-    file.as_file().sync_all()?;
-    file.persist(dir.join(format!("{}{end}", now.strftime(NAME))))?;
-    File::open(dir)?.sync_all()?;
-    for (_, path) in older.iter().skip(schedule.keep.saturating_sub(1) as usize) {
-        fs::remove_file(path)?;
-    }
-    Ok(every)
-}
-
-/// Lists the backups in `dir` whose names end with `end`, newest first.
-fn own_files(dir: &Path, end: &str, now: Timestamp) -> Result<Vec<(Timestamp, PathBuf)>> {
-    let dated = fs::read_dir(dir)?.flatten().filter_map(|entry| {
-        let at = DateTime::strptime(NAME, entry.file_name().to_str()?.strip_suffix(end)?).ok()?;
-        Some((TimeZone::UTC.to_timestamp(at).ok()?, entry.path()))
+    let own = schedule.context.own.to_string();
+    let writers = [format!("{own}-early"), own.clone()];
+    let entries = schedule.destination.list("", false).await?;
+    let [early, regular] = writers.each_ref().map(|writer| {
+        let files = entries.iter().filter_map(|it| StateFile::parse(&it.name));
+        let files = files.filter(|file| file.writer == *writer);
+        Series::new(files.map(|file| (file.time, file.path())), now)
     });
-    let mut files: Vec<_> = dated.collect();
-    files.sort_by_key(|(at, _)| newest_first(*at, now));
-    Ok(files)
+    progress.newest = regular.newest(now).map(|(time, _)| *time);
+    let wait = until_due(progress.newest, now, schedule.every);
+    if let Some(wait) = wait.filter(|_| is_saved) {
+        // An earlier release has not recorded its backups.
+        let is_recorded = state.cluster().is_some_and(|it| it.last_backup.is_some());
+        if let Some((time, path)) = regular.newest(now).filter(|_| !is_recorded) {
+            schedule.record("", path, *time, String::new()).await;
+        }
+        return Ok(wait);
+    }
+    let writer = writers[usize::from(wait.is_none())].clone();
+    let (path, epoch_began) = (StateFile { time: now, writer }.path(), state.epoch_began());
+    let sealed = seal(state, &schedule.settings.key).await?;
+    (schedule.destination.put(&path, BACKUP_MAGIC, &own, sealed)).await?;
+    progress.saved = Some(current);
+    let mut expired = early.expired(&path, 0, epoch_began, now);
+    if wait.is_none() {
+        progress.newest = Some(now);
+        expired.extend(regular.expired(&path, schedule.older_kept(), epoch_began, now));
+    }
+    let is_tried = !expired.is_empty();
+    let removed = schedule.destination.remove(expired).await;
+    if is_tried {
+        progress.is_undeletable = matches!(removed, Ok(false));
+    }
+    let warning = if progress.is_undeletable {
+        UNDELETABLE
+    } else {
+        ""
+    };
+    schedule.record("", &path, now, warning.to_owned()).await;
+    removed.context("cannot delete an old backup")?;
+    Ok(wait.unwrap_or(schedule.every))
+}
+
+async fn seal(state: Arc<State>, key: &[u8]) -> Result<Vec<u8>> {
+    let key = BackupKey::from_bytes(key).context("the backup schedule has no encryption key")?;
+    Ok(tokio::task::spawn_blocking(move || key.seal(&state.encode())).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::VolumeBinding;
+
+    use super::*;
+
+    #[test]
+    fn a_replacement_or_a_choice_prompts_a_backup_but_the_record_of_one_does_not() {
+        let before = ClusterVolume {
+            bindings: vec![VolumeBinding::default()],
+            ..ClusterVolume::default()
+        };
+        let [mut replaced, mut chosen, mut recorded] = [(); 3].map(|()| before.clone());
+        let details = replaced.details.get_or_insert_default();
+        details.ancestry.get_or_insert_default().first_serial = 2;
+        chosen.bindings[0].chosen_in = Some(0);
+        recorded.last_backup.get_or_insert_default();
+        let differs = [replaced, chosen, recorded].map(|after| uses(&after) != uses(&before));
+        assert_eq!(differs, [true, true, false]);
+    }
 }

@@ -1,13 +1,11 @@
 //! Scheduled backups of volumes, fetched from their nodes.
 //!
-//! One manager keeps the backups of each volume (see [`keeper`]), so a volume is paused once per
+//! One manager keeps the backups of each volume (see [`Schedule::keeps`]), so a volume is paused once per
 //! interval. The time of its last backup is read from the file names.
 
 mod agenda;
 
 use std::collections::BTreeMap;
-use std::io::Write as _;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,17 +13,16 @@ use anyhow::{Context as _, Result, anyhow};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use jiff::Timestamp;
-use swarm_backup::directory::{Series, Stored};
-use swarm_backup::encryption::ScheduleKey;
+use parking_lot::Mutex;
+use swarm_backup::destination::{Destination, Sink};
+use swarm_backup::encryption::{MAGIC, ScheduleKey};
+use swarm_backup::layout::{VolumeFile, until_due};
 use swarm_backup::selection::select;
 use swarm_backup::terms::Terms;
 use swarm_backup::turns::{Turn, Turns};
-use swarm_manager::Relay;
-use swarm_proto::NodeId;
-use swarm_proto::time::span;
-use swarm_proto::v1::{BackupSchedule, BackupVolumeRequest, ClusterVolume, Node, NodeRole};
+use swarm_backup::writer::{Content, Writer};
+use swarm_proto::v1::{BackupVolumeRequest, ClusterVolume};
 use swarm_space::{Room, Shortfalls, is_full};
-use swarm_store::{Consensus, State};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
@@ -33,76 +30,52 @@ use tonic::Status;
 
 use self::agenda::Agenda;
 use crate::remote;
-use crate::timing::{BACKUP_RETRY, BACKUP_SILENCE_MAX};
+use crate::retention::Series;
+use crate::schedule::Schedule;
+use crate::timing::BACKUP_SILENCE_MAX;
 
-struct Scheduler {
-    consensus: Arc<dyn Consensus>,
-    relay: Relay,
-    own: NodeId,
-    errors: watch::Sender<String>,
+struct Scheduler<'a> {
+    schedule: &'a Schedule<'a>,
+    /// The names of the volumes; empty for all.
+    names: &'a [String],
+    key: ScheduleKey,
     turns: Turns,
-    /// The backups that did not fit on the disk, by directory and volume ID.
+    /// The backups that did not fit on the disk, by volume ID.
     shortfalls: Shortfalls,
+    /// The time of each volume's newest backup, by its ID. It saves listing a bucket on each visit.
+    newest: Mutex<BTreeMap<String, Timestamp>>,
 }
 
-fn schedule_of(state: &State) -> Option<&BackupSchedule> {
-    let schedule = state.cluster()?.backup_schedule.as_ref();
-    schedule.filter(|schedule| schedule.volumes.is_some())
-}
-
-/// Backs up the volumes that this manager keeps. Publishes the current failures to `errors`, or an
-/// empty string. Runs until the future is dropped.
-pub async fn run(
-    consensus: Arc<dyn Consensus>,
-    relay: Relay,
-    own: NodeId,
-    errors: watch::Sender<String>,
-) {
-    let store = consensus.store().clone();
+/// Backs up the volumes that this manager keeps, and publishes the current failures. Returns only if
+/// the schedule has no volumes.
+pub(crate) async fn follow(schedule: &Schedule<'_>, errors: &watch::Sender<String>) {
+    let (Some(wanted), Some(key)) = (&schedule.settings.volumes, schedule.key()) else {
+        return;
+    };
     let scheduler = Scheduler {
-        consensus,
-        relay,
-        own,
-        errors,
+        schedule,
+        names: &wanted.names,
+        key,
         turns: Turns::default(),
         shortfalls: Shortfalls::default(),
+        newest: Mutex::default(),
     };
-    loop {
-        let mut state = store.state();
-        let schedule = schedule_of(&state).cloned();
-        let changed = async {
-            while schedule_of(&state) == schedule.as_ref() {
-                state = store.wait_for(state.index() + 1).await;
-            }
-        };
-        let follow = async {
-            let Some(schedule) = &schedule else {
-                return std::future::pending().await;
-            };
-            scheduler.follow(schedule).await;
-        };
-        tokio::select! {
-            biased;
-            () = changed => {}
-            () = follow => {}
-        }
-        scheduler.errors.send_replace(String::new());
-    }
+    scheduler.follow(errors).await;
 }
 
-impl Scheduler {
+impl Scheduler<'_> {
     /// Takes the backups as they become due. Never returns.
-    async fn follow(&self, schedule: &BackupSchedule) {
-        let mut agenda = Agenda::new(span(schedule.every.as_ref(), BACKUP_RETRY));
+    async fn follow(&self, errors: &watch::Sender<String>) {
+        let mut agenda = Agenda::new(self.schedule.every);
         let (mut attempts, mut next_pass) = (FuturesUnordered::new(), Instant::now());
         loop {
             if next_pass <= Instant::now() {
-                for volume in self.pass(schedule, &mut agenda).await {
-                    attempts.push(self.attempt(schedule, volume));
+                for volume in self.pass(&mut agenda).await {
+                    attempts.push(self.attempt(volume));
                 }
                 next_pass = Instant::now() + agenda.until_due(Instant::now());
             }
-            self.errors.send_replace(agenda.problems(Instant::now()));
+            errors.send_replace(agenda.problems(Instant::now()));
             tokio::select! {
                 biased;
                 Some((id, result)) = attempts.next() => {
@@ -117,21 +90,18 @@ impl Scheduler {
     }
 
     /// Brings the agenda up to date, and returns the volumes to visit now.
-    async fn pass(&self, schedule: &BackupSchedule, agenda: &mut Agenda) -> Vec<ClusterVolume> {
+    async fn pass(&self, agenda: &mut Agenda) -> Vec<ClusterVolume> {
         // Use a linearizable read, or a partitioned manager would act on stale records. The backup
         // of the cluster's state reports that failure.
-        let (Ok(state), Some(wanted)) = (self.consensus.read().await, &schedule.volumes) else {
+        let Ok(state) = self.schedule.context.consensus.read().await else {
             agenda.update(Vec::new(), Vec::new(), Instant::now());
             return Vec::new();
         };
         let volumes = state.volumes_after("").map(|volume| &**volume);
         let services = state.services().map(|service| &**service);
         let node = |id: &str| state.node(id).map(|node| &**node);
-        let selection = select(&wanted.names, volumes, services, node);
-        let own = self.own.clone();
-        let keeps = |holder: &str| {
-            keeper(state.nodes().map(|node| &**node), holder).is_some_and(|one| one.id == *own)
-        };
+        let selection = select(self.names, volumes, services, node);
+        let keeps = |holder: &str| self.schedule.keeps(&state, holder);
         let unknown = selection.unknown.iter().filter(|_| keeps(""));
         let mut obstacles: Vec<_> = unknown
             .map(|name| format!("no node has a volume {name}"))
@@ -149,6 +119,7 @@ impl Scheduler {
             kept.insert(&volume.id, volume);
             subjects.push((volume.id.clone(), subject));
         }
+        self.newest.lock().retain(|id, _| kept.contains_key(id));
         agenda.update(subjects, obstacles, Instant::now());
         let ids = agenda.pass(Instant::now());
         ids.iter()
@@ -157,12 +128,8 @@ impl Scheduler {
     }
 
     /// Visits a volume. Returns its ID, and the time until its next backup or why this one failed.
-    async fn attempt(
-        &self,
-        schedule: &BackupSchedule,
-        volume: ClusterVolume,
-    ) -> (String, Result<Duration, String>) {
-        let result = self.back_up_if_due(schedule, &volume).await;
+    async fn attempt(&self, volume: ClusterVolume) -> (String, Result<Duration, String>) {
+        let result = self.back_up_if_due(&volume).await;
         let result = result.map_err(|error| format!("{error:#}"));
         if let Err(error) = &result {
             let (volume, node) = (volume.name(), &volume.hostname);
@@ -171,111 +138,123 @@ impl Scheduler {
         (volume.id, result)
     }
 
-    /// Backs up the volume if that is due, and returns the time until its next backup.
-    async fn back_up_if_due(
-        &self,
-        schedule: &BackupSchedule,
-        volume: &ClusterVolume,
-    ) -> Result<Duration> {
-        let every = span(schedule.every.as_ref(), BACKUP_RETRY);
-        let turn = self.turns.wait(volume).await;
-        let (root, record) = (schedule.dir.clone(), volume.clone());
-        let listed = spawn_blocking(move || {
-            let series = Series::open(Path::new(&root), &record)?;
-            series.list().map(|older| (series, older))
-        });
-        let (series, older) = listed.await?.with_context(|| schedule.dir.clone())?;
-        if let Some(wait) = time_until_due(&older, Timestamp::now(), every) {
+    /// Backs up the volume if that is due, and returns the time until its next backup. Deletes old
+    /// backups only after the new one is durable.
+    async fn back_up_if_due(&self, volume: &ClusterVolume) -> Result<Duration> {
+        let (schedule, id) = (self.schedule, &volume.id);
+        let known = self.newest.lock().get(id).copied();
+        let wait = until_due(known, Timestamp::now(), schedule.every);
+        if let Some(wait) = wait.filter(|_| schedule.is_bucket()) {
             return Ok(wait);
         }
-        let (dir, key) = (
-            series.dir().to_owned(),
-            format!("{}/{}", schedule.dir, volume.id),
-        );
+        let turn = self.turns.wait(volume).await;
+        let now = Timestamp::now();
+        let file = VolumeFile::of(volume, now).map_err(anyhow::Error::msg)?;
+        let entries = schedule.destination.list(&file.dir(), false).await;
+        let entries = entries.with_context(|| self.place())?;
+        let older = entries.iter().filter_map(|it| VolumeFile::parse(&it.name));
+        let older = older
+            .filter(|it| it.id == *id)
+            .map(|it| (it.time, it.path()));
+        let older = Series::new(older, now);
+        if let Some((time, path)) = older.newest(now)
+            && let Some(wait) = until_due([*time], now, schedule.every)
+        {
+            self.newest.lock().insert(id.clone(), *time);
+            // An earlier release has not recorded its backups.
+            if volume.last_backup.is_none() {
+                schedule.record(id, path, *time, String::new()).await;
+            }
+            return Ok(wait);
+        }
+        let key_path = file.key_path(&self.key.id());
+        let lacks_key = entries.iter().all(|entry| entry.name != key_path);
+        let warning = self.store(volume, &file, lacks_key, turn).await?;
+        self.newest.lock().insert(id.clone(), now);
+        schedule.record(id, &file.path(), now, warning).await;
+        let epoch_began = schedule.context.consensus.store().state().epoch_began();
+        let expired = older.expired(&file.path(), schedule.older_kept(), epoch_began, now);
+        let removed = schedule.destination.remove(expired).await;
+        removed.with_context(|| format!("cannot delete an old backup in {}", self.place()))?;
+        Ok(schedule.every)
+    }
+
+    fn place(&self) -> String {
+        self.schedule.settings.dir.clone()
+    }
+
+    /// Stores a backup, unless the disk is known to be too full. Returns the node's warning.
+    async fn store(
+        &self,
+        volume: &ClusterVolume,
+        file: &VolumeFile,
+        lacks_key: bool,
+        turn: Turn<'_>,
+    ) -> Result<String> {
+        let (destination, place) = (&self.schedule.destination, || self.place());
+        let owner = format!("{}-{}", volume.id, self.schedule.context.own);
+        if lacks_key {
+            // It opens the backups beside it with `age --identity`.
+            let (path, key) = (file.key_path(&self.key.id()), self.key.key_file.clone());
+            (destination.put(&path, MAGIC, &owner, key).await).with_context(place)?;
+        }
+        let sink = destination.create(&file.path(), MAGIC, &owner).await;
+        let sink = sink.with_context(place)?;
+        let Destination::Directory(root) = destination else {
+            return self.fetch(volume, sink, turn).await;
+        };
         let room = || {
-            let dir = dir.clone();
+            let dir = root.join(file.dir());
             spawn_blocking(move || Room::at(&dir))
         };
         // The compressed size is not known in advance.
-        let fits = self.shortfalls.check(&key, room().await?, 1);
-        fits.with_context(|| schedule.dir.clone())?;
-        let taken = self.back_up(schedule, volume, series, older, turn).await;
+        let fits = self.shortfalls.check(&volume.id, room().await?, 1);
+        fits.with_context(place)?;
+        let taken = self.fetch(volume, sink, turn).await;
         if let Err(error) = &taken
             && error.downcast_ref().is_some_and(is_full)
         {
-            self.shortfalls.record(&key, room().await?);
+            self.shortfalls.record(&volume.id, room().await?);
         }
-        taken.map(|()| every)
+        taken
     }
 
-    /// Adds a backup to `series`. Deletes some of the `older` ones once the new one is durable.
-    async fn back_up(
+    /// Encrypts the archive from the volume's node to `sink`, and returns the node's warning.
+    async fn fetch(
         &self,
-        schedule: &BackupSchedule,
         volume: &ClusterVolume,
-        series: Series,
-        older: Vec<Stored>,
+        sink: Box<dyn Sink>,
         mut turn: Turn<'_>,
-    ) -> Result<()> {
-        let (now, every) = (
-            Timestamp::now(),
-            span(schedule.every.as_ref(), BACKUP_RETRY),
-        );
-        let stored = schedule.volumes.clone().unwrap_or_default();
-        let key = ScheduleKey {
-            recipient: stored.recipient,
-            key_file: stored.key_file.into(),
-        };
-        let writer = self.own.to_string();
-        let created =
-            spawn_blocking(move || key.encryption()?.wrap(series.begin(now, &writer, &key)?));
-        let mut file = created.await?.with_context(|| schedule.dir.clone())?;
-        let request = BackupVolumeRequest {
-            name: volume.name().to_owned(),
-            services: remote::service_labels(&self.consensus.store().state(), &volume.node_id),
-            ..BackupVolumeRequest::default()
-        };
+    ) -> Result<String> {
+        let (context, place) = (self.schedule.context, || self.place());
+        let writer = Writer::start(sink, Arc::new(self.key.encryption()?), Content::Volume);
+        let mut writer = writer.await.with_context(place)?;
         let terms = Terms {
             volume_id: Some(volume.id.clone()),
-            interval: Some(every),
+            interval: Some(self.schedule.every),
         };
+        let mut request = BackupVolumeRequest {
+            name: volume.name().to_owned(),
+            ..BackupVolumeRequest::default()
+        };
+        let store = context.consensus.store();
+        remote::complete(&mut request, &terms, &store.state(), &volume.node_id);
         let request = terms.request(request)?;
-        let mut holder = responding(remote::connect(&self.relay, &volume.node_id)).await?;
+        let mut holder = responding(remote::connect(&context.relay, &volume.node_id)).await?;
         let mut chunks = responding(holder.backup_volume(request))
             .await?
             .into_inner();
         loop {
             let chunk = responding(chunks.message()).await?;
             let chunk = chunk.context("the node has aborted the backup")?;
-            turn.observe(chunk.read_bytes);
-            let written = spawn_blocking(move || file.write_all(&chunk.data).map(|()| file));
-            file = written.await?.with_context(|| schedule.dir.clone())?;
+            turn.observe(&chunk);
+            (writer.write(chunk.data, chunk.total_bytes).await).with_context(place)?;
             if chunk.complete {
-                break;
+                writer.finish().await.with_context(place)?;
+                return Ok(chunk.warning);
             }
         }
-        let keep = schedule.keep.saturating_sub(1) as usize;
-        let committed = spawn_blocking(move || {
-            file.finish()?.commit()?;
-            (older.iter().skip(keep)).try_for_each(|old| std::fs::remove_file(&old.path))
-        });
-        committed.await?.with_context(|| schedule.dir.clone())
     }
-}
-
-/// Returns the manager that keeps the backups of volumes on the node `holder`: the first Ready one
-/// by hostname, and the holder itself only if there is no other.
-fn keeper<'a>(nodes: impl Iterator<Item = &'a Node>, holder: &str) -> Option<&'a Node> {
-    let managers = nodes.filter(|node| node.role() == NodeRole::Manager && node.is_ready());
-    managers.min_by_key(|&node| (node.id == holder, node.hostname(), &node.id))
-}
-
-/// Returns the time until the next backup, or `None` if one is due. `older` is newest first.
-fn time_until_due(older: &[Stored], now: Timestamp, every: Duration) -> Option<Duration> {
-    // Skip backups dated in the future: they were written while the clock was wrong.
-    let age = |file: &Stored| Duration::try_from(now.duration_since(file.time)).ok();
-    let wait = every.checked_sub(older.iter().find_map(age)?);
-    wait.filter(|wait| !wait.is_zero())
 }
 
 /// Awaits a response from a volume's node, which sends heartbeats while it is at work.
@@ -283,50 +262,4 @@ async fn responding<T>(response: impl Future<Output = Result<T, Status>>) -> Res
     let response = timeout(BACKUP_SILENCE_MAX, response).await;
     let response = response.map_err(|_| anyhow!("the node does not respond"))?;
     response.map_err(|status| anyhow!("{:.500}", remote::explained(status).message()))
-}
-
-#[cfg(test)]
-mod tests {
-    use swarm_proto::v1::{NodeState, NodeStatus};
-
-    use super::*;
-
-    #[test]
-    fn the_first_ready_manager_without_the_volume_keeps_its_backups() {
-        let node = |id: &str, role: NodeRole, state: NodeState| Node {
-            id: id.to_owned(),
-            role: role.into(),
-            status: Some(NodeStatus {
-                state: state.into(),
-                ..NodeStatus::default()
-            }),
-            ..Node::default()
-        };
-        let nodes = [
-            node("a", NodeRole::Manager, NodeState::Down),
-            node("b", NodeRole::Worker, NodeState::Ready),
-            node("c", NodeRole::Manager, NodeState::Ready),
-            node("d", NodeRole::Manager, NodeState::Ready),
-        ];
-        let kept_by = |count: usize, holder| &keeper(nodes[..count].iter(), holder).unwrap().id;
-        assert_eq!(
-            [kept_by(4, "b"), kept_by(4, "c"), kept_by(3, "c")],
-            ["c", "d", "c"]
-        );
-    }
-
-    #[test]
-    fn a_backup_from_the_future_delays_nothing() {
-        let at = |second| Timestamp::from_second(second).unwrap();
-        let older = [500, 100].map(|second| Stored {
-            name: String::new(),
-            id: String::new(),
-            hostname: String::new(),
-            time: at(second),
-            path: "".into(),
-        });
-        let wait = |now| time_until_due(&older, at(now), Duration::from_secs(60));
-        assert_eq!(wait(110), Some(Duration::from_secs(50)));
-        assert_eq!((wait(160), wait(50)), (None, None));
-    }
 }

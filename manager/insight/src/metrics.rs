@@ -32,6 +32,8 @@ pub struct Cluster {
     pub volumes: BTreeMap<[&'static str; 2], [u64; 2]>,
     /// Number of active moves of volumes.
     pub volume_moves: u64,
+    /// The Unix time of the last backup of the "state", and the oldest such time of the "volumes".
+    pub backups: BTreeMap<&'static str, u64>,
     /// When each ACME certificate of a route expires, in seconds since the Unix epoch, by host name.
     pub certificates: BTreeMap<String, u64>,
     /// Number of findings of the health model, by code and severity.
@@ -93,6 +95,12 @@ pub fn cluster(state: &State, now: Duration, facts: &Facts) -> Cluster {
         Some((host.to_owned(), end.seconds.try_into().ok()?))
     }));
     counted.volume_moves = state.volume_moves().filter(|one| one.is_active()).count() as u64;
+    let last = ["state", "volumes"]
+        .into_iter()
+        .zip(crate::report::last_backups(state));
+    counted.backups.extend(
+        last.filter_map(|(kind, record)| Some((kind, record?.time?.seconds.try_into().ok()?))),
+    );
     counted.findings = findings(&view, facts);
     counted
 }

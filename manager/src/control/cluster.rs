@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use swarm_identity::backup::BackupKey;
 use swarm_identity::{JoinToken, RootDigest, UnlockKey};
 use swarm_proto::actions::update;
 use swarm_proto::level;
 use swarm_proto::v1::{
     self, Cluster, GetUnlockKeyRequest, JoinTokens, NodeRole, RotateJoinTokenRequest,
-    RotateRootRequest, ScheduleBackupsRequest, UpdateClusterRequest,
+    RotateRootRequest, UpdateClusterRequest,
 };
 use swarm_store::State;
 use tonic::Status;
@@ -28,10 +27,12 @@ pub(super) fn of(state: &State) -> Result<&Arc<Cluster>, Status> {
 impl Control {
     pub(super) async fn get_cluster(&self) -> Result<Cluster, Status> {
         let state = self.state().await?;
-        Ok(Cluster {
-            encryption_waits: encryption::waits(&state),
-            ..redacted(of(&state)?)
-        })
+        let mut cluster = redacted(of(&state)?);
+        cluster.encryption_waits = encryption::waits(&state);
+        if self.is_admin() {
+            cluster.last_backup.clone_from(&of(&state)?.last_backup);
+        }
+        Ok(cluster)
     }
 
     pub(super) async fn update_cluster(
@@ -72,6 +73,8 @@ impl Control {
                 (true, "") => UnlockKey::random().text(),
                 (true, key) => key.to_owned(),
             },
+            acme_unconfirmed: old.acme_unconfirmed
+                && spec.acme.iter().all(|acme| acme.directory.is_empty()),
             spec: Some(spec),
             meta: expecting(request.version),
             ..Cluster::clone(old)
@@ -108,31 +111,6 @@ impl Control {
         let state = self.state().await?;
         let new = rotation::begin(&state, of(&state)?, &request, UNIX_EPOCH + (self.clock)())?;
         self.write_cluster(new).await
-    }
-
-    pub(super) async fn schedule_backups(
-        &self,
-        request: ScheduleBackupsRequest,
-    ) -> Result<Cluster, Status> {
-        let ScheduleBackupsRequest {
-            mut schedule,
-            passphrase,
-        } = request;
-        if let Some(schedule) = &mut schedule {
-            validate::backup_schedule(schedule).map_err(error::invalid)?;
-            let key = tokio::task::spawn_blocking(move || BackupKey::new(&passphrase)).await;
-            let key = key.map_err(|error| Status::internal(error.to_string()))?;
-            schedule.key = key
-                .map_err(|error| Status::invalid_argument(error.to_string()))?
-                .to_bytes()
-                .into();
-        }
-        let old = Cluster::clone(of(&*self.state().await?)?);
-        self.write_cluster(Cluster {
-            backup_schedule: schedule,
-            ..old
-        })
-        .await
     }
 
     pub(super) async fn get_join_tokens(&self) -> Result<JoinTokens, Status> {
@@ -176,7 +154,7 @@ fn tokens(cluster: &Cluster) -> Result<JoinTokens, Status> {
         .ok_or_else(|| Status::internal("the cluster has no join tokens"))
 }
 
-fn redacted(found: &Arc<Cluster>) -> Cluster {
+pub(super) fn redacted(found: &Arc<Cluster>) -> Cluster {
     let mut cluster = Cluster::clone(found);
     redact::cluster(&mut cluster);
     cluster

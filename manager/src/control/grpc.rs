@@ -64,9 +64,9 @@ macro_rules! control_api {
 
             async fn get_cluster(
                 &self,
-                _: Request<GetClusterRequest>,
+                request: Request<GetClusterRequest>,
             ) -> Result<Response<Cluster>, Status> {
-                self.get_cluster().await.map(Response::new)
+                self.changed_by(&request).get_cluster().await.map(Response::new)
             }
 
             async fn get_join_tokens(

@@ -2,7 +2,8 @@
 
 use swarm_proto::Shared;
 use swarm_proto::v1::{
-    Cluster, Config, Node, Object, Secret, Service, ServiceSpec, Task, TaskSpec, object,
+    BackupRecord, Cluster, Config, Node, Object, Secret, Service, ServiceSpec, Task, TaskSpec,
+    object,
 };
 
 use crate::volumes::options;
@@ -18,7 +19,14 @@ pub(super) fn cluster(cluster: &mut Cluster) {
     if let Some(schedule) = &mut cluster.backup_schedule {
         schedule.key.clear();
         (schedule.volumes.iter_mut()).for_each(|volumes| volumes.key_file.clear());
+        (schedule.credentials, schedule.image_key) = (None, None);
     }
+    backup_record(&mut cluster.last_backup);
+}
+
+/// Removes the location, which only admins see.
+pub(super) fn backup_record(record: &mut Option<BackupRecord>) {
+    record.iter_mut().for_each(|it| it.location.clear());
 }
 
 /// Removes the node's list of volumes with restricted access. Every user can see nodes, but must
@@ -59,7 +67,10 @@ pub(super) fn object(changed: &mut Object) {
         Some(object::Object::Secret(found)) => secret(found),
         Some(object::Object::Config(found)) => config(found),
         Some(object::Object::Node(found)) => node(found),
-        Some(object::Object::ClusterVolume(found)) => options::mask(found),
+        Some(object::Object::ClusterVolume(found)) => {
+            options::mask(found);
+            backup_record(&mut found.last_backup);
+        }
         Some(object::Object::Certificate(found)) => {
             (found.issued.iter_mut()).for_each(|issued| issued.key_pem.clear());
             (found.order.iter_mut()).for_each(|order| order.key_pem.clear());

@@ -90,9 +90,12 @@ pub fn rights(rights: &Rights) -> Result<(), Invalid> {
 pub fn backup_schedule(schedule: &BackupSchedule) -> Result<(), Invalid> {
     text::line("directory", &schedule.dir)?;
     let every = duration("time between backups", schedule.every.as_ref())?;
-    if !schedule.dir.starts_with('/') {
+    if let Some(key) = &schedule.image_key {
+        backup_key("images", &key.recipient, &key.key_file)?;
+    }
+    if !schedule.dir.starts_with('/') && !schedule.dir.starts_with(swarm_s3::SCHEME) {
         Err(Invalid::argument(
-            "the directory for backups must be an absolute path",
+            "the directory for backups must be an absolute path, or an s3:// URL",
         ))
     } else if every.is_none_or(|every| every.as_secs() == 0) {
         Err(Invalid::argument(
@@ -107,19 +110,23 @@ pub fn backup_schedule(schedule: &BackupSchedule) -> Result<(), Invalid> {
 
 fn volume_backup_schedule(schedule: &VolumeBackupSchedule) -> Result<(), Invalid> {
     const NAMES_MAX: usize = 1000;
-    const KEY_SIZE: std::ops::RangeInclusive<usize> = 1..=4096;
     if schedule.names.len() > NAMES_MAX {
         return Err(Invalid::argument(format!(
             "a backup schedule can name at most {NAMES_MAX} volumes"
         )));
     }
-    let sizes = [schedule.recipient.len(), schedule.key_file.len()];
-    if !sizes.iter().all(|size| KEY_SIZE.contains(size)) {
-        return Err(Invalid::argument(
-            "the schedule needs a public key and a key file for the backups of volumes",
-        ));
-    }
+    backup_key("volumes", &schedule.recipient, &schedule.key_file)?;
     (schedule.names.iter()).try_for_each(|name| text::line("volume name", name))
+}
+
+fn backup_key(what: &str, recipient: &str, key_file: &[u8]) -> Result<(), Invalid> {
+    const KEY_SIZE: std::ops::RangeInclusive<usize> = 1..=4096;
+    match KEY_SIZE.contains(&recipient.len()) && KEY_SIZE.contains(&key_file.len()) {
+        true => Ok(()),
+        false => Err(Invalid::argument(format!(
+            "the schedule needs a public key and a key file for the backups of {what}"
+        ))),
+    }
 }
 
 /// Validates the cluster settings.

@@ -20,7 +20,8 @@ const IDLE: &str = "--stop-signal KILL busybox sleep 1000";
 /// The flag of a service whose failure stays as it is.
 const ONCE: &str = "--restart-condition none";
 /// The flags of a database on h2.
-const DATABASE: &str = "--constraint node.hostname==h2 --mount source=data,target=/data";
+const DATABASE: &str =
+    "--constraint node.hostname==h2 --mount source=data,target=/data --label swarm.backup=false";
 
 /// Starts a cluster with metrics. Each host has its own disk, because a full one would be a finding.
 fn cluster(hosts: usize, managers: usize) -> Result<Cluster> {

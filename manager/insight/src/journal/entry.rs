@@ -125,7 +125,12 @@ fn of_update(event: &Event, change: &Change) -> Option<(String, String)> {
             parts
         }
         Event::Service { old, new } => services::changes(old.as_ref()?, new.as_ref()?, change),
-        Event::Cluster { old, new } => objects::cluster(old.as_ref()?, new.as_ref()?),
+        Event::Cluster { old, new } => {
+            let (old, new) = (old.as_ref()?, new.as_ref()?);
+            let parts = objects::cluster(old, new);
+            // The record of a backup is no event.
+            (!parts.is_empty() || old.last_backup == new.last_backup).then_some(parts)?
+        }
         Event::Network { old, new } => objects::network(old.as_ref()?, new.as_ref()?),
         Event::ClusterContainer { old, new } => objects::container(old.as_ref()?, new.as_ref()?),
         Event::Secret { old, new } => {

@@ -101,12 +101,17 @@ fn backups(settings: &mut Settings, schedule: BackupSchedule) {
         keep,
         key,
         volumes,
+        credentials,
+        // It changes together with `key`.
+        image_key: _,
     } = schedule;
     settings.switch("scheduled backups", !dir.is_empty());
     settings.value("backup directory", dir);
     settings.duration("backup interval", Some(every.unwrap_or_default()));
     settings.value("backups kept", keep);
     settings.hidden("backup key", key);
+    let credentials = credentials.as_ref().map(prost::Message::encode_to_vec);
+    settings.hidden("backup credentials", credentials.unwrap_or_default());
     let volumes = volumes.map(|volumes| match volumes.names.is_empty() {
         true => "all".to_owned(),
         false => volumes.names.join(" "),

@@ -1,0 +1,78 @@
+//! Backs up the pushed images that are in use.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use swarm_backup::destination::Destination;
+use swarm_backup::encryption::{Encryption, MAGIC};
+use swarm_backup::layout::ImageFile;
+use swarm_backup::writer::{Content, Writer};
+use swarm_proto::v1::{ClusterImage, ExportImageRequest, ListImagesRequest};
+use tonic::Code;
+
+use crate::daemon::Daemon;
+use crate::failure::{Failure, Result};
+use crate::output;
+
+/// Writes each image once. Continues after a failure, and returns all of them.
+pub async fn write(
+    destination: &Destination,
+    encryption: &Arc<Encryption>,
+    daemon: &Daemon,
+) -> Vec<Failure> {
+    let mut images = match daemon.images().list_images(ListImagesRequest {}).await {
+        Ok(response) => response.into_inner().images,
+        Err(status) if status.code() == Code::Unimplemented => Vec::new(),
+        Err(status) => return vec![status.into()],
+    };
+    images.retain(|image| image.unused_since.is_none());
+    images.sort_by_key(|image| image.holders().next().is_none());
+    let (mut digests, mut errors) = (BTreeSet::new(), Vec::new());
+    for image in images.iter().filter(|it| digests.insert(&it.digest)) {
+        let name = image.short_reference();
+        let omit = |why| output::warn(&format!("WARNING: image {name} is not backed up: {why}"));
+        if image.holders().next().is_none() {
+            omit("no node has it");
+            continue;
+        }
+        match save(image, destination, encryption, daemon).await {
+            Ok(()) => {}
+            Err(failure) if failure.has_code(Code::Unimplemented) => omit("upgrade swarmd first"),
+            Err(failure) => {
+                errors.push(format!("cannot back up image {name}: {}", failure.reason()).into());
+            }
+        }
+    }
+    errors
+}
+
+async fn save(
+    image: &ClusterImage,
+    destination: &Destination,
+    encryption: &Arc<Encryption>,
+    daemon: &Daemon,
+) -> Result {
+    let file = ImageFile {
+        digest: image.digest.clone(),
+        scheduled: None,
+    };
+    let (path, id) = (file.path(), image.id.clone());
+    let shown = destination.show(&path);
+    let failed = |error: std::io::Error| format!("cannot write {shown}: {error}");
+    let response = daemon
+        .image_transfer()
+        .export(ExportImageRequest { id })
+        .await;
+    let mut chunks = response?.into_inner();
+    let sink = destination.create(&path, MAGIC, "").await.map_err(failed)?;
+    let writer = Writer::start(sink, encryption.clone(), Content::Image).await;
+    let mut writer = writer.map_err(failed)?;
+    while let Some(chunk) = chunks.message().await? {
+        (writer.write(chunk.data, image.size_bytes).await).map_err(failed)?;
+        if chunk.last {
+            writer.finish().await.map_err(failed)?;
+            return output::line(&format!("Image {} saved to {shown}.", image.short_name()));
+        }
+    }
+    Err("the manager has aborted the export".into())
+}

@@ -1,0 +1,111 @@
+//! The backups in a directory or a bucket, as their names describe them.
+
+use jiff::Timestamp;
+use swarm_backup::destination::{Destination, Entry};
+use swarm_backup::layout::{
+    CLUSTER_FILE, IMAGES, ImageFile, StateFile, VOLUMES, VolumeFile, newest_first,
+};
+
+use crate::failure::Result;
+
+/// The contents of a destination.
+#[derive(Debug, Default)]
+pub struct Inventory {
+    /// Newest first.
+    pub states: Vec<Stored<StateFile>>,
+    /// By name, and then newest first.
+    pub volumes: Vec<Stored<VolumeFile>>,
+    pub images: Vec<Stored<ImageFile>>,
+    /// The path of the state that `swarm backup` has written into a directory. It has no date.
+    pub cluster_file: Option<String>,
+    /// The size of that file, in bytes.
+    pub cluster_file_size: u64,
+}
+
+/// One backup.
+#[derive(Clone, Debug)]
+pub struct Stored<F> {
+    pub file: F,
+    /// Relative to the destination.
+    pub path: String,
+    /// In bytes.
+    pub size: u64,
+}
+
+/// Lists the backups, and ignores other files. A directory that does not exist has none.
+pub async fn read(destination: &Destination) -> Result<Inventory> {
+    let mut entries = Vec::new();
+    for (dir, is_recursive) in [("", false), (VOLUMES, true), (IMAGES, false)] {
+        let listed = destination.list(dir, is_recursive).await;
+        let failed = |error| format!("cannot list {}: {error}", destination.show(dir));
+        entries.extend(listed.map_err(failed)?);
+    }
+    Ok(Inventory::of(&entries, Timestamp::now()))
+}
+
+impl Inventory {
+    fn of(entries: &[Entry], now: Timestamp) -> Self {
+        let undated = entries.iter().find(|entry| entry.name == CLUSTER_FILE);
+        let mut all = Self {
+            states: parsed(entries, StateFile::parse),
+            volumes: parsed(entries, VolumeFile::parse),
+            images: parsed(entries, ImageFile::parse),
+            cluster_file: undated.map(|entry| entry.name.clone()),
+            cluster_file_size: undated.map_or(0, |entry| entry.size),
+        };
+        (all.states).sort_by_key(|it| newest_first(it.file.time, now));
+        (all.volumes).sort_by_key(|it| (it.file.name.clone(), newest_first(it.file.time, now)));
+        all
+    }
+}
+
+fn parsed<F>(entries: &[Entry], parse: fn(&str) -> Option<F>) -> Vec<Stored<F>> {
+    let stored = entries.iter().filter_map(|entry| {
+        Some(Stored {
+            file: parse(&entry.name)?,
+            path: entry.name.clone(),
+            size: entry.size,
+        })
+    });
+    let mut stored: Vec<_> = stored.collect();
+    stored.sort_by(|a, b| a.path.cmp(&b.path));
+    stored
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_layout_is_listed_newest_first_and_other_files_are_not() {
+        let names = [
+            "swarm-20260101T000000Z-m1.backup",
+            "swarm-20260102T000000Z-m1-early.backup",
+            "volumes/db/20260101T000000Z_x_h1.tar.zst.age",
+            "volumes/db/20260102T000000Z_x_h2.tar.zst.age",
+            "volumes/db/key-0a.age",
+            "volumes/db/.partial-x",
+            "images/ab.tar.zst.age",
+            "cluster.backup",
+            "notes.txt",
+        ];
+        let entries = names.map(|name| Entry {
+            name: name.to_owned(),
+            size: 1,
+        });
+        let all = Inventory::of(&entries, "2026-02-01T00:00:00Z".parse().unwrap());
+        assert!(
+            all.states
+                .iter()
+                .map(|it| &it.path)
+                .eq([names[1], names[0]])
+        );
+        assert!(
+            all.volumes
+                .iter()
+                .map(|it| &it.path)
+                .eq([names[3], names[2]])
+        );
+        assert_eq!((all.images.len(), all.cluster_file.is_some()), (1, true));
+    }
+}

@@ -1,0 +1,117 @@
+//! `swarm backup ls`
+
+use jiff::Timestamp;
+use serde_json::json;
+use swarm_backup::destination::Destination;
+
+use super::inventory::{self, Inventory};
+use super::location::{self, Access};
+use crate::daemon::Daemon;
+use crate::engine::Target;
+use crate::failure::Result;
+use crate::output::human;
+use crate::output::list::{self, Columns, Format, Row};
+
+const COLUMNS: Columns = &[
+    ("Kind", "KIND"),
+    ("Name", "NAME"),
+    ("Node", "NODE"),
+    ("CreatedSince", "CREATED"),
+    ("Size", "SIZE"),
+    ("ID", "PATH"),
+];
+
+/// The place whose backups a command reads.
+#[derive(clap::Args, Debug)]
+pub struct Place {
+    #[command(flatten)]
+    access: Access,
+    /// A directory or s3://BUCKET[/PATH] (default: that of the backup schedule)
+    #[arg(value_hint = clap::ValueHint::DirPath)]
+    location: Option<String>,
+}
+
+impl Place {
+    /// Opens the place. Needs a daemon only for what the user has not named.
+    pub async fn open(&self, target: &Target) -> Result<Destination> {
+        let Some(given) = &self.location else {
+            return location::open_scheduled(&self.access, &Daemon::connect(target).await?).await;
+        };
+        match location::open(given, &self.access, None).await {
+            Err(failure) => match Daemon::connect(target).await {
+                Ok(daemon) => location::open(given, &self.access, Some(&daemon)).await,
+                Err(_) => Err(failure),
+            },
+            opened => opened,
+        }
+    }
+}
+
+/// List the backups in a directory or an S3 bucket
+#[derive(clap::Args, Debug)]
+pub struct Ls {
+    #[command(flatten)]
+    format: Format,
+    #[command(flatten)]
+    place: Place,
+}
+
+pub async fn run(flags: Ls, target: &Target) -> Result {
+    let destination = flags.place.open(target).await?;
+    if let Destination::Directory(dir) = &destination
+        && let Err(error) = std::fs::read_dir(dir)
+    {
+        return Err(format!("cannot list {} on this host: {error}", dir.display()).into());
+    }
+    let all = inventory::read(&destination).await?;
+    list::show(&flags.format, COLUMNS, &rows(&destination, &all))
+}
+
+fn rows(destination: &Destination, all: &Inventory) -> Vec<Row> {
+    let row = |[kind, name, node, path]: [&str; 4], time: Option<Timestamp>, size: u64| {
+        let at = time.map(|time| std::time::SystemTime::from(time).into());
+        let since = at.map(|at| human::ago(Some(&at), human::now()));
+        Row::new([
+            ("ID", path.to_owned()),
+            ("Kind", kind.to_owned()),
+            ("Name", name.to_owned()),
+            ("Node", node.to_owned()),
+            ("CreatedSince", since.unwrap_or_default()),
+            (
+                "Size",
+                human::show_size(size.try_into().unwrap_or(i64::MAX)),
+            ),
+            ("Location", destination.show(path)),
+        ])
+        .with("CreatedAt", json!(time.map(|time| time.to_string())))
+        .with("SizeBytes", json!(size))
+    };
+    let mut rows = Vec::new();
+    if let Some(path) = &all.cluster_file {
+        let modified = match destination {
+            Destination::Directory(dir) => {
+                dir.join(path).metadata().and_then(|it| it.modified()).ok()
+            }
+            Destination::S3(_) => None,
+        };
+        let time = modified.and_then(|time| time.try_into().ok());
+        rows.push(row(["state", "", "", path], time, all.cluster_file_size));
+    }
+    for it in &all.states {
+        rows.push(row(
+            ["state", "", "", &it.path],
+            Some(it.file.time),
+            it.size,
+        ));
+    }
+    for it in &all.volumes {
+        let texts = ["volume", &it.file.name, &it.file.hostname, &it.path];
+        rows.push(row(texts, Some(it.file.time), it.size).with("VolumeID", json!(it.file.id)));
+    }
+    for it in &all.images {
+        let short = crate::output::short(it.file.digest.trim_start_matches("sha256:"));
+        let image = row(["image", &it.file.digest, "", &it.path], None, it.size);
+        rows.push(image.displayed_as("Name", short.to_owned()));
+    }
+    rows
+}

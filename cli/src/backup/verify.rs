@@ -1,0 +1,125 @@
+//! `swarm backup verify`
+
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use serde_json::json;
+use swarm_backup::destination::Destination;
+use swarm_backup::encryption::{Keyring, OpenError};
+use swarm_backup::manifest::{Manifest, ManifestError, decompressed};
+
+use super::inventory;
+use super::ls::Place;
+use crate::engine::Target;
+use crate::failure::Result;
+use crate::output::{self, JsonFlag, list};
+use crate::passphrase::Passphrase;
+
+/// Size limit of the state's backup in bytes, as in a restore.
+const STATE_MAX: u64 = 2 << 30;
+
+/// Decrypt and read every backup in a directory or an S3 bucket; exit with 1 if one is damaged
+#[derive(clap::Args, Debug)]
+pub struct Verify {
+    #[command(flatten)]
+    format: JsonFlag,
+    #[command(flatten)]
+    passphrase: Passphrase,
+    #[command(flatten)]
+    place: Place,
+}
+
+#[derive(Clone, Copy)]
+enum Kind {
+    State,
+    Volume,
+    Image,
+}
+
+struct Keys {
+    passphrase: String,
+    keyring: Keyring,
+}
+
+pub async fn run(flags: Verify, target: &Target) -> Result {
+    let destination = flags.place.open(target).await?;
+    let files = files(&destination).await?;
+    if files.is_empty() {
+        return Err(format!("{} has no backups", destination.show("")).into());
+    }
+    let passphrase = flags.passphrase.get(false)?;
+    let keys = Arc::new(Keys {
+        keyring: Keyring::new(&passphrase),
+        passphrase,
+    });
+    let (mut errors, mut results) = (Vec::new(), Vec::new());
+    for (path, kind) in files {
+        let error = check(&destination, &path, kind, keys.clone()).await.err();
+        // A schedule may have deleted the backup since it was listed.
+        if error.is_some() && is_gone(&destination, &path).await {
+            continue;
+        }
+        let shown = destination.show(&path);
+        match &error {
+            Some(why) => errors.push(format!("{shown}: {why}")),
+            None if flags.format.is_set() => {}
+            None => output::line(&format!("{path}: OK"))?,
+        }
+        results.push(json!({"Path": path, "Location": shown, "Error": error}));
+    }
+    if flags.format.is_set() {
+        output::json(&json!({"Backups": results}))?;
+    }
+    list::finish(&errors)
+}
+
+async fn files(destination: &Destination) -> Result<Vec<(String, Kind)>> {
+    let all = inventory::read(destination).await?;
+    let states = (all.cluster_file.into_iter()).chain(all.states.into_iter().map(|it| it.path));
+    let states = states.map(|path| (path, Kind::State));
+    let volumes = all.volumes.into_iter().map(|it| (it.path, Kind::Volume));
+    let images = all.images.into_iter().map(|it| (it.path, Kind::Image));
+    Ok(states.chain(volumes).chain(images).collect())
+}
+
+async fn is_gone(destination: &Destination, path: &str) -> bool {
+    let dir = path.rsplit_once('/').map_or("", |(dir, _)| dir);
+    let listed = destination.list(dir, false).await;
+    listed.is_ok_and(|entries| entries.iter().all(|entry| entry.name != path))
+}
+
+async fn check(
+    destination: &Destination,
+    path: &str,
+    kind: Kind,
+    keys: Arc<Keys>,
+) -> std::result::Result<(), String> {
+    let file = destination.open(path).await.map_err(|it| it.to_string())?;
+    let read = tokio::task::spawn_blocking(move || read(file, kind, &keys));
+    read.await.map_err(|error| error.to_string())?
+}
+
+/// Reads a backup to its end, where its last block is authenticated.
+fn read(file: impl Read, kind: Kind, keys: &Keys) -> std::result::Result<(), String> {
+    let explain = |error: io::Error| OpenError::from(error).to_string();
+    if let Kind::State = kind {
+        let mut sealed = Vec::new();
+        (file.take(STATE_MAX).read_to_end(&mut sealed)).map_err(explain)?;
+        let opened = swarm_identity::backup::open(&sealed, &keys.passphrase);
+        return opened.map(drop).map_err(|error| error.to_string());
+    }
+    let mut plain = keys.keyring.open(file).map_err(|error| error.to_string())?;
+    if let Kind::Volume = kind {
+        let (_, mut entries) = Manifest::read(&mut plain).map_err(|error| match error {
+            ManifestError::Damaged(error) => explain(error),
+            other => other.to_string(),
+        })?;
+        while entries.next_entry().map_err(explain)?.is_some() {}
+    } else {
+        let mut archive = decompressed(&mut plain).map_err(explain)?;
+        io::copy(&mut archive, &mut io::sink()).map_err(explain)?;
+    }
+    io::copy(&mut plain, &mut io::sink())
+        .map(drop)
+        .map_err(explain)
+}

@@ -1,0 +1,141 @@
+//! What the backups of the state, the volumes and the images share.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::Result;
+use jiff::Timestamp;
+use swarm_backup::destination::Destination;
+use swarm_backup::encryption::ScheduleKey;
+use swarm_manager::Relay;
+use swarm_manager::control::Control;
+use swarm_proto::NodeId;
+use swarm_proto::time::span;
+use swarm_proto::v1::{BackupRecord, BackupSchedule, Node, NodeRole, RecordBackupRequest};
+use swarm_s3::{Bucket, SCHEME};
+use swarm_store::{Consensus, State};
+
+use crate::timing::BACKUP_RETRY;
+
+/// The manager that takes backups.
+pub struct Context {
+    /// Its Raft group.
+    pub consensus: Arc<dyn Consensus>,
+    /// Its API, which records the backups.
+    pub control: Control,
+    /// Connects to the nodes.
+    pub relay: Relay,
+    /// Its node.
+    pub own: NodeId,
+}
+
+/// One version of the cluster's schedule, on one manager.
+pub(crate) struct Schedule<'a> {
+    pub context: &'a Context,
+    pub settings: &'a BackupSchedule,
+    pub destination: Destination,
+    pub every: Duration,
+}
+
+impl<'a> Schedule<'a> {
+    pub async fn open(context: &'a Context, settings: &'a BackupSchedule) -> Result<Self> {
+        let destination = if settings.dir.starts_with(SCHEME) {
+            let address = settings.dir.parse().map_err(anyhow::Error::msg)?;
+            let credentials = settings.credentials.clone().unwrap_or_default();
+            Destination::S3(Bucket::new(address, credentials).await?)
+        } else {
+            Destination::Directory(settings.dir.clone().into())
+        };
+        Ok(Self {
+            context,
+            settings,
+            destination,
+            every: span(settings.every.as_ref(), BACKUP_RETRY),
+        })
+    }
+
+    /// Whether all managers write to the same place, where each listing may cost money.
+    pub fn is_bucket(&self) -> bool {
+        matches!(self.destination, Destination::S3(_))
+    }
+
+    /// Returns the key of the volumes and the images. An earlier release has none without volumes.
+    pub fn key(&self) -> Option<ScheduleKey> {
+        let of_volumes = (self.settings.volumes.iter()).map(|it| (&it.recipient, &it.key_file));
+        let of_images = (self.settings.image_key.iter()).map(|it| (&it.recipient, &it.key_file));
+        let (recipient, key_file) = of_volumes.chain(of_images).next()?;
+        Some(ScheduleKey {
+            recipient: recipient.clone(),
+            key_file: key_file.to_vec(),
+        })
+    }
+
+    /// Returns how many earlier backups stay beside a new one.
+    pub fn older_kept(&self) -> usize {
+        self.settings.keep.saturating_sub(1) as usize
+    }
+
+    /// Whether this manager keeps the backups of the data on the node `holder`.
+    pub fn keeps(&self, state: &State, holder: &str) -> bool {
+        let keeper = keeper(state.nodes().map(|node| &**node), holder);
+        keeper.is_some_and(|node| node.id == *self.context.own)
+    }
+
+    /// Records a backup of a volume; of the state if `volume_id` is empty. The backup is good even if
+    /// that fails, as among older managers.
+    pub async fn record(&self, volume_id: &str, path: &str, time: Timestamp, warning: String) {
+        let mut location = self.destination.show(path);
+        if !self.is_bucket() {
+            let state = self.context.consensus.store().state();
+            location = format!("{}:{location}", state.hostname_of(&self.context.own));
+        }
+        let request = RecordBackupRequest {
+            volume_id: volume_id.to_owned(),
+            backup: Some(BackupRecord {
+                time: Some(SystemTime::from(time).into()),
+                location,
+                warning,
+            }),
+        };
+        if let Err(status) = self.context.control.note_backup(&request).await {
+            tracing::debug!(error = status.message(), "cannot record a backup");
+        }
+    }
+}
+
+/// Returns the first Ready manager by hostname; the node `holder` only if there is no other.
+fn keeper<'a>(nodes: impl Iterator<Item = &'a Node>, holder: &str) -> Option<&'a Node> {
+    let managers = nodes.filter(|node| node.role() == NodeRole::Manager && node.is_ready());
+    managers.min_by_key(|&node| (node.id == holder, node.hostname(), &node.id))
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{NodeState, NodeStatus};
+
+    use super::*;
+
+    #[test]
+    fn the_first_ready_manager_without_the_volume_keeps_its_backups() {
+        let node = |id: &str, role: NodeRole, state: NodeState| Node {
+            id: id.to_owned(),
+            role: role.into(),
+            status: Some(NodeStatus {
+                state: state.into(),
+                ..NodeStatus::default()
+            }),
+            ..Node::default()
+        };
+        let nodes = [
+            node("a", NodeRole::Manager, NodeState::Down),
+            node("b", NodeRole::Worker, NodeState::Ready),
+            node("c", NodeRole::Manager, NodeState::Ready),
+            node("d", NodeRole::Manager, NodeState::Ready),
+        ];
+        let kept_by = |count: usize, holder| &keeper(nodes[..count].iter(), holder).unwrap().id;
+        assert_eq!(
+            [kept_by(4, "b"), kept_by(4, "c"), kept_by(3, "c")],
+            ["c", "d", "c"]
+        );
+    }
+}
