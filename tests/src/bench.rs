@@ -4,6 +4,7 @@
 //! These are not tests: a slow result is never a failure.
 
 pub mod api;
+mod backups;
 pub mod baseline;
 mod distance;
 mod docker;
@@ -49,6 +50,8 @@ pub struct Bench {
     pub seconds: f64,
     /// Duration of the phase with busy cores and packet loss.
     pub stress: Duration,
+    /// Size of the database that `backups` measures, in MB.
+    pub database_megabytes: u64,
     /// Whether to also measure Docker Swarm, if it is installed.
     pub with_docker: bool,
     /// The directory with the programs of another build, which `updates` also measures.
@@ -134,6 +137,11 @@ pub const PARTS: &[Part] = &[
         run: volumes::run,
     },
     Part {
+        name: "backups",
+        about: "backups of a busy PostgreSQL to S3, on XFS and ext4, against tar, zstd, age and rclone",
+        run: backups::run,
+    },
+    Part {
         name: "polls",
         about: "200 docker clients polling a service",
         run: polls::run,
@@ -195,6 +203,14 @@ pub(crate) fn memory_of(pid: i32, key: &str) -> Result<f64> {
     let line = text.lines().find_map(|line| line.strip_prefix(key));
     let kib = line.and_then(|rest| rest.split_whitespace().next());
     Ok(kib.context("a size")?.parse::<f64>()? / 1024.0)
+}
+
+/// Returns a size in a process's status, such as its peak "VmHWM:", in MB.
+pub(crate) fn resident_megabytes(pid: i32, key: &str) -> Result<f64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix(key));
+    let kibibytes = line.and_then(|line| line.split_whitespace().next());
+    Ok(kibibytes.context("a size")?.parse::<f64>()? * 1024.0 / 1e6)
 }
 
 /// Runs an async measurement to completion on a new runtime.

@@ -60,6 +60,26 @@ impl Cluster {
         })
     }
 
+    /// Starts one manager whose data directory is a file system of `kind`, such as "xfs", with
+    /// `megabytes` MiB.
+    ///
+    /// # Errors
+    /// Fails if the machine has no loop devices, or cannot create that file system.
+    pub fn on_file_system(kind: &str, megabytes: u64) -> Result<Self> {
+        let mut cluster = Self::unformed(1)?;
+        cluster.stop("h1")?;
+        let disk = crate::lab::host_dir("h1").join(kind);
+        let (disk, options) = (disk.display(), if kind == "ext4" { "-m 0" } else { "" });
+        let script = format!(
+            "set -e; truncate -s {megabytes}M {disk}; mkfs.{kind} -q {options} {disk}
+            mount -o loop {disk} /var/lib/swarm"
+        );
+        cluster.host_sh("h1", &script)?;
+        cluster.start("h1")?;
+        cluster.swarm("h1", &["init"])?;
+        Ok(cluster)
+    }
+
     /// Restarts `host` with its data directory on a file system of its own, of `size` (such as
     /// `24m`), so that a test does not depend on how full or fast the machine's disk is.
     ///

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section};
-use super::{Background, Bench};
+use super::{Background, Bench, resident_megabytes};
 use crate::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::lab::{REGISTRY, host_dir, wait_until};
 
@@ -275,10 +275,10 @@ fn move_many_files(cluster: &Cluster, section: &mut Section) -> Result<()> {
 fn add_peak_memory(cluster: &Cluster, row: &str, section: &mut Section) -> Result<()> {
     let mut peak: f64 = 0.0;
     for host in ENDS {
-        let status = fs::read_to_string(format!("/proc/{}/status", cluster.swarmd(host)?))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-        let kibibytes = line.and_then(|line| line.split_whitespace().next());
-        peak = peak.max(kibibytes.context("VmHWM")?.parse::<f64>()? * 1024.0 / 1e6);
+        peak = peak.max(resident_megabytes(
+            cluster.swarmd(host)?.as_raw(),
+            "VmHWM:",
+        )?);
     }
     let mut samples = Samples::default();
     samples.push(peak);

@@ -32,6 +32,9 @@ struct Args {
     /// Duration of the failover benchmark's phase with busy cores and packet loss, in seconds
     #[arg(long, default_value_t = 60)]
     stress_seconds: u64,
+    /// Size of the database in the part `backups`, in MB
+    #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    database_megabytes: u64,
     /// Also measure Docker Swarm, if dockerd is installed
     #[arg(long)]
     with_docker: bool,
@@ -134,6 +137,7 @@ fn measure(args: Args) -> Result<()> {
         kills: args.kills,
         seconds: args.seconds,
         stress: Duration::from_secs(args.stress_seconds),
+        database_megabytes: args.database_megabytes,
         with_docker: args.with_docker,
         against: args.against,
     };
