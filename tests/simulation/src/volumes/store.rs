@@ -201,6 +201,7 @@ fn assign(volume: &mut Volume, assignment: Assignment) {
     volume.set_role(assignment.role);
     volume.reserved_for = assignment.reserved_for;
     volume.moved_to = assignment.moved_to;
+    volume.claim = assignment.claim.or(volume.claim.take());
 }
 
 fn staged(volume: &Volume) -> Staged {
@@ -314,6 +315,7 @@ impl VolumeCopies for SimVolumes {
             let volume = &mut contents.copy(name)?.volume;
             if volume.role() != VolumeRole::Superseded {
                 (volume.identity, volume.generation) = (self.new_identity(), 0);
+                volume.claim = None;
                 assign(volume, Assignment::default());
             }
             Ok(())
