@@ -5,6 +5,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");
     let files = [
         "types",
+        "lineage",
         "objects",
         "store",
         "control",
@@ -46,6 +47,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 "AcmeOrder",
                 "IssuedCertificate",
                 "HostCertificate",
+                "S3Credentials",
             ]
             .map(|name| format!(".swarm.v1.{name}")),
         )

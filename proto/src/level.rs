@@ -35,8 +35,12 @@ use crate::v1::{
 ///   converge.
 /// - 12: routes and their certificates; images in the cluster, and layers from other nodes.
 /// - 13: one writer per slot; stranded tasks; restarts without a manager; announced restarts and
-///   shutdowns; copies of nodes; typed causes; everything under [`DEPLOYMENTS`] and [`REGIONS`].
+///   shutdowns; copies of nodes; typed causes; everything under [`DEPLOYMENTS`], [`REGIONS`] and
+///   [`BACKUPS`].
 pub const LEVEL: u32 = 13;
+
+/// First feature level that supports the lineage of volumes, records of backups, and backups in S3.
+pub const BACKUPS: u32 = 13;
 
 /// First feature level that supports outcomes of deployments, one-off tasks and hooks, HTTP and TCP
 /// health checks, secrets in the environment, and retained logs.
@@ -404,8 +408,31 @@ fn uses_deployments(object: &object::Object) -> bool {
         }
 }
 
+fn uses_backups(object: &object::Object) -> bool {
+    match object {
+        object::Object::Cluster(cluster) => {
+            cluster.acme_unconfirmed
+                || cluster.last_backup.is_some()
+                || !cluster.earlier_epochs.is_empty()
+                || (cluster.backup_schedule.iter())
+                    .any(|it| it.credentials.is_some() || it.image_key.is_some())
+        }
+        object::Object::ClusterVolume(volume) => {
+            volume.presumed
+                || volume.last_backup.is_some()
+                || !volume.former_slots.is_empty()
+                || (volume.bindings.iter()).any(|it| it.disputed || it.chosen_in.is_some())
+                || (volume.details.iter()).any(|it| it.ancestry.is_some() || it.import.is_some())
+        }
+        _ => false,
+    }
+}
+
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
+    if object.object.iter().any(uses_backups) {
+        return BACKUPS;
+    }
     if let Some(object::Object::Cluster(cluster)) = &object.object
         && cluster.encrypt_overlays().is_some()
     {

@@ -51,7 +51,9 @@ pub use spec::{
     one_off, policy, port_check, ports, privileges, replace, routes, secret_env, settings, signal,
     task_restart, template, validate,
 };
-pub use storage::{image_volumes, volume_record, volume_state, volumes, writers};
+pub use storage::{
+    image_volumes, lineage, succession, volume_record, volume_state, volumes, writers,
+};
 pub use wire::assignments::{ChangesError, pack};
 pub use wire::shared::Shared;
 pub use wire::{codec, metadata, paging, time, windows};

@@ -1,6 +1,8 @@
-//! Rules for volumes: their identity, owners, states and writers.
+//! Rules for volumes: their identity, lineage, owners, states and writers.
 
 pub mod image_volumes;
+pub mod lineage;
+pub mod succession;
 pub mod volume_record;
 pub mod volume_state;
 pub mod volumes;

@@ -302,6 +302,18 @@ pub const TABLE: &[(&str, Allowed)] = &[
         Allowed::ManagerOrLocal(Admin),
     ),
     (
+        "/swarm.v1.VolumeControl/RecordBackup",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.VolumeControl/GetBackupCredentials",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.ClusterImages/AdoptImage",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
         "/swarm.v1.ClusterImages/ListImages",
         Allowed::ManagerOrLocal(Read),
     ),
@@ -312,6 +324,7 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.ImageTransfer/Push", Allowed::Local(Deploy)),
     ("/swarm.v1.ImageTransfer/ReadBlob", Allowed::Local(Admin)),
     ("/swarm.v1.ImageTransfer/Receive", Allowed::Local(Admin)),
+    ("/swarm.v1.ImageTransfer/Export", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Init", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Join", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/Leave", Allowed::Local(Admin)),

@@ -19,6 +19,7 @@ pub mod join;
 pub mod keystore;
 pub mod net;
 pub mod principal;
+pub mod proof;
 mod read_budget;
 pub mod renew;
 pub mod seal;

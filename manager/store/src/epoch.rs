@@ -34,6 +34,12 @@ impl State {
         self.cluster().map_or(0, |cluster| cluster.epoch)
     }
 
+    /// Returns when the cluster was last recovered or restored, as a time since the Unix epoch.
+    #[must_use]
+    pub fn epoch_began(&self) -> Duration {
+        Duration::from_secs(self.epoch().div_ceil(ENTRIES_PER_SECOND))
+    }
+
     /// Returns whether `recover --from-agents` is still collecting the state stored on the nodes.
     #[must_use]
     pub fn is_gathering(&self) -> bool {
@@ -61,10 +67,21 @@ impl State {
         let epoch = (now.as_secs() * ENTRIES_PER_SECOND).max(self.index + ENTRIES_PER_SECOND);
         let at = Timestamp::from(std::time::UNIX_EPOCH + now);
         let mut draft = Draft::new(self.at_index(epoch), epoch, Some(at));
-        draft.state.level = self.level.max(level::OPERATIONS);
+        // A former manager of an earlier release could not store the lineage when it is promoted again.
+        let has_lineage = self.allows(level::BACKUPS).is_ok()
+            || self.nodes().all(|node| node.id != founder.id && gone(node));
+        let needed = match has_lineage {
+            true => level::BACKUPS,
+            false => level::OPERATIONS,
+        };
+        draft.state.level = self.level.max(needed);
         draft.put(Cluster {
             meta: draft.updated_meta(&cluster.meta),
             epoch,
+            earlier_epochs: match has_lineage {
+                true => cluster.epochs_until(self.index),
+                false => Vec::new(),
+            },
             gathering: false,
             // All earlier Raft IDs are below `epoch`, the new log index, so none is reused.
             next_raft_id: epoch + 1,

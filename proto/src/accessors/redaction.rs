@@ -4,6 +4,7 @@ use std::fmt;
 
 use crate::v1::{
     AcmeAccount, AcmeOrder, FileSpec, GetTaskFileResponse, HostCertificate, IssuedCertificate,
+    S3Credentials,
 };
 
 /// Implements `Debug` with only the given field, for messages that hold a private key.
@@ -23,7 +24,8 @@ show_only!(
     AcmeAccount.directory,
     AcmeOrder.url,
     HostCertificate.host,
-    IssuedCertificate.not_after
+    IssuedCertificate.not_after,
+    S3Credentials.access_key_id
 );
 
 impl fmt::Debug for FileSpec {

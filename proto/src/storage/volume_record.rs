@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 use crate::template::{Placeholders, SPEC_MAX};
 use crate::v1::{
     ClusterVolume, Mount, MountType, MovePhase, Node, Task, Volume, VolumeCopy, VolumeDetails,
-    VolumeMove, VolumeRole, VolumeScope,
+    VolumeImport, VolumeMove, VolumeRole, VolumeScope,
 };
 
 /// The volume label with which a user declares a volume's scope: "local" or "shared".
@@ -160,7 +160,14 @@ impl Volume {
                 in_use,
                 last_used_at: self.last_used_at,
                 restored_from: self.restored_from.clone(),
+                ancestry: self.ancestry.clone(),
+                import: (!self.imported_from.is_empty()).then(|| VolumeImport {
+                    engine_id: self.imported_from.clone(),
+                    time: self.imported_at,
+                    nested: self.imported_nested.clone(),
+                }),
             }),
+            claim: self.claim.clone(),
         }
     }
 }
