@@ -88,7 +88,8 @@ impl VolumeFile {
             id: parts.next()?.to_owned(),
             hostname: parts.next()?.to_owned(),
         };
-        (!file.contains('/') && parsed.path() == path).then_some(parsed)
+        let is_inside = !file.contains('/') && !matches!(name, "" | "." | "..");
+        (is_inside && parsed.path() == path).then_some(parsed)
     }
 
     /// Returns the directory of all volumes with this name.
@@ -160,9 +161,8 @@ impl ImageFile {
             _ => return None,
         };
         let digest = format!("sha256:{hex}");
-        stem.chars()
-            .all(is_safe)
-            .then_some(Self { digest, scheduled })
+        let parsed = Self { digest, scheduled };
+        (stem.chars().all(is_safe) && parsed.path() == path).then_some(parsed)
     }
 
     /// Returns the path within a destination.

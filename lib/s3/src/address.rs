@@ -127,8 +127,11 @@ fn endpoint(text: &str) -> Result<Url, String> {
             && !url.as_str().contains(['&', '%'])
     };
     // The text is not repeated, because it may hold a password.
-    (parsed.ok().filter(is_valid))
-        .ok_or_else(|| "invalid endpoint: expected https://HOST[:PORT], without credentials".into())
+    let mut url = (parsed.ok().filter(is_valid))
+        .ok_or("invalid endpoint: expected https://HOST[:PORT], without credentials")?;
+    // Without the slash, the bucket would replace the last part of the path.
+    url.set_path(&format!("{}/", url.path().trim_end_matches('/')));
+    Ok(url)
 }
 
 impl FromStr for Address {
@@ -136,9 +139,11 @@ impl FromStr for Address {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let rest = (text.strip_prefix(SCHEME)).ok_or("expected s3://BUCKET[/PATH]")?;
-        if text.len() > URL_MAX {
-            return Err(format!("the URL exceeds the limit of {URL_MAX} bytes"));
-        }
+        let bounded = |text: &str| match text.len() {
+            ..=URL_MAX => Ok(()),
+            _ => Err(format!("the URL exceeds the limit of {URL_MAX} bytes")),
+        };
+        bounded(text)?;
         let (place, options) = rest.split_once('?').unwrap_or((rest, ""));
         let (bucket, path) = place.split_once('/').unwrap_or((place, ""));
         if !bucket.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -159,6 +164,8 @@ impl FromStr for Address {
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
             address.set_default(name, &percent_decode_str(value).decode_utf8_lossy())?;
         }
+        // A schedule stores the printed form, which may be longer.
+        bounded(&address.to_string())?;
         address.to_bucket().map(|_| address)
     }
 }

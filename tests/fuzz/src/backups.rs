@@ -47,13 +47,17 @@ pub fn manifest_seeds() -> Vec<Vec<u8>> {
 }
 
 /// Parses a path within a destination. Checks that an accepted one names the file that would be
-/// read or pruned for it; for an image, whose digest is normalised, that this file is an image's.
+/// read or pruned for it, and that this lies inside the destination.
 pub fn file_name(data: &[u8]) {
     let text = &*String::from_utf8_lossy(data);
-    assert!(VolumeFile::parse(text).is_none_or(|file| file.path() == text));
-    assert!(StateFile::parse(text).is_none_or(|file| file.path() == text));
-    if let Some(path) = ImageFile::parse(text).map(|file| file.path()) {
-        assert_eq!(ImageFile::parse(&path).map(|file| file.path()), Some(path));
+    let paths = [
+        VolumeFile::parse(text).map(|file| file.path()),
+        StateFile::parse(text).map(|file| file.path()),
+        ImageFile::parse(text).map(|file| file.path()),
+    ];
+    for path in paths.into_iter().flatten() {
+        assert_eq!(path, text);
+        assert!(path.split('/').all(|part| !matches!(part, "" | "." | "..")));
     }
 }
 
@@ -70,18 +74,14 @@ pub fn file_name_seeds() -> Vec<Vec<u8>> {
     .to_vec()
 }
 
-/// Checks that a printed address is safe in a terminal, and keeps its spelling when it is parsed.
+/// Checks that an address parses to the same value once it is printed, as a schedule stores it.
 pub fn s3_address(data: &[u8]) {
     let Ok(address) = String::from_utf8_lossy(data).parse::<Address>() else {
         return;
     };
     let printed = address.to_string();
     assert!(!printed.contains(char::is_control));
-    match printed.parse::<Address>() {
-        Ok(again) => assert_eq!(again.to_string(), printed),
-        // Printing adds the endpoint's scheme.
-        Err(error) => assert!(error.contains("exceeds the limit"), "{error}"),
-    }
+    assert_eq!(printed.parse().as_ref(), Ok(&address));
     let (parent, name) = address.split();
     assert_eq!(parent.join(&name), address);
 }
