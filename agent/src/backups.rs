@@ -1,8 +1,9 @@
 //! Backup and restore of volumes on their node.
 //!
 //! A node sends and receives unencrypted archives; the CLI or the scheduling manager holds the key.
-//! For a backup, `export` reads the volume while `quiesce` keeps its containers from writing, and
-//! buffers in a `spool` what the client is too slow to take. `import` restores an archive.
+//! For a backup, `export` completes a `snapshot` while `quiesce` keeps the containers from writing,
+//! and then reads that. Without a snapshot it reads the volume itself meanwhile, and buffers in a
+//! `spool` what the client is too slow to take. `import` restores an archive.
 
 pub mod export;
 pub mod import;
@@ -11,6 +12,7 @@ pub(crate) mod local;
 mod manifest;
 mod plan;
 mod quiesce;
+mod snapshot;
 mod spool;
 
 pub use self::interruptible::Interruptible;

@@ -4,13 +4,14 @@ use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use swarm_archive::Manifest;
+use parking_lot::Mutex;
+use swarm_backup::manifest::Manifest;
 use swarm_backup::terms::Terms;
 use swarm_proto::v1::{BackupVolumeRequest, VolumeArchiveChunk};
 use swarm_space::{Room, spare};
@@ -22,7 +23,8 @@ use tonic::Status;
 use super::local::{LocalVolumes, blocking, internal, status};
 use super::manifest;
 use super::plan::{check_volume, command_timeout, has_commands};
-use super::quiesce::while_quiet;
+use super::quiesce::{while_quiet, would_pause};
+use super::snapshot::{NoSnapshot, SMALL_VOLUME, Snapshot};
 use super::spool::{CHUNK, Spool};
 use crate::timing::{BACKUP_HEARTBEAT, BACKUP_IDLE_MAX, QUIET_IDLE_MAX, QUIET_WAIT_MAX};
 
@@ -30,6 +32,8 @@ use crate::timing::{BACKUP_HEARTBEAT, BACKUP_IDLE_MAX, QUIET_IDLE_MAX, QUIET_WAI
 const QUEUE: usize = 4;
 
 type Message = Result<VolumeArchiveChunk, Status>;
+/// The error is `None` if no copy is needed.
+type MaybeSnapshot = Result<Snapshot, Option<NoSnapshot>>;
 
 /// One backup in progress.
 struct Export {
@@ -39,6 +43,14 @@ struct Export {
     client: mpsc::Sender<Message>,
     read_bytes: Arc<AtomicU64>,
     total_bytes: AtomicU64,
+}
+
+/// What remains to be sent when the volume is no longer needed.
+enum Captured {
+    /// The rest of the archive is in the spool. The error says why the volume was not copied.
+    Spooled(Option<NoSnapshot>),
+    /// The archive is yet to be made from the copy with this root.
+    Copied(Snapshot, OwnedFd, Box<Manifest>),
 }
 
 /// Starts a backup, and returns the messages for its client. Dropping the receiver aborts it.
@@ -67,8 +79,9 @@ impl Export {
             never = self.heartbeats() => match never {},
         };
         let (name, hostname) = (&self.request.name, &self.local.hostname);
-        let last = result.map(|()| VolumeArchiveChunk {
+        let last = result.map(|warning| VolumeArchiveChunk {
             complete: true,
+            warning,
             ..self.chunk(Bytes::new())
         });
         let last = last.map_err(|cause| {
@@ -86,52 +99,155 @@ impl Export {
         }
     }
 
-    async fn send(&self) -> Result<(), Status> {
+    /// Sends the archive, and returns the warning for the last message.
+    async fn send(&self) -> Result<String, Status> {
         // The backup uses the volume like a container, so the volume cannot be removed meanwhile.
         let user = Owner::Container(swarm_proto::id::random_id().as_str().into());
-        let spooled = self.capture(&user).await;
+        let captured = self.capture(&user).await;
         // Release it first, so that a slow client does not hold up a move.
         self.local.containers.release_volumes(&user).await;
-        self.unless_aborted(self.drain(spooled?)).await
+        let (captured, mut spool) = captured?;
+        let mut warning = String::new();
+        match captured {
+            Captured::Spooled(None) => {}
+            Captured::Spooled(Some(why)) => {
+                warning =
+                    format!("its containers were paused while all of it was read, because {why}");
+                tracing::warn!(volume = self.request.name, "{warning}");
+            }
+            Captured::Copied(snapshot, root, manifest) => {
+                spool.limit_to(0);
+                let read = tokio::select! {
+                    read = self.unless_aborted(self.read(root, *manifest, &mut spool, false)) => read,
+                    () = snapshot.crowds_out() => {
+                        self.local.crowded.lock().insert(self.request.name.clone());
+                        Err(Status::resource_exhausted(
+                            "the disk is nearly full, so its temporary copy was deleted; free some space, or try again to back it up without a copy, with a longer pause",
+                        ))
+                    }
+                };
+                snapshot.delete().await;
+                read?;
+            }
+        }
+        self.unless_aborted(self.drain(spool)).await?;
+        Ok(warning)
     }
 
-    /// Acquires and reads the volume. Returns what the client has yet to receive.
-    async fn capture(&self, user: &Owner) -> Result<Spool, Status> {
-        let (local, name) = (&self.local, &self.request.name);
-        let checked = || {
-            let volume = local.containers.volume_record(name).map_err(status)?;
-            check_volume(&volume, &self.terms).map(|()| volume)
+    /// Acquires the volume, and copies or reads it.
+    async fn capture(&self, user: &Owner) -> Result<(Captured, Spool), Status> {
+        let (local, request) = (&self.local, &self.request);
+        let (dir, root, mut spool) = self.unless_aborted(self.acquire(user)).await?;
+        let asked = request.consistency.as_ref();
+        if asked.is_some_and(|asked| asked.no_pause && !has_commands(asked)) {
+            spool.limit_to(0);
+            let manifest = self.unless_aborted(self.manifest()).await?;
+            self.unless_aborted(self.read(root, manifest, &mut spool, false))
+                .await?;
+            return Ok((Captured::Spooled(None), spool));
+        }
+        let snapshot = self.unless_aborted(self.begin_snapshot(&dir)).await?;
+        let crowded = snapshot.as_ref().ok().map(Snapshot::crowds_out);
+        let waiting = Mutex::new(snapshot);
+        // Commands and other backups can delay the pause for long, while the containers write.
+        let watch = async {
+            if let Some(crowded) = crowded {
+                crowded.await;
+                let why = NoSnapshot::NoRoom("the disk has filled up".to_owned());
+                *waiting.lock() = Err(Some(why));
+            }
+            std::future::pending::<Infallible>().await
         };
         let prepare = async {
-            // Even a brief use could make a move fail, so check before acquiring the volume too.
-            checked()?;
-            let dir = local.containers.acquire_volume(name, user).await;
-            let dir = dir.map_err(status)?;
-            let volume = checked()?;
-            let (path, data_dir) = (dir.clone(), local.data_dir.clone());
-            let (root, size, spool, room) = blocking(move || {
-                let root = OwnedFd::from(File::open(path)?);
-                let size = swarm_sys::pack::data_size(&root)?;
-                let spool = spare::retry(|| tempfile::tempfile_in(&data_dir))?;
-                Ok((root, size, spool, Room::at(&data_dir).bytes))
+            let manifest = self.manifest().await?;
+            let snapshot = std::mem::replace(&mut *waiting.lock(), Err(None));
+            Ok(match snapshot {
+                Ok(snapshot) => (manifest, snapshot.settle().await.map_err(Some)),
+                none => (manifest, none),
             })
-            .await?;
-            self.total_bytes.store(size, Ordering::Relaxed);
-            let manifest = manifest::describe(volume, &local.hostname, size);
-            Ok((dir, root, manifest, spool, room))
         };
-        let (dir, root, manifest, file, room) = self.unless_aborted(prepare).await?;
-        let asked = self.request.consistency.as_ref();
-        let is_quiet = !asked.is_some_and(|asked| asked.no_pause && !has_commands(asked));
-        // Leave half of the free space to the containers.
-        let mut spool = Spool::new(file, if is_quiet { room / 2 } else { 0 });
-        let read = self.read(root, manifest, &mut spool, is_quiet);
+        let read = |(manifest, snapshot)| self.copy_or_read(snapshot, root, manifest, spool);
         let limit = command_timeout(&self.terms);
-        match is_quiet {
-            true => while_quiet(local, &self.request, &dir, limit, self.aborted(), read).await?,
-            false => self.unless_aborted(read).await?,
+        tokio::select! {
+            done = while_quiet(local, request, &dir, limit, self.aborted(), prepare, read) => done,
+            never = watch => match never {},
         }
-        Ok(spool)
+    }
+
+    /// Acquires and measures the volume. Returns its directory, also opened, and an empty spool.
+    async fn acquire(&self, user: &Owner) -> Result<(PathBuf, OwnedFd, Spool), Status> {
+        let (local, name) = (&self.local, &self.request.name);
+        let check = || {
+            let volume = local.containers.volume_record(name).map_err(status)?;
+            check_volume(&volume, &self.terms)
+        };
+        // Even a brief use could make a move fail, so check before acquiring the volume too.
+        check()?;
+        let dir = local.containers.acquire_volume(name, user).await;
+        let dir = dir.map_err(status)?;
+        check()?;
+        let (path, data_dir) = (dir.clone(), local.data_dir.clone());
+        let (root, size, spool) = blocking(move || {
+            let root = OwnedFd::from(File::open(path)?);
+            let size = swarm_sys::pack::data_size(&root)?;
+            let file = spare::retry(|| tempfile::tempfile_in(&data_dir))?;
+            // Leave half of the free space to the containers.
+            Ok((root, size, Spool::new(file, Room::at(&data_dir).bytes / 2)))
+        })
+        .await?;
+        self.total_bytes.store(size, Ordering::Relaxed);
+        Ok((dir, root, spool))
+    }
+
+    /// Gives the backup its serial number, and describes it.
+    async fn manifest(&self) -> Result<Manifest, Status> {
+        let (local, request) = (&self.local, &self.request);
+        let volume = local
+            .containers
+            .number_backup(&request.name, request.claim.clone())
+            .await;
+        let size = self.total_bytes.load(Ordering::Relaxed);
+        Ok(manifest::describe(
+            volume.map_err(status)?,
+            &local.hostname,
+            size,
+        ))
+    }
+
+    /// Begins a copy of the volume at `dir`, if that shortens a pause.
+    async fn begin_snapshot(&self, dir: &Path) -> Result<MaybeSnapshot, Status> {
+        let size = self.total_bytes.load(Ordering::Relaxed);
+        if size <= SMALL_VOLUME || !would_pause(&self.local, &self.request, dir).await? {
+            return Ok(Err(None));
+        }
+        if self.local.crowded.lock().remove(&self.request.name) {
+            let why = "the disk filled up during the previous backup".to_owned();
+            return Ok(Err(Some(NoSnapshot::NoRoom(why))));
+        }
+        let path = self.local.containers.temporary_volume_path();
+        let begun = Snapshot::begin(dir, path, size, self.read_bytes.clone()).await;
+        Ok(begun.map_err(Some))
+    }
+
+    /// Completes the copy while the containers wait. Reads the volume at `root` if there is none.
+    async fn copy_or_read(
+        &self,
+        snapshot: MaybeSnapshot,
+        root: OwnedFd,
+        manifest: Manifest,
+        mut spool: Spool,
+    ) -> Result<(Captured, Spool), Status> {
+        let why = match snapshot {
+            Ok(snapshot) => match snapshot.complete().await {
+                Ok((snapshot, copy)) => {
+                    return Ok((Captured::Copied(snapshot, copy, manifest.into()), spool));
+                }
+                Err(why) => Some(why),
+            },
+            Err(why) => why,
+        };
+        self.read(root, manifest, &mut spool, true).await?;
+        Ok((Captured::Spooled(why), spool))
     }
 
     /// Reads the whole volume. What the client does not take at once goes to `spool`. If
@@ -143,6 +259,7 @@ impl Export {
         spool: &mut Spool,
         is_quiet: bool,
     ) -> Result<(), Status> {
+        self.read_bytes.store(0, Ordering::Relaxed);
         let (sender, mut chunks) = mpsc::channel(QUEUE);
         let (progress, data_dir) = (self.read_bytes.clone(), self.local.data_dir.clone());
         let archiving = tokio::task::spawn_blocking(move || {
@@ -223,7 +340,7 @@ impl Export {
             data,
             read_bytes: self.read_bytes.load(Ordering::Relaxed),
             total_bytes: self.total_bytes.load(Ordering::Relaxed),
-            complete: false,
+            ..VolumeArchiveChunk::default()
         }
     }
 }

@@ -1,9 +1,11 @@
 //! What backups, restores and imports use of this node.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use swarm_engine::copies::VolumeCopies as _;
 use swarm_engine::{ContainerError, Containers, ErrorKind};
 use swarm_runtime::OciRuntime;
@@ -22,6 +24,8 @@ pub struct LocalVolumes {
     /// Holds the records of what must be undone if swarmd is killed.
     pub(super) run_dir: PathBuf,
     pub(super) backups: Interruptible,
+    /// The volumes whose last backup failed because the disk filled up. Their next one makes no copy.
+    pub(super) crowded: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl LocalVolumes {
@@ -49,6 +53,7 @@ impl LocalVolumes {
             data_dir,
             run_dir,
             backups,
+            crowded: Arc::default(),
         }
     }
 }

@@ -25,17 +25,41 @@ use crate::timing::BACKUP_COMMAND_TIMEOUT;
 const RECORDS: &str = "volume-backups";
 const BUSY: &str = "a container that uses the volume is busy with another backup; try again";
 
-/// Runs `read` while the containers that mount `dir` are quiet. Gives up with the error that
+/// Whether a backup of `dir` would pause any container now.
+pub(super) async fn would_pause(
+    local: &LocalVolumes,
+    request: &BackupVolumeRequest,
+    dir: &Path,
+) -> Result<bool, Status> {
+    let running = local.runtime.running_on(dir).await.map_err(internal)?;
+    Ok(steps(local, request, &running)
+        .iter()
+        .any(|step| step.pause))
+}
+
+fn steps(
+    local: &LocalVolumes,
+    request: &BackupVolumeRequest,
+    running: &BTreeMap<Owner, i32>,
+) -> Vec<Step> {
+    let views = local.containers.list();
+    let step = |owner| Step::new(request, owner, views.iter().find(|v| v.owner == *owner));
+    running.keys().map(step).collect()
+}
+
+/// Runs `read` while the containers that mount `dir` are quiet. It gets the result of `prepare`, which
+/// runs right before the pause, when no other backup can come first. Gives up with the error that
 /// `aborted` returns. Must itself run to completion. `limit` is the time for all commands before
 /// `read`, and again for those after it.
-pub(super) async fn while_quiet(
+pub(super) async fn while_quiet<P, T, F: Future<Output = Result<T, Status>>>(
     local: &LocalVolumes,
     request: &BackupVolumeRequest,
     dir: &Path,
     limit: Duration,
     aborted: impl Future<Output = Status>,
-    read: impl Future<Output = Result<(), Status>>,
-) -> Result<(), Status> {
+    prepare: impl Future<Output = Result<P, Status>>,
+    read: impl FnOnce(P) -> F,
+) -> Result<T, Status> {
     let (runtime, mut aborted) = (&*local.runtime, pin!(aborted));
     let (mut hold, running, to_pause, steps, _commanded) = loop {
         let hold = tokio::select! {
@@ -43,11 +67,8 @@ pub(super) async fn while_quiet(
             status = &mut aborted => return Err(status),
         };
         let running = runtime.running_on(dir).await.map_err(internal)?;
-        let views = local.containers.list();
-        let (to_pause, mut steps): (Vec<_>, Vec<_>) = running
-            .keys()
-            .map(|owner| Step::new(request, owner, views.iter().find(|v| v.owner == *owner)))
-            .partition(|step| step.pause);
+        let all = steps(local, request, &running).into_iter();
+        let (to_pause, mut steps): (Vec<_>, Vec<_>) = all.partition(|step| step.pause);
         steps.retain(Step::has_commands);
         let commanded: BTreeSet<Owner> = steps.iter().map(Step::owner).collect();
         if let Some(claim) = runtime.claim(commanded.clone()).now_or_never() {
@@ -80,28 +101,33 @@ pub(super) async fn while_quiet(
             claim = claim => claim.map_err(|_| Status::aborted(BUSY))?,
             status = &mut aborted => return Err(status),
         };
+        let prepared = tokio::select! {
+            prepared = prepare => prepared?,
+            status = &mut aborted => return Err(status),
+        };
         let checked_read = async {
-            tokio::select! {
-                done = read => done?,
+            let value = tokio::select! {
+                done = read(prepared) => done?,
                 status = &mut aborted => return Err(status),
-            }
-            check_undisturbed(runtime, dir, &running, &frozen).await
+            };
+            check_undisturbed(runtime, dir, &running, &frozen).await?;
+            Ok(value)
         };
         while_paused(local, &mut hold, to_pause, checked_read).await
     };
     let result = work.await;
     let undone = run_after(runtime, &steps[..begun], limit).await;
     let _ = tokio::fs::remove_file(record).await;
-    result.and(undone)
+    result.and_then(|value| undone.map(|()| value))
 }
 
 /// Runs `read` while the containers of `wanted` are paused. Must run to completion.
-async fn while_paused(
+async fn while_paused<T>(
     local: &LocalVolumes,
     hold: &mut Hold<'_>,
     wanted: Vec<Step>,
-    read: impl Future<Output = Result<(), Status>>,
-) -> Result<(), Status> {
+    read: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
     let mut steps = Vec::new();
     for step in wanted {
         // A container that a user has paused stays paused afterwards.

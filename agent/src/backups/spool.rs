@@ -37,6 +37,11 @@ impl Spool {
         }
     }
 
+    /// Changes the maximum size of the file, in bytes.
+    pub fn limit_to(&mut self, limit: u64) {
+        self.limit = limit;
+    }
+
     pub fn is_empty(&self) -> bool {
         self.read == self.written && self.overflow.is_none()
     }

@@ -1,0 +1,308 @@
+//! A temporary copy of a volume at one point in time, so that containers are paused only while the
+//! copy is completed, and not while it is archived.
+
+use std::fs::{DirBuilder, File};
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use swarm_space::Room;
+use swarm_sys::deletion;
+use swarm_sys::metadata::Handle;
+use swarm_transfer::{Control, Error, Lifetime, Mode, Pass, Usage};
+use tokio::time::{Instant, sleep};
+
+use crate::timing::{BACKUP_HEARTBEAT, BACKUP_IDLE_MAX, QUIET_IDLE_MAX};
+
+/// The size in bytes up to which a volume is read about as fast as it is copied.
+pub(super) const SMALL_VOLUME: u64 = 32 << 20;
+/// The volume's size divided by this number must stay free, for what the containers write meanwhile.
+const MARGIN_DIVISOR: u64 = 10;
+/// The time that each inode adds to the limit for a step without progress: some walks report none.
+const IDLE_PER_INODE: Duration = Duration::from_micros(100);
+
+/// Why there is no copy.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NoSnapshot {
+    #[error("the node has no room for a temporary copy: {0}; free some space or enlarge the disk")]
+    NoRoom(String),
+    #[error(
+        "its file system has no reflinks and does not track changes; put the volume on XFS, Btrfs, ext4 or F2FS"
+    )]
+    Unsupported,
+    #[error("a temporary copy failed: {0}")]
+    Failed(String),
+}
+
+impl From<Error> for NoSnapshot {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::NoSpace { detail } => Self::NoRoom(detail),
+            other => Self::Failed(other.to_string()),
+        }
+    }
+}
+
+impl From<io::Error> for NoSnapshot {
+    fn from(error: io::Error) -> Self {
+        match swarm_space::is_full(&error) {
+            true => Self::NoRoom("the disk is full".to_owned()),
+            false => Self::Failed(error.to_string()),
+        }
+    }
+}
+
+/// How the copy is made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Method {
+    /// All files are cloned during the pause.
+    Reflinks,
+    /// The files are copied while they are in use, and those that change again during the pause.
+    Passes,
+}
+
+impl Method {
+    /// Checks that a copy of a tree with this usage leaves enough of `room` to the containers.
+    fn check_room(self, usage: Usage, room: Room) -> Result<(), NoSnapshot> {
+        let copied = if self == Self::Passes { usage.bytes } else { 0 };
+        let bytes = copied.saturating_add(usage.bytes / MARGIN_DIVISOR);
+        (room.lack(bytes, usage.inodes)).map_or(Ok(()), |lack| Err(NoSnapshot::NoRoom(lack)))
+    }
+}
+
+/// What the threads that make the copy share. The last one to drop it deletes the copy.
+struct Files {
+    volume: PathBuf,
+    /// Holds the copy and its scratch directory.
+    dir: PathBuf,
+    control: Control,
+    is_deleted: bool,
+}
+
+impl Files {
+    fn data(&self) -> PathBuf {
+        self.dir.join("data")
+    }
+
+    fn scratch(&self) -> PathBuf {
+        self.dir.join("scratch")
+    }
+
+    /// Creates the directory, and chooses the method. Also returns the volume's number of inodes.
+    fn create(&self) -> Result<(Method, u64), NoSnapshot> {
+        DirBuilder::new().mode(0o700).create(&self.dir)?;
+        // The copy must not inherit an ACL. Usually there is none to remove.
+        let _ =
+            Handle::Open(File::open(&self.dir)?.as_fd()).remove_xattr(c"system.posix_acl_default");
+        let method = if swarm_transfer::can_clone(&self.volume, &self.dir) {
+            Method::Reflinks
+        } else if swarm_transfer::tracks_writes(File::open(&self.volume)?)? {
+            Method::Passes
+        } else {
+            return Err(NoSnapshot::Unsupported);
+        };
+        let usage = swarm_transfer::measure(&self.volume)?;
+        method.check_room(usage, Room::at(&self.dir))?;
+        Ok((method, usage.inodes))
+    }
+
+    fn pass(&self, mode: Mode) -> Result<Pass, NoSnapshot> {
+        let (to, scratch, lifetime) = (self.data(), self.scratch(), Lifetime::Temporary);
+        Ok(swarm_transfer::copy(
+            &self.volume,
+            &to,
+            &scratch,
+            mode,
+            lifetime,
+            &self.control,
+            &|_, _| {},
+        )?)
+    }
+
+    /// Writes the volume's dirty pages to disk, which cloning would otherwise do during the pause.
+    fn sync(&self) -> Result<(), NoSnapshot> {
+        Ok(nix::unistd::syncfs(File::open(&self.volume)?).map_err(io::Error::from)?)
+    }
+}
+
+impl Drop for Files {
+    fn drop(&mut self) {
+        if !self.is_deleted {
+            deletion::start(vec![self.dir.clone()]);
+        }
+    }
+}
+
+/// A copy in the making. Dropping it stops the work and deletes the copy.
+pub(super) struct Snapshot {
+    files: Arc<Files>,
+    method: Method,
+    inodes: u64,
+    /// The volume's size in bytes.
+    size: u64,
+    /// Runs from 0 to `size` while the copy is made, and starts again if there is more to do.
+    progress: Arc<AtomicU64>,
+}
+
+/// Stops a thread whose result is no longer awaited.
+struct StopOnDrop<'a>(Option<&'a Control>);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(control) = self.0 {
+            control.stop();
+        }
+    }
+}
+
+impl Snapshot {
+    /// Does what can be done while the directory `volume` is in use. Keeps the copy in `dir`, which
+    /// it creates.
+    pub async fn begin(
+        volume: &Path,
+        dir: PathBuf,
+        size: u64,
+        progress: Arc<AtomicU64>,
+    ) -> Result<Self, NoSnapshot> {
+        let files = Files {
+            volume: volume.to_owned(),
+            dir,
+            control: Control::default(),
+            is_deleted: false,
+        };
+        let mut snapshot = Self {
+            files: Arc::new(files),
+            method: Method::Passes,
+            inodes: 0,
+            size,
+            progress,
+        };
+        (snapshot.method, snapshot.inodes) = snapshot.run(BACKUP_IDLE_MAX, Files::create).await?;
+        if snapshot.method == Method::Reflinks {
+            snapshot.run(BACKUP_IDLE_MAX, Files::sync).await?;
+            return Ok(snapshot);
+        }
+        let mut rounds = Vec::new();
+        while !swarm_transfer::has_caught_up(&rounds) {
+            rounds.push(
+                snapshot
+                    .run(BACKUP_IDLE_MAX, |files| files.pass(Mode::Live))
+                    .await?,
+            );
+        }
+        Ok(snapshot)
+    }
+
+    /// Does the last work before the pause.
+    pub async fn settle(self) -> Result<Self, NoSnapshot> {
+        if self.method == Method::Reflinks {
+            self.run(BACKUP_IDLE_MAX, Files::sync).await?;
+        }
+        Ok(self)
+    }
+
+    /// Makes the copy equal to the volume, to which nothing may write meanwhile. Returns it with its
+    /// open root.
+    pub async fn complete(self) -> Result<(Self, OwnedFd), NoSnapshot> {
+        let method = self.method;
+        let complete = move |files: &Files| {
+            let Files {
+                volume, control, ..
+            } = files;
+            match method {
+                Method::Reflinks => {
+                    swarm_transfer::clone_tree(volume, &files.data(), &files.scratch(), control)?
+                }
+                Method::Passes => files.pass(Mode::Final).map(drop)?,
+            }
+            Ok(OwnedFd::from(File::open(files.data())?))
+        };
+        let root = self.run(QUIET_IDLE_MAX, complete).await?;
+        Ok((self, root))
+    }
+
+    /// Returns a future that resolves when only the disk's reserve is left, so that the containers
+    /// need the copy's space.
+    pub fn crowds_out(&self) -> impl Future<Output = ()> + Send + use<> {
+        let dir = self.files.dir.clone();
+        async move {
+            loop {
+                sleep(BACKUP_HEARTBEAT).await;
+                let dir = dir.clone();
+                let room = tokio::task::spawn_blocking(move || Room::at(&dir)).await;
+                if room.is_ok_and(|room| room.bytes == 0) {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Deletes the copy, and waits a little, so that the next backup finds its space free.
+    pub async fn delete(self) {
+        if let Some(mut files) = Arc::into_inner(self.files) {
+            files.is_deleted = true;
+            // A failure is logged, and the next start tries again.
+            let _ = deletion::delete(files.dir.clone()).await;
+        }
+    }
+
+    /// Runs `work` on a blocking thread. Gives up if it makes no progress for `idle_max`, plus an
+    /// allowance for each inode.
+    async fn run<T: Send + 'static>(
+        &self,
+        idle_max: Duration,
+        work: impl FnOnce(&Files) -> Result<T, NoSnapshot> + Send + 'static,
+    ) -> Result<T, NoSnapshot> {
+        let (files, control) = (self.files.clone(), &self.files.control);
+        let idle_max = idle_max + IDLE_PER_INODE * u32::try_from(self.inodes).unwrap_or(u32::MAX);
+        let mut stop = StopOnDrop(Some(control));
+        let mut working = tokio::task::spawn_blocking(move || work(&files));
+        let (mut done, mut since) = (control.work(), Instant::now());
+        loop {
+            if let Ok(ended) = tokio::time::timeout(BACKUP_HEARTBEAT / 2, &mut working).await {
+                stop.0.take();
+                return ended.map_err(io::Error::other)?;
+            }
+            if control.work() != done {
+                (done, since) = (control.work(), Instant::now());
+                self.progress
+                    .store(done % self.size.max(1), Ordering::Relaxed);
+            } else if since.elapsed() >= idle_max {
+                let why = format!("it made no progress for {idle_max:.0?}; check the node's disk");
+                return Err(NoSnapshot::Failed(why));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_needs_its_own_space_and_a_margin_but_a_clone_only_the_margin() {
+        let usage = Usage {
+            bytes: 1000,
+            inodes: 5,
+        };
+        let fits = |method: Method, bytes, inodes| {
+            method
+                .check_room(
+                    usage,
+                    Room {
+                        bytes,
+                        inodes,
+                        reserve: 0,
+                    },
+                )
+                .is_ok()
+        };
+        assert!(fits(Method::Passes, 1100, 5) && !fits(Method::Passes, 1099, 5));
+        assert!(fits(Method::Reflinks, 100, 5) && !fits(Method::Reflinks, 99, 5));
+        assert!(!fits(Method::Reflinks, 100, 4));
+    }
+}
