@@ -8,6 +8,7 @@ pub(crate) mod admin;
 pub(crate) mod assignments;
 pub(crate) mod bind;
 mod bindings;
+mod claims;
 pub(crate) mod copy;
 mod cut_off;
 mod history;

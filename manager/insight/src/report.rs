@@ -10,6 +10,7 @@
 mod advice;
 mod assets;
 mod attribution;
+mod backups;
 mod certificates;
 mod code;
 mod copies;
@@ -33,6 +34,7 @@ mod volumes;
 
 use swarm_proto::v1::{Finding, Report};
 
+pub(crate) use self::backups::last_backups;
 pub use self::code::Code;
 pub use self::facts::{Facts, HostFacts, Hosts};
 use self::findings::Findings;
@@ -61,6 +63,8 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     encryption::check(state, &mut found);
     volumes::check(state, &mut found);
     let running = services::check(view, facts, &mut found);
+    backups::check(state, &mut found);
+    let [last_backup, oldest_volume_backup] = last_backups(state);
 
     let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     let managers = state.nodes().filter(|node| node.manager_status.is_some());
@@ -76,6 +80,8 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
         outdated: facts.outdated.clone(),
         manager_round_trips: distance::round_trips(state, facts),
         quorum_round_trip_micros: distance::to_quorum(&facts.members).map_or(0, distance::micros),
+        last_backup,
+        oldest_volume_backup,
         ..Report::default()
     }
 }

@@ -27,7 +27,9 @@ pub(crate) fn volume(host: &str) -> ClusterVolume {
             service_name: "db".to_owned(),
             slot: 1,
             service_id: "db".to_owned(),
+            ..VolumeBinding::default()
         }],
+        last_backup: Some(swarm_proto::v1::BackupRecord::default()),
         ..ClusterVolume::default()
     }
 }

@@ -8,8 +8,10 @@ use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::volume_control_server::{VolumeControl, VolumeControlServer};
 use swarm_proto::v1::{
     AdoptVolumeRequest, ClusterVolume, ForgetVolumeRequest, ForgetVolumeResponse,
-    GetVolumeWarningsRequest, GetVolumeWarningsResponse, ListVolumesRequest, ListVolumesResponse,
-    Object, ObjectKind, PlaceVolumeRequest, PlaceVolumeResponse, Service, StoreAction, object,
+    GetBackupCredentialsRequest, GetVolumeWarningsRequest, GetVolumeWarningsResponse,
+    ListVolumesRequest, ListVolumesResponse, Object, ObjectKind, PlaceVolumeRequest,
+    PlaceVolumeResponse, RecordBackupRequest, RecordBackupResponse, S3Credentials, Service,
+    StoreAction, object,
 };
 use swarm_store::State;
 use tonic::{Code, Request, Response, Status};
@@ -134,12 +136,15 @@ impl VolumeControl for Control {
         &self,
         request: Request<ListVolumesRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
-        let state = self.seen_by(&request).state().await?;
-        let request = request.into_inner();
+        let control = self.seen_by(&request);
+        let (state, request) = (control.state().await?, request.into_inner());
         let page = Page::of(PAGE_SIZE, &request.page_token)?;
         let found = lookup::matching(&state, &request.r#ref, &request.node)?.into_iter();
         let found = found.filter(|volume| volume.id.as_str() > page.after());
-        let (volumes, next_page_token) = page.take(found.cloned().map(shown), |one| &one.id)?;
+        let (mut volumes, next_page_token) = page.take(found.cloned().map(shown), |one| &one.id)?;
+        for volume in volumes.iter_mut().filter(|_| !control.is_admin()) {
+            super::redact::backup_record(&mut volume.last_backup);
+        }
         Ok(Response::new(ListVolumesResponse {
             volumes,
             next_page_token,
@@ -215,6 +220,21 @@ impl VolumeControl for Control {
         Ok(Response::new(PlaceVolumeResponse { node_id }))
     }
 
+    async fn record_backup(
+        &self,
+        request: Request<RecordBackupRequest>,
+    ) -> Result<Response<RecordBackupResponse>, Status> {
+        self.note_backup(request.get_ref()).await?;
+        Ok(Response::new(RecordBackupResponse {}))
+    }
+
+    async fn get_backup_credentials(
+        &self,
+        _: Request<GetBackupCredentialsRequest>,
+    ) -> Result<Response<S3Credentials>, Status> {
+        self.backup_credentials().await.map(Response::new)
+    }
+
     async fn forget_volume(
         &self,
         request: Request<ForgetVolumeRequest>,
@@ -252,7 +272,7 @@ mod tests {
                 bindings: vec![VolumeBinding {
                     service_name: "archive".to_owned(),
                     slot: 1,
-                    service_id: String::new(),
+                    ..VolumeBinding::default()
                 }],
                 details: Some(VolumeDetails {
                     name: "data".to_owned(),

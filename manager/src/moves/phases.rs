@@ -260,6 +260,7 @@ pub(super) fn stop_tasks(state: &State, moving: &VolumeMove) -> Vec<StoreAction>
                     service_name: service.to_owned(),
                     slot,
                     service_id: task.service_id.clone(),
+                    ..VolumeBinding::default()
                 });
             }
         }

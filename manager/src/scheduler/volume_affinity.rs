@@ -5,16 +5,16 @@
 pub(crate) mod copies;
 mod history;
 pub(crate) mod mounts;
-mod slot_nodes;
+pub(super) mod slot_nodes;
 
 use std::sync::Arc;
 
 use swarm_proto::v1::{
-    Cause, ClusterVolume, Endpoint, Node, NodeDescription, Service, Task, VolumeMove,
+    Cause, ClaimedSlot, ClusterVolume, Endpoint, Node, NodeDescription, Service, Task, VolumeMove,
 };
 use swarm_store::State;
 
-pub use self::copies::has_departed;
+pub use self::copies::{explain_dispute, has_departed, is_inherited, rivals};
 pub(crate) use self::history::History;
 use super::HashMap;
 use super::explain::Unplaced;
@@ -155,7 +155,11 @@ impl<'a> Affinities<'a> {
         let service = task.service_name();
         for volume in state.volumes_of_service(service) {
             for binding in (volume.bindings.iter()).filter(|one| one.service_name == service) {
-                index.bound.entry(binding.slot).or_default().push(volume);
+                // A global slot finds the volumes of a Ready node through that node.
+                if binding.slot != 0 || state.node(&volume.node_id).is_none_or(|it| !it.is_ready())
+                {
+                    index.bound.entry(binding.slot).or_default().push(volume);
+                }
             }
         }
         index
@@ -172,6 +176,9 @@ impl<'a> Affinities<'a> {
             slot => self.bound.get(&slot).cloned().unwrap_or_default(),
         };
         bound.retain(|volume| returns_to(state, task, volume));
+        if let Some(why) = self.awaits_inherited(task, &bound) {
+            return Affinity::Waits(why);
+        }
         if let Some(node_id) = self.imported.get(&task.slot).filter(|_| bound.is_empty()) {
             bound.extend(state.volumes_on_node(node_id).map(Arc::as_ref));
             bound.retain(|volume| mounts_volume(state, task, volume));
@@ -201,6 +208,24 @@ impl<'a> Affinities<'a> {
         })
     }
 
+    /// Explains why a global slot waits for a volume of its host's earlier node. `own` are its
+    /// volumes on the present node.
+    fn awaits_inherited(&self, task: &Task, own: &[&ClusterVolume]) -> Option<Unplaced> {
+        let state = self.state;
+        let node = state.node(&task.node_id).filter(|_| task.slot == 0)?;
+        let volume = self.bound.get(&0)?.iter().find(|volume| {
+            let mut names = (task.named_volumes()).filter_map(|it| task.volume_name_on(it, node));
+            is_inherited(state, volume, &node.id)
+                && own.iter().all(|other| other.name() != volume.name())
+                && names.any(|name| name == volume.name())
+                && mounts::is_local_for(task, volume)
+        })?;
+        let host = &volume.hostname;
+        let problem = format!("its volumes are on an earlier node called {host}");
+        let advice = format!(": {}", replace_advice(state, volume));
+        Some(Unplaced::new(Cause::VolumesOnNode, host, &problem, &advice))
+    }
+
     /// Returns the node with the slot's local `volumes`, or why no node can provide them.
     fn holder(
         &self,
@@ -211,7 +236,14 @@ impl<'a> Affinities<'a> {
             let node = self.history.node_of(task.slot);
             return Ok(node.map(|node| Holder { node, volumes }));
         };
+        let slot = ClaimedSlot {
+            service_name: task.service_name().to_owned(),
+            slot: task.slot,
+        };
         for volume in &volumes {
+            if let Some(why) = explain_dispute(self.state, volume, &slot) {
+                return Err(why);
+            }
             let (name, host) = (volume.name(), &volume.hostname);
             let advice = || format!(": {}", replace_advice(self.state, volume));
             if self.state.node(&volume.node_id).is_none() {

@@ -89,6 +89,7 @@ impl TestCluster {
                     service_name: service.to_owned(),
                     slot,
                     service_id: task.service_id.clone(),
+                    ..VolumeBinding::default()
                 });
             });
         }

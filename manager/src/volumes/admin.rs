@@ -3,9 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use swarm_proto::level;
+use swarm_proto::names::is_container_name;
 use swarm_proto::v1::{
-    AdoptVolumeRequest, ClusterVolume, StoreAction, Task, TaskState, VolumeBinding, VolumeRef,
-    VolumeScope,
+    AdoptVolumeRequest, ClaimedSlot, ClusterVolume, StoreAction, TaskState, VolumeBinding,
+    VolumeRef, VolumeScope,
 };
 use swarm_store::State;
 use tonic::{Code, Status};
@@ -39,53 +41,108 @@ pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adopt
         let message = with_revive_advice(message, state, target);
         return Err(Status::failed_precondition(message));
     }
-    // The slot of a global service stays on its host.
-    let follows = |from: &ClusterVolume, slot: &VolumeBinding| {
-        slot.slot != 0 || record::hostname(state, from) == host
-    };
-    let others = (state.volumes_named(name).map(|other| &**other)).filter(|other| {
-        other.id != target.id && other.bindings.iter().any(|slot| follows(other, slot))
-    });
+    let slots = chosen_slots(state, request, target)?;
     let mut adoption = Adoption {
         id: target.id.clone(),
         ..Adoption::default()
     };
-    let source = match lookup::on_node(state, others.collect(), &request.from)?[..] {
-        [source] => source,
-        [] if request.from.is_empty() => return Ok(adoption),
-        [] => {
-            return Err(Status::not_found(format!(
-                "no slot uses another volume {name} on node {}",
-                request.from
-            )));
-        }
-        ref several => {
-            return Err(Status::invalid_argument(format!(
-                "slots use several other volumes named {name}: choose the node with --from ({})",
-                lookup::candidates(state, several)
-            )));
-        }
-    };
-    check_not_moving(state, source)?;
-    check_not_moving(state, target)?;
-    let (mut from, mut to) = (source.clone(), target.clone());
-    to.created_beside.clear();
-    for slot in (from.bindings).extract_if(.., |slot| follows(source, slot)) {
-        match task_on(state, &slot, source) {
-            // It must not go on with the former volume when its node returns.
-            Some(task) if task.stranded => adoption.actions.push(desire(task, TaskState::Shutdown)),
-            task => adoption
-                .outdated
-                .extend(task.map(|task| task.service_id.clone())),
-        }
-        bindings::add(state, &mut to, slot);
+    if slots.is_empty() {
+        return Ok(adoption);
     }
-    match from.bindings.is_empty() && is_lost(state, source) {
-        true => adoption.actions.push(source.removal()),
-        false => adoption.actions.extend(record::save(state, from)),
+    check_not_moving(state, target)?;
+    let chosen_in = state.allows(level::BACKUPS).is_ok().then(|| state.epoch());
+    let mut to = target.clone();
+    to.created_beside.clear();
+    let is_chosen = |slot: &ClaimedSlot| slots.iter().any(|chosen| chosen.is(slot));
+    for known in state.volumes_named(name).filter(|it| it.id != target.id) {
+        let is_given_up =
+            |slot: &ClaimedSlot| is_chosen(slot) && follows(state, known, slot, target);
+        let mut from = ClusterVolume::clone(known);
+        from.former_slots.retain(|slot| !is_given_up(slot));
+        for slot in (from.bindings).extract_if(.., |slot| is_given_up(&slot.claimed())) {
+            check_not_moving(state, known)?;
+            match bindings::task_on(state, &slot, known) {
+                // It must not go on with the former volume when its node returns.
+                Some(task) if task.stranded => {
+                    adoption.actions.push(desire(task, TaskState::Shutdown));
+                }
+                task => (adoption.outdated).extend(task.map(|task| task.service_id.clone())),
+            }
+        }
+        let is_left = from.bindings.is_empty() && !known.bindings.is_empty();
+        match is_left && is_lost(state, known) {
+            true => adoption.actions.push(known.removal()),
+            false => adoption.actions.extend(record::save(state, from)),
+        }
+    }
+    to.former_slots.retain(|slot| !is_chosen(slot));
+    for slot in &slots {
+        bindings::add(state, &mut to, slot.clone());
+    }
+    for binding in to.bindings.iter_mut().filter(|it| is_chosen(&it.claimed())) {
+        (binding.chosen_in, binding.disputed) = (chosen_in, false);
     }
     adoption.actions.extend(record::save(state, to));
     Ok(adoption)
+}
+
+/// Whether a slot can go from one volume to another. That of a global service stays on its host.
+fn follows(state: &State, from: &ClusterVolume, slot: &ClaimedSlot, to: &ClusterVolume) -> bool {
+    slot.slot != 0 || record::hostname(state, from) == record::hostname(state, to)
+}
+
+/// Returns the slots that the request gives to `target`.
+fn chosen_slots(
+    state: &State,
+    request: &AdoptVolumeRequest,
+    target: &ClusterVolume,
+) -> Result<Vec<VolumeBinding>, Status> {
+    let name = target.name();
+    let is_invalid = |slot: &ClaimedSlot| !is_container_name(&slot.service_name);
+    if request.slots.len() > bindings::BINDINGS_MAX || request.slots.iter().any(is_invalid) {
+        return Err(Status::invalid_argument(format!(
+            "a volume can have at most {} slots, each with a valid service name",
+            bindings::BINDINGS_MAX
+        )));
+    }
+    let given = |slot: &ClaimedSlot| {
+        let new = bindings::of_slot(state, slot.clone());
+        let bound = bindings::bound(state, name, &new, &target.node_id);
+        bound
+            .and_then(|it| it.binding(slot))
+            .cloned()
+            .unwrap_or(new)
+    };
+    if !request.slots.is_empty() {
+        return Ok(request.slots.iter().map(given).collect());
+    }
+    let own = target.bindings.iter().cloned();
+    let mut disputed = Vec::from_iter(own.chain(target.former_slots.iter().map(given)));
+    disputed.retain(|binding| binding.disputed);
+    if request.from.is_empty() && !disputed.is_empty() {
+        return Ok(disputed);
+    }
+    let following = |from: &ClusterVolume| {
+        let mut slots = from.bindings.clone();
+        slots.retain(|slot| follows(state, from, &slot.claimed(), target));
+        slots
+    };
+    let others = (state.volumes_named(name).map(|other| &**other))
+        .filter(|other| other.id != target.id && !following(other).is_empty());
+    match lookup::on_node(state, others.collect(), &request.from)?[..] {
+        [source] => Ok(following(source)),
+        [] if !lookup::on_node(state, vec![target], &request.from)?.is_empty() => {
+            Ok(target.bindings.clone())
+        }
+        [] => Err(Status::not_found(format!(
+            "no slot uses another volume {name} on node {}",
+            request.from
+        ))),
+        ref several => Err(Status::invalid_argument(format!(
+            "slots use several other volumes named {name}: choose the node with --from ({})",
+            lookup::candidates(state, several)
+        ))),
+    }
 }
 
 /// Extends the error for a volume that was not found, if a superseded copy has that name.
@@ -101,20 +158,6 @@ fn suggest_revive(state: &State, name: &str, status: Status) -> Status {
     }
 }
 
-/// Returns the slot's task on the node of `former`. A job's task is left to finish.
-fn task_on<'a>(
-    state: &'a State,
-    slot: &VolumeBinding,
-    former: &'a ClusterVolume,
-) -> Option<&'a Task> {
-    let service = state.service_by_name(&slot.service_name)?;
-    let task = state.tasks_on_node(&former.node_id).find(|task| {
-        let is_wanted = task.desired_state() <= TaskState::Running;
-        is_wanted && task.run == 0 && task.service_id == service.id && task.slot == slot.slot
-    });
-    task.map(|task| &**task)
-}
-
 /// Releases a volume's slots, and returns them. Removes the record if the volume is unavailable.
 pub(crate) fn forget(
     state: &State,
@@ -126,6 +169,7 @@ pub(crate) fn forget(
     check_not_moving(state, known)?;
     let mut volume = known.clone();
     let released = std::mem::take(&mut volume.bindings);
+    volume.former_slots.clear();
     let action = match record::is_available(state, known) {
         true => record::save(state, volume),
         false => Some(known.removal()),
@@ -178,7 +222,7 @@ mod tests {
     use swarm_store::testing::{create, observe, remove};
 
     use super::*;
-    use crate::volumes::testing::{World, copy, host, with};
+    use crate::volumes::testing::{World, copy, host, service, task, with};
 
     fn data_on(node: &str) -> VolumeRef {
         VolumeRef {
@@ -190,7 +234,7 @@ mod tests {
     fn adopt_on(world: &World, node: &str) -> Result<Adoption, Status> {
         let request = AdoptVolumeRequest {
             volume: Some(data_on(node)),
-            from: String::new(),
+            ..AdoptVolumeRequest::default()
         };
         adopt(&world.state, &request)
     }
@@ -226,6 +270,21 @@ mod tests {
         world.write(actions);
         assert_eq!(released.len(), 1);
         assert!(!world.has("a") && world.has("b"));
+    }
+
+    #[test]
+    fn adopting_from_the_own_node_confirms_its_slots_and_takes_no_other() {
+        let mut world = World::with_database();
+        world.write([create(task("t2", &service("db", "data"), 2, "n2"))]);
+        world.bind("t2", Some(copy("b", "data")), true).unwrap();
+        let request = AdoptVolumeRequest {
+            volume: Some(data_on("n2")),
+            from: "n2".to_owned(),
+            slots: Vec::new(),
+        };
+        world.write(adopt(&world.state, &request).unwrap().actions);
+        assert!(world.volume("a").is_bound_to("db", 1));
+        assert_eq!(world.volume("b").bindings[0].chosen_in, Some(0));
     }
 
     #[test]

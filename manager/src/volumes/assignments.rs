@@ -8,7 +8,7 @@ use swarm_proto::v1::{
 };
 use swarm_store::{Event, State};
 
-use super::{record, uses};
+use super::{claims, record, uses};
 use crate::scheduler::volume_affinity::{mounts_volume, next_task};
 
 /// The reservation of a superseded copy of a volume that no service uses.
@@ -29,6 +29,7 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
         .chain(moved)
         .map(|volume| (volume.id.as_str(), volume))
         .collect();
+    let signer = claims::current(state);
     let volumes = volumes.into_values().filter_map(|volume| {
         let assigned = AssignedVolume {
             id: volume.id.clone(),
@@ -36,6 +37,8 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
             hostname: record::hostname(state, volume).to_owned(),
             generation: volume.generation,
             reserved_for: reservation(state, volume, node_id).to_owned(),
+            claim: (signer.filter(|_| volume.node_id == node_id))
+                .and_then(|it| claims::signed(it, volume)),
         };
         let is_unconfirmed = volume.node_id == node_id && volume.epoch < state.epoch();
         match is_unconfirmed && !staged_ids.contains(&volume.id) {
@@ -67,7 +70,10 @@ fn unconfirmed(volume: &ClusterVolume, assigned: AssignedVolume) -> Option<Assig
 /// Returns what the node's copy of the volume is protected from pruning for; empty for nothing. A
 /// superseded copy is protected only while it may be the last one.
 fn reservation<'a>(state: &'a State, volume: &'a ClusterVolume, node_id: &str) -> &'a str {
-    let user = users(state, volume).next().map(Service::name);
+    let former =
+        (volume.former_slots.iter()).filter_map(|it| state.service_by_name(&it.service_name));
+    let mut users = users(state, volume).chain(former.map(|service| &**service));
+    let user = users.next().map(Service::name);
     let is_superseded = volume.superseded.iter().any(|copy| copy.node_id == node_id);
     let is_arriving = (state.active_move_of(&volume.id)).is_some_and(|one| one.target == node_id);
     if is_superseded && !record::is_available(state, volume) {
@@ -131,6 +137,13 @@ pub(crate) fn affected_nodes<'a>(state: &'a State, events: &'a [Event]) -> BTree
     for event in events {
         match event {
             Event::ClusterVolume { old, new } => volumes.extend(old.iter().chain(new)),
+            Event::Cluster { old, new } => {
+                // Claims are signed with the root's key.
+                let [old, new] = [old, new].map(|it| Some(&it.as_ref()?.root_ca.as_ref()?.digest));
+                if old != new {
+                    nodes.extend(state.nodes().map(|node| node.id.as_str()));
+                }
+            }
             Event::VolumeMove { old, new } => {
                 nodes.extend(old.iter().chain(new).flat_map(|moving| ends(moving)));
             }

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::copy::{Quota, ReportedCopy, Standing, awaits_report};
 use super::history::History;
-use super::{bindings, options, record, uses};
+use super::{bindings, claims, options, record, uses};
 use crate::scheduler::volume_affinity::mounts::{is_local_for, is_undefined};
 use crate::scheduler::volume_affinity::{copies, returns_to};
 
@@ -89,6 +89,14 @@ impl Bind {
         match copy.standing(state, node) {
             Standing::Authoritative(mut volume) => {
                 copy.describe_scope(&mut volume);
+                let bindings = volume.bindings.clone();
+                let settlement = claims::settle(state, &mut volume, copy.claim.as_ref());
+                if volume.bindings != bindings || !settlement.others.is_empty() {
+                    return Err(Status::unavailable(format!(
+                        "volume {name} has changed its slots since the backup from which the cluster \
+                         was restored, and this node has not reported that yet; try again"
+                    )));
+                }
                 mounting.bind(*volume)
             }
             Standing::Displaced(volume) => Err(Status::failed_precondition(
@@ -195,6 +203,11 @@ impl<'a> Mounting<'a> {
     ) -> Result<Option<&'a ClusterVolume>, Status> {
         let slot = bindings::of(self.task);
         let bound = bindings::bound(self.state, self.name, &slot, &self.node.id);
+        let disputed =
+            bound.and_then(|it| copies::explain_dispute(self.state, it, &slot.claimed()));
+        if let Some(why) = disputed {
+            return Err(Status::failed_precondition(why.message));
+        }
         let Some(bound) = bound.filter(|bound| copy.is_none_or(|copy| copy.id != bound.id)) else {
             return Ok(None);
         };
@@ -321,7 +334,8 @@ impl<'a> Mounting<'a> {
     /// Says how the mount's options differ from the volume's. The values are omitted if the user
     /// who deployed the service may not see the volume.
     fn explain_options(&self, volume: &ClusterVolume) -> Option<String> {
-        let details = volume.details.as_ref().filter(|_| !self.creates)?;
+        let details =
+            (volume.details.iter()).find(|it| !self.creates && !options::is_restored(it))?;
         let difference = options::difference(self.task, self.mount, self.node, details)?;
         let claims = self.task.volume_claims.iter();
         let mut own = claims.filter(|claim| claim.source == self.mount.source);

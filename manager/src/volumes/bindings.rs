@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use swarm_proto::bug_injection::Bug;
-use swarm_proto::v1::{ClusterVolume, Task, VolumeBinding};
+use swarm_proto::v1::{ClaimedSlot, ClusterVolume, Task, TaskState, VolumeBinding};
 use swarm_store::State;
+
+use crate::scheduler::volume_affinity::copies;
 
 /// Maximum number of bindings of one volume: twice the number of tasks that a node can run.
 pub(super) const BINDINGS_MAX: usize = 2000;
@@ -15,7 +17,31 @@ pub(super) fn of(task: &Task) -> VolumeBinding {
         service_name: task.service_name().to_owned(),
         slot: task.slot,
         service_id: task.service_id.clone(),
+        ..VolumeBinding::default()
     }
+}
+
+/// Returns the binding of a slot whose service need not exist.
+pub(super) fn of_slot(state: &State, slot: ClaimedSlot) -> VolumeBinding {
+    let service = state.service_by_name(&slot.service_name);
+    VolumeBinding {
+        service_id: service.map(|it| it.id.clone()).unwrap_or_default(),
+        ..slot.into()
+    }
+}
+
+/// Returns the slot's task on the node of `volume`. A job's task is left to finish.
+pub(super) fn task_on<'a>(
+    state: &'a State,
+    slot: &VolumeBinding,
+    volume: &ClusterVolume,
+) -> Option<&'a Task> {
+    let service = state.service_by_name(&slot.service_name)?;
+    let task = state.tasks_of_service(&service.id).find(|task| {
+        let is_wanted = task.desired_state() <= TaskState::Running;
+        is_wanted && task.run == 0 && task.node_id == volume.node_id && task.slot == slot.slot
+    });
+    task.map(|task| &**task)
 }
 
 pub(super) fn is_same_slot(a: &VolumeBinding, b: &VolumeBinding) -> bool {
@@ -30,10 +56,12 @@ pub(super) fn bound<'a>(
     slot: &VolumeBinding,
     node_id: &str,
 ) -> Option<&'a Arc<ClusterVolume>> {
-    state.volumes_named(name).find(|volume| {
-        volume.is_bound_to(&slot.service_name, slot.slot)
-            && (slot.slot != 0 || volume.node_id == node_id)
-    })
+    let bound = || {
+        let named = state.volumes_named(name);
+        named.filter(|volume| volume.is_bound_to(&slot.service_name, slot.slot))
+    };
+    (bound().find(|volume| slot.slot != 0 || volume.node_id == node_id))
+        .or_else(|| bound().find(|volume| copies::is_inherited(state, volume, node_id)))
 }
 
 /// Binds a slot to the volume. A full list loses the oldest binding of a removed service, or else
@@ -44,7 +72,7 @@ pub(super) fn add(state: &State, volume: &mut ClusterVolume, new: VolumeBinding)
     }
     let bindings = &mut volume.bindings;
     if let Some(old) = bindings.iter_mut().find(|old| is_same_slot(old, &new)) {
-        *old = new;
+        old.service_id = new.service_id;
         return;
     }
     if bindings.len() >= BINDINGS_MAX {
@@ -64,7 +92,9 @@ pub(super) fn add(state: &State, volume: &mut ClusterVolume, new: VolumeBinding)
 pub(super) fn drop_taken(state: &State, volume: &mut ClusterVolume) {
     let mut bindings = std::mem::take(&mut volume.bindings);
     bindings.retain(|slot| {
-        bound(state, volume.name(), slot, &volume.node_id).is_none_or(|other| other.id == volume.id)
+        bound(state, volume.name(), slot, &volume.node_id).is_none_or(|other| {
+            other.id == volume.id || (slot.slot == 0 && other.node_id != volume.node_id)
+        })
     });
     volume.bindings = bindings;
 }

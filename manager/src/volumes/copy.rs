@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use prost::Message as _;
 use prost_types::Timestamp;
 use swarm_proto::id::is_id;
+use swarm_proto::lineage::{ANCESTORS_MAX, EPOCHS_MAX};
 use swarm_proto::names::is_container_name;
 use swarm_proto::v1::{
-    ClusterVolume, Node, SupersededCopy, VolumeCopy, VolumeDetails, VolumeScope,
+    ClusterVolume, Node, SlotClaim, SupersededCopy, VolumeCopy, VolumeDetails, VolumeScope,
 };
 use swarm_proto::volume_record::volume_id;
 use swarm_store::State;
@@ -40,6 +41,7 @@ pub(crate) struct ReportedCopy {
     superseded: bool,
     frozen: bool,
     pub(super) details: VolumeDetails,
+    pub(super) claim: Option<SlotClaim>,
 }
 
 /// How a copy relates to the record of its identity.
@@ -96,6 +98,19 @@ impl ReportedCopy {
         if !is_id(&details.restored_from) {
             details.restored_from.clear();
         }
+        details.ancestry.take_if(|ancestry| {
+            let ancestors = &ancestry.ancestors;
+            ancestors.len() > ANCESTORS_MAX || !ancestors.iter().all(|it| is_id(&it.volume_id))
+        });
+        (details.import).take_if(|import| {
+            import.engine_id.len() > TEXT_MAX || import.engine_id.contains(char::is_control)
+        });
+        if let Some(import) = &mut details.import {
+            let mut room = FIELD_BYTES;
+            import.time.take_if(|time| !is_valid_time(time));
+            (import.nested)
+                .retain(|name| is_container_name(name) && take(&mut room, name.len() + 4));
+        }
         truncate(&mut details.options);
         truncate(&mut details.labels);
         if let Some(ownership) = &mut details.ownership {
@@ -108,6 +123,7 @@ impl ReportedCopy {
             superseded: copy.superseded,
             frozen: copy.frozen,
             details,
+            claim: copy.claim.filter(is_valid_claim),
         })
     }
 
@@ -175,6 +191,11 @@ impl ReportedCopy {
         volume.missing = true;
         self.list_as_superseded(state, node, &mut volume);
         Standing::Displaced(Box::new(volume))
+    }
+
+    /// Returns the unconfirmed record and the unverified claim, for `recover --from-agents`.
+    pub(crate) fn into_first_record(self, node: &Node) -> (ClusterVolume, Option<SlotClaim>) {
+        (self.new_record(node), self.claim)
     }
 
     /// Builds the first record of the volume, which is not confirmed yet.
@@ -289,6 +310,12 @@ fn take(room: &mut usize, amount: usize) -> bool {
 fn truncate(pairs: &mut BTreeMap<String, String>) {
     let mut room = FIELD_BYTES;
     pairs.retain(|key, value| take(&mut room, key.len() + value.len() + 8));
+}
+
+fn is_valid_claim(claim: &SlotClaim) -> bool {
+    claim.slots.len() <= bindings::BINDINGS_MAX
+        && (claim.slots.iter()).all(|slot| slot.service_name.len() <= TEXT_MAX)
+        && (claim.as_of.iter()).all(|at| at.earlier_epochs.len() <= EPOCHS_MAX)
 }
 
 /// Whether the time is between the years 1970 and 9999.

@@ -17,6 +17,11 @@ pub(crate) fn are_explicit(mount: &Mount) -> bool {
     !mount.volume_driver.is_empty() || !mount.volume_options.is_empty()
 }
 
+/// Whether a restore has created the volume. It is then a plain directory, whatever its mounts say.
+pub(super) fn is_restored(volume: &VolumeDetails) -> bool {
+    !volume.restored_from.is_empty() && is_built_in(&volume.driver) && volume.options.is_empty()
+}
+
 /// Describes how the settings that a task's mount gives differ from those of a volume on `node`,
 /// with passwords masked. Settings that the mount omits never differ.
 pub(super) fn difference(

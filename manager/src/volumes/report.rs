@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::copy::{Quota, ReportedCopy, Standing, VOLUMES_MAX};
 use super::history::History;
-use super::{cut_off, record};
+use super::{claims, cut_off, record};
 
 /// Maximum number of copies, and of removed volumes, in one report.
 const ENTRIES_MAX: usize = 2 * VOLUMES_MAX;
@@ -86,13 +86,24 @@ impl Report {
                         None => continue,
                         Some(known) => volume.details.clone_from(&known.details),
                     }
+                    holds_any = true;
+                    let settlement = claims::settle(state, &mut volume, copy.claim.as_ref());
+                    let others = settlement.others.keys().filter_map(|id| state.volume(id));
+                    let changed_others = others.map(|other| present.insert(&*other.id)).count() > 0;
                     // While the node was rolled back, its tasks used volumes without binding them.
                     if known.is_none() || !node.volumes_recorded {
                         history.adopt(&mut volume);
-                        actions.extend(history.release_jobs(&volume));
+                        if !changed_others {
+                            actions.extend(history.release_jobs(&volume));
+                        }
                     }
-                    holds_any = true;
-                    actions.extend(record::save(state, *volume));
+                    let mut settled = settlement.into_actions(state);
+                    let is_joint = !settled.is_empty();
+                    settled.extend(record::save(state, *volume));
+                    match is_joint {
+                        true => outcome.transactions.push(settled),
+                        false => actions.extend(settled),
+                    }
                 }
                 Standing::Superseded => {
                     let Some(known) = known else { continue };
@@ -131,7 +142,7 @@ impl Report {
             };
             actions.push(update(recorded));
         }
-        outcome.transactions = record::batches(actions);
+        outcome.transactions.extend(record::batches(actions));
         outcome
     }
 

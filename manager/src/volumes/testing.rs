@@ -120,7 +120,9 @@ impl World {
         let mut world = Self {
             state: State::default(),
         };
-        world.write([create(cluster("c"))]);
+        let mut cluster = cluster("c");
+        cluster.root_ca.get_or_insert_default().key_pem = "key".into();
+        world.write([create(cluster)]);
         world.write(["n1", "n2", "n3"].map(|id| create(host(id, id))));
         world
     }

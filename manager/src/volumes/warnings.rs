@@ -7,7 +7,8 @@ use swarm_proto::level;
 use swarm_proto::template::Input;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
-    ClusterVolume, Meta, Mount, Node, NodeAvailability, Service, Task, TaskState, VolumeScope,
+    ClusterVolume, Meta, Mount, Node, NodeAvailability, Service, Task, TaskState, VolumeDetails,
+    VolumeScope,
 };
 use swarm_proto::volume_record::is_built_in;
 use swarm_store::{State, is_older_than};
@@ -64,8 +65,13 @@ fn names<'a>(state: &State, service: &Service, sample: &'a Task) -> BTreeMap<Str
 }
 
 /// Describes the first existing volume whose options conflict with the mount's, among the nodes
-/// where the service can run.
-fn conflict(state: &State, name: &str, named: &Named<'_>) -> Option<String> {
+/// where the service can run. Only volumes for which `counts` is true are compared.
+fn conflict(
+    state: &State,
+    name: &str,
+    named: &Named<'_>,
+    counts: fn(&VolumeDetails) -> bool,
+) -> Option<String> {
     let first = named
         .tasks
         .first()
@@ -80,7 +86,7 @@ fn conflict(state: &State, name: &str, named: &Named<'_>) -> Option<String> {
         if volume.missing || (user.is_none() && node.availability() == NodeAvailability::Drain) {
             return None;
         }
-        let details = volume.details.as_ref()?;
+        let details = volume.details.as_ref().filter(|details| counts(details))?;
         let difference = options::difference(user.unwrap_or(first), named.mount, node, details)?;
         Some(format!(
             "volume {name} already exists on {} with other settings ({difference})",
@@ -106,7 +112,8 @@ pub(crate) fn check_options(
     let sample = next_task(new, 1);
     let names = names(state, new, &sample);
     let mut changed = names.iter().filter(|(_, named)| !is_unchanged(named.mount));
-    match changed.find_map(|(name, named)| conflict(state, name, named)) {
+    let counts = |volume: &VolumeDetails| !options::is_restored(volume);
+    match changed.find_map(|(name, named)| conflict(state, name, named, counts)) {
         None => Ok(()),
         Some(conflict) => Err(format!(
             "service {}: {conflict}: use the same settings or another volume name, or first remove \
@@ -141,7 +148,7 @@ pub(crate) fn of_service(state: &State, service: &Service) -> Vec<String> {
             .collect(),
     };
     let warnings = names.iter().flat_map(|(name, named)| {
-        let conflict = conflict(state, name, named);
+        let conflict = conflict(state, name, named, |_| true);
         let unused = conflict.map(|why| format!("{why}, so the mount's settings are not used"));
         let empty = copies
             .created(name)
@@ -278,8 +285,7 @@ pub fn awaited(state: &State) -> Vec<String> {
         .filter(|one| one.scope() == VolumeScope::Local && !record::is_available(state, one));
     let awaited: BTreeSet<String> = unavailable
         .filter_map(|volume| {
-            let mut users = assignments::users(state, volume);
-            let service = users.find(|user| uses::slot_count(user).is_some())?;
+            let service = assignments::users(state, volume).next()?;
             let (name, host) = (volume.name(), record::hostname(state, volume));
             Some(format!("    {name} on {host} (service {})", service.name()))
         })
@@ -297,7 +303,7 @@ pub fn awaited(state: &State) -> Vec<String> {
     }
     lines.push(
         "A volume is back as soon as the host that has it is in the swarm. If that host is lost, \
-         run `swarm volume restore` (with `--all DIR` for a directory of backups), or give up the \
+         run `swarm volume restore` (with `--all LOCATION` for all backups there), or give up the \
          data with `swarm volume forget NAME --node NODE`."
             .to_owned(),
     );

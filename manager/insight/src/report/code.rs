@@ -45,6 +45,12 @@ codes! {
     Recovering = "recovering", Error;
     /// A scheduled backup of the cluster or of a volume was not written.
     BackupFailed = "backup-failed", Error;
+    /// Volumes that services use have no backup.
+    NoBackup = "no-backup", Note;
+    /// The last backup of a volume paused its containers throughout.
+    LongBackupPause = "long-backup-pause", Note;
+    /// The schedule's credentials may not delete old backups.
+    BackupsNotPruned = "backups-not-pruned", Note;
     /// A node sends no heartbeats, or has left.
     NodeDown = "node-down", Error;
     /// A node does not respond, but is not marked down yet.
@@ -207,6 +213,9 @@ impl Code {
         matches!(
             self,
             Self::OlderVersion
+                | Self::NoBackup
+                | Self::LongBackupPause
+                | Self::BackupsNotPruned
                 | Self::MtuLowered
                 | Self::CleartextOverlay
                 | Self::NetworkRepaired

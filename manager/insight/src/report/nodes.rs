@@ -182,7 +182,7 @@ fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
     };
     let names: Vec<String> = needed.iter().map(|one| one.name().to_owned()).collect();
     format!(
-        "take these steps: (1) replace its volumes ({}): {}; (2) {remove}; adding `--force` gives up the data of the volumes not replaced, and their tasks start empty",
+        "take these steps: (1) replace its volumes ({}): run `swarm node restore {reference}`, or {}; (2) {remove}; adding `--force` gives up the data of the volumes not replaced, and their tasks start empty",
         display::short_list(&names, NAMES_SHOWN),
         volumes::replace_advice(state, example)
     )

@@ -1,6 +1,8 @@
 //! Findings about volumes: data that is out of reach, and tasks that may run on the wrong copy.
 
-use swarm_manager::scheduler::volume_affinity::{Affinity, affinity, has_departed, next_task};
+use swarm_manager::scheduler::volume_affinity::{
+    Affinity, affinity, explain_dispute, has_departed, is_inherited, next_task, rivals,
+};
 use swarm_manager::volumes::{overlap, spread};
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{ClusterVolume, Service, Severity, Task, VolumeScope};
@@ -23,10 +25,7 @@ pub(super) fn needed_on<'a>(
     node_id: &'a str,
 ) -> impl Iterator<Item = &'a ClusterVolume> {
     let volumes = state.volumes_on_node(node_id).map(|volume| &**volume);
-    volumes.filter(|volume| {
-        // The slot of a global service disappears with its node.
-        volume.scope() == VolumeScope::Local && volume.bindings.iter().any(|one| one.slot != 0)
-    })
+    volumes.filter(|volume| volume.scope() == VolumeScope::Local && !volume.bindings.is_empty())
 }
 
 /// Lists the ways to replace a volume whose data is out of reach, without starting empty.
@@ -59,7 +58,10 @@ pub(super) fn replace_advice(state: &State, volume: &ClusterVolume) -> String {
 /// node's finding.
 pub(super) fn check(state: &State, found: &mut Findings) {
     for volume in state.volumes_after("") {
-        out_of_reach(state, volume, found);
+        if !is_left_over(state, volume) {
+            out_of_reach(state, volume, found);
+        }
+        disputed(state, volume, found);
     }
     for service in state.services() {
         empty_copies(state, service, found);
@@ -76,6 +78,15 @@ pub(super) fn check(state: &State, found: &mut Findings) {
     }
 }
 
+/// Whether the volume is on a removed node, but no data is lost with it.
+fn is_left_over(state: &State, volume: &ClusterVolume) -> bool {
+    let mut named = state.volumes_named(volume.name());
+    state.node(&volume.node_id).is_none()
+        && (volume.scope() != VolumeScope::Local
+            || (volume.bindings.is_empty()
+                && named.any(|it| it.ancestry().includes(&volume.id, 0))))
+}
+
 /// Returns the finding for a volume that is missing or whose node was removed, and adds it if
 /// necessary. It stays a note, without advice to give up the data, until a task needs the volume.
 fn out_of_reach(state: &State, volume: &ClusterVolume, found: &mut Findings) -> Option<Handle> {
@@ -85,7 +96,7 @@ fn out_of_reach(state: &State, volume: &ClusterVolume, found: &mut Findings) -> 
             let key = (Code::NodeRemoved, volume.node_id.clone());
             let text = format!("there are volumes on {host}, which is no longer in the cluster");
             let advice = format!(
-                "restore the volumes that you need with `swarm volume restore`, or join {host} again"
+                "restore the volumes with `swarm node restore {host}` or `swarm volume restore`, or join {host} again"
             );
             found.get_or_add(key, |found| {
                 found.add_general(Code::NodeRemoved, format!("node {host}"), text, advice)
@@ -120,11 +131,19 @@ fn out_of_reach(state: &State, volume: &ClusterVolume, found: &mut Findings) -> 
 /// Returns the finding for the volume that `task` is waiting for, raised to an error. Returns
 /// `None` if no volume of the task's slot is out of reach.
 pub(super) fn awaited_by(state: &State, task: &Task, found: &mut Findings) -> Option<Handle> {
-    let volumes = state.volumes_of_service(task.service_name());
-    let mut volumes = volumes.filter(|volume| {
-        let mut bindings = volume.bindings.iter();
-        bindings.any(|one| one.service_name == task.service_name() && one.slot == task.slot)
+    let mut volumes = Vec::from_iter(state.volumes_of_service(task.service_name()));
+    volumes.retain(|volume| {
+        let is_on_host =
+            volume.node_id == task.node_id || is_inherited(state, volume, &task.node_id);
+        volume.is_bound_to(task.service_name(), task.slot) && (task.slot != 0 || is_on_host)
     });
+    if let Some(finding) = volumes
+        .iter()
+        .find_map(|volume| disputed(state, volume, found))
+    {
+        return Some(finding);
+    }
+    let mut volumes = volumes.into_iter();
     let (volume, finding) =
         volumes.find_map(|volume| Some((volume, out_of_reach(state, volume, found)?)))?;
     let (name, host) = (volume.name(), &volume.hostname);
@@ -142,6 +161,21 @@ pub(super) fn awaited_by(state: &State, task: &Task, found: &mut Findings) -> Op
         _ => draft.advise(format!(
             "check the data disk of {host}; if the data is lost, {replace}. {forget}"
         )),
+    }
+    Some(finding)
+}
+
+/// Returns the finding for a volume whose slots wait for an admin's choice, and adds it if necessary.
+fn disputed(state: &State, volume: &ClusterVolume, found: &mut Findings) -> Option<Handle> {
+    let slot = volume.bindings.iter().find(|it| it.disputed)?.claimed();
+    let message = explain_dispute(state, volume, &slot)?.message;
+    let (text, advice) = message.split_once(": ")?;
+    let finding = found.get_or_add((Code::Diverged, volume.id.clone()), |found| {
+        found.add(Code::Diverged, objects::volume(volume), text, advice)
+    });
+    found[finding].raise(Severity::Error);
+    for rival in rivals(state, volume, &slot) {
+        found[finding].affects(objects::volume(rival));
     }
     Some(finding)
 }
@@ -184,17 +218,19 @@ fn diverged_copies(state: &State, service: &Service, found: &mut Findings) {
     }
 }
 
-/// Whether `idle` is available and without slots, while slots use a restored or revived copy of it.
+/// Whether `idle` is available and without slots, while its former slots use another volume, or
+/// slots use a restored or revived copy of it.
 fn has_diverged(state: &State, idle: &ClusterVolume, used: &ClusterVolume) -> bool {
     let (Some(old), Some(new)) = (&idle.details, &used.details) else {
         return false;
     };
     // Moving and reviving a volume keep its time of creation.
-    let is_related = new.restored_from == idle.id
+    let is_related = used.ancestry().includes(&idle.id, 0)
+        || (idle.former_slots.iter()).any(|slot| used.binding(slot).is_some())
         || (old.created_at.is_some() && old.created_at == new.created_at);
     is_related
         && idle.bindings.is_empty()
-        && !used.bindings.is_empty()
+        && used.bindings.iter().any(|binding| !binding.disputed)
         && idle.scope() == VolumeScope::Local
         && matches!(
             state_of(state, idle),

@@ -1,6 +1,6 @@
 //! Tells apart the volumes that have the same name on different nodes.
 
-use swarm_proto::v1::{Cause, ClusterVolume, VolumeBinding, VolumeScope};
+use swarm_proto::v1::{Cause, ClaimedSlot, ClusterVolume, VolumeBinding, VolumeScope};
 use swarm_store::State;
 
 use crate::scheduler::explain::Unplaced;
@@ -84,4 +84,62 @@ pub(crate) fn with_revive_advice(message: String, state: &State, volume: &Cluste
         Some(advice) => format!("{message}; {advice}"),
         None => message,
     }
+}
+
+/// Whether a global service's slot on the node takes over `volume`: it belongs to an earlier node of
+/// the same host, which was reinstalled or replaced.
+#[must_use]
+pub fn is_inherited(state: &State, volume: &ClusterVolume, node_id: &str) -> bool {
+    volume.node_id != node_id
+        && volume.scope() == VolumeScope::Local
+        && state.node(&volume.node_id).is_none_or(|it| !it.is_ready())
+        && (state.node(node_id)).is_some_and(|node| node.hostname() == volume.hostname)
+}
+
+/// Returns the other volumes that the slot of `holder` has used.
+pub fn rivals<'a>(
+    state: &'a State,
+    holder: &'a ClusterVolume,
+    slot: &'a ClaimedSlot,
+) -> impl Iterator<Item = &'a ClusterVolume> {
+    let named = state.volumes_named(holder.name()).map(|other| &**other);
+    named.filter(move |other| {
+        other.former_slots.contains(slot) && (slot.slot != 0 || other.hostname == holder.hostname)
+    })
+}
+
+/// Gives the choices for a slot whose binding to `volume` is disputed; `None` if it is not.
+#[must_use]
+pub fn explain_dispute(
+    state: &State,
+    volume: &ClusterVolume,
+    slot: &ClaimedSlot,
+) -> Option<Unplaced> {
+    volume.binding(slot).filter(|binding| binding.disputed)?;
+    let (name, host) = (volume.name(), &volume.hostname);
+    let adopt = |host: &str| format!("`swarm volume adopt {name} {host}`");
+    let others: Vec<&str> = (rivals(state, volume, slot).map(|it| &*it.hostname)).collect();
+    let (problem, advice) = match others.is_empty() {
+        true => (
+            format!(
+                "volume {name} on {host} was replaced after the backup from which the cluster was restored"
+            ),
+            format!(
+                ": start or join the node with the newer volume, or run `swarm volume restore`; to use this one, run {}",
+                adopt(host)
+            ),
+        ),
+        false => (
+            format!(
+                "volume {name} has diverged on {host} and {}",
+                others.join(", ")
+            ),
+            format!(
+                ": each may have changes that the other lacks; choose with {} or {}. The other copy is kept",
+                adopt(host),
+                Vec::from_iter(others.into_iter().map(adopt)).join(" or ")
+            ),
+        ),
+    };
+    Some(Unplaced::new(Cause::Other, "", &problem, &advice))
 }

@@ -130,7 +130,7 @@ fn a_full_list_of_bindings_loses_removed_services_first() {
         let gone = VolumeBinding {
             service_name: "gone".to_owned(),
             slot,
-            service_id: String::new(),
+            ..VolumeBinding::default()
         };
         bindings::add(&world.state, &mut volume, gone);
     }

@@ -46,6 +46,18 @@ fn conflicting_options_are_refused_only_if_new_and_on_an_eligible_node() {
 }
 
 #[test]
+fn a_restored_volume_without_its_options_causes_only_a_warning() {
+    let mut world = World::new();
+    let origin = swarm_proto::volume_record::volume_id("origin");
+    let restored = with(copy("a", "data"), |all| all.restored_from = origin);
+    world.report("n1", [restored]);
+    let mut db = service("db", "data");
+    mounts(&mut db)[0].volume_options = pairs(&[("device", "/srv"), ("o", "bind")]);
+    check_options(&world.state, None, &db).unwrap();
+    assert!(warnings(&world, &db).contains("settings are not used"));
+}
+
+#[test]
 fn a_restore_without_nodes_keeps_the_bindings_and_names_the_volumes() {
     let mut world = World::with_database();
     assert!(awaited(&world.state).is_empty());

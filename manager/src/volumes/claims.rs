@@ -1,0 +1,216 @@
+//! Claims: a volume's slots, which its node stores with the data. After a restore of an earlier
+//! state, they show which bindings have changed since that backup.
+//!
+//! A claim is signed, since a node could otherwise take any slot by claiming it.
+
+use std::collections::BTreeMap;
+
+use prost::Message as _;
+use swarm_identity::proof;
+use swarm_proto::level;
+use swarm_proto::succession::{self, Evidence, Source, Verdict};
+use swarm_proto::v1::{
+    ClaimedSlot, Cluster, ClusterVolume, HistoryPoint, SlotClaim, StoreAction, TaskState,
+    VolumeBinding, VolumeScope,
+};
+use swarm_store::State;
+
+use super::{bindings, record};
+use crate::orchestrator::view::desire;
+use crate::scheduler::volume_affinity::copies;
+
+const PURPOSE: &str = "swarm slot claim";
+
+/// Returns the claim for the holder of a volume, once that node has confirmed the record.
+pub(super) fn signed(cluster: &Cluster, volume: &ClusterVolume) -> Option<SlotClaim> {
+    let root = cluster
+        .root_ca
+        .as_ref()
+        .filter(|_| cluster.epoch == volume.epoch)?;
+    let mut claim = volume.claim(cluster.point(volume.version()));
+    claim.proof = proof::sign(&root.key_pem, PURPOSE, &statement(&volume.id, &claim)).into();
+    claim.signer.clone_from(&root.digest);
+    Some(claim)
+}
+
+/// Returns the cluster, if all its managers can store what claims lead to.
+pub(super) fn current(state: &State) -> Option<&Cluster> {
+    let cluster = state.cluster().map(|cluster| &**cluster);
+    cluster.filter(|_| state.allows(level::BACKUPS).is_ok())
+}
+
+fn statement(volume_id: &str, claim: &SlotClaim) -> Vec<u8> {
+    let unsigned = SlotClaim {
+        slots: claim.slots.clone(),
+        as_of: claim.as_of.clone(),
+        ..SlotClaim::default()
+    };
+    [volume_id.as_bytes(), &[0], &unsigned.encode_to_vec()].concat()
+}
+
+/// Returns the claim's point, if a manager has signed it and the state does not include it.
+fn unseen<'a>(cluster: &Cluster, id: &str, claim: &'a SlotClaim) -> Option<&'a HistoryPoint> {
+    let key = &cluster.root_ca.as_ref()?.key_pem;
+    let as_of = claim.as_of.as_ref().filter(|at| !cluster.has_seen(at))?;
+    proof::verify(key, PURPOSE, &statement(id, claim), &claim.proof).then_some(as_of)
+}
+
+/// What a claim changes besides the record of its own volume. It must be committed with that record.
+#[derive(Debug, Default)]
+pub(super) struct Settlement {
+    /// The other volumes of the same name, by ID.
+    pub(super) others: BTreeMap<String, ClusterVolume>,
+    /// Stops the tasks that use a volume which their slot has lost, or which is in dispute.
+    stops: Vec<StoreAction>,
+}
+
+impl Settlement {
+    pub(super) fn into_actions(self, state: &State) -> Vec<StoreAction> {
+        let saved = self.others.into_values().filter_map(|other| {
+            match other.presumed && other.bindings.is_empty() {
+                true => Some(other.removal()),
+                false => record::save(state, other),
+            }
+        });
+        saved.chain(self.stops).collect()
+    }
+
+    fn stop(&mut self, state: &State, slot: &VolumeBinding, volume: &ClusterVolume) {
+        let task = bindings::task_on(state, slot, volume);
+        (self.stops).extend(task.map(|task| desire(task, TaskState::Shutdown)));
+    }
+
+    /// Returns the changeable record of `known`, whose name `volume` has on its node.
+    fn other(&mut self, known: &ClusterVolume, volume: &ClusterVolume) -> &mut ClusterVolume {
+        let other = (self.others.entry(known.id.clone())).or_insert_with(|| known.clone());
+        other.missing |= other.node_id == volume.node_id;
+        other
+    }
+}
+
+/// Applies the claim of a copy whose record, `volume`, its node confirms for the first time in this
+/// epoch. Changes nothing at later times, since the record is then newer than the claim.
+pub(super) fn settle(
+    state: &State,
+    volume: &mut ClusterVolume,
+    claim: Option<&SlotClaim>,
+) -> Settlement {
+    let mut settlement = Settlement::default();
+    let known = state.volume(&volume.id);
+    let is_first = known.is_none_or(|known| known.epoch < state.epoch());
+    let applies = is_first && volume.scope() == VolumeScope::Local;
+    let Some(cluster) = applies.then(|| current(state)).flatten() else {
+        return settlement;
+    };
+    let as_of = claim.and_then(|claim| unseen(cluster, &volume.id, claim));
+    let slots = claim.map_or_else(|| presumed_slots(state, volume), |it| it.slots.clone());
+    if (as_of.zip(known)).is_some_and(|(at, known)| at.has_seen(&cluster.point_of(known))) {
+        dispute_released(state, volume, &slots, &mut settlement);
+    }
+    for slot in slots.into_iter().take(bindings::BINDINGS_MAX) {
+        if volume.binding(&slot).is_some() {
+            continue;
+        }
+        let binding = bindings::of_slot(state, slot.clone());
+        let holder = bindings::bound(state, volume.name(), &binding, &volume.node_id);
+        let Some(holder) = holder.filter(|holder| holder.id != volume.id) else {
+            if as_of.is_some() {
+                bindings::add(state, volume, binding);
+            }
+            continue;
+        };
+        let outcome = match as_of {
+            _ if holder.presumed => Outcome::TakesOver,
+            Some(as_of) => judge(state, cluster, volume, holder, &slot, as_of),
+            None => Outcome::Displaced,
+        };
+        if outcome != Outcome::Displaced {
+            settlement.stop(state, &binding, holder);
+            let other = settlement.other(holder, volume);
+            for held in other.bindings.iter_mut().filter(|held| held.is(&slot)) {
+                held.disputed = true;
+            }
+            if outcome == Outcome::TakesOver {
+                other.bindings.retain(|held| !held.is(&slot));
+                note_former(other, slot);
+                bindings::add(state, volume, binding);
+                continue;
+            }
+        }
+        note_former(volume, slot);
+    }
+    settlement
+}
+
+/// What becomes of a copy that claims a slot which is bound to another volume.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    TakesOver,
+    Disputes,
+    Displaced,
+}
+
+fn judge(
+    state: &State,
+    cluster: &Cluster,
+    volume: &ClusterVolume,
+    holder: &ClusterVolume,
+    slot: &ClaimedSlot,
+    as_of: &HistoryPoint,
+) -> Outcome {
+    let mut records = vec![holder];
+    records.extend(copies::rivals(state, holder, slot).filter(|rival| rival.id != volume.id));
+    let mut evidence = Evidence::of_records(cluster, &records, slot, |it| {
+        record::is_available(state, it)
+    });
+    evidence.push(Evidence {
+        volume_id: volume.id.clone(),
+        source: Source::Available,
+        ancestry: volume.ancestry(),
+        has_slot: true,
+        as_of: Some(as_of.clone()),
+        ..Evidence::default()
+    });
+    match succession::decide(&evidence) {
+        Verdict::Use(at) if at == records.len() => Outcome::TakesOver,
+        Verdict::Diverged(_) => Outcome::Disputes,
+        Verdict::Use(_) | Verdict::Lost(_) | Verdict::Unused => Outcome::Displaced,
+    }
+}
+
+/// Marks the bindings that a later claim no longer lists. The slot may have gone to a volume whose
+/// node has not reported yet.
+fn dispute_released(
+    state: &State,
+    volume: &mut ClusterVolume,
+    slots: &[ClaimedSlot],
+    settlement: &mut Settlement,
+) {
+    let is_released =
+        |it: &VolumeBinding| it.chosen_in != Some(state.epoch()) && !slots.iter().any(|s| it.is(s));
+    (volume.bindings).retain(|it| !(is_released(it) && copies::is_job(state, it)));
+    for binding in volume.bindings.iter().filter(|it| is_released(it)) {
+        settlement.stop(state, binding, volume);
+    }
+    for binding in volume.bindings.iter_mut().filter(|it| is_released(it)) {
+        binding.disputed = true;
+    }
+}
+
+/// Returns the slots that a recovery has presumed on the host of a copy without a claim.
+fn presumed_slots(state: &State, volume: &ClusterVolume) -> Vec<ClaimedSlot> {
+    let presumed = (state.volumes_named(volume.name()))
+        .filter(|other| other.presumed && other.hostname == volume.hostname);
+    let bindings = presumed.flat_map(|other| &other.bindings);
+    bindings.map(VolumeBinding::claimed).collect()
+}
+
+fn note_former(volume: &mut ClusterVolume, slot: ClaimedSlot) {
+    let slots = &mut volume.former_slots;
+    if slots.len() < bindings::BINDINGS_MAX && !slots.contains(&slot) {
+        slots.push(slot);
+    }
+}
+
+#[cfg(test)]
+mod tests;
