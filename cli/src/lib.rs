@@ -8,6 +8,7 @@
 
 mod arguments;
 mod auth;
+mod backup;
 mod cert;
 mod cluster;
 mod completion;
@@ -118,7 +119,7 @@ enum ClusterCommand {
     Ca(cluster::ca::Ca),
     Unlock(cluster::lock::Unlock),
     UnlockKey(cluster::lock::UnlockKey),
-    Backup(recovery::backup::Backup),
+    Backup(backup::Backup),
     Restore(recovery::restore::Restore),
     Recover(recovery::recover::Recover),
     Import(import::Import),
@@ -248,6 +249,10 @@ async fn run(command: Command, target: &Target) -> Result {
         Command::Cluster(ClusterCommand::Stack(stack::Command::Config(flags))) => {
             stack::config(&flags)
         }
+        // With a location, these work without a daemon.
+        Command::Cluster(ClusterCommand::Backup(flags)) if flags.reads() => {
+            backup::read(flags, target).await
+        }
         // There may be no cluster yet.
         Command::Cluster(ClusterCommand::Node(node::Command::Add(flags))) => {
             node::add::run(flags, target).await
@@ -268,7 +273,7 @@ async fn run_cluster_command(command: ClusterCommand, daemon: &Daemon) -> Result
         ClusterCommand::Ca(flags) => cluster::ca::run(flags, daemon).await,
         ClusterCommand::Unlock(flags) => cluster::lock::unlock(flags, daemon).await,
         ClusterCommand::UnlockKey(flags) => cluster::lock::key(flags, daemon).await,
-        ClusterCommand::Backup(flags) => recovery::backup::run(flags, daemon).await,
+        ClusterCommand::Backup(flags) => backup::run(flags, daemon).await,
         ClusterCommand::Restore(flags) => recovery::restore::run(flags, daemon).await,
         ClusterCommand::Recover(flags) => recovery::recover::run(flags, daemon).await,
         ClusterCommand::Import(flags) => import::run(flags, daemon).await,

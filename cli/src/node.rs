@@ -9,6 +9,7 @@ mod inspect;
 mod ls;
 mod promote;
 mod ps;
+mod restore;
 mod rm;
 mod update;
 
@@ -33,6 +34,7 @@ pub enum Command {
     /// Promote one or more nodes to manager in the swarm
     Promote(promote::Nodes),
     Ps(ps::Ps),
+    Restore(restore::Restore),
     #[command(alias = "remove")]
     Rm(rm::Rm),
     SetAddress(address::SetAddress),
@@ -50,6 +52,7 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
         Command::Ls(flags) => ls::run(flags, daemon).await,
         Command::Promote(nodes) => promote::promote(nodes, daemon).await,
         Command::Ps(flags) => ps::run(flags, daemon).await,
+        Command::Restore(flags) => restore::run(flags, daemon).await,
         Command::Rm(flags) => rm::run(flags, daemon).await,
         Command::Update(flags) => update::run(flags, daemon).await,
     }

@@ -1,15 +1,17 @@
-//! `swarm backup`, `swarm restore` and `swarm recover`.
+//! `swarm restore` and `swarm recover`.
 
-pub mod backup;
+mod hosts;
 pub mod recover;
 pub mod restore;
+pub mod running;
+mod states;
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use swarm_proto::v1::{NodeAddresses, Recovered};
 
-#[derive(clap::Args, Debug)]
+#[derive(clap::Args, Clone, Debug)]
 struct Addresses {
     /// Advertised address of this manager (format: "<ip|interface>[:port]")
     #[arg(long)]

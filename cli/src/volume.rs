@@ -9,7 +9,7 @@ pub mod json;
 mod locations;
 pub mod moves;
 mod owners;
-mod restore;
+pub mod restore;
 mod revive;
 
 use swarm_docker_api::engine::prune::{PruneReport as _, VolumePruneReport};

@@ -41,7 +41,7 @@ pub async fn run(flags: JoinToken, daemon: &Daemon) -> Result {
         NodeRole::Manager => tokens.manager,
     };
     if flags.json.is_set() {
-        let address = daemon.info().await?.advertise_addr;
+        let address = address(daemon).await?;
         return output::json(&json!({"Role": flags.role, "Token": token, "Address": address}));
     }
     if flags.quiet {
@@ -52,11 +52,18 @@ pub async fn run(flags: JoinToken, daemon: &Daemon) -> Result {
         output::line(&format!("Successfully rotated {role} join token."))?;
         output::line("")?;
     }
-    let info = daemon.info().await?;
+    let address = address(daemon).await?;
     output::lines([
         format!("To add a {role} to this swarm, run the following command:").as_str(),
         "",
-        &format!("    swarm join --token {token} {}", info.advertise_addr),
+        &format!("    swarm join --token {token} {address}"),
         "",
     ])
+}
+
+async fn address(daemon: &Daemon) -> Result<String> {
+    match daemon.info().await?.advertise_addr {
+        address if address.is_empty() => Err("this manager is still starting; try again".into()),
+        address => Ok(address),
+    }
 }

@@ -60,15 +60,16 @@ async fn only_on(daemon: &Daemon, node: &str) -> Result<Vec<String>> {
 }
 
 /// Says what happens to the slots of a volume whose node was removed; `None` if it has none.
-fn warning(mut volume: ClusterVolume, force: bool) -> Option<String> {
-    // The slot of a global service disappears with its node.
-    volume.bindings.retain(|binding| binding.slot != 0);
+fn warning(volume: ClusterVolume, force: bool) -> Option<String> {
     if volume.bindings.is_empty() || volume.scope() != VolumeScope::Local {
         return None;
     }
     let (name, host) = (volume.name(), &volume.hostname);
     let slots = slot_names(&volume.bindings);
     Some(match force {
+        false if volume.bindings.iter().all(|binding| binding.slot == 0) => format!(
+            "on a new node called {host}, {slots} will wait for volume {name}: restore it there, or give up the data with `swarm volume forget {name} --node {host}`"
+        ),
         true => format!("gave up volume {name} on {host}: {slots} will start without its data"),
         false => format!(
             "{slots} will keep waiting for volume {name} on {host}: join that host again, or give up the data with `swarm volume forget {name} --node {host}`"

@@ -52,6 +52,7 @@ pub async fn adopt(flags: Adopt, daemon: &Daemon) -> Result {
             node,
         }),
         from: node_reference(daemon, flags.from).await?,
+        slots: Vec::new(),
     };
     let adopted = daemon.volume_control().adopt_volume(request).await;
     let adopted = adopted.map_err(explained)?.into_inner();

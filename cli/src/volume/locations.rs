@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_backup::selection::unavailable;
-use swarm_proto::v1::{
-    ClusterVolume, GetNodeRequest, InfoResponse, Node, ObjectKind, VolumeBinding,
-};
+use swarm_proto::v1::{ClaimedSlot, ClusterVolume, GetNodeRequest, InfoResponse, Node, ObjectKind};
 use tonic::Code;
 
 use super::inventory;
@@ -43,23 +41,21 @@ impl Locations {
         }
     }
 
-    /// Fills in `removed_services`.
-    pub async fn find_removed_services(&mut self, daemon: &Daemon) -> Result {
+    /// Fills in `removed_services`, for the volumes' slots and for `others`.
+    pub async fn find_removed_services<'a>(
+        &mut self,
+        daemon: &Daemon,
+        others: impl IntoIterator<Item = &'a ClaimedSlot>,
+    ) -> Result {
         let bindings = self.volumes.iter().flat_map(|volume| &volume.bindings);
         self.removed_services = bindings.map(|one| one.service_name.clone()).collect();
+        (self.removed_services).extend(others.into_iter().map(|it| it.service_name.clone()));
         if !self.removed_services.is_empty() {
             for service in daemon.services(Default::default()).await? {
                 self.removed_services.remove(service.name());
             }
         }
         Ok(())
-    }
-
-    /// Returns the volume's slots whose services exist.
-    pub fn users(&self, volume: &ClusterVolume) -> Vec<VolumeBinding> {
-        let mut slots = volume.bindings.clone();
-        slots.retain(|slot| !self.removed_services.contains(&slot.service_name));
-        slots
     }
 
     async fn local(daemon: &Daemon) -> Result<Self> {

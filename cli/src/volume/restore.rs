@@ -1,36 +1,40 @@
-//! `swarm volume restore`
+//! `swarm volume restore`, and the restore of a whole destination for the commands that use it.
 
+mod archive;
+mod catalog;
+mod explain;
+mod images;
+mod place;
 mod plan;
+mod selection;
+mod slots;
 mod upload;
 
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::io::{self, Read};
+use std::sync::Arc;
 
-use swarm_backup::directory;
-use swarm_proto::v1::{
-    AdoptVolumeRequest, ClusterVolume, PlaceVolumeRequest, RestoreVolumeRequest, RestoredVolume,
-    VolumeRef,
-};
-use tonic::Code;
+use swarm_backup::destination::Destination;
+use swarm_backup::encryption::Keyring;
+use swarm_proto::v1::{ClaimedSlot, ClusterVolume, RestoreVolumeRequest, VolumeBinding};
 
-use self::plan::{Choice, Target};
-use super::inventory::{hostname, slot_names};
-use super::locations::{Locations, wait_for_record};
+pub use self::archive::Archive;
+pub use self::explain::step as explain;
+pub use self::selection::{Scope, Step};
+use super::inventory::hostname;
+use super::locations::Locations;
+use crate::backup::location::{self, Access};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
 use crate::passphrase::Passphrase;
 
-/// How long to wait for the node to report the restored volume to the managers.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// Restore a volume from a backup; slots that wait for a lost volume of that name then use it
 #[derive(clap::Args, Debug)]
 pub struct Restore {
-    /// Restore the newest backup of each lost volume in a directory that `swarm backup --volumes`
-    /// has written
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["volume", "file", "from"])]
-    all: Option<PathBuf>,
+    /// Restore the newest backup of each lost volume and pushed image in a directory or an s3:// URL
+    /// that `swarm backup --volumes` has written
+    #[arg(long, value_name = "LOCATION", value_hint = clap::ValueHint::DirPath, conflicts_with_all = ["volume", "file", "from"])]
+    all: Option<String>,
     /// The node that gets the volume (default: the node that had it if that is Ready, or one that
     /// keeps its services spread)
     #[arg(long)]
@@ -43,159 +47,141 @@ pub struct Restore {
     replace: bool,
     #[command(flatten)]
     passphrase: Passphrase,
+    #[command(flatten)]
+    access: Access,
     /// Volume name
     #[arg(required_unless_present = "all")]
     volume: Option<String>,
-    /// File written by `swarm volume backup`, or "-" for STDIN
-    #[arg(required_unless_present = "all")]
-    file: Option<PathBuf>,
+    /// File or s3:// URL written by `swarm volume backup`, or "-" for STDIN
+    #[arg(required_unless_present = "all", value_hint = clap::ValueHint::FilePath)]
+    file: Option<String>,
 }
 
 pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
-    let name = flags.volume.unwrap_or_default();
-    let mut known = Locations::fetch(daemon, &name).await?;
-    known.find_removed_services(daemon).await?;
+    let known = Locations::fetch(daemon, flags.volume.as_deref().unwrap_or_default()).await?;
     let node = match &flags.node {
         Some(node) => Some(known.resolve(daemon, node).await?),
         None => None,
     };
-    let file = flags.file.unwrap_or_default();
-    if file == Path::new("-") && flags.passphrase.needs_stdin() {
+    match &flags.all {
+        Some(location) => all(&flags, location, node.as_deref(), daemon).await,
+        None => one(&flags, known, node.as_deref(), daemon).await,
+    }
+}
+
+async fn all(flags: &Restore, location: &str, node: Option<&str>, daemon: &Daemon) -> Result {
+    let destination = location::open(location, &flags.access, Some(daemon)).await?;
+    let archive = Archive::open(destination, &flags.passphrase.get(false)?).await?;
+    if archive.inventory.volumes.is_empty() && archive.inventory.images.is_empty() {
+        return Err(format!("{} has no backups of volumes", archive.destination.show("")).into());
+    }
+    let scope = match flags.replace {
+        true => Scope::Replacing,
+        false => Scope::Missing,
+    };
+    let mut errors = archive.restore_images(daemon).await?;
+    let survey = archive.survey(daemon, scope).await?;
+    errors.extend(
+        archive
+            .restore_volumes(daemon, &survey, scope, node)
+            .await?
+            .errors,
+    );
+    output::list::finish(&errors)
+}
+
+/// The file of a single backup.
+struct Source {
+    destination: Destination,
+    path: String,
+}
+
+impl Source {
+    async fn open(&self) -> io::Result<Box<dyn Read + Send>> {
+        self.destination.open(&self.path).await
+    }
+
+    /// Whether it can be read twice, unlike a pipe.
+    fn is_repeatable(&self) -> bool {
+        match &self.destination {
+            Destination::Directory(dir) => self.path != "stdin" && dir.join(&self.path).is_file(),
+            Destination::S3(_) => true,
+        }
+    }
+}
+
+async fn one(flags: &Restore, mut known: Locations, node: Option<&str>, daemon: &Daemon) -> Result {
+    let [name, shown] = [&flags.volume, &flags.file].map(|it| it.as_deref().unwrap_or_default());
+    if shown == "-" && flags.passphrase.needs_stdin() {
         return Err("the backup is read from STDIN, so the passphrase cannot be: use --passphrase-file, or set SWARM_PASSPHRASE".into());
     }
-    let job = Job {
-        daemon,
-        known: &known,
-        node: node.as_deref(),
+    let keys = Arc::new(Keyring::new(&flags.passphrase.get(false)?));
+    let file = if shown == "-" { "/dev/stdin" } else { shown };
+    let (destination, path) = location::open_parent(file, &flags.access, Some(daemon)).await?;
+    let source = Source { destination, path };
+    let mut manifest = None;
+    if source.is_repeatable() {
+        // The upload reports an error.
+        let found = catalog::manifest(&source.destination, &source.path, &keys).await;
+        manifest = found.ok().flatten().filter(|it| it.name == name);
+    }
+    let manifest = manifest.unwrap_or_default();
+    let claimed = manifest.lineage.unwrap_or_default().claim().slots;
+    if known.own.control_available {
+        known.find_removed_services(daemon, &claimed).await?;
+    }
+    let origin = plan::origin(&known, name, &manifest.id, &claimed).filter(|_| !flags.replace);
+    let target = plan::one(&known, name, node, flags.from.as_deref().or(origin))?;
+    let mut node_id = target.node_id.clone();
+    let replaced = known
+        .named(name)
+        .find(|it| flags.replace && it.node_id == node_id && !it.missing);
+    if let Some(lost) = target.stands_in_for
+        && node.is_none()
+        && replaced.is_none()
+        && lost.hostname != hostname(&known.nodes, &node_id)
+    {
+        node_id = slots::best_node(daemon, lost, &node_id).await?;
+    }
+    let first = RestoreVolumeRequest {
+        name: name.to_owned(),
+        node_id: known.address(&node_id),
         replace: flags.replace,
-        passphrase: flags.passphrase.get(false)?,
+        ..RestoreVolumeRequest::default()
     };
-    if let Some(dir) = flags.all {
-        return job.restore_all(&dir).await;
-    }
-    let target = plan::one(&known, &name, node.as_deref(), flags.from.as_deref())?;
-    job.restore(&name, &file, target).await
+    let restored = upload::send(daemon, first, source.open().await, shown, &keys).await?;
+    let slots = match target.stands_in_for.or(replaced) {
+        Some(former) => movable_slots(former, &restored.hostname),
+        None => free_slots(&known, name, claimed, manifest.node == restored.hostname),
+    };
+    slots::hand_over(
+        daemon,
+        &known,
+        (name, &restored),
+        &slots,
+        target.stands_in_for,
+    )
+    .await
 }
 
-struct Job<'a> {
-    daemon: &'a Daemon,
-    known: &'a Locations,
-    /// The ID of the node that the user has chosen.
-    node: Option<&'a str>,
-    replace: bool,
-    passphrase: String,
+/// Returns the slots of `former` that can use a volume on `host`.
+fn movable_slots(former: &ClusterVolume, host: &str) -> Vec<ClaimedSlot> {
+    let slots = former.bindings.iter().map(VolumeBinding::claimed);
+    slots
+        .filter(|it| it.slot != 0 || former.hostname == host)
+        .collect()
 }
 
-impl Job<'_> {
-    /// Continues after a failure, and reports all at the end.
-    async fn restore_all(&self, dir: &Path) -> Result {
-        let shown = dir.display();
-        let files = directory::newest(dir)
-            .map_err(|error| format!("cannot read the backups of volumes in {shown}: {error}"))?;
-        if files.is_empty() {
-            return Err(format!("{shown} has no backups of volumes").into());
-        }
-        let choices = plan::all(self.known, &files, self.node, self.replace);
-        for lost in plan::without_backup(self.known, &choices) {
-            let (name, host) = (lost.name(), &lost.hostname);
-            output::warn(&format!(
-                "WARNING: volume {name} on {host} is unavailable, and no backup of it can be restored from {shown}"
-            ));
-        }
-        let mut errors = Vec::new();
-        for (file, choice) in choices {
-            let (name, host) = (&file.name, &file.hostname);
-            match choice {
-                Choice::Restore(target) => {
-                    let restored = self.restore(name, &file.path, target).await;
-                    errors.extend(restored.err());
-                }
-                Choice::Skip(why) => output::line(&format!("Skipped {name} of {host}: {why}."))?,
-                Choice::NoNode => errors.push(format!(
-                    "cannot restore volume {name} of {host}: no available node is without a volume of that name; join another node, and run the command again"
-                ).into()),
-            }
-        }
-        output::list::finish(&errors)
-    }
-
-    /// Returns the ID of the node that gets the volume. The managers may overrule a planned node that
-    /// is only a default: they know where the slots fit, and where the other replicas are.
-    async fn place(&self, target: &Target<'_>) -> Result<String> {
-        let planned = target.node_id.clone();
-        let is_default = |lost: &&ClusterVolume| {
-            let mut copies = self.known.named(lost.name());
-            let replaces = self.replace && copies.any(|one| one.node_id == planned);
-            self.node.is_none()
-                && !replaces
-                && lost.hostname != hostname(&self.known.nodes, &planned)
-        };
-        let Some(lost) = target.stands_in_for.filter(is_default) else {
-            return Ok(planned);
-        };
-        let request = PlaceVolumeRequest {
-            id: lost.id.clone(),
-            preferred_node_id: planned.clone(),
-        };
-        let placed = self.daemon.volume_control().place_volume(request).await;
-        match placed.map(|response| response.into_inner().node_id) {
-            Ok(chosen) if chosen.is_empty() => Ok(planned),
-            // An older manager does not know the method.
-            Err(status)
-                if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
-            {
-                Ok(planned)
-            }
-            chosen => Ok(chosen?),
-        }
-    }
-
-    async fn restore(&self, name: &str, file: &Path, target: Target<'_>) -> Result {
-        let first = RestoreVolumeRequest {
-            name: name.to_owned(),
-            node_id: self.known.address(&self.place(&target).await?),
-            replace: self.replace,
-            ..RestoreVolumeRequest::default()
-        };
-        let restored = upload::send(self.daemon, first, file, &self.passphrase).await?;
-        let (own, host) = (&self.known.own, &restored.hostname);
-        output::line(&format!("Volume {name} restored on {host}."))?;
-        if restored.replaced {
-            output::line("Its former data is kept as a superseded volume until that is pruned.")?;
-        } else if !own.control_available && !own.node_id.is_empty() {
-            output::line(&format!(
-                "If a service waits for this volume, run on a manager: swarm volume adopt {name} {host}"
-            ))?;
-        }
-        let Some(lost) = target.stands_in_for else {
-            return Ok(());
-        };
-        if let Err(failure) = self.adopt(name, &restored, lost).await {
-            let (why, from) = (failure.text().unwrap_or_default(), &lost.hostname);
-            return Err(format!(
-                "volume {name} is restored, but no slot uses it yet ({why}); run `swarm volume adopt {name} {host} --from {from}`"
-            )
-            .into());
-        }
-        match &self.known.users(lost)[..] {
-            [] => output::line("Its services were removed; they use it if they are created again."),
-            users => output::line(&format!("It is now used by {}.", slot_names(users))),
-        }
-    }
-
-    /// Waits for the record of the restored volume, and gives it the slots of `lost`.
-    async fn adopt(&self, name: &str, restored: &RestoredVolume, lost: &ClusterVolume) -> Result {
-        let recorded = wait_for_record(self.daemon, name, |one| one.id == restored.id);
-        let recorded = tokio::time::timeout(RECORD_TIMEOUT, recorded).await;
-        recorded.map_err(|_| "its node has not reported it")??;
-        let request = AdoptVolumeRequest {
-            volume: Some(VolumeRef {
-                r#ref: restored.id.clone(),
-                node: String::new(),
-            }),
-            from: lost.node_id.clone(),
-        };
-        self.daemon.volume_control().adopt_volume(request).await?;
-        Ok(())
-    }
+/// Returns those of a backup's slots that have no volume of this name.
+fn free_slots(
+    known: &Locations,
+    name: &str,
+    mut slots: Vec<ClaimedSlot>,
+    is_same_host: bool,
+) -> Vec<ClaimedSlot> {
+    slots.retain(|slot| match slot.slot {
+        0 => is_same_host,
+        _ => known.named(name).all(|it| it.binding(slot).is_none()),
+    });
+    slots
 }

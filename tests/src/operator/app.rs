@@ -9,6 +9,7 @@ mod changes;
 mod clients;
 mod containers;
 mod deployments;
+mod disasters;
 mod disks;
 mod outages;
 mod regions;
@@ -61,6 +62,7 @@ const OPERATIONS: &[(&str, usize, Operation)] = &[
     ("clone", 2, disks::clone),
     ("backup", 2, disks::backup),
     ("restore-volume", 1, disks::restore_volume),
+    ("lose-cluster", 1, disasters::lose_cluster),
 ];
 
 /// An operation, and the seed from which it draws its parameters.

@@ -68,13 +68,11 @@ fn every_command_that_reads_accepts_format_json() {
     reading.retain(|path| !NOT_READING.split(", ").any(|other| other == path));
     assert!(reading.len() > 40, "{reading:?}");
     for path in reading {
-        let words = match path.as_str() {
-            // With a path, it writes a backup instead of showing the schedule.
-            "backup" => read(&["backup", "--format", "json"]),
-            path => read_example(path, &["--format", "json"]),
-        };
+        let words = read_example(&path, &["--format", "json"]);
         assert_eq!(words.err(), None, "{path}");
     }
+    // Without a path, it shows the schedule.
+    assert_eq!(read(&["backup", "--format", "json"]).err(), None);
 }
 
 #[test]

@@ -1,10 +1,9 @@
 //! Decrypts a backup and sends its archive to a node.
 
-use std::fs::File;
 use std::io::{self, Read};
-use std::path::Path;
+use std::sync::Arc;
 
-use swarm_backup::encryption::{self, OpenError};
+use swarm_backup::encryption::{Keyring, OpenError};
 use swarm_proto::v1::{RestoreVolumeRequest, RestoredVolume};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt as _;
@@ -19,22 +18,23 @@ const CHUNK: usize = 256 << 10;
 /// Messages in flight: enough to decrypt while others are being sent.
 const QUEUE: usize = 4;
 
-/// Sends the backup at `path`. `first` says where to restore it.
+/// Sends the backup `file`, which messages call `shown`. `first` says where to restore it.
 pub(super) async fn send(
     daemon: &Daemon,
     first: RestoreVolumeRequest,
-    path: &Path,
-    passphrase: &str,
+    file: io::Result<Box<dyn Read + Send>>,
+    shown: &str,
+    keys: &Arc<Keyring>,
 ) -> Result<RestoredVolume> {
-    let failed = |error: OpenError| format!("cannot read {}: {error}", path.display());
-    let is_stdin = path == Path::new("-");
-    let file = File::open(if is_stdin {
-        Path::new("/dev/stdin")
-    } else {
-        path
-    });
-    let file = file.map_err(|error| failed(error.into()))?;
-    let archive = encryption::open(file, passphrase).map_err(failed)?;
+    let failed = |error: OpenError| format!("cannot read {shown}: {error}");
+    let (file, keys) = (
+        file.map_err(|error| failed(error.into()))?,
+        Arc::clone(keys),
+    );
+    let archive = tokio::task::spawn_blocking(move || keys.open(file)).await;
+    let archive = archive
+        .map_err(|error| error.to_string())?
+        .map_err(failed)?;
 
     let (sender, messages) = mpsc::channel(QUEUE);
     let (report, mut read_error) = oneshot::channel();

@@ -220,7 +220,7 @@ pub(super) fn restore_volume(world: &mut World, rng: &mut StdRng) -> Result<Allo
     world.swarm(format_args!(
         "volume restore --replace --node {host} {store} volume.backup"
     ))?;
-    world.reverted = Some((store, begin..Instant::now()));
+    world.reverted = Some((vec![store], begin..Instant::now()));
     world.ignore_status();
     world.swarm(format_args!("service scale {store}=1"))?;
     world.sh(host, PRUNE)?;

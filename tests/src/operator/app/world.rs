@@ -20,6 +20,7 @@ use crate::lab::{IMAGE_DIR, LabConfig, wait_until};
 use crate::operator::site::{CONSOLE, HOSTS, Site};
 use crate::operator::status::Sampling;
 use crate::operator::steps::pick;
+use crate::s3::S3;
 
 const COMPOSE_FILE: &str = include_str!("../../../../deploy/production/compose.yaml");
 const DISK_MEGABYTES: u64 = 2048;
@@ -41,8 +42,10 @@ pub(super) struct World {
     /// The version that serves, according to the exit status of the commands.
     pub(super) version: Version,
     acknowledged: BTreeMap<Service, BTreeSet<u64>>,
-    /// A store that this step has restored, and the period whose writes the backup may lack.
-    pub(super) reverted: Option<(Service, Range<Instant>)>,
+    /// The stores that this step has restored, and the period whose writes the backups may lack.
+    pub(super) reverted: Option<(Vec<Service>, Range<Instant>)>,
+    /// Started by the first step that needs it.
+    pub(super) bucket: Option<S3>,
 }
 
 impl World {
@@ -77,6 +80,7 @@ impl World {
             },
             acknowledged: BTreeMap::new(),
             reverted: None,
+            bucket: None,
         })
     }
 
@@ -163,7 +167,7 @@ impl World {
         let (requests, reverted) = (self.clients.take(), self.reverted.take());
         for request in requests.iter().filter(|request| request.result.is_ok()) {
             let store = request.client.store;
-            if !matches!(&reverted, Some((restored, period)) if *restored == store && period.contains(&request.ended))
+            if !matches!(&reverted, Some((restored, period)) if restored.contains(&store) && period.contains(&request.ended))
             {
                 self.acknowledged
                     .entry(store)

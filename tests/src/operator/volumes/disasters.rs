@@ -57,10 +57,7 @@ fn revert(world: &World, lost: &[&str]) -> Result<()> {
 }
 
 fn join(world: &World, host: &str, role: &str) -> Result<()> {
-    // A manager that is still starting does not show its address.
-    let command =
-        format!("swarm info | grep -q 'Swarm: active'; swarm join-token {role} | grep SWMTKN");
-    let join = world.wait_sh(CONSOLE, &command)?;
+    let join = world.wait_sh(CONSOLE, &format!("swarm join-token {role} | grep SWMTKN"))?;
     world.sh(host, &join).map(drop)
 }
 

@@ -1,0 +1,131 @@
+//! `swarm node restore`
+
+use serde_json::{Value, json};
+use swarm_proto::v1::VolumeBinding;
+
+use crate::backup::location::{self, Access};
+use crate::daemon::Daemon;
+use crate::failure::Result;
+use crate::output::{self, DryRunFormat};
+use crate::passphrase::Passphrase;
+use crate::recovery::running::Running;
+use crate::volume::inventory;
+use crate::volume::restore::{Archive, Scope, Step, explain};
+
+/// Restore the volumes of a lost node onto other nodes, and start their tasks
+#[derive(clap::Args, Debug)]
+pub struct Restore {
+    /// Do not prompt for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    /// Only show which backups would be restored
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    format: DryRunFormat,
+    #[command(flatten)]
+    running: Running,
+    #[command(flatten)]
+    passphrase: Passphrase,
+    #[command(flatten)]
+    access: Access,
+    /// Hostname or ID of a node that is down or removed
+    node: String,
+    /// Directory or s3:// URL with the backups (default: that of the backup schedule)
+    #[arg(value_hint = clap::ValueHint::DirPath)]
+    location: Option<String>,
+}
+
+pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
+    let (name, id) = (&flags.node, lost_node(daemon, &flags.node).await?);
+    let destination = match &flags.location {
+        Some(location) => location::open(location, &flags.access, Some(daemon)).await?,
+        None => location::open_scheduled(&flags.access, daemon).await?,
+    };
+    let archive = Archive::open(destination, &flags.passphrase.get(false)?).await?;
+    let scope = Scope::Node(&id);
+    let survey = archive.survey(daemon, scope).await?;
+    let steps = survey.plan(scope);
+    let describe = |step| explain(step, &archive.destination);
+    let is_change = |step: &&Step<'_>| matches!(step, Step::Restore(_) | Step::Adopt(..));
+    let (problems, others): (Vec<_>, Vec<_>) = steps.iter().partition(|it| it.is_problem());
+    if let Some(newer) = steps
+        .iter()
+        .find_map(Step::newer_elsewhere)
+        .filter(|_| flags.location.is_none())
+    {
+        return Err(format!(
+            "a newer backup than those in {} was written to {newer}: run the command where that is, or name the location to use the older ones",
+            archive.destination.show("")
+        )
+        .into());
+    }
+    if flags.dry_run {
+        match flags.format.is_json(true) {
+            true => output::json(&others.into_iter().filter_map(as_json).collect())?,
+            false => output::lines(others.into_iter().map(describe))?,
+        }
+        return output::list::finish(&Vec::from_iter(problems.into_iter().map(describe)));
+    }
+    if !flags.yes && others.iter().any(is_change) {
+        output::lines(steps.iter().map(describe))?;
+        let warning = format!(
+            "WARNING! The tasks continue without the changes since these backups. If {name} returns, its volumes are kept and not used."
+        );
+        if !output::confirmed(&warning)? {
+            return Err("nothing was restored: answer y, or add --yes".into());
+        }
+    }
+    let mut errors = archive.restore_images(daemon).await?;
+    let restored = archive
+        .restore_volumes(daemon, &survey, scope, None)
+        .await?;
+    errors.extend(restored.errors);
+    output::list::finish(&errors)?;
+    (flags.running)
+        .wait(daemon, |it| restored.services.contains(it.name()))
+        .await?;
+    if !others.iter().any(is_change) {
+        output::line("No volume was restored.")?;
+    }
+    output::line(&format!(
+        "No task waits for a volume of {name}. If it is still in `swarm node ls`, remove it with `swarm node rm {name}`."
+    ))
+}
+
+fn as_json(step: &Step<'_>) -> Option<Value> {
+    let Step::Restore(it) = step else { return None };
+    let slots = it
+        .slots
+        .iter()
+        .map(|slot| VolumeBinding::from(slot.clone()).slot_name());
+    Some(json!({
+        "Volume": it.backup.file.name,
+        "Backup": it.backup.path,
+        "CreatedAt": it.backup.file.time.to_string(),
+        "Slots": Vec::from_iter(slots),
+    }))
+}
+
+/// Returns the ID of the node that is meant. Its hostname may also be that of a new node.
+async fn lost_node(daemon: &Daemon, name: &str) -> Result<String> {
+    let nodes = inventory::nodes(daemon).await?;
+    let volumes = inventory::volumes(daemon, Default::default()).await?;
+    let holders = volumes
+        .iter()
+        .filter(|it| !it.bindings.is_empty())
+        .map(|it| (&it.node_id, &*it.hostname));
+    let mut named = Vec::from_iter(holders.chain(nodes.values().map(|it| (&it.id, it.hostname()))));
+    named.retain(|(id, hostname)| inventory::refers_to_node(name, id, hostname));
+    let lost = named
+        .iter()
+        .find(|(id, _)| nodes.get(*id).is_none_or(|it| !it.is_ready()));
+    match lost {
+        Some((id, _)) => Ok((*id).clone()),
+        None if named.is_empty() => Err(format!("node {name} not found").into()),
+        None => Err(format!(
+            "node {name} is Ready: to move its volumes, run `swarm node drain --move-volumes {name}`; to restore missing ones, run `swarm volume restore --all`"
+        )
+        .into()),
+    }
+}

@@ -1,0 +1,249 @@
+use swarm_backup::layout::VolumeFile;
+use swarm_proto::v1::{Meta, SlotClaim, Version, VolumeAncestor, VolumeAncestry};
+
+use super::*;
+use crate::volume::restore::plan::tests::cluster as locations;
+
+/// A cluster that was restored from the state at index 10.
+fn restored() -> Cluster {
+    Cluster {
+        epoch: 100,
+        earlier_epochs: Cluster::default().epochs_until(10),
+        ..Cluster::default()
+    }
+}
+
+/// The backup of "db" on `host`, as an earlier release wrote it.
+fn legacy(host: &str) -> Backup {
+    Backup {
+        file: VolumeFile {
+            name: "db".to_owned(),
+            id: format!("db-{host}"),
+            hostname: host.to_owned(),
+            ..VolumeFile::default()
+        },
+        path: host.to_owned(),
+        ..Backup::default()
+    }
+}
+
+/// The backup of the volume that `slot` of "db" used at `index`, before the restore.
+fn claiming(host: &str, slot: u64, index: u64) -> Backup {
+    let service_name = "db".to_owned();
+    Backup {
+        path: format!("{host}@{index}"),
+        serial: index,
+        claim: SlotClaim {
+            slots: vec![ClaimedSlot { service_name, slot }],
+            as_of: Some(Cluster::default().point(index)),
+            ..SlotClaim::default()
+        },
+        ..legacy(host)
+    }
+}
+
+/// Gives slots 1, 2, … to the volumes on these hosts.
+fn replicas(hosts: &[&str]) -> Locations {
+    let mut known = locations(hosts);
+    for (slot, volume) in (1..).zip(&mut known.volumes) {
+        volume.bindings[0].slot = slot;
+    }
+    known
+}
+
+/// The only volume is on `host`, was created since the restore, and has no backup.
+fn with_new_volume(host: &str, origin: &str) -> Locations {
+    let mut known = locations(&[host]);
+    let volume = &mut known.volumes[0];
+    (volume.id, volume.epoch) = ("new".to_owned(), 100);
+    volume.meta = Some(Meta {
+        version: Some(Version { index: 101 }),
+        ..Meta::default()
+    });
+    volume.details.as_mut().unwrap().restored_from = origin.to_owned();
+    known
+}
+
+fn shown(known: &Locations, backups: &[Backup], scope: Scope<'_>) -> Vec<String> {
+    let cluster = restored();
+    let steps = plan(known, &cluster, backups, scope).into_iter();
+    let shown = steps.map(|step| match step {
+        Step::Restore(it) => {
+            let slots = Vec::from_iter(it.slots.iter().map(|slot| slot.slot));
+            let former = it.instead_of.map_or("-", |it| &it.hostname);
+            format!("{} for {slots:?} of {former}", it.backup.path)
+        }
+        Step::Adopt(volume, _) => format!("adopt {}", volume.hostname),
+        Step::Skip(backup, why) => format!("skip {}: {why:?}", backup.path),
+        Step::Lost(volume, _) => format!("lost {}", volume.hostname),
+        Step::Unreadable(backup) => format!("unreadable {}", backup.path),
+        Step::Diverged(_, choices) => format!("{} choices", choices.len()),
+        Step::NoHost(.., host) => format!("no host {host}"),
+    });
+    shown.collect()
+}
+
+#[test]
+fn the_highest_serial_number_wins_whatever_the_dates_are() {
+    let backups = [claiming("h3", 1, 7), claiming("h3", 1, 9)];
+    assert_eq!(
+        shown(&replicas(&["h3"]), &backups, Scope::Missing),
+        ["h3@9 for [1] of h3"]
+    );
+}
+
+#[test]
+fn a_slot_follows_a_restore_that_the_state_does_not_show() {
+    let mut newer = claiming("h5", 1, 20);
+    newer.ancestry = VolumeAncestry::default().through(VolumeAncestor {
+        volume_id: "db-h4".to_owned(),
+        serial: 9,
+    });
+    let steps = shown(
+        &replicas(&["h4"]),
+        &[newer, claiming("h4", 1, 9)],
+        Scope::Cluster,
+    );
+    assert_eq!(steps, ["h5@20 for [1] of h4"]);
+}
+
+#[test]
+fn an_empty_volume_never_displaces_a_backup() {
+    let known = with_new_volume("h1", "");
+    for backup in [claiming("h4", 1, 20), claiming("h4", 1, 5), legacy("h1")] {
+        let (path, backups) = (backup.path.clone(), [backup]);
+        assert_eq!(shown(&known, &backups, Scope::Missing), ["2 choices"]);
+        assert_eq!(
+            shown(&known, &backups, Scope::Replacing),
+            [format!("{path} for [1] of h1")]
+        );
+    }
+}
+
+#[test]
+fn a_volume_that_is_newer_than_the_state_gets_its_slot_and_a_removed_one_stays_away() {
+    let mut known = locations(&[]);
+    known.removed_services.insert("db".to_owned());
+    assert_eq!(
+        shown(&known, &[claiming("h4", 1, 20)], Scope::Cluster),
+        ["h4@20 for [1] of -"]
+    );
+    let earlier = [claiming("h4", 1, 5)];
+    assert_eq!(
+        shown(&known, &earlier, Scope::Cluster),
+        ["skip h4@5: Removed"]
+    );
+    assert_eq!(
+        shown(&known, &earlier, Scope::Missing),
+        ["h4@5 for [1] of -"]
+    );
+}
+
+#[test]
+fn a_global_slot_returns_to_its_host_only() {
+    let mut known = locations(&["h2", "h4"]);
+    for volume in &mut known.volumes {
+        (volume.bindings[0].slot, volume.node_id) = (0, format!("former-{}", volume.hostname));
+    }
+    let backups = [claiming("h2", 0, 9), claiming("h4", 0, 9)];
+    assert_eq!(
+        shown(&known, &backups, Scope::Cluster),
+        ["h2@9 for [0] of h2", "no host h4"]
+    );
+}
+
+#[test]
+fn a_lost_node_concerns_its_own_volumes_only() {
+    let (known, backups) = (replicas(&["h3", "h4"]), [claiming("h4", 2, 9)]);
+    assert_eq!(shown(&known, &backups, Scope::Node("id-h3")), ["lost h3"]);
+    assert_eq!(
+        shown(&known, &backups, Scope::Node("id-h4")),
+        ["h4@9 for [2] of h4"]
+    );
+}
+
+#[test]
+fn a_restored_volume_that_is_lost_before_its_first_backup_is_restored_again() {
+    let backups = [legacy("h4")];
+    let known = with_new_volume("h3", "db-h4");
+    assert_eq!(
+        shown(&known, &backups, Scope::Missing),
+        ["h4 for [1] of h3"]
+    );
+    // A volume that was not restored from the backup holds other data.
+    let other = with_new_volume("h3", "");
+    assert_eq!(
+        shown(&other, &backups, Scope::Missing),
+        ["lost h3", "h4 for [] of -"]
+    );
+}
+
+#[test]
+fn an_available_volume_stands_for_one_backup_only() {
+    let known = with_new_volume("h1", "db-h4");
+    let steps = shown(&known, &[legacy("h4"), legacy("h5")], Scope::Missing);
+    assert_eq!(steps, [r#"skip h4: Succeeded("h1")"#, "h5 for [] of -"]);
+    assert_eq!(
+        shown(&known, &[legacy("h4")], Scope::Replacing),
+        ["h4 for [1] of h1"]
+    );
+}
+
+#[test]
+fn the_volume_of_a_removed_service_is_neither_restored_nor_missed() {
+    let mut known = locations(&["h3"]);
+    known.removed_services.insert("db".to_owned());
+    assert_eq!(
+        shown(&known, &[legacy("h3")], Scope::Missing),
+        ["skip h3: ServicesRemoved"]
+    );
+    assert!(shown(&known, &[], Scope::Missing).is_empty());
+}
+
+/// The backup that the restored cluster has taken of its new volume.
+fn of_new_volume(host: &str) -> Backup {
+    let mut backup = claiming(host, 1, 102);
+    (backup.file.id, backup.claim.as_of) = ("new".to_owned(), Some(restored().point(102)));
+    backup
+}
+
+#[test]
+fn a_backup_of_the_empty_volume_does_not_displace_the_earlier_one() {
+    for earlier in [
+        claiming("h4", 1, 5),
+        claiming("h4", 1, 20),
+        legacy("h1"),
+        legacy("h4"),
+    ] {
+        let expected = format!("{} for [1] of h1", earlier.path);
+        let (known, backups) = (with_new_volume("h1", ""), [of_new_volume("h1"), earlier]);
+        assert_eq!(shown(&known, &backups, Scope::Missing), ["2 choices"]);
+        assert_eq!(shown(&known, &backups, Scope::Replacing), [expected]);
+    }
+}
+
+#[test]
+fn the_backup_of_a_rehearsal_does_not_displace_the_live_volume() {
+    let rehearsal = Cluster {
+        epoch: 200,
+        earlier_epochs: restored().epochs_until(150),
+        ..Cluster::default()
+    };
+    let mut rehearsed = claiming("h5", 1, 201);
+    rehearsed.claim.as_of = Some(rehearsal.point(201));
+    let backups = [rehearsed, of_new_volume("h3")];
+    let known = with_new_volume("h3", "");
+    assert_eq!(shown(&known, &backups, Scope::Node("id-h3")), ["2 choices"]);
+}
+
+#[test]
+fn an_unreadable_newest_backup_is_not_passed_over() {
+    let mut unreadable = legacy("h4");
+    (unreadable.file.id, unreadable.is_unreadable) = ("successor".to_owned(), true);
+    let steps = shown(
+        &replicas(&["h4"]),
+        &[unreadable, claiming("h4", 1, 9)],
+        Scope::Cluster,
+    );
+    assert_eq!(steps, ["h4@9 for [1] of h4", "unreadable h4"]);
+}
