@@ -54,7 +54,7 @@ fn ordinary_deploys_are_no_problem() -> Result<()> {
     )?;
     cluster.cli("h1", "stack rm shop")?;
 
-    let volume = "--mount 'source=data-{{.Task.Slot}},target=/data'";
+    let volume = "--mount 'source=data-{{.Task.Slot}},target=/data' --label swarm.backup=false";
     create(&cluster, "shards", &format!("--replicas 2 {volume} {IDLE}"))?;
     cluster.wait_running("h1", "shards", 2)?;
     cluster.cli("h1", "service scale -d shards=0")?;
@@ -96,10 +96,11 @@ fn maintenance_of_a_node_is_no_error() -> Result<()> {
     )?;
     expect(
         &cluster,
-        "a paused node",
-        &["note paused node h1"],
+        "a paused node, and a volume without a backup",
+        &["note paused node h1", "note no-backup backups"],
         &[("h1", "paused"), ("db", ""), ("volume data", "")],
     )?;
+    cluster.cli("h1", "service update -d --label-add swarm.backup=false db")?;
     cluster.cli("h1", "node update --availability active h1")?;
 
     cluster.cli("h1", "node drain h2")?;
