@@ -14,7 +14,7 @@ use ipnet::IpNet;
 use parking_lot::Mutex;
 use swarm_proto::NetworkId;
 use swarm_sys::owner::Owner;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -36,6 +36,8 @@ const QUEUE: usize = 64;
 pub struct DnsClient {
     desired: Arc<Mutex<Desired>>,
     queue: mpsc::Sender<Job>,
+    /// Notified whenever the server has completed a job.
+    responded: Notify,
     cancel: CancellationToken,
     updater: Mutex<Option<JoinHandle<()>>>,
 }
@@ -57,6 +59,7 @@ impl DnsClient {
         Self {
             desired,
             queue,
+            responded: Notify::new(),
             cancel,
             updater: Mutex::new(Some(tokio::spawn(updater.run()))),
         }
@@ -75,6 +78,7 @@ impl DnsClient {
         answer
             .await
             .map_err(|_| failed("the DNS client has shut down".to_owned()))?
+            .inspect(|_| self.responded.notify_waiters())
             .map_err(failed)
     }
 
@@ -105,6 +109,7 @@ impl DnsClient {
                 desired.networks.entry(network).or_default();
             }
             desired.complete |= !standalone;
+            desired.is_in_use |= !specs.is_empty();
         }
         self.submit(Subject::Everything).await.map(drop)
     }
@@ -116,7 +121,9 @@ impl DnsClient {
             .lock()
             .sandboxes
             .insert(id.clone(), Some(names));
-        self.submit(Subject::Sandbox(id)).await.map(drop)
+        self.submit(Subject::Sandbox(id)).await?;
+        self.desired.lock().is_in_use = true;
+        Ok(())
     }
 
     /// Stops serving DNS in a sandbox.
@@ -156,14 +163,19 @@ impl DnsClient {
     }
 
     /// Whether the server responds within a container's DNS timeout. A server that stays
-    /// unresponsive is replaced.
+    /// unresponsive is replaced. Its first start does not count, nor does a wait behind other jobs.
     pub async fn is_responsive(&self) -> bool {
-        let is_needed = !self.desired.lock().sandboxes.is_empty();
-        !is_needed
-            || matches!(
-                timeout(TRIAL_TIMEOUT, self.submit(Subject::Ping)).await,
-                Ok(Ok(_))
-            )
+        let is_needed = {
+            let desired = self.desired.lock();
+            desired.is_in_use && !desired.sandboxes.is_empty()
+        };
+        let responds = async {
+            tokio::select! {
+                () = self.responded.notified() => true,
+                ping = self.submit(Subject::Ping) => ping.is_ok(),
+            }
+        };
+        !is_needed || timeout(TRIAL_TIMEOUT, responds).await == Ok(true)
     }
 
     /// Stops the server, unless a standalone container still needs it.
@@ -240,5 +252,36 @@ pub fn network_records(view: &NetworkView) -> NetworkRecords {
         subnets: subnets.map(Subnet::from).collect(),
         services: services.collect(),
         tasks: tasks.collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_that_starts_or_works_through_its_queue_is_not_unresponsive() {
+        let (queue, mut jobs) = mpsc::channel(QUEUE);
+        let client = DnsClient {
+            desired: Arc::default(),
+            queue,
+            responded: Notify::new(),
+            cancel: CancellationToken::new(),
+            updater: Mutex::default(),
+        };
+        let mut complete_next = async |delay| {
+            let job: Job = jobs.recv().await.unwrap();
+            tokio::time::sleep(delay).await;
+            job.done.send(Ok(Duration::ZERO)).unwrap();
+        };
+        for delay in [TRIAL_TIMEOUT * 2, TRIAL_TIMEOUT / 2] {
+            let (added, is_responsive, ()) = tokio::join!(
+                client.set_sandbox(SandboxDns::default()),
+                client.is_responsive(),
+                complete_next(delay),
+            );
+            assert!(added.is_ok() && is_responsive, "{delay:?}");
+        }
+        assert!(!client.is_responsive().await);
     }
 }

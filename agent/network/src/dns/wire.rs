@@ -63,6 +63,7 @@ pub enum Reply {
 
 /// The DNS configuration of one sandbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Default))]
 pub struct SandboxDns {
     /// The sandbox's identifier, derived from the ID of its task or container.
     pub id: String,

@@ -35,6 +35,8 @@ pub struct Desired {
     pub complete: bool,
     /// Sandboxes that a previous agent registered with the server.
     pub adopted: BTreeSet<String>,
+    /// Whether containers may be sending queries. None starts before its sandbox is served.
+    pub is_in_use: bool,
 }
 
 impl Desired {
