@@ -10,6 +10,8 @@ use crate::lab::{IMAGE_DIR, Lab, wait_until};
 
 /// The server's URL.
 pub const ENDPOINT: &str = "http://172.30.99.254:8333";
+/// Its URL with TLS. The certificate is self-signed.
+pub const TLS_ENDPOINT: &str = "https://172.30.99.254:8444";
 /// The name of its bucket.
 pub const BUCKET: &str = "backups";
 /// The access key with all rights. The secret of a key is its name followed by "-secret".
@@ -43,6 +45,11 @@ impl S3 {
         ];
         let config = json!({"identities": identities});
         std::fs::write(dir.path().join("s3.json"), config.to_string())?;
+        lab.in_switch(&format!(
+            "cd {}; openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=s3 \
+                -addext subjectAltName=IP:172.30.99.254 -keyout key.pem -out cert.pem",
+            dir.path().display()
+        ))?;
         let server = Self { dir };
         server.resume(lab)?;
         Ok(server)
@@ -55,6 +62,7 @@ impl S3 {
             "unshare --mount sh -ec 'mount --bind {dir} /mnt; mount -t tmpfs tmpfs /tmp; cd /mnt
                 exec {weed} server -dir=/mnt -ip=127.0.0.1 -master.telemetry=false -master.raftHashicorp \
                 -master.electionTimeout=1s -master.volumeSizeLimitMB=4000 -volume.max=100 -volume.minFreeSpace=0 \
+                -s3.port.https=8444 -s3.cert.file=cert.pem -s3.key.file=key.pem \
                 -s3 -s3.config=s3.json -s3.ip.bind=172.30.99.254 -s3.port.iceberg=0' >>{dir}/log 2>&1 </dev/null &",
             dir = self.dir.path().display(),
             weed = weed().display(),
@@ -75,6 +83,12 @@ impl S3 {
         wait_until(WAIT_TIMEOUT * 2, "the S3 server accepts an object", || {
             lab.in_switch(&ready).map(|_| Some(()))
         })
+    }
+
+    /// Returns the path of the certificate for [`TLS_ENDPOINT`].
+    #[must_use]
+    pub fn certificate(&self) -> PathBuf {
+        self.dir.path().join("cert.pem")
     }
 
     /// Returns the URL of `path` in the bucket. A shell needs it in quotes.

@@ -156,7 +156,10 @@ async fn of_schedule(daemon: &Daemon) -> Result<S3Credentials> {
 /// Adds the CA that the environment names, and validates the result.
 fn with_ca(mut credentials: S3Credentials) -> Result<S3Credentials> {
     if let Some(path) = variable("AWS_CA_BUNDLE") {
-        credentials.trusted_pem = text_file(path).map_err(|why| format!("AWS_CA_BUNDLE: {why}"))?;
+        let added = text_file(path).map_err(|why| format!("AWS_CA_BUNDLE: {why}"))?;
+        if !credentials.trusted_pem.contains(&added) {
+            credentials.trusted_pem = format!("{added}\n{}", credentials.trusted_pem);
+        }
     }
     check_credentials(&credentials)?;
     Ok(credentials)

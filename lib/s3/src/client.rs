@@ -1,7 +1,6 @@
 //! Sends signed requests, and repeats those that may succeed later.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rusty_s3::{Credentials, S3Action};
 use swarm_proto::backoff::Backoff;
 use swarm_proto::v1::S3Credentials;
+use swarm_tls::Trust;
 use tokio::time::Instant;
 
 use crate::address::Address;
@@ -89,19 +89,13 @@ impl Client {
     pub fn new(address: Address, given: &S3Credentials) -> io::Result<Self> {
         check_credentials(given).map_err(io::Error::other)?;
         let bucket = address.to_bucket().map_err(io::Error::other)?;
-        let mut roots = rustls::RootCertStore::empty();
-        if bucket.base_url().scheme() == "https" {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            roots.add_parsable_certificates(certificates(&given.trusted_pem));
-        }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = rustls::ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(io::Error::other)?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        let trust = match bucket.base_url().scheme() {
+            "https" => Trust::system_and(certificates(&given.trusted_pem)),
+            _ => Trust::only(Vec::new()),
+        };
+        let tls = swarm_tls::client(Some(trust)).map_err(io::Error::other)?;
         let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls)
+            .tls_backend_preconfigured(tls.with_no_client_auth())
             .user_agent(concat!("swarm/", env!("CARGO_PKG_VERSION")))
             // A signature holds for one host only.
             .redirect(reqwest::redirect::Policy::none())

@@ -109,7 +109,9 @@ impl Failure {
                 region,
                 ..
             } => (*status, code.as_str(), region),
-            Self::Transport(why) if why.contains("UnknownIssuer") => {
+            Self::Transport(why)
+                if why.contains("UnknownIssuer") || why.contains("CaUsedAsEndEntity") =>
+            {
                 return Some(
                     "install ca-certificates, or name the server's CA with AWS_CA_BUNDLE".into(),
                 );

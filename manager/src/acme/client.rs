@@ -2,7 +2,6 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use http::header::HOST;
@@ -10,22 +9,16 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::{ClientConfig, RootCertStore};
 use swarm_proto::routes::{CHALLENGE_PATH, PORTS};
+use swarm_tls::Trust;
 
 use crate::timing::ACME_REQUEST_TIMEOUT;
 
 /// Maximum size of a response, in bytes.
 const RESPONSE_MAX: usize = 256 << 10;
 
-/// Returns a client builder that trusts only `roots`.
-fn builder(roots: RootCertStore) -> Result<reqwest::ClientBuilder, Error> {
-    let tls =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(other)?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+fn builder(trust: Trust) -> Result<reqwest::ClientBuilder, Error> {
+    let tls = (swarm_tls::client(Some(trust)).map_err(other)?).with_no_client_auth();
     let builder = reqwest::Client::builder().tls_backend_preconfigured(tls);
     Ok(builder.redirect(reqwest::redirect::Policy::none()))
 }
@@ -46,18 +39,16 @@ pub struct Internet;
 #[async_trait::async_trait]
 impl Web for Internet {
     async fn acme(&self, trusted_pem: &str) -> Result<Box<dyn HttpClient>, Error> {
-        let system = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs);
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(system.await.map_err(other)?.certs);
         let trusted = CertificateDer::pem_slice_iter(trusted_pem.as_bytes());
-        roots.add_parsable_certificates(trusted.flatten());
-        let builder = builder(roots)?.https_only(true);
+        let trusted = Vec::from_iter(trusted.flatten());
+        let trust = tokio::task::spawn_blocking(|| Trust::system_and(trusted));
+        let builder = builder(trust.await.map_err(other)?)?.https_only(true);
         let client = builder.timeout(ACME_REQUEST_TIMEOUT).build();
         Ok(Box::new(Client(client.map_err(other)?)))
     }
 
     async fn challenge(&self, addr: IpAddr, host: &str, token: &str) -> Option<Bytes> {
-        let client = builder(RootCertStore::empty()).ok()?.no_proxy().build();
+        let client = builder(Trust::only(Vec::new())).ok()?.no_proxy().build();
         let addr = SocketAddr::new(addr, PORTS[0]);
         let url = format!("http://{addr}{CHALLENGE_PATH}{token}");
         let request = client.ok()?.get(url).header(HOST, host);
