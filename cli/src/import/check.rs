@@ -13,12 +13,18 @@ use super::report::section;
 use super::snapshot::{CONCURRENCY, Snapshot, in_registry};
 use super::{copy, versions};
 use crate::daemon::Daemon;
+use crate::engine::ApiRequest;
 use crate::failure::Result;
 use crate::{auth, output};
 
 pub async fn run(daemon: &Daemon, snapshot: &Snapshot) -> Result {
     let mut survey = survey_images(daemon, snapshot).await;
     survey.unpulled = unpulled(daemon, snapshot).await;
+    let everywhere = daemon.engine().whole_cluster();
+    let is_partial = everywhere.is_none() && snapshot.here.nodes.len() > 1;
+    let engine = everywhere.unwrap_or_else(|| daemon.engine());
+    let containers = ApiRequest::get(&["containers", "json"]).flag("all", true);
+    survey.containers = engine.fetch(containers).await?;
     let volumes = snapshot.hosts.iter().flat_map(|host| {
         let plain = host.volumes.iter().filter(|it| it.is_plain());
         plain.map(move |volume| content(daemon, host, volume))
@@ -27,7 +33,10 @@ pub async fn run(daemon: &Daemon, snapshot: &Snapshot) -> Result {
         .buffer_unordered(CONCURRENCY)
         .collect()
         .await;
-    let remains = remains::now(snapshot, &survey);
+    let mut remains = remains::now(snapshot, &survey);
+    remains.needed.extend(is_partial.then(|| {
+        "binds of containers on other nodes: not checked over TLS; run this on a manager, or over SSH".to_owned()
+    }));
     output::lines(section(
         "Only in Docker, and not needed",
         &remains.dispensable,

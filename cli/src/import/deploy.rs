@@ -235,7 +235,7 @@ pub async fn create_services(
     batch: &Batch,
     created: &mut BTreeSet<String>,
 ) -> Result {
-    // A deployment would overwrite a service that somebody has created since the plan.
+    // A deployment would overwrite a service that a user has created since the plan.
     let here = daemon.services(Default::default()).await?;
     let mut stacks: BTreeMap<Option<&str>, Vec<ServiceSpec>> = BTreeMap::new();
     for service in &batch.services {

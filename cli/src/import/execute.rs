@@ -127,7 +127,7 @@ impl Run<'_> {
             if !created.is_empty() {
                 handover::stop_here(daemon, created).await?;
             }
-            // Somebody else has deployed these, such as another import that ran at the same time.
+            // Another user has deployed these, or another import that ran at the same time.
             for service in daemon
                 .services(Default::default())
                 .await

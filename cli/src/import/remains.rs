@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use swarm_docker_api::import::Volume;
+use swarm_docker_api::import::{Container, Volume};
 use swarm_proto::v1::MountType;
 
 use super::batch::Batch;
@@ -25,6 +25,8 @@ pub struct Survey {
     pub unpulled: BTreeSet<String>,
     /// The volumes that have been looked into, by Docker node ID and name.
     pub volumes: BTreeMap<(String, String), Content>,
+    /// This cluster's containers.
+    pub containers: Vec<Container>,
 }
 
 #[derive(Debug, PartialEq)]
@@ -92,7 +94,7 @@ pub fn now(snapshot: &Snapshot, survey: &Survey) -> Remains {
         remains.add_host(host, survey, &survey.images);
     }
     remains.add_services(snapshot);
-    remains.add_binds(snapshot);
+    remains.add_binds(snapshot, survey);
     remains.add_files(snapshot);
     remains.add_networks(snapshot);
     remains
@@ -183,17 +185,37 @@ impl Remains {
         }
     }
 
-    /// Adds the paths in Docker's directory that services here bind.
-    fn add_binds(&mut self, snapshot: &Snapshot) {
+    /// Adds the paths in Docker's directory that services, containers and volumes here use.
+    fn add_binds(&mut self, snapshot: &Snapshot, survey: &Survey) {
+        let mut add = |path: &str, user: String, remedy: &str| {
+            if snapshot.hosts.iter().any(|host| is_in_docker(host, path)) {
+                (self.needed).insert(format!("bind {path}: {user} uses it here; {remedy}"));
+            }
+        };
         for service in &snapshot.here.services {
             let mounts = service.container().into_iter().flat_map(|it| &it.mounts);
-            for mount in mounts.filter(|it| it.r#type() == MountType::Bind) {
-                let (name, path) = (service.name(), &mount.source);
-                if snapshot.hosts.iter().any(|host| is_in_docker(host, path)) {
-                    self.needed.insert(format!(
-                        "bind {path}: service {name} uses it here; change that mount"
-                    ));
+            for mount in mounts {
+                let bind = Some(&mount.source).filter(|_| mount.r#type() == MountType::Bind);
+                if let Some(path) = bind.or(mount.volume_options.get("device")) {
+                    let user = format!("service {}", service.name());
+                    add(path, user, "change that mount");
                 }
+            }
+        }
+        for container in survey.containers.iter().filter(|it| is_standalone(it)) {
+            for mount in container.mounts.iter().filter(|it| it.name.is_empty()) {
+                let user = format!("container {}", container.name());
+                add(&mount.source, user, "change that mount");
+            }
+        }
+        for volume in &snapshot.here.volumes {
+            if let Some(path) = volume
+                .details
+                .iter()
+                .find_map(|it| it.options.get("device"))
+            {
+                let user = format!("volume {} on {}", volume.name(), volume.hostname);
+                add(path, user, "move the data, and define the volume anew");
             }
         }
     }

@@ -1,5 +1,8 @@
 //! Plans for a Docker Swarm of three hosts. Host `h1` is the node `d1` in Docker and `n1` here.
 
+mod deletion;
+mod way_back;
+
 use serde_json::{Value, json};
 use swarm_docker_api::common::read;
 use swarm_proto::v1::{self, PullPolicy};
@@ -111,6 +114,13 @@ fn assert_refused(batch: &Batch, fragment: &str) {
         "{:?}",
         batch.problems
     );
+}
+
+/// Returns the plan for the way back as text, and whether it may be carried out.
+fn way_back(swarm: &Snapshot) -> (String, bool) {
+    let groups = selection::groups(swarm, &Import::default()).unwrap();
+    let revert = Revert::plan(swarm, &groups);
+    (revert.lines().join("\n"), revert.check().is_ok())
 }
 
 #[test]
@@ -261,54 +271,6 @@ fn record(name: &str, node: &str, engine: Option<&str>) -> v1::ClusterVolume {
 
 const IMAGE_ID: &str = "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 const ANONYMOUS: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
-
-#[test]
-fn a_volume_is_needed_until_a_record_shows_that_this_copy_was_imported() {
-    let mut swarm = swarm([&["data", ANONYMOUS], &["data"], &["empty"]]);
-    let mut survey = Survey::default();
-    let key = |node: &str, name: &str| (node.to_owned(), name.to_owned());
-    survey.volumes.insert(key("d3", "empty"), Content::Empty);
-    let needed = |swarm: &Snapshot, survey: &Survey| {
-        let lines = remains::now(swarm, survey).needed.into_iter();
-        Vec::from_iter(lines.map(|it| it.split(':').next().unwrap().replace(ANONYMOUS, "A")))
-    };
-    let all = ["volume A on h1", "volume data on h1", "volume data on h2"];
-    assert_eq!(needed(&swarm, &survey), all);
-    // The copy from h1 has moved to h2 since.
-    swarm.here.volumes = vec![record("data", "n2", Some("engine-d1"))];
-    assert_eq!(needed(&swarm, &survey), all[2..]);
-    survey.volumes.insert(key("d1", "data"), Content::Data);
-    assert_eq!(needed(&swarm, &survey), all[1..]);
-    let changed = Content::Doubtful("changed".into());
-    survey.volumes.insert(key("d1", "data"), changed);
-    assert_eq!(needed(&swarm, &survey), all[1..]);
-    // Cloned hosts have the same engine ID, which then says nothing about the host.
-    survey.volumes.remove(&key("d1", "data"));
-    swarm.hosts[1].engine_id = "engine-d1".into();
-    assert_eq!(needed(&swarm, &survey), all[..2]);
-}
-
-#[test]
-fn services_images_secrets_and_unreadable_hosts_keep_docker_needed() {
-    let mut swarm = swarm([&[]; 3]);
-    add(&mut swarm, "shop_web", "data", &[(1, "d1")], |_| {});
-    swarm.hosts[0].images = parse(json!([{"Id": "a", "RepoTags": ["own:1"]},
-        {"Id": "b", "RepoTags": ["nginx:1"], "RepoDigests": ["nginx@sha256:b"]}]));
-    swarm.hosts[2].unavailable = Some("h3 is down".into());
-    swarm.secrets = parse(json!([{"Spec": {"Name": "key"}}]));
-    let mut survey = Survey::default();
-    let needed = Vec::from_iter(remains::now(&swarm, &survey).needed);
-    let starts = [
-        "h3 is down",
-        "image own:1",
-        "secret key",
-        "service shop_web",
-    ];
-    assert_eq!(needed.len(), starts.len(), "{needed:?}");
-    assert!(needed.iter().zip(starts).all(|(a, b)| a.starts_with(b)));
-    survey.images.insert("a".into());
-    assert_eq!(remains::now(&swarm, &survey).needed.len(), 3);
-}
 
 #[test]
 fn the_volumes_of_a_finished_service_come_once() {
@@ -679,91 +641,6 @@ fn a_service_that_was_removed_here_does_not_come_back_unasked() {
     assert_eq!(comes(&swarm), [false, false, true]);
 }
 
-/// Returns the plan for the way back as text, and whether it may be carried out.
-fn way_back(swarm: &Snapshot) -> (String, bool) {
-    let groups = selection::groups(swarm, &Import::default()).unwrap();
-    let revert = Revert::plan(swarm, &groups);
-    (revert.lines().join("\n"), revert.check().is_ok())
-}
-
-#[test]
-fn the_way_back_does_not_start_a_slot_empty_without_notice() {
-    let check = |edit: fn(&mut Snapshot), fragment: &str, is_allowed: bool| {
-        let mut swarm = swarm([&["data"]; 3]);
-        add(&mut swarm, "shop_db", "data", &[(1, "d2")], |_| {});
-        stop_all(&mut swarm, 0);
-        edit(&mut swarm);
-        let (text, found) = way_back(&swarm);
-        assert!(text.contains(fragment) && found == is_allowed, "{text}");
-    };
-    check(|_| {}, "shop_db", true);
-    check(|it| it.hosts[1].volumes.clear(), "no longer has it", false);
-    check(
-        |it| it.hosts[1].docker.spec.availability = "drain".into(),
-        "--availability active h2",
-        false,
-    );
-    check(
-        |it| it.hosts[1].docker.status.state = "down".into(),
-        "is down",
-        false,
-    );
-    check(|it| drop(it.hosts.remove(1)), "without its data", true);
-    let without_swarmd = |it: &mut Snapshot| {
-        it.hosts[1].volumes.clear();
-        it.hosts[1].unavailable = Some("swarmd does not answer".into());
-    };
-    check(without_swarmd, "shop_db", true);
-}
-
-#[test]
-fn the_way_back_pauses_nodes_if_docker_could_choose_another_one_for_a_slot() {
-    for (third, fourth, is_certain) in
-        [("d3", "d1", false), ("d2", "d3", false), ("d3", "d4", true)]
-    {
-        let mut swarm = swarm([&[]; 3]);
-        let slots = [(1, "d1"), (2, "d2"), (3, third), (4, fourth)];
-        add(&mut swarm, "shop_db", "v{{.Task.Slot}}", &slots, |_| {});
-        stop_all(&mut swarm, 0);
-        let text = way_back(&swarm).0;
-        assert_eq!(text.contains("paused in turn"), !is_certain, "{text}");
-    }
-}
-
-#[test]
-fn both_plans_warn_if_docker_will_renumber_a_slot() {
-    let mut swarm = swarm([&[]; 3]);
-    add(
-        &mut swarm,
-        "shop_db",
-        "v{{.Task.Slot}}",
-        &[(1, "d1"), (3, "d2")],
-        |_| {},
-    );
-    let before = Vec::from_iter(plan(&swarm).warnings).join("\n");
-    stop_all(&mut swarm, 0);
-    for text in [before, way_back(&swarm).0] {
-        assert!(
-            text.contains("gives slot 3 and later ones other numbers"),
-            "{text}"
-        );
-    }
-}
-
-#[test]
-fn a_pause_that_the_way_back_has_left_is_not_the_users() {
-    let mut node = docker_node("d1", "h1", "", "ready");
-    node["Spec"] = json!({"Availability": "pause", "Labels": {"swarm.import.paused": "true"}});
-    let hosts = hosts::pair(
-        parse(json!([node])),
-        &[our_node(1)],
-        "n1",
-        &Import::default(),
-    )
-    .unwrap();
-    assert!(hosts[0].docker.takes_tasks() && hosts[0].docker.spec.labels.is_empty());
-}
-
 #[test]
 fn volumes_come_only_if_every_manager_can_place_their_slots() {
     let mut swarm = swarm([&["data"]; 3]);
@@ -776,26 +653,6 @@ fn volumes_come_only_if_every_manager_can_place_their_slots() {
     let description = swarm.here.nodes[0].description.get_or_insert_default();
     description.feature_level = swarm_proto::level::LEVEL;
     assert!(plan(&swarm).problems.is_empty());
-}
-
-#[test]
-fn the_way_back_starts_no_second_writer_beside_a_node_that_is_down() {
-    for (kind, from, is_allowed) in [("volume", "data", true), ("bind", "/nfs", false)] {
-        let mut swarm = swarm([&["data"]; 3]);
-        add(&mut swarm, "shop_db", from, &[(1, "d2")], |service| {
-            service["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Type"] = json!(kind);
-        });
-        stop_all(&mut swarm, 0);
-        let mut imported = v1::Service::default();
-        let spec = imported.spec.get_or_insert_default();
-        spec.annotations.get_or_insert_default().name = "shop_db".into();
-        swarm.here.services.push(imported);
-        swarm.here.nodes.push(our_node(2));
-        assert!(way_back(&swarm).1);
-        let status = swarm.here.nodes[0].status.get_or_insert_default();
-        status.set_state(v1::NodeState::Down);
-        assert_eq!(way_back(&swarm).1, is_allowed);
-    }
 }
 
 #[test]
