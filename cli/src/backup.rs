@@ -134,7 +134,7 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
         (None, _) => return show(daemon.cluster().await?.backup_schedule),
     };
     let cluster = daemon.control().schedule_backups(request).await?;
-    show(cluster.into_inner().backup_schedule)
+    show(output::warned(cluster).backup_schedule)
 }
 
 /// Whether `path` is a directory or a URL.

@@ -57,6 +57,19 @@ impl Inventory {
         (all.volumes).sort_by_key(|it| (it.file.name.clone(), newest_first(it.file.time, now)));
         all
     }
+
+    /// Whether the backup at `path` is gone, and no later one has taken its place. Other names than
+    /// those of the layout are never listed, and do not count.
+    pub fn lacks(&self, path: &str) -> bool {
+        if let Some(lost) = VolumeFile::parse(path) {
+            let mut files = self.volumes.iter().map(|it| &it.file);
+            !files.any(|it| it.id == lost.id && it.time >= lost.time)
+        } else if let Some(lost) = StateFile::parse(path) {
+            !self.states.iter().any(|it| it.file.time >= lost.time)
+        } else {
+            path == CLUSTER_FILE && self.cluster_file.is_none()
+        }
+    }
 }
 
 fn parsed<F>(entries: &[Entry], parse: fn(&str) -> Option<F>) -> Vec<Stored<F>> {
@@ -107,5 +120,15 @@ mod tests {
                 .eq([names[3], names[2]])
         );
         assert_eq!((all.images.len(), all.cluster_file.is_some()), (1, true));
+
+        assert!(!names.iter().any(|name| all.lacks(name)));
+        let lacks = |day: &str| {
+            let state = format!("swarm-202601{day}T000000Z-m2.backup");
+            let volume = format!("volumes/db/202601{day}T000001Z_x_h1.tar.zst.age");
+            [state, volume].map(|path| all.lacks(&path))
+        };
+        assert_eq!((lacks("01"), lacks("03")), ([false; 2], [true; 2]));
+        assert!(all.lacks("volumes/db/20260101T000000Z_y_h1.tar.zst.age"));
+        assert!(Inventory::default().lacks("cluster.backup"));
     }
 }

@@ -8,8 +8,9 @@ use swarm_backup::destination::Destination;
 use swarm_backup::encryption::{Keyring, OpenError};
 use swarm_backup::manifest::{Manifest, ManifestError, decompressed};
 
-use super::inventory;
+use super::inventory::{self, Inventory};
 use super::ls::Place;
+use super::record::recorded_in;
 use crate::engine::Target;
 use crate::failure::Result;
 use crate::output::{self, JsonFlag, list};
@@ -19,6 +20,7 @@ use crate::passphrase::Passphrase;
 const STATE_MAX: u64 = 2 << 30;
 
 /// Decrypt and read every backup in a directory or an S3 bucket; exit with 1 if one is damaged
+/// or missing
 #[derive(clap::Args, Debug)]
 pub struct Verify {
     #[command(flatten)]
@@ -43,7 +45,11 @@ struct Keys {
 
 pub async fn run(flags: Verify, target: &Target) -> Result {
     let destination = flags.place.open(target).await?;
-    let files = files(&destination).await?;
+    // Before the listing, which then has every recorded backup or a later one.
+    let mut missing = recorded_in(&destination, target).await;
+    let all = inventory::read(&destination).await?;
+    missing.retain(|path| all.lacks(path));
+    let files = files(all);
     if files.is_empty() {
         return Err(format!("{} has no backups", destination.show("")).into());
     }
@@ -53,12 +59,7 @@ pub async fn run(flags: Verify, target: &Target) -> Result {
         passphrase,
     });
     let (mut errors, mut results) = (Vec::new(), Vec::new());
-    for (path, kind) in files {
-        let error = check(&destination, &path, kind, keys.clone()).await.err();
-        // A schedule may have deleted the backup since it was listed.
-        if error.is_some() && is_gone(&destination, &path).await {
-            continue;
-        }
+    let mut report = |path: String, error: Option<String>| -> Result {
         let shown = destination.show(&path);
         match &error {
             Some(why) => errors.push(format!("{shown}: {why}")),
@@ -66,6 +67,19 @@ pub async fn run(flags: Verify, target: &Target) -> Result {
             None => output::line(&format!("{path}: OK"))?,
         }
         results.push(json!({"Path": path, "Location": shown, "Error": error}));
+        Ok(())
+    };
+    for (path, kind) in files {
+        let error = check(&destination, &path, kind, keys.clone()).await.err();
+        // A schedule may have deleted the backup since it was listed.
+        if error.is_none() || !is_gone(&destination, &path).await {
+            report(path, error)?;
+        }
+    }
+    for path in missing {
+        let why =
+            "the file is missing, but `swarm status` counts it as the last backup; take a new one";
+        report(path, Some(why.to_owned()))?;
     }
     if flags.format.is_set() {
         output::json(&json!({"Backups": results}))?;
@@ -73,13 +87,12 @@ pub async fn run(flags: Verify, target: &Target) -> Result {
     list::finish(&errors)
 }
 
-async fn files(destination: &Destination) -> Result<Vec<(String, Kind)>> {
-    let all = inventory::read(destination).await?;
+fn files(all: Inventory) -> Vec<(String, Kind)> {
     let states = (all.cluster_file.into_iter()).chain(all.states.into_iter().map(|it| it.path));
     let states = states.map(|path| (path, Kind::State));
     let volumes = all.volumes.into_iter().map(|it| (it.path, Kind::Volume));
     let images = all.images.into_iter().map(|it| (it.path, Kind::Image));
-    Ok(states.chain(volumes).chain(images).collect())
+    states.chain(volumes).chain(images).collect()
 }
 
 async fn is_gone(destination: &Destination, path: &str) -> bool {

@@ -139,7 +139,9 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
 /// Returns the path within a destination for a backup that begins now.
 fn path_for(volume: &ClusterVolume) -> Result<String> {
     let file = VolumeFile::of(volume, Timestamp::now());
-    Ok(file.map_err(|why| cannot_read(volume, why))?.path())
+    let mut file = file.map_err(|why| cannot_read(volume, why))?;
+    file.is_manual = true;
+    Ok(file.path())
 }
 
 /// Makes the node refuse another volume of the same name.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cluster.backup                                 the state; on a schedule: swarm-TIME-MANAGER[-early].backup
-//! volumes/NAME/TIME_ID_HOSTNAME.tar.zst.age
+//! volumes/NAME/TIME_ID_HOSTNAME.tar.zst.age      from the CLI: TIME_ID-manual_HOSTNAME.tar.zst.age
 //! volumes/NAME/key-KEY.age
 //! images/DIGEST.tar.zst.age                      on a schedule: DIGEST_KEY_MANAGER.tar.zst.age
 //! ```
@@ -27,6 +27,8 @@ pub const MANUAL: &str = "manual";
 pub const VOLUMES: &str = "volumes";
 /// The directory of the images.
 pub const IMAGES: &str = "images";
+/// Follows the ID in the name of a [`VolumeFile`] that the CLI has written.
+const MANUAL_MARK: &str = "-manual";
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 const SUFFIX: &str = ".tar.zst.age";
 /// Maximum length of the hostname in a file name.
@@ -53,10 +55,12 @@ pub struct VolumeFile {
     pub hostname: String,
     /// When the backup began.
     pub time: Timestamp,
+    /// Whether the CLI has written it, so that no schedule deletes it. Release 0.3.0 marks none.
+    pub is_manual: bool,
 }
 
 impl VolumeFile {
-    /// Describes the backup of `volume` that begins at `time`.
+    /// Describes the scheduled backup of `volume` that begins at `time`.
     ///
     /// # Errors
     /// Fails if the volume's name, which its node reported, is not a file name.
@@ -71,6 +75,7 @@ impl VolumeFile {
             id: volume.id.clone(),
             hostname: hostname.take(HOSTNAME_MAX).collect(),
             time,
+            is_manual: false,
         })
     }
 
@@ -82,11 +87,14 @@ impl VolumeFile {
             .strip_prefix('/')?
             .split_once('/')?;
         let mut parts = file.strip_suffix(SUFFIX)?.splitn(3, '_');
+        let (time, id) = (parse_time(parts.next()?)?, parts.next()?);
+        let unmarked = id.strip_suffix(MANUAL_MARK);
         let parsed = Self {
             name: name.to_owned(),
-            time: parse_time(parts.next()?)?,
-            id: parts.next()?.to_owned(),
+            id: unmarked.unwrap_or(id).to_owned(),
             hostname: parts.next()?.to_owned(),
+            time,
+            is_manual: unmarked.is_some(),
         };
         let is_inside = !file.contains('/') && !matches!(name, "" | "." | "..");
         (is_inside && parsed.path() == path).then_some(parsed)
@@ -102,7 +110,8 @@ impl VolumeFile {
     #[must_use]
     pub fn path(&self) -> String {
         let (time, id, hostname) = (self.time.strftime(TIME), &self.id, &self.hostname);
-        format!("{}/{time}_{id}_{hostname}{SUFFIX}", self.dir())
+        let mark = if self.is_manual { MANUAL_MARK } else { "" };
+        format!("{}/{time}_{id}{mark}_{hostname}{SUFFIX}", self.dir())
     }
 
     /// Returns the path of the key file that opens this backup with `age --identity`.
@@ -162,7 +171,8 @@ impl ImageFile {
         };
         let digest = format!("sha256:{hex}");
         let parsed = Self { digest, scheduled };
-        (stem.chars().all(is_safe) && parsed.path() == path).then_some(parsed)
+        let is_valid = stem.chars().all(is_safe) && hex.chars().all(|c| c.is_ascii_hexdigit());
+        (is_valid && parsed.path() == path).then_some(parsed)
     }
 
     /// Returns the path within a destination.
@@ -233,6 +243,12 @@ mod tests {
         );
         assert_eq!(VolumeFile::parse(&volume.path()), Some(volume.clone()));
         assert_eq!(VolumeFile::parse(&volume.key_path("k")), None);
+        let manual = VolumeFile {
+            is_manual: true,
+            ..volume
+        };
+        assert_eq!(VolumeFile::parse(&manual.path()), Some(manual));
+        assert_eq!(ImageFile::parse("images/x.tar.zst.age"), None);
         for name in ["", "..", "a/b"] {
             assert!(file(name, "h1").is_err());
         }

@@ -61,6 +61,12 @@ impl BackupKey {
         })
     }
 
+    /// Whether this key was derived from `passphrase`. Takes a few tenths of a second.
+    #[must_use]
+    pub fn is_from(&self, passphrase: &str) -> bool {
+        open(&self.seal(&[]), passphrase).is_ok()
+    }
+
     /// Encodes the salt and key for storage in a backup schedule. The result is secret.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {

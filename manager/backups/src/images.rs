@@ -161,7 +161,7 @@ impl Unneeded {
         self.0 = all.map(|(since, path)| (path, since)).collect();
     }
 
-    /// Returns the files that none of the states among `names` can need, whoever has written them.
+    /// Returns the files that no manager's state among `names` can need.
     fn expired<'a>(&self, names: impl Iterator<Item = &'a str>) -> Vec<String> {
         // The CLI's state comes with its own images.
         let states = names.filter_map(StateFile::parse);

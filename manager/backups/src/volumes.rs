@@ -154,7 +154,7 @@ impl Scheduler<'_> {
         let entries = entries.with_context(|| self.place())?;
         let older = entries.iter().filter_map(|it| VolumeFile::parse(&it.name));
         let older = older
-            .filter(|it| it.id == *id)
+            .filter(|it| it.id == *id && !it.is_manual)
             .map(|it| (it.time, it.path()));
         let older = Series::new(older, now);
         if let Some((time, path)) = older.newest(now)

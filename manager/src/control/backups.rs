@@ -5,6 +5,7 @@ use std::time::Duration;
 use swarm_identity::backup::BackupKey;
 use swarm_proto::actions::update;
 use swarm_proto::level::BACKUPS;
+use swarm_proto::metadata::with_warnings;
 use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{
     BackupRecord, BackupSchedule, Cluster, PersonRole, RecordBackupRequest, S3Credentials,
@@ -12,7 +13,7 @@ use swarm_proto::v1::{
 };
 use swarm_s3::{Address, Bucket, SCHEME};
 use swarm_store::State;
-use tonic::Status;
+use tonic::{Response, Status};
 
 use super::{Control, cluster, error, found, validate};
 
@@ -22,6 +23,8 @@ const RECORD_INTERVAL: Duration = Duration::from_secs(10);
 const TEXT_MAX: usize = 1024;
 /// How long the test of a new schedule's bucket may take.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(50);
+/// The warning about what may be a typing error, which a user would otherwise find in a disaster.
+const PASSPHRASE_CHANGED: &str = "the passphrase differs from that of the former schedule; the existing backups still need the former one";
 
 impl Control {
     /// Whether the caller may see where backups are.
@@ -33,15 +36,23 @@ impl Control {
     pub(super) async fn schedule_backups(
         &self,
         request: ScheduleBackupsRequest,
-    ) -> Result<Cluster, Status> {
-        let mut schedule = request.schedule;
+    ) -> Result<Response<Cluster>, Status> {
+        let (mut schedule, mut warnings) = (request.schedule, Vec::new());
         if let Some(schedule) = &mut schedule {
             validate::backup_schedule(schedule).map_err(error::invalid)?;
-            let key = tokio::task::spawn_blocking(move || BackupKey::new(&request.passphrase));
-            let key = (key.await).map_err(|error| Status::internal(error.to_string()))?;
+            let state = self.state().await?;
+            let former = cluster::of(&state)?.backup_schedule.as_ref();
+            let former = former.and_then(|it| BackupKey::from_bytes(&it.key));
+            let derived = tokio::task::spawn_blocking(move || {
+                let is_changed = former.is_some_and(|it| !it.is_from(&request.passphrase));
+                (BackupKey::new(&request.passphrase), is_changed)
+            });
+            let (key, is_changed) =
+                (derived.await).map_err(|error| Status::internal(error.to_string()))?;
             let key = key.map_err(|error| Status::invalid_argument(error.to_string()))?;
             schedule.key = key.to_bytes().into();
-            if let Some(address) = complete(schedule, &*self.state().await?)? {
+            warnings.extend(is_changed.then(|| PASSPHRASE_CHANGED.to_owned()));
+            if let Some(address) = complete(schedule, &state)? {
                 probe(address, schedule.credentials.clone().unwrap_or_default()).await?;
             }
         }
@@ -52,7 +63,8 @@ impl Control {
         };
         self.write_decided(|| async {}, decide).await?;
         let state = self.consensus.store().state();
-        Ok(cluster::redacted(cluster::of(&state)?))
+        let cluster = cluster::redacted(cluster::of(&state)?);
+        Ok(with_warnings(cluster, &warnings))
     }
 
     pub(super) async fn backup_credentials(&self) -> Result<S3Credentials, Status> {

@@ -127,6 +127,15 @@ macro_rules! control_api {
                     .map(|network| with_warnings(network, &warnings.unwrap_or_default()))
             }
 
+            async fn schedule_backups(
+                &self,
+                request: Request<ScheduleBackupsRequest>,
+            ) -> Result<Response<Cluster>, Status> {
+                self.changed_by(&request)
+                    .schedule_backups(request.into_inner())
+                    .await
+            }
+
             type WatchStream = watch::MessageStream;
 
             async fn watch(
@@ -164,7 +173,6 @@ control_api! {
     changed_by rotate_join_token(RotateJoinTokenRequest) -> JoinTokens;
     changed_by get_unlock_key(GetUnlockKeyRequest) -> UnlockKey;
     changed_by rotate_root(RotateRootRequest) -> Cluster;
-    changed_by schedule_backups(ScheduleBackupsRequest) -> Cluster;
     changed_by rebalance(RebalanceRequest) -> RebalanceResponse;
     changed_by create_client_certificate(CreateClientCertificateRequest) -> CreateClientCertificateResponse;
     changed_by revoke_client_certificate(RevokeClientCertificateRequest) -> RevokeClientCertificateResponse;

@@ -38,7 +38,12 @@ fn a_schedule_keeps_the_state_volumes_and_images_in_a_bucket() -> Result<()> {
 
     // The stored credentials serve a new schedule and the CLI, and are shown nowhere.
     let often = "swarm backup --every 2s --keep 1 --volumes s3://backups/prod";
-    cluster.script("h1", often)?;
+    let typo = format!("SWARM_PASSPHRASE=sesam {schedule}-typo");
+    let warns = |script: &str| {
+        let output = cluster.script("h1", &format!("{script} 2>&1"))?;
+        anyhow::Ok(output.contains("the passphrase differs"))
+    };
+    ensure!(warns(&typo)? && warns(schedule)? && !warns(often)?);
     cluster.wait_output("h1", "status", "(oldest volume: ")?;
     for list in [&states, &volumes] {
         let first = cluster.script("h1", &format!("{list} | tail -n 1"))?;
@@ -184,5 +189,35 @@ fn a_failed_upload_costs_no_earlier_backup_and_damage_is_named() -> Result<()> {
         "{report}"
     );
     ensure!(report.contains("manual.backup: OK"), "{report}");
-    Ok(())
+
+    let state = run(&paths("state", "s3://backups/once"))?;
+    run(&format!("{} -X DELETE", s3::curl(&format!("once/{state}"))))?;
+    fails(verify, "the file is missing")
+}
+
+#[test]
+fn a_schedule_trusts_a_self_signed_server_and_spares_manual_backups() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let server = S3::start(&cluster)?;
+    let image = busybox();
+    let create = format!("--mount source=data,target=/data --init {image} sleep 9999");
+    cluster.create_service("h1", "db", 1, &create)?;
+    let (admin, endpoint) = (server.env(ADMIN), s3::TLS_ENDPOINT);
+    let schedule = format!(
+        "{admin} AWS_ENDPOINT_URL={endpoint}; swarm backup --every 2s --keep 1 --volumes s3://backups"
+    );
+    cluster.script_fails("h1", &schedule, "AWS_CA_BUNDLE")?;
+    let trusted = format!("export AWS_CA_BUNDLE={}", server.certificate().display());
+    cluster.script("h1", &format!("{trusted}; {schedule}"))?;
+    // Another CA is added to that of the schedule.
+    let other = "AWS_CA_BUNDLE=/etc/ssl/certs/ca-certificates.crt";
+    let once = format!("{other} swarm backup --volumes s3://backups");
+    let volumes = paths("volume", "");
+    cluster.script("h1", &once)?;
+    let mut seen = cluster.script("h1", &format!("{volumes} | head -n 1"))?;
+    for _ in 0..2 {
+        seen = cluster.wait_script("h1", &format!("{volumes} | head -n 1 | grep -v {seen}"))?;
+    }
+    let kept = format!("[ $({volumes} | wc -l) = 2 ]; {volumes} | grep manual");
+    cluster.wait_script("h1", &kept).map(drop)
 }

@@ -281,14 +281,14 @@ fn a_volume_that_the_slot_has_left_is_not_used_without_a_choice() {
 }
 
 #[test]
-fn a_rehearsed_restore_does_not_displace_the_cluster_that_went_on() {
-    let (original, rehearsal) = fork();
-    let mut rehearsed = held("copy", backup(101), rehearsal.point(101));
-    rehearsed.ancestry = VolumeAncestry::default().through(VolumeAncestor {
+fn a_test_restore_does_not_displace_the_cluster_that_went_on() {
+    let (original, test_cluster) = fork();
+    let mut copy = held("copy", backup(101), test_cluster.point(101));
+    copy.ancestry = VolumeAncestry::default().through(VolumeAncestor {
         volume_id: "real".to_owned(),
         serial: 15,
     });
-    let mut evidence = vec![rehearsed, held("real", backup(15), original.point(15))];
+    let mut evidence = vec![copy, held("real", backup(15), original.point(15))];
     assert_eq!(decide(&evidence), Verdict::Use(0));
     evidence.push(held("real", backup(16), original.point(16)));
     assert_eq!(decide(&evidence), Verdict::Diverged(vec![0, 2]));

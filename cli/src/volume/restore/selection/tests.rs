@@ -223,15 +223,15 @@ fn a_backup_of_the_empty_volume_does_not_displace_the_earlier_one() {
 }
 
 #[test]
-fn the_backup_of_a_rehearsal_does_not_displace_the_live_volume() {
-    let rehearsal = Cluster {
+fn the_backup_of_a_test_restore_does_not_displace_the_live_volume() {
+    let test_cluster = Cluster {
         epoch: 200,
         earlier_epochs: restored().epochs_until(150),
         ..Cluster::default()
     };
-    let mut rehearsed = claiming("h5", 1, 201);
-    rehearsed.claim.as_of = Some(rehearsal.point(201));
-    let backups = [rehearsed, of_new_volume("h3")];
+    let mut copy = claiming("h5", 1, 201);
+    copy.claim.as_of = Some(test_cluster.point(201));
+    let backups = [copy, of_new_volume("h3")];
     let known = with_new_volume("h3", "");
     assert_eq!(shown(&known, &backups, Scope::Node("id-h3")), ["2 choices"]);
 }
