@@ -65,7 +65,9 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
             true => output::json(&others.into_iter().filter_map(as_json).collect())?,
             false => output::lines(others.into_iter().map(describe))?,
         }
-        return output::list::finish(&Vec::from_iter(problems.into_iter().map(describe)));
+        let mut errors = archive.unplaceable(daemon, &survey, scope).await;
+        errors.extend(problems.into_iter().map(|step| describe(step).into()));
+        return output::list::finish(&errors);
     }
     if !flags.yes && others.iter().any(is_change) {
         output::lines(steps.iter().map(describe))?;

@@ -6,6 +6,7 @@ mod explain;
 mod images;
 mod place;
 mod plan;
+mod reports;
 mod selection;
 mod slots;
 mod upload;
@@ -141,7 +142,7 @@ async fn one(flags: &Restore, mut known: Locations, node: Option<&str>, daemon: 
         && replaced.is_none()
         && lost.hostname != hostname(&known.nodes, &node_id)
     {
-        node_id = slots::best_node(daemon, lost, &node_id).await?;
+        node_id = (slots::best_node(daemon, lost, &node_id).await?).unwrap_or(node_id);
     }
     let first = RestoreVolumeRequest {
         name: name.to_owned(),

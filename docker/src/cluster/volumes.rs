@@ -43,21 +43,20 @@ pub fn named(replies: Vec<(&Member, Vec<Lossless<Volume>>)>) -> Vec<Lossless<Vol
 pub async fn list(req: ApiRequest) -> ApiResult {
     let members = Members::of(&req.api).await?;
     let request = NodeRequest::get("/volumes").with(req.query.clone());
-    let mut lists = Vec::new();
+    let (mut lists, mut warnings) = (Vec::new(), Vec::new());
     for (member, reply) in fetch_all(&req.api, members.ready(), &request, LIST_TIMEOUT).await {
         match reply {
             Ok(VolumeList { volumes, .. }) => lists.push((member, volumes)),
             Err(error) if error.status == StatusCode::BAD_REQUEST => return Err(error),
-            Err(error) => tracing::debug!(
-                node = member.name,
-                reason = error.message,
-                "cannot list a node's volumes"
-            ),
+            Err(error) => warnings.push(format!(
+                "cannot list the volumes of {}: {}",
+                member.name, error.message
+            )),
         }
     }
     ok(&VolumeList {
         volumes: named(lists),
-        warnings: None,
+        warnings: Some(warnings).filter(|it| !it.is_empty()),
     })
 }
 

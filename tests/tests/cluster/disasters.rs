@@ -109,6 +109,11 @@ fn a_lost_node_is_restored_and_its_return_changes_nothing() -> Result<()> {
     cluster.wait_script("h1", "swarm node ls | grep h3 | grep Down")?;
     cluster.script_fails("h1", &format!("{restore}/empty -y"), "has no backup in")?;
     cluster.script_fails("h1", &format!("echo n | {restore}"), "nothing was restored")?;
+    cluster.script("h1", "swarm node update --availability pause h2")?;
+    for flag in ["--dry-run", "--yes"] {
+        cluster.script_fails("h1", &format!("{restore} {flag}"), "no node can run db.1")?;
+    }
+    cluster.script("h1", "swarm node update --availability active h2")?;
     cluster.script(
         "h1",
         &format!("echo y | {restore} | grep 'db of h3 from .* ago'"),
@@ -152,4 +157,29 @@ fn a_service_that_has_started_empty_fails_the_restore_until_the_admin_chooses() 
         &format!("{all} --replace; swarm service scale db=1; {all} | grep Skipped"),
     )?;
     ensure_rows(&cluster, "db", "h1", "row")
+}
+
+#[test]
+fn a_surviving_host_that_joins_last_keeps_its_newer_data() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display();
+    let cluster = Cluster::up(2, 1)?;
+    create(&cluster, "db", "--constraint node.role==worker")?;
+    add_row(&cluster, "db", "saved")?;
+    cluster.script("h1", &format!("swarm backup --volumes {dir}/all"))?;
+    add_row(&cluster, "db", "newer")?;
+    cluster.script("h1", "swarm leave --force")?;
+    cluster.script("h2", "swarm leave --force")?;
+
+    let restore = format!("swarm restore {dir}/all && echo exit 0 || echo exit $?");
+    cluster.script("h1", &format!("({restore}) >{dir}/log 2>&1 &"))?;
+    cluster.wait_script("h1", &format!("grep 'Waiting for nodes' {dir}/log"))?;
+    let join = cluster.script("h1", &format!("grep 'swarm join --token' {dir}/log"))?;
+    cluster.script("h2", &join)?;
+    let log = cluster.wait_script("h1", &format!("grep -q ^exit {dir}/log; cat {dir}/log"))?;
+    ensure!(
+        log.ends_with("exit 0") && !log.contains("Restoring db"),
+        "{log}"
+    );
+    ensure_rows(&cluster, "db", "h2", "saved newer")
 }

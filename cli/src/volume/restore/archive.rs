@@ -10,7 +10,7 @@ use swarm_proto::v1::{Cluster, RestoreVolumeRequest};
 use super::catalog::{self, Backup};
 use super::place::{Place, Places};
 use super::selection::{self, Restoration, Scope, Skip, Step};
-use super::{explain, images, slots, upload};
+use super::{explain, images, reports, slots, upload};
 use crate::backup::inventory::{self, Inventory};
 use crate::backup::record::record;
 use crate::daemon::Daemon;
@@ -58,6 +58,8 @@ impl Archive {
 
     /// Reads the backups that `scope` may need.
     pub async fn survey(&self, daemon: &Daemon, scope: Scope<'_>) -> Result<Survey> {
+        let names = self.inventory.volumes.iter().map(|it| &*it.file.name);
+        reports::wait(daemon, &names.collect()).await?;
         let mut known = Locations::fetch(daemon, "").await?;
         let mut files = self.inventory.volumes.clone();
         if let Scope::Node(id) = scope {
@@ -114,7 +116,13 @@ impl Archive {
                         ));
                     }
                     let place = places.choose(wanted, node);
-                    let restored = self.restore(daemon, &survey.known, wanted, place).await;
+                    let restored = async {
+                        let node_id = self.node_for(daemon, wanted, place, scope).await?;
+                        self.restore(daemon, &survey.known, wanted, &node_id)
+                            .await?;
+                        Result::Ok(node_id)
+                    };
+                    let restored = restored.await;
                     (
                         restored.map(|node_id| places.add(wanted, node_id)),
                         &wanted.slots[..],
@@ -141,32 +149,64 @@ impl Archive {
         Ok(outcome)
     }
 
-    /// Restores one volume, and returns the ID of its node.
+    /// Returns a failure for each volume in the plan for which there is no node at present.
+    pub async fn unplaceable(
+        &self,
+        daemon: &Daemon,
+        survey: &Survey,
+        scope: Scope<'_>,
+    ) -> Vec<Failure> {
+        let (places, mut failures) = (Places::of(&survey.known), Vec::new());
+        for step in survey.plan(scope) {
+            if let Step::Restore(wanted) = step {
+                let place = places.choose(&wanted, None);
+                failures.extend(self.node_for(daemon, &wanted, place, scope).await.err());
+            }
+        }
+        failures
+    }
+
+    /// Returns the ID of the node that gets a volume.
+    async fn node_for(
+        &self,
+        daemon: &Daemon,
+        wanted: &Restoration<'_>,
+        place: Option<Place<'_>>,
+        scope: Scope<'_>,
+    ) -> Result<String> {
+        let (name, host) = (&wanted.backup.file.name, &wanted.backup.file.hostname);
+        // These commands also start the tasks, and a misplaced volume would have to be moved first.
+        let must_run = matches!(scope, Scope::Node(_) | Scope::Cluster) && !wanted.slots.is_empty();
+        match (place, wanted.instead_of) {
+            (Some(Place::Default(id)), Some(lost)) => match slots::best_node(daemon, lost, id).await? {
+                None if must_run => Err(explain::no_node(wanted, &self.destination).into()),
+                best => Ok(best.unwrap_or_else(|| id.to_owned())),
+            },
+            (Some(Place::Default(id) | Place::Required(id)), _) => Ok(id.to_owned()),
+            (None, _) => Err(format!(
+                "cannot restore volume {name} of {host}: no available node is without a volume of that name; join another node, and run the command again"
+            ).into()),
+        }
+    }
+
     async fn restore(
         &self,
         daemon: &Daemon,
         known: &Locations,
         wanted: &Restoration<'_>,
-        place: Option<Place<'_>>,
-    ) -> Result<String> {
+        node_id: &str,
+    ) -> Result {
         let Restoration {
             backup,
             slots,
             instead_of,
             ..
         } = wanted;
-        let (name, host) = (&backup.file.name, &backup.file.hostname);
-        let node_id = match (place, instead_of) {
-            (Some(Place::Default(id)), Some(lost)) => slots::best_node(daemon, lost, id).await?,
-            (Some(Place::Default(id) | Place::Required(id)), _) => id.to_owned(),
-            (None, _) => return Err(format!(
-                "cannot restore volume {name} of {host}: no available node is without a volume of that name; join another node, and run the command again"
-            ).into()),
-        };
+        let name = &backup.file.name;
         output::line(&format!("Restoring {}.", explain::backup(backup)))?;
         let first = RestoreVolumeRequest {
             name: name.clone(),
-            node_id: known.address(&node_id),
+            node_id: known.address(node_id),
             replace: instead_of.is_some_and(|it| known.problem(it).is_none()),
             ..RestoreVolumeRequest::default()
         };
@@ -186,6 +226,6 @@ impl Archive {
             String::new(),
         )
         .await;
-        Ok(node_id)
+        Ok(())
     }
 }

@@ -4,7 +4,7 @@ use swarm_backup::destination::Destination;
 use swarm_proto::v1::{ClaimedSlot, VolumeBinding};
 
 use super::catalog::Backup;
-use super::selection::{Data, Skip, Step};
+use super::selection::{Data, Restoration, Skip, Step};
 use crate::output::human;
 use crate::volume::inventory::slot_names;
 
@@ -29,21 +29,31 @@ fn names(slots: &[ClaimedSlot]) -> String {
     ))
 }
 
+fn restore_command(backup: &Backup, destination: &Destination) -> String {
+    let file = destination.show(&backup.path);
+    let quote = if file.contains(['?', '&', ' ']) {
+        "'"
+    } else {
+        ""
+    };
+    let name = &backup.file.name;
+    format!("`swarm volume restore {name} {quote}{file}{quote}`")
+}
+
+/// Says that no node can run the slots of a volume.
+pub(super) fn no_node(wanted: &Restoration<'_>, destination: &Destination) -> String {
+    format!(
+        "cannot restore {}: no node can run {}; change the service's constraints, or add or label a node, and run the command again; to restore it anyway, run {}",
+        backup(wanted.backup),
+        names(&wanted.slots),
+        restore_command(wanted.backup, destination)
+    )
+}
+
 /// Says what a step does, or why a slot gets no data and what to do about it.
 pub fn step(step: &Step<'_>, destination: &Destination) -> String {
     let name_of = |slot| names(std::slice::from_ref(slot));
-    let restore = |it: &Backup| {
-        let file = destination.show(&it.path);
-        let quote = if file.contains(['?', '&', ' ']) {
-            "'"
-        } else {
-            ""
-        };
-        format!(
-            "`swarm volume restore {} {quote}{file}{quote}`",
-            it.file.name
-        )
-    };
+    let restore = |it: &Backup| restore_command(it, destination);
     match step {
         Step::Restore(it) if it.slots.is_empty() => format!("Restore {}.", backup(it.backup)),
         Step::Restore(it) => format!("Restore {} for {}.", backup(it.backup), names(&it.slots)),

@@ -19,19 +19,19 @@ use crate::{output, retry};
 const RECORD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the ID of the node on which the managers would restore `lost`. They know where its slots
-/// fit, and where the other replicas are.
+/// fit, and where the other replicas are. Returns `None` if the slots fit on no node.
 pub(super) async fn best_node(
     daemon: &Daemon,
     lost: &ClusterVolume,
     planned: &str,
-) -> Result<String> {
+) -> Result<Option<String>> {
     let request = PlaceVolumeRequest {
         id: lost.id.clone(),
         preferred_node_id: planned.to_owned(),
     };
     let placed = daemon.volume_control().place_volume(request).await;
     match placed.map(|response| response.into_inner().node_id) {
-        Ok(chosen) if chosen.is_empty() => Ok(planned.to_owned()),
+        Ok(chosen) if chosen.is_empty() => Ok(None),
         // An older manager does not know the method.
         Err(status)
             if matches!(
@@ -39,9 +39,9 @@ pub(super) async fn best_node(
                 Code::Unimplemented | Code::PermissionDenied | Code::NotFound
             ) =>
         {
-            Ok(planned.to_owned())
+            Ok(Some(planned.to_owned()))
         }
-        chosen => Ok(chosen?),
+        chosen => Ok(Some(chosen?)),
     }
 }
 

@@ -1,0 +1,87 @@
+//! Waits until the nodes have reported their volumes.
+//!
+//! A node is Ready before its first report, and may have newer data than any backup.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use swarm_docker_api::engine::volume::VolumeList;
+use swarm_proto::v1::ObjectKind;
+
+use crate::daemon::Daemon;
+use crate::engine::ApiRequest;
+use crate::failure::Result;
+use crate::volume::locations::Locations;
+use crate::{output, retry};
+
+/// How long to wait. A node with an old release never reports, and a disputed copy gets no record.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Waits until each volume with one of these names on a Ready node has a confirmed record.
+pub(super) async fn wait(daemon: &Daemon, names: &BTreeSet<&str>) -> Result {
+    if !daemon.info().await?.control_available {
+        return Ok(());
+    }
+    let Some(engines) = daemon.engine().whole_cluster() else {
+        output::warn(
+            "WARNING: over TLS, the volumes of a node that has just joined may be overlooked",
+        );
+        return Ok(());
+    };
+    let pending = async || {
+        let listed: VolumeList = engines.fetch(ApiRequest::get(&["volumes"])).await?;
+        let known = Locations::fetch(daemon, "").await?;
+        let epoch = daemon.cluster().await?.epoch;
+        let all = listed.volumes.iter().map(|it| it.name.as_str());
+        let unreported = unreported(all, &known, epoch).filter(|it| names.contains(it));
+        let lines = unreported.map(|name| format!("a node has not reported its volume {name}"));
+        Ok(Vec::from_iter(
+            lines.chain(listed.warnings.iter().flatten().cloned()),
+        ))
+    };
+    let kinds = [ObjectKind::ClusterVolume, ObjectKind::Node];
+    let follow = retry::across_failover(async || daemon.follow(&kinds, true, &pending).await);
+    if let Ok(followed) = tokio::time::timeout(TIMEOUT, follow).await {
+        return followed;
+    }
+    for line in pending().await? {
+        output::warn(&format!(
+            "WARNING: {line}; that data is kept, but not considered"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the names that more nodes list than have reported. A listed name that is not unique has
+/// the prefix "HOST/".
+fn unreported<'a>(
+    listed: impl Iterator<Item = &'a str>,
+    known: &Locations,
+    epoch: u64,
+) -> impl Iterator<Item = &'a str> {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for name in listed.filter_map(|it| it.rsplit('/').next()) {
+        *counts.entry(name).or_default() += 1;
+    }
+    counts.retain(|name, count| {
+        let records = known.named(name);
+        let confirmed = records.filter(|it| it.epoch == epoch && known.problem(it).is_none());
+        confirmed.count() < *count
+    });
+    counts.into_keys()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::volume::restore::plan::tests::cluster;
+
+    #[test]
+    fn each_listed_copy_needs_a_confirmed_record_on_a_ready_node() {
+        let known = cluster(&["h2", "h3"]);
+        let waits =
+            |listed: &[&str], epoch| unreported(listed.iter().copied(), &known, epoch).eq(["db"]);
+        assert!(!waits(&["db"], 0));
+        assert!(waits(&["db"], 1) && waits(&["h1/db", "h2/db"], 0));
+    }
+}
