@@ -1,5 +1,6 @@
 //! Upgrades a cluster to another build, node by node, under load. See `tests/upgrade`.
 
+mod backups;
 mod traffic;
 
 use std::collections::BTreeMap;
@@ -63,6 +64,7 @@ fn main() -> Result<()> {
     form(&cluster)?;
     create_services(&cluster)?;
     let has_volume = create_database(&cluster)?;
+    let has_backup = has_volume && backups::write(&cluster)?;
     extend_heartbeat(&cluster, &to)?;
     create_history(&cluster)?;
     let before = containers(&cluster)?;
@@ -104,6 +106,10 @@ fn main() -> Result<()> {
     match has_volume {
         true => check_adopted_volume(&cluster)?,
         false => println!("the old build has no volumes to adopt"),
+    }
+    match has_backup {
+        true => backups::restore(&cluster)?,
+        false => println!("the old build does not back up volumes"),
     }
     remove_old_containers(&cluster, &before)?;
     println!(
