@@ -20,7 +20,8 @@ const UNPACKED: &str = "/var/lib/swarm/unpacked";
 /// The size of pgbench's tables and indexes at scale 1.
 const MEGABYTES_PER_SCALE: u64 = 16;
 /// Whether the changes to the accounts add up to their history, as after every transaction.
-const IS_BALANCED: &str = "select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history)";
+/// The image has no LLVM, which a query of this size would use.
+const IS_BALANCED: &str = "set jit=0; select sum(abalance)=(select sum(delta) from pgbench_history) from pgbench_accounts";
 
 /// Runs the benchmark.
 ///
