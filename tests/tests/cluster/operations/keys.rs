@@ -161,11 +161,10 @@ fn roles_limit_users_and_every_change_is_audited() -> Result<()> {
                 "{c} service ls; {c} secret ls; {c} network ls; {c} node ps h1"
             )),
         )?;
+        // Whole words, because a random ID may contain such a name.
+        let mut words = seen.split(|c: char| !c.is_alphanumeric());
         ensure!(
-            seen.contains("nginx")
-                && !["bank", "theirs", "back"]
-                    .iter()
-                    .any(|name| seen.contains(name)),
+            seen.contains("nginx") && !words.any(|word| ["bank", "theirs", "back"].contains(&word)),
             "{seen}"
         );
         cluster.script(
