@@ -101,6 +101,7 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
     }
     let volume = (known.named(&name)).find(|one| one.node_id == node_id && !one.missing);
     let place = given.split('?').next().unwrap_or_default();
+    let mut filed = None;
     let (destination, file) = if !given.contains("://") {
         (Destination::Directory(PathBuf::new()), given.clone())
     } else if place.ends_with(".age") {
@@ -112,13 +113,14 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
         let (volume, message) = (volume.ok_or(unknown)?, request.into_inner());
         request = filed_under(volume, message)?;
         let destination = location::open(&given, &flags.access, Some(daemon)).await?;
-        (destination, path_for(volume)?)
+        (destination, filed.insert(file_for(volume)?).path())
     };
     let (shown, began) = (destination.show(&file), SystemTime::now());
     until_interrupted(async {
-        let sink: Box<dyn Sink> = match &destination {
-            Destination::Directory(_) => Box::new(NewFile::create(&path, MAGIC).map_err(failed)?),
-            Destination::S3(bucket) => Box::new(bucket.upload(&file)),
+        let sink: Box<dyn Sink> = match (&destination, &filed) {
+            (_, Some(filed)) => destination.create_kept(filed).await.map_err(failed)?,
+            (Destination::S3(bucket), None) => Box::new(bucket.upload(&file)),
+            (_, None) => Box::new(NewFile::create(&path, MAGIC).map_err(failed)?),
         };
         let written = download(
             daemon,
@@ -136,12 +138,9 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
     .await
 }
 
-/// Returns the path within a destination for a backup that begins now.
-fn path_for(volume: &ClusterVolume) -> Result<String> {
-    let file = VolumeFile::of(volume, Timestamp::now());
-    let mut file = file.map_err(|why| cannot_read(volume, why))?;
-    file.is_manual = true;
-    Ok(file.path())
+/// Names a backup that begins now.
+fn file_for(volume: &ClusterVolume) -> Result<VolumeFile> {
+    Ok(VolumeFile::of(volume, Timestamp::now()).map_err(|why| cannot_read(volume, why))?)
 }
 
 /// Makes the node refuse another volume of the same name.
@@ -218,9 +217,10 @@ impl Volumes {
                 node_id: self.known.address(&volume.node_id),
                 ..BackupVolumeRequest::default()
             };
-            let (request, path) = (filed_under(volume, message)?, path_for(volume)?);
+            let (request, file) = (filed_under(volume, message)?, file_for(volume)?);
+            let path = file.path();
             let (shown, began) = (destination.show(&path), SystemTime::now());
-            let sink = destination.create(&path, MAGIC, "").await;
+            let sink = destination.create_kept(&file).await;
             let sink = sink.map_err(|error| cannot_write(&shown, &error))?;
             let warning = download(daemon, request, encryption, (sink, &shown), turn).await?;
             record(daemon, &volume.id, (destination, &path), began, warning).await;

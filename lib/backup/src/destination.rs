@@ -8,10 +8,14 @@ use std::path::{Path, PathBuf};
 use swarm_s3::{Bucket, Upload};
 use tokio::task::spawn_blocking;
 
+use crate::encryption::MAGIC;
 use crate::file::{NewFile, PARTIAL};
+use crate::layout::VolumeFile;
 
 /// Levels of directories that a recursive listing enters.
 const DEPTH_MAX: usize = 2;
+/// The content of a [`VolumeFile::keep_path`].
+const KEEP_TEXT: &[u8] = b"No schedule deletes the backup with this time and ID.\n";
 
 /// Where backups are stored. An error's text does not name the file; see [`Self::show`].
 #[derive(Clone)]
@@ -69,6 +73,34 @@ impl<W: Write> Write for Stream<W> {
 impl<W: Write + Send> Sink for Stream<W> {
     fn commit(mut self: Box<Self>) -> io::Result<()> {
         self.flush()
+    }
+}
+
+/// A backup whose mark appears first, so that no schedule sees it unmarked.
+struct Kept {
+    mark: Box<dyn Sink>,
+    backup: Box<dyn Sink>,
+}
+
+impl Write for Kept {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.backup.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.backup.flush()
+    }
+}
+
+impl Sink for Kept {
+    fn expect(&mut self, size: u64) {
+        self.backup.expect(size);
+    }
+
+    fn commit(mut self: Box<Self>) -> io::Result<()> {
+        self.mark.write_all(KEEP_TEXT)?;
+        self.mark.commit()?;
+        self.backup.commit()
     }
 }
 
@@ -136,6 +168,17 @@ impl Destination {
         Ok(Box::new(
             spawn_blocking(move || create(&path, magic, &owner)).await??,
         ))
+    }
+
+    /// Starts a backup that no schedule counts or deletes.
+    ///
+    /// # Errors
+    /// Fails if the directory is not writable.
+    pub async fn create_kept(&self, file: &VolumeFile) -> io::Result<Box<dyn Sink>> {
+        Ok(Box::new(Kept {
+            backup: self.create(&file.path(), MAGIC, "").await?,
+            mark: self.create(&file.keep_path(), KEEP_TEXT, "").await?,
+        }))
     }
 
     /// Stores a small file, like [`Self::create`].

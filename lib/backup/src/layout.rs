@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! cluster.backup                                 the state; on a schedule: swarm-TIME-MANAGER[-early].backup
-//! volumes/NAME/TIME_ID_HOSTNAME.tar.zst.age      from the CLI: TIME_ID-manual_HOSTNAME.tar.zst.age
+//! volumes/NAME/TIME_ID_HOSTNAME.tar.zst.age
+//! volumes/NAME/.keep-TIME_ID                     from the CLI: no schedule counts or deletes that backup
 //! volumes/NAME/key-KEY.age
 //! images/DIGEST.tar.zst.age                      on a schedule: DIGEST_KEY_MANAGER.tar.zst.age
 //! ```
@@ -27,8 +28,6 @@ pub const MANUAL: &str = "manual";
 pub const VOLUMES: &str = "volumes";
 /// The directory of the images.
 pub const IMAGES: &str = "images";
-/// Follows the ID in the name of a [`VolumeFile`] that the CLI has written.
-const MANUAL_MARK: &str = "-manual";
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 const SUFFIX: &str = ".tar.zst.age";
 /// Maximum length of the hostname in a file name.
@@ -55,12 +54,10 @@ pub struct VolumeFile {
     pub hostname: String,
     /// When the backup began.
     pub time: Timestamp,
-    /// Whether the CLI has written it, so that no schedule deletes it. Release 0.3.0 marks none.
-    pub is_manual: bool,
 }
 
 impl VolumeFile {
-    /// Describes the scheduled backup of `volume` that begins at `time`.
+    /// Describes the backup of `volume` that begins at `time`.
     ///
     /// # Errors
     /// Fails if the volume's name, which its node reported, is not a file name.
@@ -75,7 +72,6 @@ impl VolumeFile {
             id: volume.id.clone(),
             hostname: hostname.take(HOSTNAME_MAX).collect(),
             time,
-            is_manual: false,
         })
     }
 
@@ -87,14 +83,11 @@ impl VolumeFile {
             .strip_prefix('/')?
             .split_once('/')?;
         let mut parts = file.strip_suffix(SUFFIX)?.splitn(3, '_');
-        let (time, id) = (parse_time(parts.next()?)?, parts.next()?);
-        let unmarked = id.strip_suffix(MANUAL_MARK);
         let parsed = Self {
             name: name.to_owned(),
-            id: unmarked.unwrap_or(id).to_owned(),
+            time: parse_time(parts.next()?)?,
+            id: parts.next()?.to_owned(),
             hostname: parts.next()?.to_owned(),
-            time,
-            is_manual: unmarked.is_some(),
         };
         let is_inside = !file.contains('/') && !matches!(name, "" | "." | "..");
         (is_inside && parsed.path() == path).then_some(parsed)
@@ -110,8 +103,15 @@ impl VolumeFile {
     #[must_use]
     pub fn path(&self) -> String {
         let (time, id, hostname) = (self.time.strftime(TIME), &self.id, &self.hostname);
-        let mark = if self.is_manual { MANUAL_MARK } else { "" };
-        format!("{}/{time}_{id}{mark}_{hostname}{SUFFIX}", self.dir())
+        format!("{}/{time}_{id}_{hostname}{SUFFIX}", self.dir())
+    }
+
+    /// Returns the path of the file that keeps schedules from counting or deleting this backup. It is
+    /// hidden from the scripts that list the directory.
+    #[must_use]
+    pub fn keep_path(&self) -> String {
+        let time = self.time.strftime(TIME);
+        format!("{}/.keep-{time}_{}", self.dir(), self.id)
     }
 
     /// Returns the path of the key file that opens this backup with `age --identity`.
@@ -243,11 +243,7 @@ mod tests {
         );
         assert_eq!(VolumeFile::parse(&volume.path()), Some(volume.clone()));
         assert_eq!(VolumeFile::parse(&volume.key_path("k")), None);
-        let manual = VolumeFile {
-            is_manual: true,
-            ..volume
-        };
-        assert_eq!(VolumeFile::parse(&manual.path()), Some(manual));
+        assert_eq!(VolumeFile::parse(&volume.keep_path()), None);
         assert_eq!(ImageFile::parse("images/x.tar.zst.age"), None);
         for name in ["", "..", "a/b"] {
             assert!(file(name, "h1").is_err());

@@ -5,7 +5,7 @@
 
 mod agenda;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -153,8 +153,9 @@ impl Scheduler<'_> {
         let entries = schedule.destination.list(&file.dir(), false).await;
         let entries = entries.with_context(|| self.place())?;
         let older = entries.iter().filter_map(|it| VolumeFile::parse(&it.name));
+        let names = BTreeSet::from_iter(entries.iter().map(|it| &it.name));
         let older = older
-            .filter(|it| it.id == *id && !it.is_manual)
+            .filter(|it| it.id == *id && !names.contains(&it.keep_path()))
             .map(|it| (it.time, it.path()));
         let older = Series::new(older, now);
         if let Some((time, path)) = older.newest(now)

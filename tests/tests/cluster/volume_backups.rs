@@ -43,7 +43,9 @@ fn a_workers_volume_is_backed_up_and_replaced_from_a_manager() -> Result<()> {
     let files = cluster.script("h1", &format!("ls -A {dir}; stat -c %a {dir}/file"))?;
     ensure!(files == "file\n600", "{files}");
 
-    let all = format!("swarm backup --volumes {dir}/all >&2; ls {dir}/all/volumes/data | wc -l");
+    // Scripts rely on the names: TIME_ID_HOSTNAME.
+    let named = "grep -cE '^[0-9TZ]+_[0-9a-z]+_h[0-9].tar.zst.age$'";
+    let all = format!("swarm backup --volumes {dir}/all >&2; ls {dir}/all/volumes/data | {named}");
     ensure!(cluster.script("h1", &all)? == "1");
 
     cluster.script("h1", &format!("head -c -1 {dir}/file >{dir}/cut"))?;
