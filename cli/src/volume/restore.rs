@@ -4,6 +4,7 @@ mod archive;
 mod catalog;
 mod explain;
 mod images;
+mod order;
 mod place;
 mod plan;
 mod reports;

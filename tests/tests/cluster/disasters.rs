@@ -183,3 +183,32 @@ fn a_surviving_host_that_joins_last_keeps_its_newer_data() -> Result<()> {
     );
     ensure_rows(&cluster, "db", "h2", "saved newer")
 }
+
+#[test]
+fn the_replica_with_the_oldest_backup_starts_after_the_others() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display();
+    let cluster = Cluster::up(1, 1)?;
+    let flags = "--replicas 3 --mount src=kv{{.Task.Slot}},dst=/data --init";
+    cluster.create_service(
+        "h1",
+        "kv",
+        3,
+        &format!("{flags} {} sleep 1000000", busybox()),
+    )?;
+    for slot in 1..=3 {
+        cluster.script("h1", &format!("swarm backup --volume kv{slot} {dir}"))?;
+    }
+    drop(cluster);
+
+    let cluster = Cluster::unformed(1)?;
+    let log = cluster.script("h1", &format!("swarm restore {dir} 2>&1"))?;
+    let order = cluster.script("h1", "swarm ps --format '{{.Names}}' | cut -d. -f2 | xargs")?;
+    let [first, second, third] =
+        [1, 2, 3].map(|slot| log.find(&format!("Volume kv{slot} restored")));
+    ensure!(
+        first > second.max(third) && order.starts_with('1'),
+        "{order}: {log}"
+    );
+    Ok(())
+}

@@ -8,6 +8,7 @@ use swarm_backup::encryption::Keyring;
 use swarm_proto::v1::{Cluster, RestoreVolumeRequest};
 
 use super::catalog::{self, Backup};
+use super::order::Order;
 use super::place::{Place, Places};
 use super::selection::{self, Restoration, Scope, Skip, Step};
 use super::{explain, images, reports, slots, upload};
@@ -106,7 +107,16 @@ impl Archive {
             scope != Scope::Cluster || !matches!(it, Step::Skip(_, Skip::Succeeded(_)))
         });
         steps.sort_by_key(|step| !matches!(step, Step::Restore(it) if places.has_host(it)));
-        for step in &steps {
+        let order = Order::of(steps.iter().filter_map(|step| match step {
+            Step::Restore(wanted) => Some(wanted),
+            _ => None,
+        }));
+        let (late, early): (Vec<_>, Vec<_>) =
+            (steps.iter()).partition(|step| matches!(step, Step::Restore(it) if order.is_late(it)));
+        for (index, &step) in early.iter().chain(&late).enumerate() {
+            if index == early.len() && survey.known.own.control_available {
+                order.wait_for_majorities(daemon).await;
+            }
             let (done, slots) = match step {
                 Step::Restore(wanted) => {
                     if let Some(location) = step.newer_elsewhere() {
