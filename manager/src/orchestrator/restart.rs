@@ -10,7 +10,7 @@ use swarm_proto::backoff::Backoff;
 use swarm_proto::defaults::RESTART_DELAY;
 use swarm_proto::task_restart::{STABLE_AFTER, default_delay};
 use swarm_proto::time::{since_epoch, span};
-use swarm_proto::v1::{RestartCondition, RestartPolicy, Service, Task, TaskState};
+use swarm_proto::v1::{Cause, RestartCondition, RestartPolicy, Service, Task, TaskState};
 
 use super::view::{created_at, ended_by_itself, ended_by_program, ran_for, updated_at};
 use crate::clock::CLOCK_SKEW_MAX;
@@ -77,6 +77,12 @@ pub(crate) fn next(
     if !same_spec {
         return Next::Now { restarts: 0 };
     }
+    if policy.max_attempts > 0 && lacked_pushed_image(last) {
+        return Next::After {
+            delay: delay(policy, last.restarts, 0).max(RESTART_DELAY),
+            restarts: last.restarts,
+        };
+    }
     let window = span(policy.window.as_ref(), Duration::ZERO);
     if policy.max_attempts > 0 && attempts(last, slot, window) >= policy.max_attempts {
         return Next::Never;
@@ -97,6 +103,12 @@ pub(crate) fn next(
         delay: delay(policy, in_a_row, crashes(policy, last, slot)),
         restarts: counted.saturating_add(1),
     }
+}
+
+/// Whether no node could deliver the task's image. That uses no attempt: after a restore or an outage,
+/// the image comes back later than the service.
+fn lacked_pushed_image(task: &Task) -> bool {
+    task.diagnosis().cause() == Cause::PushedImageUnavailable
 }
 
 /// Whether the task failed before its program started, for example because its image was missing.
@@ -165,6 +177,7 @@ fn attempts(last: &Task, slot: &[&Arc<Task>], window: Duration) -> u64 {
     let within = |task: &&&Arc<Task>| {
         let at = created_at(task);
         task.not_before.is_some()
+            && !lacked_pushed_image(task)
             && task.spec_version == last.spec_version
             && at <= until
             && until - at < window
@@ -359,6 +372,20 @@ mod tests {
         ));
         Arc::make_mut(&mut task).restarts = 3;
         assert_eq!(after(&policy, &task), Next::Never);
+    }
+
+    #[test]
+    fn waiting_for_a_pushed_image_uses_no_attempt() {
+        let policy = RestartPolicy {
+            max_attempts: 3,
+            ..RestartPolicy::default()
+        };
+        let mut task = ended(TaskState::Rejected, 1, 3);
+        assert_eq!(after(&policy, &task), Next::Never);
+        Arc::make_mut(&mut task).status.as_mut().unwrap().err =
+            "cannot pull a@sha256:0: no reachable node has the image: push it".to_owned();
+        let (delay, restarts) = (RESTART_DELAY, 3);
+        assert_eq!(after(&policy, &task), Next::After { delay, restarts });
     }
 
     #[test]
