@@ -148,3 +148,35 @@ fn check_validity(certificate: &[u8], now: UnixTime) -> Result<(), CertificateEr
         _ => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
+
+    use super::*;
+
+    /// Returns what `openssl req -x509` makes for the host "ca.example".
+    fn self_signed(last_year: i32) -> CertificateDer<'static> {
+        let mut params = CertificateParams::new(["ca.example".to_owned()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_after = date_time_ymd(last_year, 1, 1);
+        let key = KeyPair::generate().unwrap();
+        params.self_signed(&key).unwrap().into()
+    }
+
+    #[test]
+    fn a_self_signed_server_is_accepted_only_if_trusted_valid_and_named() {
+        let [trusted, expired, other] = [4000, 2000, 4000].map(self_signed);
+        let verifier = Verifier {
+            trust: Some(Trust::only(vec![trusted.clone(), expired.clone()])),
+            algorithms: rustls::crypto::ring::default_provider().signature_verification_algorithms,
+        };
+        let accepts = |presented, name| {
+            let name = ServerName::try_from(name).unwrap();
+            (verifier.verify_server_cert(presented, &[], &name, &[], UnixTime::now())).is_ok()
+        };
+        assert!(accepts(&trusted, "ca.example"));
+        assert!(!accepts(&trusted, "other.example"));
+        assert!(!accepts(&expired, "ca.example") && !accepts(&other, "ca.example"));
+    }
+}
