@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
-use swarm_identity::backup::{self, BackupKey};
 use swarm_manager::ca::GATHERING;
 use swarm_proto::metadata::with_warnings;
 use swarm_proto::v1::recovery_server::{Recovery, RecoveryServer};
@@ -13,6 +12,7 @@ use swarm_proto::v1::{
     self, AcceptRequest, AdoptRequest, Adopted, BackupChunk, BackupRequest, NodeAddresses, Nothing,
     RecoverRequest, Recovered, RestoreRequest, SurveyResponse, UnlockRequest,
 };
+use swarm_seal::backup::{self, BackupKey};
 use swarm_store::{Consensus as _, State};
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status, Streaming};

@@ -118,7 +118,7 @@ fn read(file: impl Read, kind: Kind, keys: &Keys) -> std::result::Result<(), Str
     if let Kind::State = kind {
         let mut sealed = Vec::new();
         (file.take(STATE_MAX).read_to_end(&mut sealed)).map_err(explain)?;
-        let opened = swarm_identity::backup::open(&sealed, &keys.passphrase);
+        let opened = swarm_seal::backup::open(&sealed, &keys.passphrase);
         return opened.map(drop).map_err(|error| error.to_string());
     }
     let mut plain = keys.keyring.open(file).map_err(|error| error.to_string())?;

@@ -13,11 +13,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
+use swarm_seal::{DataKey, Sealer};
 use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::cert::CertError;
 use crate::identity::{IdentityError, KeyMaterial};
-use crate::seal::{DataKey, Sealer};
 use crate::{cert, identity};
 
 const FILE: &str = "swarm-node.pem";

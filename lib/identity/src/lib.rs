@@ -5,7 +5,6 @@
 
 pub mod admission;
 pub mod authorize;
-pub mod backup;
 pub mod ca;
 pub mod caller;
 pub mod cert;
@@ -22,7 +21,6 @@ pub mod principal;
 pub mod proof;
 mod read_budget;
 pub mod renew;
-pub mod seal;
 pub mod server;
 pub mod token;
 pub mod tunnel;
@@ -45,8 +43,8 @@ pub use keystore::{KeyStore, KeyStoreError, Stored, UnlockKey};
 pub use net::{Net, Tcp, UNACKNOWLEDGED_MAX};
 pub use principal::Principal;
 pub use renew::{Granted, RenewError, keep_renewed, renew};
-pub use seal::DataKey;
 pub use server::{Connection, Limits, Listener, LocalListener, grpc_server};
+pub use swarm_seal::DataKey;
 pub use token::{JoinToken, TokenError, role_of, same_token};
 pub use tunnel::Tunnel;
 pub use until_sent::UntilSent;

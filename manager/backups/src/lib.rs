@@ -27,6 +27,7 @@ fn schedule_of(state: &State) -> Option<&BackupSchedule> {
 /// Takes this manager's share of the backups. Runs until the future is dropped.
 pub async fn run(context: Context, errors: Errors) {
     let store = context.consensus.store();
+    let mut replaces_another = false;
     loop {
         let mut state = store.state();
         let settings = schedule_of(&state).cloned();
@@ -37,7 +38,7 @@ pub async fn run(context: Context, errors: Errors) {
         };
         let follow = async {
             if let Some(settings) = &settings {
-                follow(&context, settings, &errors).await;
+                follow(&context, settings, replaces_another, &errors).await;
             }
             std::future::pending::<()>().await;
         };
@@ -46,17 +47,23 @@ pub async fn run(context: Context, errors: Errors) {
             () = changed => {}
             () = follow => {}
         }
+        replaces_another |= settings.is_some();
         for one in &errors {
             one.send_replace(String::new());
         }
     }
 }
 
-async fn follow(context: &Context, settings: &BackupSchedule, errors: &Errors) {
+async fn follow(
+    context: &Context,
+    settings: &BackupSchedule,
+    replaces_another: bool,
+    errors: &Errors,
+) {
     match Schedule::open(context, settings).await {
         Ok(schedule) => {
             tokio::join!(
-                state::follow(&schedule, &errors[0]),
+                state::follow(&schedule, replaces_another, &errors[0]),
                 volumes::follow(&schedule, &errors[1]),
                 images::follow(&schedule, &errors[2]),
             );

@@ -2,7 +2,8 @@
 //!
 //! The time of the last backup is read from the file names, so a manager catches up after downtime.
 //! A restore finds a volume or an image only through a state that names it, so a change to those
-//! prompts an early backup. That lasts until the next one, and displaces no regular backup.
+//! prompts an early backup. So does a changed schedule, or a restore would bring back its former
+//! credentials and passphrase. An early backup lasts until the next one, and displaces no regular one.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
@@ -11,9 +12,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use jiff::Timestamp;
 use swarm_backup::layout::{StateFile, until_due};
-use swarm_identity::backup::BackupKey;
 use swarm_proto::defaults::BACKUP_MAGIC;
 use swarm_proto::v1::ClusterVolume;
+use swarm_seal::backup::BackupKey;
 use swarm_store::State;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -34,12 +35,22 @@ struct Progress {
     saved: Option<u64>,
     /// The index of the state that was examined last.
     index: u64,
+    /// Whether the newest one holds a former schedule.
+    has_former_schedule: bool,
     is_undeletable: bool,
 }
 
 /// Writes the backups, and publishes the last attempt's error. Never returns.
-pub(crate) async fn follow(schedule: &Schedule<'_>, errors: &watch::Sender<String>) {
-    let (store, mut progress) = (schedule.context.consensus.store(), Progress::default());
+pub(crate) async fn follow(
+    schedule: &Schedule<'_>,
+    replaces_another: bool,
+    errors: &watch::Sender<String>,
+) {
+    let store = schedule.context.consensus.store();
+    let mut progress = Progress {
+        has_former_schedule: replaces_another,
+        ..Progress::default()
+    };
     loop {
         let began = Instant::now();
         let wait = match attempt(schedule, &mut progress).await {
@@ -96,7 +107,8 @@ async fn attempt(schedule: &Schedule<'_>, progress: &mut Progress) -> Result<Dur
     // Use a linearizable read, or a partitioned manager would save stale state as a new backup.
     let state = schedule.context.consensus.read().await?;
     let (now, current) = (Timestamp::now(), fingerprint(&state));
-    let is_saved = *progress.saved.get_or_insert(current) == current;
+    let is_saved =
+        *progress.saved.get_or_insert(current) == current && !progress.has_former_schedule;
     progress.index = state.index();
     let known = until_due(progress.newest, now, schedule.every);
     if let Some(wait) = known.filter(|_| is_saved && schedule.is_bucket()) {
@@ -124,7 +136,7 @@ async fn attempt(schedule: &Schedule<'_>, progress: &mut Progress) -> Result<Dur
     let (path, epoch_began) = (StateFile { time: now, writer }.path(), state.epoch_began());
     let sealed = seal(state, &schedule.settings.key).await?;
     (schedule.destination.put(&path, BACKUP_MAGIC, &own, sealed)).await?;
-    progress.saved = Some(current);
+    (progress.saved, progress.has_former_schedule) = (Some(current), false);
     let mut expired = early.expired(&path, 0, epoch_began, now);
     if wait.is_none() {
         progress.newest = Some(now);

@@ -10,8 +10,8 @@ use openraft::impls::leader_id_std::LeaderId;
 use openraft::storage::RaftLogStorage as _;
 use openraft::vote::RaftLeaderIdExt as _;
 use openraft::{EntryPayload, Membership, RaftLogReader as _};
-use swarm_identity::seal::Sealer;
 use swarm_proto::level::LEVEL;
+use swarm_seal::Sealer;
 use swarm_store::State;
 
 use crate::config::RaftConfig;

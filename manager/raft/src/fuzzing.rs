@@ -19,7 +19,7 @@ use crate::types::{
     Command, Entry, LogId, Outcome, SnapshotMeta, StoredMembership, TypeConfig, Vote, decode,
     encode,
 };
-use swarm_identity::seal::{OVERHEAD, Sealer};
+use swarm_seal::{OVERHEAD, Sealer};
 
 fn sealer() -> Sealer {
     Sealer::new(&DataKey::from_bytes([7; 32]))

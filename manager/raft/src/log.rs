@@ -33,7 +33,7 @@ use swarm_proto::errors::chain;
 use crate::error::{DiskError, FatalReporter};
 use crate::log_database::{LogDatabase, Mark, Recovered, entry_size};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
-use swarm_identity::seal::Sealer;
+use swarm_seal::Sealer;
 
 /// Entries kept in memory for replication.
 const TAIL_ENTRIES: usize = 20_000;

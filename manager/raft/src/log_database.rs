@@ -21,8 +21,8 @@ use std::sync::Arc;
 
 use openraft::entry::RaftEntry as _;
 use swarm_disk::{Database, DatabaseError, File, Pairs, Tree};
-use swarm_identity::seal::{OVERHEAD, Sealer};
 use swarm_proto::bug_injection::Bug;
+use swarm_seal::{OVERHEAD, Sealer};
 
 pub(crate) use self::mark::Mark;
 use self::mark::seal_mark;

@@ -11,7 +11,7 @@ use swarm_proto::bug_injection::Bug;
 
 use crate::error::{DiskError, StartError};
 use crate::types::{decode, encode};
-use swarm_identity::seal::Sealer;
+use swarm_seal::Sealer;
 
 const FILE: &str = "member";
 

@@ -42,7 +42,7 @@ use crate::timing::{
 };
 use crate::transport::{Network, Pool, RAFT_MESSAGE_MAX, leader_hint};
 use crate::types::Peer;
-use swarm_identity::seal::Sealer;
+use swarm_seal::Sealer;
 
 /// Raft ID of the manager that creates the cluster.
 const FIRST: u64 = 1;

@@ -28,7 +28,7 @@ use crate::error::{DiskError, FatalReporter};
 use crate::types::{
     CodecError, LogId, Records, Snapshot, SnapshotMeta, SnapshotSource, decode, encode,
 };
-use swarm_identity::seal::{OVERHEAD, Sealer};
+use swarm_seal::{OVERHEAD, Sealer};
 
 /// The magic number of a snapshot file, including the format version.
 const MAGIC: &[u8; 8] = b"SWSNAP\0\x02";

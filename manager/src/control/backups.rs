@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use swarm_identity::backup::BackupKey;
 use swarm_proto::actions::update;
 use swarm_proto::level::BACKUPS;
 use swarm_proto::metadata::with_warnings;
@@ -12,6 +11,7 @@ use swarm_proto::v1::{
     ScheduleBackupsRequest, StoreAction, object,
 };
 use swarm_s3::{Address, Bucket, SCHEME};
+use swarm_seal::backup::BackupKey;
 use swarm_store::State;
 use tonic::{Response, Status};
 

@@ -43,7 +43,13 @@ fn a_schedule_keeps_the_state_volumes_and_images_in_a_bucket() -> Result<()> {
         let output = cluster.script("h1", &format!("{script} 2>&1"))?;
         anyhow::Ok(output.contains("the passphrase differs"))
     };
-    ensure!(warns(&typo)? && warns(schedule)? && !warns(often)?);
+    ensure!(warns(&typo)?);
+    let newest = format!("{} | head -n 1", paths("state", "s3://backups/prod"));
+    let former = cluster.script("h1", &newest)?;
+    ensure!(warns(schedule)?);
+    // A restore must not bring back the former schedule.
+    cluster.wait_script("h1", &format!("{newest} | grep -v {former}"))?;
+    ensure!(!warns(often)?);
     cluster.wait_output("h1", "status", "(oldest volume: ")?;
     for list in [&states, &volumes] {
         let first = cluster.script("h1", &format!("{list} | tail -n 1"))?;
@@ -213,11 +219,12 @@ fn a_schedule_trusts_a_self_signed_server_and_spares_manual_backups() -> Result<
     let other = "AWS_CA_BUNDLE=/etc/ssl/certs/ca-certificates.crt";
     let once = format!("{other} swarm backup --volumes s3://backups");
     let volumes = paths("volume", "");
-    cluster.script("h1", &once)?;
+    let saved = "sed -n 's|^Volume data .*\\(volumes/data/[^?]*age\\).*|\\1|p' | grep .";
+    let manual = cluster.script("h1", &format!("{once} | {saved}"))?;
     let mut seen = cluster.script("h1", &format!("{volumes} | head -n 1"))?;
     for _ in 0..2 {
         seen = cluster.wait_script("h1", &format!("{volumes} | head -n 1 | grep -v {seen}"))?;
     }
-    let kept = format!("[ $({volumes} | wc -l) = 2 ]; {volumes} | grep manual");
+    let kept = format!("[ $({volumes} | wc -l) = 2 ]; {volumes} | grep -F {manual}");
     cluster.wait_script("h1", &kept).map(drop)
 }

@@ -12,8 +12,8 @@ use std::time::Duration;
 use prost::Message as _;
 use swarm_disk::{Disk, File, Replacement};
 use swarm_identity::DataKey;
-use swarm_identity::seal::Sealer;
 use swarm_proto::v1::{JournalEntry, JournalPage};
+use swarm_seal::Sealer;
 use tokio_util::bytes::Buf as _;
 
 use super::time_of;

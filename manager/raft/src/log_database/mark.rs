@@ -1,6 +1,6 @@
 //! The durability mark: a small file that records the end of the log at the last sync.
 
-use swarm_identity::seal::Sealer;
+use swarm_seal::Sealer;
 
 use super::LogDatabase;
 use super::record::{LogPosition, key_name};

@@ -4,7 +4,7 @@
 use argon2::{Algorithm, Argon2, Params, Version};
 use swarm_proto::defaults::BACKUP_MAGIC;
 
-use crate::seal::{DataKey, Sealer};
+use crate::{DataKey, Sealer};
 
 const SALT: usize = 16;
 /// Argon2id parameters recommended by RFC 9106 for constrained memory: 64 MiB, 3 passes, 4 lanes.

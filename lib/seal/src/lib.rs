@@ -3,6 +3,8 @@
 //! Uses XChaCha20-Poly1305 with a random nonce. The associated data names the record's location
 //! (file and key), so a damaged or moved record fails to decrypt. Pure except for the random nonce.
 
+pub mod backup;
+
 use std::fmt;
 
 use chacha20::cipher::consts::U10;
