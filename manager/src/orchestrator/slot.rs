@@ -23,7 +23,8 @@ pub(crate) use self::outcome::{Slot, SlotKey};
 pub(crate) use self::versions::Versions;
 use super::restart::{self, Next};
 use super::view::{
-    created_at, desire, ended_by_itself, has_slot_addresses, is_good, is_live, is_wanted, occupies,
+    created_at, desire, ended_by_itself, ended_by_program, has_slot_addresses, is_good, is_live,
+    is_wanted, occupies,
 };
 use super::{Decision, Ids, dirty, enforcer, node_down};
 use crate::leader::ActionGroup;
@@ -425,6 +426,13 @@ impl<'a> Pass<'a> {
 
     /// Creates the successor in a slot without a live task; `None` if the policy forbids one.
     fn successor(&mut self, slot: &Slot<'a>) -> Option<StoreAction> {
+        // A wrong clock may have made an earlier, failed attempt look like the last one.
+        let has_completed = |task: &&Arc<Task>| {
+            task.run == self.run && task.state() == TaskState::Complete && ended_by_program(task)
+        };
+        if self.run > 0 && slot.tasks.iter().any(has_completed) {
+            return None;
+        }
         // Prefer the task that just ended over the task with the latest timestamp, because leaders'
         // clocks differ.
         let just_ended = slot.tasks.iter().rfind(|task| is_wanted(task));

@@ -79,6 +79,23 @@ fn each_slot_of_a_run_completes_once() {
 }
 
 #[test]
+fn a_completed_slot_is_not_retried_for_a_failure_with_a_later_date() {
+    let mut world = TestCluster::new(1);
+    world.pass_time(3600);
+    world.service("s", 1, |s| s.spec.as_mut().unwrap().mode = job(1, 1));
+    world.settle();
+    // The clock was an hour ahead, and is corrected.
+    world.now -= std::time::Duration::from_secs(3600);
+    let failed = world.running("s").remove(0);
+    world.report(&failed.id, TaskState::Failed);
+    world.settle_for(60);
+    assert_eq!(finish(&mut world, "s"), 1);
+    world.settle_for(60);
+    assert!(world.running("s").is_empty());
+    assert_eq!(runs(&world, "s"), [(1, RunState::Complete)]);
+}
+
+#[test]
 fn a_schedule_starts_runs_and_skips_overlapping_ones() {
     // The clock starts at 13:46:40.
     let mut world = TestCluster::new(1);
