@@ -24,6 +24,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "assets",
         "images",
         "https",
+        "notifications",
     ]
     .map(|name| format!("swarm/v1/{name}.proto"));
     let descriptors = protox::compile(files, ["proto"])?;
@@ -44,9 +45,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             [
                 "AcmeAccount",
                 "AcmeOrder",
+                "ExternalAccount",
                 "IssuedCertificate",
                 "HostCertificate",
+                "RouteUsers",
                 "S3Credentials",
+                "Webhook",
+                "HeartbeatUrl",
             ]
             .map(|name| format!(".swarm.v1.{name}")),
         )

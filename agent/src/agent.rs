@@ -404,6 +404,7 @@ impl Agent {
         Ok(Holdings {
             info,
             certificates: served.certificates,
+            trusted_proxies: served.trusted_proxies,
             images: crate::recovery_inventory::images(&held, &*self.runtime).await,
             volumes,
             ..crate::recovery_inventory::collect(

@@ -8,6 +8,7 @@ pub mod join;
 pub mod join_token;
 pub mod leave;
 pub mod lock;
+mod proxies;
 pub mod rebalance;
 pub mod update;
 pub mod upgrade;

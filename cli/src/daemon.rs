@@ -13,6 +13,7 @@ use swarm_proto::v1::docker_import_client::DockerImportClient;
 use swarm_proto::v1::image_transfer_client::ImageTransferClient;
 use swarm_proto::v1::insight_client::InsightClient;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
+use swarm_proto::v1::notifier_client::NotifierClient;
 use swarm_proto::v1::recovery_client::RecoveryClient;
 use swarm_proto::v1::upgrade_client::UpgradeClient;
 use swarm_proto::v1::volume_backups_client::VolumeBackupsClient;
@@ -83,6 +84,11 @@ impl Daemon {
     /// Returns a client for the diagnostics API (`why`, `status`, `events` …).
     pub fn insight(&self) -> InsightClient<Channel> {
         InsightClient::new(self.channel.clone())
+    }
+
+    /// Returns a client for the settings of notifications.
+    pub fn notifier(&self) -> NotifierClient<Channel> {
+        NotifierClient::new(self.channel.clone())
     }
 
     /// Returns a client for the node-local API.

@@ -10,6 +10,7 @@ mod arguments;
 mod auth;
 mod backup;
 mod cert;
+mod certificate;
 mod cluster;
 mod completion;
 mod container;
@@ -33,6 +34,7 @@ mod logs;
 mod names;
 mod network;
 mod node;
+mod notify;
 mod output;
 mod passphrase;
 mod port_forward;
@@ -40,6 +42,7 @@ mod pretty;
 mod recovery;
 mod release;
 mod retry;
+mod route;
 mod secret_config;
 mod service;
 mod ssh;
@@ -142,6 +145,9 @@ enum ClusterCommand {
     /// Manage the images that are stored in the cluster, without a registry
     #[command(subcommand)]
     Image(image::stored::Command),
+    /// Show HTTPS routes and their requests
+    #[command(subcommand)]
+    Route(route::Command),
     /// Manage networks
     #[command(subcommand, visible_alias = "net")]
     Network(network::Command),
@@ -154,6 +160,12 @@ enum ClusterCommand {
     /// Manage client certificates for remote access over TLS
     #[command(subcommand)]
     Cert(cert::Command),
+    /// Manage the HTTPS certificates of routes
+    #[command(subcommand)]
+    Certificate(certificate::Command),
+    /// Send findings to webhooks, and heartbeats to a monitor
+    #[command(subcommand)]
+    Notify(notify::Command),
 }
 
 /// Parses the arguments, runs the command and returns the exit status.
@@ -287,6 +299,7 @@ async fn run_cluster_command(command: ClusterCommand, daemon: &Daemon) -> Result
         ClusterCommand::Service(command) => service::run(command, daemon).await,
         ClusterCommand::Stack(command) => stack::run(command, daemon).await,
         ClusterCommand::Image(command) => image::stored::run(command, daemon).await,
+        ClusterCommand::Route(command) => route::run(command, daemon).await,
         ClusterCommand::Network(command) => network::run(command, daemon).await,
         ClusterCommand::Secret(command) => {
             secret_config::run(command, ObjectKind::Secret, daemon).await
@@ -295,5 +308,7 @@ async fn run_cluster_command(command: ClusterCommand, daemon: &Daemon) -> Result
             secret_config::run(command, ObjectKind::Config, daemon).await
         }
         ClusterCommand::Cert(command) => cert::run(command, daemon).await,
+        ClusterCommand::Certificate(command) => certificate::run(command, daemon).await,
+        ClusterCommand::Notify(command) => notify::run(command, daemon).await,
     }
 }

@@ -8,8 +8,8 @@ use futures::future::join_all;
 use serde_json::Value;
 use swarm_proto::names::task_short_name;
 use swarm_proto::v1::{
-    ListFilesRequest, ListImagesRequest, ListNodesRequest, ListServicesRequest, ListTasksRequest,
-    ListVolumesRequest,
+    GetNotificationsRequest, ListFilesRequest, ListImagesRequest, ListNodesRequest,
+    ListServicesRequest, ListTasksRequest, ListVolumesRequest,
 };
 
 use crate::auth;
@@ -50,6 +50,10 @@ pub enum Kind {
     Image,
     /// An image that is stored in the cluster.
     PushedImage,
+    /// A host name with a route.
+    RoutedHost,
+    /// A webhook.
+    Webhook,
     /// A context of the user.
     Context,
     /// A user with a client certificate.
@@ -89,6 +93,8 @@ pub fn kinds(command: &str, id: &str) -> &'static [Kind] {
         ("secret", _, "name" | "files") => &[Secret],
         ("config", _, "name" | "files") => &[Config],
         ("cert", _, "names") => &[User],
+        ("certificate" | "route", _, "host_name") => &[Kind::RoutedHost],
+        ("notify", _, "names") => &[Kind::Webhook],
         ("volume", "adopt" | "forget" | "move", "volume") => &[ClusterVolume],
         ("volume", "backup" | "restore" | "inspect", "volume" | "volumes")
         | ("backup", _, "volume") => &[Volume, ClusterVolume],
@@ -157,6 +163,13 @@ async fn list(kind: Kind, target: &Target) -> Result<Vec<String>> {
         Kind::Stack => map(services().await?, |one| {
             one.labels().get(NAMESPACE).cloned().unwrap_or_default()
         }),
+        Kind::RoutedHost => {
+            let specs = services().await?.into_iter().filter_map(|one| one.spec);
+            let routes = specs
+                .filter_map(|spec| spec.routes)
+                .flat_map(|all| all.routes);
+            routes.map(|route| route.host).collect()
+        }
         Kind::Task => {
             let tasks = daemon().await?.tasks(ListTasksRequest::default()).await?;
             map(tasks, |one| task_short_name(&one))
@@ -203,6 +216,13 @@ async fn list(kind: Kind, target: &Target) -> Result<Vec<String>> {
                 .list_images(ListImagesRequest {})
                 .await?;
             map(all.into_inner().images, |one| one.short_name().to_owned())
+        }
+        Kind::Webhook => {
+            let mut notifier = daemon().await?.notifier();
+            let stored = notifier
+                .get_notifications(GetNotificationsRequest {})
+                .await?;
+            map(stored.into_inner().webhooks, |one| one.name)
         }
         Kind::Context => Contexts::load()?
             .contexts

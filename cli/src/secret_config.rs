@@ -138,11 +138,11 @@ macro_rules! call_for_kind {
             ObjectKind::Secret => control
                 .$secret($request)
                 .await
-                .map(|one| one.into_inner().into()),
+                .map(|one| output::warned(one).into()),
             _ => control
                 .$config($request)
                 .await
-                .map(|one| one.into_inner().into()),
+                .map(|one| output::warned(one).into()),
         }
     }};
 }

@@ -106,6 +106,7 @@ async fn change(
         let spec = new(&service)?;
         features::check(daemon, &spec).await?;
         let request = UpdateServiceRequest {
+            replace_route_options: true,
             service_id: service.id.clone(),
             version: service.version(),
             spec: Some(spec),

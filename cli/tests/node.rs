@@ -106,6 +106,22 @@ impl NodeLocal for Worker {
         Ok(Response::new(Default::default()))
     }
 
+    async fn get_route_traffic(
+        &self,
+        _: Request<v1::GetRouteTrafficRequest>,
+    ) -> Result<Response<v1::GetRouteTrafficResponse>, Status> {
+        Ok(Response::new(Default::default()))
+    }
+
+    type RouteLogsStream = ResponseStream<v1::RouteLogsResponse>;
+
+    async fn route_logs(
+        &self,
+        _: Request<v1::RouteLogsRequest>,
+    ) -> Result<Response<Self::RouteLogsStream>, Status> {
+        Ok(Response::new(Box::pin(iter([]))))
+    }
+
     async fn open_dashboard(
         &self,
         _: Request<v1::OpenDashboardRequest>,

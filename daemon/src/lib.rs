@@ -33,6 +33,7 @@ mod quorum_recovery;
 mod raft_dir;
 mod recovery_service;
 mod reflection;
+mod route_logs;
 pub mod router;
 mod run_dir;
 pub mod settings;

@@ -102,6 +102,23 @@ impl NodeLocal for LocalService {
         Ok(Response::new(GetUsageHistoryResponse { samples }))
     }
 
+    async fn get_route_traffic(
+        &self,
+        _: Request<v1::GetRouteTrafficRequest>,
+    ) -> Result<Response<v1::GetRouteTrafficResponse>, Status> {
+        Ok(Response::new(self.node.route_traffic().await))
+    }
+
+    type RouteLogsStream = ResponseStream<v1::RouteLogsResponse>;
+
+    async fn route_logs(
+        &self,
+        request: Request<v1::RouteLogsRequest>,
+    ) -> Result<Response<Self::RouteLogsStream>, Status> {
+        let messages = crate::route_logs::open(self.node.access_log_dir(), request.into_inner());
+        Ok(Response::new(Box::pin(ReceiverStream::new(messages))))
+    }
+
     async fn check_node(
         &self,
         request: Request<CheckNodeRequest>,

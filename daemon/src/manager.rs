@@ -31,6 +31,7 @@ use tonic_health::server::HealthReporter;
 
 use crate::claim::Claim;
 use crate::environment::Environment;
+use crate::query_context::NodeQueryContext;
 use crate::quorum_recovery::{self, InventoryStore};
 use crate::raft_dir::{RaftDir, Reason};
 use crate::router::ManagerSlot;
@@ -177,8 +178,8 @@ pub struct RunningManager {
     identity: Arc<Identity>,
     journal: Option<Journal>,
     journal_task: JoinHandle<()>,
-    /// Tasks for autolock, Docker's events, scheduled backups, and detecting that the cluster was
-    /// recovered without this manager.
+    /// Tasks for autolock, Docker's events, scheduled backups, notifications, and detecting that the
+    /// cluster was recovered without this manager.
     background: JoinSet<()>,
     /// The failures of the scheduled backups of the cluster's state, its volumes and its images.
     backup_errors: [watch::Receiver<String>; 3],
@@ -234,6 +235,10 @@ impl RunningManager {
         let routes = manager
             .routes()
             .add_service(raft.service())
+            .add_service(swarm_notify::service(
+                manager.control().clone(),
+                Arc::clone(raft.store()),
+            ))
             .add_service(quorum_recovery::service(&raft, context.inventories()));
         let routes = crate::reflection::with_reflection(routes, health.clone());
         let (urgent, urgent_connections) = mpsc::channel(URGENT_CONNECTIONS);
@@ -285,6 +290,16 @@ impl RunningManager {
             own: context.identity.node_id(),
         };
         background.spawn(swarm_backup_schedule::run(backups, errors));
+        let nodes = Arc::new(manager.relay().clone());
+        background.spawn(swarm_notify::run(swarm_notify::Context {
+            consensus: raft.clone(),
+            control: manager.control().clone(),
+            access: Arc::new(NodeQueryContext::of_manager(raft.clone(), nodes)),
+            clock: system_clock(),
+            own: context.identity.node_id(),
+            disk: Arc::clone(&context.env.disk),
+            quorum_file: context.env.data_dir.join("quorum-notices"),
+        }));
         background.spawn(quorum_recovery::follow_epoch(
             Arc::clone(&raft),
             Arc::clone(&context.identity),

@@ -4,11 +4,13 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use swarm_insight::{ClusterAccess, QueryContext};
+use swarm_insight::{ClusterAccess, QueryContext, RouteLogs};
 use swarm_node_client::{Nodes, local};
 use swarm_proto::v1::{
-    CheckNodeRequest, CheckNodeResponse, InfoRequest, InfoResponse, LogsRequest, Trial,
+    CheckNodeRequest, CheckNodeResponse, GetRouteTrafficRequest, GetRouteTrafficResponse,
+    InfoRequest, InfoResponse, LogsRequest, RouteLogsRequest, Trial,
 };
+use swarm_store::Consensus;
 use tokio::net::TcpStream;
 use tonic::Status;
 
@@ -21,28 +23,48 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The daemon's implementation of [`ClusterAccess`].
 #[derive(Clone)]
 pub struct NodeQueryContext {
-    node: Weak<Node>,
-    slot: ManagerSlot,
+    source: Source,
     nodes: Arc<dyn Nodes>,
+}
+
+/// Where the cluster's state comes from.
+#[derive(Clone)]
+enum Source {
+    /// Whichever manager the node runs at the time.
+    Node(Weak<Node>, ManagerSlot),
+    /// One manager, for its own background tasks.
+    Manager(Arc<dyn Consensus>),
 }
 
 impl NodeQueryContext {
     /// Creates a context for `node` that connects to other nodes through `nodes`.
     #[must_use]
     pub fn new(node: &Arc<Node>, slot: ManagerSlot, nodes: Arc<dyn Nodes>) -> Self {
-        Self {
-            node: Arc::downgrade(node),
-            slot,
-            nodes,
-        }
+        let source = Source::Node(Arc::downgrade(node), slot);
+        Self { source, nodes }
+    }
+
+    /// Creates a context without a journal, which must not outlive its manager.
+    pub(crate) fn of_manager(consensus: Arc<dyn Consensus>, nodes: Arc<dyn Nodes>) -> Self {
+        let source = Source::Manager(consensus);
+        Self { source, nodes }
     }
 }
 
 #[tonic::async_trait]
 impl ClusterAccess for NodeQueryContext {
     async fn context(&self) -> Result<QueryContext, Status> {
-        let refused = || Status::unavailable(self.slot.unavailable_reason());
-        let node = self.node.upgrade().ok_or_else(refused)?;
+        let (node, slot) = match &self.source {
+            Source::Node(node, slot) => (node, slot),
+            Source::Manager(consensus) => {
+                return Ok(QueryContext {
+                    consensus: Arc::clone(consensus),
+                    journal: None,
+                });
+            }
+        };
+        let refused = || Status::unavailable(slot.unavailable_reason());
+        let node = node.upgrade().ok_or_else(refused)?;
         let ground = node.query_manager(|manager| QueryContext {
             consensus: manager.raft().clone(),
             journal: manager.journal().cloned(),
@@ -99,6 +121,21 @@ impl ClusterAccess for NodeQueryContext {
             lines.extend(decoded);
         }
         Ok(lines)
+    }
+
+    async fn route_traffic(&self, node_id: &str) -> Result<GetRouteTrafficResponse, Status> {
+        let mut node = local(&*self.nodes, node_id).await?;
+        let response = node.get_route_traffic(GetRouteTrafficRequest {}).await?;
+        Ok(response.into_inner())
+    }
+
+    async fn route_logs(
+        &self,
+        node_id: &str,
+        request: RouteLogsRequest,
+    ) -> Result<RouteLogs, Status> {
+        let mut node = local(&*self.nodes, node_id).await?;
+        Ok(Box::pin(node.route_logs(request).await?.into_inner()))
     }
 
     async fn is_reachable(&self, addr: &str) -> bool {

@@ -65,3 +65,17 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations: {summary: "The node certificate of {{ $labels.instance }} expires within 7 days. Look for renewal errors in `journalctl -u swarmd` on that node."}
+      - alert: SwarmRouteErrors
+        expr: sum by (service) (rate(swarm_https_requests_total{status="5xx",service!=""}[5m])) / sum by (service) (rate(swarm_https_requests_total[5m])) > 0.05 and sum by (service) (increase(swarm_https_requests_total{status="5xx"}[5m])) >= 10
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $value | humanizePercentage }} of the requests to service {{ $labels.service }} get a server error. Run `swarm route logs --status 5xx --tail 20`."}
+      - alert: SwarmProxyConnectionsHigh
+        expr: swarm_https_connections > 8000
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "The HTTPS proxy of {{ $labels.instance }} has {{ $value }} of at most 10,000 connections. Spread the visitors over more nodes."}
+      - alert: SwarmAccessLogIncomplete
+        expr: increase(swarm_https_dropped_log_lines_total[10m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: "The HTTPS proxy of {{ $labels.instance }} cannot write all of its access log. Check whether the data disk is full or slow."}

@@ -7,6 +7,7 @@
 //! privileged services and disagreements, and names the nodes involved.
 
 mod assets;
+mod routes;
 mod services;
 mod volumes;
 mod vote;
@@ -314,6 +315,9 @@ impl Adoption {
             let (setting, encryption) = chosen.items[0];
             cluster.spec.get_or_insert_default().encrypt_overlays = setting;
             cluster.encryption = encryption;
+        }
+        if let Some(proxies) = self.trusted_proxies(sources) {
+            cluster.spec.get_or_insert_default().trusted_proxies = Some(proxies);
         }
         // The default CA must not learn the host names of a cluster that used a private one.
         cluster.acme_unconfirmed = true;

@@ -1,13 +1,16 @@
-//! A node's assets: the certificates of routes, and the images that it must keep.
+//! A node's assets: the certificates, users and trusted proxies of routes, and the images that it must keep.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use swarm_proto::v1::{Assets, HostCertificates, KeptImage, Service, ServiceSpec};
+use swarm_proto::v1::{
+    Assets, HostCertificates, KeptImage, Node, RouteUsers, Service, ServiceSpec, TrustedProxies,
+};
 use swarm_store::{Change, Event, State, Store, WatchError};
 use tokio::sync::watch;
 
-use crate::certificates;
 use crate::images::{digests_in_cluster, upkeep};
+use crate::{certificates, htpasswd};
 
 /// Returns the assets of a node.
 #[must_use]
@@ -21,11 +24,34 @@ pub fn of(state: &State, node_id: &str, wants_certificates: bool) -> Assets {
     });
     Assets {
         certificates: Some(match wants_certificates {
-            true => certificates::served(state),
+            true => HostCertificates {
+                trusted_proxies: trusted_proxies(state).cloned(),
+                users: users(state),
+                ..certificates::served(state)
+            },
             false => HostCertificates::default(),
         }),
         images: images.collect(),
     }
+}
+
+/// Returns the load balancers in front of the routes.
+pub(crate) fn trusted_proxies(state: &State) -> Option<&TrustedProxies> {
+    state.cluster()?.spec.as_ref()?.trusted_proxies.as_ref()
+}
+
+/// Returns the users of all routes. A proxy refuses every request of a route whose users it lacks.
+fn users(state: &State) -> Vec<RouteUsers> {
+    let names = state.routes().map(|(_, route)| route.basic_auth.as_str());
+    let names: BTreeSet<&str> = names.filter(|name| !name.is_empty()).collect();
+    let read = |name: &str| {
+        let secret = certificates::secret_named(state, name)?.spec.as_ref()?;
+        Some(RouteUsers {
+            secret: name.to_owned(),
+            hashes: htpasswd::parse(&secret.data).ok()?,
+        })
+    };
+    names.into_iter().filter_map(read).collect()
 }
 
 /// Notifies of the changes that can affect routes, certificates or images. One loop watches the
@@ -58,6 +84,12 @@ impl AssetChanges {
 }
 
 fn is_relevant(change: &Change) -> bool {
+    let level = |node: &Node| {
+        (
+            node.role(),
+            node.description.as_ref().map(|it| it.feature_level),
+        )
+    };
     let has_images = || change.state.images().next().is_some();
     let has_assets = |service: &Arc<Service>| {
         let has_any =
@@ -68,11 +100,19 @@ fn is_relevant(change: &Change) -> bool {
         Event::Cluster { .. } | Event::Certificate { .. } | Event::ClusterImage { .. } => true,
         // A route can name a secret that a recovery has lost.
         Event::Secret { old, new } => {
-            let is_named = |name: &str| (change.state.routes()).any(|it| it.1.tls_secret == name);
+            let is_named = |name: &str| {
+                let mut named = change.state.routes().flat_map(|it| it.1.secrets());
+                named.any(|it| it == name)
+            };
             old.is_some() || new.iter().any(|secret| is_named(secret.name()))
         }
         Event::Service { old, new } => old.iter().chain(new).any(has_assets),
         Event::StackRevision { .. } => has_images(),
+        // What is served depends on the managers' feature level.
+        Event::Node {
+            old: Some(old),
+            new: Some(new),
+        } if level(old) != level(new) => true,
         Event::Node { old, new } => {
             let [old, new] = [old, new].map(|node| node.as_deref().map(upkeep::can_keep));
             new.is_none() || (old != new && has_images())

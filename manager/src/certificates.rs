@@ -1,23 +1,30 @@
 //! Decides where the certificate of each routed host name comes from, and when to order one. Pure.
 
+pub(crate) mod upkeep;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_identity::host_certificate::normalized;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use swarm_identity::host_certificate::{self, Leaf, normalized};
 use swarm_proto::backoff::Backoff;
+use swarm_proto::level::SITES;
 use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{
-    AcmeConfig, Certificate, HostCertificate, HostCertificates, ObjectKind, OrderFailure, Secret,
-    Service,
+    AcmeConfig, Certificate, HostCertificate, HostCertificates, IssuedCertificate, ObjectKind,
+    OpenChallenges, OrderFailure, Secret, Service,
 };
 use swarm_store::State;
 
 /// Delay after a first failed order; it quadruples with each further one. Let's Encrypt allows five
 /// failed validations of a name per hour.
 const RETRY_FIRST: Duration = Duration::from_secs(15);
-/// Maximum delay between attempts to order a certificate.
-const RETRY_MAX: Duration = Duration::from_secs(3600);
+/// Maximum delay between attempts while the CA is down, or a certificate is about to expire.
+pub(crate) const RETRY_SOON: Duration = Duration::from_secs(3600);
+/// Maximum delay between other attempts. Let's Encrypt pauses a name that fails too often.
+pub(crate) const RETRY_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Maximum size of [`AcmeConfig::trusted_pem`] in bytes.
 const TRUSTED_MAX: usize = 64 << 10;
 
@@ -59,25 +66,76 @@ pub fn secret_named<'a>(state: &'a State, name: &str) -> Option<&'a Arc<Secret>>
     state.secret(&id).filter(|secret| secret.name() == name)
 }
 
-/// Returns what the nodes need to serve all routes.
+/// Returns the content of the secret with exactly this name.
+#[must_use]
+pub fn secret_data<'a>(state: &'a State, name: &str) -> Option<&'a [u8]> {
+    Some(&secret_named(state, name)?.spec.as_ref()?.data)
+}
+
+/// Whether the trusted proxies have the certificates, so that the cluster needs none.
+#[must_use]
+pub fn is_at_proxy(state: &State) -> bool {
+    let spec = state.cluster().and_then(|cluster| cluster.spec.as_ref());
+    let proxies = spec.and_then(|spec| spec.trusted_proxies.as_ref());
+    proxies.is_some_and(|it| it.terminate_tls)
+}
+
+/// Whether the certificate of the host name comes by ACME. HTTP-01 cannot validate a wildcard.
+#[must_use]
+pub fn is_ordered(state: &State, name: &str, host: &Host<'_>) -> bool {
+    host.secret.is_none() && !name.starts_with("*.") && !is_at_proxy(state)
+}
+
+/// Returns the end of a certificate's validity, as a time since the Unix epoch.
+#[must_use]
+pub fn expiry(certificate: &IssuedCertificate) -> Duration {
+    since_epoch(&certificate.not_after.unwrap_or_default())
+}
+
+/// Returns the chain and the key that the nodes serve for a host name. `is_kept` says whether the
+/// managers have level [`SITES`].
+///
+/// At that level a secret is served through its copy in the record, which [`upkeep`] replaces only
+/// with a usable certificate. Each source also stands in while the other has none. Without a
+/// secret, the copy lasts until it expires, or until the ACME certificate is not due for renewal.
+#[must_use]
+pub fn served_pem(state: &State, name: &str, host: &Host<'_>, is_kept: bool) -> Option<Vec<u8>> {
+    let record = state.certificate_of(name);
+    let issued = record.and_then(|it| it.issued.as_ref());
+    let supplied = record.and_then(|it| it.supplied.as_ref());
+    let kept = supplied
+        .or(issued)
+        .filter(|_| is_kept || host.secret.is_none());
+    match kept {
+        Some(kept) => Some([&kept.chain_pem[..], &kept.key_pem].join(&b'\n')),
+        None => secret_data(state, host.secret?).map(normalized),
+    }
+}
+
+/// Whether `new` lacks its issuer, while the chain `current` is valid and has its own. A self-signed
+/// certificate is its own issuer.
+pub(crate) fn loses_issuer(current: &[u8], new: &Leaf, now: Duration) -> bool {
+    let works = |old: Leaf| old.defect(now).is_none() && !old.lacks_issuer(now);
+    new.lacks_issuer(now) && host_certificate::read(current).is_ok_and(works)
+}
+
+/// Returns the certificates of all routes, and what the nodes need to answer the open challenges.
 pub(crate) fn served(state: &State) -> HostCertificates {
-    let certificates = hosts(state).into_iter().filter_map(|(name, host)| {
-        let pem = match host.secret {
-            Some(secret) => normalized(&secret_named(state, secret)?.spec.as_ref()?.data),
-            None => {
-                let issued = state.certificate_of(name)?.issued.as_ref()?;
-                [&issued.chain_pem[..], &issued.key_pem].join(&b'\n')
-            }
-        };
+    let (hosts, is_kept) = (hosts(state), state.allows(SITES).is_ok());
+    let certificates = hosts.iter().filter_map(|(name, host)| {
         Some(HostCertificate {
-            host: name.to_owned(),
-            pem: pem.into(),
+            host: (*name).to_owned(),
+            pem: served_pem(state, name, host, is_kept)?.into(),
         })
     });
+    let orders = state.certificates().filter_map(|it| it.order.as_ref());
+    let tokens = orders.flat_map(|order| order.tokens.clone()).collect();
     let account = state.cluster().and_then(|it| it.acme_account.as_ref());
     HostCertificates {
         certificates: certificates.collect(),
         thumbprint: account.map(|it| it.thumbprint.clone()).unwrap_or_default(),
+        challenges: is_kept.then_some(OpenChallenges { tokens }),
+        ..HostCertificates::default()
     }
 }
 
@@ -113,20 +171,73 @@ pub(crate) fn check_config(config: &AcmeConfig) -> Result<(), String> {
             TRUSTED_MAX >> 10
         ));
     }
+    if let Some(account) = &config.external_account {
+        if !is_word(&account.kid) || (account.kid.is_empty() && !account.key.is_empty()) {
+            return Err("the external account needs a key ID of at most 2048 printable characters: set --acme-eab-kid".to_owned());
+        }
+        if !is_word(&account.key) || mac_key(&account.key).is_none() {
+            return Err("the key of the external account must be Base64 of at most 2048 characters, as the CA shows it".to_owned());
+        }
+    }
     Ok(())
 }
 
-/// Returns when `certificate` must be replaced: after two thirds of its lifetime, or at once if it
-/// is missing or from another directory.
+/// Completes the external account of updated settings from the `old` ones, because clients never
+/// get its key.
+pub(crate) fn keep_external_account(new: &mut AcmeConfig, old: &AcmeConfig) -> Result<(), String> {
+    let old = old.external_account.as_ref();
+    new.external_account = match new.external_account.take() {
+        None => old.cloned(),
+        Some(given) if given.kid.is_empty() => None,
+        Some(given) if given.key.is_empty() => {
+            let same = old.filter(|old| old.kid == given.kid).cloned();
+            Some(same.ok_or("a new external account needs its key: add --acme-eab-key-file")?)
+        }
+        given => given,
+    };
+    Ok(())
+}
+
+/// Decodes the key of an external account. CAs show it in either alphabet, with or without padding.
+pub(crate) fn mac_key(text: &str) -> Option<Vec<u8>> {
+    let text = text.trim_end_matches('=').replace('+', "-");
+    URL_SAFE_NO_PAD.decode(text.replace('/', "_")).ok()
+}
+
+/// Returns the time at which `1 / part` of the certificate's lifetime is left.
+pub(crate) fn before_expiry(issued: &IssuedCertificate, part: u32) -> Duration {
+    let start = since_epoch(&issued.not_before.unwrap_or_default());
+    expiry(issued) - expiry(issued).saturating_sub(start) / part
+}
+
+/// Returns when `certificate` must be replaced: when the CA suggests, or else after two thirds of
+/// its lifetime; at once if it is missing or from another directory, or if a user has asked.
 #[must_use]
 pub fn renewal_time(certificate: &Certificate, config: &AcmeConfig) -> Duration {
     let issued = certificate.issued.as_ref();
-    let issued = issued.filter(|issued| issued.directory == config.url());
+    let issued = issued.filter(|it| it.directory == config.url());
+    let issued = issued.filter(|_| certificate.requested_at.is_none());
     issued.map_or(Duration::ZERO, |issued| {
-        let [start, end] =
-            [issued.not_before, issued.not_after].map(|at| since_epoch(&at.unwrap_or_default()));
-        end - end.saturating_sub(start) / 3
+        (issued.renew_at.as_ref()).map_or_else(|| before_expiry(issued, 3), since_epoch)
     })
+}
+
+/// Returns the time until which the CA of `config` has asked to be left alone.
+#[must_use]
+pub fn held_until(certificate: &Certificate, config: &AcmeConfig) -> Duration {
+    let failure = certificate.failure.as_ref();
+    let failure = failure.filter(|it| it.config.iter().any(|used| used.url() == config.url()));
+    since_epoch(&failure.and_then(|it| it.held_until).unwrap_or_default())
+}
+
+/// Returns the earliest time for the next request about `certificate`. `changed` is the version
+/// at which its service has changed last.
+fn retry_time(certificate: &Certificate, config: &AcmeConfig, changed: u64) -> Duration {
+    // A user who has changed the service or the settings may have removed the cause.
+    let failure = (certificate.failure.as_ref())
+        .filter(|it| it.config.as_ref() == Some(config) && changed < certificate.version());
+    let retry_at = failure.and_then(|failure| failure.retry_at);
+    since_epoch(&retry_at.unwrap_or_default()).max(held_until(certificate, config))
 }
 
 /// Returns when to order each certificate that comes by ACME, as a time since the Unix epoch. That
@@ -139,138 +250,46 @@ pub fn schedule(state: &State) -> BTreeMap<&str, Duration> {
             return Some(Duration::MAX);
         }
         let certificate = state.certificate_of(name)?;
-        // A user who has changed the service or the settings may have removed the cause.
-        let failure = certificate.failure.as_ref().filter(|failure| {
-            failure.config.as_ref() == Some(&config)
-                && spec_version(host.service) < certificate.version()
-        });
-        let retry_at = failure.and_then(|failure| failure.retry_at);
-        Some(renewal_time(certificate, &config).max(since_epoch(&retry_at.unwrap_or_default())))
+        let retry = retry_time(certificate, &config, spec_version(host.service));
+        Some(renewal_time(certificate, &config).max(retry))
     };
-    let ordered = hosts(state)
-        .into_iter()
-        .filter(|(_, it)| it.secret.is_none());
+    let ordered = (hosts(state).into_iter()).filter(|(name, host)| is_ordered(state, name, host));
     (ordered.map(|(name, host)| (name, due(name, &host).unwrap_or_default()))).collect()
 }
 
-/// Returns the records that no route needs, each with the time at which to remove it. A certificate
-/// is kept while it is valid, because a CA limits how often it issues the same one.
-#[must_use]
-pub fn unused(state: &State) -> Vec<(&Arc<Certificate>, Duration)> {
-    let needed = schedule(state);
-    let unused = (state.certificates()).filter(|it| !needed.contains_key(&*it.host));
-    let expiry = |certificate: &Certificate| {
-        let end = certificate.issued.as_ref().and_then(|it| it.not_after);
-        since_epoch(&end.unwrap_or_default())
-    };
-    unused.map(|it| (it, expiry(it))).collect()
+/// Returns the certificates that wait to be revoked, and are no longer served.
+pub fn revocable(record: &Certificate) -> impl Iterator<Item = &IssuedCertificate> {
+    (record.to_revoke.iter())
+        .filter(|old| record.issued.iter().all(|it| it.chain_pem != old.chain_pem))
 }
 
-/// Completes `failure` with its count and the time of the next attempt. `before` is the previous one.
-#[must_use]
-pub fn backed_off(
+/// Returns when to ask for the revocations of each host name that has [some](revocable).
+pub(crate) fn revocations(state: &State) -> BTreeMap<&str, Duration> {
+    let config = config(state);
+    let waiting = (state.certificates()).filter(|it| revocable(it).next().is_some());
+    (waiting.map(|it| (&*it.host, retry_time(it, &config, 0)))).collect()
+}
+
+/// Completes `failure` with its count and the time of the next attempt, which is at most `max` away
+/// unless the CA has asked for more. `record` has the previous failure.
+pub(crate) fn backed_off(
     mut failure: OrderFailure,
-    before: Option<&OrderFailure>,
+    record: &Certificate,
+    max: Duration,
     now: Duration,
 ) -> OrderFailure {
-    let before = before.filter(|before| before.config == failure.config);
-    let earlier = before.map_or(0, |before| before.count);
-    let backoff = Backoff::new(RETRY_FIRST, RETRY_MAX).with_factor(4);
-    failure.count = earlier.saturating_add(1);
-    failure.retry_at = Some(timestamp(now + backoff.delay_after(failure.count)));
+    let before = (record.failure.as_ref()).filter(|before| before.config == failure.config);
+    failure.count = before.map_or(0, |before| before.count).saturating_add(1);
+    // A certificate that still works gets several attempts before it expires.
+    let served = record.supplied.as_ref().or(record.issued.as_ref());
+    let left = served.and_then(|it| expiry(it).checked_sub(now));
+    let max = left.map_or(max, |left| max.min((left / 4).max(RETRY_SOON)));
+    let backoff = Backoff::new(RETRY_FIRST, max).with_factor(4);
+    let held = since_epoch(&failure.held_until.unwrap_or_default());
+    let next = now + backoff.delay_after(failure.count);
+    failure.retry_at = Some(timestamp(next.max(held)));
     failure
 }
 
 #[cfg(test)]
-mod tests {
-    use swarm_proto::v1::{IssuedCertificate, Route, StoreAction};
-    use swarm_store::testing::{create, network, remove, service, transaction, update};
-
-    use super::*;
-
-    const DAY: Duration = Duration::from_secs(24 * 3600);
-
-    fn after(state: &State, action: StoreAction) -> State {
-        let applied = state.apply(state.index() + 1, &transaction([action]));
-        applied.unwrap().state
-    }
-
-    /// Returns a state with a route for "a.example", whose certificate is valid from day 0 to 90.
-    fn issued(directory: &str, failure: Option<OrderFailure>) -> State {
-        let mut ingress = network("in", "ingress", "10.255.0.0/16");
-        ingress.spec.as_mut().unwrap().ingress = true;
-        let mut web = service("web", "web", &[]);
-        web.spec.as_mut().unwrap().routes = Some(vec![Route::at("a.example")].into());
-        let certificate = Certificate {
-            id: "c".into(),
-            host: "a.example".into(),
-            issued: Some(IssuedCertificate {
-                not_after: Some(timestamp(90 * DAY)),
-                directory: directory.to_owned(),
-                ..IssuedCertificate::default()
-            }),
-            failure,
-            ..Certificate::default()
-        };
-        let actions = [create(ingress), create(web), create(certificate)];
-        (actions.into_iter()).fold(State::default(), |state, action| after(&state, action))
-    }
-
-    #[test]
-    fn a_certificate_is_renewed_early_and_at_once_after_a_change_of_ca() {
-        let config = AcmeConfig::default();
-        assert_eq!(schedule(&issued(config.url(), None))["a.example"], 60 * DAY);
-        assert_eq!(
-            schedule(&issued("other", None))["a.example"],
-            Duration::ZERO
-        );
-    }
-
-    #[test]
-    fn a_failure_delays_the_next_order_until_the_service_changes() {
-        let failure = OrderFailure {
-            config: Some(AcmeConfig::default()),
-            ..OrderFailure::default()
-        };
-        let state = issued("other", Some(backed_off(failure, None, DAY)));
-        assert_eq!(schedule(&state)["a.example"], DAY + RETRY_FIRST);
-        let mut web = Service::clone(state.service("web").unwrap());
-        let spec = web.spec.as_mut().unwrap();
-        spec.task.get_or_insert_default().force_update += 1;
-        assert_eq!(
-            schedule(&after(&state, update(web)))["a.example"],
-            Duration::ZERO
-        );
-    }
-
-    #[test]
-    fn no_hour_has_more_than_five_attempts() {
-        let (mut attempts, mut last) = (vec![Duration::ZERO], None);
-        for _ in 0..40 {
-            let now = *attempts.last().unwrap();
-            let failure = backed_off(OrderFailure::default(), last.as_ref(), now);
-            attempts.push(since_epoch(&failure.retry_at.unwrap()));
-            last = Some(failure);
-        }
-        assert!(attempts.windows(6).all(|six| six[5] - six[0] > RETRY_MAX));
-        assert_eq!(attempts[40] - attempts[39], RETRY_MAX);
-    }
-
-    #[test]
-    fn a_certificate_without_a_route_is_kept_until_it_expires_but_not_served() {
-        let state = issued("other", None);
-        assert!(unused(&state).is_empty() && served(&state).certificates.len() == 1);
-        let state = after(&state, remove(ObjectKind::Service, "web"));
-        assert_eq!(unused(&state)[0].1, 90 * DAY);
-        assert_eq!(served(&state).certificates, []);
-    }
-
-    #[test]
-    fn nothing_is_ordered_or_removed_while_the_ca_is_unknown() {
-        let mut cluster = swarm_store::testing::cluster("c1");
-        cluster.acme_unconfirmed = true;
-        let state = after(&issued("", None), create(cluster));
-        assert_eq!(schedule(&state)["a.example"], Duration::MAX);
-        assert!(unused(&state).is_empty() && served(&state).certificates.len() == 1);
-    }
-}
+pub(crate) mod tests;

@@ -12,6 +12,7 @@ mod assets;
 mod attachment;
 mod backups;
 mod binds;
+mod certificates;
 mod client_certificate;
 mod cluster;
 mod container;
@@ -28,6 +29,7 @@ mod images;
 mod network;
 mod node;
 mod node_volumes;
+mod notifications;
 mod page;
 mod ports;
 pub(crate) mod privileges;
@@ -163,7 +165,8 @@ impl Control {
 
     /// Binds the API to the caller of a write request. Each write is checked against the caller's
     /// rights and records the caller as its author.
-    fn changed_by<T>(&self, request: &Request<T>) -> Self {
+    #[must_use]
+    pub fn changed_by<T>(&self, request: &Request<T>) -> Self {
         Self {
             principal: Some(principal_of(request)),
             ..self.clone()

@@ -405,6 +405,7 @@ pub mod seeds {
             spec: Some(service_spec("db")),
         };
         let changed = UpdateServiceRequest {
+            replace_route_options: true,
             service_id: "s1".into(),
             spec: Some(service_spec("web")),
             ..UpdateServiceRequest::default()

@@ -17,6 +17,7 @@ pub mod dry_run;
 pub mod encryption;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod htpasswd;
 pub mod images;
 pub mod leader;
 mod moves;

@@ -120,5 +120,11 @@ pub(crate) const CHALLENGE_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const CHALLENGE_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time between two looks at the wall clock while a renewal is awaited.
 pub(crate) const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// Delay before a request is repeated that the CA has answered with 404 for a new object.
+pub(crate) const ACME_LAG_RETRY: Duration = Duration::from_secs(2);
+/// Interval between the requests for a certificate's renewal information, unless the CA names one.
+pub(crate) const RENEWAL_INFO_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+/// How long a request for a renewal or a revocation waits for the result.
+pub(crate) const RENEWAL_WAIT: Duration = Duration::from_secs(10 * 60);
 /// Delay before an order reads the state again, if there was no quorum.
 pub(crate) const ORDER_RETRY: Duration = Duration::from_millis(500);

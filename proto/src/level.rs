@@ -35,8 +35,8 @@ use crate::v1::{
 ///   converge.
 /// - 12: routes and their certificates; images in the cluster, and layers from other nodes.
 /// - 13: one writer per slot; stranded tasks; restarts without a manager; announced restarts and
-///   shutdowns; copies of nodes; typed causes; everything under [`DEPLOYMENTS`], [`REGIONS`] and
-///   [`BACKUPS`].
+///   shutdowns; copies of nodes; typed causes; everything under [`DEPLOYMENTS`], [`REGIONS`],
+///   [`BACKUPS`] and [`SITES`].
 pub const LEVEL: u32 = 13;
 
 /// First feature level that supports the lineage of volumes, records of backups, and backups in S3.
@@ -49,6 +49,10 @@ pub const DEPLOYMENTS: u32 = 13;
 /// First feature level that supports adaptive timing, encryption of all overlays, relays between
 /// nodes, preferred backends and port forwarding.
 pub const REGIONS: u32 = 13;
+
+/// First feature level that supports the options of routes beyond `max-body`, trusted proxies,
+/// the health of routes, the renewal and revocation of certificates by command, and notifications.
+pub const SITES: u32 = 13;
 
 /// First feature level that supports routes and their certificates.
 pub const ROUTES: u32 = 12;
@@ -408,6 +412,14 @@ fn uses_deployments(object: &object::Object) -> bool {
         }
 }
 
+/// Whether the object has options of routes, or trusted proxies.
+fn uses_site_options(object: &object::Object) -> bool {
+    any_spec(object, |spec| {
+        spec.routes().iter().any(|it| it.has_site_options())
+    }) || matches!(object, object::Object::Cluster(cluster)
+        if cluster.spec.iter().any(|spec| spec.trusted_proxies.is_some()))
+}
+
 fn uses_backups(object: &object::Object) -> bool {
     match object {
         object::Object::Cluster(cluster) => {
@@ -428,8 +440,38 @@ fn uses_backups(object: &object::Object) -> bool {
     }
 }
 
+/// Whether the object has a field about certificates that was introduced at feature level [`SITES`].
+fn has_certificate_upkeep(object: &object::Object) -> bool {
+    match object {
+        object::Object::Cluster(cluster) => {
+            let mut configs = cluster.spec.iter().flat_map(|spec| &spec.acme);
+            configs.any(|it| it.external_account.is_some())
+                || (cluster.acme_account.iter()).any(|it| !it.external_kid.is_empty())
+        }
+        object::Object::Certificate(record) => {
+            record.requested_at.is_some()
+                || record.supplied.is_some()
+                || !record.to_revoke.is_empty()
+                || record.issued.iter().any(|it| it.renew_at.is_some())
+                || record.failure.iter().any(|it| it.held_until.is_some())
+                || (record.order.iter())
+                    .any(|it| it.since.is_some() || it.finalized || !it.tokens.is_empty())
+        }
+        _ => false,
+    }
+}
+
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
+    if object.object.iter().any(has_certificate_upkeep) {
+        return SITES;
+    }
+    if object.object.iter().any(uses_site_options) {
+        return SITES;
+    }
+    if matches!(&object.object, Some(object::Object::Cluster(it)) if it.notifications.is_some()) {
+        return SITES;
+    }
     if object.object.iter().any(uses_backups) {
         return BACKUPS;
     }

@@ -28,6 +28,7 @@ pub mod size;
 mod spec;
 mod storage;
 pub mod task_state;
+pub mod traffic;
 mod wire;
 
 /// Messages and services generated from `proto/swarm/v1/*.proto`.

@@ -220,6 +220,11 @@ impl EndpointEntry {
 }
 
 impl ServiceEntry {
+    /// Returns the service's routes, including those that older agents do not see.
+    pub fn all_routes(&self) -> impl Iterator<Item = &crate::v1::Route> {
+        self.routes.iter().chain(&self.withheld_routes)
+    }
+
     /// The service's virtual IP addresses, IPv4 first.
     pub fn vips(&self) -> impl Iterator<Item = IpAddr> {
         [&self.vip, &self.vip6]

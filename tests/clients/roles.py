@@ -39,7 +39,7 @@ def routes(service, image):
     ann, bob, eve = Session("read", "ann"), Session("deploy", "bob"), Session("admin", "eve")
     identifier = swarm("service", "inspect", "--format", "{{.ID}}", service).strip()
     task = swarm("service", "ps", "--quiet", "--no-trunc", "--filter", "desired-state=running", service).split()[0]
-    reads = ["session", "live", "events", "calls", "traffic", f"tasks/{task}/log", f"services/{identifier}/logs",
+    reads = ["session", "live", "events", "calls", "traffic", "routes", f"tasks/{task}/log", f"services/{identifier}/logs",
              *(f"{kind}/services/{identifier}" for kind in ["why", "details", "usage"])]
     deploys = [f"services/{service}/{action}" for action in ["scale?replicas=4", "restart", "rollback", f"update?image={image}", "remove"]]
     admins = [f"tasks/{task}/terminal/t", "terminals/t/keys", "terminals/t/size", "nodes/h1/availability?to=pause"]

@@ -53,6 +53,7 @@ VIEWS = [
     ("/jobs/shop_backup/logs", ".log span", "saved"),
     ("/tasks", "td", "shop_db.1"),
     ("/tasks/shop_db.1", ".diagnosis", "shop_db.1"),
+    ("/routes", ".empty", "No routes"),
     ("/nodes", "td", "Leader"),
     ("/nodes/h1", ".facts", "Active"),
     ("/nodes/h1/settings", "dd", "linux/"),

@@ -28,3 +28,4 @@ pub mod s3;
 #[cfg(feature = "measure")]
 pub mod steady_load;
 pub mod visitor;
+pub mod webhook;

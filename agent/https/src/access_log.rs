@@ -16,6 +16,8 @@ use tokio::time::Instant;
 
 use crate::headers::Scheme;
 use crate::limits::{LOG_DELAY, LOG_FIELD_MAX, LOG_FILE_MAX, LOG_QUEUE_MAX};
+use crate::route::Route;
+use crate::traffic::Answered;
 
 /// What is known about one request.
 pub struct Entry {
@@ -26,10 +28,12 @@ pub struct Entry {
     pub host: String,
     pub uri: Uri,
     pub version: Version,
-    pub service: Option<Arc<str>>,
+    pub route: Option<Arc<Route>>,
     pub backend: Option<SocketAddr>,
     pub retries: u32,
     pub status: u16,
+    /// Why the proxy has refused the request, or could not serve it.
+    pub error: Option<&'static str>,
     pub bytes: u64,
 }
 
@@ -67,6 +71,8 @@ struct Line<'a> {
     service: Option<&'a str>,
     backend: Option<SocketAddr>,
     retries: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<&'a str>,
 }
 
 fn shortened(text: &str) -> &str {
@@ -93,7 +99,20 @@ impl AccessLog {
     }
 
     pub fn record(&self, entry: &Entry) {
-        let micros = entry.started.elapsed().as_micros() as u64;
+        let at = Instant::now();
+        let took = at - entry.started;
+        if let Some(route) = &entry.route {
+            route.traffic.count(&Answered {
+                at,
+                took,
+                client: entry.client,
+                path: entry.uri.path(),
+                status: entry.status,
+                error: entry.error,
+            });
+        }
+        let micros = took.as_micros() as u64;
+        let service = entry.route.as_ref().map(|it| &it.service);
         let mut text = Vec::with_capacity(320);
         // Serializing into memory cannot fail.
         let _ = serde_json::to_writer(
@@ -109,14 +128,15 @@ impl AccessLog {
                 status: entry.status,
                 bytes: entry.bytes,
                 micros,
-                service: entry.service.as_deref(),
+                service: service.map(|it| &**it),
                 backend: entry.backend,
                 retries: entry.retries,
+                error: entry.error,
             },
         );
         text.push(b'\n');
         let mut queue = self.queue.lock();
-        let key = (entry.service.clone(), entry.status / 100);
+        let key = (service.cloned(), entry.status / 100);
         let (count, total) = queue.requests.entry(key).or_default();
         (*count, *total) = (*count + 1, *total + micros);
         queue.retries += u64::from(entry.retries);
@@ -151,7 +171,7 @@ impl AccessLog {
             requests: requests.collect(),
             retries: queue.retries,
             dropped_log_lines: queue.dropped,
-            connections: 0,
+            ..ProxyMetrics::default()
         }
     }
 }

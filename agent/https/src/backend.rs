@@ -1,5 +1,9 @@
 //! The connections to one port of one task.
 
+mod multiplexed;
+mod reach;
+mod stream;
+
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
@@ -8,8 +12,8 @@ use std::time::Duration;
 
 use http::{Request, Response};
 use hyper::body::Incoming;
-use hyper::client::conn::{TrySendError, http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::client::conn::{TrySendError, http1};
+use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rustix::net::sockopt;
 use tokio::net::{TcpSocket, TcpStream};
@@ -17,17 +21,23 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::multiplexed::{Connections, Stream};
+use self::reach::Reach;
+use self::stream::Patient;
+use crate::affinity::Token;
 use crate::body::RequestBody;
 use crate::headers::Kind;
 use crate::limits::{
-    BACKEND_STREAM_WINDOW, DISTANT, KEEPALIVE, POOL_MAX, POOL_TIMEOUT, SEND_TIMEOUT,
+    BACKEND_STREAM_WINDOW, DISTANT, HEADERS_MAX, KEEPALIVE, POOL_MAX, POOL_TIMEOUT, SEND_TIMEOUT,
     WIDE_STREAM_WINDOW, WIDE_STREAMS_MAX,
 };
 
 pub struct Backend {
     pub addr: SocketAddr,
+    pub token: Token,
     /// Cancelled if the task fails or its node becomes unreachable.
     pub failed: CancellationToken,
+    pub reach: Reach,
     device: Option<&'static str>,
     /// `None` once the backend is withdrawn.
     pool: Mutex<Option<Pool>>,
@@ -39,13 +49,13 @@ pub struct Backend {
 struct Pool {
     /// The idle HTTP/1.1 connections, oldest first.
     idle: VecDeque<(http1::SendRequest<RequestBody>, Instant)>,
-    shared: Option<http2::SendRequest<RequestBody>>,
-    /// The connection with wide windows, if the backend is distant.
-    wide: Option<http2::SendRequest<RequestBody>>,
+    shared: Connections,
+    /// The connections with wide windows, if the backend is distant.
+    wide: Connections,
 }
 
 impl Pool {
-    fn http2(&mut self, is_wide: bool) -> &mut Option<http2::SendRequest<RequestBody>> {
+    fn http2(&mut self, is_wide: bool) -> &mut Connections {
         match is_wide {
             true => &mut self.wide,
             false => &mut self.shared,
@@ -57,7 +67,7 @@ impl Pool {
 pub enum Link {
     Http1(http1::SendRequest<RequestBody>),
     Http2 {
-        sender: http2::SendRequest<RequestBody>,
+        stream: Stream,
         _wide: Option<OwnedSemaphorePermit>,
     },
 }
@@ -69,7 +79,7 @@ impl Link {
     ) -> Result<Response<Incoming>, TrySendError<Request<RequestBody>>> {
         match self {
             Self::Http1(sender) => sender.try_send_request(request).await,
-            Self::Http2 { sender, .. } => sender.try_send_request(request).await,
+            Self::Http2 { stream, .. } => stream.send(request).await,
         }
     }
 }
@@ -90,7 +100,9 @@ impl Backend {
     pub fn new(addr: SocketAddr, device: Option<&'static str>) -> Self {
         Self {
             addr,
+            token: Token::of(addr.ip()),
             failed: CancellationToken::new(),
+            reach: Reach::default(),
             device,
             pool: Mutex::new(Some(Pool::default())),
             wide_streams: Arc::new(Semaphore::new(WIDE_STREAMS_MAX)),
@@ -108,7 +120,7 @@ impl Backend {
 
     /// Reserves a wide window, if the backend is distant and one is left.
     fn reserve_wide(&self, has_connected_slowly: bool) -> Option<OwnedSemaphorePermit> {
-        if !has_connected_slowly && self.pool.lock().as_ref()?.wide.is_none() {
+        if !has_connected_slowly && self.pool.lock().as_ref()?.wide.is_empty() {
             return None;
         }
         Arc::clone(&self.wide_streams).try_acquire_owned().ok()
@@ -118,10 +130,9 @@ impl Backend {
     pub async fn reuse(&self, kind: Kind) -> Option<Link> {
         if kind == Kind::Grpc {
             let wide = self.reserve_wide(false);
-            let sender = self.pool.lock().as_mut()?.http2(wide.is_some()).clone();
-            let sender = sender.filter(|it| !it.is_closed())?;
+            let stream = self.pool.lock().as_mut()?.http2(wide.is_some()).reserve()?;
             return Some(Link::Http2 {
-                sender,
+                stream,
                 _wide: wide,
             });
         }
@@ -165,12 +176,23 @@ impl Backend {
         }
         let started = Instant::now();
         let connecting = self.failed.run_until_cancelled(socket.connect(self.addr));
-        let stream = tokio::time::timeout(timeout, connecting).await?;
-        let stream = stream.ok_or(io::ErrorKind::HostUnreachable)??;
+        let stream = match tokio::time::timeout(timeout, connecting).await {
+            Ok(Some(connected)) => connected,
+            Ok(None) => Err(io::ErrorKind::HostUnreachable.into()),
+            Err(elapsed) => Err(elapsed.into()),
+        };
+        self.reach.note(stream.as_ref().err().map(io::Error::kind));
+        let stream = stream?;
         configure(&stream)?;
-        let stream = TokioIo::new(stream);
         if kind != Kind::Grpc {
-            let (sender, connection) = http1::handshake(stream).await.map_err(io::Error::other)?;
+            let handshake = http1::Builder::new()
+                .max_headers(HEADERS_MAX)
+                .preserve_header_case(true)
+                // RFC 9112, 5.1 and 5.2 have a proxy repair these two.
+                .allow_spaces_after_header_name_in_responses(true)
+                .allow_obsolete_multiline_headers_in_responses(true)
+                .handshake(TokioIo::new(Patient(stream)));
+            let (sender, connection) = handshake.await.map_err(io::Error::other)?;
             tokio::spawn(connection.with_upgrades());
             return Ok(Link::Http1(sender));
         }
@@ -179,18 +201,12 @@ impl Backend {
             Some(_) => WIDE_STREAM_WINDOW,
             None => BACKEND_STREAM_WINDOW,
         };
-        // All clients share this connection, so only a stream's own window may ever fill up.
-        let handshake = http2::Builder::new(TokioExecutor::new())
-            .initial_stream_window_size(window)
-            .initial_connection_window_size(swarm_proto::windows::CONNECTION)
-            .handshake(stream);
-        let (sender, connection) = handshake.await.map_err(io::Error::other)?;
-        tokio::spawn(connection);
+        let stream = Stream::open(stream, window).await?;
         if let Some(pool) = &mut *self.pool.lock() {
-            *pool.http2(wide.is_some()) = Some(sender.clone());
+            pool.http2(wide.is_some()).add(&stream);
         }
         Ok(Link::Http2 {
-            sender,
+            stream,
             _wide: wide,
         })
     }
@@ -211,6 +227,12 @@ mod tests {
         tokio::time::advance(DISTANT).await;
         tokio::time::resume();
         let mut links = vec![connecting.await.unwrap()];
+        // The backend's settings allow further streams.
+        let socket = listener.accept().await.unwrap().0;
+        let mut server = h2::server::handshake(socket).await.unwrap();
+        let mut pings = server.ping_pong().unwrap();
+        tokio::spawn(async move { server.accept().await.map(drop) });
+        pings.ping(h2::Ping::opaque()).await.unwrap();
         for _ in 1..WIDE_STREAMS_MAX {
             links.push(backend.reuse(Kind::Grpc).await.unwrap());
         }

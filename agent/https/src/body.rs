@@ -7,22 +7,18 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http::StatusCode;
-use http_body_util::Either;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::access_log::{AccessLog, Entry};
 use crate::activity::{Activity, Busy};
 use crate::headers::Kind;
-use crate::inbox::InboxBody;
 use crate::limits::UPLOAD_TIMEOUT;
+use crate::quota::Permit;
+use crate::unread::{Unread, discard};
 
 type Polled = Poll<Option<io::Result<Frame<Bytes>>>>;
-
-/// The body of a request from an HTTP/1.1 or an HTTP/2 client.
-pub type ClientBody = Either<Incoming, InboxBody>;
 
 /// How far the body of a request has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +36,7 @@ pub enum Upload {
 pub struct RequestBody(Option<Box<Uploading>>);
 
 struct Uploading {
-    body: ClientBody,
+    body: Unread,
     state: Arc<Mutex<Upload>>,
     activity: Arc<Activity>,
     /// The bytes that may still come; `None` if there is no limit.
@@ -52,12 +48,12 @@ struct Uploading {
 impl RequestBody {
     /// Also returns the state of the upload, unless the body is empty.
     pub fn new(
-        body: ClientBody,
+        body: Unread,
         max: Option<u64>,
         kind: Kind,
         activity: &Arc<Activity>,
     ) -> (Self, Option<Arc<Mutex<Upload>>>) {
-        if body.is_end_stream() {
+        if body.has_ended() {
             return (Self(None), None);
         }
         let state = Arc::new(Mutex::new(Upload::Running(Instant::now())));
@@ -80,13 +76,14 @@ impl Uploading {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Polled {
-        let frame = match Pin::new(&mut self.body).poll_frame(cx) {
-            Poll::Ready(Some(Err(_))) => return self.fail(StatusCode::BAD_REQUEST),
+        let frame = match self.body.poll_frame(cx) {
+            Poll::Ready(Some(Err(()))) => return self.fail(StatusCode::BAD_REQUEST),
             Poll::Ready(frame) => frame.and_then(Result::ok),
             Poll::Pending if self.kind == Kind::Grpc => return Poll::Pending,
             Poll::Pending => {
                 let timer = || Box::pin(sleep(UPLOAD_TIMEOUT));
                 ready!(self.stalled.get_or_insert_with(timer).as_mut().poll(cx));
+                self.body.cancel();
                 return self.fail(StatusCode::REQUEST_TIMEOUT);
             }
         };
@@ -100,7 +97,7 @@ impl Uploading {
             Some(None) => return self.fail(StatusCode::PAYLOAD_TOO_LARGE),
             left => left.flatten(),
         };
-        *self.state.lock() = match frame.is_none() || self.body.is_end_stream() {
+        *self.state.lock() = match frame.is_none() || self.body.has_ended() {
             true => Upload::Complete(Instant::now()),
             false => Upload::Running(Instant::now()),
         };
@@ -117,7 +114,7 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.as_ref().is_none_or(|it| it.body.is_end_stream())
+        self.0.as_ref().is_none_or(|it| it.body.has_ended())
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -131,7 +128,7 @@ pub struct Exchange {
     pub busy: Busy,
     pub log: Arc<AccessLog>,
     /// `None` if the client has too many requests.
-    pub permit: Option<OwnedSemaphorePermit>,
+    pub permit: Option<Permit>,
 }
 
 impl Drop for Exchange {
@@ -146,6 +143,23 @@ pub enum Content {
     Text(Option<Bytes>),
     /// A backend's response, and what to do once it is complete.
     Backend(Incoming, Option<Box<dyn FnOnce() + Send>>),
+}
+
+impl From<String> for Content {
+    fn from(text: String) -> Self {
+        Self::Text(Some(text.into()))
+    }
+}
+
+impl Content {
+    /// Reads a response that no client gets, so that its connection can be used again.
+    pub async fn discard(self) {
+        if let Self::Backend(body, Some(completed)) = self
+            && discard(body).await
+        {
+            completed();
+        }
+    }
 }
 
 /// The body of a response to a client.

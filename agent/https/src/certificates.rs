@@ -1,6 +1,7 @@
 //! Chooses the certificate for a TLS handshake, and answers the challenges of a CA.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashSet};
+use std::io;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -10,7 +11,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use swarm_proto::routes::CHALLENGE_PATH;
+use swarm_proto::routes::{CHALLENGE_PATH, wildcard_of};
 use swarm_proto::v1::HostCertificates;
 use tokio_rustls::TlsAcceptor;
 
@@ -19,24 +20,50 @@ const TOKEN_MAX: usize = 256;
 
 #[derive(Debug, Default)]
 pub struct Certificates {
-    keys: ArcSwap<HashMap<String, Arc<CertifiedKey>>>,
-    thumbprint: ArcSwap<String>,
+    keys: ArcSwap<BTreeMap<String, Arc<CertifiedKey>>>,
+    account: ArcSwap<Account>,
+}
+
+#[derive(Debug, Default)]
+struct Account {
+    thumbprint: String,
+    /// The tokens of its open orders; `None` from a manager of an earlier release.
+    tokens: Option<HashSet<String>>,
+}
+
+/// What to do with a handshake that names no host with a certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unnamed {
+    Refuse,
+    /// Presents the first certificate.
+    Serve,
+}
+
+#[derive(Debug)]
+struct Resolver(Arc<Certificates>, Unnamed);
+
+/// Returns the token, if `path` is that of an HTTP-01 challenge (RFC 8555, 8.3).
+pub fn challenge_token(path: &str) -> Option<&str> {
+    let is_base64 = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    let token = path.strip_prefix(CHALLENGE_PATH)?;
+    ((1..=TOKEN_MAX).contains(&token.len()) && token.bytes().all(is_base64)).then_some(token)
 }
 
 impl Certificates {
-    pub fn acceptor(self: Arc<Self>) -> Result<TlsAcceptor, rustls::Error> {
+    pub fn acceptor(self: &Arc<Self>, unnamed: Unnamed) -> io::Result<TlsAcceptor> {
         let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
-            .with_safe_default_protocol_versions()?
+            .with_safe_default_protocol_versions()
+            .map_err(io::Error::other)?
             .with_no_client_auth()
-            .with_cert_resolver(self);
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        config.ticketer = ring::Ticketer::new()?;
+            .with_cert_resolver(Arc::new(Resolver(Arc::clone(self), unnamed)));
+        config.alpn_protocols = ["h2", "http/1.1", "http/1.0"].map(Vec::from).into();
+        config.ticketer = ring::Ticketer::new().map_err(io::Error::other)?;
         Ok(TlsAcceptor::from(Arc::new(config)))
     }
 
     /// Returns the host names whose certificate is unusable.
     pub fn replace(&self, new: &HostCertificates) -> Vec<String> {
-        let (mut keys, mut unusable) = (HashMap::new(), Vec::new());
+        let (mut keys, mut unusable) = (BTreeMap::new(), Vec::new());
         for certificate in &new.certificates {
             match parse(&certificate.pem) {
                 Some(key) => drop(keys.insert(certificate.host.clone(), Arc::new(key))),
@@ -44,19 +71,26 @@ impl Certificates {
             }
         }
         self.keys.store(Arc::new(keys));
-        self.thumbprint.store(Arc::new(new.thumbprint.clone()));
+        let challenges = new.challenges.as_ref();
+        self.account.store(Arc::new(Account {
+            thumbprint: new.thumbprint.clone(),
+            tokens: challenges.map(|it| it.tokens.iter().cloned().collect()),
+        }));
         unusable
     }
 
-    /// Returns the key authorization if `path` is that of an HTTP-01 challenge (RFC 8555, 8.3).
-    ///
-    /// It depends only on the token and the account's public key, so a node needs to know nothing of
-    /// the order. It is of no use to another account.
-    pub fn answer(&self, path: &str) -> Option<String> {
-        let (token, thumbprint) = (path.strip_prefix(CHALLENGE_PATH)?, self.thumbprint.load());
-        let is_base64 = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-        let is_token = (1..=TOKEN_MAX).contains(&token.len()) && token.bytes().all(is_base64);
-        (is_token && !thumbprint.is_empty()).then(|| format!("{token}.{thumbprint}"))
+    /// Whether a handshake for `host` gets a certificate.
+    pub fn has(&self, host: &str) -> bool {
+        let keys = self.keys.load();
+        keys.contains_key(host) || wildcard_of(host).is_some_and(|it| keys.contains_key(&it))
+    }
+
+    /// Returns the key authorization, if the challenge is the cluster's own. Without a list of those,
+    /// that is assumed where `is_ordered` says that the cluster orders the host's certificate.
+    pub fn answer(&self, token: &str, is_ordered: bool) -> Option<String> {
+        let Account { thumbprint, tokens } = &**self.account.load();
+        let is_own = tokens.as_ref().map_or(is_ordered, |it| it.contains(token));
+        (is_own && !thumbprint.is_empty()).then(|| format!("{token}.{thumbprint}"))
     }
 }
 
@@ -66,9 +100,12 @@ fn parse(pem: &[u8]) -> Option<CertifiedKey> {
     CertifiedKey::from_der(chain.ok()?, key, &ring::default_provider()).ok()
 }
 
-impl ResolvesServerCert for Certificates {
+impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let name = hello.server_name()?.trim_end_matches('.');
-        self.keys.load().get(name).cloned()
+        let keys = self.0.keys.load();
+        let name = hello.server_name().map(|it| it.trim_end_matches('.'));
+        let named = name.and_then(|it| keys.get(it).or_else(|| keys.get(&wildcard_of(it)?)));
+        let first = || keys.values().next().filter(|_| self.1 == Unnamed::Serve);
+        named.or_else(first).cloned()
     }
 }

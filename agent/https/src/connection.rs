@@ -1,11 +1,11 @@
 //! Accepts clients, and drives each connection until it ends or exceeds a timeout.
 
-use std::collections::hash_map::Entry;
-use std::net::{IpAddr, Ipv6Addr};
+use std::io;
+use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
-use http::Request;
+use http::{Request, StatusCode};
 use http_body_util::Either;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -13,59 +13,20 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
 
 use crate::activity::Activity;
+use crate::answer::Refusal;
 use crate::backend::configure;
+use crate::client::Client;
+use crate::escape::{self, Escaping};
 use crate::headers::Scheme;
-use crate::http2;
 use crate::limits::{
-    ACCEPT_RETRY, CLIENT_CONNECTIONS_MAX, CLIENT_REQUESTS_MAX, CLOSE_TIMEOUT,
-    FIRST_REQUEST_TIMEOUT, HEAD_MAX, IDLE_CLOSE_TIMEOUT,
+    ACCEPT_RETRY, CLOSE_TIMEOUT, FIRST_REQUEST_TIMEOUT, HEAD_MAX, HEADERS_MAX, IDLE_CLOSE_TIMEOUT,
 };
-use crate::request::Client;
 use crate::shared::Shared;
-
-/// Counts a connection against the limits until it is dropped.
-struct Admission {
-    shared: Arc<Shared>,
-    network: IpAddr,
-    requests: Arc<Semaphore>,
-    _permit: OwnedSemaphorePermit,
-}
-
-impl Admission {
-    fn new(shared: &Arc<Shared>, addr: IpAddr, permit: OwnedSemaphorePermit) -> Option<Self> {
-        let network = match addr {
-            IpAddr::V4(_) => addr,
-            IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).into(),
-        };
-        let mut clients = shared.clients.lock();
-        let new = || (0, Arc::new(Semaphore::new(CLIENT_REQUESTS_MAX)));
-        let (count, requests) = clients.entry(network).or_insert_with(new);
-        (*count < CLIENT_CONNECTIONS_MAX).then(|| {
-            *count += 1;
-            Self {
-                shared: Arc::clone(shared),
-                network,
-                requests: Arc::clone(requests),
-                _permit: permit,
-            }
-        })
-    }
-}
-
-impl Drop for Admission {
-    fn drop(&mut self) {
-        if let Entry::Occupied(mut count) = self.shared.clients.lock().entry(self.network) {
-            count.get_mut().0 -= 1;
-            if count.get().0 == 0 {
-                count.remove();
-            }
-        }
-    }
-}
+use crate::{http2, proxy_protocol, request};
 
 pub async fn accept(shared: Arc<Shared>, listener: TcpListener, scheme: Scheme) {
     loop {
@@ -76,29 +37,48 @@ pub async fn accept(shared: Arc<Shared>, listener: TcpListener, scheme: Scheme) 
         let Ok(permit) = Arc::clone(&shared.connections).acquire_owned().await else {
             return;
         };
-        let addr = addr.ip().to_canonical();
-        if let Some(admission) = Admission::new(&shared, addr, permit) {
-            let client = Client {
-                shared: Arc::clone(&shared),
-                addr,
-                scheme,
-                activity: Activity::new(),
-                requests: Arc::clone(&admission.requests),
-                _admission: Box::new(admission),
-            };
-            tokio::spawn(serve(Arc::new(client), stream));
-        }
+        let peer = addr.ip().to_canonical();
+        tokio::spawn(serve(Arc::clone(&shared), stream, peer, scheme, permit));
     }
 }
 
-async fn serve(client: Arc<Client>, stream: TcpStream) -> std::io::Result<()> {
+async fn serve(
+    shared: Arc<Shared>,
+    mut stream: TcpStream,
+    peer: IpAddr,
+    scheme: Scheme,
+    permit: OwnedSemaphorePermit,
+) -> io::Result<()> {
     configure(&stream)?;
+    let is_trusted = |addr| shared.settings.load().trust.includes(addr);
+    let (mut sender, activity) = (peer, Activity::new());
+    if is_trusted(peer) {
+        let header = timeout(FIRST_REQUEST_TIMEOUT, proxy_protocol::read(&mut stream));
+        sender = Box::pin(header).await??.unwrap_or(peer);
+    }
+    let (admission, tls) = match is_trusted(sender) {
+        true => (None, &shared.tls_for_proxies),
+        false => {
+            let admission = shared.quotas.admit(sender);
+            let admission = admission.ok_or(io::ErrorKind::QuotaExceeded)?;
+            (Some(admission), &shared.tls)
+        }
+    };
+    let client = Arc::new(Client {
+        shared: Arc::clone(&shared),
+        peer,
+        sender,
+        scheme,
+        activity,
+        admission,
+        _connection: Some(permit),
+    });
     // Each protocol is boxed, so that a connection has memory only for its own.
-    if client.scheme == Scheme::Http {
+    if scheme == Scheme::Http {
         Box::pin(serve_http1(&client, stream)).await;
         return Ok(());
     }
-    let handshake = timeout(FIRST_REQUEST_TIMEOUT, client.shared.tls.accept(stream));
+    let handshake = timeout(FIRST_REQUEST_TIMEOUT, tls.accept(stream));
     let stream = Box::new(Box::pin(handshake).await??);
     match stream.get_ref().1.alpn_protocol() {
         Some(b"h2") => Box::pin(serve_http2(&client, stream)).await,
@@ -111,25 +91,43 @@ pub async fn serve_http1(
     client: &Arc<Client>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) {
-    let service = service_fn(|request: Request<Incoming>| {
-        Arc::clone(client).handle(request.map(Either::Left))
+    let service = service_fn(|it: Request<Incoming>| {
+        request::handle(Arc::clone(client), it.map(Either::Left))
     });
+    let stream = Escaping::new(stream, escape::Http1::default());
     let connection = http1::Builder::new()
         .max_buf_size(HEAD_MAX)
+        .max_headers(HEADERS_MAX)
+        .preserve_header_case(true)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
-    drive(
-        client,
-        connection,
-        http1::UpgradeableConnection::graceful_shutdown,
-    )
-    .await;
+    let close = http1::UpgradeableConnection::graceful_shutdown;
+    if let Some(Err(error)) = drive(client, connection, close).await
+        && error.is_parse()
+    {
+        client.log_unparsed(refusal_of(&error));
+    }
+}
+
+/// Returns what hyper has told a client whose request it could not parse.
+fn refusal_of(error: &hyper::Error) -> Refusal {
+    match error.is_parse_too_large() {
+        true => (
+            StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+            "the request's target or headers are too large",
+        ),
+        false => (
+            StatusCode::BAD_REQUEST,
+            "the request line or a header is not valid HTTP/1.1, or the body's length is ambiguous",
+        ),
+    }
 }
 
 pub async fn serve_http2(
     client: &Arc<Client>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) {
+    let stream = Escaping::new(stream, escape::Http2::default());
     let accepted = tokio::select! {
         accepted = http2::Connection::accept(Arc::clone(client), stream) => accepted,
         () = client.activity.expired() => return,
@@ -140,23 +138,25 @@ pub async fn serve_http2(
 }
 
 /// Runs `connection`. After a timeout, or when the proxy stops, calls `close` and gives it a limited
-/// time to end.
-async fn drive<C: Future>(client: &Client, connection: C, close: fn(Pin<&mut C>)) {
+/// time to end. Returns its result, unless it was closed.
+async fn drive<C: Future>(
+    client: &Client,
+    connection: C,
+    close: fn(Pin<&mut C>),
+) -> Option<C::Output> {
     let mut connection = pin!(connection);
     let is_stopping = tokio::select! {
         biased;
-        _ = connection.as_mut() => return,
+        ended = connection.as_mut() => return Some(ended),
         () = client.activity.expired() => false,
         () = client.shared.stopping.cancelled() => true,
     };
     // A client cannot tell whether it may repeat a first request that crosses the close.
     if is_stopping
         && client.activity.is_new()
-        && timeout(IDLE_CLOSE_TIMEOUT, connection.as_mut())
-            .await
-            .is_ok()
+        && let Ok(ended) = timeout(IDLE_CLOSE_TIMEOUT, connection.as_mut()).await
     {
-        return;
+        return Some(ended);
     }
     close(connection.as_mut());
     let limit = match is_stopping && client.activity.is_busy() {
@@ -164,4 +164,5 @@ async fn drive<C: Future>(client: &Client, connection: C, close: fn(Pin<&mut C>)
         false => IDLE_CLOSE_TIMEOUT,
     };
     let _ = timeout(limit, connection).await;
+    None
 }

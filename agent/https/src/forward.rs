@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -10,17 +11,16 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::access_log::Entry;
+use crate::affinity::Token;
+use crate::answer::Refusal;
 use crate::backend::{Backend, Link};
 use crate::body::{Content, RequestBody, Upload};
+use crate::client::Client;
 use crate::headers::Kind;
 use crate::limits::{
-    BACKEND_WAIT, CONNECT_TIMEOUT, LAST_CONNECT_TIMEOUT, RECONNECT_PAUSE, RESPONSE_TIMEOUT,
-    SENDS_MAX,
+    BACKEND_WAIT, CONNECT_TIMEOUT, IDLE_TIMEOUT, LAST_CONNECT_TIMEOUT, RECONNECT_PAUSE, SENDS_MAX,
 };
-use crate::shared::Shared;
-
-/// Why the proxy answers a request itself: the status, and a sentence for the client.
-pub type Refusal = (StatusCode, &'static str);
+use crate::route::Route;
 
 const NO_BACKEND: Refusal = (
     StatusCode::SERVICE_UNAVAILABLE,
@@ -34,6 +34,11 @@ const NO_RESPONSE: Refusal = (
     StatusCode::BAD_GATEWAY,
     "the task closed the connection without a valid response",
 );
+/// A gRPC client repeats such a call by itself, if it is told in the same way.
+pub const STREAM_REFUSED: Refusal = (
+    StatusCode::SERVICE_UNAVAILABLE,
+    "the task refused the stream without reading it",
+);
 const TIMED_OUT: Refusal = (
     StatusCode::GATEWAY_TIMEOUT,
     "the task did not respond in time",
@@ -41,11 +46,14 @@ const TIMED_OUT: Refusal = (
 
 /// One request on its way to a backend.
 pub struct Forwarding<'a> {
-    pub shared: &'a Shared,
+    pub client: &'a Client,
+    pub route: &'a Route,
     pub entry: &'a mut Entry,
     pub kind: Kind,
     /// `None` if the request has no body.
     pub upload: Option<Arc<Mutex<Upload>>>,
+    /// Time from the request's last byte until its response must begin.
+    pub timeout: Option<Duration>,
 }
 
 impl Forwarding<'_> {
@@ -54,19 +62,21 @@ impl Forwarding<'_> {
         mut request: Request<RequestBody>,
     ) -> Result<Response<Content>, Refusal> {
         let is_repeatable = self.upload.is_none() && request.method().is_idempotent();
-        let mut tried = Vec::new();
+        let (mut tried, began) = (Vec::new(), Instant::now());
+        let pinned = (self.route.affinity.as_ref()).and_then(|it| it.read(request.headers()));
         for _ in 0..SENDS_MAX {
-            let (backend, mut link) = self.connect(&mut tried).await?;
+            let (backend, mut link) = self.connect(pinned, &mut tried).await?;
             self.entry.backend = Some(backend.addr);
             let spare = is_repeatable.then(|| copy_of(&request));
             let unsent = tokio::select! {
                 biased;
                 sent = link.send(request) => match sent {
-                    Ok(response) => return Ok(self.finish(response, backend, link)),
+                    Ok(response) => return Ok(self.finish(response, pinned, backend, link)),
+                    Err(error) if !is_repeatable && is_unread(error.error()) => return Err(STREAM_REFUSED),
                     Err(mut error) => error.take_message(),
                 },
                 () = backend.failed.cancelled(), if is_repeatable => None,
-                () = self.overdue(), if self.kind != Kind::Grpc => return Err(TIMED_OUT),
+                () = self.overdue(began), if self.timeout.is_some() => return Err(TIMED_OUT),
             };
             if let Some(Upload::Failed(status)) = self.upload_state() {
                 return Err((
@@ -84,12 +94,13 @@ impl Forwarding<'_> {
     /// Returns a connection to a backend, preferably one that is not in `tried`.
     async fn connect(
         &mut self,
+        pinned: Option<Token>,
         tried: &mut Vec<SocketAddr>,
     ) -> Result<(Arc<Backend>, Link), Refusal> {
         let mut deadline = None;
         loop {
-            let changed = pin!(self.shared.table_changed.notified());
-            let (backend, count) = self.choose(tried);
+            let changed = pin!(self.client.shared.table_changed.notified());
+            let (backend, count) = self.choose(pinned, tried);
             if let Some(backend) = backend {
                 if let Some(link) = backend.reuse(self.kind).await {
                     return Ok((backend, link));
@@ -120,14 +131,17 @@ impl Forwarding<'_> {
     }
 
     /// Returns the next backend of the request's route, and how many it has.
-    fn choose(&self, tried: &[SocketAddr]) -> (Option<Arc<Backend>>, usize) {
-        let table = self.shared.table.load();
-        let route = table.find(&self.entry.host, self.entry.uri.path());
+    fn choose(&self, pinned: Option<Token>, tried: &[SocketAddr]) -> (Option<Arc<Backend>>, usize) {
+        let table = self.client.shared.table.load();
+        let route = table.find(&self.route.spec.host, &self.route.spec.path);
         // The request was checked against its first route, and must not reach another service.
-        let route = route.filter(|route| self.entry.service.as_ref() == Some(&route.service));
-        route.map_or((None, 0), |it| {
-            (it.next_backend(tried).cloned(), it.backend_count())
-        })
+        let Some(route) = route.filter(|route| route.service == self.route.service) else {
+            return (None, 0);
+        };
+        let pinned = pinned.and_then(|token| route.backend_with(token));
+        let backend = pinned.filter(|it| !tried.contains(&it.addr));
+        let backend = backend.or_else(|| route.next_backend(tried));
+        (backend.cloned(), route.backend_count())
     }
 
     fn upload_state(&self) -> Option<Upload> {
@@ -135,25 +149,34 @@ impl Forwarding<'_> {
     }
 
     /// Returns once the backend has been silent for too long after the request's last byte.
-    async fn overdue(&self) {
+    async fn overdue(&self, began: Instant) {
         loop {
             let since = match self.upload_state() {
                 Some(Upload::Running(at) | Upload::Complete(at)) => at,
-                _ => self.entry.started,
+                _ => began,
             };
-            if since.elapsed() >= RESPONSE_TIMEOUT {
+            let (deadline, now) = (since + self.timeout.unwrap_or_default(), Instant::now());
+            if deadline <= now {
                 return;
             }
-            sleep_until(since + RESPONSE_TIMEOUT).await;
+            sleep_until(deadline.min(now + IDLE_TIMEOUT)).await;
+            // A route's timeout can exceed that of a silent connection.
+            self.client.activity.touch();
         }
     }
 
     fn finish(
         &self,
-        response: Response<Incoming>,
+        mut response: Response<Incoming>,
+        pinned: Option<Token>,
         backend: Arc<Backend>,
         link: Link,
     ) -> Response<Content> {
+        if let Some(cookie) = &self.route.affinity
+            && pinned != Some(backend.token)
+        {
+            cookie.write(backend.token, response.headers_mut());
+        }
         let upload = self.upload.clone();
         let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         let completed = move || {
@@ -165,6 +188,15 @@ impl Forwarding<'_> {
     }
 }
 
+/// Whether an HTTP/2 backend has said that it has not processed the request (RFC 9113, 8.7).
+fn is_unread(error: &hyper::Error) -> bool {
+    let cause = std::error::Error::source(error).and_then(|it| it.downcast_ref::<h2::Error>());
+    cause.is_some_and(|it| {
+        let is_closing = it.is_go_away() && it.reason() == Some(h2::Reason::NO_ERROR);
+        it.is_remote() && (is_closing || it.reason() == Some(h2::Reason::REFUSED_STREAM))
+    })
+}
+
 /// Copies a request that has no body.
 fn copy_of(request: &Request<RequestBody>) -> Request<RequestBody> {
     let mut copy = Request::new(RequestBody::default());
@@ -172,5 +204,6 @@ fn copy_of(request: &Request<RequestBody>) -> Request<RequestBody> {
     copy.uri_mut().clone_from(request.uri());
     *copy.version_mut() = request.version();
     copy.headers_mut().clone_from(request.headers());
+    copy.extensions_mut().clone_from(request.extensions());
     copy
 }

@@ -19,11 +19,10 @@ use swarm_proto::v1::{HostCertificates, ProxyRoute, ProxyRoutes, Route};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::Semaphore;
 
 use crate::activity::Activity;
+use crate::client::Client;
 use crate::connection::{serve_http1, serve_http2};
-use crate::request::Client;
 use crate::{Proxy, Scheme, headers};
 
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
@@ -64,8 +63,8 @@ impl Site {
             skipped: Vec::new(),
         });
         proxy.set_certificates(&HostCertificates {
-            certificates: Vec::new(),
             thumbprint: "print".to_owned(),
+            ..HostCertificates::default()
         });
         let received = Received::default();
         let shared = Arc::clone(&received);
@@ -108,15 +107,16 @@ impl Site {
     async fn exchange(&self, protocol: u8, sent: &[u8]) -> Vec<u8> {
         let client = Arc::new(Client {
             shared: Arc::clone(&self.proxy.0),
-            addr: CLIENT,
+            peer: CLIENT,
+            sender: CLIENT,
             scheme: if protocol == 0 {
                 Scheme::Http
             } else {
                 Scheme::Https
             },
             activity: Activity::new(),
-            requests: Arc::new(Semaphore::new(4)),
-            _admission: Box::new(()),
+            admission: self.proxy.0.quotas.admit(CLIENT),
+            _connection: None,
         });
         let (mut ours, theirs) = tokio::io::duplex(usize::MAX);
         ours.write_all(sent).await.expect("the pipe is open");
@@ -154,9 +154,9 @@ async fn backend(stream: TcpStream, received: Received) -> hyper::Result<()> {
                 size += frame.data_ref().map_or(0, Bytes::len);
             }
             let mut response = Response::new(Empty::<Bytes>::new());
-            if head.headers.contains_key("upgrade") {
+            if let Some(protocol) = head.headers.get("upgrade") {
                 *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-                headers::add_upgrade(response.headers_mut());
+                headers::add_upgrade(response.headers_mut(), protocol.clone());
             }
             received.lock().push((head, size));
             hyper::Result::Ok(response)
@@ -203,7 +203,8 @@ fn check_headers(head: &Parts) {
     }
     assert_eq!(values("x-forwarded-proto"), [b"https"], "{head:?}");
     assert!(values("forwarded").is_empty() && values("proxy").is_empty());
-    assert!(values("upgrade").iter().all(|value| value == b"websocket"));
+    let protocols = values("upgrade").concat().to_ascii_lowercase();
+    assert!(!String::from_utf8_lossy(&protocols).contains("h2c"));
     let has = |name| head.headers.contains_key(name);
     assert!(!(has("content-length") && has("transfer-encoding")));
 }

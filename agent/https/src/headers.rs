@@ -4,12 +4,15 @@ use std::net::IpAddr;
 
 use http::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, HOST, HeaderName, HeaderValue,
-    PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
+    PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 use http::request::Parts;
 use http::uri::{self, Authority};
 use http::{HeaderMap, Uri, Version};
-use percent_encoding::percent_decode_str;
+
+pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+pub const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+pub const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// Whether a listener speaks TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,28 +36,49 @@ impl Scheme {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Plain,
-    WebSocket,
+    /// Asks for another protocol, such as WebSocket.
+    Upgrade,
     /// Needs HTTP/2 to the backend.
     Grpc,
 }
 
 impl Kind {
     pub fn of(head: &Parts) -> Self {
-        let value = |name| {
-            head.headers
-                .get(name)
-                .map_or(&[][..], HeaderValue::as_bytes)
-        };
-        let subtype = value(CONTENT_TYPE).strip_prefix(b"application/grpc");
+        let content_type = head.headers.get(CONTENT_TYPE);
+        let subtype = content_type.and_then(|it| it.as_bytes().strip_prefix(b"application/grpc"));
         match (head.version, subtype) {
             (Version::HTTP_2, Some([] | [b'+' | b';', ..])) => Self::Grpc,
-            // Other upgrades, such as h2c, would give a client a way around the routes.
-            (Version::HTTP_11, _) if value(UPGRADE).eq_ignore_ascii_case(b"websocket") => {
-                Self::WebSocket
-            }
+            (Version::HTTP_11, _) if upgrade(&head.headers).is_some() => Self::Upgrade,
             _ => Self::Plain,
         }
     }
+}
+
+/// Returns the elements of a header that is a comma-separated list.
+pub fn list(headers: &HeaderMap, name: HeaderName) -> impl DoubleEndedIterator<Item = &[u8]> {
+    let lines = headers.get_all(name).into_iter();
+    let elements = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    elements.map(<[u8]>::trim_ascii)
+}
+
+/// Returns the protocol that a message upgrades to. One that carries further HTTP requests would give
+/// a client a way around the routes, and does not count.
+pub fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
+    let protocol = headers.get(UPGRADE).filter(|it| !it.is_empty())?;
+    let text = protocol.to_str().ok()?.to_ascii_lowercase();
+    let carries_http = ["h2", "http/", "tls/"].iter().any(|it| text.contains(it));
+    (!carries_http).then(|| protocol.clone())
+}
+
+/// Whether the body has a transfer coding that hyper leaves in place, and that would lose its label.
+pub fn has_unknown_coding(headers: &HeaderMap) -> bool {
+    let mut codings = list(headers, TRANSFER_ENCODING);
+    let is_known = |it: &[u8]| [&b"chunked"[..], b"identity"].contains(&&*it.to_ascii_lowercase());
+    !codings.next().is_none_or(is_known) || codings.next().is_some()
+}
+
+pub fn lacks_host(head: &Parts) -> bool {
+    head.uri.authority().is_none() && !head.headers.contains_key(HOST)
 }
 
 /// Returns the host and port that the request is for, unless they are missing or ambiguous.
@@ -69,23 +93,19 @@ pub fn authority(head: &Parts) -> Option<Authority> {
     (is_plain && !authority.as_str().contains('@')).then_some(authority)
 }
 
-/// Whether a backend could resolve `path` to one outside its prefix.
-pub fn has_parent_segment(path: &str) -> bool {
-    let decoded: std::borrow::Cow<'_, [u8]> = percent_decode_str(path).into();
-    let mut segments = decoded.split(|byte| matches!(byte, b'/' | b'\\' | b';'));
-    segments.any(|segment| segment == b"..")
-}
-
-/// Removes the headers that concern only one connection (RFC 9110, 7.6.1).
+/// Removes the headers that concern only one connection (RFC 9110, 7.6.1), and leaves one length.
 pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let values = headers.get_all(CONNECTION).iter();
-    let named = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
-    let named = named.filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok());
+    let named = list(headers, CONNECTION).filter_map(|name| HeaderName::from_bytes(name).ok());
     for name in named.collect::<Vec<_>>() {
         headers.remove(name);
     }
     if headers.remove(TRANSFER_ENCODING).is_some() {
         headers.remove(CONTENT_LENGTH);
+    }
+    // hyper has refused lengths that differ. HTTP/2 clients also refuse equal ones.
+    let repeated = list(headers, CONTENT_LENGTH).nth(1);
+    if let Some(Ok(length)) = repeated.map(HeaderValue::from_bytes) {
+        headers.insert(CONTENT_LENGTH, length);
     }
     for name in [
         CONNECTION,
@@ -98,69 +118,82 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// Marks a request or a response as part of a WebSocket handshake.
-pub fn add_upgrade(headers: &mut HeaderMap) {
+/// Marks a request or a response as part of an upgrade.
+pub fn add_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    headers.insert(UPGRADE, protocol);
 }
 
-/// Whether a header claims where the request came from, or sets a CGI program's proxy. Some servers
-/// read "_" as "-".
+/// Returns a name as the servers read it that give CGI programs "_" for every punctuation mark.
+fn as_read(name: &HeaderName) -> impl Iterator<Item = u8> {
+    let bytes = name.as_str().bytes();
+    bytes.map(|it| if it.is_ascii_alphanumeric() { it } else { b'-' })
+}
+
+/// Also keeps those names out of the trailers, of which hyper sends only the announced ones.
+fn remove_where(headers: &mut HeaderMap, is_unwanted: impl Fn(&HeaderName) -> bool) {
+    if (list(headers, TRAILER).flat_map(HeaderName::from_bytes)).any(|it| is_unwanted(&it)) {
+        headers.remove(TRAILER);
+    }
+    let unwanted = headers.keys().filter(|it| is_unwanted(it)).cloned();
+    for name in unwanted.collect::<Vec<_>>() {
+        headers.remove(name);
+    }
+}
+
+/// Removes the headers that a server could take for one of `names`.
+pub fn remove_alike(headers: &mut HeaderMap, names: &[HeaderName]) {
+    if !names.is_empty() {
+        remove_where(headers, |it| {
+            names.iter().any(|name| as_read(name).eq(as_read(it)))
+        });
+    }
+}
+
+/// Whether a header claims where the request came from or which path it has, or sets a CGI program's
+/// proxy.
 fn is_spoofable(name: &HeaderName) -> bool {
-    let starts_with = |prefix: &str| {
-        let bytes = name
-            .as_str()
-            .bytes()
-            .map(|it| if it == b'_' { b'-' } else { it });
-        bytes.take(prefix.len()).eq(prefix.bytes())
-    };
-    ["x-forwarded-", "x-real-ip", "forwarded"]
-        .into_iter()
-        .any(starts_with)
-        || matches!(name.as_str(), "proxy" | "proxy-connection")
+    let starts_with = |prefix: &str| as_read(name).take(prefix.len()).eq(prefix.bytes());
+    let prefixes = [
+        "x-forwarded-",
+        "x-real-ip",
+        "forwarded",
+        "x-original-url",
+        "x-rewrite-url",
+    ];
+    prefixes.into_iter().any(starts_with) || matches!(name.as_str(), "proxy" | "http2-settings")
 }
 
 /// Turns the head of a client's request into that of the request to a backend.
-pub fn rewrite(head: &mut Parts, authority: &Authority, client: IpAddr, kind: Kind) -> Option<()> {
+pub fn rewrite(
+    head: &mut Parts,
+    authority: &Authority,
+    (client, scheme): (IpAddr, Scheme),
+    kind: Kind,
+) -> Option<()> {
     let headers = &mut head.headers;
+    let protocol = upgrade(headers).filter(|_| kind == Kind::Upgrade);
     remove_hop_by_hop(headers);
-    let spoofable: Vec<HeaderName> = headers
-        .keys()
-        .filter(|it| is_spoofable(it))
-        .cloned()
-        .collect();
-    for name in spoofable
-        .into_iter()
-        .chain([EXPECT, PROXY_AUTHORIZATION, HOST])
-    {
-        headers.remove(name);
-    }
+    remove_where(headers, |it| {
+        is_spoofable(it) || [EXPECT, PROXY_AUTHORIZATION].contains(it)
+    });
     let host = HeaderValue::from_str(authority.as_str()).ok()?;
     let client = HeaderValue::try_from(client.to_string()).ok()?;
-    let port = authority
-        .port_u16()
-        .map_or(HeaderValue::from_static("443"), Into::into);
+    let default_port = if scheme == Scheme::Http { "80" } else { "443" };
+    let port = (authority.port_u16()).map_or(HeaderValue::from_static(default_port), Into::into);
     for (name, value) in [
-        (
-            const { HeaderName::from_static("x-forwarded-for") },
-            client.clone(),
-        ),
+        (FORWARDED_FOR, client.clone()),
         (const { HeaderName::from_static("x-real-ip") }, client),
-        (
-            const { HeaderName::from_static("x-forwarded-host") },
-            host.clone(),
-        ),
+        (FORWARDED_HOST, host.clone()),
         (const { HeaderName::from_static("x-forwarded-port") }, port),
-        (
-            const { HeaderName::from_static("x-forwarded-proto") },
-            HeaderValue::from_static("https"),
-        ),
+        (FORWARDED_PROTO, HeaderValue::from_static(scheme.name())),
     ] {
         headers.insert(name, value);
     }
     let mut target = uri::Parts::default();
     target.path_and_query = head.uri.path_and_query().cloned();
     if kind == Kind::Grpc {
+        headers.remove(HOST);
         headers.insert(TE, HeaderValue::from_static("trailers"));
         (target.scheme, target.authority) = (Some(uri::Scheme::HTTP), Some(authority.clone()));
     } else {
@@ -168,16 +201,24 @@ pub fn rewrite(head: &mut Parts, authority: &Authority, client: IpAddr, kind: Ki
         headers.insert(HOST, host);
         join_cookies(headers);
     }
-    if kind == Kind::WebSocket {
-        add_upgrade(headers);
+    if let Some(protocol) = protocol {
+        add_upgrade(headers, protocol);
     }
     head.uri = Uri::from_parts(target).ok()?;
-    head.extensions.clear();
+    Some(())
+}
+
+/// Gives a request the target `rest`, and tells the backend of the prefix.
+pub fn strip_prefix(head: &mut Parts, prefix: &str, rest: String) -> Option<()> {
+    let mut target = std::mem::take(&mut head.uri).into_parts();
+    target.path_and_query = Some(rest.try_into().ok()?);
+    head.uri = Uri::from_parts(target).ok()?;
+    (head.headers).insert("x-forwarded-prefix", prefix.parse().ok()?);
     Some(())
 }
 
 /// Joins the cookies that HTTP/2 sends separately (RFC 9113, 8.2.3).
-fn join_cookies(headers: &mut HeaderMap) {
+pub fn join_cookies(headers: &mut HeaderMap) {
     let cookies: Vec<&[u8]> = headers
         .get_all(COOKIE)
         .iter()

@@ -24,9 +24,9 @@ use tokio::time::Instant;
 
 use self::paced::{Allowance, Paced};
 use self::windows::Windows;
+use crate::client::Client;
 use crate::inbox::{Inbox, InboxBody};
 use crate::limits::{HEAD_MAX, STREAM_WINDOW, STREAMS_MAX, WINDOW};
-use crate::request::Client;
 
 /// Bytes of one upload after which the round trip is measured. The wider window then arrives before
 /// TCP's slow start has filled the first.

@@ -1,31 +1,45 @@
 //! The reverse proxy that serves routes: it terminates TLS, and passes each request to a task.
 //!
 //! ```text
-//! listener ─▶ connection ─▶ request ─▶ forward ─▶ backend
-//!             TLS, timeouts  route      retries    connection pool
+//! listener ─▶ connection ─▶ request ─▶ access ─▶ forward ─▶ backend
+//!             TLS, timeouts  route      rules     retries    connection pool
 //! ```
 //!
 //! [`Proxy`] knows nothing of the cluster. Its caller gives it listening sockets, routes with their
 //! backends, and certificates, and can replace the last two at any time. [`limits`] has every bound.
 
+mod access;
 mod access_log;
 mod activity;
+mod affinity;
+mod answer;
 mod backend;
 mod body;
 mod certificates;
+mod client;
 mod connection;
+mod escape;
 mod forward;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod headers;
+mod health;
 mod http2;
 mod inbox;
 pub mod limits;
+mod proxy_protocol;
+mod quota;
 mod request;
+mod route;
+mod settings;
 mod shared;
 mod table;
 #[cfg(test)]
 mod tests;
+mod traffic;
+mod trust;
+mod tunnel;
+mod unread;
 
 use std::io;
 use std::path::Path;
@@ -63,8 +77,11 @@ impl Proxy {
         self.0.table_changed.notify_waiters();
     }
 
-    /// Replaces the certificates. Returns the host names whose certificate is unusable.
+    /// Replaces the certificates, the users and the trusted proxies. Returns the host names whose
+    /// certificate is unusable.
     pub fn set_certificates(&self, certificates: &HostCertificates) -> Vec<String> {
+        let settings = self.0.settings.load().followed_by(certificates);
+        self.0.settings.store(Arc::new(settings));
         self.0.certificates.replace(certificates)
     }
 
@@ -73,8 +90,15 @@ impl Proxy {
     pub fn metrics(&self) -> ProxyMetrics {
         ProxyMetrics {
             connections: (CONNECTIONS_MAX as usize - self.0.connections.available_permits()) as u64,
+            routes: health::report(&self.0),
             ..self.0.log.metrics()
         }
+    }
+
+    /// Probes the backends' ports until [`Self::stop`] is called.
+    pub async fn watch_backends(self) {
+        let watching = health::watch(&self.0);
+        self.0.stopping.run_until_cancelled(watching).await;
     }
 
     /// Serves the clients of `listener` until [`Self::stop`] is called.

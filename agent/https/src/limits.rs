@@ -10,6 +10,18 @@ pub const CLIENT_CONNECTIONS_MAX: u32 = 2_000;
 pub const CLIENT_REQUESTS_MAX: usize = 2_000;
 /// Maximum size of a request's target and headers, in bytes.
 pub const HEAD_MAX: usize = 64 << 10;
+/// Maximum number of headers in an HTTP/1.1 request or response.
+pub const HEADERS_MAX: usize = 1000;
+/// Maximum length of a request line or an HTTP/2 frame whose target is escaped, in bytes.
+pub const ESCAPED_MAX: usize = 16 << 10;
+/// Maximum size of a PROXY protocol header, in bytes.
+pub const PROXY_HEADER_MAX: usize = 4 << 10;
+/// Maximum number of informational responses (103) to one request. Further ones are dropped.
+pub const HINTS_MAX: usize = 8;
+/// Maximum length of the credentials of basic authentication, in bytes.
+pub const CREDENTIALS_MAX: usize = 1024;
+/// Maximum number of passwords that are hashed at a time, which leaves CPUs for other requests.
+pub const HASHES_MAX: usize = 2;
 /// Maximum number of concurrent requests on one HTTP/2 connection.
 pub const STREAMS_MAX: u32 = 128;
 /// Initial HTTP/2 flow control window of a connection in bytes, which bounds its buffered uploads.
@@ -35,6 +47,10 @@ pub const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// Maximum pause in the body of a request, except for gRPC.
 pub const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which a body that is no longer wanted is read, so that its sender gets to the response.
+pub const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum pause in such a body.
+pub const DISCARD_PAUSE: Duration = Duration::from_secs(5);
 /// Time after which a connection is closed whose peer accepts no data.
 pub const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which a connection is closed on which requests or a WebSocket carry no data.
@@ -61,8 +77,11 @@ pub const LAST_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of times that a request is sent.
 pub const SENDS_MAX: u32 = 3;
-/// Time from the last byte of a request until its response must begin, except for gRPC.
+/// Time from the last byte of a request until its response must begin, except for gRPC, unless the
+/// route sets another.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
+/// The same for an authentication service.
+pub const AUTH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Idle time after which a connection to a backend is not reused. It is below the 2 s and 5 s after
 /// which common servers close theirs, because a request that crosses the close is lost.
 pub const POOL_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,20 +1,19 @@
 //! The state that all connections share.
 
-use std::collections::HashMap;
 use std::io;
-use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use crate::access_log::AccessLog;
-use crate::certificates::Certificates;
-use crate::limits::{CONNECTIONS_MAX, UPLOAD_POOL};
+use crate::certificates::{Certificates, Unnamed};
+use crate::limits::{CONNECTIONS_MAX, HASHES_MAX, UPLOAD_POOL};
+use crate::quota::Quotas;
+use crate::settings::Settings;
 use crate::table::Table;
 
 pub struct Shared {
@@ -22,14 +21,18 @@ pub struct Shared {
     /// Wakes the requests that wait for a backend.
     pub table_changed: Notify,
     pub certificates: Arc<Certificates>,
+    pub settings: ArcSwap<Settings>,
     pub tls: TlsAcceptor,
+    /// For trusted proxies, which may ask for no host name or for the node's.
+    pub tls_for_proxies: TlsAcceptor,
     pub log: Arc<AccessLog>,
     /// The network interface that leads to the backends.
     pub device: Option<&'static str>,
     /// One permit for each client connection that may still be accepted.
     pub connections: Arc<Semaphore>,
-    /// For each client, its number of connections, and one permit for each request that it may start.
-    pub clients: Mutex<HashMap<IpAddr, (u32, Arc<Semaphore>)>>,
+    pub quotas: Arc<Quotas>,
+    /// One permit for each password that may be hashed now.
+    pub hashing: Arc<Semaphore>,
     /// One permit for each byte by which an HTTP/2 window may still grow.
     pub upload_pool: Arc<Semaphore>,
     pub stopping: CancellationToken,
@@ -41,12 +44,15 @@ impl Shared {
         Ok(Self {
             table: ArcSwap::default(),
             table_changed: Notify::new(),
-            tls: certificates.clone().acceptor().map_err(io::Error::other)?,
+            settings: ArcSwap::default(),
+            tls: certificates.acceptor(Unnamed::Refuse)?,
+            tls_for_proxies: certificates.acceptor(Unnamed::Serve)?,
             certificates,
             log: AccessLog::start(log_dir)?,
             device,
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)),
-            clients: Mutex::default(),
+            quotas: Arc::default(),
+            hashing: Arc::new(Semaphore::new(HASHES_MAX)),
             upload_pool: Arc::new(Semaphore::new(UPLOAD_POOL)),
             stopping: CancellationToken::new(),
         })

@@ -1,68 +1,81 @@
-//! The routing table: finds the route of a request, and takes its nearest backends in turn.
+//! The routing table: finds the route of a request.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
-use swarm_proto::v1::ProxyRoutes;
+use http::HeaderName;
+use swarm_proto::routes::wildcard_of;
+use swarm_proto::v1::{ProxyRoute, ProxyRoutes};
 
 use crate::backend::Backend;
-use crate::limits::SENDS_MAX;
+use crate::route::{Route, Tiers};
 
 #[derive(Default)]
 pub struct Table {
-    /// The routes of each host name, longest prefix first.
-    hosts: HashMap<String, Vec<Arc<Route>>>,
+    hosts: HashMap<String, Host>,
+    /// The routes of each service.
+    services: HashMap<Arc<str>, Vec<Arc<Route>>>,
     backends: HashMap<SocketAddr, Arc<Backend>>,
 }
 
-pub struct Route {
-    pub service: Arc<str>,
-    pub prefix: String,
-    /// `None` if the route sets no limit of its own.
-    pub body_max: Option<u64>,
-    has_secret: bool,
-    /// The backends, grouped by distance, nearest first. No group is empty.
-    tiers: Vec<Vec<Arc<Backend>>>,
-    turn: AtomicUsize,
+/// The routes of one host name.
+#[derive(Default)]
+pub struct Host {
+    by_prefix: HashMap<String, Arc<Route>>,
+    /// The length of the longest prefix.
+    longest: usize,
+    /// Those with access rules.
+    pub guarded: Vec<Arc<Route>>,
+    /// Whether the certificate is from a secret.
+    pub has_secret: bool,
 }
 
 impl Table {
     /// Builds the next table. Backends that stay keep their connections.
     pub fn followed_by(&self, routes: &ProxyRoutes, device: Option<&'static str>) -> Arc<Self> {
-        let mut next = Self::default();
+        let (mut next, identities) = (Self::default(), identity_headers(routes));
         for entry in &routes.routes {
-            let Some(route) = &entry.route else { continue };
-            let mut tiers: BTreeMap<u32, Vec<Arc<Backend>>> = BTreeMap::new();
-            for (index, addr) in entry.backends.iter().enumerate() {
-                let Ok(addr) = addr.parse::<SocketAddr>() else {
-                    continue;
-                };
-                let kept = || self.backends.get(&addr).cloned();
-                let made = || kept().unwrap_or_else(|| Arc::new(Backend::new(addr, device)));
-                let backend = Arc::clone(next.backends.entry(addr).or_insert_with(made));
-                let distance = entry.distances.get(index).copied().unwrap_or(0);
-                tiers.entry(distance).or_default().push(backend);
-            }
-            let before = self.find(&route.host, &route.path);
-            let new = Route {
-                tiers: tiers.into_values().collect(),
-                service: entry.service.as_str().into(),
-                prefix: route.path.clone(),
-                body_max: Some(route.max_body).filter(|bytes| *bytes > 0),
-                has_secret: !route.tls_secret.is_empty(),
-                turn: before
-                    .map_or(0, |it| it.turn.load(Ordering::Relaxed))
-                    .into(),
-            };
-            (next.hosts.entry(route.host.clone()).or_default()).push(Arc::new(new));
-        }
-        for routes in next.hosts.values_mut() {
-            routes.sort_by_key(|route| Reverse(route.prefix.len()));
+            let Some(spec) = &entry.route else { continue };
+            let tiers = next.add_backends(entry, self, device);
+            let before = self.find(&spec.host, &spec.path).map(|it| &**it);
+            let identity = identities.get(&*entry.service).cloned().unwrap_or_default();
+            next.add(Route::new(&entry.service, spec, identity, tiers, before));
         }
         Arc::new(next)
+    }
+
+    fn add_backends(
+        &mut self,
+        entry: &ProxyRoute,
+        before: &Self,
+        device: Option<&'static str>,
+    ) -> Tiers {
+        let mut tiers: BTreeMap<u32, Vec<Arc<Backend>>> = BTreeMap::new();
+        for (index, addr) in entry.backends.iter().enumerate() {
+            let Ok(addr) = addr.parse::<SocketAddr>() else {
+                continue;
+            };
+            let kept = || before.backends.get(&addr).cloned();
+            let made = || kept().unwrap_or_else(|| Arc::new(Backend::new(addr, device)));
+            let backend = Arc::clone(self.backends.entry(addr).or_insert_with(made));
+            let distance = entry.distances.get(index).copied().unwrap_or(0);
+            tiers.entry(distance).or_default().push(backend);
+        }
+        tiers.into_values().collect()
+    }
+
+    fn add(&mut self, route: Route) {
+        let route = Arc::new(route);
+        let host = self.hosts.entry(route.spec.host.clone()).or_default();
+        host.longest = host.longest.max(route.spec.path.len());
+        host.has_secret |= !route.spec.tls_secret.is_empty();
+        if route.spec.has_access_rules() {
+            host.guarded.push(Arc::clone(&route));
+        }
+        (host.by_prefix).insert(route.spec.path.clone(), Arc::clone(&route));
+        let service = self.services.entry(Arc::clone(&route.service));
+        service.or_default().push(route);
     }
 
     /// Withdraws the backends that `next` lacks. `skipped` has the IP addresses of failed ones.
@@ -74,45 +87,52 @@ impl Table {
         }
     }
 
-    pub fn has_host(&self, host: &str) -> bool {
-        self.hosts.contains_key(host)
+    pub fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
+        self.services.values().flatten()
     }
 
-    /// Whether the cluster orders the certificate of `host`.
-    pub fn uses_acme(&self, host: &str) -> bool {
-        let routes = self.hosts.get(host);
-        routes.is_some_and(|routes| !routes.iter().any(|route| route.has_secret))
+    pub fn backends(&self) -> impl Iterator<Item = &Arc<Backend>> {
+        self.backends.values()
+    }
+
+    /// A name with routes of its own gets none of a wildcard's.
+    pub fn host(&self, name: &str) -> Option<&Host> {
+        (self.hosts.get(name)).or_else(|| self.hosts.get(&wildcard_of(name)?))
     }
 
     pub fn find(&self, host: &str, path: &str) -> Option<&Arc<Route>> {
-        self.hosts.get(host)?.iter().find(|route| {
-            let rest = path.strip_prefix(&route.prefix);
-            rest.is_some_and(|rest| {
-                route.prefix.is_empty() || rest.is_empty() || rest.starts_with('/')
-            })
-        })
+        self.host(host)?.find(path)
+    }
+
+    /// Returns a route that leads to this port of a service.
+    pub fn route_to(&self, service: &str, port: u32) -> Option<&Arc<Route>> {
+        let mut routes = self.services.get(service)?.iter();
+        routes.find(|it| it.spec.task_port() == Some(port))
     }
 }
 
-impl Route {
-    pub fn backend_count(&self) -> usize {
-        self.tiers.iter().map(Vec::len).sum()
+impl Host {
+    /// Returns the route with the longest prefix of whole segments.
+    pub fn find(&self, path: &str) -> Option<&Arc<Route>> {
+        let ends = (0..=path.len().min(self.longest)).rev();
+        let mut ends = ends.filter(|end| matches!(path.as_bytes().get(*end), None | Some(b'/')));
+        ends.find_map(|end| self.by_prefix.get(&path[..end]))
     }
+}
 
-    /// Returns the next of the nearest backends that are not in `tried`. Nearby backends may share a
-    /// fault, so before the request runs out of attempts, it moves on to a tier that it has not tried.
-    pub fn next_backend(&self, tried: &[SocketAddr]) -> Option<&Arc<Backend>> {
-        // If retries advanced the turn, they would always skip the same distant backends.
-        let step = usize::from(tried.is_empty() || self.tiers.len() == 1);
-        let turn = self.turn.fetch_add(step, Ordering::Relaxed);
-        let is_new = |backend: &Arc<Backend>| !tried.contains(&backend.addr);
-        let moves_on = tried.len() + 1 >= SENDS_MAX as usize;
-        let untried = (self.tiers.iter()).filter(|tier| moves_on && tier.iter().all(is_new));
-        untried.chain(&self.tiers).find_map(|tier| {
-            let (before, after) = tier.split_at(turn.checked_rem(tier.len())?);
-            after.iter().chain(before).find(|&backend| is_new(backend))
-        })
+/// Returns the headers that each service gets from authentication services.
+fn identity_headers(routes: &ProxyRoutes) -> HashMap<&str, Vec<HeaderName>> {
+    let mut all: HashMap<&str, Vec<HeaderName>> = HashMap::new();
+    for entry in &routes.routes {
+        let auth = entry.route.iter().flat_map(|route| &route.forward_auth);
+        for name in auth.flat_map(|it| &it.headers).flat_map(|it| it.parse()) {
+            let names = all.entry(&entry.service).or_default();
+            if !names.contains(&name) {
+                names.push(name);
+            }
+        }
     }
+    all
 }
 
 #[cfg(test)]

@@ -1,5 +1,10 @@
 //! The proxy between real clients and backends on the loopback interface.
 
+mod access;
+mod balancers;
+mod options;
+mod transparency;
+
 use std::convert::Infallible;
 use std::net::SocketAddr;
 
@@ -24,6 +29,7 @@ struct Site {
     http: SocketAddr,
     https: SocketAddr,
     roots: Arc<rustls::RootCertStore>,
+    certificates: HostCertificates,
     log: tempfile::TempDir,
 }
 
@@ -77,20 +83,52 @@ async fn echo(name: &'static str) -> SocketAddr {
     addr
 }
 
+/// Starts a backend that sends `response` to each request as soon as it has the head, and closes.
+async fn canned(response: &str) -> SocketAddr {
+    let ((listener, addr), response) = (listen().await, response.to_owned());
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            read_head(&mut stream).await;
+            let _ = stream.write_all(response.as_bytes()).await;
+        }
+    });
+    addr
+}
+
+/// Returns a route of the site to port 80.
+fn route(path: &str, edit: impl FnOnce(&mut Route)) -> Route {
+    let mut route = Route::at(&format!("{HOST}{path}"));
+    route.port = 80;
+    edit(&mut route);
+    route
+}
+
+/// Checks that `response` has each of `parts`, or lacks it if it begins with "!".
+#[track_caller]
+fn assert_has(response: &str, parts: &[&str]) {
+    for part in parts {
+        let (text, is_wanted) = part
+            .strip_prefix('!')
+            .map_or((*part, true), |it| (it, false));
+        assert_eq!(response.contains(text), is_wanted, "{part}: {response}");
+    }
+}
+
 impl Site {
     async fn new(routes: &[(&str, &[SocketAddr])]) -> Self {
         let log = tempfile::tempdir().unwrap();
         let proxy = Proxy::new(None, log.path()).unwrap();
         let made = rcgen::generate_simple_self_signed([HOST.to_owned()]).unwrap();
         let pem = made.cert.pem() + &made.signing_key.serialize_pem();
-        let unusable = proxy.set_certificates(&HostCertificates {
+        let certificates = HostCertificates {
             certificates: vec![HostCertificate {
                 host: HOST.to_owned(),
                 pem: pem.into(),
             }],
             thumbprint: "print".to_owned(),
-        });
-        assert!(unusable.is_empty());
+            ..HostCertificates::default()
+        };
+        assert!(proxy.set_certificates(&certificates).is_empty());
         let mut roots = rustls::RootCertStore::empty();
         roots.add(made.cert.der().clone()).unwrap();
         let ((plain, http), (secure, https)) = (listen().await, listen().await);
@@ -102,6 +140,7 @@ impl Site {
             http,
             https,
             roots,
+            certificates,
             log,
         };
         site.route(routes, &[]);
@@ -125,7 +164,41 @@ impl Site {
         });
     }
 
+    /// Starts a proxy with routes of these services to these backends.
+    async fn of(routes: Vec<(&str, Route, &[SocketAddr])>) -> Self {
+        let routes = routes
+            .into_iter()
+            .map(|(service, route, backends)| ProxyRoute {
+                route: Some(route),
+                service: service.to_owned(),
+                backends: backends.iter().map(ToString::to_string).collect(),
+                ..ProxyRoute::default()
+            });
+        let site = Self::new(&[]).await;
+        site.proxy.set_routes(&ProxyRoutes {
+            routes: routes.collect(),
+            ..ProxyRoutes::default()
+        });
+        site
+    }
+
+    fn configure(&mut self, edit: impl FnOnce(&mut HostCertificates)) {
+        edit(&mut self.certificates);
+        assert!(self.proxy.set_certificates(&self.certificates).is_empty());
+    }
+
     async fn connect(&self, protocol: &str) -> TlsStream<TcpStream> {
+        let stream = TcpStream::connect(self.https).await.unwrap();
+        self.secure(stream, HOST, protocol).await.unwrap()
+    }
+
+    /// Asks for the certificate of `name`, and checks that it is the site's.
+    async fn secure(
+        &self,
+        stream: TcpStream,
+        name: &str,
+        protocol: &str,
+    ) -> io::Result<TlsStream<TcpStream>> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut config = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -133,12 +206,14 @@ impl Site {
             .with_root_certificates(self.roots.clone())
             .with_no_client_auth();
         config.alpn_protocols = vec![protocol.into()];
-        let stream = TcpStream::connect(self.https).await.unwrap();
+        config.enable_sni = !name.is_empty();
+        let name = if name.is_empty() { HOST } else { name };
         let connector = TlsConnector::from(Arc::new(config));
-        connector
-            .connect(HOST.try_into().unwrap(), stream)
-            .await
-            .unwrap()
+        (connector.connect(name.to_owned().try_into().unwrap(), stream)).await
+    }
+
+    async fn ask_plain(&self, request: &str) -> String {
+        exchange(TcpStream::connect(self.http).await.unwrap(), request).await
     }
 
     async fn ask(&self, request: &str) -> String {
@@ -198,8 +273,8 @@ async fn the_longest_prefix_of_whole_segments_wins() {
 async fn a_client_cannot_forge_or_remove_the_forwarded_headers() {
     let site = Site::new(&[("", &[echo("web").await])]).await;
     let forged = "X-Forwarded-For: evil\r\nX_Forwarded_Host: evil\r\nForwarded: for=evil\r\n\
-                  Upgrade: h2c\r\nConnection: x-forwarded-proto, upgrade\r\n";
-    let response = site.ask(&get("/", forged)).await;
+                  Trailer: evil, X-Real-IP\r\nUpgrade: h2c\r\nConnection: x-forwarded-proto, upgrade\r\n";
+    let response = site.ask(&get("/", forged)).await.to_lowercase();
     assert!(
         !response.contains("evil") && !response.contains("h2c"),
         "{response}"
@@ -220,8 +295,7 @@ async fn a_client_cannot_forge_or_remove_the_forwarded_headers() {
 #[tokio::test]
 async fn plain_http_answers_challenges_and_redirects_the_rest() {
     let site = Site::new(&[("/api", &[])]).await;
-    let ask =
-        async |request: &str| exchange(TcpStream::connect(site.http).await.unwrap(), request).await;
+    let ask = async |request: &str| site.ask_plain(request).await;
     let challenge = get("/.well-known/acme-challenge/to-ken", "");
     assert!(ask(&challenge).await.ends_with("\r\n\r\nto-ken.print"));
     assert!(
@@ -255,6 +329,31 @@ async fn malformed_and_huge_requests_reach_no_backend() {
         ),
         (get("/api", "").replace(HOST, "a@shop.example"), 400),
         ("\0\0\0\r\n\r\n".to_owned(), 400),
+        (
+            get(
+                "/api",
+                "Content-Length: 1\r\nTransfer-Encoding: chunked\r\n",
+            ),
+            400,
+        ),
+        (
+            get(
+                "/api",
+                "Transfer-Encoding: chunked\r\nContent-Length: 1\r\n",
+            ),
+            400,
+        ),
+        (
+            get("/api", "Transfer-Encoding: gzip, chunked\r\n") + "0\r\n\r\n",
+            501,
+        ),
+        (
+            get(
+                "/api",
+                "Upgrade: a\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n",
+            ),
+            400,
+        ),
         (get("/other", ""), 404),
         (get("shop.example:22", "").replace("GET", "CONNECT"), 405),
         (get("/api", "Content-Length: 101\r\n"), 413),
@@ -341,7 +440,7 @@ async fn a_websocket_carries_data_both_ways() {
     let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
-        assert!(read_head(&mut stream).await.contains("upgrade: websocket"));
+        assert!(read_head(&mut stream).await.contains("Upgrade: websocket"));
         stream
             .write_all(format!("HTTP/1.1 101 OK\r\n{upgrade}").as_bytes())
             .await

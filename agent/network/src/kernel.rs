@@ -545,6 +545,10 @@ impl Dataplane for KernelDataplane {
         served.await.ok().flatten()
     }
 
+    fn route_problems(&self) -> Vec<String> {
+        self.https.problems().borrow().clone()
+    }
+
     async fn https_metrics(&self) -> Option<ProxyMetrics> {
         blocking(&self.https, |https| Ok(https.metrics()))
             .await

@@ -204,6 +204,11 @@ pub trait Dataplane: Send + Sync + 'static {
         None
     }
 
+    /// Returns those of [`Self::problems`] that keep this node from serving routes.
+    fn route_problems(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Returns the counters of the HTTPS proxy, if it runs.
     async fn https_metrics(&self) -> Option<ProxyMetrics> {
         None

@@ -193,13 +193,15 @@ fn stack(model: &Field<'_>) -> Stack {
     let mut enabled = BTreeMap::new();
     let known = keys::service_keys();
     let section = model.get("services").map(|field| field.entries());
-    for (name, field) in section.unwrap_or_default() {
+    let section = section.unwrap_or_default();
+    let names: Vec<&str> = section.iter().map(|(name, _)| *name).collect();
+    for (name, field) in section {
         let fields = field.map(&known);
         if !is_enabled(&fields) {
             inactive.insert(name.to_owned(), fields);
             continue;
         }
-        let (pending, on) = service::service(name, &fields, &objects);
+        let (pending, on) = service::service(name, &fields, &objects, &names);
         for network in on.iter().filter_map(|short| objects.networks.get(short)) {
             places.add_implied(ObjectKind::Network, &network.name, &field);
         }
@@ -273,8 +275,8 @@ fn is_enabled(service: &Fields<'_>) -> bool {
 fn files_of(service: &ServiceSpec) -> impl Iterator<Item = &str> {
     let containers = service.container().into_iter();
     let files = containers.flat_map(|one| one.secrets.iter().chain(&one.configs));
-    let certificates = service.routes().iter().map(|it| it.tls_secret.as_str());
-    files.map(|file| file.id.as_str()).chain(certificates)
+    let of_routes = service.routes().iter().flat_map(|it| it.secrets());
+    files.map(|file| file.id.as_str()).chain(of_routes)
 }
 
 /// Returns the volume names and host paths that a service mounts.

@@ -126,8 +126,8 @@ fn references(services: &Map, section: &str) -> BTreeSet<String> {
     let routes = routes
         .flat_map(Node::items)
         .filter(|_| section == "secrets");
-    let names = names.chain(routes.filter_map(|route| route.get("tls_secret")?.text()));
-    names.map(str::to_owned).collect()
+    let of_routes = routes.flat_map(super::routes::secret_names);
+    names.map(str::to_owned).chain(of_routes).collect()
 }
 
 fn resolve_bind(context: &Context<'_>, mount: &mut Node) {

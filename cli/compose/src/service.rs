@@ -17,10 +17,12 @@ use super::{
 };
 
 /// Converts a service. Also returns the names of its networks, as written in the Compose file.
+/// `services` are the names of all services in that file.
 pub fn service<'a>(
     name: &str,
     fields: &Fields<'a>,
     objects: &Objects<'_>,
+    services: &[&str],
 ) -> (PendingService<'a>, Vec<String>) {
     let field = &fields.field;
     keys::report(fields);
@@ -82,7 +84,7 @@ pub fn service<'a>(
         }),
         schedule: deploy.schedule(),
         prefer_backends: deploy.prefer_backends().into(),
-        routes: routes::routes(fields, &objects.secrets),
+        routes: routes::routes(fields, &objects.secrets, services),
         ..ServiceSpec::default()
     };
     let pending = PendingService {

@@ -4,4 +4,5 @@ mod builds;
 mod errors;
 mod load;
 mod reading;
+mod routes;
 mod stack_keys;

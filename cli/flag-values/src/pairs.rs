@@ -30,5 +30,5 @@ pub fn env(text: &str) -> Result<String, String> {
 /// Reads the variables of an `--env-file`.
 pub fn env_file(path: &str) -> Result<Vec<String>, String> {
     let text = super::text_file::text_file(path)?;
-    super::lines::lines(&text).map(env).collect()
+    swarm_text::lines(&text).map(env).collect()
 }

@@ -14,11 +14,11 @@ const GROUPS: [(&str, &str); 8] = [
     ),
     (
         "Application Commands",
-        "image network volume secret config login logout",
+        "image route network volume secret config certificate login logout",
     ),
     (
         "Diagnostic Commands",
-        "events audit diff show whatif inspect stats top attach cp port-forward",
+        "events audit notify diff show whatif inspect stats top attach cp port-forward",
     ),
     (
         "Cluster Commands",

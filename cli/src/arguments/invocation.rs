@@ -48,7 +48,7 @@ impl Invocation {
             return None;
         }
         Some(match self.command.as_str() {
-            "exec" | "attach" | "logs" | "service logs" | "stats" => return None,
+            "exec" | "attach" | "logs" | "service logs" | "route logs" | "stats" => return None,
             "port-forward" | "system dial-stdio" => return None,
             "run" if !self.is_set("detach") => return None,
             "start" if self.is_set("attach") || self.is_set("interactive") => return None,
@@ -72,6 +72,7 @@ impl Invocation {
             "import" => Operation("Importing"),
             "pull" => Operation("Waiting for the registry"),
             "image push" => Operation("Pushing"),
+            "certificate renew" | "certificate revoke" => Operation("Waiting for the CA"),
             "node add" => Operation("Adding nodes"),
             "save" => Operation("Saving"),
             "load" => Operation("Loading"),

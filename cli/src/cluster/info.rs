@@ -49,9 +49,18 @@ pub async fn run(flags: Info, daemon: &Daemon) -> Result {
                     " Overlay Encryption: {}",
                     cluster.encryption_word()
                 ))?;
+                for proxies in cluster.spec.iter().flat_map(|spec| &spec.trusted_proxies) {
+                    let (networks, terminates) =
+                        (proxies.networks.join(", "), proxies.terminate_tls);
+                    output::line(&format!(" Trusted Proxies: {networks}"))?;
+                    output::line(&format!(" Proxies Terminate TLS: {terminates}"))?;
+                }
                 if let Some(acme) = cluster.spec.and_then(|spec| spec.acme) {
                     output::line(&format!(" ACME Directory: {}", acme.url()))?;
                     output::line(&format!(" ACME Email: {}", acme.email))?;
+                    if let Some(account) = acme.external_account {
+                        output::line(&format!(" ACME External Account: {}", account.kid))?;
+                    }
                 }
             }
             Ok(())

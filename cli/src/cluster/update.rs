@@ -1,9 +1,10 @@
 //! `swarm cluster update`
 
+use std::io::Read as _;
 use std::time::Duration;
 
 use swarm_flag_values as flag_values;
-use swarm_proto::v1::{AcmeConfig, ClusterSpec, UpdateClusterRequest};
+use swarm_proto::v1::{AcmeConfig, ClusterSpec, ExternalAccount, UpdateClusterRequest};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -12,6 +13,8 @@ use crate::output::human::parse_duration;
 
 /// Maximum attempts of an update that conflicts with another.
 const ATTEMPTS: usize = 5;
+/// Bytes of a key that are read from standard input; more than the managers accept.
+const KEY_INPUT_MAX: u64 = 16 << 10;
 
 /// Update the settings of the swarm
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -44,6 +47,8 @@ pub struct Update {
     /// Maximum number of tasks moved per hour by automatic rebalancing (default 0 = disabled)
     #[arg(long, value_name = "MOVES")]
     rebalance_per_hour: Option<u32>,
+    #[command(flatten)]
+    proxies: super::proxies::ProxyFlags,
     /// ACME directory of the CA for the certificates of routes (default Let's Encrypt)
     #[arg(long, value_name = "URL")]
     acme_directory: Option<String>,
@@ -53,6 +58,15 @@ pub struct Update {
     /// PEM file with a root certificate to trust when connecting to the ACME directory
     #[arg(long, value_name = "FILE", value_parser = contents)]
     acme_ca: Option<String>,
+    /// Key ID of your account at a CA that requires external account binding ("" removes it)
+    #[arg(long, value_name = "ID")]
+    acme_eab_kid: Option<String>,
+    /// File with the Base64 key of that account ("-" for standard input)
+    #[arg(long, value_name = "FILE", requires = "acme_eab_kid")]
+    acme_eab_key_file: Option<String>,
+    /// The content of that file.
+    #[arg(skip)]
+    acme_eab_key: String,
 }
 
 /// Reads a file. An empty path gives no text, which resets the setting.
@@ -63,8 +77,27 @@ fn contents(path: &str) -> std::result::Result<String, String> {
     }
 }
 
+/// Reads the key of an external account from a file or from standard input.
+fn external_key(path: &str) -> Result<String> {
+    let text = if path == "-" {
+        let mut data = Vec::new();
+        let read = std::io::stdin().take(KEY_INPUT_MAX).read_to_end(&mut data);
+        read.map_err(|error| format!("cannot read the key from standard input: {error}"))?;
+        flag_values::Decoded::new(&data).text
+    } else {
+        flag_values::text_file(path)?
+    };
+    match text.trim() {
+        "" => Err("the key of the external account is empty: copy it from the CA".into()),
+        key => Ok(key.to_owned()),
+    }
+}
+
 /// Updates the settings named by the flags.
-pub async fn run(flags: Update, daemon: &Daemon) -> Result {
+pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
+    if let Some(path) = &flags.acme_eab_key_file {
+        flags.acme_eab_key = external_key(path)?;
+    }
     let encrypt = flags.encrypt_overlays;
     let locks = write(flags, daemon).await?;
     output::line("Swarm updated.")?;
@@ -117,6 +150,7 @@ async fn write_once(flags: Update, daemon: &Daemon) -> Result<bool> {
     let version = cluster.version();
     let mut spec = cluster.spec.unwrap_or_default();
     let locks = flags.autolock == Some(true) && !spec.autolock;
+    (flags.proxies.change(&mut spec.trusted_proxies, daemon)).await?;
     change(&mut spec, flags);
     let request = UpdateClusterRequest {
         version,
@@ -143,12 +177,20 @@ fn change(spec: &mut ClusterSpec, flags: Update) {
     spec.encrypt_overlays = flags.encrypt_overlays;
     spec.autolock = flags.autolock.unwrap_or(spec.autolock);
     spec.rebalance_per_hour = flags.rebalance_per_hour.unwrap_or(spec.rebalance_per_hour);
-    if flags.acme_directory.is_some() || flags.acme_email.is_some() || flags.acme_ca.is_some() {
+    let acme = [
+        &flags.acme_directory,
+        &flags.acme_email,
+        &flags.acme_ca,
+        &flags.acme_eab_kid,
+    ];
+    if acme.iter().any(|flag| flag.is_some()) {
+        let key = flags.acme_eab_key;
         let old = spec.acme.take().unwrap_or_default();
         spec.acme = Some(AcmeConfig {
             directory: flags.acme_directory.unwrap_or(old.directory),
             email: flags.acme_email.unwrap_or(old.email),
             trusted_pem: flags.acme_ca.unwrap_or(old.trusted_pem),
+            external_account: flags.acme_eab_kid.map(|kid| ExternalAccount { kid, key }),
         });
     }
     spec.allowed.retain(|name| !flags.disallow.contains(name));

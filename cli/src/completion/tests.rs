@@ -18,7 +18,7 @@ const OBJECTS: [&str; 9] = [
 
 /// The arguments that take free text or a new name, although they are positional or their
 /// placeholder names an object. An entry without an argument stands for the whole command.
-const FREE_TEXT: [&str; 16] = [
+const FREE_TEXT: [&str; 19] = [
     "cert create name",
     "config create name",
     "context create context_name",
@@ -27,6 +27,9 @@ const FREE_TEXT: [&str; 16] = [
     "network create network",
     "service run command",
     "node set-address",
+    "notify add name",
+    "notify add url",
+    "notify heartbeat url",
     "port private_port",
     "port-forward mappings",
     "rename new_name",

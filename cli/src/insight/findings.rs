@@ -22,6 +22,17 @@ pub fn word(severity: Severity) -> &'static str {
     }
 }
 
+/// Splits advice into lines. Its steps "(1) …; (2) …" become a numbered list.
+pub fn advice_lines(advice: &str) -> Vec<String> {
+    let (mut lines, mut rest, mut label) = (Vec::new(), advice, String::new());
+    while let Some((before, after)) = rest.split_once(&format!(" ({}) ", lines.len() + 1)) {
+        lines.push(format!("{label}{}", before.trim_end_matches(';')));
+        (rest, label) = (after, format!("  {}. ", lines.len()));
+    }
+    lines.push(format!("{label}{rest}"));
+    lines
+}
+
 /// Converts findings to JSON.
 pub fn as_json(findings: &[Finding]) -> Value {
     let one = |finding: &Finding| {
@@ -39,4 +50,18 @@ pub fn as_json(findings: &[Finding]) -> Value {
         })
     };
     findings.iter().map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steps_become_a_numbered_list() {
+        assert_eq!(advice_lines("wait; see (2) it"), ["wait; see (2) it"]);
+        assert_eq!(
+            advice_lines("do this: (1) stop (all); (2) start; or not"),
+            ["do this:", "  1. stop (all)", "  2. start; or not"]
+        );
+    }
 }

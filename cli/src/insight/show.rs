@@ -104,6 +104,7 @@ fn cluster(cluster: &Cluster) -> Value {
         "AutoLockManagers": spec.autolock,
         "RebalancePerHour": spec.rebalance_per_hour,
         "ACME": spec.acme.map(|acme| json!({ "Directory": acme.directory, "Email": acme.email })),
+        "TrustedProxies": spec.trusted_proxies.map(|it| json!({ "Networks": it.networks, "TerminateTLS": it.terminate_tls })),
         "DefaultAddrPool": cluster.default_addr_pool,
         "RootCA": cluster.root_ca.as_ref().map(|root| &root.digest),
         "BackupSchedule": backups,

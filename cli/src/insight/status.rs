@@ -221,7 +221,9 @@ fn add_finding(text: &mut Text, finding: &Finding) {
         }
     }
     if !finding.advice.is_empty() {
-        text.line(&format!("    {}", finding.advice));
+        for line in super::findings::advice_lines(&finding.advice) {
+            text.line(&format!("    {line}"));
+        }
     }
 }
 

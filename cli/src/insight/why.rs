@@ -92,7 +92,9 @@ fn text(explanation: &Explanation) -> Text {
     if !explanation.advice.is_empty() {
         text.line("");
     }
-    for (at, advice) in explanation.advice.iter().enumerate() {
+    let advice = explanation.advice.iter();
+    let advice = advice.flat_map(|it| super::findings::advice_lines(it));
+    for (at, advice) in advice.enumerate() {
         let head = if at == 0 { "To do: " } else { "       " };
         text.line(&format!("{head}{advice}"));
     }

@@ -168,7 +168,8 @@ pub struct Create {
     #[arg(short, long)]
     pub publish: Vec<String>,
     /// Serve a host name by HTTPS from a port of the tasks (HOST[/PATH]:PORT, or
-    /// host=HOST,port=PORT,path=/PATH,tls-secret=SECRET,max-body=SIZE)
+    /// host=HOST,port=PORT,path=/PATH; further fields: tls-secret, max-body, redirect, basic-auth,
+    /// forward-auth, forward-auth-header, allow, header, strip-prefix, affinity, timeout)
     #[arg(long)]
     pub route: Vec<String>,
     /// Placement constraints
@@ -302,7 +303,7 @@ pub struct Update {
     /// Remove a published port by its target port
     #[arg(long)]
     pub publish_rm: Vec<String>,
-    /// Add or update an HTTPS route
+    /// Add an HTTPS route, or replace the one with its host name and path
     #[arg(long, value_name = "ROUTE")]
     pub route_add: Vec<String>,
     /// Remove an HTTPS route by its host name and path

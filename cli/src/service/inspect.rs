@@ -7,8 +7,8 @@ use swarm_proto::names::file_path;
 use swarm_proto::ports::IPV6_LABEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    BackendPreference, HealthConfig, HostOptions, ObjectKind, Resources, Service, UpdateConfig,
-    UpdateState, placement_preference,
+    BackendPreference, HealthConfig, HostOptions, ObjectKind, Resources, Route, Service,
+    UpdateConfig, UpdateState, placement_preference,
 };
 
 use super::common;
@@ -243,19 +243,8 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
     if !spec.routes().is_empty() {
         out.head("Routes");
     }
-    for route in spec.routes() {
-        out.line(&format!(" URL = https://{}", route.address()));
-        out.line(&format!("  TargetPort = {}", route.port));
-        out.line(&match route.tls_secret.as_str() {
-            "" => "  Certificate = ACME, unless another route of the host has a secret".to_owned(),
-            secret => format!("  Certificate = secret {secret}"),
-        });
-        if route.max_body > 0 {
-            out.line(&format!(
-                "  MaxBody = {}",
-                output::human::show_bytes(route.max_body)
-            ));
-        }
+    for line in spec.routes().iter().flat_map(route_lines) {
+        out.line(&line);
     }
     if let Some(health) = &container.healthcheck {
         health_check(&mut out, health);
@@ -329,4 +318,44 @@ fn resources(out: &mut Pretty, name: &str, resources: Option<&Resources>) {
     if resources.memory_bytes > 0 {
         out.indented("\tMemory", &show_size(resources.memory_bytes));
     }
+}
+
+fn route_lines(route: &Route) -> Vec<String> {
+    let mut lines = vec![format!(" URL = https://{}", route.address())];
+    let mut put = |name: &str, value: &str| {
+        lines.extend((!value.is_empty()).then(|| format!("  {name} = {value}")));
+    };
+    match route.task_port() {
+        Some(port) => put("TargetPort", &port.to_string()),
+        None => put("Redirect", &format!("https://{}", route.redirect)),
+    }
+    match route.tls_secret.as_str() {
+        "" => put(
+            "Certificate",
+            "ACME, unless another route of the host has a secret",
+        ),
+        secret => put("Certificate", &format!("secret {secret}")),
+    }
+    if route.max_body > 0 {
+        put("MaxBody", &output::human::show_bytes(route.max_body));
+    }
+    put("Allow", &route.allow.join(", "));
+    put("BasicAuth", &route.basic_auth);
+    if let Some(auth) = &route.forward_auth {
+        let (service, port, path) = (&auth.service, auth.port, &auth.path);
+        put("ForwardAuth", &format!("{service}:{port}{path}"));
+        put("ForwardAuthHeaders", &auth.headers.join(", "));
+    }
+    for (name, value) in &route.response_headers {
+        match value.is_empty() {
+            true => put("RemovedHeader", name),
+            false => put("Header", &format!("{name}: {value}")),
+        }
+    }
+    put("StripPrefix", if route.strip_prefix { "true" } else { "" });
+    put("Affinity", if route.affinity { "true" } else { "" });
+    if let Some(timeout) = route.timeout.and_then(|it| Duration::try_from(it).ok()) {
+        put("Timeout", &show_duration(timeout));
+    }
+    lines
 }

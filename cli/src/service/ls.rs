@@ -176,10 +176,7 @@ fn row(service: &Service, no_trunc: bool) -> Row {
         .iter()
         .flat_map(|endpoint| &endpoint.routes);
     let ports = Some(show_ports(ports)).filter(|text| !text.is_empty());
-    let ports: Vec<_> = ports
-        .into_iter()
-        .chain(routes.map(ToString::to_string))
-        .collect();
+    let ports: Vec<_> = ports.into_iter().chain(routes.map(show_route)).collect();
     Row::new([
         ("ID", id.to_owned()),
         ("Image", shown_image(image, false)),
@@ -239,6 +236,24 @@ fn show_ports(ports: &[PortConfig]) -> String {
         })
         .collect();
     shown.join(", ")
+}
+
+/// Shows a route with the names of the options that change how it answers.
+fn show_route(route: &swarm_proto::v1::Route) -> String {
+    let options = [
+        ("allow", !route.allow.is_empty()),
+        ("basic-auth", !route.basic_auth.is_empty()),
+        ("forward-auth", route.forward_auth.is_some()),
+        ("header", !route.response_headers.is_empty()),
+        ("strip-prefix", route.strip_prefix),
+        ("affinity", route.affinity),
+        ("timeout", route.timeout.is_some()),
+    ];
+    let names: Vec<&str> = options.iter().filter(|it| it.1).map(|it| it.0).collect();
+    match names.is_empty() {
+        true => route.to_string(),
+        false => format!("{route} ({})", names.join(" ")),
+    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use swarm_proto::v1::RemoveServiceRequest;
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output::list;
+use crate::output::{list, warned};
 
 /// Remove one or more services
 #[derive(clap::Args, Debug)]
@@ -18,7 +18,7 @@ pub struct Rm {
 pub async fn run(flags: Rm, daemon: &Daemon) -> Result {
     list::each(&flags.services, async |name| {
         let request = RemoveServiceRequest { r#ref: name.into() };
-        Ok(daemon.control().remove_service(request).await?)
+        Ok(warned(daemon.control().remove_service(request).await?))
     })
     .await
 }

@@ -1,5 +1,6 @@
 //! What this node measures about itself and its tasks: resource usage and connections.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,9 @@ use swarm_agent::meter::{Measurement, report};
 use swarm_engine::Containers;
 use swarm_manager::clock::system_clock;
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{GetUsageHistoryRequest, ListCallsResponse, TaskCalls, UsageSample};
+use swarm_proto::v1::{
+    GetRouteTrafficResponse, GetUsageHistoryRequest, ListCallsResponse, TaskCalls, UsageSample,
+};
 use swarm_runtime::ContainerState;
 use swarm_sys::owner::Owner;
 
@@ -29,6 +32,21 @@ impl Node {
         let since = request.since.as_ref().map_or(Duration::ZERO, since_epoch);
         let history = self.usage_history.lock();
         history.samples(request.subject.as_ref(), since, system_clock()())
+    }
+
+    /// Returns what the HTTPS proxy has seen of each route.
+    pub async fn route_traffic(&self) -> GetRouteTrafficResponse {
+        let dataplane = &self.env.dataplane;
+        GetRouteTrafficResponse {
+            routes: dataplane.https_metrics().await.unwrap_or_default().routes,
+            problems: dataplane.route_problems(),
+            enabled: dataplane.serves_routes(),
+        }
+    }
+
+    /// Returns the directory of the HTTPS proxy's access log.
+    pub fn access_log_dir(&self) -> PathBuf {
+        self.env.data_dir.join(crate::route_logs::DIR)
     }
 
     /// Lists the outbound connections of each running task, and the denied inbound ones.

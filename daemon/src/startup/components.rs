@@ -61,7 +61,7 @@ impl Components {
         rebind_sockets(runtime.clone(), &args.run_dir).await;
         let dataplane = Arc::new(KernelDataplane::new(DataplaneConfig {
             https_addr: file.https_listen.0,
-            https_log_dir: args.data_dir.join("https"),
+            https_log_dir: args.data_dir.join(crate::route_logs::DIR),
             ..DataplaneConfig::new(args.run_dir.clone(), current_binary())
         })?);
         let attachments = Attachments::default();

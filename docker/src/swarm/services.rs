@@ -156,6 +156,7 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
         } else {
             let spec = Some(merged(&service, spec.clone()));
             let request = UpdateServiceRequest {
+                replace_route_options: true,
                 service_id: service.id,
                 version,
                 spec,

@@ -112,6 +112,18 @@ pub const TABLE: &[(&str, Allowed)] = &[
         Allowed::ManagerOrLocal(Admin),
     ),
     (
+        "/swarm.v1.Notifier/GetNotifications",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.Notifier/UpdateNotifications",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.Notifier/TestWebhooks",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
         "/swarm.v1.Control/ScheduleBackups",
         Allowed::ManagerOrLocal(Admin),
     ),
@@ -155,6 +167,14 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ),
     (
         "/swarm.v1.Control/UpdateRun",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    (
+        "/swarm.v1.Control/ListCertificates",
+        Allowed::ManagerOrLocal(Read),
+    ),
+    (
+        "/swarm.v1.Control/RenewCertificate",
         Allowed::ManagerOrLocal(Deploy),
     ),
     (
@@ -281,6 +301,8 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.Insight/GetChanges", Allowed::Local(ReadAll)),
     ("/swarm.v1.Insight/CheckNetworks", Allowed::Local(ReadAll)),
     ("/swarm.v1.Insight/GetPast", Allowed::Local(ReadAll)),
+    ("/swarm.v1.Insight/ListRoutes", Allowed::Local(Read)),
+    ("/swarm.v1.Insight/RouteLogs", Allowed::Local(Read)),
     (
         "/swarm.v1.VolumeControl/ListVolumes",
         Allowed::ManagerOrLocal(Read),
@@ -348,6 +370,11 @@ pub const TABLE: &[(&str, Allowed)] = &[
         "/swarm.v1.NodeLocal/GetUsageHistory",
         Allowed::Local(ReadAll),
     ),
+    (
+        "/swarm.v1.NodeLocal/GetRouteTraffic",
+        Allowed::Local(ReadAll),
+    ),
+    ("/swarm.v1.NodeLocal/RouteLogs", Allowed::Local(ReadAll)),
     ("/swarm.v1.NodeLocal/OpenDashboard", Allowed::Local(Admin)),
     ("/swarm.v1.NodeLocal/CloseDashboard", Allowed::Local(Admin)),
     ("/swarm.v1.Recovery/Backup", Allowed::Local(Admin)),

@@ -6,53 +6,139 @@ use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::GeneralName;
+use x509_parser::time::ASN1Time;
 
 /// Maximum size of a certificate chain with its key, in bytes.
 const PEM_MAX: usize = 32 << 10;
+/// How far the issuer's clock may be ahead of ours.
+const SKEW: Duration = Duration::from_secs(5);
 
-/// When a certificate is valid, as times since the Unix epoch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Period {
+/// What the first certificate of a chain says. Times are since the Unix epoch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Leaf {
     /// The start of its validity.
     pub not_before: Duration,
     /// The end of its validity.
     pub not_after: Duration,
+    /// Its serial number, in hexadecimal.
+    pub serial: String,
+    /// The name of its issuer, without control characters.
+    pub issuer: String,
+    /// When the issuer's certificate in the chain expires; `None` if the chain lacks it.
+    issuer_until: Option<Duration>,
+    is_for_servers: bool,
+}
+
+impl Leaf {
+    /// Returns why every client rejects the certificate at `now`, as a phrase that follows it.
+    #[must_use]
+    pub fn defect(&self, now: Duration) -> Option<String> {
+        if self.not_after <= now {
+            Some(format!("has expired ({})", date(self.not_after)))
+        } else if self.not_before > now + SKEW {
+            Some(format!("is not valid before {}", date(self.not_before)))
+        } else {
+            (!self.is_for_servers).then(|| "is not for servers (extended key usage)".to_owned())
+        }
+    }
+
+    /// Whether the chain lacks an unexpired certificate of the issuer. Only clients that already
+    /// know the issuer then accept it.
+    #[must_use]
+    pub fn lacks_issuer(&self, now: Duration) -> bool {
+        self.issuer_until.is_none_or(|until| until <= now)
+    }
+}
+
+fn date(time: Duration) -> String {
+    let time = ASN1Time::from_timestamp(time.as_secs().try_into().unwrap_or(i64::MAX));
+    time.map(|time| time.to_string()).unwrap_or_default()
+}
+
+fn since_epoch(time: ASN1Time) -> Duration {
+    Duration::from_secs(time.timestamp().try_into().unwrap_or(0))
+}
+
+fn invalid(error: impl std::fmt::Display) -> String {
+    format!("has an invalid certificate: {error}")
 }
 
 /// Checks that `pem` holds a certificate chain for `host` and its private key. Does not check who
-/// issued it, or the time.
+/// issued it, or the time. A wildcard `host` needs a certificate with the same wildcard.
 ///
 /// # Errors
 /// Fails with a phrase that follows the name of the PEM's source.
-pub fn check(pem: &[u8], host: &str) -> Result<Period, String> {
+pub fn check(pem: &[u8], host: &str) -> Result<Leaf, String> {
     if pem.len() > PEM_MAX {
         return Err(format!("is larger than {} KiB", PEM_MAX >> 10));
     }
     let pem = normalized(pem);
-    if String::from_utf8_lossy(&pem).contains(",ENCRYPTED") {
+    let text = String::from_utf8_lossy(&pem);
+    if text.contains(",ENCRYPTED") || text.contains("BEGIN ENCRYPTED PRIVATE KEY") {
         return Err("has an encrypted key; decrypt it with `openssl pkey`".to_owned());
     }
-    let chain: Vec<_> = CertificateDer::pem_slice_iter(&pem)
-        .collect::<Result<_, _>>()
-        .map_err(|error| format!("is not valid PEM: {error}"))?;
-    let leaf = chain.first().ok_or("has no PEM certificate")?.clone();
+    let chain = chain_of(&pem)?;
+    let first = chain.first().ok_or("has no PEM certificate")?;
     let key = PrivateKeyDer::from_pem_slice(&pem)
         .map_err(|_| "has no unencrypted PEM private key; append it to the certificate chain")?;
-    let invalid = |error: &dyn std::error::Error| format!("has an invalid certificate: {error}");
-    let parsed = ParsedCertificate::try_from(&leaf).map_err(|error| invalid(&error))?;
-    CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider()).map_err(
-        |error| format!("has a key that is not that of its first certificate, or is neither ECDSA, Ed25519 nor RSA of 2048 to 4096 bits: {error}"),
-    )?;
-    let name = ServerName::try_from(host).map_err(|error| invalid(&error))?;
-    rustls::client::verify_server_name(&parsed, &name)
-        .map_err(|error| format!("has a certificate that is not for {host}: {error}"))?;
-    let (_, leaf) = x509_parser::parse_x509_certificate(&leaf).map_err(|error| invalid(&error))?;
-    let validity = leaf.validity();
-    let [not_before, not_after] = [validity.not_before, validity.not_after]
-        .map(|time| Duration::from_secs(time.timestamp().try_into().unwrap_or(0)));
-    Ok(Period {
-        not_before,
-        not_after,
+    let parsed = ParsedCertificate::try_from(first).map_err(invalid)?;
+    let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| {
+        "has an unsupported key; use ECDSA with the curve P-256 or P-384, Ed25519, or RSA of 2048 to 4096 bits"
+    })?;
+    CertifiedKey::new(chain.clone(), key).keys_match().map_err(|_| {
+        "has a key that is not that of its first certificate; the host's own certificate must come first"
+    })?;
+    let other_name = format!("has a certificate that is not for {host}");
+    if !host.starts_with("*.") {
+        let name = ServerName::try_from(host).map_err(invalid)?;
+        rustls::client::verify_server_name(&parsed, &name)
+            .map_err(|error| format!("{other_name}: {error}"))?;
+    } else if !lists_name(&parse(first)?, host) {
+        return Err(format!("{other_name}: it lacks that wildcard"));
+    }
+    leaf_of(&chain)
+}
+
+/// Reads the first certificate of the chain in `pem`, without checking its name or key.
+///
+/// # Errors
+/// Fails like [`check`].
+pub fn read(pem: &[u8]) -> Result<Leaf, String> {
+    leaf_of(&chain_of(&normalized(pem))?)
+}
+
+fn chain_of(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>();
+    chain.map_err(|error| format!("is not valid PEM: {error}"))
+}
+
+fn parse(der: &[u8]) -> Result<X509Certificate<'_>, String> {
+    Ok(x509_parser::parse_x509_certificate(der).map_err(invalid)?.1)
+}
+
+fn lists_name(certificate: &X509Certificate<'_>, host: &str) -> bool {
+    let names = certificate.subject_alternative_name().ok().flatten();
+    let mut names = names.iter().flat_map(|it| &it.value.general_names);
+    names.any(|name| matches!(name, GeneralName::DNSName(name) if name.eq_ignore_ascii_case(host)))
+}
+
+fn leaf_of(chain: &[CertificateDer<'_>]) -> Result<Leaf, String> {
+    let leaf = parse(chain.first().ok_or("has no PEM certificate")?)?;
+    let issuers = chain.iter().filter_map(|der| parse(der).ok());
+    let issuers = issuers.filter(|it| it.subject().as_raw() == leaf.issuer().as_raw());
+    let issuer = leaf.issuer().iter_common_name().next();
+    let issuer = issuer.and_then(|name| name.as_str().ok());
+    let issuer = issuer.map_or_else(|| leaf.issuer().to_string(), str::to_owned);
+    let usage = leaf.extended_key_usage().ok().flatten();
+    Ok(Leaf {
+        not_before: since_epoch(leaf.validity().not_before),
+        not_after: since_epoch(leaf.validity().not_after),
+        serial: format!("{:X}", leaf.tbs_certificate.serial),
+        issuer: (issuer.chars().filter(|it| !it.is_control()).take(64)).collect(),
+        issuer_until: issuers.map(|it| since_epoch(it.validity().not_after)).max(),
+        is_for_servers: usage.is_none_or(|it| it.value.any || it.value.server_auth),
     })
 }
 
@@ -85,8 +171,9 @@ mod tests {
             chain.trim_end().to_owned() + &key,
             windows,
         ] {
-            let period = check(pem.as_bytes(), "shop.example.com").unwrap();
-            assert!(period.not_before < period.not_after);
+            let leaf = check(pem.as_bytes(), "shop.example.com").unwrap();
+            assert!(leaf.not_before < leaf.not_after);
+            assert_eq!(check(pem.as_bytes(), "*.example.com"), Ok(leaf));
         }
     }
 
@@ -99,6 +186,17 @@ mod tests {
                 "a.example",
                 "decrypt",
             ),
+            (
+                chain.clone() + &key.replace("PRIVATE", "ENCRYPTED PRIVATE"),
+                "a.example",
+                "decrypt",
+            ),
+            (
+                format!("{chain}-----BEGIN PRIVATE KEY-----\nMAA=\n-----END PRIVATE KEY-----\n"),
+                "a.example",
+                "P-256 or P-384",
+            ),
+            (format!("{chain}{key}"), "*.example", "lacks that wildcard"),
             (key.clone(), "a.example", "no PEM certificate"),
             (chain.clone(), "a.example", "private key"),
             (format!("{chain}{other}"), "a.example", "not that of"),
@@ -108,6 +206,25 @@ mod tests {
                 check(pem.as_bytes(), host).unwrap_err().contains(cause),
                 "{cause}"
             );
+        }
+    }
+
+    #[test]
+    fn the_period_and_the_issuer_are_judged_at_a_time() {
+        let mut ca = rcgen::CertificateParams::default();
+        ca.distinguished_name.push(rcgen::DnType::CommonName, "CA");
+        let ca = rcgen::CertifiedIssuer::self_signed(ca, rcgen::KeyPair::generate().unwrap());
+        let (ca, key) = (ca.unwrap(), rcgen::KeyPair::generate().unwrap());
+        let params = rcgen::CertificateParams::new(["a.example".to_owned()]).unwrap();
+        let pem = params.signed_by(&key, &ca).unwrap().pem();
+        let leaf = read(pem.as_bytes()).unwrap();
+        let now = leaf.not_before;
+        assert_eq!((leaf.defect(now), &*leaf.issuer), (None, "CA"));
+        assert!(leaf.defect(Duration::ZERO).unwrap().contains("1975"));
+        assert!(leaf.defect(leaf.not_after).unwrap().contains("expired"));
+        assert!(leaf.lacks_issuer(now));
+        for whole in [pem + &ca.pem(), pair("a.example").0] {
+            assert!(!read(whole.as_bytes()).unwrap().lacks_issuer(now));
         }
     }
 }

@@ -1,6 +1,10 @@
-//! Text for terminals and logs: escaping of control characters, and spelling suggestions.
+//! Users' text: decoding of files, escaping of control characters, and spelling suggestions.
 
+mod decoded;
 mod escape;
+mod lines;
 pub mod spelling;
 
+pub use decoded::Decoded;
 pub use escape::{LogWriter, escape, escape_keeping_layout, is_control};
+pub use lines::{lines, numbered_lines};

@@ -41,6 +41,7 @@ async fn change(
     let mut spec = service.spec.unwrap_or_default();
     change(&mut spec)?;
     let request = UpdateServiceRequest {
+        replace_route_options: true,
         service_id: service.id,
         version,
         spec: Some(spec),

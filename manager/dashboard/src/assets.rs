@@ -31,6 +31,7 @@ const FILES: &[(&str, &str)] = files![
     "/views/nodes.js",
     "/views/overview.js",
     "/views/resources.js",
+    "/views/routes.js",
     "/views/services.js",
     "/views/stacks.js",
     "/views/tasks.js",
@@ -41,8 +42,8 @@ const FILES: &[(&str, &str)] = files![
 ];
 
 /// The first path segments of the views. The application's router handles the rest of the path.
-const VIEWS: [&str; 13] = [
-    "", "stacks", "services", "jobs", "tasks", "nodes", "networks", "volumes", "secrets",
+const VIEWS: [&str; 14] = [
+    "", "stacks", "services", "jobs", "tasks", "routes", "nodes", "networks", "volumes", "secrets",
     "configs", "traffic", "events", "audit",
 ];
 

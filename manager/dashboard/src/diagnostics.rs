@@ -1,4 +1,4 @@
-//! Explanations and events from the `Insight` API, as JSON.
+//! Explanations, routes and events from the `Insight` API, as JSON.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use swarm_manager::clock::system_clock;
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::insight_client::InsightClient;
-use swarm_proto::v1::{EventsRequest, ExplainRequest, Happening, ObjectKind};
+use swarm_proto::v1::{EventsRequest, ExplainRequest, Happening, ListRoutesRequest, ObjectKind};
 use tonic::Status;
 
 /// Maximum number of past events shown.
@@ -49,6 +49,30 @@ pub async fn why(services: &Services, section: &str, id: &str) -> Result<Value, 
         "parts": parts.collect::<Vec<_>>(),
         "advice": explanation.advice,
     }))
+}
+
+/// Returns the list that `swarm route ls` prints.
+pub async fn routes(services: &Services) -> Result<Value, Status> {
+    let listed = insight(services).list_routes(ListRoutesRequest {}).await?;
+    let listed = listed.into_inner();
+    let routes = listed.routes.into_iter().map(|status| {
+        let route = status.route.unwrap_or_default();
+        json!({
+            "id": route.address(),
+            "service": status.service_id,
+            "port": route.port,
+            "redirect": route.redirect,
+            "state": status.state,
+            "certificate": status.certificate,
+            "expires": status.certificate_expires.map(|at| at.seconds),
+            "rate": status.requests_per_second,
+            "requests": status.requests,
+            "errors": status.errors,
+            "median": status.median_micros,
+            "p95": status.p95_micros,
+        })
+    });
+    Ok(json!({"routes": routes.collect::<Value>(), "missing": listed.missing}))
 }
 
 /// Returns whether an event is a normal step in a task's life. That includes waiting for a node,

@@ -83,6 +83,8 @@ pub struct Dashboard {
     live: Arc<Live>,
     /// The traffic between services.
     traffic: Cached,
+    /// The routes with their requests.
+    routes: Cached,
     /// The last hour's events of all objects, without routine ones.
     events: Cached,
     terminals: Terminals,
@@ -123,6 +125,7 @@ impl Dashboard {
             auth: Mutex::default(),
             sessions: Quota::new(SESSION_CONNECTIONS_MAX, CONNECTIONS_MAX),
             traffic: Cached::default(),
+            routes: Cached::default(),
             events: Cached::default(),
             terminals: Terminals::default(),
             open: tokio::sync::Mutex::default(),

@@ -188,6 +188,7 @@ fn service(
         }),
         "ports": ports.collect::<Value>(),
         "ingress": ingress,
+        "routed": spec.is_some_and(|spec| !spec.routes().is_empty()),
         "networks": networks.map(|network| network.target.as_str()).collect::<Value>(),
         "secrets": ids(container.map_or(&[], |container| &container.secrets)),
         "configs": ids(container.map_or(&[], |container| &container.configs)),

@@ -233,6 +233,7 @@ impl Dashboard {
                     false => ok(&events.await?),
                 }
             }
+            ["routes"] => ok(&self.routes.get(diagnostics::routes(services)).await?),
             ["traffic"] => ok(&self.traffic().await?),
             ["calls"] => ok(&self.traffic().await?["calls"]),
             ["services", id, "logs"] => {

@@ -12,6 +12,7 @@ import { Search } from "/parts/search.js";
 import { NodePage, NodesPage } from "/views/nodes.js";
 import { OverviewPage } from "/views/overview.js";
 import * as resources from "/views/resources.js";
+import { RoutesPage } from "/views/routes.js";
 import { JobsPage, ServicePage, ServicesPage, isJob } from "/views/services.js";
 import { StackPage, StacksPage, memberIds } from "/views/stacks.js";
 import { TaskPage, TasksPage } from "/views/tasks.js";
@@ -40,6 +41,7 @@ const VIEWS = [
   { path: "services", label: "Services", list: ServicesPage, item: ServicePage, ids: () => ids(all("services").filter((it) => !isJob(it))) },
   { path: "jobs", label: "Jobs", list: JobsPage, item: ServicePage, ids: () => ids(all("services").filter(isJob)) },
   { path: "tasks", label: "Tasks", list: TasksPage, item: TaskPage },
+  { path: "routes", label: "Routes", list: RoutesPage },
   { group: "Cluster", path: "nodes", label: "Nodes", list: NodesPage, item: NodePage, ids: () => ids(all("nodes")) },
   { path: "networks", label: "Networks", list: resources.NetworksPage, item: resources.NetworkPage, ids: () => ids(all("networks")) },
   { path: "volumes", label: "Volumes", list: resources.VolumesPage, item: resources.VolumePage, ids: () => ids(all("volumes")) },

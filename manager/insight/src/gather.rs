@@ -20,7 +20,7 @@ use crate::{ClusterAccess, display};
 /// How long to wait for the leader before also querying the nodes and the other managers.
 const HEAD_START: Duration = Duration::from_millis(250);
 /// Timeout for querying one node.
-const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of nodes queried concurrently.
 pub(crate) const CONCURRENCY_MAX: usize = 64;
 /// Number of log lines fetched for a failed task.
@@ -123,8 +123,9 @@ fn host_results<'a>(
             tasks.push(task.id.clone());
         }
     }
-    let queries =
-        stream::iter(logs).map(move |(node_id, tasks)| query_host(access, clock, node_id, tasks));
+    let has_routes = state.routes().next().is_some();
+    let queries = stream::iter(logs)
+        .map(move |(node_id, tasks)| query_host(access, clock, node_id, tasks, has_routes));
     queries.buffer_unordered(CONCURRENCY_MAX)
 }
 
@@ -133,6 +134,7 @@ async fn query_host(
     clock: &Clock,
     node_id: String,
     tasks: Vec<String>,
+    has_routes: bool,
 ) -> (String, Result<HostFacts, String>) {
     let info = async {
         let sent = clock();
@@ -145,9 +147,26 @@ async fn query_host(
     for task in &tasks {
         logs.push(last_lines(access, &node_id, task));
     }
-    let (host, logs) = join(info, join_all(logs)).await;
+    let routes = async {
+        if !has_routes {
+            return None;
+        }
+        let limit = access.node_timeout(NODE_TIMEOUT);
+        timeout(limit, access.route_traffic(&node_id))
+            .await
+            .ok()?
+            .ok()
+    };
+    let (host, logs, routes) = join3(info, join_all(logs), routes).await;
     let logs = tasks.into_iter().zip(logs).collect();
-    (node_id, host.map(|host| HostFacts { logs, ..host }))
+    (
+        node_id,
+        host.map(|host| HostFacts {
+            logs,
+            routes,
+            ..host
+        }),
+    )
 }
 
 /// Fetches the end of a task's log. Returns no lines if the log is unavailable.
@@ -200,7 +219,9 @@ fn without_leader(state: &State, members: &[Member]) -> String {
 #[cfg(test)]
 mod tests {
     use swarm_manager::clock::system_clock;
-    use swarm_proto::v1::{CheckNodeResponse, InfoResponse, Trial};
+    use swarm_proto::v1::{
+        CheckNodeResponse, GetRouteTrafficResponse, InfoResponse, RouteLogsRequest, Trial,
+    };
     use swarm_store::Leadership;
     use swarm_store::testing::LocalConsensus;
 
@@ -229,6 +250,18 @@ mod tests {
         }
 
         async fn last_lines(&self, _: &str, _: &str, _: u64) -> Result<Vec<String>, String> {
+            std::future::pending().await
+        }
+
+        async fn route_traffic(&self, _: &str) -> Result<GetRouteTrafficResponse, Status> {
+            std::future::pending().await
+        }
+
+        async fn route_logs(
+            &self,
+            _: &str,
+            _: RouteLogsRequest,
+        ) -> Result<crate::RouteLogs, Status> {
             std::future::pending().await
         }
 

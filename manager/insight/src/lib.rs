@@ -13,23 +13,33 @@ pub mod metrics;
 mod paths;
 mod replica;
 pub mod report;
+mod route_logs;
+mod routes;
 mod service;
 mod service_health;
 #[cfg(test)]
 mod testing;
+mod traffic;
 mod view;
 pub mod why;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_proto::v1::{CheckNodeResponse, InfoResponse, Trial};
+use futures::stream::BoxStream;
+use swarm_proto::v1::{
+    CheckNodeResponse, GetRouteTrafficResponse, InfoResponse, RouteLogsRequest, RouteLogsResponse,
+    Trial,
+};
 use swarm_store::Consensus;
 use tonic::Status;
 
 pub use crate::gather::{Observation, observe};
 use crate::journal::Journal;
 pub use crate::service::InsightService;
+
+/// A stream of lines of access logs.
+pub type RouteLogs = BoxStream<'static, Result<RouteLogsResponse, Status>>;
 
 /// Handles to the local manager's Raft state and event journal, for serving one request.
 pub struct QueryContext {
@@ -75,6 +85,22 @@ pub trait ClusterAccess: Send + Sync + 'static {
         task_id: &str,
         count: u64,
     ) -> Result<Vec<String>, String>;
+
+    /// Fetches what a node's HTTPS proxy has seen of each route.
+    ///
+    /// # Errors
+    /// Fails if the node does not respond, or runs an earlier release.
+    async fn route_traffic(&self, node_id: &str) -> Result<GetRouteTrafficResponse, Status>;
+
+    /// Opens a node's access log.
+    ///
+    /// # Errors
+    /// Fails like [`Self::route_traffic`].
+    async fn route_logs(
+        &self,
+        node_id: &str,
+        request: RouteLogsRequest,
+    ) -> Result<RouteLogs, Status>;
 
     /// Returns whether `addr` (host:port) accepts TCP connections.
     async fn is_reachable(&self, addr: &str) -> bool;

@@ -24,8 +24,10 @@ mod jobs;
 mod managers;
 mod networks;
 mod nodes;
+mod notifications;
 mod objects;
 mod paths;
+mod routes;
 mod services;
 #[cfg(test)]
 mod tests;
@@ -34,6 +36,7 @@ mod volumes;
 
 use swarm_proto::v1::{Finding, Report};
 
+pub use self::assets::certificate_host;
 pub(crate) use self::backups::last_backups;
 pub use self::code::Code;
 pub use self::facts::{Facts, HostFacts, Hosts};
@@ -63,7 +66,9 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     encryption::check(state, &mut found);
     volumes::check(state, &mut found);
     let running = services::check(view, facts, &mut found);
+    routes::check(view, facts, &mut found);
     backups::check(state, &mut found);
+    notifications::check(state, &mut found);
     let [last_backup, oldest_volume_backup] = last_backups(state);
 
     let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);

@@ -4,7 +4,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt as _, stream};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use swarm_identity::principal_of;
 use swarm_manager::clock::Clock;
 use swarm_manager::control::stale_read_after;
 use swarm_proto::image::ImageRef;
@@ -13,13 +14,13 @@ use swarm_proto::v1::insight_server::Insight;
 use swarm_proto::v1::{
     CheckNetworksRequest, CheckNetworksResponse, EventsRequest, EventsResponse, ExplainRequest,
     Explanation, ForecastRequest, ForecastResponse, GetChangesRequest, GetChangesResponse,
-    GetPastRequest, GetReportRequest, Happening, Object, ObjectChange, ObjectKind, Report,
+    GetPastRequest, GetReportRequest, Happening, ListRoutesRequest, ListRoutesResponse, Object,
+    ObjectChange, ObjectKind, Report, RouteLogsRequest,
 };
 use swarm_store::{Member, ResolveError, State, Watch, WatchError};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
-use crate::ClusterAccess;
 use crate::forecast::{self, Change};
 use crate::gather::{CONCURRENCY_MAX, Observation, last_lines, no_response, observe};
 use crate::journal::filter::EventFilter;
@@ -27,6 +28,7 @@ use crate::journal::{entry, past};
 use crate::paths::Plan;
 use crate::report::{Facts, Hosts, report};
 use crate::why::{self, Explained, View};
+use crate::{ClusterAccess, RouteLogs, route_logs, routes};
 
 /// Timeout for reaching the leader before a network check or a forecast.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -266,6 +268,41 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
             report
         });
         Ok(Response::new(report.await?))
+    }
+
+    async fn list_routes(
+        &self,
+        request: Request<ListRoutesRequest>,
+    ) -> Result<Response<ListRoutesResponse>, Status> {
+        let caller = principal_of(&request);
+        let Observation { state, facts } = observe(&*self.access, &self.clock).await?;
+        let now = (self.clock)();
+        let list = move || routes::list(&View::new(&state, now), &facts, &caller.rights);
+        Ok(Response::new(compute(list).await?))
+    }
+
+    type RouteLogsStream = RouteLogs;
+
+    async fn route_logs(
+        &self,
+        request: Request<RouteLogsRequest>,
+    ) -> Result<Response<RouteLogs>, Status> {
+        let caller = principal_of(&request);
+        let (Ok(state) | Err(state)) = self.read().await?;
+        let logs = route_logs::open(&*self.access, &state, &caller.rights, request.into_inner());
+        let (logs, consensus) = (logs.await?, self.access.context().await?.consensus);
+        let checked = logs.map_ok(move |mut message| {
+            // While the user follows, a service may leave their scope, or its name go to another.
+            if caller.rights.are_limited() {
+                let state = consensus.store().state();
+                message.lines.retain(|line| {
+                    let service = state.service_by_name(&line.service);
+                    service.is_some_and(|it| caller.rights.cover(it.labels()))
+                });
+            }
+            message
+        });
+        Ok(Response::new(Box::pin(checked)))
     }
 
     async fn check_networks(

@@ -2,17 +2,21 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use http::header::HOST;
+use http::header::{HOST, RETRY_AFTER};
 use http_body_util::{BodyExt as _, Full, Limited};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
+use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use swarm_proto::routes::{CHALLENGE_PATH, PORTS};
 use swarm_tls::Trust;
 
-use crate::timing::ACME_REQUEST_TIMEOUT;
+use super::fault::{Fault, Reply, Step, Stop};
+use crate::clock::Clock;
+use crate::timing::{ACME_REQUEST_TIMEOUT, RENEWAL_INFO_INTERVAL};
 
 /// Maximum size of a response, in bytes.
 const RESPONSE_MAX: usize = 256 << 10;
@@ -79,6 +83,64 @@ impl HttpClient for Client {
                 .await
                 .map_err(other)?;
             Ok(http::Response::from_parts(head, Full::new(body.to_bytes())).into())
+        })
+    }
+}
+
+/// Remembers the CA's last reply in one sequence of requests. The library's errors have neither its
+/// status nor its headers.
+#[derive(Clone)]
+pub(super) struct Replies {
+    last: Arc<Mutex<Reply>>,
+    clock: Clock,
+}
+
+impl Replies {
+    pub fn new(clock: Clock) -> Self {
+        let last = Arc::default();
+        Self { last, clock }
+    }
+
+    /// Returns a client that sends with `client`, and records here.
+    pub fn of(&self, client: Box<dyn HttpClient>) -> Box<dyn HttpClient> {
+        Box::new(Recorder(client, self.clone()))
+    }
+
+    pub fn last(&self) -> Reply {
+        self.last.lock().clone()
+    }
+
+    pub fn fault(&self, step: Step, error: Error) -> Stop {
+        let reply = self.last();
+        Stop::Ca(Box::new(Fault { step, error, reply }))
+    }
+}
+
+struct Recorder(Box<dyn HttpClient>, Replies);
+
+impl HttpClient for Recorder {
+    fn request(
+        &self,
+        request: http::Request<BodyWrapper<Bytes>>,
+    ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
+        let (replies, is_signed) = (self.1.clone(), request.method() == http::Method::POST);
+        *replies.last.lock() = Reply::default();
+        let response = self.0.request(request);
+        Box::pin(async move {
+            let BytesResponse {
+                mut parts,
+                mut body,
+            } = response.await?;
+            let body = body.into_bytes().await.map_err(Error::Other)?;
+            let reply = Reply::new(is_signed, &parts, &body, (replies.clock)());
+            // The library panics on a huge delay, and rejects renewal information without one.
+            let delay = (reply.retry_after).or((!is_signed).then_some(RENEWAL_INFO_INTERVAL));
+            parts.headers.remove(RETRY_AFTER);
+            if let Some(delay) = delay {
+                parts.headers.insert(RETRY_AFTER, delay.as_secs().into());
+            }
+            *replies.last.lock() = reply;
+            Ok(http::Response::from_parts(parts, Full::new(body)).into())
         })
     }
 }

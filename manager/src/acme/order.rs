@@ -1,287 +1,360 @@
-//! One attempt to get a certificate: places or resumes an order, and stores the result.
+//! One attempt for a host name: places or resumes an order, revokes what it has replaced, and stores
+//! the result.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use instant_acme::{
-    Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Error, Identifier, NewAccount,
-    NewOrder, Order, OrderStatus, RetryPolicy,
+    Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Error, Identifier, NewOrder,
+    Order, OrderStatus, RetryPolicy, RevocationRequest,
 };
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use swarm_identity::host_certificate;
-use swarm_proto::actions::{create, update};
-use swarm_proto::id::random_id;
-use swarm_proto::time::timestamp;
-use swarm_proto::v1::object::Object;
-use swarm_proto::v1::{
-    AcmeAccount, AcmeConfig, AcmeOrder, Certificate, Cluster, IssuedCertificate, OrderFailure,
-    StoreAction, rejection,
-};
-use swarm_store::{ProposeError, State};
-use tokio::sync::Mutex;
+use swarm_proto::time::{since_epoch, timestamp};
+use swarm_proto::v1::{AcmeConfig, AcmeOrder, Certificate, IssuedCertificate, OrderFailure};
+use swarm_store::ProposeError;
 
-use super::client::{Web, other};
-use super::{failure, probe};
-use crate::certificates;
-use crate::leader::LoopContext;
-use crate::timing::{ACME_STEP_TIMEOUT, ORDER_RETRY};
+use super::account::Accounts;
+use super::client::{Replies, other};
+use super::explain::explain;
+use super::fault::{Fault, Progress, Remedy, Step, Stop};
+use super::records::Records;
+use super::{probe, renewal_info};
+use crate::certificates::{self, RETRY_MAX, RETRY_SOON, backed_off, expiry, upkeep};
+use crate::timing::{ACME_LAG_RETRY, ACME_STEP_TIMEOUT, ORDER_RETRY};
 
 /// ACME has no notifications, so the state of an order is polled.
 const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.3).timeout(ACME_STEP_TIMEOUT);
+/// How often one attempt applies [`Remedy::Repeat`].
+const REPEATS_MAX: usize = 5;
+/// Maximum length of a challenge's token.
+const TOKEN_MAX: usize = 256;
 
-/// Why an attempt has ended without a certificate.
-#[derive(Debug, thiserror::Error)]
-enum Stop {
-    #[error(transparent)]
-    Acme(#[from] Error),
-    #[error(transparent)]
-    Store(#[from] ProposeError),
+struct Attempt<'a> {
+    accounts: &'a Accounts,
+    records: &'a Records,
+    host: &'a str,
+    config: AcmeConfig,
+    replies: Replies,
+    /// Thumbprint of the account in use.
+    thumbprint: String,
+    /// Hostnames of the nodes that have not answered the challenge.
+    closed: Vec<String>,
 }
 
-/// Whether a write failed only because its object had changed.
-pub(super) fn is_conflict(error: &ProposeError) -> bool {
-    matches!(error, ProposeError::Rejected(it) if it.code() != rejection::Code::StaleTerm)
+/// Does what is due for `host`, and stores the result or the reason why there is none.
+pub(super) async fn attempt(accounts: &Accounts, host: &str) -> Result<(), ProposeError> {
+    let records = &accounts.records;
+    // A new leader's replica may lack what the previous one has stored last.
+    let Ok(state) = records.0.consensus.read().await else {
+        tokio::time::sleep(ORDER_RETRY).await;
+        return Ok(());
+    };
+    let is_due = |due: &Duration| *due <= records.now();
+    let orders = certificates::schedule(&state).get(host).is_some_and(is_due);
+    let revokes = (certificates::revocations(&state).get(host)).is_some_and(is_due);
+    let mut attempt = Attempt {
+        accounts,
+        records,
+        host,
+        config: certificates::config(&state),
+        replies: Replies::new(records.0.clock.clone()),
+        thumbprint: String::new(),
+        closed: Vec::new(),
+    };
+    drop(state);
+    match (orders, revokes) {
+        (true, _) => attempt.renew().await,
+        (false, true) => attempt.revoke_all().await,
+        (false, false) => Ok(()),
+    }
 }
 
-pub(super) struct Orders {
-    context: LoopContext,
-    web: Arc<dyn Web>,
-    /// Lets only one order register the account.
-    registering: Mutex<()>,
-}
-
-impl Orders {
-    pub fn new(context: LoopContext, web: Arc<dyn Web>) -> Self {
-        let registering = Mutex::new(());
-        Self {
-            context,
-            web,
-            registering,
-        }
-    }
-
-    fn state(&self) -> Arc<State> {
-        self.context.consensus.store().state()
-    }
-
-    /// Stores a certificate for `host`, or the reason why there is none.
-    pub async fn attempt(&self, host: &str) -> Result<(), ProposeError> {
-        // A new leader's replica may lack what the previous one has stored last.
-        let Ok(state) = self.context.consensus.read().await else {
-            tokio::time::sleep(ORDER_RETRY).await;
-            return Ok(());
-        };
-        let is_due = |due: &Duration| *due <= self.context.now();
-        if !certificates::schedule(&state).get(host).is_some_and(is_due) {
-            return Ok(());
-        }
-        let (config, mut closed) = (certificates::config(&state), Vec::new());
-        drop(state);
-        match self.obtain(host, &config, &mut closed).await {
-            Ok(issued) => self.store_certificate(host, &config, issued).await,
-            Err(Stop::Store(error)) => Err(error),
-            Err(Stop::Acme(error)) => self.store_failure(host, &config, &error, &closed).await,
-        }
-    }
-
-    async fn obtain(
-        &self,
-        host: &str,
-        config: &AcmeConfig,
-        closed: &mut Vec<String>,
-    ) -> Result<IssuedCertificate, Stop> {
-        let account = self.account(config).await?;
-        let (mut order, stored) = self.order(&account, host).await?;
-        if order.state().status == OrderStatus::Pending {
-            *closed =
-                probe::closed_nodes(&*self.web, &self.state(), host, &stored.thumbprint).await;
-            validate(&mut order).await?;
-        }
-        if order.state().status == OrderStatus::Ready {
-            let request = signing_request(host, &stored.key_pem).map_err(other)?;
-            order.finalize_csr(&request).await?;
-        }
-        let chain = order.poll_certificate(&POLLING).await?;
-        let period =
-            host_certificate::check(&[chain.as_bytes(), &stored.key_pem].join(&b'\n'), host);
-        let period =
-            period.map_err(|_| Error::Str("the CA has returned an unusable certificate"))?;
-        Ok(IssuedCertificate {
-            chain_pem: chain.into(),
-            key_pem: stored.key_pem,
-            not_before: Some(timestamp(period.not_before)),
-            not_after: Some(timestamp(period.not_after)),
-            directory: config.url().to_owned(),
-        })
-    }
-
-    /// Returns the cluster's account, and registers one if there is none for these settings.
-    async fn account(&self, config: &AcmeConfig) -> Result<Account, Stop> {
-        let builder = Account::builder_with_http(self.web.acme(&config.trusted_pem).await?);
-        let guard = self.registering.lock().await;
-        let known = self
-            .state()
-            .cluster()
-            .and_then(|it| it.acme_account.clone());
-        if let Some(known) =
-            known.filter(|it| it.directory == config.url() && it.email == config.email)
-        {
-            drop(guard);
-            let credentials = serde_json::from_slice(&known.credentials).map_err(other)?;
-            return Ok(builder.from_credentials(credentials).await?);
-        }
-        let contact = format!("mailto:{}", config.email);
-        let new = NewAccount {
-            contact: &[contact.as_str()][..usize::from(!config.email.is_empty())],
-            terms_of_service_agreed: true,
-            only_return_existing: false,
-        };
-        let (account, credentials) = builder.create(&new, config.url().to_owned(), None).await?;
-        let stored = AcmeAccount {
-            directory: config.url().to_owned(),
-            email: config.email.clone(),
-            credentials: serde_json::to_vec(&credentials).map_err(other)?.into(),
-            thumbprint: account.key_thumbprint().to_owned(),
-        };
-        self.store_account(Some(stored)).await?;
+impl Attempt<'_> {
+    async fn account(&mut self) -> Result<Account, Stop> {
+        let account = self.accounts.get(&self.config, &self.replies).await?;
+        account.key_thumbprint().clone_into(&mut self.thumbprint);
         Ok(account)
     }
 
-    /// Returns the stored order if it can still succeed. Otherwise places one, and stores it with the
-    /// key of its certificate.
-    async fn order(&self, account: &Account, host: &str) -> Result<(Order, AcmeOrder), Stop> {
-        let stored = self
-            .state()
-            .certificate_of(host)
-            .and_then(|it| it.order.clone());
-        if let Some(stored) = stored.filter(|it| it.thumbprint == account.key_thumbprint()) {
-            match account.order(stored.url.clone()).await {
-                Ok(mut order) => {
-                    if order.state().status != OrderStatus::Invalid {
-                        return Ok((order, stored));
-                    }
+    /// Orders, and applies the remedies that need no back-off.
+    async fn renew(&mut self) -> Result<(), ProposeError> {
+        let mut applied = Vec::new();
+        loop {
+            let fault = match self.obtain(applied.last() != Some(&Remedy::Replace)).await {
+                Ok(issued) => return self.store_certificate(issued).await,
+                Err(Stop::Store(error)) => return Err(error),
+                Err(Stop::Ca(fault)) => fault,
+            };
+            let remedy = fault.remedy(progress(&self.records.get(self.host), self.records.now()));
+            let count = applied.iter().filter(|it| **it == remedy).count();
+            if remedy == Remedy::Register {
+                self.accounts.forget(&self.config, &self.thumbprint).await?;
+            }
+            match remedy {
+                Remedy::Repeat if count < REPEATS_MAX => tokio::time::sleep(ACME_LAG_RETRY).await,
+                Remedy::Replace | Remedy::Register if count == 0 => {}
+                _ => {
+                    let discard = |record: &mut Certificate| {
+                        record.order.take_if(|_| remedy == Remedy::Discard);
+                    };
+                    return self.store_failure(&fault, discard).await;
                 }
-                Err(error) if is_final(&error) => {}
-                Err(error) => return Err(error.into()),
+            }
+            applied.push(remedy);
+        }
+    }
+
+    async fn obtain(&mut self, may_resume: bool) -> Result<IssuedCertificate, Stop> {
+        let account = self.account().await?;
+        let replies = &self.replies.clone();
+        let at = |step: Step| move |error: Error| replies.fault(step, error);
+        let stored = self.records.get(self.host).order.clone();
+        let mut resumed = None;
+        if let Some(stored) = stored.filter(|it| may_resume && it.thumbprint == self.thumbprint) {
+            let order = account.order(stored.url.clone()).await;
+            let mut order = order.map_err(at(Step::Await))?;
+            resumed = (order.state().status != OrderStatus::Invalid).then_some((order, stored));
+        }
+        let (mut order, stored) = match resumed {
+            Some(resumed) => resumed,
+            None => self.place(&account).await?,
+        };
+        if order.state().status == OrderStatus::Pending {
+            let token = token(&mut order).await.map_err(at(Step::Validate))?;
+            if let Some(token) = token {
+                self.publish(token).await?;
+            }
+            validate(&mut order).await.map_err(at(Step::Validate))?;
+        }
+        if order.state().status == OrderStatus::Ready {
+            let request = signing_request(self.host, &stored.key_pem).map_err(other);
+            let request = request.map_err(at(Step::Finalize))?;
+            let since = Some(timestamp(self.records.now()));
+            let mark = |record: &mut Certificate| {
+                if let Some(order) = record.order.as_mut().filter(|it| !it.finalized) {
+                    (order.finalized, order.since, order.tokens) = (true, since, Vec::new());
+                }
+            };
+            self.records.change(self.host, mark).await?;
+            (order.finalize_csr(&request).await).map_err(at(Step::Finalize))?;
+        }
+        let chain = match order.state().status {
+            OrderStatus::Valid => (order.certificate().await).map(Option::unwrap_or_default),
+            _ => order.poll_certificate(&POLLING).await,
+        };
+        let step = match order.state().status {
+            OrderStatus::Valid => Step::Download,
+            _ => Step::Await,
+        };
+        let pem = [chain.map_err(at(step))?.as_bytes(), &stored.key_pem].join(&b'\n');
+        let record = self.records.get(self.host);
+        let accepted = accept(&pem, self.host, &record, self.records.now());
+        let issued = accepted.map_err(|(step, why)| replies.fault(step, other(why)))?;
+        Ok(IssuedCertificate {
+            directory: self.config.url().to_owned(),
+            ..issued
+        })
+    }
+
+    /// Places an order, and stores it with a new key for its certificate.
+    async fn place(&self, account: &Account) -> Result<(Order, AcmeOrder), Stop> {
+        let failed = |error| self.replies.fault(Step::Place, error);
+        let names = [Identifier::Dns(self.host.to_owned())];
+        let old = self.records.get(self.host).issued.clone();
+        let old = old.filter(|it| it.directory == self.config.url());
+        let mut placed = None;
+        if let Some(old) = old.as_ref().and_then(renewal_info::identifier) {
+            // A CA may not know `replaces`, or count the old certificate as already replaced.
+            match account
+                .new_order(&NewOrder::new(&names).replaces(old))
+                .await
+            {
+                Ok(order) => placed = Some(order),
+                Err(error) if matches!(self.replies.last().status, None | Some(429 | 502..)) => {
+                    return Err(failed(error));
+                }
+                Err(_) => {}
             }
         }
-        let names = [Identifier::Dns(host.to_owned())];
-        let order = account.new_order(&NewOrder::new(&names)).await?;
+        let order = match placed {
+            Some(order) => order,
+            None => (account.new_order(&NewOrder::new(&names)).await).map_err(failed)?,
+        };
+        let key = KeyPair::generate().map_err(other).map_err(failed)?;
         let stored = AcmeOrder {
             url: order.url().to_owned(),
-            key_pem: KeyPair::generate().map_err(other)?.serialize_pem().into(),
-            thumbprint: account.key_thumbprint().to_owned(),
+            key_pem: key.serialize_pem().into(),
+            thumbprint: self.thumbprint.clone(),
+            since: Some(timestamp(self.records.now())),
+            ..AcmeOrder::default()
         };
-        self.change(host, |record| record.order = Some(stored.clone()))
-            .await?;
-        tracing::info!(host, "ordered a certificate");
+        let store = |record: &mut Certificate| record.order = Some(stored.clone());
+        self.records.change(self.host, store).await?;
+        tracing::info!(host = self.host, "ordered a certificate");
         Ok((order, stored))
     }
 
-    async fn store_certificate(
-        &self,
-        host: &str,
-        config: &AcmeConfig,
-        issued: IssuedCertificate,
-    ) -> Result<(), ProposeError> {
-        tracing::info!(host, "received a certificate");
-        let now = self.context.now();
+    /// Stores the challenge's token, and waits until the nodes answer it.
+    async fn publish(&mut self, token: String) -> Result<(), ProposeError> {
         let store = |record: &mut Certificate| {
-            let before = record.failure.take();
-            (record.issued, record.order) = (Some(issued), None);
+            (record.order.iter_mut()).for_each(|order| order.tokens = vec![token.clone()]);
+        };
+        self.records.change(self.host, store).await?;
+        let (web, state) = (&*self.accounts.web, self.records.state());
+        self.closed = probe::closed_nodes(web, &state, self.host, &token, &self.thumbprint).await;
+        Ok(())
+    }
+
+    async fn store_certificate(&self, issued: IssuedCertificate) -> Result<(), ProposeError> {
+        tracing::info!(host = self.host, "received a certificate");
+        let now = self.records.now();
+        let store = |record: &mut Certificate| {
+            (record.issued, record.order, record.requested_at) = (Some(issued), None, None);
             // Without a delay, a wrong clock would cause one order after another.
-            if certificates::renewal_time(record, config) <= now {
+            record.failure = (certificates::renewal_time(record, &self.config) <= now).then(|| {
                 let failure = OrderFailure {
                     cause: "the new certificate is already due for renewal".to_owned(),
                     advice: "correct the managers' clocks".to_owned(),
-                    config: Some(config.clone()),
+                    config: Some(self.config.clone()),
                     ..OrderFailure::default()
                 };
-                record.failure = Some(certificates::backed_off(failure, before.as_ref(), now));
-            }
+                backed_off(failure, record, RETRY_MAX, now)
+            });
         };
-        self.change(host, store).await
+        self.records.change(self.host, store).await
     }
 
     async fn store_failure(
         &self,
-        host: &str,
-        config: &AcmeConfig,
-        error: &Error,
-        closed: &[String],
-    ) -> Result<(), ProposeError> {
-        if matches!(error, Error::Api(problem) if failure::kind(problem) == "accountDoesNotExist") {
-            self.store_account(None).await?;
-        }
-        let failure = failure::explain(error, host, config, closed);
-        tracing::warn!(host, cause = failure.cause, "cannot get a certificate");
-        let store = |record: &mut Certificate| {
-            let failure =
-                certificates::backed_off(failure, record.failure.as_ref(), self.context.now());
-            record.failure = Some(failure);
-            record.order.take_if(|_| is_final(error));
-        };
-        self.change(host, store).await
-    }
-
-    async fn store_account(&self, acme_account: Option<AcmeAccount>) -> Result<(), ProposeError> {
-        let cluster = self.state().cluster().map(|old| Cluster::clone(old));
-        let cluster = Cluster {
-            acme_account,
-            ..cluster.unwrap_or_default()
-        };
-        self.commit(update(cluster)).await
-    }
-
-    async fn change(
-        &self,
-        host: &str,
+        fault: &Fault,
         edit: impl FnOnce(&mut Certificate),
     ) -> Result<(), ProposeError> {
-        let old = self
-            .state()
-            .certificate_of(host)
-            .map(|old| Certificate::clone(old));
-        let write = if old.is_some() { update } else { create };
-        let mut record = old.unwrap_or_else(|| Certificate {
-            id: random_id(),
-            host: host.to_owned(),
-            ..Certificate::default()
-        });
-        edit(&mut record);
-        self.commit(write(Object::Certificate(record))).await
+        let now = self.records.now();
+        let failure = OrderFailure {
+            held_until: fault.delay().map(|delay| timestamp(now + delay)),
+            ..explain(fault, self.host, &self.config, &self.closed)
+        };
+        tracing::warn!(
+            host = self.host,
+            cause = failure.cause,
+            "a request to the CA has failed"
+        );
+        let max = if fault.is_outage() {
+            RETRY_SOON
+        } else {
+            RETRY_MAX
+        };
+        let store = |record: &mut Certificate| {
+            record.failure = Some(backed_off(failure, record, max, now));
+            edit(record);
+        };
+        self.records.change(self.host, store).await
     }
 
-    async fn commit(&self, action: StoreAction) -> Result<(), ProposeError> {
-        let index = self.context.propose(vec![action]).await?;
-        self.context.consensus.store().wait_for(index).await;
-        Ok(())
+    /// Revokes the replaced certificates. One that the CA refuses stays listed until it expires.
+    async fn revoke_all(&mut self) -> Result<(), ProposeError> {
+        let record = self.records.get(self.host);
+        let waiting: Vec<_> = certificates::revocable(&record).cloned().collect();
+        let (mut revoked, mut failed) = (Vec::new(), None);
+        for old in waiting {
+            match self.revoke(&old).await {
+                Err(Stop::Store(error)) => return Err(error),
+                Err(Stop::Ca(fault)) if fault.kind() != "alreadyRevoked" => failed = Some(fault),
+                _ => revoked.push(old),
+            }
+        }
+        let has_failed = failed.is_some();
+        let store = |record: &mut Certificate| {
+            record.to_revoke.retain(|it| !revoked.contains(it));
+            record.failure.take_if(|_| !has_failed);
+        };
+        let Some(fault) = failed else {
+            tracing::info!(host = self.host, "revoked a certificate");
+            return self.records.change(self.host, store).await;
+        };
+        if fault.has_lost_account() {
+            self.accounts.forget(&self.config, &self.thumbprint).await?;
+        }
+        self.store_failure(&fault, store).await
+    }
+
+    async fn revoke(&mut self, old: &IssuedCertificate) -> Result<(), Stop> {
+        let account = self.account().await?;
+        let failed = |error| self.replies.fault(Step::Revoke, error);
+        let certificate = CertificateDer::from_pem_slice(&old.chain_pem).map_err(other);
+        let request = RevocationRequest {
+            certificate: &certificate.map_err(failed)?,
+            reason: None,
+        };
+        account.revoke(&request).await.map_err(failed)
     }
 }
 
-/// Whether the order cannot succeed any more. After any other error, it may even be complete.
-fn is_final(error: &Error) -> bool {
-    match error {
-        Error::Api(problem) => !matches!(
-            failure::kind(problem),
-            // A former leader may have just finalized an order that is no longer ready.
-            "orderNotReady" | "badNonce" | "serverInternal" | "rateLimited"
-        ),
-        other => matches!(other, Error::Str(_)),
+/// An order of an earlier release has no time, but is at least as old as its record's last change.
+fn progress(record: &Certificate, now: Duration) -> Progress {
+    let order = record.order.as_ref();
+    let since = order.and_then(|it| it.since);
+    let changed = record.meta.and_then(|meta| meta.updated_at);
+    Progress {
+        age: now.saturating_sub(since_epoch(&since.or(changed).unwrap_or_default())),
+        is_finalized: since.is_none() || order.is_some_and(|it| it.finalized),
+        is_urged: record.requested_at.is_some(),
     }
+}
+
+/// Checks a downloaded chain with its key. It must not be worse than what `record` has.
+fn accept(
+    pem: &[u8],
+    host: &str,
+    record: &Certificate,
+    now: Duration,
+) -> Result<IssuedCertificate, (Step, String)> {
+    let at = |step: Step| move |why: String| (step, format!("the response {why}"));
+    // What is no certificate at all may come from a proxy, so the download is repeated.
+    host_certificate::read(pem).map_err(at(Step::Download))?;
+    let leaf = host_certificate::check(pem, host).map_err(at(Step::Check))?;
+    let mut served = record.issued.iter().chain(&record.supplied);
+    let Some(defect) = leaf
+        .defect(now)
+        .filter(|_| served.any(|it| expiry(it) > now))
+    else {
+        // If nothing works anyway, the certificate is stored: our own clock may be wrong.
+        return Ok(upkeep::stored(pem, &leaf));
+    };
+    let is_early = (now..now + RETRY_MAX).contains(&leaf.not_before);
+    let step = if is_early { Step::Mature } else { Step::Check };
+    Err((step, format!("it {defect}")))
+}
+
+/// Returns the token of the order's HTTP-01 challenge, unless its host name is already validated.
+async fn token(order: &mut Order) -> Result<Option<String>, Error> {
+    let mut authorizations = order.authorizations();
+    while let Some(authorization) = authorizations.next().await.transpose()? {
+        if authorization.status == AuthorizationStatus::Pending {
+            let is_base64 = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+            let found = authorization.challenges.iter().find(|it| {
+                it.r#type == ChallengeType::Http01
+                    && (1..=TOKEN_MAX).contains(&it.token.len())
+                    && it.token.bytes().all(is_base64)
+            });
+            let found = found.ok_or(Error::Str("it offers no valid HTTP-01 challenge"))?;
+            return Ok(Some(found.token.clone()));
+        }
+    }
+    Ok(None)
 }
 
 /// Has the CA validate the order's host name, and waits for the result.
 async fn validate(order: &mut Order) -> Result<(), Error> {
     let mut authorizations = order.authorizations();
     while let Some(mut authorization) = authorizations.next().await.transpose()? {
-        if authorization.status == AuthorizationStatus::Pending {
-            let challenge = authorization.challenge(ChallengeType::Http01);
-            let mut challenge =
-                challenge.ok_or(Error::Str("the CA offers no HTTP-01 challenge"))?;
-            if challenge.status == ChallengeStatus::Pending {
-                challenge.set_ready().await?;
-            }
+        if authorization.status == AuthorizationStatus::Pending
+            && let Some(mut challenge) = authorization.challenge(ChallengeType::Http01)
+            && challenge.status == ChallengeStatus::Pending
+        {
+            challenge.set_ready().await?;
         }
     }
     let polled = order.poll_ready(&POLLING).await;
@@ -296,9 +369,7 @@ async fn validate(order: &mut Order) -> Result<(), Error> {
             return Err(Error::Api(problem));
         }
     }
-    polled.and(Err(Error::Str(
-        "the CA has rejected the order without a reason",
-    )))
+    polled.and(Err(Error::Str("it gives no reason")))
 }
 
 fn signing_request(host: &str, key_pem: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
@@ -306,19 +377,4 @@ fn signing_request(host: &str, key_pem: &[u8]) -> Result<Vec<u8>, rcgen::Error> 
     params.distinguished_name = DistinguishedName::new();
     let key = KeyPair::from_pem(&String::from_utf8_lossy(key_pem))?;
     Ok(params.serialize_request(&key)?.der().to_vec())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_order_that_another_leader_has_finalized_is_kept() {
-        let is_dropped = |kind: &str| {
-            let json = format!(r#"{{"type": "urn:ietf:params:acme:error:{kind}"}}"#);
-            is_final(&Error::Api(serde_json::from_str(&json).unwrap()))
-        };
-        assert!(!is_dropped("orderNotReady"));
-        assert!(is_dropped("unauthorized"));
-    }
 }

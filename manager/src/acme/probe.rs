@@ -8,17 +8,16 @@ use swarm_store::State;
 use super::client::Web;
 use crate::timing::{CHALLENGE_PROBE_INTERVAL, CHALLENGE_PROBE_TIMEOUT};
 
-const TOKEN: &str = "swarm-probe";
-
-/// Waits briefly until every ready node answers a challenge for `host`. Returns the hostnames of those
-/// that do not; the CA may never ask them.
+/// Waits briefly until every ready node answers the challenge `token`. Returns the hostnames of
+/// those that do not; the CA may never ask them.
 pub(super) async fn closed_nodes(
     web: &dyn Web,
     state: &State,
     host: &str,
+    token: &str,
     thumbprint: &str,
 ) -> Vec<String> {
-    let expected = &Some(format!("{TOKEN}.{thumbprint}").into());
+    let expected = &Some(format!("{token}.{thumbprint}").into());
     let mut probes = Vec::new();
     for node in state.nodes() {
         let is_ready = node.is_ready();
@@ -30,7 +29,7 @@ pub(super) async fn closed_nodes(
             let name = node.hostname().to_owned();
             probes.push(async move {
                 let waiting = async {
-                    while web.challenge(addr, host, TOKEN).await != *expected {
+                    while web.challenge(addr, host, token).await != *expected {
                         tokio::time::sleep(CHALLENGE_PROBE_INTERVAL).await;
                     }
                 };

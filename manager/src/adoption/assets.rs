@@ -3,25 +3,23 @@
 
 use std::collections::BTreeMap;
 
-use swarm_identity::host_certificate::{self, Period};
+use swarm_identity::host_certificate;
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::id::random_id;
 use swarm_proto::image::ImageRef;
-use swarm_proto::time::timestamp;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::{
-    Annotations, Certificate, ClusterImage, FileSpec, ImageCopy, IssuedCertificate, PersonRole,
-    Rights, Secret, Service, TaskSpec,
+    Annotations, Certificate, ClusterImage, FileSpec, ImageCopy, PersonRole, Rights, Secret,
+    Service, TaskSpec,
 };
 
 use super::vote::{dispute, tally};
 use super::{Adoption, Source};
-use crate::certificates::{hosts, secret_named};
+use crate::certificates::{hosts, secret_named, upkeep};
 use crate::images::reported;
 
 /// The tag of an image that its service names only by its digest.
 const UNKNOWN_TAG: &str = "recovered";
-const PEM_BEGIN: &str = "-----BEGIN";
 
 impl Adoption {
     /// Stores the certificate that most nodes serve for each routed host name: in its secret, or else
@@ -35,8 +33,8 @@ impl Adoption {
             }
             let claims = sources.iter().filter_map(|source| {
                 let served = source.held.certificates.iter().find(|it| it.host == name)?;
-                let period = host_certificate::check(&served.pem, name).ok()?;
-                Some((source.name.as_str(), (&served.pem[..], period)))
+                let leaf = host_certificate::check(&served.pem, name).ok()?;
+                Some((source.name.as_str(), (&served.pem[..], leaf)))
             });
             let variants = tally(claims, PartialEq::eq);
             let subject = format!("certificate of {name}");
@@ -45,14 +43,15 @@ impl Adoption {
                 absent.push((name, host.secret));
                 continue;
             };
-            let (pem, period) = chosen.items[0];
+            let (pem, leaf) = chosen.items[0].clone();
             let object = match host.secret {
                 Some(secret) => Kind::Secret(tls_secret(secret, pem, host.service)),
                 None => Kind::Certificate(Certificate {
                     id: random_id(),
                     meta: host.service.meta,
                     host: name.to_owned(),
-                    issued: Some(issued(pem, period)),
+                    // It has no directory, so it is replaced as soon as an admin names one.
+                    issued: Some(upkeep::stored(pem, &leaf)),
                     ..Certificate::default()
                 }),
             };
@@ -156,21 +155,5 @@ fn tls_secret(name: &str, pem: &[u8], service: &Service) -> Secret {
             data: pem.to_vec().into(),
             ..FileSpec::default()
         }),
-    }
-}
-
-/// Separates a chain from its key. The directory is unknown, so the certificate is replaced as soon
-/// as an admin names one.
-fn issued(pem: &[u8], period: Period) -> IssuedCertificate {
-    let pem = String::from_utf8_lossy(pem);
-    let blocks = pem.split(PEM_BEGIN).skip(1);
-    let blocks = blocks.map(|block| format!("{PEM_BEGIN}{}\n", block.trim_end()));
-    let (key, chain): (Vec<_>, Vec<_>) = blocks.partition(|it| it.contains("PRIVATE KEY"));
-    IssuedCertificate {
-        chain_pem: chain.concat().into(),
-        key_pem: key.concat().into(),
-        not_before: Some(timestamp(period.not_before)),
-        not_after: Some(timestamp(period.not_after)),
-        directory: String::new(),
     }
 }

@@ -81,7 +81,8 @@ impl Adoption {
                 .collect();
             let holders = variants[0].holders();
             let replicas = volumes::replicas(chosen, &slots);
-            if !is_attachment(chosen) && !self.service(chosen, &holders, replicas, tables) {
+            if !is_attachment(chosen) && !self.service(sources, chosen, &holders, replicas, tables)
+            {
                 continue;
             }
             for &(holder, task) in tasks() {
@@ -231,6 +232,7 @@ impl Adoption {
     /// Recreates the service of this task. Returns whether it was added to the state.
     fn service(
         &mut self,
+        sources: &[Source<'_>],
         newest: &Task,
         holders: &str,
         replicas: u64,
@@ -245,6 +247,7 @@ impl Adoption {
             ));
             return false;
         }
+        endpoint.routes = self.routes(sources, newest, &name);
         spec.routes = (!endpoint.routes.is_empty()).then(|| endpoint.routes.clone().into());
         if !self.is_valid(
             &format!("service {name}"),
@@ -269,9 +272,8 @@ impl Adoption {
             spec.set_prefer_backends(row.prefer_backends());
             let mut ports = endpoint.ports.iter();
             let publishes = ports.any(|port| port.publish_mode() == PublishMode::Ingress);
-            if (publishes && !row.ports.is_empty())
-                || !(endpoint.routes.is_empty() || row.routes.is_empty())
-            {
+            let is_ingress = (newest.networks.iter()).any(|it| it.ingress && it.network_id == *id);
+            if (publishes && !row.ports.is_empty()) || (is_ingress && !endpoint.routes.is_empty()) {
                 (*id).clone_into(&mut endpoint.ingress_network);
             }
             endpoint

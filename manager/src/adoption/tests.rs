@@ -396,3 +396,76 @@ fn a_claim_does_not_take_the_slot_of_a_lost_node_without_an_admin() {
         ["web.1: volume data has diverged copies on h2 and gone"]
     );
 }
+
+#[test]
+fn a_route_returns_with_its_access_rules_or_not_at_all() {
+    use swarm_proto::level::SITES;
+    use swarm_proto::v1::{NetworkAttachment, Route, ServiceEntry};
+    let bare = Route {
+        port: 80,
+        ..Route::at("a.example")
+    };
+    let guarded = Route {
+        basic_auth: "users".to_owned(),
+        ..bare.clone()
+    };
+    let recover = |levels: [u32; 3]| {
+        let made = adopted(three(|all| {
+            let mut ingress = network("in", "ingress", "10.255.0.0/16");
+            ingress.spec.as_mut().unwrap().ingress = true;
+            let rows = all.iter().map(|held| EndpointEntry {
+                task_id: held.tasks[0].id.clone(),
+                node_id: held.tasks[0].node_id.clone(),
+                ..EndpointEntry::default()
+            });
+            let rows: Vec<_> = rows.collect();
+            for (held, level) in all.iter_mut().zip(levels) {
+                let known = claimed(held).description.get_or_insert_default();
+                known.feature_level = level;
+                held.tasks[0].endpoint.get_or_insert_default().routes = vec![bare.clone()];
+                held.tasks[0].networks.push(NetworkAttachment {
+                    network_id: "in".to_owned(),
+                    ingress: true,
+                    ..NetworkAttachment::default()
+                });
+                held.networks.push(HeldNetwork {
+                    network: Some(ingress.clone()),
+                    endpoints: rows.clone(),
+                    services: vec![ServiceEntry {
+                        network_id: "in".to_owned(),
+                        service_id: "s1".to_owned(),
+                        withheld_routes: Vec::from_iter((level == SITES).then(|| guarded.clone())),
+                        ..ServiceEntry::default()
+                    }],
+                });
+            }
+        }));
+        let spec = made.state.service("s1").unwrap().spec.clone().unwrap();
+        (spec.routes().to_vec(), lines(&made.lost).join("\n"))
+    };
+    let (routes, lost) = recover([SITES, SITES - 1, SITES - 1]);
+    assert_eq!(routes, std::slice::from_ref(&guarded));
+    assert!(lost.contains("secret users"), "{lost}");
+    let (routes, lost) = recover([SITES - 1; 3]);
+    assert!(
+        routes.is_empty() && lost.contains("route a.example"),
+        "{lost}"
+    );
+}
+
+#[test]
+fn trusted_proxies_return_even_if_most_nodes_have_rebooted() {
+    let proxies = swarm_proto::v1::TrustedProxies {
+        networks: vec!["10.0.0.5".to_owned()],
+        terminate_tls: true,
+    };
+    let made = adopted(three(|all| {
+        for held in all.iter_mut() {
+            let known = claimed(held).description.get_or_insert_default();
+            known.feature_level = swarm_proto::level::SITES;
+        }
+        all[0].trusted_proxies = Some(proxies.clone());
+    }));
+    let spec = made.state.cluster().unwrap().spec.clone().unwrap();
+    assert_eq!(spec.trusted_proxies, Some(proxies));
+}

@@ -56,7 +56,16 @@ impl Control {
         if old.version() != request.version {
             return Err(error::out_of_sequence());
         }
+        if let Some(acme) = &mut spec.acme {
+            certificates::keep_external_account(acme, &certificates::config(&state))
+                .map_err(Status::invalid_argument)?;
+            if acme.external_account.is_some() {
+                (state.allows(level::SITES)).map_err(Status::failed_precondition)?;
+            }
+        }
         spec.acme = spec.acme.or_else(|| old.spec.as_ref()?.acme.clone());
+        let proxies = spec.trusted_proxies.take();
+        spec.trusted_proxies = super::routes::next_proxies(&state, proxies)?;
         spec.encrypt_overlays = spec.encrypt_overlays.or(old.encrypt_overlays());
         if spec.encrypt_overlays == Some(true)
             && old.encrypt_overlays() != Some(true)

@@ -2,13 +2,14 @@
 
 use swarm_proto::actions::{create, remove, update};
 use swarm_proto::id::random_id;
+use swarm_proto::metadata::with_warnings;
 use swarm_proto::v1::{
     Config, CreateFileRequest, FileSpec, GetFileRequest, ListConfigsResponse, ListFilesRequest,
     ListSecretsResponse, ObjectKind, RemoveFileRequest, RemoveFileResponse, Secret, ServiceSpec,
     UpdateFileRequest,
 };
 use swarm_store::uses;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 
 use super::filter::{NameMatch, check, passes};
 use super::page::Page;
@@ -86,6 +87,11 @@ macro_rules! verbs {
                 let kind = ObjectKind::$Kind;
                 let spec = spec_of(request.spec, kind)?;
                 validate::file(kind, &spec).map_err(error::invalid)?;
+                if kind == ObjectKind::Secret {
+                    // A route can name a secret that a recovery has lost.
+                    let state = self.consensus.store().state();
+                    super::routes::check_new_users(&state, spec.name(), &spec.data)?;
+                }
                 let id = random_id();
                 let new = $Kind {
                     id: id.clone(),
@@ -100,7 +106,7 @@ macro_rules! verbs {
 
             /// Updates a secret or config. If its content changes, the same transaction triggers
             /// the replacement of the tasks of all services that use it.
-            pub(super) async fn $update(&self, request: UpdateFileRequest) -> Result<$Kind, Status> {
+            pub(super) async fn $update(&self, request: UpdateFileRequest) -> Result<Response<$Kind>, Status> {
                 let kind = ObjectKind::$Kind;
                 let given = spec_of(request.spec, kind)?;
                 let mut attempt = 1;
@@ -138,6 +144,7 @@ macro_rules! verbs {
                         let replaced = users.map(|user| service::with_new_tasks(user));
                         actions.extend(replaced.map(update));
                     }
+                    let warnings = self.review_certificates(&state, &actions)?;
                     match self.write(actions).await {
                         Err(status) if status.code() == Code::Aborted && attempt < ATTEMPTS => {
                             attempt += 1;
@@ -145,7 +152,7 @@ macro_rules! verbs {
                         state => {
                             let mut shown = written(state?.$one(&id), kind.word(), &id)?;
                             redact::$one(&mut shown);
-                            return Ok(shown);
+                            return Ok(with_warnings(shown, &warnings));
                         }
                     }
                 }

@@ -26,6 +26,9 @@ use swarm_proto::v1::{
     UpdateFileRequest, UpdateNetworkRequest, UpdateNodeRequest, UpdateRunRequest,
     UpdateServiceRequest, WatchRequest,
 };
+use swarm_proto::v1::{
+    ListCertificatesRequest, ListCertificatesResponse, RenewCertificateRequest, RouteCertificate,
+};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Control, ignored, rights, watch};
@@ -107,6 +110,39 @@ macro_rules! control_api {
                     .await
             }
 
+            async fn remove_service(
+                &self,
+                request: Request<RemoveServiceRequest>,
+            ) -> Result<Response<RemoveServiceResponse>, Status> {
+                self.changed_by(&request)
+                    .read_and_write(request.into_inner(), |control, request| async move {
+                        control.remove_service(request).await
+                    })
+                    .await
+            }
+
+            async fn update_secret(
+                &self,
+                request: Request<UpdateFileRequest>,
+            ) -> Result<Response<Secret>, Status> {
+                self.changed_by(&request)
+                    .read_and_write(request.into_inner(), |control, request| async move {
+                        control.update_secret(request).await
+                    })
+                    .await
+            }
+
+            async fn update_config(
+                &self,
+                request: Request<UpdateFileRequest>,
+            ) -> Result<Response<Config>, Status> {
+                self.changed_by(&request)
+                    .read_and_write(request.into_inner(), |control, request| async move {
+                        control.update_config(request).await
+                    })
+                    .await
+            }
+
             async fn rollback_service(
                 &self,
                 request: Request<RollbackServiceRequest>,
@@ -161,13 +197,10 @@ control_api! {
         update_node(UpdateNodeRequest) -> Node;
         remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
         create_service(CreateServiceRequest) -> CreateServiceResponse;
-        remove_service(RemoveServiceRequest) -> RemoveServiceResponse;
         create_run(CreateRunRequest) -> Task;
         update_network(UpdateNetworkRequest) -> Network;
         remove_network(RemoveNetworkRequest) -> RemoveNetworkResponse;
-        update_secret(UpdateFileRequest) -> Secret;
         remove_secret(RemoveFileRequest) -> RemoveFileResponse;
-        update_config(UpdateFileRequest) -> Config;
         remove_config(RemoveFileRequest) -> RemoveFileResponse;
     }
     changed_by rotate_join_token(RotateJoinTokenRequest) -> JoinTokens;
@@ -181,6 +214,8 @@ control_api! {
     seen_by get_service(GetServiceRequest) -> Service;
     seen_by list_services(ListServicesRequest) -> ListServicesResponse;
     seen_by get_service_history(GetServiceRequest) -> ServiceHistory;
+    changed_by list_certificates(ListCertificatesRequest) -> ListCertificatesResponse;
+    changed_by renew_certificate(RenewCertificateRequest) -> RouteCertificate;
     changed_by update_run(UpdateRunRequest) -> Task;
     seen_by get_task(GetTaskRequest) -> Task;
     seen_by list_tasks(ListTasksRequest) -> ListTasksResponse;

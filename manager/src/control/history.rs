@@ -47,6 +47,7 @@ impl Control {
         keep_credentials(old.spec.as_ref(), &mut spec);
         privileges::check(&state, old.spec.as_ref(), &spec)?;
         super::routes::resolve(&state, old.spec.as_ref(), &mut spec)?;
+        warnings.extend(super::routes::review(&state, old.name(), Some(&spec))?);
         let new = Service {
             protects_mounts: crate::volumes::overlap::protects(&state, Some(&old), &spec),
             spec: Some(spec),
@@ -205,6 +206,7 @@ mod tests {
 
     async fn update(fixture: &Fixture, service: &Service, spec: ServiceSpec) -> Service {
         let request = UpdateServiceRequest {
+            replace_route_options: true,
             service_id: service.id.clone(),
             version: service.version(),
             spec: Some(spec),

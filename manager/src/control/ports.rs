@@ -370,6 +370,7 @@ mod tests {
             ..task("t1", &web.id, &[])
         })]);
         let update = swarm_proto::v1::UpdateServiceRequest {
+            replace_route_options: true,
             service_id: web.id.clone(),
             version: web.version(),
             spec: Some(published("web", &[(8080, "")])),

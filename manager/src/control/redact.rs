@@ -2,8 +2,8 @@
 
 use swarm_proto::Shared;
 use swarm_proto::v1::{
-    BackupRecord, Cluster, Config, Node, Object, Secret, Service, ServiceSpec, Task, TaskSpec,
-    object,
+    AcmeConfig, BackupRecord, Cluster, Config, Node, Object, Secret, Service, ServiceSpec, Task,
+    TaskSpec, object,
 };
 
 use crate::volumes::options;
@@ -15,6 +15,8 @@ pub(super) fn cluster(cluster: &mut Cluster) {
         root.next.iter_mut().for_each(|next| next.key_pem.clear());
     }
     cluster.unlock_key.clear();
+    cluster.notifications = None;
+    (cluster.spec.iter_mut()).for_each(|spec| acme(&mut spec.acme));
     (cluster.acme_account.iter_mut()).for_each(|account| account.credentials.clear());
     if let Some(schedule) = &mut cluster.backup_schedule {
         schedule.key.clear();
@@ -22,6 +24,11 @@ pub(super) fn cluster(cluster: &mut Cluster) {
         (schedule.credentials, schedule.image_key) = (None, None);
     }
     backup_record(&mut cluster.last_backup);
+}
+
+fn acme(config: &mut Option<AcmeConfig>) {
+    let accounts = config.iter_mut().flat_map(|it| &mut it.external_account);
+    accounts.for_each(|account| account.key.clear());
 }
 
 /// Removes the location, which only admins see.
@@ -73,6 +80,8 @@ pub(super) fn object(changed: &mut Object) {
         }
         Some(object::Object::Certificate(found)) => {
             (found.issued.iter_mut()).for_each(|issued| issued.key_pem.clear());
+            (found.supplied.iter_mut()).for_each(|supplied| supplied.key_pem.clear());
+            (found.failure.iter_mut()).for_each(|failure| acme(&mut failure.config));
             (found.order.iter_mut()).for_each(|order| order.key_pem.clear());
         }
         Some(object::Object::ClusterImage(found)) => found.blobs.clear(),

@@ -126,6 +126,10 @@ pub(super) fn check_new_data(
         false => state.file(of, file),
     };
     if kind == ObjectKind::Secret {
+        let name = state.secret(id).map(|secret| secret.name());
+        name.map_or(Ok(()), |it| {
+            super::routes::check_new_users(state, it, &new.data)
+        })?;
         super::routes::check_new_certificate(state, id, &new.data)?;
     }
     let specs = state.services().filter_map(|service| service.spec.as_ref());

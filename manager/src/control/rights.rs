@@ -7,6 +7,7 @@
 pub(super) mod claims;
 mod effects;
 mod names;
+mod routes;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -36,7 +37,6 @@ use self::names::Names;
 use self::volumes::Volumes;
 use super::watch::MessageStream;
 use super::{ports, revisions};
-use crate::certificates::secret_named;
 use crate::volumes::record;
 
 fn annotations(object: &Kind) -> Option<&Annotations> {
@@ -230,6 +230,15 @@ impl<'a> Deployer<'a> {
             Some(Action::Create(new) | Action::Update(new)) if matches!(&new.object, Some(Kind::Task(task)) if task.is_one_off()) => {
                 self.may_have(new)
             }
+            // Only `RenewCertificate` writes these.
+            Some(
+                Action::Create(Object {
+                    object: Some(Kind::Certificate(record)),
+                })
+                | Action::Update(Object {
+                    object: Some(Kind::Certificate(record)),
+                }),
+            ) => self.may_renew(&record.host),
             // A record of an image is written only by a push, which sets its labels and its user.
             Some(Action::Create(new) | Action::Update(new))
                 if new.kind() == ObjectKind::ClusterImage =>
@@ -249,6 +258,23 @@ impl<'a> Deployer<'a> {
             // were stored.
             Some(Action::ApplyStaged(_)) => Ok(()),
             _ => for_admins("this change"),
+        }
+    }
+
+    /// Checks that every service on the host name is in the user's access scope. A host name without
+    /// a route is in no limited scope.
+    fn may_renew(&self, host: &str) -> Result<(), Denial> {
+        let mut routes = (self.state.routes())
+            .filter(|it| it.1.host == host)
+            .peekable();
+        let is_own = routes.peek().is_some()
+            && routes.all(|(service, _)| is_within(self.rights, &service.into()));
+        match is_own || !self.rights.are_limited() {
+            true => Ok(()),
+            false => Err(Denial::new(format!(
+                "the host name {} does not belong only to services with the labels of your role",
+                host.escape_debug()
+            ))),
         }
     }
 
@@ -309,7 +335,9 @@ impl<'a> Deployer<'a> {
         match old {
             Some(_) => Ok(()),
             None => (self.names.check_object(new.kind(), name_of(new)))
-                .map_err(|why| Denial::new(why).in_field("annotations.name")),
+                .map_err(Denial::new)
+                .and_then(|()| self.may_take_name(new.kind(), name_of(new)))
+                .map_err(|denial| denial.in_field("annotations.name")),
         }
     }
 
@@ -388,31 +416,6 @@ impl<'a> Deployer<'a> {
                 "{why} (in an earlier task: change the backup labels after it has ended)"
             ))
         })
-    }
-
-    /// Checks the routes that `spec` adds to the service `old`: every service on their host names,
-    /// and their secrets, must be in the user's access scope.
-    fn may_route(&self, old: Option<&Service>, spec: &ServiceSpec) -> Result<(), Denial> {
-        let before = old.and_then(|old| old.spec.as_ref());
-        let before = before.map_or(&[][..], ServiceSpec::routes);
-        for route in spec.routes() {
-            let kept = before.iter().find(|it| it.has_address_of(route));
-            let has_new_secret = kept.map_or("", |it| &it.tls_secret) != route.tls_secret;
-            if kept.is_some() && !has_new_secret {
-                continue;
-            }
-            let mut neighbours = (self.state.routes()).filter(|(_, it)| it.host == route.host);
-            if neighbours.any(|(service, _)| !is_within(self.rights, &service.into())) {
-                return Err(Denial::new(format!(
-                    "the host name {} belongs to a service that does not have the labels of your role",
-                    route.host
-                )));
-            }
-            if let Some(secret) = secret_named(self.state, &route.tls_secret) {
-                self.may_touch(ObjectKind::Secret, &secret.id)?;
-            }
-        }
-        Ok(())
     }
 
     /// Checks that `spec` adds no published port that would take the requests of routes on one

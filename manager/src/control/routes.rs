@@ -3,16 +3,24 @@
 //! The state machine enforces that a route belongs to only one service
 //! (`manager/store/src/draft/routes.rs`).
 
+mod needs;
+#[cfg(test)]
+mod option_tests;
+mod warnings;
+
 use swarm_identity::host_certificate;
-use swarm_proto::level::ROUTES;
+use swarm_proto::level::{ROUTES, SITES};
 use swarm_proto::replace::same_container;
-use swarm_proto::v1::{Route, Service, ServiceSpec, TaskState};
+use swarm_proto::v1::{Route, Service, ServiceSpec, TaskState, TrustedProxies};
 use swarm_store::State;
 use tonic::Status;
 
+pub(super) use self::needs::Needs;
+pub(super) use self::warnings::warnings;
 use super::ignored::HOST_NETWORK;
 use crate::certificates::secret_named;
 use crate::deployments::services::unused_counter;
+use crate::{assets, htpasswd};
 
 /// Maximum number of routes in a cluster. Every node holds all their certificates in memory.
 const CLUSTER_ROUTES_MAX: usize = 2000;
@@ -28,6 +36,14 @@ pub(super) fn resolve(
         return Ok(());
     }
     state.allows(ROUTES).map_err(Status::failed_precondition)?;
+    if spec.routes().iter().any(Route::has_site_options) {
+        state.allows(SITES).map_err(Status::failed_precondition)?;
+    }
+    for route in spec.routes().iter().filter(|it| !it.basic_auth.is_empty()) {
+        let secret = secret_named(state, &route.basic_auth).and_then(|it| it.spec.as_ref());
+        let missing = || Status::not_found(format!("secret {} not found", route.basic_auth));
+        check_users(&route.basic_auth, &secret.ok_or_else(missing)?.data)?;
+    }
     let mut hosts = spec.task.iter().flat_map(|task| &task.host);
     if hosts.any(|host| host.network_mode == HOST_NETWORK) {
         return Err(Status::invalid_argument(
@@ -48,6 +64,36 @@ pub(super) fn resolve(
     Ok(())
 }
 
+/// Gives the routes of `spec` the options that a client of an earlier release has dropped.
+pub(super) fn keep_options(old: &[Route], spec: &mut ServiceSpec) {
+    for new in spec.routes.iter_mut().flat_map(|list| &mut list.routes) {
+        // A redirect has no port.
+        let is_same = |old: &&Route| old.has_address_of(new) && (old.port == 0) == (new.port == 0);
+        if let Some(old) = old.iter().find(is_same)
+            && *new == known_to_older(new)
+        {
+            *new = Route {
+                port: new.port,
+                tls_secret: new.tls_secret.clone(),
+                max_body: new.max_body,
+                ..old.clone()
+            };
+        }
+    }
+}
+
+/// Returns the fields that release 0.3.0 has.
+fn known_to_older(route: &Route) -> Route {
+    Route {
+        host: route.host.clone(),
+        path: route.path.clone(),
+        port: route.port,
+        tls_secret: route.tls_secret.clone(),
+        max_body: route.max_body,
+        ..Route::default()
+    }
+}
+
 /// Makes `spec` replace the tasks of `service` if it would otherwise move a route to an untried port
 /// of a running task. The old tasks then keep their port, and a wrong one fails the update.
 pub(super) fn roll_out_new_ports(state: &State, service: &Service, spec: &mut ServiceSpec) {
@@ -65,9 +111,59 @@ pub(super) fn roll_out_new_ports(state: &State, service: &Service, spec: &mut Se
 
 /// Whether `new` gives one of the `old` routes a port that none of them has.
 fn moves_to_new_port(old: &[Route], new: &[Route]) -> bool {
-    new.iter().any(|route| {
-        old.iter().all(|it| it.port != route.port) && old.iter().any(|it| it.has_address_of(route))
-    })
+    let served = || old.iter().filter(|it| it.task_port().is_some());
+    new.iter()
+        .filter(|it| it.task_port().is_some())
+        .any(|route| {
+            served().all(|it| it.port != route.port) && served().any(|it| it.has_address_of(route))
+        })
+}
+
+/// Checks the spec of one service, which is absent for a removal, against the [`Needs`] of all
+/// routes. Returns the warnings about its routes.
+pub(super) fn review(
+    state: &State,
+    name: &str,
+    spec: Option<&ServiceSpec>,
+) -> Result<Vec<String>, Status> {
+    let old = state.service_by_name(name).and_then(|it| it.spec.as_ref());
+    let [before, after] = [old, spec].map(|it| it.map_or(&[][..], ServiceSpec::routes));
+    if before == after {
+        return Ok(Vec::new());
+    }
+    let unmet = Needs::after(state, name, after).since(&Needs::of(state), |it| it == name);
+    let mut all = unmet.map_err(super::error::in_field("routes"))?;
+    all.extend(warnings(state, before, after));
+    Ok(all)
+}
+
+/// Returns the trusted proxies to store for an update of the cluster that gives these.
+pub(super) fn next_proxies(
+    state: &State,
+    given: Option<TrustedProxies>,
+) -> Result<Option<TrustedProxies>, Status> {
+    let Some(given) = given else {
+        return Ok(assets::trusted_proxies(state).cloned());
+    };
+    given.validate().map_err(Status::invalid_argument)?;
+    if !given.networks.is_empty() {
+        state.allows(SITES).map_err(Status::failed_precondition)?;
+    }
+    Needs::with_tls(state, given.terminate_tls).since(&Needs::of(state), |_| true)?;
+    Ok(Some(given).filter(|it| !it.networks.is_empty()))
+}
+
+/// Rejects data for the secret `name` if a route could not take its users from it.
+pub(super) fn check_new_users(state: &State, name: &str, data: &[u8]) -> Result<(), Status> {
+    match state.routes().any(|(_, route)| route.basic_auth == name) {
+        true => check_users(name, data),
+        false => Ok(()),
+    }
+}
+
+fn check_users(secret: &str, data: &[u8]) -> Result<(), Status> {
+    let checked = htpasswd::parse(data).map(drop);
+    checked.map_err(|why| Status::invalid_argument(format!("secret {secret} {why}")))
 }
 
 /// Rejects new data for the secret `id` if a route could not take its certificate from it.
@@ -165,6 +261,7 @@ mod tests {
         let fixture = Fixture::new();
         let update = async |old: Service, routes| {
             let request = UpdateServiceRequest {
+                replace_route_options: true,
                 version: old.version(),
                 service_id: old.id,
                 spec: Some(ServiceSpec {

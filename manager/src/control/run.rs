@@ -229,6 +229,7 @@ mod tests {
         assert_eq!(refused.code(), Code::FailedPrecondition);
         let old = fixture.create_service(with_hook(false)).await.unwrap();
         let request = UpdateServiceRequest {
+            replace_route_options: true,
             service_id: old.id.clone(),
             version: old.version(),
             spec: Some(service_spec("web")),
@@ -253,6 +254,7 @@ mod tests {
         let mut service = fixture.create_service(first).await.unwrap();
         for (image, is_kept) in [("a.example/tool:2", true), ("b.example/tool:2", false)] {
             let request = UpdateServiceRequest {
+                replace_route_options: true,
                 service_id: service.id.clone(),
                 version: service.version(),
                 spec: Some(with_hook(image, None)),

@@ -116,8 +116,10 @@ impl Control {
         let id = new.id.clone();
         if let Some(spec) = &new.spec {
             warnings.extend(ports::unreachable_port_warnings(&state, spec));
+            warnings.extend(routes::review(&state, new.name(), Some(spec))?);
         }
         let action = create(new);
+        warnings.extend(self.review_certificates(&state, std::slice::from_ref(&action))?);
         self.check_volume_options(&state, std::slice::from_ref(&action))?;
         let state = self.write_published(network, action).await?;
         Ok(CreateServiceResponse {
@@ -142,6 +144,9 @@ impl Control {
         let state = self.state_with(known).await?;
         let id = service_id(&state, &request.service_id)?;
         let old = found(state.service(&id), "service", &id)?;
+        if let Some(old) = old.spec.as_ref().filter(|_| !request.replace_route_options) {
+            routes::keep_options(old.routes(), &mut spec);
+        }
         validate::service_update(old.spec.as_ref(), &spec).map_err(error::invalid)?;
         if old.version() != request.version {
             return Err(error::out_of_sequence());
@@ -164,7 +169,9 @@ impl Control {
         )?;
         image.check(&state, &new)?;
         warnings.extend(image.warnings);
+        warnings.extend(routes::review(&state, new.name(), new.spec.as_ref())?);
         let action = update(new);
+        warnings.extend(self.review_certificates(&state, std::slice::from_ref(&action))?);
         self.check_volume_options(&state, std::slice::from_ref(&action))?;
         let state = self.write_published(network, action).await?;
         let service = written(state.service(&id), "service", &id)?;
@@ -195,12 +202,14 @@ impl Control {
     pub(super) async fn remove_service(
         &self,
         request: RemoveServiceRequest,
-    ) -> Result<RemoveServiceResponse, Status> {
+    ) -> Result<Response<RemoveServiceResponse>, Status> {
         let state = self.state().await?;
         let id = service_id(&state, &request.r#ref)?;
+        let name = state.service(&id).map_or("", |service| service.name());
+        let warnings = routes::review(&state, name, None)?;
         self.write(vec![remove(ObjectKind::Service, &id, 0)])
             .await?;
-        Ok(RemoveServiceResponse { id })
+        Ok(with_warnings(RemoveServiceResponse { id }, &warnings))
     }
 }
 

@@ -133,6 +133,8 @@ impl Control {
             // Like a rollback, an undo is never blocked by the options of existing volumes.
             if undoes == 0 {
                 self.check_volume_options(&state, &planned.actions)?;
+                let warnings = self.review_certificates(&state, &planned.actions)?;
+                planned.warnings.extend(warnings);
             }
             self.record_claims(&state, &mut planned.actions, undoes != 0);
             let last = records::latest(&state, stack);

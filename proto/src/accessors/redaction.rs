@@ -3,8 +3,8 @@
 use std::fmt;
 
 use crate::v1::{
-    AcmeAccount, AcmeOrder, FileSpec, GetTaskFileResponse, HostCertificate, IssuedCertificate,
-    S3Credentials,
+    AcmeAccount, AcmeOrder, ExternalAccount, FileSpec, GetTaskFileResponse, HeartbeatUrl,
+    HostCertificate, IssuedCertificate, RouteUsers, S3Credentials, Webhook,
 };
 
 /// Implements `Debug` with only the given field, for messages that hold a private key.
@@ -23,8 +23,12 @@ macro_rules! show_only {
 show_only!(
     AcmeAccount.directory,
     AcmeOrder.url,
+    ExternalAccount.kid,
+    HeartbeatUrl.every,
+    Webhook.name,
     HostCertificate.host,
     IssuedCertificate.not_after,
+    RouteUsers.secret,
     S3Credentials.access_key_id
 );
 

@@ -1,13 +1,19 @@
 //! Routes: the host names and path prefixes under which a service is reached by HTTPS.
 
+mod options;
+
+use std::collections::BTreeSet;
 use std::fmt;
 
+pub use self::options::{NETWORKS_MAX, network};
 use crate::v1::{AcmeConfig, PortConfig, PortProtocol, Route, Routes, ServiceSpec};
 
 /// The ports on which nodes serve routes: HTTP and HTTPS.
 pub const PORTS: [u16; 2] = [80, 443];
 /// The path below which a certificate authority requests its challenges (RFC 8555).
 pub const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+/// The path at which the proxy tells a load balancer whether it can serve, for any host name.
+pub const HEALTH_PATH: &str = "/.well-known/swarm/health";
 /// Maximum number of routes of one service.
 pub const ROUTES_MAX: usize = 100;
 /// Maximum length of a path prefix in bytes.
@@ -47,6 +53,22 @@ pub fn is_route_port(port: &PortConfig) -> bool {
     port.protocol() == PortProtocol::Tcp && PORTS.map(u32::from).contains(&port.published_port)
 }
 
+/// Returns the wildcard that would match `host`.
+#[must_use]
+pub fn wildcard_of(host: &str) -> Option<String> {
+    let (label, parent) = host.split_once('.')?;
+    (!label.is_empty()).then(|| format!("*.{parent}"))
+}
+
+/// Returns the host names of which a proxy below [`crate::level::SITES`] must get no route, because it
+/// would let everyone in, or send requests to the wrong place.
+pub fn withheld_hosts<'a>(routes: impl IntoIterator<Item = &'a Route>) -> BTreeSet<&'a str> {
+    let is_new = |it: &&Route| {
+        it.has_access_rules() || it.is_wildcard() || it.strip_prefix || it.task_port().is_none()
+    };
+    (routes.into_iter().filter(is_new).map(|it| &*it.host)).collect()
+}
+
 impl Route {
     /// Parses "host" or "host/path" into a route without a port. The result is not validated.
     #[must_use]
@@ -72,13 +94,46 @@ impl Route {
         (&self.host, &self.path) == (&other.host, &other.path)
     }
 
-    /// Checks the host name, the path and the port.
+    /// Whether the host name begins with "*.".
+    #[must_use]
+    pub fn is_wildcard(&self) -> bool {
+        self.host.starts_with("*.")
+    }
+
+    /// Returns the port of the tasks, unless the route is a redirect.
+    #[must_use]
+    pub fn task_port(&self) -> Option<u32> {
+        self.redirect.is_empty().then_some(self.port)
+    }
+
+    /// Whether only some clients have access.
+    #[must_use]
+    pub fn has_access_rules(&self) -> bool {
+        !self.basic_auth.is_empty() || self.forward_auth.is_some() || !self.allow.is_empty()
+    }
+
+    /// Whether the route uses anything that needs [`crate::level::SITES`].
+    #[must_use]
+    pub fn has_site_options(&self) -> bool {
+        !withheld_hosts([self]).is_empty()
+            || !self.response_headers.is_empty()
+            || self.affinity
+            || self.timeout.is_some()
+    }
+
+    /// Returns the names of the secrets that the route needs.
+    pub fn secrets(&self) -> impl Iterator<Item = &str> {
+        let names = [&*self.tls_secret, &*self.basic_auth];
+        names.into_iter().filter(|name| !name.is_empty())
+    }
+
+    /// Checks the host name, the path, the port and the options.
     ///
     /// # Errors
     /// Fails with a message that names the invalid part.
     pub fn validate(&self) -> Result<(), String> {
-        let shown = |text: &str| format!("{:?}", text.chars().take(80).collect::<String>());
-        if let Some(why) = host_problem(&self.host) {
+        let name = self.host.strip_prefix("*.").filter(|it| it.contains('.'));
+        if let Some(why) = host_problem(name.unwrap_or(&self.host)) {
             return Err(format!("invalid host name {}: {why}", shown(&self.host)));
         }
         if !is_prefix(&self.path) {
@@ -87,18 +142,31 @@ impl Route {
                 shown(&self.path)
             ));
         }
-        if !(1..=65535).contains(&self.port) {
+        if self.task_port().is_some_and(|port| !is_port(port)) {
             let address = self.address();
             return Err(format!("the route {address} needs a port from 1 to 65535"));
         }
-        Ok(())
+        options::validate(self).map_err(|why| format!("route {}: {why}", self.address()))
     }
 }
 
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "https://{}{}->{}", self.host, self.path, self.port)
+        write!(f, "https://{}{}->", self.host, self.path)?;
+        match self.task_port() {
+            Some(port) => write!(f, "{port}"),
+            None => write!(f, "https://{}", self.redirect),
+        }
     }
+}
+
+/// Quotes the beginning of a user's text.
+fn shown(text: &str) -> String {
+    format!("{:?}", text.chars().take(80).collect::<String>())
+}
+
+fn is_port(port: u32) -> bool {
+    (1..=65535).contains(&port)
 }
 
 fn host_problem(host: &str) -> Option<&'static str> {
@@ -109,7 +177,7 @@ fn host_problem(host: &str) -> Option<&'static str> {
             && label.trim_matches('-') == label
     };
     if host.contains('*') {
-        Some("wildcards are not supported; add a route for each name")
+        Some("wildcards stand for the first of at least three labels, as in *.example.com")
     } else if host.contains(':') {
         Some("a route has one port, that of the tasks; nodes always serve 80 and 443")
     } else if !host.is_ascii() {
@@ -150,6 +218,7 @@ mod tests {
             ("Shop.Example.", "shop.example"),
             ("https://shop.example/", "shop.example"),
             ("shop.example/API/v1/", "shop.example/API/v1"),
+            ("*.Shop.example", "*.shop.example"),
             ("xn--bcher-kva.example", "xn--bcher-kva.example"),
         ] {
             assert_eq!(checked(given).unwrap(), stored);
@@ -164,6 +233,7 @@ mod tests {
             ("my_shop.example", "DNS name"),
             ("-a.example", "DNS name"),
             ("*.example", "wildcards"),
+            ("*.*.a.example", "wildcards"),
             ("bücher.example", "xn--"),
             ("192.0.2.1", "IP address"),
             ("a.example/a//b", "path prefix"),

@@ -126,6 +126,7 @@ impl Api {
     pub async fn update(&mut self, service: &Service) -> Result<Service, tonic::Status> {
         let version = service.meta.as_ref().and_then(|meta| meta.version);
         let request = UpdateServiceRequest {
+            replace_route_options: true,
             service_id: service.id.clone(),
             version: version.unwrap_or_default().index,
             spec: service.spec.clone(),

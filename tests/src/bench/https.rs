@@ -1,13 +1,16 @@
 //! Compares the HTTPS proxy with Traefik and nginx, in turns and in front of the same task.
 
+mod load;
+
 use std::fs;
 use std::process::Stdio;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::Result;
 
+use self::load::{CONNECTIONS, LARGE_BYTES, LARGE_CONNECTIONS, Load, SECONDS};
 use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section};
-use super::{Background, Bench, cpu_of, memory_of};
+use super::{Background, Bench, cpu_of, resident_megabytes};
 use crate::cluster::{Cluster, WAIT_TIMEOUT, nginx};
 use crate::lab::{host_dir, wait_until};
 
@@ -15,14 +18,19 @@ use crate::lab::{host_dir, wait_until};
 const PROXIES: [(&str, u16); 3] = [("swarm", 443), ("Traefik", 8443), ("nginx", 9443)];
 /// The host port at which the other proxies reach the task.
 const BACKEND_PORT: u16 = 8080;
-const CONNECTIONS: u32 = 64;
-const SECONDS: u32 = 5;
+/// The number of routes of the large table, and of each service that fills it.
+const MANY_ROUTES: (usize, usize) = (1000, 100);
+/// The task. It responds to an upload only after it has read it.
+const BACKEND_CONFIG: &str = "user root; pid /run/nginx.pid; events {}
+    http { access_log off; keepalive_requests 1000000; server { listen 80; root /var/www/html;
+        location = /large { alias /large; }
+        location = /upload { client_max_body_size 0; client_body_buffer_size 2m; proxy_method GET;
+            proxy_pass_request_body off; proxy_set_header Content-Length ''; proxy_pass http://127.0.0.1/; } } }";
 
 #[derive(Default)]
 struct Measured {
     rate: Samples,
     cpu_micros: Samples,
-    memory: Samples,
 }
 
 /// Runs the benchmark.
@@ -34,31 +42,20 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     conditions.sample()?;
     let cluster = Cluster::up(2, 1)?;
     let _others = start(&cluster)?;
-    let mut measured = PROXIES.map(|_| Measured::default());
-    for round in 0..bench.rounds {
-        for turn in 0..PROXIES.len() {
-            let index = (round + turn) % PROXIES.len();
-            measure(&cluster, PROXIES[index].1, &mut measured[index])?;
-        }
-    }
     let mut section = Section::with_percentiles("HTTPS routes");
-    for ((name, _), it) in PROXIES.iter().zip(&measured) {
-        section.add_samples(&format!("{name}, requests per second"), &it.rate, None);
-        section.add_samples(
-            &format!("{name}, CPU per request in µs"),
-            &it.cpu_micros,
-            None,
-        );
-        section.add_samples(&format!("{name}, resident MiB"), &it.memory, None);
+    for load in Load::ALL {
+        compare(&cluster, load, bench.rounds, &mut section)?;
     }
-    let [ours, traefik, nginx] = &measured;
-    let ratio = ours.rate.ratio_to(&traefik.rate);
-    section.headline("HTTPS: our requests / Traefik's", ratio, Goal::AtLeast(1.5));
-    section.headline("HTTPS: resident MiB", ours.memory.max(), Goal::AtMost(30.0));
+    for (name, port) in PROXIES {
+        let peak = peak_memory(&cluster, port)?;
+        section.note(format!("Peak resident memory of {name}: {peak:.1} MiB."));
+    }
+    let peak = peak_memory(&cluster, PROXIES[0].1)?;
+    section.headline("HTTPS: resident MiB", peak, Goal::AtMost(30.0));
+    compare_tables(&cluster, bench.rounds, &mut section)?;
     section.note(format!(
-        "Our requests / nginx's: {:.2}. `wrk` on another host keeps {CONNECTIONS} HTTP/1.1 connections busy for {SECONDS} s. \
-         Every proxy has the same P-256 certificate, reuses its backend connections and writes an access log.",
-        ours.rate.ratio_to(&nginx.rate)
+        "A client on another host keeps {CONNECTIONS} small or {LARGE_CONNECTIONS} large requests in progress for {SECONDS} s. \
+         Every proxy has the same P-256 certificate, reuses its backend connections and writes an access log."
     ));
     conditions.sample()?;
     section.set_conditions(conditions);
@@ -66,12 +63,85 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// Creates the secret `pem` for shop.example, from `cert.pem` and `key.pem` in the directory of h1.
+/// Measures every proxy under `load`.
+fn compare(cluster: &Cluster, load: Load, rounds: usize, section: &mut Section) -> Result<()> {
+    let mut measured = PROXIES.map(|_| Measured::default());
+    for round in 0..rounds {
+        for turn in 0..PROXIES.len() {
+            let index = (round + turn) % PROXIES.len();
+            measure(cluster, load, PROXIES[index].1, &mut measured[index])?;
+        }
+    }
+    let unit = load.name();
+    for ((name, _), it) in PROXIES.iter().zip(&measured) {
+        section.add_samples(&format!("{name}, {unit} per second"), &it.rate, None);
+        let cpu = format!("{name}, {unit}, CPU for each in µs");
+        section.add_samples(&cpu, &it.cpu_micros, None);
+    }
+    let [ours, traefik, nginx] = &measured;
+    for (name, other, goal) in [("Traefik", traefik, 1.5), ("nginx", nginx, 0.9)] {
+        let ratio = ours.rate.ratio_to(&other.rate);
+        let title = format!("HTTPS: our {unit} / {name}'s");
+        section.headline(title, ratio, Goal::AtLeast(goal));
+    }
+    Ok(())
+}
+
+/// Measures our proxy with one route and with many, in turns.
+fn compare_tables(cluster: &Cluster, rounds: usize, section: &mut Section) -> Result<()> {
+    let (mut one, mut many) = (Measured::default(), Measured::default());
+    let port = PROXIES[0].1;
+    for _ in 0..rounds {
+        measure(cluster, Load::Http1, port, &mut one)?;
+        let services = add_routes(cluster)?;
+        measure(cluster, Load::Http1, port, &mut many)?;
+        cluster.host_sh("h1", &format!("swarm service rm {}", services.join(" ")))?;
+        let is_alone = "[ $(DOCKER_HOST=unix:///run/swarm/docker.sock docker ps -q | wc -l) = 1 ]";
+        wait_until(WAIT_TIMEOUT, "the other tasks have ended", || {
+            cluster.host_sh("h1", is_alone).map(Some)
+        })?;
+    }
+    let title = format!("requests with {} routes", MANY_ROUTES.0);
+    section.add_samples(&format!("swarm, {title} per second"), &many.rate, None);
+    let ratio = many.rate.ratio_to(&one.rate);
+    let title = format!("HTTPS: {title} / with one");
+    section.headline(title, ratio, Goal::AtLeast(1.0));
+    let peak = peak_memory(cluster, port)?;
+    section.note(format!(
+        "With those routes, that of swarm is {peak:.1} MiB."
+    ));
+    Ok(())
+}
+
+/// Fills the table, half with other host names and half with prefixes of the measured one. Returns the
+/// new services.
+fn add_routes(cluster: &Cluster) -> Result<Vec<String>> {
+    let (addr, mut services) = (cluster.addr("h1")?, Vec::new());
+    for numbers in Vec::from_iter(1..MANY_ROUTES.0).chunks(MANY_ROUTES.1) {
+        let routes = numbers.iter().map(|number| match number % 2 {
+            0 => format!("--route=host=shop.example,path=/{number},port=80,tls-secret=pem"),
+            _ => format!("--route=host=n{number}.shop.example,port=80,tls-secret=pem"),
+        });
+        let mut flags = Vec::from_iter(routes);
+        flags.extend(["--constraint=node.hostname==h1".to_owned(), nginx()]);
+        let name = format!("n{}", numbers[0]);
+        let flags = Vec::from_iter(flags.iter().map(String::as_str));
+        cluster.service("h1", &name, 1, &flags)?;
+        let get = format!("curl -fsSk --connect-to ::{addr}: https://{name}.shop.example");
+        wait_until(WAIT_TIMEOUT, &format!("{name} answers"), || {
+            cluster.host_sh("h2", &get).map(Some)
+        })?;
+        services.push(name);
+    }
+    Ok(services)
+}
+
+/// Creates the secret `pem` for shop.example and its subdomains, from `cert.pem` and `key.pem` in the directory of h1.
 pub(super) fn create_certificate(cluster: &Cluster) -> Result<()> {
     let dir = host_dir("h1").display().to_string();
     let certificate = format!(
         "cd {dir} && openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=shop \
-            -keyout key.pem -out cert.pem -addext subjectAltName=DNS:shop.example &&
+            -keyout key.pem -out cert.pem -addext 'subjectAltName=DNS:shop.example,DNS:*.shop.example' &&
         cat cert.pem key.pem | swarm secret create pem -"
     );
     cluster.host_sh("h1", &certificate).map(drop)
@@ -81,8 +151,11 @@ pub(super) fn create_certificate(cluster: &Cluster) -> Result<()> {
 fn start(cluster: &Cluster) -> Result<Vec<Background>> {
     let (dir, addr) = (host_dir("h1").display().to_string(), cluster.addr("h1")?);
     create_certificate(cluster)?;
+    fs::write(format!("{dir}/large"), vec![b'x'; LARGE_BYTES])?;
+    fs::write(format!("{dir}/task.conf"), BACKEND_CONFIG)?;
     let flags = format!(
         "--constraint node.hostname==h1 --log-driver none --route host=shop.example,port=80,tls-secret=pem \
+         --mount type=bind,src={dir}/large,dst=/large --mount type=bind,src={dir}/task.conf,dst=/etc/nginx/nginx.conf \
          --publish mode=host,published={BACKEND_PORT},target=80 {}",
         nginx()
     );
@@ -98,8 +171,10 @@ tls: {{certificates: [{{certFile: {dir}/cert.pem, keyFile: {dir}/key.pem}}]}}"
     let config = format!(
         "daemon off; worker_processes auto; pid {dir}/nginx.pid; events {{}}
         http {{ access_log {dir}/nginx.log combined buffer=64k; keepalive_requests 1000000;
+            client_max_body_size 0; client_body_buffer_size 64k; proxy_request_buffering off;
+            proxy_buffer_size 64k; proxy_buffers 4 64k; proxy_max_temp_file_size 0;
             upstream web {{ server {addr}:{BACKEND_PORT}; keepalive 256; }}
-            server {{ listen {nginx_port} ssl; ssl_protocols TLSv1.3;
+            server {{ listen {nginx_port} ssl http2; ssl_protocols TLSv1.3;
                 ssl_certificate {dir}/cert.pem; ssl_certificate_key {dir}/key.pem;
                 location / {{ proxy_pass http://web; proxy_http_version 1.1; proxy_set_header Connection '';
                     proxy_set_header Host $host; proxy_set_header X-Forwarded-For $remote_addr; }} }} }}"
@@ -132,28 +207,30 @@ tls: {{certificates: [{{certFile: {dir}/cert.pem, keyFile: {dir}/key.pem}}]}}"
     Ok(started)
 }
 
-fn measure(cluster: &Cluster, port: u16, into: &mut Measured) -> Result<()> {
+/// Returns the processes of the proxy on `port`.
+fn processes(cluster: &Cluster, port: u16) -> Result<Vec<i32>> {
     let list = format!("ss -lntpH 'sport = {port}' | grep -o 'pid=[0-9]*' | cut -c5- | sort -u");
     let pids = cluster.host_sh("h1", &list)?;
     let mut pids: Vec<i32> = pids.lines().map(str::parse).collect::<Result<_, _>>()?;
     // swarmd holds the listening socket too, but serves no request.
     let swarmd = cluster.swarmd("h1")?.as_raw();
     pids.retain(|pid| *pid != swarmd);
+    Ok(pids)
+}
+
+/// Returns the sum of the peaks of a proxy's processes, in MiB.
+fn peak_memory(cluster: &Cluster, port: u16) -> Result<f64> {
+    let pids = processes(cluster, port)?.into_iter();
+    let peaks = pids.map(|pid| resident_megabytes(pid, "VmHWM:"));
+    Ok(peaks.sum::<Result<f64>>()? * 1e6 / f64::from(1 << 20))
+}
+
+fn measure(cluster: &Cluster, load: Load, port: u16, into: &mut Measured) -> Result<()> {
+    let pids = processes(cluster, port)?;
     let before = cpu_of(&pids)?;
-    let load = format!("wrk -t1 -c{CONNECTIONS} -d{SECONDS}s https://shop.example:{port}/");
-    let output = cluster.host_sh("h2", &load)?;
-    ensure!(
-        !output.contains("Non-2xx") && !output.contains("Socket errors"),
-        "{output}"
-    );
-    let rate = output
-        .lines()
-        .find_map(|line| line.strip_prefix("Requests/sec:"));
-    let rate: f64 = rate.context("wrk has printed no rate")?.trim().parse()?;
+    let rate = load.run(cluster, port)?;
     into.rate.push(rate);
     into.cpu_micros
         .push((cpu_of(&pids)? - before) * 1e6 / (rate * f64::from(SECONDS)));
-    let memory = pids.iter().map(|pid| memory_of(*pid, "Rss:"));
-    into.memory.push(memory.sum::<Result<f64>>()?);
     Ok(())
 }

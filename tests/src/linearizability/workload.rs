@@ -598,6 +598,7 @@ impl Client {
                 labels,
             });
             let request = UpdateServiceRequest {
+                replace_route_options: true,
                 service_id: seen.id.clone(),
                 version: seen.version,
                 spec: Some(service_spec(annotations, &shared.image)),

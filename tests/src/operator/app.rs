@@ -11,6 +11,7 @@ mod containers;
 mod deployments;
 mod disasters;
 mod disks;
+mod notifications;
 mod outages;
 mod regions;
 mod releases;
@@ -48,6 +49,7 @@ const OPERATIONS: &[(&str, usize, Operation)] = &[
     ("restart-swarmd", 10, outages::restart_swarmd),
     ("outage", 24, outages::of_node),
     ("manager-outage", 8, outages::of_managers),
+    ("long-outage", 2, outages::long),
     ("autolock", 2, outages::autolock),
     ("crash", 6, outages::crash),
     ("crash-without-manager", 5, outages::crash_without_manager),
@@ -171,6 +173,7 @@ fn operate<S: Draw>(
     count: usize,
     perform: impl Fn(&mut World, &S) -> Result<()>,
 ) -> Result<Summary> {
+    notifications::subscribe(world)?;
     world.install().context("the first deployment")?;
     let steps = steps.run(count, |step| perform(world, step))?;
     let writes = world.finish().context("the final restart")?;

@@ -203,12 +203,13 @@ fn the_replica_with_the_oldest_backup_starts_after_the_others() -> Result<()> {
 
     let cluster = Cluster::unformed(1)?;
     let log = cluster.script("h1", &format!("swarm restore {dir} 2>&1"))?;
-    let order = cluster.script("h1", "swarm ps --format '{{.Names}}' | cut -d. -f2 | xargs")?;
+    let started = "swarm inspect --format '{{.State.StartedAt}} {{.Name}}' $(swarm ps -q)";
+    let last = cluster.script("h1", &format!("{started} | LC_ALL=C sort | tail -n 1"))?;
     let [first, second, third] =
         [1, 2, 3].map(|slot| log.find(&format!("Volume kv{slot} restored")));
     ensure!(
-        first > second.max(third) && order.starts_with('1'),
-        "{order}: {log}"
+        first > second.max(third) && last.contains("kv.1."),
+        "{last}: {log}"
     );
     Ok(())
 }

@@ -186,6 +186,37 @@ fn a_certificate_is_renewed_once_and_no_request_fails() -> Result<()> {
 }
 
 #[test]
+fn a_certificate_from_a_secret_is_replaced_renewed_and_revoked() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let ca = Ca::start(&cluster, "h1", 86_400)?;
+    let down = "cluster update --acme-directory https://172.30.99.254:1/dir";
+    cluster.cli("h1", down)?;
+    let own = curl(&cluster, "h1", &create_certificate(&cluster, "create")?)?;
+    let route = "--route host=shop.example,port=80,tls-secret=pem";
+    cluster.create_service("h1", "web", 1, &format!("{route} {}", nginx()))?;
+    cluster.cli_fails("h1", "certificate renew shop.example", "secret pem")?;
+
+    // Until the CA issues one, the removed secret's certificate is served.
+    cluster.cli("h1", "service update -d --route-add shop.example:80 web")?;
+    cluster.cli("h1", "secret rm pem")?;
+    cluster.cli_fails("h1", "certificate renew shop.example", "is unreachable")?;
+    cluster.script("h1", &format!("{own} -f https://shop.example"))?;
+
+    cluster.cli("h1", &format!("cluster update {}", ca.flags()))?;
+    let curl = curl(&cluster, "h1", &ca.root())?;
+    cluster.wait_script("h1", &format!("{curl} -f https://shop.example"))?;
+    let serial = || cluster.script("h1", "swarm certificate ls --format '{{.Serial}}'");
+    for (verb, issued) in [("renew", 2), ("revoke", 3)] {
+        let before = serial()?;
+        cluster.cli("h1", &format!("certificate {verb} shop.example"))?;
+        ensure!(serial()? != before && ca.issued()? == issued);
+    }
+    ensure!(ca.logged("POST /revoke-cert")? > 0);
+    cluster.script("h1", &format!("{curl} -f https://shop.example"))?;
+    Ok(())
+}
+
+#[test]
 fn a_failed_order_shows_its_cause_in_status() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     let ca = Ca::start(&cluster, "h1", 86_400)?;

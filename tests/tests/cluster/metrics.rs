@@ -60,15 +60,18 @@ fn prometheus_evaluates_every_alert_and_grafana_query() -> Result<()> {
         cluster.use_own_disk(host, "2g")?;
     }
     cluster.cli("h1", "network create --driver overlay net")?;
+    let root = crate::https::create_certificate(&cluster, "create")?;
     cluster.cli(
         "h1",
         &format!(
             "service create --quiet --name web --network net --replicas 2 --publish 8080:80 \
-         {}",
+         --route host=shop.example,port=80,tls-secret=pem {}",
             nginx()
         ),
     )?;
     cluster.wait_running("h1", "web", 2)?;
+    let curl = crate::https::curl(&cluster, "h2", &root)?;
+    cluster.wait_script("h1", &format!("{curl} -f https://shop.example"))?;
     for path in ["health", "ready"] {
         cluster.host_sh("h2", &format!("curl -sf http://127.0.0.1:9323/{path}"))?;
     }

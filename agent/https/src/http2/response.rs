@@ -2,34 +2,46 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use h2::server::SendResponse;
 use h2::{Reason, SendStream};
 use http::header::{CONTENT_LENGTH, DATE, HeaderValue};
-use http::{Method, Request, Response};
+use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Body as _;
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimePrinter;
+use parking_lot::Mutex;
 
-use crate::body::{ClientBody, ResponseBody};
-use crate::request::Client;
+use crate::body::ResponseBody;
+use crate::client::Client;
+use crate::limits::HINTS_MAX;
+use crate::unread::ClientBody;
+use crate::{headers, request};
 
 /// Handles `request`, until its response is complete or the client cancels it.
 pub async fn serve(
     client: Arc<Client>,
-    request: Request<ClientBody>,
-    mut respond: SendResponse<Bytes>,
+    mut request: Request<ClientBody>,
+    respond: SendResponse<Bytes>,
 ) {
-    let is_head = request.method() == Method::HEAD;
+    let (is_head, respond) = (
+        request.method() == Method::HEAD,
+        Arc::new(Mutex::new(respond)),
+    );
+    pass_on_hints(&mut request, &respond);
     let handled = tokio::select! {
         biased;
-        handled = client.handle(request) => handled,
-        _ = poll_fn(|cx| respond.poll_reset(cx)) => return,
+        handled = request::handle(client, request) => handled,
+        _ = poll_fn(|cx| respond.lock().poll_reset(cx)) => return,
     };
     let Ok(response) = handled;
     let (mut head, mut body) = response.into_parts();
+    if let Some(reason) = head.extensions.get::<Reason>() {
+        return respond.lock().send_reset(*reason);
+    }
     if !head.headers.contains_key(DATE)
         && let Ok(now) = DateTimePrinter::new().timestamp_to_rfc9110_string(&Timestamp::now())
         && let Ok(now) = HeaderValue::try_from(now)
@@ -40,13 +52,31 @@ pub async fn serve(
         (head.headers.entry(CONTENT_LENGTH)).or_insert(HeaderValue::from(length));
     }
     let is_empty = is_head || body.is_end_stream();
-    let Ok(mut stream) = respond.send_response(Response::from_parts(head, ()), is_empty) else {
-        respond.send_reset(Reason::INTERNAL_ERROR);
+    let sent = (respond.lock()).send_response(Response::from_parts(head, ()), is_empty);
+    let Ok(mut stream) = sent else {
+        respond.lock().send_reset(Reason::INTERNAL_ERROR);
         return;
     };
     if !is_empty && let Err(error) = send_body(&mut body, &mut stream).await {
         stream.send_reset(error.reason().unwrap_or(Reason::INTERNAL_ERROR));
     }
+}
+
+/// Makes the backend's connection send its Early Hints (RFC 8297) to the client.
+fn pass_on_hints(request: &mut Request<ClientBody>, respond: &Arc<Mutex<SendResponse<Bytes>>>) {
+    let (respond, count) = (Arc::downgrade(respond), AtomicUsize::new(0));
+    hyper::ext::on_informational(request, move |received| {
+        if received.status() == StatusCode::EARLY_HINTS
+            && count.fetch_add(1, Ordering::Relaxed) < HINTS_MAX
+            && let Some(respond) = respond.upgrade()
+        {
+            let mut hints = Response::new(());
+            *hints.status_mut() = received.status();
+            hints.headers_mut().clone_from(received.headers());
+            headers::remove_hop_by_hop(hints.headers_mut());
+            let _ = respond.lock().send_informational(hints);
+        }
+    });
 }
 
 async fn send_body(

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
-use swarm_proto::routes::PORTS;
+use swarm_proto::routes::{PORTS, withheld_hosts};
 use swarm_proto::v1::{HostCertificates, ProxyMetrics, ProxyRoutes};
 use swarm_sys::process::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::control::{self, Reply, Request, VERSION};
+use super::control::{self, Reply, Request, SITES, VERSION};
 use crate::config::DataplaneConfig;
 use crate::control_socket::Connection;
 use crate::error::NetworkError;
@@ -43,8 +43,8 @@ struct State {
     routes: Option<ProxyRoutes>,
     certificates: Option<HostCertificates>,
     listeners: BTreeMap<u16, OwnedFd>,
-    /// Whether the process is that of another version.
-    is_outdated: bool,
+    /// The version of the process, if it is another.
+    outdated: Option<u32>,
     /// The last process that was told to stop. It may still be finishing its requests.
     stopped: Option<Arc<Handle>>,
 }
@@ -68,7 +68,7 @@ impl Https {
         for port in PORTS {
             connection.send(&Request::GetListener(port), None)?;
             let (Reply { version }, socket) = connection.receive()?;
-            state.is_outdated = version != VERSION;
+            state.outdated = Some(version).filter(|it| *it != VERSION);
             state.listeners.extend(socket.map(|socket| (port, socket)));
         }
         drop(connection);
@@ -101,7 +101,10 @@ impl Https {
     pub fn set_routes(&self, routes: ProxyRoutes) {
         let mut state = self.state.lock();
         if self.is_enabled() && state.routes.as_ref() != Some(&routes) {
-            let sent = control::attachment(&routes);
+            let sent = match state.outdated {
+                Some(..SITES) => control::attachment(&without_withheld(&routes)),
+                _ => control::attachment(&routes),
+            };
             state.routes = Some(routes);
             self.update(&mut state, Request::SetRoutes, sent);
         }
@@ -171,12 +174,12 @@ impl Https {
             }
         }
         // A new process would have no certificates before a manager has sent them.
-        let is_replaced = state.is_outdated && state.certificates.is_some();
+        let is_replaced = state.outdated.is_some() && state.certificates.is_some();
         if !state.listeners.is_empty() && (!is_current || is_replaced) {
             if !is_current || self.call(Request::Stop, None).is_err() {
                 self.helper.kill();
             }
-            state.is_outdated = false;
+            state.outdated = None;
             let started = self.start(state).err();
             problems.extend(started.map(|error| format!("cannot start the HTTPS proxy: {error}")));
         }
@@ -231,9 +234,11 @@ impl Https {
         let mut command = self.helper.command("https");
         command.arg(&self.log_dir).env_clear();
         self.helper.start_proxy(command, |connection| {
-            let certificates =
-                control::attachment(&state.certificates.clone().unwrap_or_default())?;
-            call(connection, Request::SetCertificates, Some(&certificates))?;
+            // Until it has them, the proxy tells load balancers that it is not ready.
+            if let Some(certificates) = &state.certificates {
+                let certificates = control::attachment(certificates)?;
+                call(connection, Request::SetCertificates, Some(&certificates))?;
+            }
             let routes = control::attachment(&state.routes.clone().unwrap_or_default())?;
             call(connection, Request::SetRoutes, Some(&routes))?;
             let mut listeners = state.listeners.iter();
@@ -270,6 +275,14 @@ impl Https {
     }
 }
 
+/// Leaves out the host names whose options the proxy of an earlier release would ignore.
+fn without_withheld(all: &ProxyRoutes) -> ProxyRoutes {
+    let withheld = withheld_hosts(all.routes.iter().flat_map(|it| &it.route));
+    let mut rest = all.clone();
+    (rest.routes).retain(|it| it.route.iter().all(|it| !withheld.contains(&*it.host)));
+    rest
+}
+
 fn call(
     connection: &Connection,
     request: Request,
@@ -295,4 +308,26 @@ fn listener(addr: SocketAddr) -> rustix::io::Result<OwnedFd> {
     net::bind(&socket, &addr)?;
     net::listen(&socket, libc::SOMAXCONN)?;
     Ok(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{ProxyRoute, Route};
+
+    use super::*;
+
+    #[test]
+    fn an_earlier_proxy_gets_no_route_of_a_host_with_access_rules() {
+        let mut routes = ["a.example", "a.example/admin", "b.example"].map(Route::at);
+        routes[1].basic_auth = "users".to_owned();
+        let routes = routes.map(|route| ProxyRoute {
+            route: Some(route),
+            ..ProxyRoute::default()
+        });
+        let all = ProxyRoutes {
+            routes: routes.into(),
+            ..ProxyRoutes::default()
+        };
+        assert_eq!(without_withheld(&all).routes, all.routes[2..]);
+    }
 }

@@ -25,7 +25,7 @@ pub fn routes(
     let mut routes = Vec::new();
     for service in view.services.values() {
         let tasks = serving.get(service.service_id.as_str());
-        routes.extend(service.routes.iter().map(|route| {
+        routes.extend(service.all_routes().map(|route| {
             let (backends, distances) = (tasks.into_iter().flatten())
                 .filter_map(|it| Some((backend(it, route)?, distance(service, own, it))))
                 .unzip();
@@ -46,8 +46,10 @@ pub fn routes(
 /// Returns the address at which `task` serves `route`. During an update, its port may be another one,
 /// or it may predate the route and serve the same port for another.
 fn backend(task: &EndpointEntry, route: &Route) -> Option<String> {
-    let own = task.routes.iter().find(|own| own.has_address_of(route));
-    let own = own.or_else(|| task.routes.iter().find(|own| own.port == route.port))?;
+    let port = route.task_port()?;
+    let served = || task.routes.iter().filter(|own| own.port != 0);
+    let own = served().find(|own| own.has_address_of(route));
+    let own = own.or_else(|| served().find(|own| own.port == port))?;
     Some(SocketAddr::new(task.addrs().next()?, own.port.try_into().ok()?).to_string())
 }
 

@@ -53,6 +53,7 @@ pub fn main(log_dir: Option<OsString>) -> io::Result<()> {
         listeners: BTreeMap::new(),
         certificates: HostCertificates::default(),
     };
+    server.runtime.spawn(server.proxy.clone().watch_backends());
     loop {
         match Connection::accept(control.as_fd()) {
             Ok(connection) => server.serve(&connection),

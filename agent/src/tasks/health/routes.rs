@@ -58,7 +58,7 @@ fn routed_ports(task: &Task) -> BTreeSet<u16> {
     let is_routed = task.run == 0 && task.networks.iter().any(|network| network.ingress);
     (task.endpoint.iter().filter(|_| is_routed))
         .flat_map(|endpoint| &endpoint.routes)
-        .filter_map(|route| u16::try_from(route.port).ok())
+        .filter_map(|route| u16::try_from(route.task_port()?).ok())
         .collect()
 }
 

@@ -7,11 +7,13 @@ use crate::arguments::{all_commands, examples, program};
 
 /// The commands that change something, or whose output is a stream or a file. All others read.
 const NOT_READING: &str = "attach, cert create, cert revoke, cluster update, completion, \
+    certificate renew, certificate revoke, \
     config create, config rm, config update, context create, context rm, context use, \
     image push, image rm, node add, system dial-stdio, cp, create, dashboard, exec, import, init, join, \
     kill, leave, load, login, logout, man, network connect, network create, network disconnect, \
     network prune, network rm, network update, node demote, node drain, node promote, node rm, \
-    node set-address, node update, pause, port-forward, pull, rebalance, recover, rename, \
+    node set-address, node update, notify add, notify heartbeat, notify rm, notify test, \
+    pause, port-forward, pull, rebalance, recover, rename, \
     restart, restore, rm, \
     rmi, run, save, secret create, secret rm, secret update, service create, service rm, \
     service rollback, service run, service scale, service update, stack deploy, stack rm, stack undo, start, \

@@ -144,16 +144,54 @@ pub struct Route {
     pub tls_secret: String,
     /// Maximum size of a request body in bytes; 0 is the default.
     pub max_body: u64,
+    /// The host name and path to which clients are redirected.
+    #[serde(skip_serializing_if = "is_default")]
+    pub redirect: String,
+    /// The secret with the users who have access.
+    #[serde(skip_serializing_if = "is_default")]
+    pub basic_auth: String,
+    /// The service that decides on each request, as "SERVICE:PORT[/PATH]".
+    #[serde(skip_serializing_if = "is_default")]
+    pub forward_auth: String,
+    /// The headers of that service's response that the tasks get.
+    #[serde(skip_serializing_if = "is_default")]
+    pub forward_auth_headers: Vec<String>,
+    /// The addresses and networks that have access.
+    #[serde(skip_serializing_if = "is_default")]
+    pub allow: Vec<String>,
+    /// The headers of every response; an empty value removes one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub headers: BTreeMap<String, String>,
+    /// Whether the path prefix is removed from requests.
+    #[serde(skip_serializing_if = "is_default")]
+    pub strip_prefix: bool,
+    /// Whether a cookie keeps each client on one task.
+    #[serde(skip_serializing_if = "is_default")]
+    pub affinity: bool,
+    /// Time until a response must begin, in nanoseconds.
+    #[serde(skip_serializing_if = "is_default")]
+    pub timeout: i64,
 }
 
 impl From<&v1::Route> for Route {
     fn from(route: &v1::Route) -> Self {
+        let auth = route.forward_auth.as_ref();
+        let target = auth.map(|it| format!("{}:{}{}", it.service, it.port, it.path));
         Self {
             host: route.host.clone(),
             path: route.path.clone(),
             port: route.port,
             tls_secret: route.tls_secret.clone(),
             max_body: route.max_body,
+            redirect: route.redirect.clone(),
+            basic_auth: route.basic_auth.clone(),
+            forward_auth: target.unwrap_or_default(),
+            forward_auth_headers: auth.map(|it| it.headers.clone()).unwrap_or_default(),
+            allow: route.allow.clone(),
+            headers: route.response_headers.clone(),
+            strip_prefix: route.strip_prefix,
+            affinity: route.affinity,
+            timeout: route.timeout.as_ref().map_or(0, nanos),
         }
     }
 }

@@ -12,6 +12,7 @@ import { Diagnosis, badge, findingList, marked, tone } from "/parts/health.js";
 import { Logs } from "/parts/logs.js";
 import { differences, settingCards } from "/parts/settings.js";
 import { filterField, filtered, table, unlessFiltered } from "/parts/table.js";
+import { ServiceRoutes } from "/views/routes.js";
 import { taskTable } from "/views/tasks.js";
 
 /** @import { Run, Service, Task } from "/core/cluster.js" */
@@ -108,6 +109,7 @@ function overview(service, tasks, attempts) {
       ["Configs", links("configs")],
     ])}
     ${job && html`<${Card} title="Runs">${runTable(service, attempts)}<//>`}
+    ${service.routed && html`<${ServiceRoutes} id=${service.id} />`}
     <${Usage} section="services" id=${service.id} />
     ${(!job || tasks.length > 0) && html`<${Card} title="Tasks">${taskTable(tasks, "No tasks.")}<//>`}
     ${!job && attempts.length > 0 && html`<details class="card"><summary>Earlier tasks (${attempts.length})</summary>${taskTable(attempts, "")}</details>`}

@@ -128,8 +128,10 @@ fn of_update(event: &Event, change: &Change) -> Option<(String, String)> {
         Event::Cluster { old, new } => {
             let (old, new) = (old.as_ref()?, new.as_ref()?);
             let parts = objects::cluster(old, new);
-            // The record of a backup is no event.
-            (!parts.is_empty() || old.last_backup == new.last_backup).then_some(parts)?
+            // The records of backups and notifications are no events.
+            let is_record =
+                old.last_backup != new.last_backup || old.notifications != new.notifications;
+            (!parts.is_empty() || !is_record).then_some(parts)?
         }
         Event::Network { old, new } => objects::network(old.as_ref()?, new.as_ref()?),
         Event::ClusterContainer { old, new } => objects::container(old.as_ref()?, new.as_ref()?),

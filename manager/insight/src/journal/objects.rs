@@ -11,6 +11,12 @@ pub(super) fn cluster(old: &Cluster, new: &Cluster) -> Vec<String> {
         settings.items("address pool", &cluster.default_addr_pool);
         settings.value("subnet size", cluster.subnet_size);
         settings.value("data path port", cluster.data_path_port);
+        let notifications = cluster.notifications.clone().unwrap_or_default();
+        settings.items("webhook", notifications.webhooks.iter().map(|it| &it.name));
+        let heartbeat = notifications.heartbeat.unwrap_or_default();
+        settings.hidden("heartbeat URL", heartbeat.url);
+        settings.hidden("CA of the heartbeat URL", heartbeat.trusted_pem);
+        settings.duration("interval of the heartbeat URL", heartbeat.every);
         backups(
             settings,
             cluster.backup_schedule.clone().unwrap_or_default(),
@@ -75,6 +81,7 @@ fn cluster_spec(settings: &mut Settings, spec: ClusterSpec) {
         rebalance_per_hour,
         acme,
         encrypt_overlays,
+        trusted_proxies,
     } = spec;
     let annotations = annotations.unwrap_or_default();
     settings.value("name", annotations.name);
@@ -86,10 +93,16 @@ fn cluster_spec(settings: &mut Settings, spec: ClusterSpec) {
     settings.items("allowed privilege", allowed);
     settings.switch("autolock", autolock);
     settings.optional("encryption of all overlays", encrypt_overlays);
+    let proxies = trusted_proxies.unwrap_or_default();
+    settings.items("trusted proxy", proxies.networks);
+    settings.switch("TLS termination by proxies", proxies.terminate_tls);
     let acme = acme.unwrap_or_default();
     settings.value("ACME directory", acme.directory);
     settings.value("ACME contact", acme.email);
     settings.hidden("ACME CA", acme.trusted_pem);
+    let external = acme.external_account.unwrap_or_default();
+    settings.value("ACME external account", external.kid);
+    settings.hidden("ACME external account's key", external.key);
     settings.value("rebalanced tasks per hour", rebalance_per_hour);
     settings.hidden("other Docker API fields", docker_extra);
 }

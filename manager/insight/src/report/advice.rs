@@ -41,7 +41,7 @@ pub(super) fn for_replicas(code: Code, service: &str, diagnosis: &Diagnosis) -> 
         }
         Code::ImagePullFailed if cause == Cause::RegistryDenied => {
             format!(
-                "the registry denied access: run `swarm login`, then `swarm service update --with-registry-auth {service}`"
+                "the registry denied access: (1) run `swarm login`; (2) run `swarm service update --with-registry-auth {service}`"
             )
         }
         Code::ImagePullFailed => {
@@ -52,7 +52,7 @@ pub(super) fn for_replicas(code: Code, service: &str, diagnosis: &Diagnosis) -> 
         ),
         Code::NonZeroExit => format!("run `swarm service logs --tail 50 {service}` to see the container's output"),
         Code::Unhealthy => format!(
-            "read the output with `swarm service logs --tail 50 {service}`; then verify the health check's port and path, or allow more startup time: `swarm service update --health-start-period … {service}`"
+            "take these steps: (1) read the output with `swarm service logs --tail 50 {service}`; (2) verify the health check's port and path, or allow more startup time: `swarm service update --health-start-period … {service}`"
         ),
         Code::Ended => format!(
             "a service's program must keep running: give it another command (`swarm service update --args … {service}`), or remove the service and create it again with `--mode replicated-job`"

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use swarm_identity::host_certificate;
-use swarm_manager::certificates::{self, secret_named};
+use swarm_manager::certificates::{self, Host, expiry, secret_data};
 use swarm_manager::images::{self, upkeep};
+use swarm_proto::level::SITES;
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{AcmeConfig, ClusterImage, Severity};
+use swarm_proto::v1::{AcmeConfig, ClusterImage, Finding, Severity};
 use swarm_store::State;
 
 use super::code::Code;
@@ -17,6 +18,17 @@ use crate::view::View;
 
 /// How long before its expiry a certificate from a secret is reported.
 const SECRET_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
+
+/// The start of the supporting line that has the host name of a certificate.
+const HOST_LINE: &str = "host name: ";
+
+/// Returns the host name, if the finding is about the certificate of a route. Its subject is only
+/// one of the services on that host name.
+#[must_use]
+pub fn certificate_host(finding: &Finding) -> Option<&str> {
+    let host = finding.details.first()?.strip_prefix(HOST_LINE)?;
+    (finding.code == Code::RouteCertificate.as_str()).then_some(host)
+}
 
 /// What is wrong with a host name's certificate.
 struct Trouble {
@@ -29,7 +41,13 @@ struct Trouble {
 pub(super) fn check(view: &View<'_>, found: &mut Findings) {
     for (name, host) in certificates::hosts(view.state) {
         let trouble = match host.secret {
-            Some(secret) => of_secret(view, name, secret),
+            Some(secret) => of_secret(view, name, &host, secret),
+            None if certificates::is_at_proxy(view.state) => None,
+            None if !certificates::is_ordered(view.state, name, &host) => Some(Trouble {
+                text: format!("no certificate is ordered for the wildcard {name}"),
+                advice: "give its route a tls-secret".to_owned(),
+                is_served: !time_left(view, name).is_zero(),
+            }),
             None if certificates::awaits_ca(view.state) => Some(of_unknown_ca(view, name)),
             None => of_order(view, name),
         };
@@ -41,9 +59,19 @@ pub(super) fn check(view: &View<'_>, found: &mut Findings) {
         {
             let subject = objects::service(host.service);
             let finding = found.add(Code::RouteCertificate, subject, text, advice);
+            found[finding].detail(format!("{HOST_LINE}{name}"));
             if is_served {
                 found[finding].set_severity(Severity::Warning);
             }
+        }
+    }
+    for record in view.state.certificates() {
+        if let (Some(_), Some(failure)) = (certificates::revocable(record).next(), &record.failure)
+        {
+            let (subject, cause) = (format!("certificate {}", record.host), &failure.cause);
+            let text = format!("a replaced certificate is still valid: {cause}");
+            let finding = found.add_general(Code::RouteCertificate, subject, text, &failure.advice);
+            found[finding].set_severity(Severity::Warning);
         }
     }
     if view.state.images().next().is_some() {
@@ -58,31 +86,62 @@ pub(super) fn check(view: &View<'_>, found: &mut Findings) {
     }
 }
 
-fn of_secret(view: &View<'_>, host: &str, secret: &str) -> Option<Trouble> {
-    let spec = secret_named(view.state, secret).and_then(|it| it.spec.as_ref());
-    let checked = spec.map(|spec| host_certificate::check(&spec.data, host));
-    let left = checked.map(|it| it.map(|period| period.not_after.saturating_sub(view.now)));
-    let (text, is_served) = match left {
-        Some(Ok(left)) if left >= SECRET_NOTICE => return None,
-        Some(Ok(Duration::ZERO)) => ("has expired".to_owned(), false),
-        Some(Ok(left)) => (format!("expires in {}", format_duration(left)), true),
-        Some(Err(why)) => (format!("is unusable: the secret {why}"), false),
+/// Returns how long the certificates in the record of `host` remain valid.
+fn time_left(view: &View<'_>, host: &str) -> Duration {
+    let record = view.state.certificate_of(host).into_iter();
+    let kept = record.flat_map(|it| it.issued.iter().chain(&it.supplied));
+    (kept.map(expiry).max().unwrap_or_default()).saturating_sub(view.now)
+}
+
+fn of_secret(view: &View<'_>, name: &str, host: &Host<'_>, secret: &str) -> Option<Trouble> {
+    // The last usable certificate stays in service.
+    let has_other = || {
+        let pem =
+            certificates::served_pem(view.state, name, host, view.state.allows(SITES).is_ok());
+        let leaf = pem.and_then(|pem| host_certificate::check(&pem, name).ok());
+        leaf.is_some_and(|leaf| leaf.defect(view.now).is_none())
+    };
+    let mut advice = format!("store a new certificate and its key in the secret {secret}");
+    let checked = secret_data(view.state, secret).map(|pem| host_certificate::check(pem, name));
+    let (text, is_served) = match checked {
+        None if certificates::is_at_proxy(view.state) => return None,
         None => (
             "is missing, because the secret does not exist".to_owned(),
-            false,
+            has_other(),
         ),
+        Some(Err(why)) => (format!("is unusable: the secret {why}"), has_other()),
+        Some(Ok(leaf)) => match (
+            leaf.defect(view.now),
+            leaf.not_after.saturating_sub(view.now),
+        ) {
+            (Some(defect), _) => (defect, has_other()),
+            (None, left) if left < SECRET_NOTICE => {
+                (format!("expires in {}", format_duration(left)), true)
+            }
+            _ if leaf.lacks_issuer(view.now) => {
+                advice = format!(
+                    "store the full chain in the secret {secret}; if the issuer is a private root, include that"
+                );
+                let issuer = &leaf.issuer;
+                (
+                    format!(
+                        "lacks a valid certificate of its issuer, {issuer}, so most clients reject it"
+                    ),
+                    true,
+                )
+            }
+            _ => return None,
+        },
     };
     Some(Trouble {
-        text: format!("the certificate of {host} {text}"),
-        advice: format!("store a new certificate and its key in the secret {secret}"),
+        text: format!("the certificate of {name} {text}"),
+        advice,
         is_served,
     })
 }
 
 fn of_unknown_ca(view: &View<'_>, host: &str) -> Trouble {
-    let record = view.state.certificate_of(host);
-    let end = record.and_then(|record| record.issued.as_ref()?.not_after);
-    let left = since_epoch(&end.unwrap_or_default()).saturating_sub(view.now);
+    let left = time_left(view, host);
     let text = match left.is_zero() {
         true => format!("{host} has no certificate, and none is ordered"),
         false => format!(
@@ -101,26 +160,48 @@ fn of_unknown_ca(view: &View<'_>, host: &str) -> Trouble {
 }
 
 fn of_order(view: &View<'_>, host: &str) -> Option<Trouble> {
-    let record = view.state.certificate_of(host)?;
+    let (record, config) = (
+        view.state.certificate_of(host)?,
+        certificates::config(view.state),
+    );
     let failure = record.failure.as_ref()?;
-    if certificates::renewal_time(record, &certificates::config(view.state)) > view.now {
+    if certificates::renewal_time(record, &config) > view.now {
         return None;
     }
-    let until = |at: Option<_>| since_epoch(&at.unwrap_or_default()).saturating_sub(view.now);
-    let left = until(record.issued.as_ref().and_then(|it| it.not_after));
-    let text = match left.is_zero() {
-        true => format!("{host} has no certificate"),
-        false => format!(
+    let left = time_left(view, host);
+    let early = record
+        .issued
+        .as_ref()
+        .filter(|issued| (issued.renew_at.iter()).any(|at| since_epoch(at) <= view.now));
+    let text = match early.map(|issued| issued.explanation_url.as_str()) {
+        _ if left.is_zero() => format!("{host} has no certificate"),
+        _ if !record.to_revoke.is_empty() => {
+            format!("the certificate of {host} is not revoked, because it is not replaced yet")
+        }
+        Some("") => format!("the CA wants the certificate of {host} replaced, and may revoke it"),
+        Some(link) => {
+            format!("the CA wants the certificate of {host} replaced (see {link} for why)")
+        }
+        None => format!(
             "the certificate of {host} expires in {} and was not renewed",
             format_duration(left)
         ),
     };
+    let next = since_epoch(&failure.retry_at.unwrap_or_default()).saturating_sub(view.now);
+    let sooner = match (
+        certificates::held_until(record, &config) > view.now,
+        view.state.allows(SITES),
+    ) {
+        (true, _) => "as the CA asks".to_owned(),
+        (false, Ok(())) => format!("or at once after `swarm certificate renew {host}`"),
+        (false, Err(_)) => "or at once after `swarm service update --force`".to_owned(),
+    };
     Some(Trouble {
         text: format!("{text}: {}", failure.cause),
         advice: format!(
-            "{}; the next attempt is in {}, or at once after `swarm service update --force`",
+            "{}; the next attempt is in {}, {sooner}",
             failure.advice,
-            format_duration(until(failure.retry_at))
+            format_duration(next)
         ),
         is_served: !left.is_zero(),
     })

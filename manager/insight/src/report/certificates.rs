@@ -70,7 +70,9 @@ fn of_clients(view: &View<'_>, cluster: &Cluster, found: &mut Findings) {
         if left < CLIENT_CERT_NOTICE {
             let name = &certificate.name;
             let subject = format!("certificate of {name}");
-            let advice = format!("run `swarm cert revoke {name}`, then `swarm cert create {name}`");
+            let advice = format!(
+                "replace it: (1) run `swarm cert revoke {name}`; (2) run `swarm cert create {name}`"
+            );
             found.add_general(
                 Code::ClientCertificateExpiring,
                 subject,

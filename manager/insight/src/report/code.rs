@@ -51,6 +51,8 @@ codes! {
     LongBackupPause = "long-backup-pause", Note;
     /// The schedule's credentials may not delete old backups.
     BackupsNotPruned = "backups-not-pruned", Note;
+    /// A webhook or the heartbeat URL does not accept requests.
+    NotificationFailed = "notification-failed", Warning;
     /// A node sends no heartbeats, or has left.
     NodeDown = "node-down", Error;
     /// A node does not respond, but is not marked down yet.
@@ -170,6 +172,12 @@ codes! {
     RolledBack = "rolled-back", Note;
     /// Another program uses a published port on a node.
     PortTaken = "port-taken", Warning;
+    /// Running tasks refuse connections on a route's port; a warning if others accept them.
+    RouteRefused = "route-refused", Error;
+    /// A route keeps answering with a status from 500.
+    RouteErrors = "route-errors", Error;
+    /// A node cannot serve a host name that the others serve.
+    RouteNotServed = "route-not-served", Error;
 }
 
 impl Code {
@@ -224,6 +232,23 @@ impl Code {
                 | Self::WritersOverlap
                 | Self::ReplicasOnOneNode
         )
+    }
+
+    /// Whether the code is one of those that a single outage passes through.
+    #[must_use]
+    pub fn is_outage(self) -> bool {
+        self.describes_replicas()
+            || matches!(
+                self,
+                Self::ManagerUnreachable
+                    | Self::NodeDown
+                    | Self::NodeUnreachable
+                    | Self::NodeRestarted
+                    | Self::ShuttingDown
+                    | Self::PathBroken
+                    | Self::RouteRefused
+                    | Self::RouteErrors
+            )
     }
 
     /// Whether the finding says no more than the state of a service's replicas.

@@ -81,7 +81,7 @@ fn diverged(state: &State, node: &Node, found: &mut Findings) {
         "{holder} and {other} have both run as this node, each on its own copy of the data: {holder} lacks what was written on {other}"
     );
     let advice = format!(
-        "copy what you need from the volumes on {other}; then run `swarm node update --label-add {REVIEWED_LABEL}={boot} {}`",
+        "take these steps: (1) copy what you need from the volumes on {other}; (2) run `swarm node update --label-add {REVIEWED_LABEL}={boot} {}`",
         node.id
     );
     let finding = found.add(Code::NodeDiverged, objects::node(node), text, advice);

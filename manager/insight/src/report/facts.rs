@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use swarm_proto::NodeId;
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{DiskUse, Hop, InfoResponse, NodeCopy, Task, WorkerRoundTrip};
+use swarm_proto::v1::{
+    DiskUse, GetRouteTrafficResponse, Hop, InfoResponse, NodeCopy, Task, WorkerRoundTrip,
+};
 use swarm_store::{Member, State};
 
 /// Maximum number of network faults accepted from one node.
@@ -58,6 +60,11 @@ impl Facts {
         self.hosts.get(node_id)?.as_ref().ok()
     }
 
+    /// Returns the report of a node's HTTPS proxy, if it has sent one.
+    pub(crate) fn routes(&self, node_id: &str) -> Option<&GetRouteTrafficResponse> {
+        self.host(node_id)?.routes.as_ref()
+    }
+
     /// Returns the error if a node was queried and has not responded.
     pub(super) fn query_error(&self, node_id: &str) -> Option<&String> {
         self.hosts.get(node_id)?.as_ref().err()
@@ -96,6 +103,8 @@ pub struct HostFacts {
     pub manager_id: String,
     /// The last log lines of failed tasks, by task ID.
     pub logs: BTreeMap<String, Vec<String>>,
+    /// The report of the node's HTTPS proxy, if there are routes and the node has sent it.
+    pub routes: Option<GetRouteTrafficResponse>,
 }
 
 impl HostFacts {
@@ -117,6 +126,7 @@ impl HostFacts {
             booted_at: booted_at
                 .map(|(now, booted)| sent.saturating_sub(now.saturating_sub(booted))),
             logs: BTreeMap::new(),
+            routes: None,
             clock_skew: off,
             clock_ahead: ahead,
             round_trip_micros: info.session_round_trip_micros,

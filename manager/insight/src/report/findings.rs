@@ -138,6 +138,16 @@ impl Findings {
         handle
     }
 
+    /// Returns the first warning or error that affects an object and has one of the wanted codes.
+    pub(super) fn affecting(&self, id: &str, is_wanted: impl Fn(Code) -> bool) -> Option<Handle> {
+        let found = self.drafts.iter().position(|draft| {
+            draft.severity() > Severity::Note
+                && is_wanted(draft.code)
+                && draft.affected_ids.contains(id)
+        });
+        found.map(Handle)
+    }
+
     /// Records why a node is unavailable. The first cause that is recorded for a node stays.
     pub(super) fn set_node_cause(&mut self, node_id: &str, cause: Handle) {
         self.unavailable.entry(node_id.to_owned()).or_insert(cause);

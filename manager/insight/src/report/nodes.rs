@@ -47,7 +47,12 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
         };
         for problem in &known.problems {
             let advice = "fix this on the node's host; swarmd notices the change by itself";
-            found.add(Code::NodeProblem, objects::node(node), problem, advice);
+            let finding = found.add(Code::NodeProblem, objects::node(node), problem, advice);
+            if (facts.routes(&node.id)).is_some_and(|it| it.problems.contains(problem)) {
+                for (service, _) in state.routes() {
+                    found[finding].affects(objects::service(service));
+                }
+            }
         }
         if is_older_than(known, newest.unwrap_or(0)) {
             let text = format!("runs an older swarmd ({})", known.engine_version);

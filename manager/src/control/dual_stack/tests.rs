@@ -33,6 +33,7 @@ fn flags(service: &Service) -> Vec<bool> {
 
 async fn update(fixture: &Fixture, old: &Service, spec: ServiceSpec) -> Service {
     let request = UpdateServiceRequest {
+        replace_route_options: true,
         service_id: old.id.clone(),
         version: old.version(),
         spec: Some(spec),

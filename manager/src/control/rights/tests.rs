@@ -78,6 +78,7 @@ async fn change(
     let mut spec = old.spec.clone().unwrap();
     edit(&mut spec);
     let request = UpdateServiceRequest {
+        replace_route_options: true,
         service_id: old.id.clone(),
         version: old.version(),
         spec: Some(spec),
@@ -561,4 +562,58 @@ async fn a_team_cannot_add_a_route_to_the_host_name_of_another() {
     let request = CreateServiceRequest { spec: Some(spec) };
     let refused = deployer(&fixture, "blog").create_service(request).await;
     assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
+}
+
+#[tokio::test]
+async fn a_team_cannot_use_or_replace_what_protects_the_routes_of_others() {
+    use swarm_proto::v1::{ForwardAuth, Route};
+    let fixture = Fixture::new();
+    let routed = |stack: &str, name: &str, host: &str, auth: &str| {
+        let route = Route {
+            port: 80,
+            forward_auth: (!auth.is_empty()).then(|| ForwardAuth {
+                service: auth.to_owned(),
+                port: 80,
+                ..ForwardAuth::default()
+            }),
+            ..Route::at(host)
+        };
+        ServiceSpec {
+            routes: Some(vec![route].into()),
+            ..spec(stack, name, &[])
+        }
+    };
+    let mut cluster = fixture
+        .consensus
+        .store()
+        .state()
+        .cluster()
+        .unwrap()
+        .as_ref()
+        .clone();
+    let setting = &mut cluster.spec.get_or_insert_default().trusted_proxies;
+    setting.get_or_insert_default().terminate_tls = true;
+    fixture.write([swarm_proto::actions::update(cluster)]);
+    let (root, shop) = (admin(&fixture), deployer(&fixture, "shop"));
+    let denial = async |spec: ServiceSpec| {
+        let denied = make(&shop, spec).await.unwrap_err();
+        assert_eq!(denied.code(), Code::PermissionDenied, "{denied}");
+        denied.message().to_owned()
+    };
+    let sso = make(&root, routed("", "sso", "login.example", "")).await;
+    let site = make(&root, routed("", "site", "*.a.example", "sso")).await;
+    site.unwrap();
+    for (host, auth, cause) in [
+        ("*.shop.example", "", "wildcard"),
+        ("shop.a.example", "", "*.a.example belongs"),
+        ("shop.example", "sso", "service sso does not have"),
+    ] {
+        let why = denial(routed("shop", "shop_web", host, auth)).await;
+        assert!(why.contains(cause), "{why}");
+    }
+    fixture.write([remove(ObjectKind::Service, &sso.unwrap().id)]);
+    let why = denial(spec("shop", "sso", &[])).await;
+    assert!(why.contains("protects a route"), "{why}");
+    let own = routed("shop", "shop_web", "shop.example", "shop_web");
+    make(&shop, own).await.unwrap();
 }

@@ -160,6 +160,7 @@ async fn an_update_needs_the_version_and_keeps_name_and_mode() {
     let version = service.version();
     let update = |version, spec| {
         fixture.control.update_service(UpdateServiceRequest {
+            replace_route_options: true,
             service_id: service.id.clone(),
             version,
             spec: Some(spec),
@@ -211,6 +212,7 @@ async fn a_new_update_clears_a_paused_one() {
         let stored = stored.service(&service.id).unwrap();
         assert!(stored.update_status.is_some());
         let request = UpdateServiceRequest {
+            replace_route_options: true,
             service_id: service.id.clone(),
             version: stored.version(),
             spec: stored.spec.clone(),
@@ -253,6 +255,7 @@ async fn credentials_are_kept_for_their_registry_and_never_shown() {
         shown = fixture
             .control
             .update_service(UpdateServiceRequest {
+                replace_route_options: true,
                 service_id: shown.id.clone(),
                 version: shown.version(),
                 spec: Some(spec),
@@ -331,7 +334,7 @@ async fn a_service_that_is_missing_is_named() {
         })
         .await
         .unwrap();
-    assert_eq!(removed.id, web.id);
+    assert_eq!(removed.get_ref().id, web.id);
     assert!(fixture.consensus.store().state().service(&web.id).is_none());
 }
 

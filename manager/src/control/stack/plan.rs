@@ -31,6 +31,7 @@ use tonic::Status;
 
 use self::rollback::Rollback;
 use super::super::references::Budget;
+use super::super::routes::Needs;
 use super::super::{error, ignored, validate};
 use crate::deployments::services::deployed;
 
@@ -163,12 +164,18 @@ impl DesiredStack {
             planned.map_err(|status| with_object(status, ObjectKind::Service, spec.name()))?;
         }
         for (kind, spec) in &self.files {
-            let checked = planner.check_certificate(*kind, spec.name());
+            let checked = planner.check_route_secret(*kind, spec.name());
             checked.map_err(|status| with_object(status, *kind, spec.name()))?;
         }
         planner.renew_others()?;
         planner.remove_others(self)?;
         let (after, mut planned) = (planner.state, planner.planned);
+        // Nothing may hold up the rollback of a failed deployment.
+        let is_written = |name: &str| {
+            self.rollback.is_none() && self.services.iter().any(|spec| spec.name() == name)
+        };
+        let unmet = Needs::of(&after).since(&Needs::of(state), is_written)?;
+        planned.warnings.extend(unmet);
         let services = self
             .services
             .iter()

@@ -474,6 +474,7 @@ async fn an_invalid_template_is_refused_unless_it_is_already_stored() {
         };
         let update = |spec: &ServiceSpec| {
             fixture.control.update_service(UpdateServiceRequest {
+                replace_route_options: true,
                 service_id: stored().id,
                 version: stored().version(),
                 spec: Some(spec.clone()),
@@ -534,4 +535,34 @@ async fn a_files_own_pull_policy_ends_the_fields_of_an_import() {
     let container = file.task.as_mut().unwrap().container.as_mut().unwrap();
     container.set_pull_policy(swarm_proto::v1::PullPolicy::Never);
     assert_eq!(extra_after(&file).await, "");
+}
+
+#[tokio::test]
+async fn an_authentication_service_may_follow_its_user_but_not_be_pruned() {
+    use swarm_proto::v1::{ForwardAuth, Route};
+    let fixture = Fixture::new();
+    let routed = |name: &str, host: &str, forward_auth: Option<ForwardAuth>| {
+        let route = Route {
+            port: 80,
+            forward_auth,
+            ..Route::at(host)
+        };
+        Part::Service(ServiceSpec {
+            routes: Some(vec![route].into()),
+            ..service_spec(name)
+        })
+    };
+    let auth = ForwardAuth {
+        service: "shop_sso".to_owned(),
+        port: 80,
+        ..ForwardAuth::default()
+    };
+    let app = routed("shop_app", "a.example", Some(auth));
+    let sso = routed("shop_sso", "login.example", None);
+    let both = vec![head(true), app.clone(), sso];
+    deploy(&fixture, both).await.unwrap();
+    let refused = deploy(&fixture, vec![head(true), app]).await.unwrap_err();
+    assert!(refused.message().contains("service shop_sso"), "{refused}");
+    let gone = deploy(&fixture, vec![head(true)]).await.unwrap();
+    assert!(gone.warnings.is_empty(), "{:?}", gone.warnings);
 }

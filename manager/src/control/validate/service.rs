@@ -446,7 +446,9 @@ fn routes(routes: &[Route]) -> Result<(), Invalid> {
     text::count("route", routes.len(), ROUTES_MAX)?;
     for (index, route) in routes.iter().enumerate() {
         route.validate().map_err(Invalid::argument)?;
-        text::line("secret name", &route.tls_secret)?;
+        for name in route.secrets() {
+            text::line("secret name", name)?;
+        }
         for earlier in routes[..index].iter().filter(|it| it.host == route.host) {
             let secrets = [&earlier.tls_secret, &route.tls_secret];
             let message = if earlier.path == route.path {

@@ -11,7 +11,8 @@ use swarm_store::{Change, Event, State};
 
 use super::encode::CommonChanges;
 use super::rows::{
-    endpoint_at, gateway_subnet, has_relays, node_fields, nodes_on, service_at, tables_of_node,
+    Withheld, endpoint_at, gateway_subnet, has_relays, node_fields, nodes_on, service_at,
+    tables_of_node,
 };
 use super::{change, is_assigned, networks_of};
 
@@ -73,7 +74,7 @@ impl Delta {
         let mut touch = |network: NetworkId, row: Row| {
             rows.entry(network).or_default().insert(row);
         };
-        let mut nodes = BTreeSet::new();
+        let (mut nodes, mut has_new_routes) = (BTreeSet::new(), false);
         let mut events = changes.iter().flat_map(|change| change.events.iter());
         let toggles_relays = events
             .any(|event| matches!(event, Event::Network { .. } | Event::Cluster { .. }))
@@ -95,6 +96,9 @@ impl Delta {
                     }
                 }
                 Event::Service { old, new } => {
+                    let specs = [old, new].map(|it| it.as_ref().and_then(|it| it.spec.as_ref()));
+                    let [before, after] = specs.map(|it| it.and_then(|it| it.routes.as_ref()));
+                    has_new_routes |= before != after;
                     for service in old.iter().chain(new) {
                         let spec = service.task_spec();
                         let named = spec.into_iter().flat_map(|spec| &spec.networks);
@@ -163,6 +167,15 @@ impl Delta {
                 | Event::Certificate { .. }
                 | Event::ClusterImage { .. }
                 | Event::StagedPart { .. } => {}
+            }
+        }
+        // One service's access rule withholds the routes of all services on its host name.
+        if has_new_routes && let Some(ingress) = next.ingress_network() {
+            let (before, after) = (Withheld::of(prior), Withheld::of(&next));
+            for (service, route) in next.routes() {
+                if before.has(route) != after.has(route) {
+                    touch(ingress.into(), Row::Service((&service.id).into()));
+                }
             }
         }
         let mut by_node: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
@@ -234,14 +247,15 @@ pub(super) fn table_changes(
     network: &NetworkId,
     rows: &BTreeSet<Row>,
 ) -> Vec<AssignmentChange> {
+    let withheld = (Withheld::of(prior), Withheld::of(next));
     let changed = rows.iter().filter_map(|row| match row {
         Row::Network => {
             let (before, after) = (prior.network(network)?, next.network(network)?);
             (before != after).then(|| Kind::Network((**after).clone()))
         }
         Row::Service(id) => row_change(
-            service_at(prior, network, id),
-            service_at(next, network, id),
+            service_at(prior, &withheld.0, network, id),
+            service_at(next, &withheld.1, network, id),
             Kind::Service,
             || {
                 Kind::RemoveService(ServiceKey {

@@ -1,5 +1,7 @@
 //! Builds the endpoint and service rows of a network's table from the state.
 
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -7,10 +9,11 @@ use ipnet::IpNet;
 use swarm_proto::network::{
     INGRESS_IPV6, RELAY_TABLE, TUNNEL_ENDPOINT, embed, is_ipv6, mesh_addr, without_prefix,
 };
+use swarm_proto::routes::withheld_hosts;
 use swarm_proto::v1::assignment_change::Change as Kind;
 use swarm_proto::v1::{
     AssignmentChange, Endpoint, EndpointEntry, Network, Node, NodeRole, Peer, PortConfig,
-    PublishMode, RelayRank, Service, ServiceEntry, Task, TaskState,
+    PublishMode, RelayRank, Route, Service, ServiceEntry, Task, TaskState,
 };
 use swarm_proto::{NetworkId, level};
 use swarm_store::State;
@@ -134,13 +137,24 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
             false => Vec::new(),
         },
         routes: (task.endpoint.iter().filter(|_| attachment.ingress))
-            .flat_map(|endpoint| endpoint.routes.clone())
+            .flat_map(|endpoint| &endpoint.routes)
+            .filter_map(without_options)
             .collect(),
         subnets: match attachment.ingress {
             true => other_subnets(state, task),
             false => Vec::new(),
         },
         ..place
+    })
+}
+
+/// Returns what a task's row says of a route: at which port the task serves it, if it does.
+fn without_options(route: &Route) -> Option<Route> {
+    Some(Route {
+        host: route.host.clone(),
+        path: route.path.clone(),
+        port: route.task_port()?,
+        ..Route::default()
     })
 }
 
@@ -182,8 +196,8 @@ fn open_ports(endpoint: Option<&Endpoint>) -> Vec<PortConfig> {
 fn reachable_ports(endpoint: Option<&Endpoint>) -> Vec<PortConfig> {
     let routes = endpoint.into_iter().flat_map(|endpoint| &endpoint.routes);
     let mut ports = open_ports(endpoint);
-    ports.extend(routes.map(|route| PortConfig {
-        target_port: route.port,
+    ports.extend(routes.filter_map(Route::task_port).map(|port| PortConfig {
+        target_port: port,
         ..PortConfig::default()
     }));
     ports
@@ -268,17 +282,36 @@ fn vni_of(network: &Network, addr: &str) -> u32 {
     subnet.map_or(0, |subnet| subnet.vni)
 }
 
+/// The host names that older agents must not serve, computed on first use. All nodes get the same
+/// rows, so these routes go into a field that such agents do not know.
+pub(super) struct Withheld<'a>(&'a State, OnceCell<BTreeSet<&'a str>>);
+
+impl<'a> Withheld<'a> {
+    pub(super) fn of(state: &'a State) -> Self {
+        Self(state, OnceCell::new())
+    }
+
+    pub(super) fn has(&self, route: &Route) -> bool {
+        let state = self.0;
+        let find = || withheld_hosts(state.routes().map(|(_, route)| route));
+        self.1.get_or_init(find).contains(route.host.as_str())
+    }
+}
+
 /// Returns the service's row in the network's table, if it has one.
-fn service_row(network: &str, service: &Service) -> Option<ServiceEntry> {
+fn service_row(network: &str, service: &Service, withheld: &Withheld<'_>) -> Option<ServiceEntry> {
     let spec = service.spec.as_ref()?;
     let endpoint = service.endpoint.as_ref();
     if let Some(endpoint) = endpoint.filter(|endpoint| endpoint.ingress_network == network) {
+        let all = endpoint.routes.iter().cloned();
+        let (withheld_routes, routes) = all.partition(|route| withheld.has(route));
         return Some(ServiceEntry {
             network_id: network.to_owned(),
             service_id: service.id.clone(),
             name: spec.name().to_owned(),
             ports: open_ports(Some(endpoint)),
-            routes: endpoint.routes.clone(),
+            routes,
+            withheld_routes,
             prefer_backends: spec.backend_preference().into(),
             ..ServiceEntry::default()
         });
@@ -295,6 +328,7 @@ fn service_row(network: &str, service: &Service) -> Option<ServiceEntry> {
         network_id: network.to_owned(),
         service_id: service.id.clone(),
         routes: Vec::new(),
+        withheld_routes: Vec::new(),
         name: spec.name().to_owned(),
         vip: vips.next().unwrap_or_default(),
         vip6: vips.next().unwrap_or_default(),
@@ -316,8 +350,13 @@ pub(super) fn endpoint_at(state: &State, network: &str, id: &str) -> Option<Endp
     }
 }
 
-pub(super) fn service_at(state: &State, network: &str, service: &str) -> Option<ServiceEntry> {
-    service_row(network, state.service(service)?)
+pub(super) fn service_at(
+    state: &State,
+    withheld: &Withheld<'_>,
+    network: &str,
+    service: &str,
+) -> Option<ServiceEntry> {
+    service_row(network, state.service(service)?, withheld)
 }
 
 /// Returns the network and all its rows.
@@ -335,7 +374,8 @@ pub(super) fn table(state: &State, network: &NetworkId) -> Vec<AssignmentChange>
         return Vec::new();
     };
     let services = state.services_on_network(network);
-    let services = services.filter_map(|service| service_row(network, service));
+    let withheld = Withheld::of(state);
+    let services = services.filter_map(|service| service_row(network, service, &withheld));
     let endpoints = state.tasks_on_network(network);
     let endpoints = endpoints.filter_map(|task| endpoint(state, object, task));
     let nodes = nodes_on(state, network).filter_map(|node| node_endpoint(object, node));
@@ -407,6 +447,48 @@ mod tests {
         assert_eq!(endpoints("192.0.2.1"), ["192.0.2.1"]);
         for public in ["0.0.0.0", "127.0.0.1", "224.0.0.1", "2001:db8::1", "h1"] {
             assert!(endpoints(public).is_empty(), "{public}");
+        }
+    }
+
+    #[test]
+    fn an_access_rule_hides_all_routes_of_its_host_name_from_older_agents() {
+        use swarm_proto::v1::ObjectKind;
+        use swarm_store::testing::{remove, service};
+
+        use super::super::delta::{Delta, Row};
+
+        let routed = |id: &str, address: &str, allow: &[&str]| {
+            let route = Route {
+                port: 80,
+                allow: allow.iter().map(|it| (*it).to_owned()).collect(),
+                ..Route::at(address)
+            };
+            let mut made = service(id, id, &[]);
+            made.spec.as_mut().unwrap().routes = Some(vec![route].into());
+            create(made)
+        };
+        let mut ingress = network("in", "ingress", "10.255.0.0/16");
+        ingress.spec.as_mut().unwrap().ingress = true;
+        let first = transaction([create(ingress), routed("web", "a.example", &[])]);
+        let mut state = Arc::new(State::default().apply(1, &first).unwrap().state);
+        for (index, action, expected) in [
+            (2, routed("admin", "a.example/admin", &["::1"]), (0, 1)),
+            (3, remove(ObjectKind::Service, "admin"), (1, 0)),
+        ] {
+            let applied = state.apply(index, &transaction([action])).unwrap();
+            let change = swarm_store::Change {
+                index,
+                events: applied.events.into(),
+                state: Arc::new(applied.state),
+                at: None,
+                author: None,
+            };
+            let delta = Delta::new(&state, &[change]).unwrap();
+            let rows = &delta.rows[&NetworkId::from("in")];
+            assert!(rows.contains(&Row::Service("web".into())));
+            state = Arc::clone(delta.state());
+            let row = service_at(&state, &Withheld::of(&state), "in", "web").unwrap();
+            assert_eq!((row.routes.len(), row.withheld_routes.len()), expected);
         }
     }
 }

@@ -47,7 +47,7 @@ fn roll_back(
     pass: &mut Pass<'_>,
     earlier: &ServiceRevision,
     failed_task_id: &str,
-    message: String,
+    mut message: String,
 ) -> Result<(), String> {
     let service = pass.service;
     let spec = earlier.spec.as_deref().cloned().map(|spec| ServiceSpec {
@@ -58,6 +58,9 @@ fn roll_back(
         let cluster = pass.state.cluster().map(|cluster| &**cluster);
         check_allowed(cluster, service.spec.as_ref(), spec).map_err(|(_, message)| message)?;
         check_files_exist(pass.state, spec)?;
+        if let Some(address) = reopened(service.spec.as_ref(), spec) {
+            message += &format!("; this has also removed the access rules of {address}");
+        }
     }
     let service = Service {
         spec,
@@ -87,8 +90,21 @@ fn roll_back(
     Ok(())
 }
 
+/// Returns the address of a route of `current` whose access rules `earlier` lacks.
+fn reopened(current: Option<&ServiceSpec>, earlier: &ServiceSpec) -> Option<String> {
+    let mut routes = current?.routes().iter();
+    let route = routes.find(|route| {
+        let mut same = earlier
+            .routes()
+            .iter()
+            .filter(|it| it.has_address_of(route));
+        route.has_access_rules() && !same.any(|it| it.has_access_rules())
+    });
+    route.map(|it| it.address())
+}
+
 /// Fails if a secret or config of `spec` has been removed, so that its tasks could not start or
-/// its routes would have no certificate.
+/// its routes would have no certificate or users.
 pub(super) fn check_files_exist(state: &State, spec: &ServiceSpec) -> Result<(), String> {
     for container in spec.task.iter().flat_map(|task| &task.container) {
         for kind in [ObjectKind::Secret, ObjectKind::Config] {
@@ -98,9 +114,31 @@ pub(super) fn check_files_exist(state: &State, spec: &ServiceSpec) -> Result<(),
             }
         }
     }
-    let mut names = spec.routes().iter().map(|route| &route.tls_secret);
-    match names.find(|name| !name.is_empty() && secret_named(state, name).is_none()) {
+    let mut names = spec.routes().iter().flat_map(|route| route.secrets());
+    match names.find(|name| secret_named(state, name).is_none()) {
         Some(gone) => Err(format!("secret {gone} has been removed")),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::Route;
+
+    use super::*;
+
+    #[test]
+    fn a_rollback_names_the_route_that_loses_its_rules() {
+        let [open, guarded] = ["", "users"].map(|secret| {
+            let mut route = Route::at("a.example");
+            route.basic_auth = secret.to_owned();
+            ServiceSpec {
+                routes: Some(vec![route].into()),
+                ..ServiceSpec::default()
+            }
+        });
+        assert_eq!(reopened(Some(&guarded), &open).unwrap(), "a.example");
+        assert_eq!(reopened(Some(&guarded), &guarded), None);
+        assert_eq!(reopened(Some(&open), &guarded), None);
     }
 }

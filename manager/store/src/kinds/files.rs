@@ -52,7 +52,7 @@ macro_rules! files {
                         let mut routes = spec.into_iter().flat_map(ServiceSpec::routes);
                         uses(spec, kind, id)
                             || (kind == ObjectKind::Secret
-                                && routes.any(|route| route.tls_secret == old.name()))
+                                && routes.any(|it| it.secrets().any(|name| name == old.name())))
                     })
                     .map(|service| service.name())
                     .collect();

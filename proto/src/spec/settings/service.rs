@@ -146,21 +146,55 @@ fn hook(settings: &mut Settings, number: usize, spec: &OneOffSpec) {
 }
 
 fn route(route: &Route) -> String {
-    let Route {
-        host: _,
-        path: _,
-        port: _,
-        tls_secret,
-        max_body,
-    } = route;
     let mut text = route.to_string();
-    if !tls_secret.is_empty() {
-        text += &format!(" with secret {tls_secret}");
-    }
-    if ![0, BODY_MAX].contains(max_body) {
-        text += &format!(" up to {max_body} bytes");
+    for option in route.option_phrases() {
+        text += &format!(" {option}");
     }
     text
+}
+
+impl Route {
+    /// Describes each option that is set, in a phrase that can follow the route.
+    #[must_use]
+    pub fn option_phrases(&self) -> Vec<String> {
+        let Self {
+            host: _,
+            path: _,
+            port: _,
+            redirect: _,
+            tls_secret,
+            max_body,
+            basic_auth,
+            forward_auth,
+            allow,
+            response_headers,
+            strip_prefix,
+            affinity,
+            timeout,
+        } = self;
+        let mut all = Vec::new();
+        all.extend((!allow.is_empty()).then(|| format!("only from {}", allow.join(", "))));
+        all.extend((!basic_auth.is_empty()).then(|| format!("for users in secret {basic_auth}")));
+        if let Some(auth) = forward_auth {
+            let (service, port, path) = (&auth.service, auth.port, &auth.path);
+            all.push(format!("authenticated by {service}:{port}{path}"));
+            all.extend(auth.headers.iter().map(|name| format!("passing {name}")));
+        }
+        all.extend((!tls_secret.is_empty()).then(|| format!("with secret {tls_secret}")));
+        all.extend((![0, BODY_MAX].contains(max_body)).then(|| format!("up to {max_body} bytes")));
+        all.extend(strip_prefix.then(|| "without its prefix".to_owned()));
+        all.extend(affinity.then(|| "with affinity".to_owned()));
+        all.extend(timeout.map(|it| format!("with timeout {}", duration(&it))));
+        all.extend(
+            response_headers
+                .iter()
+                .map(|(name, value)| match value.is_empty() {
+                    true => format!("without header {name}"),
+                    false => format!("with header \"{name}: {value}\""),
+                }),
+        );
+        all
+    }
 }
 
 fn dependency(dependency: &Dependency) -> String {

@@ -19,6 +19,7 @@ struct Order {
     host: String,
     status: &'static str,
     chain: String,
+    lags: bool,
 }
 
 /// The server's orders; an order's number is its index.
@@ -34,12 +35,12 @@ fn problem(kind: &str) -> Value {
 }
 
 impl Authority {
-    /// Answers a request. `is_answered` is the result of a challenge, should the request start one.
+    /// Answers a request. `is_answered` tries a challenge's token, should the request start one.
     pub fn respond(
         &mut self,
         path: &str,
         body: &[u8],
-        is_answered: bool,
+        is_answered: impl FnOnce(&str) -> bool,
     ) -> Result<Response<String>> {
         let signed: Value = serde_json::from_slice(body).unwrap_or_default();
         let payload: Value =
@@ -52,6 +53,7 @@ impl Authority {
                 host: host.context("no identifier")?.to_owned(),
                 status: "pending",
                 chain: String::new(),
+                lags: number % 2 == 1,
             });
         }
         let url = |kind: &str| format!("{URL}/{kind}/{number}");
@@ -65,9 +67,14 @@ impl Authority {
             let directory = json!({"newNonce": nonce, "newAccount": account, "newOrder": order});
             return Ok(response.body(directory.to_string())?);
         };
+        let token = format!("token-{number}");
         match (kind, order.status) {
             ("challenge", "pending") => {
-                order.status = if is_answered { "ready" } else { "invalid" }
+                order.status = if is_answered(&token) {
+                    "ready"
+                } else {
+                    "invalid"
+                }
             }
             ("finalize", "ready") => {
                 (order.chain, order.status) = (issue(&order.host, &payload)?, "valid")
@@ -77,13 +84,24 @@ impl Authority {
                     .status(403)
                     .body(problem("orderNotReady").to_string())?);
             }
+            // Every other download meets a database replica that lacks the certificate at first.
+            ("certificate", _) if std::mem::take(&mut order.lags) => {
+                return Ok(response
+                    .status(404)
+                    .body(problem("malformed").to_string())?);
+            }
             ("certificate", _) => return Ok(response.body(order.chain.clone())?),
             _ => {}
         }
         let status = order.status.replace("ready", "valid");
         let error = (status == "invalid").then(|| problem("connection"));
-        let challenge =
-            json!({"type": "http-01", "url": url("challenge"), "status": status, "error": error});
+        let challenge = json!({
+            "type": "http-01",
+            "url": url("challenge"),
+            "token": token,
+            "status": status,
+            "error": error,
+        });
         let body = match kind {
             "challenge" => challenge,
             "authorization" => json!({

@@ -37,10 +37,16 @@ impl SimWeb {
     }
 }
 
-/// Returns the thumbprint with which a machine answers challenges; empty if it does not.
-fn thumbprint(host: HostId) -> String {
-    let dataplane = &scenario::machine_of(host).dataplane;
-    dataplane.look(|state| state.certificates.thumbprint.clone())
+/// Returns a machine's answer to a challenge, if it has the token and the account.
+fn answer(host: HostId, token: &str) -> Option<String> {
+    scenario::machine_of(host).dataplane.look(|state| {
+        let (open, thumbprint) = (
+            &state.certificates.challenges,
+            &state.certificates.thumbprint,
+        );
+        let is_open = open.iter().all(|it| it.tokens.iter().any(|it| it == token));
+        (is_open && !thumbprint.is_empty()).then(|| format!("{token}.{thumbprint}"))
+    })
 }
 
 #[async_trait::async_trait]
@@ -51,7 +57,7 @@ impl Web for SimWeb {
 
     async fn challenge(&self, addr: IpAddr, _: &str, token: &str) -> Option<Bytes> {
         let host = (0..scenario::machines() as HostId).find(|host| ip_of(*host) == addr)?;
-        Some(format!("{token}.{}", thumbprint(host)).into())
+        answer(host, token).map(Bytes::from)
     }
 }
 
@@ -68,7 +74,7 @@ impl HttpClient for SimWeb {
             let (head, body) = request.into_parts();
             let Ok(body) = body.collect().await;
             world::sleep(there).await;
-            let is_answered = !thumbprint(challenged).is_empty();
+            let is_answered = |token: &str| answer(challenged, token).is_some();
             let response = AUTHORITY
                 .with_borrow_mut(|ca| ca.respond(head.uri.path(), &body.to_bytes(), is_answered));
             let response = response.expect("a valid ACME request");

@@ -88,6 +88,7 @@ impl Client {
         let stale = self.rng.once_in(12);
         let version = now.version().saturating_sub(u64::from(stale));
         let request = UpdateServiceRequest {
+            replace_route_options: true,
             service_id: now.id,
             version,
             spec: Some(self.spec(&name, mark, shape)),
@@ -167,6 +168,7 @@ impl Client {
     async fn update_twice(&mut self, name: &str, now: Service, shape: ServiceKind) {
         let (one, other) = (self.mark(), self.mark());
         let mut request = |mark| UpdateServiceRequest {
+            replace_route_options: true,
             service_id: now.id.clone(),
             version: now.version(),
             spec: Some(self.spec(name, mark, shape)),

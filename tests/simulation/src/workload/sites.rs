@@ -81,6 +81,7 @@ impl Client {
         });
         if let Some(old) = old {
             let request = UpdateServiceRequest {
+                replace_route_options: true,
                 service_id: old.id.clone(),
                 version: old.version(),
                 spec,

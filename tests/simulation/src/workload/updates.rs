@@ -105,6 +105,7 @@ impl Client {
             let spec = Some(service_spec(model, self.mark()));
             if let Some(service) = service {
                 let request = UpdateServiceRequest {
+                    replace_route_options: true,
                     service_id: service.id.clone(),
                     version: service.version(),
                     spec,

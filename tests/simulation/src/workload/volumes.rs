@@ -217,6 +217,7 @@ impl Client {
         });
         if let Some(service) = state.service_by_name(name) {
             let request = UpdateServiceRequest {
+                replace_route_options: true,
                 service_id: service.id.clone(),
                 version: service.version(),
                 spec,

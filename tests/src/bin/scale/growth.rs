@@ -112,6 +112,7 @@ async fn populate(managers: &Managers, factor: usize) -> Result<()> {
                 let labels = &mut spec.annotations.get_or_insert_default().labels;
                 labels.insert("update".to_owned(), update.to_string());
                 let request = UpdateServiceRequest {
+                    replace_route_options: true,
                     service_id: service.id.clone(),
                     version: service.version(),
                     spec: Some(spec),

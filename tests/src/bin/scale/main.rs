@@ -461,6 +461,7 @@ impl Scale {
             let mut spec = now.spec.unwrap_or_default();
             spec.mode = Some(replicated(replicas));
             let update = UpdateServiceRequest {
+                replace_route_options: true,
                 service_id: now.id,
                 version: meta.version.unwrap_or_default().index,
                 spec: Some(spec),

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -45,6 +45,7 @@ fn deploy(world: &mut World, release: &Release) -> Result<()> {
         .kind
         .serves_after()
         .map(|delay| Instant::now() + delay);
+    let began = SystemTime::now();
     let mut cli = start_cli(world, host, release.kind, new)?;
 
     if let Some((victim, delay)) = release.kill {
@@ -86,6 +87,10 @@ fn deploy(world: &mut World, release: &Release) -> Result<()> {
 
     judge_transition(&world.clients.peek(), old, new, serves_from)?;
     world.version = served;
+    match serves_from {
+        Some(_) => world.deployments.good.push(began..SystemTime::now()),
+        None => world.deployments.broken.push(number),
+    }
     world.check(&Allowed::replacing(&[Service::Web]))?;
     world.ensure_migrated()?;
     ensure_config_is_stored(world)

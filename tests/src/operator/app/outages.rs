@@ -13,6 +13,7 @@ use swarm_proto::defaults::{
 };
 
 use super::containers::{Container, Service, on_host};
+use super::notifications;
 use super::verdict::Allowed;
 use super::world::{World, log};
 use crate::cluster::WAIT_TIMEOUT;
@@ -112,6 +113,27 @@ pub(super) fn of_managers(world: &mut World, rng: &mut StdRng) -> Result<Allowed
     let leader = [leader.as_str()];
     let hosts = pick(rng, &[&leader, &all[all.len() / 2..], all]);
     pick(rng, &Outage::ALL).hold(world, hosts, pick_length(rng))?;
+    Ok(Allowed::fault())
+}
+
+/// Makes a node or a majority of the managers unreachable for so long that the operator is notified.
+pub(super) fn long(world: &mut World, rng: &mut StdRng) -> Result<Allowed> {
+    let managers = world.managers();
+    let mut choices: Vec<Vec<&str>> = HOSTS[1..].iter().map(|host| vec![*host]).collect();
+    if managers.len() > 1 {
+        choices.extend([vec![CONSOLE], managers[1..].to_vec()]);
+    }
+    let hosts = choices.swap_remove(rng.random_range(0..choices.len()));
+    // A manager that is cut off but still reaches the webhook rightly reports its own view as well.
+    let outage = match managers.contains(&hosts[0]) {
+        true => pick(rng, &[Outage::Kill, Outage::Pause]),
+        false => pick(rng, &[Outage::Kill, Outage::Pause, Outage::Cut]),
+    };
+    notifications::subscribe(world)?;
+    let earlier = world.receiver.messages().len();
+    let length = Duration::from_secs(rng.random_range(91..100));
+    outage.hold(world, &hosts, length)?;
+    notifications::judge_outage(world, earlier)?;
     Ok(Allowed::fault())
 }
 

@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use super::clients::{CERTIFICATE, Clients, stored_keys};
 use super::containers::{self, Container, Service};
+use super::notifications::Deployments;
 use super::verdict::{Allowed, Version, judge_keys, judge_status, judge_version};
 use crate::cluster::WAIT_TIMEOUT;
 use crate::lab::{IMAGE_DIR, LabConfig, wait_until};
@@ -21,6 +22,7 @@ use crate::operator::site::{CONSOLE, HOSTS, Site};
 use crate::operator::status::Sampling;
 use crate::operator::steps::pick;
 use crate::s3::S3;
+use crate::webhook::Receiver;
 
 const COMPOSE_FILE: &str = include_str!("../../../../deploy/production/compose.yaml");
 const DISK_MEGABYTES: u64 = 2048;
@@ -46,6 +48,8 @@ pub(super) struct World {
     pub(super) reverted: Option<(Vec<Service>, Range<Instant>)>,
     /// Started by the first step that needs it.
     pub(super) bucket: Option<S3>,
+    pub(super) receiver: Receiver,
+    pub(super) deployments: Deployments,
 }
 
 impl World {
@@ -69,6 +73,8 @@ impl World {
         site.sh(CONSOLE, &script)?;
         Ok(Self {
             clients: Clients::start(&site)?,
+            receiver: Receiver::start(&site.cluster)?,
+            deployments: Deployments::default(),
             status: Sampling::start(|console| {
                 console.status().map(|report| (Instant::now(), report))
             })?,
@@ -191,6 +197,7 @@ impl World {
         allowed.judge_requests(&requests)?;
         allowed.judge_restarts(&before, &self.containers)?;
         judge_version(&requests, self.version, returned)?;
+        self.deployments.judge(&self.receiver.messages())?;
         judge_status(&requests, &self.status.take())
     }
 

@@ -87,12 +87,13 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Checks a planned secret against the routes that take their certificate from it, in any stack.
-    pub(super) fn check_certificate(&self, kind: ObjectKind, name: &str) -> Result<(), Status> {
+    /// Checks a planned secret against the routes that take their certificate or users from it.
+    pub(super) fn check_route_secret(&self, kind: ObjectKind, name: &str) -> Result<(), Status> {
         let secret = secret_named(&self.state, name).filter(|_| kind == ObjectKind::Secret);
         let Some((secret, spec)) = secret.and_then(|it| Some((it, it.spec.as_ref()?))) else {
             return Ok(());
         };
+        routes::check_new_users(&self.state, name, &spec.data)?;
         routes::check_new_certificate(&self.state, &secret.id, &spec.data)
     }
 }

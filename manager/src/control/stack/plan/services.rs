@@ -11,7 +11,7 @@ use swarm_store::State;
 use tonic::Status;
 
 use super::{Planner, about_service, addresses, of_service};
-use crate::control::{dual_stack, pull_rules, service};
+use crate::control::{dual_stack, pull_rules, routes, service};
 use crate::deployments::services::{needs_retry, unused_counter};
 use crate::orchestrator::displaces_tasks;
 
@@ -42,6 +42,9 @@ impl Planner<'_> {
             image = pull_rules::assign(&self.state, self.rights, old.as_deref(), &mut spec)
                 .map_err(named)?;
             warnings.append(&mut image.warnings);
+            let before = old.as_ref().and_then(|old| old.spec.as_ref());
+            let before = before.map_or(&[][..], ServiceSpec::routes);
+            warnings.extend(routes::warnings(&self.state, before, spec.routes()));
             self.planned.warnings.extend(about_service(name, warnings));
             dual_stack::assign(&self.state, old.as_deref(), &mut spec);
         }

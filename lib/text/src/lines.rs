@@ -1,4 +1,4 @@
-//! Splits an environment or label file into lines.
+//! Splits a file of settings, such as an environment file, into lines.
 
 /// Returns the lines of a file, without indentation, comments and blank lines.
 pub fn lines(text: &str) -> impl Iterator<Item = &str> {

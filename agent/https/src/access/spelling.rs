@@ -1,0 +1,101 @@
+//! The paths that a server could read in the path of a request. Does no I/O.
+//!
+//! Servers differ in how often they decode, and in whether they ignore case, empty segments, trailing
+//! dots and ";" parameters. An access rule must hold for all of them.
+
+use percent_encoding::percent_decode;
+
+/// The number of times that a path is decoded: by a web server, a framework and an application.
+const DECODINGS: usize = 3;
+
+/// The simplest forms of one path, each in lower case and with a final slash.
+pub struct Readings(Vec<Vec<u8>>);
+
+impl Readings {
+    /// Returns `None` if a server could find a ".." segment.
+    pub fn of(path: &str) -> Option<Self> {
+        let mut readings = vec![simplest(path.as_bytes())?];
+        // A parameter can hide a separator that only a later decoding reveals.
+        let mut path = path.as_bytes().to_vec();
+        for _ in 0..DECODINGS {
+            if path.contains(&b';') {
+                let segments = path.split(|byte| *byte == b'/');
+                let bare = segments.filter_map(|it| it.split(|byte| *byte == b';').next());
+                readings.push(simplest(&Vec::from_iter(bare).join(&b'/'))?);
+            }
+            path = percent_decode(&path).collect();
+        }
+        Some(Self(readings))
+    }
+
+    /// Whether a server could take the path for `prefix`, or for one below it.
+    pub fn may_be_below(&self, prefix: &str) -> bool {
+        let prefix = simplest(prefix.as_bytes()).unwrap_or_default();
+        self.0.iter().any(|path| path.starts_with(&prefix))
+    }
+}
+
+/// Whether one decoding reveals a ".." segment.
+pub fn has_parent_segment(path: &str) -> bool {
+    let decoded: std::borrow::Cow<'_, [u8]> = percent_decode(path.as_bytes()).into();
+    let mut segments = decoded.split(|byte| matches!(byte, b'/' | b'\\' | b';'));
+    segments.any(|segment| segment == b"..")
+}
+
+fn simplest(path: &[u8]) -> Option<Vec<u8>> {
+    let mut path = path.to_vec();
+    for _ in 0..DECODINGS {
+        path = percent_decode(&path).collect();
+    }
+    let mut simplest = vec![b'/'];
+    for segment in path.split(|byte| matches!(byte, b'/' | b'\\')) {
+        let name = segment.split(|byte| b";?#\0".contains(byte)).next()?;
+        let name = trim(name, |byte| !byte.is_ascii_graphic());
+        if name == b".." {
+            return None;
+        }
+        let is_padding = |byte: &&u8| **byte == b'.' || !byte.is_ascii_graphic();
+        let name = &name[..name.len() - name.iter().rev().take_while(is_padding).count()];
+        if !name.is_empty() {
+            simplest.extend(name.iter().map(u8::to_ascii_lowercase));
+            simplest.push(b'/');
+        }
+    }
+    Some(simplest)
+}
+
+fn trim(bytes: &[u8], is_ignored: fn(&u8) -> bool) -> &[u8] {
+    let rest = &bytes[bytes.iter().take_while(|it| is_ignored(it)).count()..];
+    &rest[..rest.len() - rest.iter().rev().take_while(|it| is_ignored(it)).count()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_admin(path: &str) -> Option<bool> {
+        Readings::of(path).map(|it| it.may_be_below("/Admin"))
+    }
+
+    #[test]
+    fn every_spelling_of_a_prefix_is_below_it() {
+        let spellings = r"/admin /ADMIN/x //admin /./admin /%61dmin /%2561dmin /admin%2fx /%2fadmin
+            /\admin /admin;a=b/x /;/admin /;x%2fy/admin /%3bx%5cy/admin /admin. /admin%20 /admin%00.png
+            /admin%3f /%09admin /admin%c2%a0 /%2e/admin";
+        for path in spellings.split_whitespace() {
+            assert_eq!(is_admin(path), Some(true), "{path}");
+        }
+        for path in ["/", "/administrator", "/x/admin", "/admin.css", "/.admin"] {
+            assert_eq!(is_admin(path), Some(false), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_parent_segment_has_no_reading() {
+        for path in
+            r"/x/../admin /x/%2e%2e/admin /x/%252e./a /x/..;/a /x\..\a /x/..%20/a".split(' ')
+        {
+            assert_eq!(is_admin(path), None, "{path}");
+        }
+    }
+}

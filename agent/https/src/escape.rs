@@ -1,0 +1,221 @@
+//! Percent-encodes the characters of a request's target that the `http` crate refuses.
+//!
+//! Servers accept `?q={"a":1}` and `?q=a>1`, and programs send them. hyper and `h2` have no option
+//! for that, so the client's bytes are edited before they read them. Nothing here decides where a
+//! request ends: a scanner that is wrong can only damage the requests of its own connection.
+
+mod http1;
+mod http2;
+mod huffman;
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf as _, BytesMut};
+use percent_encoding::percent_encode_byte;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+pub use self::http1::Http1;
+pub use self::http2::Http2;
+
+/// What to do with the first bytes of the input.
+pub enum Step {
+    /// Leave this many, at least one.
+    Pass(usize),
+    /// Replace this many.
+    Replace(usize, Vec<u8>),
+    /// Wait for more.
+    Wait,
+}
+
+/// Follows a protocol far enough to find the targets.
+pub trait Scanner: Unpin {
+    /// `input` is not empty, and begins after the bytes of the last step.
+    fn step(&mut self, input: &[u8]) -> Step;
+}
+
+/// Returns the encoded target, unless it needs no change.
+fn escaped(target: &[u8]) -> Option<Vec<u8>> {
+    let query = memchr::memchr(b'?', target).unwrap_or(target.len());
+    let is_utf8 = str::from_utf8(target).is_ok();
+    let is_refused = |(at, byte): (usize, &u8)| match byte {
+        b'<' | b'>' => true,
+        b'"' => at > query,
+        b'`' => at < query,
+        _ => !is_utf8 && !byte.is_ascii(),
+    };
+    target.iter().enumerate().any(is_refused).then(|| {
+        let parts = target.iter().enumerate().map(|it| match is_refused(it) {
+            true => percent_encode_byte(*it.1).as_bytes(),
+            false => std::slice::from_ref(it.1),
+        });
+        parts.flatten().copied().collect()
+    })
+}
+
+/// A client's stream with escaped targets. Input that needs no change is not copied.
+pub struct Escaping<S, P> {
+    stream: S,
+    scanner: P,
+    /// The input that the scanner has not dealt with.
+    held: BytesMut,
+    /// The output that has not been read.
+    ready: BytesMut,
+}
+
+impl<S, P: Scanner> Escaping<S, P> {
+    pub fn new(stream: S, scanner: P) -> Self {
+        Self {
+            stream,
+            scanner,
+            held: BytesMut::new(),
+            ready: BytesMut::new(),
+        }
+    }
+
+    /// Scans new input. Returns how many of its first bytes can stay where they are.
+    fn scan(&mut self, input: &[u8]) -> usize {
+        let mut passed = 0;
+        while self.held.is_empty() && self.ready.is_empty() && passed < input.len() {
+            match self.scanner.step(&input[passed..]) {
+                Step::Pass(count) => passed += count,
+                Step::Wait => break,
+                Step::Replace(count, new) => {
+                    self.ready.extend_from_slice(&new);
+                    self.scan_held(&input[passed + count..]);
+                    return passed;
+                }
+            }
+        }
+        self.scan_held(&input[passed..]);
+        passed
+    }
+
+    fn scan_held(&mut self, input: &[u8]) {
+        self.held.extend_from_slice(input);
+        while !self.held.is_empty() {
+            match self.scanner.step(&self.held) {
+                Step::Pass(count) => self.ready.extend_from_slice(&self.held.split_to(count)),
+                Step::Wait => return,
+                Step::Replace(count, new) => {
+                    self.held.advance(count);
+                    self.ready.extend_from_slice(&new);
+                }
+            }
+        }
+        self.held = BytesMut::new();
+    }
+}
+
+impl<S: AsyncRead + Unpin, P: Scanner> AsyncRead for Escaping<S, P> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let (this, start) = (self.get_mut(), buf.filled().len());
+        while this.ready.is_empty() {
+            ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
+            if buf.filled().len() == start {
+                this.ready = std::mem::take(&mut this.held);
+                break;
+            }
+            let passed = this.scan(&buf.filled()[start..]);
+            buf.set_filled(start + passed);
+            if passed > 0 {
+                return Poll::Ready(Ok(()));
+            }
+        }
+        let count = this.ready.len().min(buf.remaining());
+        buf.put_slice(&this.ready.split_to(count));
+        if this.ready.is_empty() {
+            this.ready = BytesMut::new();
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin, P: Scanner> AsyncWrite for Escaping<S, P> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    /// Checks the output for packets of every size.
+    async fn check<P: Scanner + Default>(input: &[u8], expected: &[u8]) {
+        for size in 1..=input.len() {
+            let (mut client, server) = tokio::io::duplex(size);
+            let (mut server, mut output) = (Escaping::new(server, P::default()), Vec::new());
+            let send = async move { client.write_all(input).await };
+            tokio::try_join!(send, server.read_to_end(&mut output)).unwrap();
+            let [output, expected] =
+                [&output[..], expected].map(|it| it.escape_ascii().to_string());
+            assert_eq!(output, expected, "{size}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_targets_of_http1_change() {
+        let text = |target: &str| {
+            let line = format!("PUT {target} HTTP/1.1\r\nA: <\r\n");
+            let chunked = "Transfer-Encoding: Chunked\r\n\r\n6;a\r\nA /< \n\r\n0\r\nB: <\r\n\r\n";
+            let (sized, upgrade) = (
+                "content-length: 5\r\n\r\nA /<\n",
+                "Upgrade: a\r\n\r\nA /< b\n",
+            );
+            format!("{line}{chunked}\r\n{line}{sized}{line}\r\n{line}{upgrade}")
+        };
+        let [input, expected] = [r#"/"<`é?q={"a>"}`"#, r#"/"%3C%60é?q={%22a%3E%22}`"#].map(text);
+        check::<Http1>(input.as_bytes(), expected.as_bytes()).await;
+        check::<Http1>(b"GET /\xe9 HTTP/1.1\nA", b"GET /%E9 HTTP/1.1\nA").await;
+    }
+
+    #[tokio::test]
+    async fn only_the_paths_of_http2_change() {
+        let bytes = |path: &[u8]| {
+            let frame = |kind: u8, fields: &[u8]| {
+                [&[0, 0, fields.len() as u8, kind, 5, 0, 0, 0, 1], fields].concat()
+            };
+            // The method, the authority and the path; then another header.
+            let fields = [b"\x82\x41\x01a\x04", path, b"\x00\x01a\x01<"].concat();
+            let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+            let (data, headers) = (frame(0, b"\x04\x02/<"), frame(1, &fields));
+            [preface, data, headers.clone(), headers].concat()
+        };
+        // "/?a>" with and without Huffman coding.
+        for path in [&b"\x85\x63\xfc\x1f\xfd\xff"[..], b"\x04/?a>"] {
+            check::<Http2>(&bytes(path), &bytes(b"\x06/?a%3E")).await;
+        }
+    }
+}

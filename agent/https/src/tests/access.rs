@@ -1,0 +1,122 @@
+//! Allow lists, basic authentication and forward authentication.
+
+use swarm_proto::v1::{ForwardAuth, RouteUsers};
+
+use super::*;
+
+#[tokio::test]
+async fn no_spelling_of_a_path_avoids_its_allow_list() {
+    let web = &[echo("web").await][..];
+    let allow = |network: &str| {
+        let all = vec![network.to_owned()];
+        move |it: &mut Route| it.allow = all
+    };
+    let site = Site::of(vec![
+        ("web", route("", |_| {}), web),
+        ("web", route("/admin", allow("192.0.2.0/24")), web),
+        ("web", route("/v1", |it| it.strip_prefix = true), web),
+        ("web", route("/admin/open", allow("127.0.0.1")), web),
+    ])
+    .await;
+    for (path, status) in [
+        ("/administrator", " 200 "),
+        ("/admin/open/a", " 200 "),
+        ("/v1/a", " 200 "),
+        ("/v1/admin", " 403 "),
+        ("/admin", " 403 "),
+        ("//%41dmin;a/b", " 403 "),
+        ("/%61dmin/OPEN", " 403 "),
+        ("https://SHOP.example.:443/admin", " 403 "),
+        ("/a/../admin", " 400 "),
+        ("/admin/open/%2e%2e/a", " 400 "),
+    ] {
+        let forged = "X-Forwarded-For: 192.0.2.1\r\nX-Original-URL: /evil\r\n";
+        assert_has(&site.ask(&get(path, forged)).await, &[status, "!evil"]);
+    }
+}
+
+#[tokio::test]
+async fn basic_authentication_follows_its_secret_and_fails_closed() {
+    use base64::Engine as _;
+
+    let guarded = route("", |it| it.basic_auth = "users".to_owned());
+    let mut site = Site::of(vec![("web", guarded, &[echo("web").await])]).await;
+    let ask = async |site: &Site, credentials: &str| {
+        let encoded = base64::engine::general_purpose::STANDARD.encode(credentials);
+        let headers = format!("Authorization: basic {encoded}\r\nX-Forwarded-User: root\r\n");
+        site.ask(&get("/", &headers)).await
+    };
+    assert_has(&ask(&site, "ann:a:b").await, &[" 503 "]);
+    // No password is asked for without TLS.
+    let challenge = get("/.well-known/acme-challenge/a", "");
+    site.configure(|it| it.challenges = Some(Default::default()));
+    assert_has(&site.ask_plain(&challenge).await, &[" 308 "]);
+    for (password, former) in [("a:b", ""), ("new", "a:b")] {
+        let hash = bcrypt::hash_with_salt(password, 4, [1; 16]).unwrap();
+        let users = RouteUsers {
+            secret: "users".to_owned(),
+            hashes: [("ann".to_owned(), hash.to_string())].into(),
+        };
+        site.configure(|it| it.users = vec![users]);
+        for _ in 0..2 {
+            let response = ask(&site, &format!("ann:{password}")).await;
+            assert_has(&response, &["web GET", "-User: ann", "!root"]);
+        }
+        for wrong in [
+            format!("ann:{former}"),
+            format!("bob:{password}"),
+            "ann".into(),
+        ] {
+            assert_has(&ask(&site, &wrong).await, &[" 401 ", "Basic realm"]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_authentication_service_decides_and_alone_names_the_user() {
+    let web = &[echo("web").await][..];
+    let guarded = |path, service: &str| {
+        let auth = ForwardAuth {
+            service: service.to_owned(),
+            port: 80,
+            path: "/verify?a".to_owned(),
+            headers: vec!["Remote-User".to_owned(), "Remote-Groups".to_owned()],
+        };
+        ("web", route(path, |it| it.forward_auth = Some(auth)), web)
+    };
+    let denying = [canned("HTTP/1.1 302 Found\r\nLocation: /login\r\n\r\n").await];
+    let (listener, granting) = listen().await;
+    let site = Site::of(vec![
+        ("web", route("", |_| {}), web),
+        guarded("/in", "yes"),
+        guarded("/out", "no"),
+        guarded("/lost", "removed"),
+        ("yes", route("/yes", |_| {}), &[granting]),
+        ("no", route("/no", |_| {}), &denying),
+    ])
+    .await;
+    let forged = "Remote-User: evil\r\nRemote_Groups: evil\r\nCookie: a=1\r\n";
+    let grant = async {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let asked = [
+            "GET /verify?a ",
+            "-method: PUT",
+            "-uri: /in/b?c",
+            "a=1",
+            "!evil",
+        ];
+        assert_has(&read_head(&mut stream).await, &asked);
+        let response = "HTTP/1.1 204 OK\r\nRemote-User: ann\r\nSet-Cookie: a=2\r\n\r\n";
+        stream.write_all(response.as_bytes()).await.unwrap();
+    };
+    let request = get("/in/b?c", forged).replace("GET", "PUT");
+    let (response, ()) = tokio::join!(site.ask(&request), grant);
+    assert_has(&response, &["web PUT", "User: ann", "cookie: a=2", "!evil"]);
+    for (path, parts) in [
+        ("/", ["web GET", "!evil"]),
+        ("/out", ["/login", "!web GET"]),
+        ("/lost", [" 503 ", "!web GET"]),
+    ] {
+        assert_has(&site.ask(&get(path, forged)).await, &parts);
+    }
+}
