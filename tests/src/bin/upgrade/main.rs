@@ -1,6 +1,7 @@
 //! Upgrades a cluster to another build, node by node, under load. See `tests/upgrade`.
 
 mod backups;
+mod routes;
 mod traffic;
 
 use std::collections::BTreeMap;
@@ -60,6 +61,7 @@ fn main() -> Result<()> {
         links: Vec::new(),
         public: false,
     };
+    routes::check(&config, &to)?;
     let mut cluster = Cluster::of(Lab::up(&config.apart(args.delay.unwrap_or_default()))?);
     form(&cluster)?;
     create_services(&cluster)?;
