@@ -57,7 +57,7 @@ fn a_restore_spreads_the_slots_and_skips_removed_services() -> Result<()> {
     let dir = dir.path().display();
     cluster.script("h1", &format!("swarm backup --volumes {dir}"))?;
     cluster.power_off("h3")?;
-    cluster.wait_output("h1", "status", "(1) replace its volumes")?;
+    cluster.wait_output("h1", "status", "1. replace its volumes")?;
     let output = cluster.script("h1", &format!("swarm volume restore --all {dir}"))?;
     ensure!(output.contains("Skipped left of h3"), "{output}");
     ensure_spread(&cluster)
