@@ -14,7 +14,6 @@ use tonic_health::server::HealthReporter;
 use crate::image_service;
 use crate::local_service::LocalService;
 use crate::node::Node;
-use crate::query_context::NodeQueryContext;
 use crate::recovery_service;
 use crate::reflection::with_reflection;
 use crate::router::{LocalRouter, ManagerSlot};
@@ -39,7 +38,7 @@ const OWN_SERVICES: &[&str] = &[
 pub fn local_services(node: &Arc<Node>, slot: ManagerSlot, nodes: Arc<dyn Nodes>) -> LocalRouter {
     let local = LocalService::new(Arc::clone(node));
     let local = NodeLocalServer::new(local).max_decoding_message_size(MESSAGE_MAX);
-    let context = NodeQueryContext::new(node, slot.clone(), nodes);
+    let context = node.query_context(slot.clone(), nodes);
     let insight = InsightServer::new(InsightService::new(context, system_clock()));
     let routes = Routes::new(local)
         .add_service(insight)

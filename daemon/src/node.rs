@@ -32,7 +32,9 @@ use swarm_agent::meter::history::UsageHistory;
 use swarm_agent::session::SessionState;
 use swarm_dashboard::Dashboard;
 use swarm_identity::{DataKey, Identity, KeyStore, KeyStoreError, UnlockKey};
+use swarm_insight::QueryContext;
 use swarm_network::Dataplane;
+use swarm_node_client::Nodes;
 use swarm_proto::v1::NodeRole;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, mpsc, watch};
 use tonic::Status;
@@ -42,6 +44,7 @@ use crate::environment::Environment;
 use crate::manager::{ManagerContext, RunningManager, StartMode};
 use crate::member::{MemberConfig, Membership};
 use crate::pinned::Pinned;
+use crate::query_context::{NodeQueryContext, Source};
 use crate::raft_dir::{RaftDir, Reason};
 use crate::router::{COPY, LOCKED, ManagerSlot, NOT_IN_A_SWARM};
 use crate::settings::Settings;
@@ -320,6 +323,29 @@ impl Node {
     pub async fn query_manager<T>(&self, f: impl FnOnce(&RunningManager) -> T) -> Option<T> {
         let query = async { self.member.read().await.as_ref()?.query_manager(f).await };
         tokio::time::timeout(LOCK_TIMEOUT, query).await.ok()?
+    }
+
+    /// Returns the context of diagnostic queries, which read whichever manager the node runs at the
+    /// time.
+    pub fn query_context(
+        self: &Arc<Self>,
+        slot: ManagerSlot,
+        nodes: Arc<dyn Nodes>,
+    ) -> NodeQueryContext {
+        let node = Arc::downgrade(self);
+        let source: Source = Arc::new(move || {
+            let (node, slot) = (node.upgrade(), slot.clone());
+            Box::pin(async move {
+                let refused = || Status::unavailable(slot.unavailable_reason());
+                let node = node.ok_or_else(refused)?;
+                let context = node.query_manager(|manager| QueryContext {
+                    consensus: manager.raft().clone(),
+                    journal: manager.journal().cloned(),
+                });
+                context.await.ok_or_else(refused)
+            })
+        });
+        NodeQueryContext::new(source, nodes)
     }
 
     /// Returns the container runtime.

@@ -1,9 +1,10 @@
 //! Gives diagnostic queries (`swarm why`, `swarm status`, the dashboard) access to the local
 //! manager's state and to the API of other nodes.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{self, BoxFuture, FutureExt as _};
 use swarm_insight::{ClusterAccess, QueryContext, RouteLogs};
 use swarm_node_client::{Nodes, local};
 use swarm_proto::v1::{
@@ -14,11 +15,12 @@ use swarm_store::Consensus;
 use tokio::net::TcpStream;
 use tonic::Status;
 
-use crate::node::Node;
-use crate::router::ManagerSlot;
-
 /// Timeout for a TCP connection to another manager.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Finds the manager whose state a query reads.
+pub(crate) type Source =
+    Arc<dyn Fn() -> BoxFuture<'static, Result<QueryContext, Status>> + Send + Sync>;
 
 /// The daemon's implementation of [`ClusterAccess`].
 #[derive(Clone)]
@@ -27,49 +29,29 @@ pub struct NodeQueryContext {
     nodes: Arc<dyn Nodes>,
 }
 
-/// Where the cluster's state comes from.
-#[derive(Clone)]
-enum Source {
-    /// Whichever manager the node runs at the time.
-    Node(Weak<Node>, ManagerSlot),
-    /// One manager, for its own background tasks.
-    Manager(Arc<dyn Consensus>),
-}
-
 impl NodeQueryContext {
-    /// Creates a context for `node` that connects to other nodes through `nodes`.
-    #[must_use]
-    pub fn new(node: &Arc<Node>, slot: ManagerSlot, nodes: Arc<dyn Nodes>) -> Self {
-        let source = Source::Node(Arc::downgrade(node), slot);
+    /// Creates a context that connects to other nodes through `nodes`.
+    pub(crate) fn new(source: Source, nodes: Arc<dyn Nodes>) -> Self {
         Self { source, nodes }
     }
 
     /// Creates a context without a journal, which must not outlive its manager.
     pub(crate) fn of_manager(consensus: Arc<dyn Consensus>, nodes: Arc<dyn Nodes>) -> Self {
-        let source = Source::Manager(consensus);
-        Self { source, nodes }
+        let source = move || {
+            let context = QueryContext {
+                consensus: Arc::clone(&consensus),
+                journal: None,
+            };
+            future::ok(context).boxed()
+        };
+        Self::new(Arc::new(source), nodes)
     }
 }
 
 #[tonic::async_trait]
 impl ClusterAccess for NodeQueryContext {
     async fn context(&self) -> Result<QueryContext, Status> {
-        let (node, slot) = match &self.source {
-            Source::Node(node, slot) => (node, slot),
-            Source::Manager(consensus) => {
-                return Ok(QueryContext {
-                    consensus: Arc::clone(consensus),
-                    journal: None,
-                });
-            }
-        };
-        let refused = || Status::unavailable(slot.unavailable_reason());
-        let node = node.upgrade().ok_or_else(refused)?;
-        let ground = node.query_manager(|manager| QueryContext {
-            consensus: manager.raft().clone(),
-            journal: manager.journal().cloned(),
-        });
-        ground.await.ok_or_else(refused)
+        (self.source)().await
     }
 
     fn node_timeout(&self, on_a_lan: Duration) -> Duration {

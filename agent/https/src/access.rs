@@ -17,8 +17,8 @@ use http::{HeaderMap, Response, StatusCode};
 use self::spelling::Readings;
 use crate::access_log::Entry;
 use crate::answer::Refusal;
-use crate::body::Content;
 use crate::client::Client;
+use crate::exchange::Content;
 use crate::route::Route;
 use crate::table::Host;
 

@@ -1,4 +1,4 @@
-//! The bodies that pass through the proxy. They are streamed, never collected.
+//! The body of a request, which is streamed and never collected.
 
 use std::io;
 use std::pin::Pin;
@@ -7,18 +7,16 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http::StatusCode;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::access_log::{AccessLog, Entry};
-use crate::activity::{Activity, Busy};
+use crate::activity::Activity;
 use crate::headers::Kind;
 use crate::limits::UPLOAD_TIMEOUT;
-use crate::quota::Permit;
-use crate::unread::{Unread, discard};
+use crate::unread::Unread;
 
-type Polled = Poll<Option<io::Result<Frame<Bytes>>>>;
+pub type Polled = Poll<Option<io::Result<Frame<Bytes>>>>;
 
 /// How far the body of a request has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,106 +117,5 @@ impl Body for RequestBody {
 
     fn size_hint(&self) -> SizeHint {
         (self.0.as_ref()).map_or(SizeHint::with_exact(0), |it| it.body.size_hint())
-    }
-}
-
-/// A request in progress. It is logged when it is dropped.
-pub struct Exchange {
-    pub entry: Entry,
-    pub busy: Busy,
-    pub log: Arc<AccessLog>,
-    /// `None` if the client has too many requests.
-    pub permit: Option<Permit>,
-}
-
-impl Drop for Exchange {
-    fn drop(&mut self) {
-        self.log.record(&self.entry);
-    }
-}
-
-/// What the client gets as the body of a response.
-pub enum Content {
-    /// The proxy's own text.
-    Text(Option<Bytes>),
-    /// A backend's response, and what to do once it is complete.
-    Backend(Incoming, Option<Box<dyn FnOnce() + Send>>),
-}
-
-impl From<String> for Content {
-    fn from(text: String) -> Self {
-        Self::Text(Some(text.into()))
-    }
-}
-
-impl Content {
-    /// Reads a response that no client gets, so that its connection can be used again.
-    pub async fn discard(self) {
-        if let Self::Backend(body, Some(completed)) = self
-            && discard(body).await
-        {
-            completed();
-        }
-    }
-}
-
-/// The body of a response to a client.
-pub struct ResponseBody {
-    content: Content,
-    exchange: Box<Exchange>,
-    has_ended: bool,
-}
-
-impl ResponseBody {
-    pub fn new(content: Content, exchange: Box<Exchange>) -> Self {
-        Self {
-            content,
-            exchange,
-            has_ended: false,
-        }
-    }
-}
-
-impl Body for ResponseBody {
-    type Data = Bytes;
-    type Error = io::Error;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
-        let frame = match &mut self.content {
-            Content::Text(text) => text.take().map(|text| Ok(Frame::data(text))),
-            Content::Backend(body, _) => {
-                ready!(Pin::new(body).poll_frame(cx)).map(|it| it.map_err(io::Error::other))
-            }
-        };
-        self.has_ended = frame.is_none();
-        let data = frame.iter().flatten().filter_map(Frame::data_ref);
-        self.exchange.entry.bytes += data.map(|data| data.len() as u64).sum::<u64>();
-        self.exchange.busy.0.touch();
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        match &self.content {
-            Content::Text(text) => text.is_none(),
-            Content::Backend(body, _) => self.has_ended || body.is_end_stream(),
-        }
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match &self.content {
-            Content::Text(text) => SizeHint::with_exact(text.as_ref().map_or(0, Bytes::len) as u64),
-            Content::Backend(body, _) => body.size_hint(),
-        }
-    }
-}
-
-impl Drop for ResponseBody {
-    fn drop(&mut self) {
-        if self.is_end_stream()
-            && let Content::Backend(_, completed) = &mut self.content
-            && let Some(completed) = completed.take()
-        {
-            completed();
-        }
     }
 }

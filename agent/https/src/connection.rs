@@ -21,6 +21,7 @@ use crate::answer::Refusal;
 use crate::backend::configure;
 use crate::client::Client;
 use crate::escape::{self, Escaping};
+use crate::filtered::Filtered;
 use crate::headers::Scheme;
 use crate::limits::{
     ACCEPT_RETRY, CLOSE_TIMEOUT, FIRST_REQUEST_TIMEOUT, HEAD_MAX, HEADERS_MAX, IDLE_CLOSE_TIMEOUT,
@@ -94,7 +95,7 @@ pub async fn serve_http1(
     let service = service_fn(|it: Request<Incoming>| {
         request::handle(Arc::clone(client), it.map(Either::Left))
     });
-    let stream = Escaping::new(stream, escape::Http1::default());
+    let stream = Filtered::new(stream, Escaping::<escape::Http1>::default());
     let connection = http1::Builder::new()
         .max_buf_size(HEAD_MAX)
         .max_headers(HEADERS_MAX)
@@ -127,7 +128,7 @@ pub async fn serve_http2(
     client: &Arc<Client>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) {
-    let stream = Escaping::new(stream, escape::Http2::default());
+    let stream = Filtered::new(stream, Escaping::<escape::Http2>::default());
     let accepted = tokio::select! {
         accepted = http2::Connection::accept(Arc::clone(client), stream) => accepted,
         () = client.activity.expired() => return,

@@ -14,10 +14,11 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BytesMut};
 use percent_encoding::percent_encode_byte;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf};
 
 pub use self::http1::Http1;
 pub use self::http2::Http2;
+use crate::filtered::Filter;
 
 /// What to do with the first bytes of the input.
 pub enum Step {
@@ -54,9 +55,9 @@ fn escaped(target: &[u8]) -> Option<Vec<u8>> {
     })
 }
 
-/// A client's stream with escaped targets. Input that needs no change is not copied.
-pub struct Escaping<S, P> {
-    stream: S,
+/// Escapes the targets in a client's stream. Input that needs no change is not copied.
+#[derive(Default)]
+pub struct Escaping<P> {
     scanner: P,
     /// The input that the scanner has not dealt with.
     held: BytesMut,
@@ -64,16 +65,7 @@ pub struct Escaping<S, P> {
     ready: BytesMut,
 }
 
-impl<S, P: Scanner> Escaping<S, P> {
-    pub fn new(stream: S, scanner: P) -> Self {
-        Self {
-            stream,
-            scanner,
-            held: BytesMut::new(),
-            ready: BytesMut::new(),
-        }
-    }
-
+impl<P: Scanner> Escaping<P> {
     /// Scans new input. Returns how many of its first bytes can stay where they are.
     fn scan(&mut self, input: &[u8]) -> usize {
         let mut passed = 0;
@@ -108,61 +100,32 @@ impl<S, P: Scanner> Escaping<S, P> {
     }
 }
 
-impl<S: AsyncRead + Unpin, P: Scanner> AsyncRead for Escaping<S, P> {
+impl<P: Scanner> Filter for Escaping<P> {
     fn poll_read(
-        self: Pin<&mut Self>,
+        &mut self,
+        mut stream: Pin<&mut impl AsyncRead>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (this, start) = (self.get_mut(), buf.filled().len());
-        while this.ready.is_empty() {
-            ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
+        let start = buf.filled().len();
+        while self.ready.is_empty() {
+            ready!(stream.as_mut().poll_read(cx, buf))?;
             if buf.filled().len() == start {
-                this.ready = std::mem::take(&mut this.held);
+                self.ready = std::mem::take(&mut self.held);
                 break;
             }
-            let passed = this.scan(&buf.filled()[start..]);
+            let passed = self.scan(&buf.filled()[start..]);
             buf.set_filled(start + passed);
             if passed > 0 {
                 return Poll::Ready(Ok(()));
             }
         }
-        let count = this.ready.len().min(buf.remaining());
-        buf.put_slice(&this.ready.split_to(count));
-        if this.ready.is_empty() {
-            this.ready = BytesMut::new();
+        let count = self.ready.len().min(buf.remaining());
+        buf.put_slice(&self.ready.split_to(count));
+        if self.ready.is_empty() {
+            self.ready = BytesMut::new();
         }
         Poll::Ready(Ok(()))
-    }
-}
-
-impl<S: AsyncWrite + Unpin, P: Scanner> AsyncWrite for Escaping<S, P> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, buf)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 
@@ -171,12 +134,14 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
+    use crate::filtered::Filtered;
 
     /// Checks the output for packets of every size.
     async fn check<P: Scanner + Default>(input: &[u8], expected: &[u8]) {
         for size in 1..=input.len() {
             let (mut client, server) = tokio::io::duplex(size);
-            let (mut server, mut output) = (Escaping::new(server, P::default()), Vec::new());
+            let (mut server, mut output) =
+                (Filtered::new(server, Escaping::<P>::default()), Vec::new());
             let send = async move { client.write_all(input).await };
             tokio::try_join!(send, server.read_to_end(&mut output)).unwrap();
             let [output, expected] =

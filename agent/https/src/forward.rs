@@ -14,8 +14,9 @@ use crate::access_log::Entry;
 use crate::affinity::Token;
 use crate::answer::Refusal;
 use crate::backend::{Backend, Link};
-use crate::body::{Content, RequestBody, Upload};
+use crate::body::{RequestBody, Upload};
 use crate::client::Client;
+use crate::exchange::Content;
 use crate::headers::Kind;
 use crate::limits::{
     BACKEND_WAIT, CONNECT_TIMEOUT, IDLE_TIMEOUT, LAST_CONNECT_TIMEOUT, RECONNECT_PAUSE, SENDS_MAX,

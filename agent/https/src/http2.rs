@@ -22,9 +22,10 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
-use self::paced::{Allowance, Paced};
+use self::paced::Allowance;
 use self::windows::Windows;
 use crate::client::Client;
+use crate::filtered::Filtered;
 use crate::inbox::{Inbox, InboxBody};
 use crate::limits::{HEAD_MAX, STREAM_WINDOW, STREAMS_MAX, WINDOW};
 
@@ -34,7 +35,7 @@ const MEASURE_AFTER: u64 = 32 << 10;
 
 /// A client's connection. As a future, it serves requests until the connection ends.
 pub struct Connection<S> {
-    h2: h2::server::Connection<Paced<S>, Bytes>,
+    h2: h2::server::Connection<Filtered<S, Allowance>, Bytes>,
     client: Arc<Client>,
     allowance: Allowance,
     inboxes: Vec<Weak<Mutex<Inbox>>>,
@@ -46,15 +47,15 @@ pub struct Connection<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Waits for the client's preface.
     pub async fn accept(client: Arc<Client>, stream: S) -> Result<Self, h2::Error> {
-        let (stream, allowance) = Paced::new(stream);
+        let allowance = Allowance::default();
         let handshake = Builder::new()
             .max_concurrent_streams(STREAMS_MAX)
             .max_header_list_size(HEAD_MAX as u32)
             .initial_connection_window_size(WINDOW)
             .initial_window_size(STREAM_WINDOW)
-            // `Paced` bounds the frames that `h2` holds.
+            // The allowance bounds the frames that `h2` holds.
             .data_frame_budget(usize::MAX)
-            .handshake(stream);
+            .handshake(Filtered::new(stream, allowance.clone()));
         let h2 = handshake.await?;
         Ok(Self {
             h2,

@@ -19,6 +19,8 @@ mod certificates;
 mod client;
 mod connection;
 mod escape;
+mod exchange;
+mod filtered;
 mod forward;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;

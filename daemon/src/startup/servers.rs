@@ -18,7 +18,6 @@ use super::listeners::Listeners;
 use crate::config::{Args, File};
 use crate::grpc_routes::local_services;
 use crate::metrics::MetricsServer;
-use crate::query_context::NodeQueryContext;
 use crate::router::LocalRouter;
 use crate::upgrade::process::{Handover, Trial};
 use crate::upgrade::service::Service as Upgrade;
@@ -57,7 +56,7 @@ impl Servers {
             docker_tls,
         } = local;
         let (nodes, own) = docker::NodeConnector::new(node, slot.clone());
-        let metrics_access = NodeQueryContext::new(node, slot.clone(), nodes.clone());
+        let metrics_access = node.query_context(slot.clone(), nodes.clone());
         let upgrade = Upgrade::server(
             Arc::clone(node),
             nodes.clone(),
@@ -71,7 +70,7 @@ impl Servers {
             .with(|own| own.add_service(upgrade).add_service(backups))
             .with(|own| own.add_service(import));
         let dashboard = Dashboard::new(DashboardConfig {
-            access: Arc::new(NodeQueryContext::new(node, slot.clone(), nodes.clone())),
+            access: Arc::new(node.query_context(slot.clone(), nodes.clone())),
             services: docker::services(services.clone()),
             nodes: nodes.clone(),
             data_dir: args.data_dir.clone(),

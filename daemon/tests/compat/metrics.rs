@@ -8,7 +8,6 @@ use std::time::Duration;
 use swarm_agent::description::{DescriptionConfig, DescriptionError, HostDescription};
 use swarm_daemon::address::LocalAddress;
 use swarm_daemon::metrics::MetricsServer;
-use swarm_daemon::query_context::NodeQueryContext;
 use swarm_daemon::{Environment, Host, ManagerSlot, Node, docker, local_services};
 use swarm_disk::{SystemDisk, Threads};
 use swarm_engine::attachments::Attachments;
@@ -204,7 +203,7 @@ async fn start_manager(dir: &Path, runtime: &Arc<FakeRuntime>) -> SocketAddr {
     node.init(init).await.unwrap();
 
     let (nodes, _) = docker::NodeConnector::new(&node, slot.clone());
-    let access = NodeQueryContext::new(&node, slot.clone(), nodes.clone());
+    let access = node.query_context(slot.clone(), nodes.clone());
     let services = docker::services(local_services(&node, slot, nodes));
     create_workload(ControlClient::new(services)).await;
 

@@ -6,6 +6,7 @@
 //! [`ClusterAccess`].
 
 mod display;
+mod facts;
 pub mod forecast;
 mod gather;
 pub mod journal;

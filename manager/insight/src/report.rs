@@ -17,7 +17,6 @@ mod copies;
 mod disks;
 mod distance;
 mod encryption;
-mod facts;
 mod findings;
 mod hosts;
 mod jobs;
@@ -39,10 +38,10 @@ use swarm_proto::v1::{Finding, Report};
 pub use self::assets::certificate_host;
 pub(crate) use self::backups::last_backups;
 pub use self::code::Code;
-pub use self::facts::{Facts, HostFacts, Hosts};
 use self::findings::Findings;
 pub(crate) use self::services::logs_needed;
 pub(crate) use self::volumes::state_of as volume_state;
+pub use crate::facts::{Facts, HostFacts, Hosts};
 use crate::view::View;
 
 /// Builds the status report, except for the slow simulation of node failures, which the caller adds.

@@ -16,8 +16,8 @@ use swarm_proto::v1::{
 };
 use swarm_store::State;
 
+use crate::facts::Facts;
 use crate::replica::is_running;
-use crate::report::Facts;
 use crate::traffic::{Failing, Traffic};
 use crate::view::View;
 

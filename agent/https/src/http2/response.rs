@@ -15,8 +15,8 @@ use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimePrinter;
 use parking_lot::Mutex;
 
-use crate::body::ResponseBody;
 use crate::client::Client;
+use crate::exchange::ResponseBody;
 use crate::limits::HINTS_MAX;
 use crate::unread::ClientBody;
 use crate::{headers, request};

@@ -11,10 +11,10 @@ use swarm_proto::volume_state::WAITS_FOR_VOLUME;
 use swarm_store::State;
 
 use super::code::Code;
-use super::facts::Facts;
 use super::findings::{Findings, Handle};
 use super::{networks, nodes, objects, volumes};
 use crate::display;
+use crate::facts::Facts;
 use crate::replica::{current, failures, is_running, restarts_in_a_row};
 use crate::service_health::Replica;
 use crate::view::View;

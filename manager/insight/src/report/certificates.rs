@@ -9,10 +9,10 @@ use swarm_proto::v1::Cluster;
 use swarm_store::State;
 
 use super::code::Code;
-use super::facts::Facts;
 use super::findings::Findings;
 use super::objects;
 use crate::display::format_duration;
+use crate::facts::Facts;
 use crate::view::View;
 
 /// A node certificate's renewal is overdue when less than this fraction of its lifetime remains.

@@ -7,9 +7,9 @@ use swarm_proto::v1::{Node, NodeCopy};
 use swarm_store::State;
 
 use super::code::Code;
-use super::facts::Facts;
 use super::findings::{Findings, Handle};
 use super::objects;
+use crate::facts::Facts;
 
 /// The node label with which an admin acknowledges a divergence. Its value is the other boot's ID.
 const REVIEWED_LABEL: &str = "swarm.reviewed-copy";

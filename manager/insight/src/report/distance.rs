@@ -6,8 +6,8 @@ use swarm_proto::v1::ManagerRoundTrip;
 use swarm_store::{Member, State};
 
 use super::code::Code;
-use super::facts::Facts;
 use super::findings::Findings;
+use crate::facts::Facts;
 
 /// The longest round trip to a quorum without a finding: 300 ms, with room for jitter and queues.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);

@@ -7,10 +7,10 @@ use swarm_proto::v1::{Hop, HopState, Node};
 use swarm_store::State;
 
 use super::code::Code;
-use super::facts::{Facts, HostFacts};
 use super::findings::Findings;
 use super::{disks, objects};
 use crate::display::format_duration;
+use crate::facts::{Facts, HostFacts};
 use crate::replica::is_running;
 
 /// Largest clock skew that is not reported.

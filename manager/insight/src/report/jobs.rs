@@ -7,9 +7,9 @@ use swarm_proto::v1::{RunState, Service, Task, TaskState};
 use swarm_store::State;
 
 use super::code::Code;
-use super::facts::Facts;
 use super::findings::{Findings, Handle};
 use super::{advice, objects};
+use crate::facts::Facts;
 use crate::replica::ending;
 
 /// Number of scheduled runs in a row that were skipped or replaced, from which a job is overdue.

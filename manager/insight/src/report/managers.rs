@@ -4,9 +4,9 @@ use swarm_manager::orchestrator::view::is_lost;
 use swarm_store::{Member, State};
 
 use super::code::Code;
-use super::facts::Facts;
 use super::findings::Findings;
 use super::{distance, nodes};
+use crate::facts::Facts;
 
 pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
     let voters: Vec<&Member> = facts.members.iter().filter(|member| member.voter).collect();

@@ -11,10 +11,10 @@ use swarm_proto::v1::{HopState, Node, NodeAvailability, NodeRole, Severity, Task
 use swarm_store::{State, is_older_than};
 
 use super::code::Code;
-use super::facts::Facts;
 use super::findings::{Findings, Handle};
 use super::{objects, volumes};
 use crate::display;
+use crate::facts::Facts;
 use crate::replica::is_running;
 use crate::view::View;
 

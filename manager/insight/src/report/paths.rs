@@ -12,10 +12,10 @@ use swarm_proto::v1::{Hop, HopKind, HopState};
 use swarm_store::State;
 
 use super::code::Code;
-use super::facts::Facts;
 use super::findings::{Draft, Findings};
 use super::objects;
 use crate::display;
+use crate::facts::Facts;
 use crate::replica::is_running;
 
 /// Maximum number of node names in a message.

@@ -13,10 +13,10 @@ use swarm_proto::v1::{Node, Service, Severity};
 use swarm_store::State;
 
 use super::code::Code;
-use super::facts::Facts;
 use super::findings::{Findings, Handle};
 use super::objects;
 use crate::display;
+use crate::facts::Facts;
 use crate::replica::is_running;
 use crate::routes::{self, RouteHealth};
 use crate::traffic::Failing;

@@ -11,9 +11,9 @@ use swarm_store::State;
 
 use super::attribution::{self, Cause};
 use super::code::Code;
-use super::facts::Facts;
 use super::findings::{Findings, Handle};
 use super::{advice, jobs, objects, updates};
+use crate::facts::Facts;
 use crate::replica::{exit_code, failures, restarts_in_a_row};
 use crate::service_health::{Replica, ServiceHealth, eligible_nodes, service_health};
 use crate::view::View;

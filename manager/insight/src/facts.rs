@@ -36,7 +36,7 @@ pub struct Facts {
 
 impl Facts {
     /// Returns the round trips that workers have measured to their managers, longest first.
-    pub(super) fn worker_round_trips(&self, state: &State) -> Vec<WorkerRoundTrip> {
+    pub(crate) fn worker_round_trips(&self, state: &State) -> Vec<WorkerRoundTrip> {
         let mut all = Vec::new();
         for node in state.nodes().filter(|node| node.manager_status.is_none()) {
             if let Some(Ok(host)) = self.hosts.get(&node.id)
@@ -56,7 +56,7 @@ impl Facts {
     }
 
     /// Returns what a node has reported about itself, if it has responded.
-    pub(super) fn host(&self, node_id: &str) -> Option<&HostFacts> {
+    pub(crate) fn host(&self, node_id: &str) -> Option<&HostFacts> {
         self.hosts.get(node_id)?.as_ref().ok()
     }
 
@@ -66,12 +66,12 @@ impl Facts {
     }
 
     /// Returns the error if a node was queried and has not responded.
-    pub(super) fn query_error(&self, node_id: &str) -> Option<&String> {
+    pub(crate) fn query_error(&self, node_id: &str) -> Option<&String> {
         self.hosts.get(node_id)?.as_ref().err()
     }
 
     /// Returns the last lines of a task's log, if they were fetched.
-    pub(super) fn log(&self, task: &Task) -> Option<&Vec<String>> {
+    pub(crate) fn log(&self, task: &Task) -> Option<&Vec<String>> {
         self.host(&task.node_id)?.logs.get(&task.id)
     }
 }
