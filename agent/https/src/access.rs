@@ -36,7 +36,8 @@ const NO_USERS: Refusal = (
 #[derive(Default)]
 pub struct Grant {
     pub request_headers: HeaderMap,
-    pub response_headers: HeaderMap,
+    /// The values of `Set-Cookie` for the response.
+    pub cookies: Vec<HeaderValue>,
 }
 
 pub enum Verdict {

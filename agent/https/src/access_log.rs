@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
-use http::{Method, Uri, Version};
+use http::{HeaderValue, Method, Uri, Version};
+use jiff::fmt::temporal::DateTimePrinter;
 use parking_lot::Mutex;
 use swarm_proto::v1::{ProxyMetrics, ProxyRequests};
 use tokio::time::Instant;
@@ -23,13 +24,14 @@ use crate::traffic::Answered;
 pub struct Entry {
     pub started: Instant,
     pub client: IpAddr,
+    pub client_text: HeaderValue,
     pub scheme: Scheme,
     pub method: Method,
     pub host: String,
     pub uri: Uri,
     pub version: Version,
     pub route: Option<Arc<Route>>,
-    pub backend: Option<SocketAddr>,
+    pub backend: Option<Arc<str>>,
     pub retries: u32,
     pub status: u16,
     /// Why the proxy has refused the request, or could not serve it.
@@ -55,24 +57,50 @@ struct Queue {
     dropped: u64,
 }
 
-/// A line of the log. The query is left out, because it often carries tokens.
-#[derive(serde::Serialize)]
-struct Line<'a> {
-    time: std::fmt::Arguments<'a>,
-    client: IpAddr,
-    scheme: &'a str,
-    protocol: std::fmt::Arguments<'a>,
-    method: &'a str,
-    host: &'a str,
-    path: &'a str,
-    status: u16,
-    bytes: u64,
-    micros: u64,
-    service: Option<&'a str>,
-    backend: Option<SocketAddr>,
-    retries: u32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<&'a str>,
+/// Appends fields to a JSON object. Unlike a derived `Serialize`, it does not scan the keys for
+/// characters to escape, once for each request.
+macro_rules! fields {
+    ($line:ident, $($key:ident: $value:expr),* $(,)?) => {{$(
+        $line.extend_from_slice(concat!(",\"", stringify!($key), "\":").as_bytes());
+        // Serializing into memory cannot fail.
+        let _ = serde_json::to_writer(&mut $line, &$value);
+    )*}};
+}
+
+impl Entry {
+    /// Returns the line of the log. The query is left out, because it often carries tokens.
+    fn line(&self, micros: u64) -> Vec<u8> {
+        const TIME: DateTimePrinter = DateTimePrinter::new().precision(Some(3));
+        let protocol = match self.version {
+            Version::HTTP_10 => "HTTP/1.0",
+            Version::HTTP_2 => "HTTP/2.0",
+            _ => "HTTP/1.1",
+        };
+        let mut line = Vec::with_capacity(320);
+        line.extend_from_slice(b"{\"time\":\"");
+        let _ = TIME.print_timestamp(&jiff::Timestamp::now(), &mut line);
+        line.push(b'"');
+        fields! {
+            line,
+            client: self.client_text.to_str().ok(),
+            scheme: self.scheme.name(),
+            protocol: protocol,
+            method: shortened(self.method.as_str()),
+            host: shortened(&self.host),
+            path: shortened(self.uri.path()),
+            status: self.status,
+            bytes: self.bytes,
+            micros: micros,
+            service: self.route.as_ref().map(|it| &*it.service),
+            backend: self.backend.as_deref(),
+            retries: self.retries,
+        }
+        if let Some(error) = self.error {
+            fields! { line, error: error }
+        }
+        line.extend_from_slice(b"}\n");
+        line
+    }
 }
 
 fn shortened(text: &str) -> &str {
@@ -113,28 +141,7 @@ impl AccessLog {
         }
         let micros = took.as_micros() as u64;
         let service = entry.route.as_ref().map(|it| &it.service);
-        let mut text = Vec::with_capacity(320);
-        // Serializing into memory cannot fail.
-        let _ = serde_json::to_writer(
-            &mut text,
-            &Line {
-                time: format_args!("{:.3}", jiff::Timestamp::now()),
-                client: entry.client,
-                scheme: entry.scheme.name(),
-                protocol: format_args!("{:?}", entry.version),
-                method: shortened(entry.method.as_str()),
-                host: shortened(&entry.host),
-                path: shortened(entry.uri.path()),
-                status: entry.status,
-                bytes: entry.bytes,
-                micros,
-                service: service.map(|it| &**it),
-                backend: entry.backend,
-                retries: entry.retries,
-                error: entry.error,
-            },
-        );
-        text.push(b'\n');
+        let text = entry.line(micros);
         let mut queue = self.queue.lock();
         let key = (service.cloned(), entry.status / 100);
         let (count, total) = queue.requests.entry(key).or_default();

@@ -18,7 +18,8 @@ use parking_lot::Mutex;
 use rustix::net::sockopt;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use self::multiplexed::{Connections, Stream};
@@ -28,12 +29,13 @@ use crate::affinity::Token;
 use crate::body::RequestBody;
 use crate::headers::Kind;
 use crate::limits::{
-    BACKEND_STREAM_WINDOW, DISTANT, HEADERS_MAX, KEEPALIVE, POOL_MAX, POOL_TIMEOUT, SEND_TIMEOUT,
-    WIDE_STREAM_WINDOW, WIDE_STREAMS_MAX,
+    BACKEND_BUFFER, BACKEND_STREAM_WINDOW, DISTANT, HEADERS_MAX, KEEPALIVE, POOL_MAX, POOL_PROOF,
+    POOL_TIMEOUT, SEND_TIMEOUT, WIDE_STREAM_WINDOW, WIDE_STREAMS_MAX,
 };
 
 pub struct Backend {
     pub addr: SocketAddr,
+    pub addr_text: Arc<str>,
     pub token: Token,
     /// Cancelled if the task fails or its node becomes unreachable.
     pub failed: CancellationToken,
@@ -48,7 +50,10 @@ pub struct Backend {
 #[derive(Default)]
 struct Pool {
     /// The idle HTTP/1.1 connections, oldest first.
-    idle: VecDeque<(http1::SendRequest<RequestBody>, Instant)>,
+    idle: VecDeque<(Http1, Instant)>,
+    /// Whether one of them has served a second request. Some servers, such as uWSGI, close each
+    /// connection after its response without saying so.
+    is_persistent: bool,
     shared: Connections,
     /// The connections with wide windows, if the backend is distant.
     wide: Connections,
@@ -65,11 +70,18 @@ impl Pool {
 
 /// A connection on which one request can be sent.
 pub enum Link {
-    Http1(http1::SendRequest<RequestBody>),
+    Http1(Http1),
     Http2 {
         stream: Stream,
         _wide: Option<OwnedSemaphorePermit>,
     },
+}
+
+pub struct Http1 {
+    sender: http1::SendRequest<RequestBody>,
+    /// Ends with the connection.
+    task: JoinHandle<hyper::Result<()>>,
+    is_reused: bool,
 }
 
 impl Link {
@@ -78,7 +90,7 @@ impl Link {
         request: Request<RequestBody>,
     ) -> Result<Response<Incoming>, TrySendError<Request<RequestBody>>> {
         match self {
-            Self::Http1(sender) => sender.try_send_request(request).await,
+            Self::Http1(it) => it.sender.try_send_request(request).await,
             Self::Http2 { stream, .. } => stream.send(request).await,
         }
     }
@@ -100,6 +112,7 @@ impl Backend {
     pub fn new(addr: SocketAddr, device: Option<&'static str>) -> Self {
         Self {
             addr,
+            addr_text: addr.to_string().into(),
             token: Token::of(addr.ip()),
             failed: CancellationToken::new(),
             reach: Reach::default(),
@@ -126,8 +139,9 @@ impl Backend {
         Arc::clone(&self.wide_streams).try_acquire_owned().ok()
     }
 
-    /// Returns an open connection that suits `kind`, if there is one.
-    pub async fn reuse(&self, kind: Kind) -> Option<Link> {
+    /// Returns an open connection that suits `kind`, if there is one. A request that could not be
+    /// repeated after a close gets only one that is likely to stay open.
+    pub async fn reuse(&self, kind: Kind, is_repeatable: bool) -> Option<Link> {
         if kind == Kind::Grpc {
             let wide = self.reserve_wide(false);
             let stream = self.pool.lock().as_mut()?.http2(wide.is_some()).reserve()?;
@@ -137,31 +151,38 @@ impl Backend {
             });
         }
         loop {
-            let (mut sender, since) = self.pool.lock().as_mut()?.idle.pop_back()?;
-            // The connection's task may not have seen the end of the last response yet.
-            if since.elapsed() < POOL_TIMEOUT
-                && (sender.is_ready()
-                    || matches!(
-                        tokio::time::timeout(POOL_TIMEOUT, sender.ready()).await,
-                        Ok(Ok(()))
-                    ))
+            let newest = |pool: &mut Pool| Some((pool.idle.pop_back()?, pool.is_persistent));
+            let ((mut idle, since), is_persistent) = self.pool.lock().as_mut().and_then(newest)?;
+            let is_safe = is_repeatable || is_persistent;
+            if since.elapsed() >= POOL_TIMEOUT
+                || !is_safe && timeout_at(since + POOL_PROOF, &mut idle.task).await.is_ok()
             {
-                return Some(Link::Http1(sender));
+                continue;
+            }
+            // The connection's task may not have seen the end of the last response yet.
+            if idle.sender.is_ready()
+                || matches!(
+                    timeout_at(since + POOL_TIMEOUT, idle.sender.ready()).await,
+                    Ok(Ok(()))
+                )
+            {
+                idle.is_reused = true;
+                return Some(Link::Http1(idle));
             }
         }
     }
 
     /// Keeps a connection whose request and response are both complete.
     pub fn give_back(&self, link: Link) {
-        let (Link::Http1(sender), Some(pool)) = (link, &mut *self.pool.lock()) else {
+        let (Link::Http1(connection), Some(pool)) = (link, &mut *self.pool.lock()) else {
             return;
         };
         let now = Instant::now();
-        let is_old = |since: &Instant| now - *since >= POOL_TIMEOUT;
-        if pool.idle.len() >= POOL_MAX || pool.idle.front().is_some_and(|it| is_old(&it.1)) {
-            pool.idle.pop_front();
-        }
-        pool.idle.push_back((sender, now));
+        pool.is_persistent |= connection.is_reused;
+        let is_full = pool.idle.len() >= POOL_MAX;
+        pool.idle
+            .pop_front_if(|it| is_full || now - it.1 >= POOL_TIMEOUT);
+        pool.idle.push_back((connection, now));
     }
 
     /// Opens a new connection that suits `kind`.
@@ -186,6 +207,7 @@ impl Backend {
         configure(&stream)?;
         if kind != Kind::Grpc {
             let handshake = http1::Builder::new()
+                .max_buf_size(BACKEND_BUFFER)
                 .max_headers(HEADERS_MAX)
                 .preserve_header_case(true)
                 // RFC 9112, 5.1 and 5.2 have a proxy repair these two.
@@ -193,8 +215,11 @@ impl Backend {
                 .allow_obsolete_multiline_headers_in_responses(true)
                 .handshake(TokioIo::new(Patient(stream)));
             let (sender, connection) = handshake.await.map_err(io::Error::other)?;
-            tokio::spawn(connection.with_upgrades());
-            return Ok(Link::Http1(sender));
+            return Ok(Link::Http1(Http1 {
+                sender,
+                task: tokio::spawn(connection.with_upgrades()),
+                is_reused: false,
+            }));
         }
         let wide = self.reserve_wide(started.elapsed() >= DISTANT);
         let window = match wide {
@@ -216,6 +241,46 @@ impl Backend {
 mod tests {
     use super::*;
 
+    /// Runs `future` while the paused clock stands still.
+    async fn at_once<T>(future: impl Future<Output = T>) -> T {
+        let mut future = std::pin::pin!(future);
+        loop {
+            tokio::select! {
+                output = &mut future => return output,
+                () = tokio::task::yield_now() => {}
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_post_waits_to_see_whether_its_server_keeps_connections_open() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let backend = Backend::new(listener.local_addr().unwrap(), None);
+        let connect = async || {
+            backend.give_back(
+                at_once(backend.connect(Kind::Plain, SEND_TIMEOUT))
+                    .await
+                    .unwrap(),
+            );
+            listener.accept().unwrap()
+        };
+        let (server, started) = (connect().await, Instant::now());
+        let mut post = Box::pin(backend.reuse(Kind::Plain, false));
+        assert!(
+            tokio::time::timeout(POOL_PROOF / 2, &mut post)
+                .await
+                .is_err()
+        );
+        drop(server);
+        assert!(at_once(post).await.is_none());
+
+        let _server = connect().await;
+        for _ in 0..3 {
+            backend.give_back(backend.reuse(Kind::Plain, false).await.unwrap());
+        }
+        assert!((POOL_PROOF..2 * POOL_PROOF).contains(&started.elapsed()));
+    }
+
     #[tokio::test]
     async fn a_distant_backend_has_a_limited_number_of_wide_windows() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -234,14 +299,14 @@ mod tests {
         tokio::spawn(async move { server.accept().await.map(drop) });
         pings.ping(h2::Ping::opaque()).await.unwrap();
         for _ in 1..WIDE_STREAMS_MAX {
-            links.push(backend.reuse(Kind::Grpc).await.unwrap());
+            links.push(backend.reuse(Kind::Grpc, false).await.unwrap());
         }
         assert!(links.iter().all(is_wide));
-        assert!(backend.reuse(Kind::Grpc).await.is_none());
+        assert!(backend.reuse(Kind::Grpc, false).await.is_none());
         assert!(!is_wide(
             &backend.connect(Kind::Grpc, SEND_TIMEOUT).await.unwrap()
         ));
         links.pop();
-        assert!(is_wide(&backend.reuse(Kind::Grpc).await.unwrap()));
+        assert!(is_wide(&backend.reuse(Kind::Grpc, false).await.unwrap()));
     }
 }

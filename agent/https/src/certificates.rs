@@ -5,12 +5,12 @@ use std::io;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use rustls::ServerConfig;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use rustls::{CipherSuite, ServerConfig};
 use swarm_proto::routes::{CHALLENGE_PATH, wildcard_of};
 use swarm_proto::v1::HostCertificates;
 use tokio_rustls::TlsAcceptor;
@@ -51,12 +51,19 @@ pub fn challenge_token(path: &str) -> Option<&str> {
 
 impl Certificates {
     pub fn acceptor(self: &Arc<Self>, unnamed: Unnamed) -> io::Result<TlsAcceptor> {
-        let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        let mut provider = ring::default_provider();
+        // Browsers prefer this suite. OpenSSL prefers AES-256, which is slower, and no stronger than
+        // the key exchange.
+        (provider.cipher_suites)
+            .sort_by_key(|it| it.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+        let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
             .with_safe_default_protocol_versions()
             .map_err(io::Error::other)?
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(Resolver(Arc::clone(self), unnamed)));
         config.alpn_protocols = ["h2", "http/1.1", "http/1.0"].map(Vec::from).into();
+        config.ignore_client_order = true;
+        config.send_tls13_tickets = 1;
         config.ticketer = ring::Ticketer::new().map_err(io::Error::other)?;
         Ok(TlsAcceptor::from(Arc::new(config)))
     }

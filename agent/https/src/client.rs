@@ -3,14 +3,14 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use http::{HeaderMap, Method, Request};
+use http::{HeaderMap, HeaderValue, Method, Request};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use crate::access_log::Entry;
 use crate::activity::Activity;
 use crate::answer::Refusal;
-use crate::headers::Scheme;
+use crate::headers::{Scheme, address_value};
 use crate::quota::{Admission, Permit};
 use crate::shared::Shared;
 use crate::traffic::CLIENT_CLOSED;
@@ -21,6 +21,7 @@ pub struct Client {
     pub peer: IpAddr,
     /// The same, or the address that the PROXY protocol has named.
     pub sender: IpAddr,
+    pub sender_text: HeaderValue,
     pub scheme: Scheme,
     pub activity: Arc<Activity>,
     /// `None` for a trusted proxy, whose requests count against their own clients.
@@ -36,6 +37,10 @@ impl Client {
         Entry {
             started: Instant::now(),
             client,
+            client_text: match client == self.sender {
+                true => self.sender_text.clone(),
+                false => address_value(client),
+            },
             scheme,
             method: request.method().clone(),
             host: String::new(),

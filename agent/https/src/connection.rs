@@ -22,10 +22,11 @@ use crate::backend::configure;
 use crate::client::Client;
 use crate::escape::{self, Escaping};
 use crate::filtered::Filtered;
-use crate::headers::Scheme;
+use crate::headers::{Scheme, address_value};
 use crate::limits::{
     ACCEPT_RETRY, CLOSE_TIMEOUT, FIRST_REQUEST_TIMEOUT, HEAD_MAX, HEADERS_MAX, IDLE_CLOSE_TIMEOUT,
 };
+use crate::read_ahead::ReadAhead;
 use crate::shared::Shared;
 use crate::{http2, proxy_protocol, request};
 
@@ -69,6 +70,7 @@ async fn serve(
         shared: Arc::clone(&shared),
         peer,
         sender,
+        sender_text: address_value(sender),
         scheme,
         activity,
         admission,
@@ -79,6 +81,7 @@ async fn serve(
         Box::pin(serve_http1(&client, stream)).await;
         return Ok(());
     }
+    let stream = Filtered::new(stream, ReadAhead::default());
     let handshake = timeout(FIRST_REQUEST_TIMEOUT, tls.accept(stream));
     let stream = Box::new(Box::pin(handshake).await??);
     match stream.get_ref().1.alpn_protocol() {

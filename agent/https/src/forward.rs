@@ -66,8 +66,8 @@ impl Forwarding<'_> {
         let (mut tried, began) = (Vec::new(), Instant::now());
         let pinned = (self.route.affinity.as_ref()).and_then(|it| it.read(request.headers()));
         for _ in 0..SENDS_MAX {
-            let (backend, mut link) = self.connect(pinned, &mut tried).await?;
-            self.entry.backend = Some(backend.addr);
+            let (backend, mut link) = self.connect(pinned, is_repeatable, &mut tried).await?;
+            self.entry.backend = Some(Arc::clone(&backend.addr_text));
             let spare = is_repeatable.then(|| copy_of(&request));
             let unsent = tokio::select! {
                 biased;
@@ -96,6 +96,7 @@ impl Forwarding<'_> {
     async fn connect(
         &mut self,
         pinned: Option<Token>,
+        is_repeatable: bool,
         tried: &mut Vec<SocketAddr>,
     ) -> Result<(Arc<Backend>, Link), Refusal> {
         let mut deadline = None;
@@ -103,7 +104,7 @@ impl Forwarding<'_> {
             let changed = pin!(self.client.shared.table_changed.notified());
             let (backend, count) = self.choose(pinned, tried);
             if let Some(backend) = backend {
-                if let Some(link) = backend.reuse(self.kind).await {
+                if let Some(link) = backend.reuse(self.kind, is_repeatable).await {
                     return Ok((backend, link));
                 }
                 let is_last = tried.len() + 1 >= count;

@@ -109,6 +109,7 @@ impl Site {
             shared: Arc::clone(&self.proxy.0),
             peer: CLIENT,
             sender: CLIENT,
+            sender_text: crate::headers::address_value(CLIENT),
             scheme: if protocol == 0 {
                 Scheme::Http
             } else {

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use http::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, HOST, HeaderName, HeaderValue,
-    PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
+    PROXY_AUTHORIZATION, SET_COOKIE, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 use http::request::Parts;
 use http::uri::{self, Authority};
@@ -56,9 +56,11 @@ impl Kind {
 
 /// Returns the elements of a header that is a comma-separated list.
 pub fn list(headers: &HeaderMap, name: HeaderName) -> impl DoubleEndedIterator<Item = &[u8]> {
-    let lines = headers.get_all(name).into_iter();
-    let elements = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
-    elements.map(<[u8]>::trim_ascii)
+    headers.get_all(name).into_iter().flat_map(elements)
+}
+
+fn elements(line: &HeaderValue) -> impl DoubleEndedIterator<Item = &[u8]> {
+    (line.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
 }
 
 /// Returns the protocol that a message upgrades to. One that carries further HTTP requests would give
@@ -95,25 +97,27 @@ pub fn authority(head: &Parts) -> Option<Authority> {
 
 /// Removes the headers that concern only one connection (RFC 9110, 7.6.1), and leaves one length.
 pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let named = list(headers, CONNECTION).filter_map(|name| HeaderName::from_bytes(name).ok());
-    for name in named.collect::<Vec<_>>() {
-        headers.remove(name);
-    }
-    if headers.remove(TRANSFER_ENCODING).is_some() {
-        headers.remove(CONTENT_LENGTH);
+    let (mut unwanted, mut lengths) = (Vec::new(), 0);
+    for (name, value) in &*headers {
+        match name.as_str() {
+            "connection" => {
+                let named = elements(value).filter(|it| *it != b"keep-alive");
+                unwanted.extend(named.flat_map(HeaderName::from_bytes).chain([CONNECTION]));
+            }
+            "te" | "upgrade" | "keep-alive" | "proxy-connection" => unwanted.push(name.clone()),
+            "transfer-encoding" => unwanted.extend([TRANSFER_ENCODING, CONTENT_LENGTH]),
+            "content-length" => lengths += elements(value).count(),
+            _ => {}
+        }
     }
     // hyper has refused lengths that differ. HTTP/2 clients also refuse equal ones.
-    let repeated = list(headers, CONTENT_LENGTH).nth(1);
-    if let Some(Ok(length)) = repeated.map(HeaderValue::from_bytes) {
-        headers.insert(CONTENT_LENGTH, length);
+    if lengths > 1 {
+        let first = list(headers, CONTENT_LENGTH).next();
+        if let Some(Ok(length)) = first.map(HeaderValue::from_bytes) {
+            headers.insert(CONTENT_LENGTH, length);
+        }
     }
-    for name in [
-        CONNECTION,
-        TE,
-        UPGRADE,
-        HeaderName::from_static("keep-alive"),
-        HeaderName::from_static("proxy-connection"),
-    ] {
+    for name in unwanted {
         headers.remove(name);
     }
 }
@@ -164,11 +168,15 @@ fn is_spoofable(name: &HeaderName) -> bool {
     prefixes.into_iter().any(starts_with) || matches!(name.as_str(), "proxy" | "http2-settings")
 }
 
+pub fn address_value(addr: IpAddr) -> HeaderValue {
+    HeaderValue::try_from(addr.to_string()).unwrap_or(HeaderValue::from_static(""))
+}
+
 /// Turns the head of a client's request into that of the request to a backend.
 pub fn rewrite(
     head: &mut Parts,
     authority: &Authority,
-    (client, scheme): (IpAddr, Scheme),
+    (client, scheme): (&HeaderValue, Scheme),
     kind: Kind,
 ) -> Option<()> {
     let headers = &mut head.headers;
@@ -177,17 +185,24 @@ pub fn rewrite(
     remove_where(headers, |it| {
         is_spoofable(it) || [EXPECT, PROXY_AUTHORIZATION].contains(it)
     });
-    let host = HeaderValue::from_str(authority.as_str()).ok()?;
-    let client = HeaderValue::try_from(client.to_string()).ok()?;
+    let host = match headers.get(HOST) {
+        Some(host) if host == authority.as_str() => host.clone(),
+        _ => HeaderValue::from_str(authority.as_str()).ok()?,
+    };
     let default_port = if scheme == Scheme::Http { "80" } else { "443" };
     let port = (authority.port_u16()).map_or(HeaderValue::from_static(default_port), Into::into);
-    for (name, value) in [
+    let forwarded = [
         (FORWARDED_FOR, client.clone()),
-        (const { HeaderName::from_static("x-real-ip") }, client),
+        (
+            const { HeaderName::from_static("x-real-ip") },
+            client.clone(),
+        ),
         (FORWARDED_HOST, host.clone()),
         (const { HeaderName::from_static("x-forwarded-port") }, port),
         (FORWARDED_PROTO, HeaderValue::from_static(scheme.name())),
-    ] {
+    ];
+    headers.try_reserve(forwarded.len() + 1).ok()?;
+    for (name, value) in forwarded {
         headers.insert(name, value);
     }
     let mut target = uri::Parts::default();
@@ -215,6 +230,15 @@ pub fn strip_prefix(head: &mut Parts, prefix: &str, rest: String) -> Option<()> 
     head.uri = Uri::from_parts(target).ok()?;
     (head.headers).insert("x-forwarded-prefix", prefix.parse().ok()?);
     Some(())
+}
+
+/// Adds `Set-Cookie` headers before those of the response, which then win, as they must at a logout.
+pub fn prepend_cookies(headers: &mut HeaderMap, mut cookies: Vec<HeaderValue>) {
+    if !cookies.is_empty() {
+        cookies.extend(headers.get_all(SET_COOKIE).iter().cloned());
+        headers.remove(SET_COOKIE);
+        headers.extend(cookies.into_iter().map(|it| (SET_COOKIE, it)));
+    }
 }
 
 /// Joins the cookies that HTTP/2 sends separately (RFC 9113, 8.2.3).

@@ -79,7 +79,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let request = request.map(|stream| InboxBody::new(stream, length, self.windows.loan()));
         self.inboxes.push(request.body().inbox());
         let client = Arc::clone(&self.client);
-        tokio::spawn(response::serve(client, request.map(Either::Right), respond));
+        // The future has several kilobytes, which spawning would copy repeatedly.
+        tokio::spawn(Box::pin(response::serve(
+            client,
+            request.map(Either::Right),
+            respond,
+        )));
     }
 
     /// Fills the inboxes, and widens the windows as needed.

@@ -31,6 +31,7 @@ mod inbox;
 pub mod limits;
 mod proxy_protocol;
 mod quota;
+mod read_ahead;
 mod request;
 mod route;
 mod settings;

@@ -10,6 +10,8 @@ pub const CLIENT_CONNECTIONS_MAX: u32 = 2_000;
 pub const CLIENT_REQUESTS_MAX: usize = 2_000;
 /// Maximum size of a request's target and headers, in bytes.
 pub const HEAD_MAX: usize = 64 << 10;
+/// Size of the buffers of a connection to a backend in bytes, which bounds the headers of a response.
+pub const BACKEND_BUFFER: usize = 128 << 10;
 /// Maximum number of headers in an HTTP/1.1 request or response.
 pub const HEADERS_MAX: usize = 1000;
 /// Maximum length of a request line or an HTTP/2 frame whose target is escaped, in bytes.
@@ -85,6 +87,8 @@ pub const AUTH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Idle time after which a connection to a backend is not reused. It is below the 2 s and 5 s after
 /// which common servers close theirs, because a request that crosses the close is lost.
 pub const POOL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Idle time after which a backend that has not closed a connection is taken to keep it open.
+pub const POOL_PROOF: Duration = Duration::from_millis(100);
 /// Maximum number of idle connections to one backend.
 pub const POOL_MAX: usize = 256;
 

@@ -12,6 +12,8 @@ use crate::limits::PROXY_HEADER_MAX;
 
 /// How versions 1 and 2 begin. Neither TLS nor HTTP does.
 const SIGNATURES: [&[u8]; 2] = [b"PROXY ", b"\r\n\r\n\0\r\nQUIT\n"];
+/// Version 2, and the command of a health check.
+const LOCAL: u8 = 0x20;
 
 /// Consumes the header, if there is one, and nothing else. Returns the client that it names.
 pub async fn read(stream: &mut TcpStream) -> io::Result<Option<IpAddr>> {
@@ -39,6 +41,10 @@ fn parse(data: &[u8]) -> io::Result<(usize, Option<IpAddr>)> {
     let may_begin = |signature: &&[u8]| signature.iter().zip(data).all(|(a, b)| a == b);
     if !SIGNATURES.iter().any(may_begin) {
         return Ok((0, None));
+    }
+    // The address family of the command LOCAL must be ignored, which the library does not do.
+    if let Some([LOCAL, _, 0, 0, ..]) = data.strip_prefix(SIGNATURES[1]) {
+        return Ok((SIGNATURES[1].len() + 4, None));
     }
     match ProxyHeader::parse(data, ParseConfig::default()) {
         Ok((header, length)) => {
@@ -70,6 +76,8 @@ mod tests {
             assert_eq!(parse(&data).unwrap(), (header.len(), client));
         }
         assert_eq!(parse(b"PROPFIND /").unwrap(), (0, None));
+        let check = [SIGNATURES[1], b"\x20\x11\0\0GET /"].concat();
+        assert_eq!(parse(&check).unwrap(), (16, None));
         let invalid = parse(b"PROXY TCP4 a b c d\r\n").unwrap_err();
         assert_eq!(invalid.kind(), io::ErrorKind::InvalidData);
     }

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use http::header::{HeaderValue, TRANSFER_ENCODING};
+use http::header::{CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING};
 use http::request::Parts;
 use http::uri::Authority;
 use http::{Method, Request, Response, StatusCode, Version};
@@ -58,8 +58,9 @@ pub async fn handle(
     });
     let (head, body) = request.into_parts();
     let (body, entry) = (Unread::new(body, &head.headers), &mut exchange.entry);
+    let mut cookies = Vec::new();
     let response = match exchange.permit {
-        Some(_) => respond(&client, head, body, entry).await,
+        Some(_) => respond(&client, head, body, entry, &mut cookies).await,
         None => Err(TOO_MANY),
     };
     let mut response = response.unwrap_or_else(|refusal| {
@@ -70,6 +71,7 @@ pub async fn handle(
         }
         response
     });
+    headers::prepend_cookies(response.headers_mut(), cookies);
     if let Some(route) = &entry.route {
         route.set_response_headers(response.headers_mut());
     }
@@ -77,18 +79,34 @@ pub async fn handle(
     Ok(response.map(|content| ResponseBody::new(content, exchange)))
 }
 
+/// Stores an authentication service's `cookies`, which the client must get whatever the outcome.
 async fn respond(
     client: &Arc<Client>,
     mut head: Parts,
     body: Unread,
     entry: &mut Entry,
+    cookies: &mut Vec<HeaderValue>,
 ) -> Result<Response<Content>, Refusal> {
     let (route, guards, authority) = match destination(client, &head, entry)? {
         Destination::Own(response) => return Ok(response.map(Content::from)),
         Destination::Route(route, guards, authority) => (route, guards, authority),
     };
     let kind = Kind::of(&head);
-    headers::rewrite(&mut head, &authority, (entry.client, entry.scheme), kind).ok_or(MALFORMED)?;
+    // HTTP/2 needs no length, but without one many servers answer 411.
+    if head.version == Version::HTTP_2
+        && kind == Kind::Plain
+        && matches!(head.method, Method::POST | Method::PUT | Method::PATCH)
+        && body.has_ended()
+    {
+        head.headers.insert(CONTENT_LENGTH, HeaderValue::from(0));
+    }
+    headers::rewrite(
+        &mut head,
+        &authority,
+        (&entry.client_text, entry.scheme),
+        kind,
+    )
+    .ok_or(MALFORMED)?;
     let mut grant = access::Grant::default();
     if !guards.is_empty() {
         match Box::pin(access::check(client, &guards, &head, entry)).await? {
@@ -96,6 +114,7 @@ async fn respond(
             Verdict::Denied(response) => return Ok(passed_on(response)),
         }
     }
+    *cookies = grant.cookies;
     headers::remove_alike(&mut head.headers, &route.identity_headers);
     head.headers.extend(grant.request_headers);
     let target = head.uri.path_and_query().ok_or(MALFORMED)?;
@@ -107,11 +126,7 @@ async fn respond(
     } else if let Some(stripped) = stripped {
         headers::strip_prefix(&mut head, &route.spec.path, stripped).ok_or(MALFORMED)?;
     }
-    let mut response = forward(client, &route, (head, body), kind, entry).await?;
-    for (name, value) in &grant.response_headers {
-        response.headers_mut().append(name, value.clone());
-    }
-    Ok(response)
+    forward(client, &route, (head, body), kind, entry).await
 }
 
 /// Finds the route, and completes `entry` with it.
@@ -203,6 +218,10 @@ async fn forward(
 /// Turns a backend's response into that to the client.
 fn passed_on(mut response: Response<Content>) -> Response<Content> {
     headers::remove_hop_by_hop(response.headers_mut());
+    // HTTP/2 clients refuse a length with this status.
+    if response.status() == StatusCode::NO_CONTENT {
+        response.headers_mut().remove(CONTENT_LENGTH);
+    }
     // An HTTP/1.0 backend must not end the client's connection.
     *response.version_mut() = Version::HTTP_11;
     response

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use http::header::SET_COOKIE;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use ipnet::IpNet;
@@ -69,16 +70,20 @@ impl Route {
     pub fn stripped(&self, target: &PathAndQuery) -> Option<String> {
         let prefix = Some(&self.spec.path).filter(|_| self.spec.strip_prefix)?;
         let rest = target.as_str().strip_prefix(prefix)?;
-        let slash = if rest.starts_with('/') { "" } else { "/" };
+        let has_path = rest.starts_with('/') || self.spec.redirect.contains('/');
+        let slash = if has_path { "" } else { "/" };
         Some(format!("{slash}{rest}"))
     }
 
     pub fn set_response_headers(&self, headers: &mut HeaderMap) {
         for (name, value) in &self.response_headers {
-            match value.is_empty() {
-                true => headers.remove(name),
-                false => headers.insert(name, value.clone()),
-            };
+            if value.is_empty() {
+                headers.remove(name);
+            } else if name == SET_COOKIE {
+                headers.append(name, value.clone());
+            } else {
+                headers.insert(name, value.clone());
+            }
         }
     }
 

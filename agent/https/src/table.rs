@@ -1,9 +1,10 @@
 //! The routing table: finds the route of a request.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use foldhash::HashMap;
 use http::HeaderName;
 use swarm_proto::routes::wildcard_of;
 use swarm_proto::v1::{ProxyRoute, ProxyRoutes};
@@ -122,7 +123,7 @@ impl Host {
 
 /// Returns the headers that each service gets from authentication services.
 fn identity_headers(routes: &ProxyRoutes) -> HashMap<&str, Vec<HeaderName>> {
-    let mut all: HashMap<&str, Vec<HeaderName>> = HashMap::new();
+    let mut all: HashMap<&str, Vec<HeaderName>> = HashMap::default();
     for entry in &routes.routes {
         let auth = entry.route.iter().flat_map(|route| &route.forward_auth);
         for name in auth.flat_map(|it| &it.headers).flat_map(|it| it.parse()) {

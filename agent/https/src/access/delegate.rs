@@ -57,9 +57,7 @@ pub async fn ask(
         }
     }
     // The service may have renewed the session.
-    for cookie in answer.headers.get_all(SET_COOKIE) {
-        grant.response_headers.append(SET_COOKIE, cookie.clone());
-    }
+    (grant.cookies).extend(answer.headers.get_all(SET_COOKIE).iter().cloned());
     Ok(None)
 }
 

@@ -11,8 +11,8 @@ use tokio::io::{AsyncRead, ReadBuf};
 
 use crate::filtered::Filter;
 
-/// Bytes after which a turn starts no further read: one TLS record.
-const TURN: usize = 16 << 10;
+/// Bytes after which a turn starts no further read: four TLS records.
+const TURN: usize = 64 << 10;
 
 /// Counts the bytes of the current turn, and makes the reader yield after them.
 #[derive(Clone, Default)]

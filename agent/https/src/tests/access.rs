@@ -120,3 +120,33 @@ async fn an_authentication_service_decides_and_alone_names_the_user() {
         assert_has(&site.ask(&get(path, forged)).await, &parts);
     }
 }
+
+#[tokio::test]
+async fn a_renewed_session_survives_an_error_and_yields_to_the_task() {
+    let with_cookie = async |cookie: &str| {
+        [canned(&format!("HTTP/1.0 204 OK\r\nSet-Cookie: {cookie}\r\n\r\n")).await]
+    };
+    let guarded = route("", |it| {
+        let auth = it.forward_auth.insert(ForwardAuth::default());
+        (auth.service, auth.port, it.max_body) = ("sso".to_owned(), 80, 1);
+        it.response_headers = [("Set-Cookie".to_owned(), "b=1".to_owned())].into();
+    });
+    let closed = route("/sso", |it| it.allow = vec!["192.0.2.1".to_owned()]);
+    let site = Site::of(vec![
+        ("web", guarded, &with_cookie("a=ended").await),
+        ("sso", closed, &with_cookie("a=renewed").await),
+    ])
+    .await;
+    for (body, status, expected) in [
+        ("", 204, &["a=renewed", "a=ended", "b=1"][..]),
+        ("too large", 413, &["a=renewed", "b=1"]),
+    ] {
+        let request = Request::post("https://shop.example/").body(body.into());
+        let response = site.ask_http2(request.unwrap()).await;
+        assert_eq!(response.status(), status);
+        assert_eq!(
+            Vec::from_iter(response.headers().get_all("set-cookie")),
+            expected
+        );
+    }
+}

@@ -10,6 +10,13 @@ async fn redirects_and_stripped_prefixes_keep_the_rest_of_the_target() {
     let site = Site::of(vec![
         ("web", route("", |it| it.redirect = "b.example".into()), &[]),
         ("web", route("/api", |it| it.strip_prefix = true), web),
+        (
+            "web",
+            route("/old", |it| {
+                (it.strip_prefix, it.redirect) = (true, "b.example/new.html".into())
+            }),
+            &[],
+        ),
     ])
     .await;
     for (target, parts) in [
@@ -17,6 +24,10 @@ async fn redirects_and_stripped_prefixes_keep_the_rest_of_the_target() {
         (
             "/api/a?b",
             ["web GET /a?b ", "x-forwarded-prefix: /api\r\n"],
+        ),
+        (
+            "/old?b",
+            [" 308 ", "location: https://b.example/new.html?b\r\n"],
         ),
         ("/api?b", ["web GET /?b ", " 200 "]),
         ("/api", ["web GET / ", " 200 "]),

@@ -125,3 +125,20 @@ async fn a_refused_stream_can_be_repeated_and_then_gets_another_connection() {
     assert_has(&format!("{refused:?}"), &["REFUSED_STREAM"]);
     assert_eq!(client.send_request(grpc("/")).await.unwrap().status(), 200);
 }
+
+#[tokio::test]
+async fn an_empty_message_has_the_length_that_its_protocol_needs() {
+    let empty = canned("HTTP/1.1 204 OK\r\nContent-Length: 5\r\n\r\n").await;
+    let site = Site::new(&[("", &[echo("web").await]), ("/empty", &[empty])]).await;
+    let handshake = h2::client::handshake(site.connect("h2").await);
+    let (mut sender, connection) = handshake.await.unwrap();
+    tokio::spawn(connection);
+    let mut post = async |path: &str| {
+        let request = Request::post(format!("https://{HOST}{path}")).body(());
+        let (response, _) = sender.send_request(request.unwrap(), true).unwrap();
+        response.await.unwrap()
+    };
+    let received = post("/").await.into_body().data().await.unwrap().unwrap();
+    assert_has(str::from_utf8(&received).unwrap(), &["content-length: 0"]);
+    assert_eq!(post("/empty").await.headers().get("content-length"), None);
+}

@@ -14,7 +14,7 @@ pub const LARGE_BYTES: usize = 1 << 20;
 pub const SECONDS: u32 = 5;
 /// The number of small requests in progress on one HTTP/2 connection.
 const STREAMS: u32 = 8;
-/// Makes `ab` use X25519 like the other clients, instead of the much slower P-384.
+/// Makes every client use X25519 like a browser, instead of the much slower P-384.
 const KEY_EXCHANGE: &str =
     r"openssl_conf=a\n[a]\nssl_conf=b\n[b]\nsystem_default=c\n[c]\nGroups=X25519\n";
 
@@ -54,17 +54,16 @@ impl Load {
         let command = match self {
             Self::Http1 => format!("wrk -t1 -c{CONNECTIONS} -d{SECONDS}s {url}/"),
             Self::Http2 => format!("h2load -c{clients} -m{STREAMS} -D{SECONDS} {url}/"),
-            Self::Handshakes => format!(
-                "printf '{KEY_EXCHANGE}' >/run/openssl.cnf
-                OPENSSL_CONF=/run/openssl.cnf ab -q -c{CONNECTIONS} -t{SECONDS} -n1000000 {url}/"
-            ),
+            Self::Handshakes => format!("ab -q -c{CONNECTIONS} -t{SECONDS} -n1000000 {url}/"),
             Self::Downloads => format!("wrk -t1 -c{LARGE_CONNECTIONS} -d{SECONDS}s {url}/large"),
             Self::Uploads => format!(
                 "h2load -c{LARGE_CONNECTIONS} -D{SECONDS} -d {} {url}/upload",
                 large.display()
             ),
         };
-        let output = cluster.host_sh("h2", &command)?;
+        let setup =
+            format!("printf '{KEY_EXCHANGE}' >/run/openssl.cnf; OPENSSL_CONF=/run/openssl.cnf");
+        let output = cluster.host_sh("h2", &format!("{setup} {command}"))?;
         let (label, successes): (&str, &[&str]) = match self {
             Self::Http1 | Self::Downloads => ("Requests/sec:", &[]),
             Self::Handshakes => ("Requests per second:", &["Failed requests:        0\n"]),
