@@ -140,6 +140,8 @@ pub(crate) const PROXY_ACCEPT_RETRY: Duration = Duration::from_millis(20);
 
 /// Interval between attempts to open the ports of routes while another program has one.
 pub(crate) const HTTPS_RETRY: Duration = Duration::from_secs(2);
+/// Interval between the liveness checks of the HTTPS proxy.
+pub(crate) const HTTPS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for the HTTPS proxy's last requests, before the node's networks are removed.
 pub(crate) const HTTPS_END_TIMEOUT: Duration = Duration::from_secs(5);
 

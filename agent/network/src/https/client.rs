@@ -22,7 +22,11 @@ use crate::error::NetworkError;
 use crate::helper::{self, Supervisor};
 use crate::host::ports::{HTTPS_SOCKET, program_at};
 use crate::sync::blocking;
-use crate::timing::{HTTPS_END_TIMEOUT, HTTPS_RETRY};
+use crate::timing::{HTTPS_CHECK_INTERVAL, HTTPS_END_TIMEOUT, HTTPS_RETRY};
+
+/// Lets each thread's cache hold the small blocks of a batch of requests. The fast bins would be merged
+/// at each large block, of which every request has several.
+const ALLOCATOR: &str = "glibc.malloc.tcache_count=128:glibc.malloc.mxfast=0";
 
 /// The process that serves this node's routes.
 #[derive(Debug)]
@@ -233,6 +237,7 @@ impl Https {
     fn start(&self, state: &State) -> io::Result<()> {
         let mut command = self.helper.command("https");
         command.arg(&self.log_dir).env_clear();
+        command.env("GLIBC_TUNABLES", ALLOCATOR);
         self.helper.start_proxy(command, |connection| {
             // Until it has them, the proxy tells load balancers that it is not ready.
             if let Some(certificates) = &state.certificates {
@@ -248,7 +253,8 @@ impl Https {
         })
     }
 
-    /// Restarts the process whenever it exits, and retries ports that are in use, until cancelled.
+    /// Restarts the process whenever it exits or hangs, and retries ports that are in use, until
+    /// cancelled.
     pub async fn run(self: Arc<Self>, cancel: CancellationToken) {
         let recover = || blocking(&self, Self::recover);
         let retry = async {
@@ -259,8 +265,31 @@ impl Https {
                 let _ = recover().await;
             }
         };
-        let both = async { tokio::join!(self.helper.run(recover), retry) };
-        cancel.run_until_cancelled(both).await;
+        let check = async {
+            loop {
+                tokio::time::sleep(HTTPS_CHECK_INTERVAL).await;
+                if self.helper.is_running() {
+                    let _ = blocking(&self, Self::kill_if_hung).await;
+                }
+            }
+        };
+        let all = async { tokio::join!(self.helper.run(recover), retry, check) };
+        cancel.run_until_cancelled(all).await;
+    }
+
+    /// Kills a process that misses two requests in a row. One could be missed while the host is paused.
+    fn kill_if_hung(&self) -> Result<(), NetworkError> {
+        let process = self.helper.process();
+        let times_out = || {
+            let _state = self.state.lock();
+            let reply = self.call(Request::GetMetrics, None);
+            reply.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+        };
+        if times_out() && times_out() {
+            tracing::warn!("the HTTPS proxy does not respond; replacing it");
+            helper::kill(process.as_deref());
+        }
+        Ok(())
     }
 
     /// Reconciles after an exit or a problem. What still fails is reported in [`Self::problems`].

@@ -138,7 +138,11 @@ impl Server {
                 }
             }
             Request::GetCertificates => return control::attachment(&self.certificates).map(Some),
-            Request::GetMetrics => return control::attachment(&self.proxy.metrics()).map(Some),
+            Request::GetMetrics => {
+                // This is also the liveness check, so a thread that serves clients must respond.
+                self.runtime.block_on(self.runtime.spawn(async {}))?;
+                return control::attachment(&self.proxy.metrics()).map(Some);
+            }
             Request::Stop => self.listeners.clear(),
         }
         Ok(None)
