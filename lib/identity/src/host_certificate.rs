@@ -85,7 +85,7 @@ pub fn check(pem: &[u8], host: &str) -> Result<Leaf, String> {
         .map_err(|_| "has no unencrypted PEM private key; append it to the certificate chain")?;
     let parsed = ParsedCertificate::try_from(first).map_err(invalid)?;
     let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| {
-        "has an unsupported key; use ECDSA with the curve P-256 or P-384, Ed25519, or RSA of 2048 to 4096 bits"
+        "has an unsupported key; use ECDSA with the curve P-256 or P-384, Ed25519, or RSA of 2048 to 4096 bits; an ECDSA key must include its public key, which `openssl ec` adds"
     })?;
     CertifiedKey::new(chain.clone(), key).keys_match().map_err(|_| {
         "has a key that is not that of its first certificate; the host's own certificate must come first"

@@ -183,6 +183,10 @@ fn of_order(fault: &Fault, host: &str, closed: &[String]) -> (String, String) {
             format!("the CA has not validated {host} in time"),
             format!("check that port 80 of {host} is open to the CA, and the CA's status page"),
         ),
+        (Step::Validate, "") if is_verdict => (
+            format!("the CA cannot validate {host}"),
+            format!("open port 80 in every firewall, and {point}{here}"),
+        ),
         (Step::Download, _) => (
             "the CA does not deliver the issued certificate".to_owned(),
             wait,
@@ -229,6 +233,9 @@ mod tests {
             let explained = explained(&fault(step, status, kind, "why"));
             assert!(explained.contains(text), "{explained}");
         }
+        let mut empty = fault(Validate, 200, "", "");
+        empty.error = Error::Api(serde_json::from_str("{}").unwrap());
+        assert!(explained(&empty).contains("cannot validate a.example"));
         let untrusted = rustls::Error::from(rustls::CertificateError::UnknownIssuer);
         for (error, text) in [
             (other("refused"), "is unreachable: refused"),

@@ -358,7 +358,8 @@ async fn validate(order: &mut Order) -> Result<(), Error> {
         }
     }
     let polled = order.poll_ready(&POLLING).await;
-    if order.state().status != OrderStatus::Invalid {
+    // A CA that retries a failed challenge, as step-ca does, leaves the order pending.
+    if order.state().status != OrderStatus::Invalid && !matches!(polled, Err(Error::Timeout(_))) {
         return polled.map(drop);
     }
     // Only the challenge says why.

@@ -33,6 +33,8 @@ struct Script {
     faults: Vec<(&'static str, u16, &'static str)>,
     /// Whether it wants the certificate of the first order replaced.
     recalls: bool,
+    /// Whether a challenge fails, and its order stays pending.
+    retries_challenges: bool,
     /// The path and the payload of each request.
     requests: Vec<(String, Value)>,
 }
@@ -86,10 +88,15 @@ impl Script {
                 let token = format!("token{number}");
                 let challenge = json!({
                     "type": "http-01", "url": url("challenge"), "status": "pending", "token": token,
+                    "error": self.retries_challenges.then(|| json!({"type": "dns"})),
                 });
                 if kind == "challenge" {
                     assert_eq!(tokens, [token], "the nodes get the token first");
-                    *status = "ready";
+                    *status = if self.retries_challenges {
+                        "pending"
+                    } else {
+                        "ready"
+                    };
                     return (200, challenge.to_string());
                 }
                 let identifier = json!({"type": "dns", "value": HOST});
@@ -231,6 +238,17 @@ async fn a_dead_order_is_replaced() {
     let world = World::with_faults(vec![("order/0", 404, ""); 1000]);
     world.issued(1).await;
     assert_eq!(world.payloads("new-order").len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_challenge_is_explained_while_its_order_is_pending() {
+    let world = World::start(Script {
+        retries_challenges: true,
+        ..Script::default()
+    });
+    let record = world.until(|record| record.failure.is_some()).await;
+    let cause = record.failure.unwrap().cause;
+    assert!(cause.contains("resolve"), "{cause}");
 }
 
 #[tokio::test(start_paused = true)]
