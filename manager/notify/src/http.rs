@@ -4,6 +4,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use reqwest::RequestBuilder;
+use reqwest::header::RETRY_AFTER;
 use swarm_tls::Trust;
 
 use crate::message::Body;
@@ -11,6 +12,27 @@ use crate::settings::certificates;
 
 /// Timeout of one request.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest wait that a receiver can ask for.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
+
+/// Why a request has failed.
+#[derive(Default)]
+pub(crate) struct Failure {
+    pub cause: String,
+    /// Whether the receiver, or a firewall in front of it, may refuse only this message.
+    pub may_be_content: bool,
+    /// How long the receiver has asked to wait.
+    pub retry_after: Duration,
+}
+
+impl From<String> for Failure {
+    fn from(cause: String) -> Self {
+        Self {
+            cause,
+            ..Self::default()
+        }
+    }
+}
 
 /// A client for one URL. Its errors contain nothing of the URL or of a response's body.
 pub(crate) struct Client {
@@ -44,10 +66,12 @@ impl Client {
     }
 
     pub async fn get(&self) -> Result<(), String> {
-        send(self.http.get(self.url.clone())).await
+        send(self.http.get(self.url.clone()))
+            .await
+            .map_err(|it| it.cause)
     }
 
-    pub async fn post(&self, body: Body) -> Result<(), String> {
+    pub async fn post(&self, body: Body) -> Result<(), Failure> {
         let mut request = self.http.post(self.url.clone());
         for (name, value) in body.headers {
             request = request.header(name, value);
@@ -56,17 +80,20 @@ impl Client {
     }
 }
 
-async fn send(request: RequestBuilder) -> Result<(), String> {
-    let status = request.send().await.map_err(describe)?.status();
-    if status.is_success() {
-        Ok(())
-    } else if status.is_redirection() {
-        Err(format!(
-            "the server answered {status}, and redirects are not followed"
-        ))
-    } else {
-        Err(format!("the server answered {status}"))
-    }
+async fn send(request: RequestBuilder) -> Result<(), Failure> {
+    let response = request.send().await.map_err(describe)?;
+    let (status, wait) = (response.status(), response.headers().get(RETRY_AFTER));
+    let seconds = wait.and_then(|it| it.to_str().ok()?.parse().ok());
+    let note = match status.as_u16() {
+        200..300 => return Ok(()),
+        300..400 => ", and redirects are not followed",
+        _ => "",
+    };
+    Err(Failure {
+        cause: format!("the server answered {status}{note}"),
+        may_be_content: matches!(status.as_u16(), 400 | 403 | 406 | 413 | 422),
+        retry_after: Duration::from_secs(seconds.unwrap_or(0)).min(RETRY_AFTER_MAX),
+    })
 }
 
 /// Names the kind of a failure. The libraries' own messages name the host, which can be the secret.
@@ -79,7 +106,7 @@ fn describe(error: reqwest::Error) -> String {
     let kind = if causes.contains("dns error") {
         "the host name does not resolve"
     } else if causes.contains("certificate") {
-        "the server's certificate is not trusted, has expired or is for another name"
+        "the server's certificate is not trusted, has expired or is for another name; a private CA needs --ca"
     } else if causes.contains("refused") {
         "the connection was refused"
     } else if error.is_connect() {

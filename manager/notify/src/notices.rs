@@ -49,7 +49,7 @@ pub(crate) fn advance(
                 let problem = &problems.all[problem];
                 // An announced deployment stays so, because it needs its resolution.
                 if notice.occurrence != problem.occurrence && !is_announced(notice) {
-                    failed_again.push(at);
+                    failed_again.push((at, problem));
                 }
                 present(notice, problem, after, now);
             }
@@ -58,8 +58,8 @@ pub(crate) fn advance(
             None => absent(notice, after, now),
         }
     }
-    for at in failed_again {
-        cover(notices, at);
+    for (at, problem) in failed_again {
+        cover(notices, at, problem);
     }
     let mut others = 0;
     for (number, problem) in new.into_iter().enumerate() {
@@ -75,7 +75,7 @@ pub(crate) fn advance(
         notices.push(opened(problem, number, now));
         if problem.occurrence != 0 {
             let at = notices.len() - 1;
-            cover(notices, at);
+            cover(notices, at, problem);
         }
     }
     count_others(notices, others, after, now);
@@ -232,13 +232,16 @@ fn absent(notice: &mut Notice, after: u64, now: u64) {
     notice.ended = now - notice.gone_since_millis >= after;
 }
 
-/// Lets the notice of a failing service stand for the failed deployment at `at`, if there is one.
-fn cover(notices: &mut [Notice], at: usize) {
-    let deployment = notices[at].clone();
+/// Lets the notice of a failing service stand for the failed deployment at `at`, if there is one. A
+/// message about a problem that is older than the deployment does not.
+fn cover(notices: &mut [Notice], at: usize, deployment: &Notice) {
     let covers = |it: &&mut Notice| {
         (it.is_outage || it.code == Code::UpdateStopped.as_str())
             && !it.ended
-            && (it.gone_since_millis == 0 || is_announced(it))
+            && match is_announced(it) {
+                true => it.since_millis >= deployment.since_millis,
+                false => it.gone_since_millis == 0,
+            }
             && (it.objects.first()).is_some_and(|id| deployment.objects.contains(id))
     };
     let Some(service) = notices.iter_mut().find(covers) else {

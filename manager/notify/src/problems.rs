@@ -26,7 +26,8 @@ const FAILURE_LASTS_MIN: Duration = Duration::from_secs(30);
 /// What is wrong with the cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Problems {
-    /// One for each identity. Only the fields that describe a finding are set.
+    /// One for each identity. Only the fields that describe a finding are set, and the start of a
+    /// deployment.
     pub all: Vec<Notice>,
     /// IDs of the nodes that have not responded, so that the problems of their hosts are unknown.
     pub silent_nodes: BTreeSet<String>,
@@ -51,7 +52,11 @@ pub(crate) fn select(
     for finding in findings {
         match rolled_back(state, finding) {
             Some((service, at)) if is_part_of_stack(state, service, at) => {}
-            Some((_, at)) => all.push(failed_deployment(of_finding(finding), at.as_secs())),
+            Some((service, at)) => {
+                let began = service.history.last().and_then(|it| it.since.as_ref());
+                let began = began.map_or(at, since_epoch);
+                all.push(failed_deployment(of_finding(finding), at.as_secs(), began));
+            }
             None if finding.severity() > Severity::Note => all.push(of_finding(finding)),
             None => {}
         }
@@ -77,6 +82,8 @@ pub(crate) fn of_finding(finding: &Finding) -> Notice {
         identity: match certificate_host(finding) {
             Some(host) => format!("{} host {host}", finding.code),
             None if is_outage => subject.clone(),
+            // Each manager runs the same schedule.
+            None if finding.code == Code::BackupFailed.as_str() => finding.code.clone(),
             None => format!("{} {subject}", finding.code),
         },
         code: finding.code.clone(),
@@ -108,12 +115,13 @@ pub(crate) fn bounded(text: &str, max: usize) -> String {
     text
 }
 
-fn failed_deployment(problem: Notice, occurrence: u64) -> Notice {
+fn failed_deployment(problem: Notice, occurrence: u64, began: Duration) -> Notice {
     Notice {
         identity: format!("{DEPLOYMENT_FAILED} {}", problem.subject),
         code: DEPLOYMENT_FAILED.to_owned(),
         is_error: true,
         occurrence: occurrence.max(1),
+        since_millis: began.as_millis() as u64,
         ..problem
     }
 }
@@ -191,7 +199,8 @@ fn failed_stacks(state: &State, now: Duration) -> Vec<Notice> {
         });
         problem.objects = changed_services(state, head);
         problem.objects.truncate(OBJECTS_MAX);
-        failed_deployment(problem, head.number)
+        let began = head.meta.and_then(|it| it.created_at).unwrap_or_default();
+        failed_deployment(problem, head.number, since_epoch(&began))
     };
     failed.into_iter().map(problem).collect()
 }
@@ -220,6 +229,18 @@ mod tests {
         assert!(all[0].text.ends_with("code 1") && !all[0].text.contains('\x1b'));
         assert!(all[0].advice.len() <= ADVICE_MAX);
         assert!(!format!("{all:?}").contains("hunter2"));
+    }
+
+    #[test]
+    fn a_backup_that_fails_on_every_manager_is_one_problem() {
+        let findings = ["node a", "node b"].map(|subject| Finding {
+            severity: Severity::Warning.into(),
+            code: Code::BackupFailed.as_str().into(),
+            subject: subject.into(),
+            ..Finding::default()
+        });
+        let all = select(&State::default(), &findings, &Hosts::new(), Duration::ZERO).all;
+        assert_eq!(all.len(), 1);
     }
 
     #[test]

@@ -68,7 +68,7 @@ impl Notifier for Service {
         let tests = stored.webhooks.iter().map(|webhook| async move {
             let body = message::test(cluster, webhook.payload());
             let sent = match Client::new(&webhook.url, &webhook.trusted_pem).await {
-                Ok(client) => client.post(body).await,
+                Ok(client) => client.post(body).await.map_err(|it| it.cause),
                 Err(failure) => Err(failure),
             };
             (webhook.name.clone(), sent.err().unwrap_or_default())

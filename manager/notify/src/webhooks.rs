@@ -10,7 +10,7 @@ use swarm_insight::{Observation, observe};
 use swarm_proto::v1::{Cluster, Notice, Webhook};
 use tokio::time::{Instant, sleep};
 
-use crate::http::{self, Client};
+use crate::http::{self, Client, Failure};
 use crate::notices::{self, Status};
 use crate::problems::{self, Problems};
 use crate::quorum::LocalNotices;
@@ -61,8 +61,8 @@ struct Delivery {
     name: String,
     /// The keys of the accepted messages.
     accepted: Vec<(String, Status)>,
-    /// Empty if no message has failed.
-    failure: String,
+    /// Its cause is empty if no message has failed.
+    failure: Failure,
 }
 
 impl Sender<'_> {
@@ -101,7 +101,7 @@ impl Sender<'_> {
         deliveries.retain(|done| {
             let mut webhooks = of(&cluster).iter();
             !done.accepted.is_empty()
-                || webhooks.any(|it| it.name == done.name && it.failure != done.failure)
+                || webhooks.any(|it| it.name == done.name && it.failure != done.failure.cause)
         });
         if !deliveries.is_empty() {
             let recorded = context.store(|stored| record(&mut stored.webhooks, &deliveries));
@@ -142,10 +142,11 @@ impl Sender<'_> {
         }
         let deliveries = join_all(attempts).await;
         for (webhook, done) in ready.into_iter().zip(&deliveries) {
-            if !done.failure.is_empty() {
-                let (name, error) = (done.name.as_str(), done.failure.as_str());
+            if !done.failure.cause.is_empty() {
+                let (name, error) = (done.name.as_str(), done.failure.cause.as_str());
                 tracing::warn!(webhook = name, error, "cannot deliver a notification");
-                let at = Instant::now() + (after(webhook) / 2).min(RETRY_MAX);
+                let delay = (after(webhook) / 2).min(RETRY_MAX);
+                let at = Instant::now() + delay.max(done.failure.retry_after);
                 self.retry_at.insert(done.name.clone(), at);
             }
         }
@@ -163,36 +164,90 @@ async fn deliver_to(cluster: &Cluster, webhook: &Webhook) -> Delivery {
     }
 }
 
-/// Sends messages in order, until one fails or a slow receiver has had its share of the round.
+/// Sends messages in order, until the receiver fails or has had its share of the round. A refused
+/// message holds back only its own resolution.
 async fn send_due(
     cluster: &Cluster,
     webhook: &Webhook,
     accepted: &mut Vec<(String, Status)>,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let due = notices::due(&webhook.notices);
     if due.is_empty() {
         return Ok(());
     }
     let client = Client::new(&webhook.url, &webhook.trusted_pem).await?;
     let began = Instant::now();
+    let (mut refused, mut result) = (None, Ok(()));
     for (notice, status) in due {
+        if refused == Some(&notice.key) {
+            continue;
+        }
         let body = message::of_notice(cluster, webhook.payload(), notice, status);
-        client.post(body).await?;
-        accepted.push((notice.key.clone(), status));
+        match client.post(body).await {
+            Ok(()) => accepted.push((notice.key.clone(), status)),
+            Err(failure) if failure.may_be_content => {
+                (refused, result) = (Some(&notice.key), Err(failure));
+            }
+            Err(failure) => return Err(failure),
+        }
         if began.elapsed() > http::TIMEOUT {
             break;
         }
     }
-    Ok(())
+    result
 }
 
 fn record(webhooks: &mut [Webhook], deliveries: &[Delivery]) {
     for webhook in webhooks {
         if let Some(done) = deliveries.iter().find(|done| done.name == webhook.name) {
-            webhook.failure.clone_from(&done.failure);
+            webhook.failure.clone_from(&done.failure.cause);
             for (key, status) in &done.accepted {
                 notices::accept(&mut webhook.notices, key, *status);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::NoticeStage;
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Answers each message with the status that is its key.
+    async fn receive(listener: TcpListener) {
+        loop {
+            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+            let mut request = Vec::new();
+            stream.read_until(b'}', &mut request).await.unwrap();
+            let (_, key) = str::from_utf8(&request)
+                .unwrap()
+                .split_once("swarm-key: ")
+                .unwrap();
+            let response = format!("HTTP/1.0 {} X\r\nRetry-After: 300\r\n\r\n", &key[..3]);
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_refused_message_holds_back_no_other_problem() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let notices = ["400", "200", "429", "204"].map(|key| Notice {
+            key: key.to_owned(),
+            stage: NoticeStage::Due.into(),
+            ..Notice::default()
+        });
+        let webhook = Webhook {
+            url: format!("http://{}", listener.local_addr().unwrap()),
+            notices: notices.into(),
+            ..Webhook::default()
+        };
+        tokio::spawn(receive(listener));
+        let done = deliver_to(&Cluster::default(), &webhook).await;
+        assert_eq!(done.accepted, [("200".to_owned(), Status::Firing)]);
+        assert_eq!(done.failure.retry_after.as_secs(), 300);
+        assert!(done.failure.cause.contains("429"), "{}", done.failure.cause);
     }
 }

@@ -141,6 +141,22 @@ fn an_outage_is_sent_despite_an_old_warning() {
 }
 
 #[test]
+fn only_an_outage_that_a_deployment_has_caused_stands_for_its_failure() {
+    for (since_millis, expected) in [(0, ""), (80_000, "deployment-failed")] {
+        let (mut history, outage) = (History::default(), [problem("route-errors", &["web"])]);
+        assert_eq!(history.pass(90, &outage).take(), "route-errors");
+        let both = [
+            outage[0].clone(),
+            Notice {
+                since_millis,
+                ..deployment(1)
+            },
+        ];
+        assert_eq!(history.pass(5, &both).take(), expected);
+    }
+}
+
+#[test]
 fn each_failed_deployment_is_sent_at_once_and_only_once() {
     let mut history = History::default();
     for number in [1, 2] {
