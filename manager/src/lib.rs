@@ -22,6 +22,7 @@ pub mod images;
 pub mod leader;
 mod moves;
 pub mod orchestrator;
+mod routing;
 pub mod scheduler;
 #[cfg(test)]
 mod test_cluster;

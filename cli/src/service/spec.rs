@@ -268,7 +268,17 @@ fn change_routes(spec: &mut ServiceSpec, flags: &Update) -> Result<(), String> {
         }
         routes.retain(|old| !old.has_address_of(&gone));
     }
+    let mut added = std::collections::BTreeSet::new();
     for new in each(&flags.route_add, flag_values::route)? {
+        if let Some(address) = added.replace(new.address()).filter(|_| {
+            routes
+                .iter()
+                .any(|it| it.has_address_of(&new) && it.has_access_rules())
+        }) {
+            return Err(format!(
+                "--route-add names {address} twice, and would drop its access rules: give all its options in one value"
+            ));
+        }
         match routes.iter_mut().find(|old| old.has_address_of(&new)) {
             Some(old) => *old = new,
             None => routes.push(new),

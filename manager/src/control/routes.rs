@@ -16,10 +16,11 @@ use swarm_store::State;
 use tonic::Status;
 
 pub(super) use self::needs::Needs;
-pub(super) use self::warnings::warnings;
+pub(super) use self::warnings::{unprotected, warnings};
 use super::ignored::HOST_NETWORK;
 use crate::certificates::secret_named;
 use crate::deployments::services::unused_counter;
+use crate::routing::lost_rules;
 use crate::{assets, htpasswd};
 
 /// Maximum number of routes in a cluster. Every node holds all their certificates in memory.
@@ -133,6 +134,11 @@ pub(super) fn review(
     }
     let unmet = Needs::after(state, name, after).since(&Needs::of(state), |it| it == name);
     let mut all = unmet.map_err(super::error::in_field("routes"))?;
+    all.extend(
+        lost_rules(state, before, after)
+            .into_iter()
+            .map(unprotected),
+    );
     all.extend(warnings(state, before, after));
     Ok(all)
 }

@@ -264,3 +264,16 @@ fn dropping_a_capability_removes_every_stored_spelling_of_it() {
     let new = updated(&old, "--cap-drop CAP_ALL --cap-drop NET_ADMIN").unwrap();
     assert_eq!(container_of(&new).capability_add, ["CAP_KILL"]);
 }
+
+#[test]
+fn a_repeated_route_cannot_drop_its_access_rules() {
+    let old = created("nginx").unwrap();
+    let twice = |first: &str| {
+        updated(
+            &old,
+            &format!("--route-add a.example:80{first} --route-add a.example:81"),
+        )
+    };
+    assert_eq!(twice("").unwrap().routes()[0].port, 81);
+    assert!(twice(",basic-auth=users").unwrap_err().contains("twice"));
+}

@@ -1,5 +1,5 @@
 //! Finds the routes that lack something which another service may provide: an authentication
-//! service, or the certificate of a wildcard. Pure.
+//! service, the certificate of a wildcard, or the end of a redirect. Pure.
 //!
 //! Only the result of a whole change is judged, so a stack's services may come in any order.
 
@@ -10,6 +10,7 @@ use swarm_store::State;
 use tonic::Status;
 
 use crate::assets::trusted_proxies;
+use crate::routing::Routing;
 
 /// What is wrong with each route that cannot be served, and the name of its service.
 pub(in crate::control) struct Needs(BTreeMap<String, String>);
@@ -40,6 +41,7 @@ impl Needs {
             targets.extend(route.task_port().map(|port| (*service, port)));
             certified.extend((!route.tls_secret.is_empty()).then_some(route.host.as_str()));
         }
+        let routing = Routing::of(routes.iter().map(|it| it.1));
         let mut unmet = BTreeMap::new();
         for (service, route) in routes {
             let mut add = |what: String| {
@@ -51,7 +53,13 @@ impl Needs {
             {
                 let (name, port) = (&auth.service, auth.port);
                 add(format!(
-                    "cannot reach its authentication service: it needs a service {name} that has a route of its own to port {port}"
+                    "cannot reach its authentication service: it needs a service {name} that has a route of its own to port {port}; allow=127.0.0.1 closes that route to visitors"
+                ));
+            }
+            if routing.loops(route) {
+                let target = &route.redirect;
+                add(format!(
+                    "redirects in a loop: give {target} a route to a port"
                 ));
             }
             if route.is_wildcard() && !is_terminated && !certified.contains(route.host.as_str()) {

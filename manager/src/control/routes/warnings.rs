@@ -5,22 +5,17 @@ use swarm_proto::routes::withheld_hosts;
 use swarm_proto::v1::Route;
 use swarm_store::State;
 
-/// Returns the warnings for a service whose routes change from `old` to `new`.
+/// Returns the warning for an address that has lost these access rules.
+pub(in crate::control) fn unprotected((address, rules): (String, String)) -> String {
+    format!(
+        "{address} is no longer protected by {rules}: a route inherits no rule from the one that it replaces or from a shorter prefix, so give this address a route with the rules that it should keep"
+    )
+}
+
+/// Returns the warnings about older nodes for a service whose routes change from `old` to `new`.
 pub(in crate::control) fn warnings(state: &State, old: &[Route], new: &[Route]) -> Vec<String> {
     let changed: Vec<&Route> = new.iter().filter(|it| !old.contains(it)).collect();
     let mut all = Vec::new();
-    for route in &changed {
-        let before = old.iter().filter(|it| it.has_address_of(route));
-        let dropped = before
-            .flat_map(rules)
-            .filter(|it| !rules(route).contains(it));
-        let (address, dropped) = (route.address(), Vec::from_iter(dropped).join(" and "));
-        if !dropped.is_empty() {
-            all.push(format!(
-                "the route {address} is no longer protected by {dropped}: a route is replaced as a whole, so repeat the options that it should keep"
-            ));
-        }
-    }
     if !changed.is_empty()
         && let Some(node) = state.node_older_than(SITES)
     {
@@ -40,14 +35,4 @@ pub(in crate::control) fn warnings(state: &State, old: &[Route], new: &[Route]) 
     }
     all.dedup();
     all
-}
-
-/// Names the access rules of `route`.
-fn rules(route: &Route) -> Vec<&'static str> {
-    let all = [
-        ("allow", !route.allow.is_empty()),
-        ("basic-auth", !route.basic_auth.is_empty()),
-        ("forward-auth", route.forward_auth.is_some()),
-    ];
-    all.iter().filter(|it| it.1).map(|it| it.0).collect()
 }

@@ -31,9 +31,10 @@ use tonic::Status;
 
 use self::rollback::Rollback;
 use super::super::references::Budget;
-use super::super::routes::Needs;
+use super::super::routes::{Needs, unprotected};
 use super::super::{error, ignored, validate};
 use crate::deployments::services::deployed;
+use crate::routing::Routing;
 
 /// Docker's label for the stack that an object belongs to.
 const NAMESPACE: &str = "com.docker.stack.namespace";
@@ -176,6 +177,10 @@ impl DesiredStack {
         };
         let unmet = Needs::of(&after).since(&Needs::of(state), is_written)?;
         planned.warnings.extend(unmet);
+        let [old, new] = [state, &after].map(|it| Routing::of(it.routes().map(|it| it.1)));
+        planned
+            .warnings
+            .extend(old.lost_rules(&new).into_iter().map(unprotected));
         let services = self
             .services
             .iter()

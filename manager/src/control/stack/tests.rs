@@ -566,3 +566,35 @@ async fn an_authentication_service_may_follow_its_user_but_not_be_pruned() {
     let gone = deploy(&fixture, vec![head(true)]).await.unwrap();
     assert!(gone.warnings.is_empty(), "{:?}", gone.warnings);
 }
+
+#[tokio::test]
+async fn a_protected_path_may_move_but_its_pruning_gives_a_warning() {
+    let fixture = Fixture::new();
+    let routed = |name: &str, address: &str| {
+        let mut route = swarm_proto::v1::Route::at(address);
+        route.port = 80;
+        route
+            .allow
+            .extend(address.contains('/').then(|| "::1".to_owned()));
+        Part::Service(ServiceSpec {
+            routes: Some(vec![route].into()),
+            ..service_spec(name)
+        })
+    };
+    let site = vec![head(true), routed("shop_web", "a.example")];
+    for (first, second) in [
+        ("a.example/admin", "b.example"),
+        ("c.example", "a.example/admin"),
+    ] {
+        let others = vec![routed("shop_first", first), routed("shop_second", second)];
+        let plan = deploy(&fixture, [site.clone(), others].concat())
+            .await
+            .unwrap();
+        assert!(!plan.warnings.concat().contains("protected"));
+    }
+    let warnings = deploy(&fixture, site).await.unwrap().warnings.concat();
+    assert!(
+        warnings.contains("a.example/admin is no longer protected"),
+        "{warnings}"
+    );
+}

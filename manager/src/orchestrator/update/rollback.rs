@@ -13,6 +13,7 @@ use crate::certificates::secret_named;
 use crate::orchestrator::convergence::history_mark;
 use crate::orchestrator::dirty::config;
 use crate::orchestrator::slot::Pass;
+use crate::routing::lost_rules;
 
 /// Rolls a failed update back if its failure action and `may_roll_back` say so, or else pauses it.
 pub(super) fn roll_back_or_pause(
@@ -58,7 +59,8 @@ fn roll_back(
         let cluster = pass.state.cluster().map(|cluster| &**cluster);
         check_allowed(cluster, service.spec.as_ref(), spec).map_err(|(_, message)| message)?;
         check_files_exist(pass.state, spec)?;
-        if let Some(address) = reopened(service.spec.as_ref(), spec) {
+        let current = service.spec.as_ref().map_or(&[][..], ServiceSpec::routes);
+        if let Some((address, _)) = lost_rules(pass.state, current, spec.routes()).first() {
             message += &format!("; this has also removed the access rules of {address}");
         }
     }
@@ -90,19 +92,6 @@ fn roll_back(
     Ok(())
 }
 
-/// Returns the address of a route of `current` whose access rules `earlier` lacks.
-fn reopened(current: Option<&ServiceSpec>, earlier: &ServiceSpec) -> Option<String> {
-    let mut routes = current?.routes().iter();
-    let route = routes.find(|route| {
-        let mut same = earlier
-            .routes()
-            .iter()
-            .filter(|it| it.has_address_of(route));
-        route.has_access_rules() && !same.any(|it| it.has_access_rules())
-    });
-    route.map(|it| it.address())
-}
-
 /// Fails if a secret or config of `spec` has been removed, so that its tasks could not start or
 /// its routes would have no certificate or users.
 pub(super) fn check_files_exist(state: &State, spec: &ServiceSpec) -> Result<(), String> {
@@ -118,27 +107,5 @@ pub(super) fn check_files_exist(state: &State, spec: &ServiceSpec) -> Result<(),
     match names.find(|name| secret_named(state, name).is_none()) {
         Some(gone) => Err(format!("secret {gone} has been removed")),
         None => Ok(()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use swarm_proto::v1::Route;
-
-    use super::*;
-
-    #[test]
-    fn a_rollback_names_the_route_that_loses_its_rules() {
-        let [open, guarded] = ["", "users"].map(|secret| {
-            let mut route = Route::at("a.example");
-            route.basic_auth = secret.to_owned();
-            ServiceSpec {
-                routes: Some(vec![route].into()),
-                ..ServiceSpec::default()
-            }
-        });
-        assert_eq!(reopened(Some(&guarded), &open).unwrap(), "a.example");
-        assert_eq!(reopened(Some(&guarded), &guarded), None);
-        assert_eq!(reopened(Some(&open), &guarded), None);
     }
 }
