@@ -1,23 +1,24 @@
 //! Merges the access logs of all nodes for `swarm route logs`.
 
+mod node;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
 use futures::{StreamExt as _, stream};
-use swarm_manager::orchestrator::view::is_lost;
-use swarm_proto::cause::is_unknown_method;
 use swarm_proto::routes::wildcard_of;
 use swarm_proto::time::since_epoch;
 use swarm_proto::traffic::LOG_TAIL_MAX;
 use swarm_proto::v1::{Rights, RouteLogLine, RouteLogsRequest, RouteLogsResponse, VisibleServices};
 use swarm_store::State;
-use tokio::time::timeout;
 use tonic::Status;
 
-use crate::gather::{NODE_TIMEOUT, no_response};
+use self::node::{NodeLog, Query};
 use crate::{ClusterAccess, RouteLogs};
 
 /// Maximum number of nodes whose past lines are received at once.
 const CONCURRENCY_MAX: usize = 16;
-/// A node may have to read its whole log, and gets this many times the usual timeout.
-const PATIENCE: u32 = 15;
 /// Maximum number of lines in a message.
 const BATCH: usize = 128;
 /// Maximum number of statuses in a request.
@@ -56,31 +57,33 @@ fn restricted(
 
 /// Returns the past lines of all nodes by time, followed by the new ones if the request follows.
 pub(crate) async fn open(
-    access: &dyn ClusterAccess,
+    access: Arc<dyn ClusterAccess>,
     state: &State,
+    now: Duration,
     rights: &Rights,
     request: RouteLogsRequest,
 ) -> Result<RouteLogs, Status> {
     let request = restricted(state, rights, request)?;
-    let tail = request.tail.unwrap_or_default() as usize;
+    let (tail, follows) = (request.tail.unwrap_or_default() as usize, request.follow);
     let (mut lines, mut missing, mut followed) = (Vec::new(), Vec::new(), Vec::new());
-    let mut nodes = Vec::new();
-    for node in state.nodes() {
-        match is_lost(node) {
-            true => missing.push(format!("{}: the node is down", node.hostname())),
-            false => nodes.push(past(access, &node.id, node.hostname(), &request)),
-        }
-    }
-    let mut results = stream::iter(nodes).buffer_unordered(CONCURRENCY_MAX);
-    while let Some(result) = results.next().await {
-        match result {
-            Ok((more, rest)) => {
-                merge(&mut lines, more, tail);
-                followed.extend(request.follow.then_some(rest));
-            }
+    let store = Arc::clone(access.context().await?.consensus.store());
+    let query = Arc::new(Query {
+        access,
+        store,
+        request,
+        began: now,
+    });
+    let nodes = Vec::from_iter(state.nodes().map(|it| it.id.clone()));
+    let reads = Vec::from_iter(nodes.iter().map(|id| NodeLog::new(&query, id).past()));
+    let mut results = stream::iter(reads).buffer_unordered(CONCURRENCY_MAX);
+    while let Some((log, past)) = results.next().await {
+        match past {
+            Ok(more) => merge(&mut lines, more, tail),
             Err(why) => missing.push(why),
         }
+        followed.extend(follows.then(|| log.follow()));
     }
+    followed.extend(follows.then(|| later_nodes(query, nodes.into_iter().collect())));
     let batches = lines.chunks(BATCH).map(|lines| RouteLogsResponse {
         lines: lines.to_vec(),
         ..RouteLogsResponse::default()
@@ -96,6 +99,21 @@ pub(crate) async fn open(
         .boxed())
 }
 
+/// Follows each node that joins and is not `known`.
+fn later_nodes(query: Arc<Query>, known: BTreeSet<String>) -> RouteLogs {
+    let logs = stream::unfold((query, known), |(query, mut known)| async move {
+        let mut state = query.store.state();
+        loop {
+            if let Some(node) = state.nodes().find(|it| !known.contains(&it.id)) {
+                known.insert(node.id.clone());
+                return Some((NodeLog::new(&query, &node.id).follow(), (query, known)));
+            }
+            state = query.store.wait_for(state.index() + 1).await;
+        }
+    });
+    logs.flatten_unordered(None).boxed()
+}
+
 /// Adds `more` to `lines`, and keeps the newest `tail`.
 fn merge(lines: &mut Vec<RouteLogLine>, more: Vec<RouteLogLine>, tail: usize) {
     lines.extend(more);
@@ -103,63 +121,8 @@ fn merge(lines: &mut Vec<RouteLogLine>, more: Vec<RouteLogLine>, tail: usize) {
     lines.drain(..lines.len().saturating_sub(tail));
 }
 
-/// Returns a node's past lines and the stream of its new ones, or else why they are missing.
-async fn past(
-    access: &dyn ClusterAccess,
-    node_id: &str,
-    hostname: &str,
-    request: &RouteLogsRequest,
-) -> Result<(Vec<RouteLogLine>, RouteLogs), String> {
-    let limit = access.node_timeout(NODE_TIMEOUT * PATIENCE);
-    let reading = async {
-        let opened = access.route_logs(node_id, request.clone()).await;
-        let messages = opened.unwrap_or_else(|status| stream::iter([Err(status)]).boxed());
-        let mut messages = labelled(messages, hostname.to_owned());
-        let mut lines = Vec::new();
-        while let Some(Ok(mut message)) = messages.next().await {
-            if let Some(why) = message.missing.pop() {
-                return Err(why);
-            }
-            lines.append(&mut message.lines);
-            if message.caught_up || lines.len() > LOG_TAIL_MAX as usize {
-                break;
-            }
-        }
-        Ok((lines, messages))
-    };
-    let read = timeout(limit, reading).await;
-    read.unwrap_or_else(|_| Err(format!("{hostname}: {}", no_response(limit))))
-}
-
-/// Names the node in each line, and turns a failure or the end into a last message that names it.
-fn labelled(messages: RouteLogs, hostname: String) -> RouteLogs {
-    let messages = stream::unfold(Some((messages, hostname)), |open| async move {
-        let (mut messages, hostname) = open?;
-        let why = match messages.next().await {
-            Some(Ok(mut message)) => {
-                message.missing.clear();
-                for line in &mut message.lines {
-                    line.node.clone_from(&hostname);
-                }
-                return Some((Ok(message), Some((messages, hostname))));
-            }
-            Some(Err(status)) if is_unknown_method(&status) => "its swarmd is too old".to_owned(),
-            Some(Err(status)) => status.message().to_owned(),
-            None => "its swarmd has stopped".to_owned(),
-        };
-        let last = RouteLogsResponse {
-            missing: vec![format!("{hostname}: {why}")],
-            ..RouteLogsResponse::default()
-        };
-        Some((Ok(last), None))
-    });
-    messages.boxed()
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use swarm_proto::time::timestamp;
 
     use super::*;

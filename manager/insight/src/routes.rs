@@ -31,6 +31,8 @@ pub(crate) struct RouteHealth<'a> {
     pub(crate) running: usize,
     /// Those that refuse connections.
     pub(crate) refusing: Vec<&'a Task>,
+    /// The route's service or its authentication service, if that has no running task.
+    pub(crate) stopped: Option<&'a str>,
     pub(crate) failing: Option<Failing>,
     traffic: Traffic,
 }
@@ -62,6 +64,17 @@ fn of_route<'a>(
     let serves = |task: &&Task| is_running(task) && task.networks.iter().any(|it| it.ingress);
     let mut tasks: Vec<&Task> = tasks.filter(serves).collect();
     let running = tasks.len();
+    let is_stopped = |name: &&str| {
+        let other = view.state.service_by_name(name);
+        other.is_none_or(|it| {
+            !view
+                .state
+                .tasks_of_service(&it.id)
+                .any(|task| is_running(task))
+        })
+    };
+    let auth = route.forward_auth.as_ref().map(|it| it.service.as_str());
+    let stopped = (running == 0 && route.task_port().is_some()).then(|| service.name());
     let traffic = Traffic::sum(reports.iter().map(|(_, report)| *report));
     // Errors say nothing about tasks that have all started since.
     let start = |task: &&Task| {
@@ -89,6 +102,7 @@ fn of_route<'a>(
         reports,
         running,
         refusing: tasks,
+        stopped: stopped.or(auth.filter(is_stopped)),
         failing,
         traffic,
     }
@@ -124,7 +138,7 @@ fn status(view: &View<'_>, health: &RouteHealth<'_>, host: Option<&Host<'_>>) ->
         Some(_) => "expired",
         None => "missing",
     };
-    let state = if health.running == 0 && health.route.task_port().is_some() {
+    let state = if health.stopped.is_some() {
         "down"
     } else if !health.refusing.is_empty() {
         "refused"

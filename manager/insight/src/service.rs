@@ -289,7 +289,8 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
     ) -> Result<Response<RouteLogs>, Status> {
         let caller = principal_of(&request);
         let (Ok(state) | Err(state)) = self.read().await?;
-        let logs = route_logs::open(&*self.access, &state, &caller.rights, request.into_inner());
+        let (access, now) = (self.access.clone(), (self.clock)());
+        let logs = route_logs::open(access, &state, now, &caller.rights, request.into_inner());
         let (logs, consensus) = (logs.await?, self.access.context().await?.consensus);
         let checked = logs.map_ok(move |mut message| {
             // While the user follows, a service may leave their scope, or its name go to another.

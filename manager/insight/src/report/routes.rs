@@ -40,10 +40,7 @@ pub(super) fn check(view: &View<'_>, facts: &Facts, found: &mut Findings) {
             errors(view.state, health, failing, found);
         }
     }
-    // Without a quorum, a restarted node gets no certificate, and that finding says so.
-    if facts.outdated.is_empty() {
-        missing_certificates(view, &all, found);
-    }
+    missing_certificates(view, &all, found);
     older_nodes(view.state, &all, found);
 }
 
@@ -153,17 +150,19 @@ fn errors(state: &State, health: &RouteHealth<'_>, failing: &Failing, found: &mu
         return;
     }
     let (name, host) = (service.name(), &route.host);
-    let is_stopped = health.running == 0 && route.task_port().is_some();
-    let advice = match is_stopped {
-        true => format!(
+    let advice = match health.stopped {
+        Some(auth) if auth != name => {
+            format!("start the authentication service {auth}: see `swarm why {auth}`")
+        }
+        Some(_) => format!(
             "wait if a task is starting; otherwise run `swarm service scale {name}=1`, or remove the route"
         ),
-        false => format!(
+        None => format!(
             "take these steps: (1) see which requests fail: `swarm route logs --status 5xx --tail 20 '{host}'`; (2) read the program's errors: `swarm service logs --tail 50 {name}`; (3) if an update is the cause, run `swarm service rollback {name}`"
         ),
     };
     let finding = add_once(Code::RouteErrors, service, text, advice, found);
-    if !is_stopped {
+    if health.stopped != Some(name) {
         found[finding].raise(Severity::Error);
     }
 }
@@ -201,7 +200,7 @@ fn missing_certificates(view: &View<'_>, all: &[RouteHealth<'_>], found: &mut Fi
     for (node, routes) in by_node {
         if let Some(node) = view.state.node(node) {
             let why = "its proxy has not received the certificate, or cannot use it";
-            let advice = "take these steps: (1) check that the node reaches a manager: `swarm info` on that node; (2) look for \"certificate\" in swarmd's log there; (3) restart its swarmd";
+            let advice = "take these steps: (1) check that the node reaches a manager with a quorum: `swarm info` on that node; (2) look for \"certificate\" in swarmd's log there; (3) restart its swarmd";
             not_served(node, &routes, why, advice, found);
         }
     }

@@ -2,8 +2,8 @@
 
 use swarm_proto::level::SITES;
 use swarm_proto::network::without_prefix;
-use swarm_proto::v1::{GetRouteTrafficResponse, Node, Rights, Route, RouteTraffic};
-use swarm_store::testing::{create, network};
+use swarm_proto::v1::{GetRouteTrafficResponse, Node, Rights, Route, RouteTraffic, Service};
+use swarm_store::testing::{create, network, update};
 
 use super::world::{World, set_replicas};
 use super::{explain, report_of};
@@ -120,4 +120,23 @@ fn the_list_adds_up_the_nodes_and_keeps_to_the_scope() {
             .routes
             .is_empty()
     );
+}
+
+#[test]
+fn a_route_is_down_with_its_authentication_service() {
+    let mut world = with_route(&[]);
+    world.deploy("sso", &[], |spec| set_replicas(spec, 0));
+    let mut site = Service::clone(world.state().service("site").unwrap());
+    let routes = site.spec.as_mut().unwrap().routes.as_mut().unwrap();
+    routes.routes[0]
+        .forward_auth
+        .get_or_insert_default()
+        .service = "sso".to_owned();
+    world.write(update(site));
+    send(&mut world, "h1", report(&[(0, 9); 6]));
+    let advice = report_of(&world).findings.remove(0).advice;
+    assert!(advice.contains("swarm why sso"), "{advice}");
+    let view = View::new(world.state(), world.now);
+    let listed = routes::list(&view, &world.facts, &Rights::default());
+    assert_eq!(listed.routes[0].state, "down");
 }
