@@ -71,8 +71,17 @@ class Browser:
         return found["result"].get("value")
 
     def wait(self, script):
-        """Waits until the expression is truthy."""
-        return self.until(lambda: self.eval(f"!!({script})"), script)
+        """Waits until the expression is truthy, also across a navigation."""
+
+        def holds():
+            try:
+                return self.eval(f"!!({script})")
+            except RuntimeError as error:
+                if "navigated" in str(error) or "context was destroyed" in str(error):
+                    return False
+                raise
+
+        return self.until(holds, script)
 
     def open(self, url):
         self.do("Page.enable")
