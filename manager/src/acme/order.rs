@@ -134,7 +134,9 @@ impl Attempt<'_> {
             let since = Some(timestamp(self.records.now()));
             let mark = |record: &mut Certificate| {
                 if let Some(order) = record.order.as_mut().filter(|it| !it.finalized) {
-                    (order.finalized, order.since, order.tokens) = (true, since, Vec::new());
+                    // The tokens stay: a validation that a former leader has started may still run,
+                    // and its failure would fail the order.
+                    (order.finalized, order.since) = (true, since);
                 }
             };
             self.records.change(self.host, mark).await?;

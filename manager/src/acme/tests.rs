@@ -104,6 +104,8 @@ impl Script {
             }
             (_, Some(order)) => {
                 if kind == "finalize" {
+                    let why = "a former leader's validation may still fail the order";
+                    assert_eq!(tokens, [format!("token{number}")], "{why}");
                     *order = ("valid", issue(payload));
                 }
                 json!({
