@@ -12,6 +12,9 @@ use crate::api::Api;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, empty, ok};
 
+/// Maximum number of attempts of an update that conflicts with changes which its client cannot see.
+const UPDATE_ATTEMPTS: u32 = 5;
+
 /// `node ls`
 pub async fn list(req: ApiRequest) -> ApiResult {
     let filters = req.filters()?;
@@ -65,12 +68,35 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
 pub async fn update(mut req: ApiRequest) -> ApiResult {
     let given: node::NodeSpec = req.json().await?;
     let version = req.query.object_version("node")?;
-    let mut spec = NodeSpec::try_from(given)?;
-    let r#ref = req.variable("id").to_owned();
-    let mut control = req.api.control();
-    let node = control.get_node(GetNodeRequest { r#ref }).await?;
-    let node = node.into_inner();
-    let version = match earlier_version(&req.api, &node, version).await {
+    let (spec, mut attempt) = (NodeSpec::try_from(given)?, 1);
+    loop {
+        let r#ref = req.variable("id").to_owned();
+        let node = req
+            .api
+            .control()
+            .get_node(GetNodeRequest { r#ref })
+            .await?
+            .into_inner();
+        let current = node.version();
+        let request = update_request(&req.api, node, version, spec.clone()).await;
+        // The node's own report can also come between the read and the write.
+        let may_retry = request.version == current && attempt < UPDATE_ATTEMPTS;
+        match req.api.control().update_node(request).await {
+            Ok(_) => return Ok(empty(StatusCode::OK)),
+            Err(status) if status.code() == tonic::Code::Aborted && may_retry => attempt += 1,
+            Err(status) => return Err(ApiError::from_write_status(status)),
+        }
+    }
+}
+
+/// Translates the update of a client that has read `node` at `version`.
+async fn update_request(
+    api: &Api,
+    node: v1::Node,
+    version: u64,
+    mut spec: NodeSpec,
+) -> UpdateNodeRequest {
+    let version = match earlier_version(api, &node, version).await {
         Some(seen) if looks_unchanged(&seen, &node) => node.version(),
         _ => version,
     };
@@ -83,13 +109,11 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
         && labels(&old) != labels(&spec)
         && spec.availability() == NodeAvailability::Drain;
     spec.excused_until = old.excused_until;
-    let request = UpdateNodeRequest {
+    UpdateNodeRequest {
         node_id: node.id,
         version,
         spec: Some(spec),
-    };
-    (control.update_node(request).await).map_err(ApiError::from_write_status)?;
-    Ok(empty(StatusCode::OK))
+    }
 }
 
 /// Returns `node` as it was at `version`, if that is an earlier version that the manager retains.

@@ -248,3 +248,14 @@ fn docker_compose_works_on_the_cluster_socket() -> Result<()> {
 fn stalled_and_half_closed_clients_block_no_other_client() -> Result<()> {
     drive("/usr/bin/python3", "stubborn.py", &[&busybox()])
 }
+
+#[test]
+fn a_node_update_survives_concurrent_writes_that_change_nothing() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    // Each update then reads the node before another has written it.
+    cluster.slow_disk("h1", std::time::Duration::from_millis(200))?;
+    let script = "export DOCKER_HOST=unix:///run/swarm/docker.sock
+        docker node update --availability active h1 # The first one adds empty annotations.
+        seq 3 | xargs -P 3 -I{} docker node update --availability active h1";
+    cluster.host_sh("h1", script).map(drop)
+}
