@@ -60,19 +60,34 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".swarm.v1.Task.spec")
         .boxed(".swarm.v1.Task.service_annotations")
         .compile_fds(descriptors)?;
-    share(&out.join("swarm.v1.rs"), 4)
+    let generated = out.join("swarm.v1.rs");
+    let code = share(&std::fs::read_to_string(&generated)?, 4)?;
+    Ok(std::fs::write(generated, without_async_trait(&code))?)
 }
 
 /// Replaces every `Box` in the generated code with the reference-counted `Shared`, which prost
 /// cannot generate. All tasks of a service then share one copy of its spec, and all versions of a
 /// service share the specs in its history.
-fn share(generated: &std::path::Path, expected: usize) -> Result<(), Box<dyn std::error::Error>> {
+fn share(code: &str, expected: usize) -> Result<String, Box<dyn std::error::Error>> {
     const BOX: &str = "::prost::alloc::boxed::Box<";
-    let code = std::fs::read_to_string(generated)?;
     let found = code.matches(BOX).count();
     if found != expected {
         return Err(format!("expected {expected} boxed fields, but found {found}").into());
     }
-    std::fs::write(generated, code.replace(BOX, "crate::Shared<"))?;
-    Ok(())
+    Ok(code.replace(BOX, "crate::Shared<"))
+}
+
+/// Turns the methods of the server traits into native async ones.
+///
+/// The lifetime bounds that `async_trait` adds keep rustc from caching its proofs of `Send`. It
+/// would repeat them for the whole daemon in each method, which takes most of that crate's build.
+fn without_async_trait(code: &str) -> String {
+    // The clients' methods begin with `pub`.
+    let mut parts = code.split("  async fn ");
+    let mut native = parts.next().unwrap_or_default().to_owned();
+    for method in parts {
+        let method = method.replacen(" -> ", " -> impl Future<Output = ", 1);
+        native.extend(["  fn ", &method.replacen(';', "> + Send;", 1)]);
+    }
+    native.replace("#[async_trait]", "")
 }

@@ -66,7 +66,6 @@ impl Service {
     }
 }
 
-#[tonic::async_trait]
 impl DockerImport for Service {
     async fn call_docker(
         &self,

@@ -57,7 +57,6 @@ struct Worker;
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-#[tonic::async_trait]
 impl NodeLocal for Worker {
     async fn init(&self, _: Request<InitRequest>) -> Result<Response<InitResponse>, Status> {
         Err(Status::failed_precondition(

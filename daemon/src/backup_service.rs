@@ -36,7 +36,6 @@ pub fn server(
     VolumeBackupsServer::new(Service { node, nodes, local })
 }
 
-#[tonic::async_trait]
 impl VolumeBackups for Service {
     type BackupVolumeStream = BoxStream<'static, Result<VolumeArchiveChunk, Status>>;
 

@@ -47,7 +47,6 @@ fn respond<T: Send + 'static>(
     });
 }
 
-#[tonic::async_trait]
 impl ImageTransfer for Service {
     type PushStream = ReceiverStream<Result<PushResponse, Status>>;
 

@@ -285,7 +285,6 @@ impl Service {
     }
 }
 
-#[tonic::async_trait]
 impl Survivor for Service {
     async fn get_replica(&self, request: Request<Nothing>) -> Result<Response<Replica>, Status> {
         let (raft, caller) = (self.raft()?, Caller::of(&request));

@@ -55,7 +55,6 @@ fn described(node: &v1::Node) -> v1::Node {
     }
 }
 
-#[tonic::async_trait]
 impl Recovery for Service {
     type BackupStream = BoxStream<'static, Result<BackupChunk, Status>>;
 

@@ -233,7 +233,6 @@ fn no_cluster() -> Status {
     Status::unavailable("this manager has not initialized or joined a cluster yet")
 }
 
-#[tonic::async_trait]
 impl Ca for CaService {
     async fn get_root_ca(
         &self,

@@ -127,7 +127,6 @@ impl Manager {
 
 struct Service(Arc<Manager>);
 
-#[tonic::async_trait]
 impl Dispatcher for Service {
     type SessionStream = Pin<Box<dyn Stream<Item = Result<ManagerMessage, Status>> + Send>>;
 

@@ -283,7 +283,6 @@ async fn run(program: &Path, args: &[&OsStr]) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-#[tonic::async_trait]
 impl Upgrade for Service {
     async fn stage(&self, request: Request<Streaming<BuildChunk>>) -> StatusResult {
         let mut chunks = request.into_inner();

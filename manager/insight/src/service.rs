@@ -222,7 +222,6 @@ fn live(
     })
 }
 
-#[tonic::async_trait]
 impl<P: ClusterAccess> Insight for InsightService<P> {
     async fn explain(
         &self,

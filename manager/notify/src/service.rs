@@ -27,7 +27,6 @@ pub fn service(control: Control, store: Arc<Store>) -> NotifierServer<Service> {
     NotifierServer::new(Service { control, store })
 }
 
-#[tonic::async_trait]
 impl Notifier for Service {
     async fn get_notifications(
         &self,

@@ -133,7 +133,6 @@ impl RaftService {
     }
 }
 
-#[tonic::async_trait]
 impl raft_server::Raft for RaftService {
     async fn append_entries(
         &self,

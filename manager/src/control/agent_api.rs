@@ -78,7 +78,6 @@ fn data(state: &State, task: &Task, kind: ObjectKind, id: &str) -> Result<bytes:
     Ok(filled.into())
 }
 
-#[tonic::async_trait]
 impl Tasks for Control {
     async fn report_usage(
         &self,

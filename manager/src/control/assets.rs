@@ -72,7 +72,6 @@ impl NodeStream {
     }
 }
 
-#[tonic::async_trait]
 impl NodeAssets for AssetService {
     type WatchAssetsStream = BoxStream<'static, Result<Assets, Status>>;
 

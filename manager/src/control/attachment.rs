@@ -116,7 +116,6 @@ impl Control {
     }
 }
 
-#[tonic::async_trait]
 impl Attachments for Control {
     async fn list_networks(
         &self,

@@ -41,7 +41,6 @@ macro_rules! control_api {
         read_and_write { $($write:ident($Write:ty) -> $Written:ty;)* }
         $($access:ident $method:ident($Request:ty) -> $Response:ty;)*
     ) => {
-        #[tonic::async_trait]
         impl ControlApi for Control {
             $(async fn $write(
                 &self,

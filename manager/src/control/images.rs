@@ -137,7 +137,6 @@ fn recorded(state: &State, id: &str) -> Result<ClusterImage, Status> {
     })
 }
 
-#[tonic::async_trait]
 impl ClusterImages for Control {
     async fn adopt_image(
         &self,

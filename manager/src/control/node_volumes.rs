@@ -136,7 +136,6 @@ fn caller<'a>(state: &'a State, node_id: &NodeId) -> Result<&'a Node, Status> {
     }
 }
 
-#[tonic::async_trait]
 impl NodeVolumesApi for NodeVolumes {
     async fn report_volumes(
         &self,

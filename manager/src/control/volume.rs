@@ -130,7 +130,6 @@ fn shown(mut volume: ClusterVolume) -> ClusterVolume {
     volume
 }
 
-#[tonic::async_trait]
 impl VolumeControl for Control {
     async fn list_volumes(
         &self,

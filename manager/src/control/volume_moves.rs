@@ -157,7 +157,6 @@ fn resolve_node(state: &State, reference: &str) -> Result<Node, Status> {
     found(state.node(&id), "node", reference)
 }
 
-#[tonic::async_trait]
 impl VolumeMoves for Control {
     type WatchMoveStream = BoxStream<'static, Result<VolumeMove, Status>>;
 
@@ -235,7 +234,6 @@ pub(crate) struct MoveAgents {
     pairing: Pairing,
 }
 
-#[tonic::async_trait]
 impl VolumeTransfers for MoveAgents {
     type PairStream = Chunks;
 

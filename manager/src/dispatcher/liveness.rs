@@ -327,7 +327,6 @@ async fn nodes_change(feed: &mut Feed, context: &LoopContext) {
     }
 }
 
-#[tonic::async_trait]
 impl liveness_server::Liveness for Liveness {
     async fn report(
         &self,

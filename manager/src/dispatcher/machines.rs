@@ -272,7 +272,6 @@ pub(super) fn ip_of(remote: Option<SocketAddr>) -> String {
     remote.map_or_else(String::new, |remote| remote.ip().to_canonical().to_string())
 }
 
-#[tonic::async_trait]
 impl machines_server::Machines for Machines {
     async fn claim(
         &self,

@@ -303,7 +303,6 @@ impl Relay {
     }
 }
 
-#[tonic::async_trait]
 impl relay_server::Relay for Relay {
     type OpenStream = Chunks;
 

@@ -65,7 +65,6 @@ pub struct Sessions {
 /// A future that processes one report from the agent.
 type Processing<'a> = BoxFuture<'a, Result<(), Status>>;
 
-#[tonic::async_trait]
 impl dispatcher_server::Dispatcher for Sessions {
     type SessionStream = Pin<Box<dyn Stream<Item = Result<ManagerMessage, Status>> + Send>>;
 

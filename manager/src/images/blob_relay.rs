@@ -43,7 +43,6 @@ pub async fn read(
     Ok(chunks.into_inner())
 }
 
-#[tonic::async_trait]
 impl BlobRelay for Service {
     type GetBlobStream = Streaming<BlobChunk>;
 

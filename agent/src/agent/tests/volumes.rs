@@ -37,7 +37,6 @@ impl Records {
     }
 }
 
-#[tonic::async_trait]
 impl NodeVolumes for Records {
     type WatchVolumesStream = BoxStream<'static, Result<VolumeAssignments, Status>>;
 
@@ -78,7 +77,6 @@ impl NodeVolumes for Records {
     }
 }
 
-#[tonic::async_trait]
 impl Tasks for Records {
     async fn forgotten(
         &self,

@@ -127,7 +127,6 @@ impl Manager {
     }
 }
 
-#[tonic::async_trait]
 impl NodeVolumes for Manager {
     type WatchVolumesStream = Stream<VolumeAssignments>;
 
@@ -155,7 +154,6 @@ impl NodeVolumes for Manager {
     }
 }
 
-#[tonic::async_trait]
 impl VolumeTransfers for Manager {
     type PairStream = Stream<RelayChunk>;
 

@@ -38,7 +38,6 @@ struct TestCa {
     behind: Arc<AtomicU64>,
 }
 
-#[tonic::async_trait]
 impl Ca for TestCa {
     async fn get_root_ca(
         &self,
@@ -105,7 +104,6 @@ impl Ca for TestCa {
 #[derive(Clone)]
 struct TestLiveness;
 
-#[tonic::async_trait]
 impl Liveness for TestLiveness {
     async fn report(
         &self,
