@@ -115,6 +115,7 @@ impl RaftConfig {
             // `Group::keep_pace` starts elections. To openraft, the minimum is only how long the
             // target of a leadership transfer waits for entries, and the maximum is its lease.
             enable_tick: false,
+            enable_elect: false,
             election_timeout_min: ms(timing.election_min.max(SYNC_MAX)),
             election_timeout_max: ms(timing.election_max.max(LEASE_MAX)),
             enable_pre_vote: Some(true),
@@ -125,7 +126,7 @@ impl RaftConfig {
             max_in_snapshot_log_to_keep: self.kept_entries,
             replication_lag_threshold: self.snapshot_interval.saturating_add(self.kept_entries),
             max_payload_entries: 1024,
-            backoff: "50ms 100ms 200ms ...400ms".into(),
+            backoff: Some("50ms 100ms 200ms ...400ms".into()),
             ..Config::default()
         }
         .validate()

@@ -6,7 +6,7 @@
 use std::fmt::Debug;
 
 use openraft::entry::RaftEntry as _;
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use openraft::vote::RaftLeaderIdExt as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -107,7 +107,7 @@ pub fn raft_message(data: &[u8]) {
     };
     match kind % 7 {
         0 => same::<AppendEntriesRequest<TypeConfig>>(body),
-        1 => same::<VoteRequest<TypeConfig>>(body),
+        1 => same::<crate::messages::Candidacy>(body),
         2 => same::<TransferLeaderRequest<TypeConfig>>(body),
         3 => same::<(Vote, SnapshotMeta)>(body),
         4 => same::<StoredMembership>(body),

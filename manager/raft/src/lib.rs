@@ -14,6 +14,7 @@ mod group;
 mod log;
 mod log_database;
 mod member_file;
+mod messages;
 mod node;
 mod paths;
 mod pipeline;

@@ -10,7 +10,7 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesOrdered};
 use openraft::errors::RPCError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 
 use crate::log_database::entry_size;
 use crate::types::{LogId, TypeConfig};
@@ -21,8 +21,7 @@ const MESSAGES_MAX: usize = 64;
 const BYTES_MAX: usize = 1 << 20;
 
 pub(crate) type Append = AppendEntriesRequest<TypeConfig>;
-pub(crate) type Appended = Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>>;
-pub(crate) type Acknowledgement = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+pub(crate) type Appended = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// The connection to a follower.
 pub(crate) trait Follower: Send + 'static {
@@ -40,7 +39,6 @@ pub(crate) trait Follower: Send + 'static {
 
 /// A message in flight.
 struct Sent {
-    previous: Option<LogId>,
     last: Option<LogId>,
     bytes: usize,
     is_pipelined: bool,
@@ -59,7 +57,7 @@ struct Pipeline<F> {
 pub(crate) fn replicate(
     follower: impl Follower,
     requests: BoxStream<'static, Append>,
-) -> BoxStream<'static, Acknowledgement> {
+) -> BoxStream<'static, Appended> {
     let pipeline = Pipeline {
         follower,
         requests,
@@ -77,31 +75,20 @@ pub(crate) fn replicate(
 }
 
 impl<F: Follower> Pipeline<F> {
-    async fn next_acknowledgement(&mut self) -> Option<Acknowledgement> {
-        loop {
-            let response = self.next_response().await?;
-            let sent = self.sent.pop_front()?;
-            match &response {
-                // openraft takes an acknowledgement as the response to every request with the same
-                // last entry, and would confirm a read with a request that is still in flight.
-                Ok(AppendEntriesResponse::Success)
-                    if self.sent.front().is_some_and(|next| next.last == sent.last) =>
-                {
-                    continue;
-                }
-                Ok(AppendEntriesResponse::Success) => {}
-                // The message may have overtaken the one before. To openraft, a conflict would mean
-                // that the follower has lost acknowledged entries.
-                Ok(AppendEntriesResponse::Conflict) if sent.is_pipelined => return None,
-                _ => {
-                    self.has_requests = false;
-                    self.responses = FuturesOrdered::new();
-                }
+    async fn next_acknowledgement(&mut self) -> Option<Appended> {
+        let response = self.next_response().await?;
+        let sent = self.sent.pop_front()?;
+        match &response {
+            Ok(Ok(matching)) if *matching == sent.last => {}
+            // The message may have overtaken the one before. To openraft, a conflict would mean
+            // that the follower has lost acknowledged entries.
+            Ok(Err(AppendError::Conflict { .. })) if sent.is_pipelined => return None,
+            _ => {
+                self.has_requests = false;
+                self.responses = FuturesOrdered::new();
             }
-            return Some(
-                response.map(|response| response.into_stream_result(sent.previous, sent.last)),
-            );
         }
+        Some(response)
     }
 
     /// Sends requests until the oldest one in flight has its response.
@@ -109,8 +96,7 @@ impl<F: Follower> Pipeline<F> {
         loop {
             let has_room = self.sent.len() < MESSAGES_MAX && self.bytes() < BYTES_MAX;
             let may_send = self.has_requests && has_room;
-            // A mere commit notification waits, because it would hold back the acknowledgement of
-            // the message before it.
+            // A mere commit notification waits for the responses, which may commit more.
             let turn = self
                 .sent
                 .back()
@@ -137,10 +123,8 @@ impl<F: Follower> Pipeline<F> {
 
     fn send(&mut self, request: Append) {
         let is_pipelined = !self.sent.is_empty();
-        let last = request.entries.last().map(|entry| entry.log_id);
         self.sent.push_back(Sent {
-            previous: request.prev_log_id,
-            last: last.or(request.prev_log_id),
+            last: request.last_log_id(),
             bytes: request.entries.iter().map(entry_size).sum(),
             is_pipelined,
         });
@@ -161,7 +145,7 @@ mod tests {
     use super::*;
     use crate::types::Vote;
 
-    type Responder = oneshot::Sender<AppendEntriesResponse<TypeConfig>>;
+    type Responder = oneshot::Sender<AppendResult<TypeConfig>>;
 
     struct Distant(mpsc::Sender<Responder>);
 
@@ -178,7 +162,7 @@ mod tests {
     }
 
     /// Sends two requests that end at the same entry, and responds to the first.
-    fn with_one_of_two_responses() -> (BoxStream<'static, Acknowledgement>, Responder) {
+    fn with_one_of_two_responses() -> (BoxStream<'static, Appended>, Responder) {
         let request = Append {
             vote: Vote::new_committed(1, 1),
             prev_log_id: None,
@@ -190,15 +174,16 @@ mod tests {
         let mut stream = replicate(Distant(sender), Box::pin(requests));
         assert!(stream.next().now_or_never().is_none());
         let [first, second] = [(); 2].map(|()| in_flight.try_recv().unwrap());
-        assert!(first.send(AppendEntriesResponse::Success).is_ok());
+        assert!(first.send(Ok(None)).is_ok());
         (stream, second)
     }
 
     #[tokio::test]
-    async fn no_acknowledgement_covers_a_request_in_flight() {
+    async fn each_request_is_acknowledged_by_its_own_response() {
         let (mut stream, second) = with_one_of_two_responses();
+        assert!(matches!(stream.next().await, Some(Ok(Ok(None)))));
         assert!(stream.next().now_or_never().is_none());
-        assert!(second.send(AppendEntriesResponse::Success).is_ok());
+        assert!(second.send(Ok(None)).is_ok());
         assert!(matches!(stream.next().await, Some(Ok(Ok(None)))));
         assert!(stream.next().await.is_none());
     }
@@ -206,7 +191,13 @@ mod tests {
     #[tokio::test]
     async fn a_message_that_overtook_another_reports_no_conflict() {
         let (mut stream, second) = with_one_of_two_responses();
-        assert!(second.send(AppendEntriesResponse::Conflict).is_ok());
+        let log_id = openraft::testing::log_id::<TypeConfig>(1, 0, 1);
+        assert!(
+            second
+                .send(Err(AppendError::Conflict { log_id, hint: None }))
+                .is_ok()
+        );
+        assert!(matches!(stream.next().await, Some(Ok(Ok(None)))));
         assert!(stream.next().await.is_none());
     }
 }

@@ -7,9 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest,
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use swarm_identity::{Caller, PeerIdentity};
@@ -27,6 +25,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::group::Group;
 use crate::group::responses::{LocalError, member_to_proto, refused};
+use crate::messages::{AppendResponse, Candidacy};
 use crate::timing::SYNC_MAX;
 use crate::transport::micros;
 use crate::types::{Command, Records, Snapshot, SnapshotMeta, TypeConfig, Vote, decode, encode};
@@ -91,6 +90,14 @@ impl RaftService {
         decode(&message.body).map_err(|error| Status::invalid_argument(error.to_string()))
     }
 
+    fn vote_request(
+        &self,
+        request: Request<RaftMessage>,
+    ) -> Result<VoteRequest<TypeConfig>, Status> {
+        let candidacy: Candidacy = self.body(request)?;
+        Ok(candidacy.into_request(self.group.current_vote()))
+    }
+
     fn response<T: Serialize>(
         &self,
         received: Instant,
@@ -141,12 +148,12 @@ impl raft_server::Raft for RaftService {
         let received = Instant::now();
         let message = request.get_ref();
         let (from, is_pipelined) = (message.from, message.pipelined);
+        let accepts_hint = message.accepts_conflict_hint;
         let round_trip = Duration::from_micros(message.round_trip_micros);
         let lease = Duration::from_micros(message.lease_micros);
         let rpc: AppendEntriesRequest<TypeConfig> = self.body(request)?;
         if Bug::AnsweredUntaken.enabled() && !rpc.entries.is_empty() && rand::random_ratio(1, 8) {
-            let taken = openraft::raft::AppendEntriesResponse::<TypeConfig>::Success;
-            return self.response(received, Ok::<_, Status>(taken));
+            return self.response(received, Ok::<_, Status>(AppendResponse::Success));
         }
         // The lease is renewed on arrival, because the response waits for this member's disk.
         if rpc.vote >= self.group.current_vote() {
@@ -162,16 +169,18 @@ impl raft_server::Raft for RaftService {
             let in_order = self.group.log_end.wait_for(move |last| last >= previous);
             let _ = tokio::time::timeout(SYNC_MAX, in_order).await;
         }
-        let response = self.group.raft.append_entries(rpc).await;
-        if let Ok(AppendEntriesResponse::Success | AppendEntriesResponse::Conflict) = response {
+        let last = rpc.last_log_id();
+        let result = self.group.raft.append_entries(rpc).await;
+        if let Ok(Ok(_) | Err(AppendError::Conflict { .. })) = result {
             self.group.record_leader_contact();
         }
+        let response = result.map(|result| AppendResponse::new(result, last, accepts_hint));
         self.response(received, response)
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let received = Instant::now();
-        let rpc: VoteRequest<TypeConfig> = self.body(request)?;
+        let rpc = self.vote_request(request)?;
         self.response(received, self.group.vote(rpc).await)
     }
 
@@ -181,7 +190,7 @@ impl raft_server::Raft for RaftService {
     ) -> Result<Response<RaftMessage>, Status> {
         let received = Instant::now();
         let from = request.get_ref().from;
-        let rpc: VoteRequest<TypeConfig> = self.body(request)?;
+        let rpc = self.vote_request(request)?;
         self.response(received, self.group.pre_vote(from, rpc).await)
     }
 

@@ -5,7 +5,6 @@
 //! use and run on Raft's runtime.
 
 mod pool;
-mod probes;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -34,7 +33,8 @@ use self::pool::send_detached;
 pub(crate) use self::pool::{Lane, Pool, RAFT_MESSAGE_MAX};
 use crate::log::LogEnd;
 use crate::log_database::entry_size;
-use crate::pipeline::{self, Acknowledgement, Append, Appended, Follower};
+use crate::messages::{AppendResponse, Candidacy};
+use crate::pipeline::{self, Append, Appended, Follower};
 use crate::snapshot;
 use crate::timing::{CONTROL_MAX, MIB_INSTALLED_MAX, MIB_SENT_MAX};
 use crate::types::{
@@ -241,9 +241,6 @@ impl Remote {
                 "replication is paused because this leader has no quorum",
             )));
         }
-        if let Some(response) = pool.probes.lock().answer(self.to, &rpc) {
-            return Ok(response);
-        }
         let within = pool.stretch(self.network.entries_timeout)
             + MIB_SENT_MAX.mul_f64(bytes as f64 / (1 << 20) as f64);
         let call = self.call(
@@ -252,9 +249,15 @@ impl Remote {
             &rpc,
             move |mut client, mut message| async move {
                 message.pipelined = pipelined;
+                message.accepts_conflict_hint = true;
                 client.append_entries(message).await
             },
         );
+        let call = async {
+            let response: AppendResponse = call.await?;
+            let result = response.into_result(rpc.prev_log_id, rpc.last_log_id());
+            result.ok_or_else(|| rpc_error(Status::internal("a conflict at the start of the log")))
+        };
         if self.lane != Lane::Control {
             return call.await;
         }
@@ -325,11 +328,11 @@ impl RaftNetworkV2<TypeConfig> for Remote {
         &'s mut self,
         input: S,
         _: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Acknowledgement>, RPCError<TypeConfig>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Appended>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = Append> + OptionalSend + Unpin + 'static,
     {
-        let acknowledgements: BoxStream<'s, Acknowledgement> =
+        let acknowledgements: BoxStream<'s, Appended> =
             pipeline::replicate(self.clone(), Box::pin(input));
         Box::pin(std::future::ready(Ok(acknowledgements)))
     }
@@ -339,14 +342,10 @@ impl RaftNetworkV2<TypeConfig> for Remote {
         rpc: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let response = self
-            .control(&rpc, |mut client, message| async move {
-                client.vote(message).await
-            })
-            .await?;
-        let probes = &self.network.pool.probes;
-        probes.lock().record(self.to, &rpc, &response);
-        Ok(response)
+        self.control(&Candidacy::from(rpc), |mut client, message| async move {
+            client.vote(message).await
+        })
+        .await
     }
 
     async fn pre_vote(
@@ -354,7 +353,7 @@ impl RaftNetworkV2<TypeConfig> for Remote {
         rpc: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.control(&rpc, |mut client, message| async move {
+        self.control(&Candidacy::from(rpc), |mut client, message| async move {
             client.pre_vote(message).await
         })
         .await

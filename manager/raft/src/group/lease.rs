@@ -33,7 +33,7 @@ impl Group {
 
     /// Handles a vote request.
     pub(crate) async fn vote(&self, request: VoteRequest<TypeConfig>) -> Voted {
-        if !request.leadership_transfer && self.follows_live_leader() {
+        if request.leadership_transfer_from.is_none() && self.follows_live_leader() {
             return Ok(self.refusal());
         }
         self.end_core_lease().await;

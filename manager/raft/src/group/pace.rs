@@ -1,7 +1,6 @@
 //! Decides when to send heartbeats and when to start an election.
 //!
-//! It replaces openraft's ticker, whose timeouts are fixed at start and which would wake the core
-//! five times per heartbeat.
+//! It replaces openraft's timers, whose timeouts are fixed at start.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -14,7 +14,6 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::probes::Probes;
 use crate::paths::Paths;
 use crate::timing::{RaftTiming, SYNC_MAX};
 
@@ -55,7 +54,6 @@ pub(crate) struct Pool {
     /// Whether all requests fail without being sent.
     isolated: Arc<AtomicBool>,
     paths: Arc<Mutex<Paths>>,
-    pub(super) probes: Arc<Mutex<Probes>>,
 }
 
 impl Pool {
@@ -76,7 +74,6 @@ impl Pool {
             replication_paused: Arc::default(),
             isolated,
             paths: Arc::new(Mutex::new(Paths::new(timing))),
-            probes: Arc::default(),
         }
     }
 

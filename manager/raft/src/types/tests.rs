@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use openraft::Membership;
 use openraft::entry::RaftEntry as _;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use swarm_proto::v1::rejection::Code;
 
 use super::*;
+use crate::messages::{AppendResponse, Candidacy};
 
 #[test]
 fn commands_and_outcomes_survive_the_codec() {
@@ -112,7 +113,7 @@ fn snapshots_keep_their_bytes() {
 
 #[test]
 fn appends_keep_their_bytes() {
-    type Response = AppendEntriesResponse<TypeConfig>;
+    type Response = AppendResponse;
     let request = AppendEntriesRequest::<TypeConfig> {
         vote: leader(),
         prev_log_id: Some(log_id(6, 299)),
@@ -127,15 +128,21 @@ fn appends_keep_their_bytes() {
     );
     assert_bytes(&Response::Conflict, "0102");
     assert_bytes(&Response::HigherVote(candidate()), "010308010300");
+    assert_bytes(
+        &Response::HintedConflict(vec![log_id(7, 300)]),
+        "01040107ac02",
+    );
 }
 
 #[test]
 fn elections_keep_their_bytes() {
     let last_log_id = Some(log_id(7, 300));
-    let request = |leadership_transfer| VoteRequest::<TypeConfig> {
-        vote: candidate(),
-        last_log_id,
-        leadership_transfer,
+    let request = |is_transfer: bool| {
+        Candidacy::from(VoteRequest {
+            vote: candidate(),
+            last_log_id,
+            leadership_transfer_from: is_transfer.then(leader),
+        })
     };
     assert_bytes(&request(false), "01080103000107ac0200");
     assert_bytes(&request(true), "01080103000107ac0201");
