@@ -3,6 +3,7 @@
 //! Each benchmark ("part") is a function that adds sections to a [`Report`]; [`PARTS`] lists them.
 //! These are not tests: a slow result is never a failure.
 
+mod ageing;
 pub mod api;
 mod backups;
 pub mod baseline;
@@ -11,6 +12,7 @@ mod docker;
 mod engines;
 mod failover;
 mod first_site;
+mod health;
 mod https;
 mod idle;
 mod layer;
@@ -44,6 +46,10 @@ use crate::cluster::Cluster;
 pub struct Bench {
     /// Number of samples per measurement.
     pub rounds: usize,
+    /// Number of deployments in `ageing`.
+    pub ageing_rounds: usize,
+    /// The file for the chart of `ageing`.
+    pub plot: Option<PathBuf>,
     /// Number of leader kills; `None` uses the benchmark's default.
     pub kills: Option<usize>,
     /// Duration of one write load, in seconds.
@@ -85,6 +91,11 @@ pub const PARTS: &[Part] = &[
         name: "engines",
         about: "run --rm, exec and pull, against Docker Engine",
         run: engines::run,
+    },
+    Part {
+        name: "health",
+        about: "CPU time of HTTP health checks, against Docker Engine with curl",
+        run: health::run,
     },
     Part {
         name: "idle",
@@ -150,6 +161,11 @@ pub const PARTS: &[Part] = &[
         name: "docker",
         about: "the same services with Docker Swarm (with --with-docker)",
         run: docker::run,
+    },
+    Part {
+        name: "ageing",
+        about: "memory, threads, disk, kernel objects and latency over 2,000 deployments",
+        run: ageing::run,
     },
 ];
 

@@ -43,7 +43,7 @@ const STEPS: [Step; 3] = [
         name: "run --rm",
         run: Side::run_once,
         repeats: REPEATS,
-        goal: 10.0,
+        goal: 8.0,
     },
     Step {
         name: "exec",

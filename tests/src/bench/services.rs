@@ -18,7 +18,7 @@ use crate::lab::{Lab, LabConfig, host_dir, wait_until};
 const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 
 /// Numbers of replicas, with the goal for their start as a multiple of `runc`'s time.
-const STARTS: [(usize, Option<f64>); 3] = [(1, Some(1.2)), (20, None), (60, Some(1.0))];
+const STARTS: [(usize, Option<f64>); 3] = [(1, Some(1.2)), (20, None), (60, Some(0.8))];
 /// The OCI runtimes that start the same containers without a cluster.
 const RUNTIMES: [&str; 2] = ["runc", "crun"];
 /// Goals for removal time in seconds, in the order of [`STARTS`].

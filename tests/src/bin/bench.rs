@@ -20,9 +20,9 @@ struct Args {
     /// List the benchmarks and exit
     #[arg(long)]
     list: bool,
-    /// Number of samples per measurement
-    #[arg(long, default_value_t = 3)]
-    rounds: usize,
+    /// Number of samples per measurement (default: 3), or of deployments if `ageing` is the only part (default: 2000)
+    #[arg(long)]
+    rounds: Option<usize>,
     /// How often the leader is killed
     #[arg(long)]
     kills: Option<usize>,
@@ -56,6 +56,9 @@ struct Args {
     /// Write the tables to this file
     #[arg(long)]
     markdown: Option<PathBuf>,
+    /// Write the memory curves of `ageing` to this SVG file
+    #[arg(long)]
+    plot: Option<PathBuf>,
     #[command(subcommand)]
     program: Option<Program>,
 }
@@ -109,7 +112,7 @@ fn measure(args: Args) -> Result<()> {
         }
         return Ok(());
     }
-    ensure!(args.rounds > 0, "at least one round");
+    ensure!(args.rounds != Some(0), "at least one round");
     ensure!(
         args.seconds >= 2.5,
         "a load of writes takes at least 2.5 seconds"
@@ -133,7 +136,9 @@ fn measure(args: Args) -> Result<()> {
             .collect::<Result<_>>()?
     };
     let bench = Bench {
-        rounds: args.rounds,
+        rounds: args.rounds.unwrap_or(3),
+        ageing_rounds: (args.rounds.filter(|_| args.parts == ["ageing"])).unwrap_or(2000),
+        plot: args.plot,
         kills: args.kills,
         seconds: args.seconds,
         stress: Duration::from_secs(args.stress_seconds),
