@@ -127,11 +127,6 @@ impl Overlays {
         }
     }
 
-    /// Forgets a network that this node no longer needs, unless its overlay namespace still exists.
-    pub fn forget(&self, network: &NetworkId) {
-        self.slots.release(network);
-    }
-
     /// Finds the host interface with the data-path address, and moves all overlays to it if it has
     /// changed. Returns that address if no interface has it, and `None` otherwise.
     pub fn follow_underlay(&self) -> Result<Option<IpAddr>, NetworkError> {

@@ -112,12 +112,8 @@ impl Sandboxes {
 
     /// Creates or updates a sandbox. On failure, removes a new sandbox and rolls back an update.
     pub fn ensure(&self, plan: SandboxPlan) -> Result<Ensured, NetworkError> {
-        let owner = plan.spec.owner.clone();
-        let ensured = self.ensure_in(&mut self.slots.get_or_insert(&owner).lock(), plan);
-        if ensured.is_err() {
-            self.slots.release(&owner);
-        }
-        ensured
+        let slot = self.slots.get_or_insert(&plan.spec.owner);
+        self.ensure_in(&mut slot.lock(), plan)
     }
 
     fn ensure_in(
@@ -187,7 +183,6 @@ impl Sandboxes {
             .cloned()
             .collect();
         let result = live.map_or(Ok(()), |live| self.builder.destroy(live));
-        self.slots.release(owner);
         Removed { result, bridges }
     }
 
@@ -259,9 +254,11 @@ impl Sandboxes {
     /// Syncs the routes and policies of all sandboxes on a network.
     pub async fn follow_network(self: &Arc<Self>, network: &NetworkId) -> Result<(), NetworkError> {
         let id = network.clone();
-        self.concurrently(network, move |this, live| {
-            this.builder.follow_network(live, &id)
-        })
+        self.concurrently(
+            network,
+            |_| true,
+            move |this, live| this.builder.follow_network(live, &id),
+        )
         .await
     }
 
@@ -274,9 +271,10 @@ impl Sandboxes {
         // Switch all balancers first: each conntrack dump scans the entries of the whole host.
         let switch =
             move |this: &Self, live: &mut LiveSandbox| live.switch_backends(&this.tables, &gone);
-        let switched = self.concurrently(network, switch).await;
+        let switched = self.concurrently(network, |_| true, switch).await;
         let delete = |this: &Self, live: &mut LiveSandbox| live.delete_stale_flows(&this.tables);
-        switched.and(self.concurrently(network, delete).await)
+        let deleted = self.concurrently(network, LiveSandbox::has_stale_flows, delete);
+        switched.and(deleted.await)
     }
 
     /// Syncs the ports that each task opens to ingress traffic.
@@ -337,16 +335,27 @@ impl Sandboxes {
         }
     }
 
-    /// Runs `work` concurrently on all sandboxes of a network.
+    /// Runs `work` concurrently on the sandboxes of a network that may need it.
     async fn concurrently(
         self: &Arc<Self>,
         network: &NetworkId,
+        needs_work: fn(&LiveSandbox) -> bool,
         work: impl Fn(&Self, &mut LiveSandbox) -> Result<(), NetworkError> + Clone + Send + 'static,
     ) -> Result<(), NetworkError> {
-        let each = self.slots.all().into_iter().map(move |(_, slot)| {
-            let (network, work) = (network.clone(), work.clone());
+        let network = network.clone();
+        let is_due = move |live: &LiveSandbox| {
+            needs_work(live) && live.plan.networks().any(|id| *id == network)
+        };
+        let mut slots = self.slots.all();
+        // Each takes a thread, so leave out those that can be checked without waiting.
+        slots.retain(|(_, slot)| {
+            slot.try_lock()
+                .is_none_or(|it| it.as_ref().is_some_and(&is_due))
+        });
+        let each = slots.into_iter().map(move |(_, slot)| {
+            let (is_due, work) = (is_due.clone(), work.clone());
             blocking(self, move |this| match slot.lock().as_mut() {
-                Some(live) if live.plan.networks().any(|id| *id == network) => work(this, live),
+                Some(live) if is_due(live) => work(this, live),
                 _ => Ok(()),
             })
         });

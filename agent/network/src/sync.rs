@@ -22,6 +22,7 @@ impl<K: Clone + Eq + Hash, T> Slots<K, T> {
     }
 
     pub fn is_empty(&self) -> bool {
+        self.prune();
         self.0.lock().is_empty()
     }
 
@@ -36,6 +37,7 @@ impl<K: Clone + Eq + Hash, T> Slots<K, T> {
 
     /// Returns a snapshot of all entries.
     pub fn all(&self) -> Vec<(K, Slot<T>)> {
+        self.prune();
         self.0.lock().clone().into_iter().collect()
     }
 
@@ -51,14 +53,11 @@ impl<K: Clone + Eq + Hash, T> Slots<K, T> {
         self.0.lock().retain(|key, _| keep(key));
     }
 
-    /// Removes the entry of `key` if it is empty and no concurrent call is about to fill it.
-    pub fn release(&self, key: &K) {
-        let mut slots = self.0.lock();
+    /// Removes the entries that are empty, unless a concurrent call is about to fill them. One that
+    /// is part of a snapshot stays until a later call.
+    fn prune(&self) {
         // The reference count cannot rise from 1 meanwhile: that would need the map's lock.
-        let is_unused = |slot: &Slot<T>| Arc::strong_count(slot) == 1 && slot.lock().is_none();
-        if slots.get(key).is_some_and(is_unused) {
-            slots.remove(key);
-        }
+        (self.0.lock()).retain(|_, slot| Arc::strong_count(slot) > 1 || slot.lock().is_some());
     }
 }
 
@@ -81,13 +80,24 @@ mod tests {
     fn a_slot_is_released_only_if_it_is_empty_and_unreferenced() {
         let slots = Slots::new();
         let held = slots.get_or_insert(&"a");
-        slots.release(&"a");
+        slots.prune();
         *held.lock() = Some(1);
         drop(held);
-        slots.release(&"a");
+        slots.prune();
         assert_eq!(slots.occupied(), ["a"]);
         *slots.get_or_insert(&"a").lock() = None;
-        slots.release(&"a");
+        slots.prune();
         assert!(slots.is_empty());
+    }
+
+    #[test]
+    fn a_slot_that_is_emptied_during_a_snapshot_does_not_stay() {
+        let slots = Slots::new();
+        *slots.get_or_insert(&"a").lock() = Some(1);
+        let snapshot = slots.all();
+        *slots.get_or_insert(&"a").lock() = None;
+        slots.prune();
+        drop(snapshot);
+        assert!(slots.all().is_empty());
     }
 }

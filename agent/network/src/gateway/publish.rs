@@ -233,6 +233,7 @@ impl HostPorts {
         owner: &Owner,
     ) -> Result<(), NetworkError> {
         let bindings @ [first, ..] = self.of(owner) else {
+            self.bindings.remove(owner);
             return Ok(());
         };
         let mut batch = Batch::new(Family::of(first.target.0));
@@ -310,5 +311,26 @@ fn bind(
             opened => binding.is_proxied = matches!(opened, Some(Ok(_))),
         }
         return Ok(binding);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::DataplaneConfig;
+
+    #[test]
+    fn a_sandbox_without_ports_is_forgotten_too() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = DataplaneConfig::new(dir.path().to_owned(), "unused".into());
+        let (host, proxy) = (Host::open(None).unwrap(), Proxy::new(&config));
+        let (mut ports, owner) = (HostPorts::default(), Owner::Task("t".into()));
+        let target = Target {
+            addr: [172, 18, 0, 2].into(),
+            published_at: None,
+        };
+        ports.adopt(&host, &proxy, &[], &owner, target, &[]);
+        ports.unpublish(&host, &proxy, &owner).unwrap();
+        assert!(ports.bindings.is_empty());
     }
 }

@@ -96,7 +96,6 @@ impl Updater {
         // If this was the ingress network, detach the node. An earlier attempt may have failed.
         let id = network.clone();
         blocking(&self.targets.ingress, move |ingress| ingress.sync(&id)).await?;
-        self.targets.overlays.forget(network);
         self.targets.dns.remove_network(network).await
     }
 

@@ -360,6 +360,11 @@ impl LiveSandbox {
         Ok(())
     }
 
+    /// Whether [`Self::delete_stale_flows`] has anything to do.
+    pub fn has_stale_flows(&self) -> bool {
+        self.stale.is_some()
+    }
+
     /// The second step of [`Self::sync_load_balancer`]: deletes the conntrack entries of the flows
     /// that must move to another backend.
     pub fn delete_stale_flows(&mut self, tables: &Tables) -> Result<(), NetworkError> {
