@@ -11,6 +11,7 @@ mod file;
 pub(crate) mod filter;
 mod nodes;
 mod objects;
+mod page;
 pub mod past;
 mod services;
 mod volumes;
@@ -25,20 +26,23 @@ use parking_lot::Mutex;
 use swarm_disk::{Disk, Threads};
 use swarm_identity::DataKey;
 use swarm_manager::clock::Clock;
-use swarm_proto::v1::{JournalEntry, JournalPage, ObjectKind};
-use swarm_store::{Change, State, Store, WatchError};
+use swarm_proto::v1::{JournalEntry, ObjectKind};
+use swarm_store::{Change, Event, State, Store, WatchError};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::file::Files;
+use self::page::Page;
 
 /// Maximum total size of the journal files in bytes.
 pub const BYTES_MAX: u64 = 200 << 20;
 /// How long entries are batched before a write. A longer delay loses more entries in a crash; a
 /// shorter one compresses worse and takes more disk space.
 const BATCH_DELAY: Duration = Duration::from_secs(2);
-/// Number of pending entries that triggers an immediate write.
-const ENTRIES_MAX: usize = 4096;
+/// Size of the pending entries that triggers an immediate write, in bytes.
+const PENDING_BYTES: usize = 768 << 10;
+/// Number of events that the loop takes from the store at a time.
+const EVENTS_MAX: usize = 4096;
 /// After processing a batch, the journal loop sleeps this many times as long as the batch took.
 /// The sleep leaves CPU time for the rest of the manager during a burst of changes.
 const IDLE_RATIO: u32 = 3;
@@ -47,7 +51,7 @@ const IDLE_RATIO: u32 = 3;
 #[derive(Clone, Debug)]
 pub struct Journal {
     /// Entries that are not written yet. Lock order: `files`, then `pending`.
-    pending: Arc<Mutex<JournalPage>>,
+    pending: Arc<Mutex<Page>>,
     files: Arc<tokio::sync::Mutex<Files>>,
     threads: Threads,
     failures: Arc<Mutex<BTreeMap<String, u64>>>,
@@ -76,36 +80,30 @@ impl Journal {
         })
     }
 
-    /// Calls `take` with each page (a batch of entries) that may hold entries from `since` onwards,
-    /// oldest first, until `take` returns false. Returns the journal's last Raft index.
+    /// Calls `take` with each entry from `since` onwards, oldest first, until `take` returns false.
+    /// Returns the journal's last Raft index.
     ///
     /// # Errors
     /// Fails on a disk error. Damaged pages are skipped.
     pub async fn read(
         &self,
         since: Duration,
-        mut take: impl FnMut(JournalPage) -> bool + Send + 'static,
+        mut take: impl FnMut(JournalEntry) -> bool + Send + 'static,
     ) -> io::Result<u64> {
-        let (reader, rest, last) = {
+        let (reader, pending, written) = {
             let files = self.files.lock().await;
-            let pending = self.pending.lock();
-            let written = files.last_index();
-            let index = |entry: &JournalEntry| entry.event.as_ref().map_or(0, |event| event.index);
-            // Skip pending entries that are already on disk: during a write they are in both.
-            let rest = pending
-                .entries
-                .iter()
-                .filter(|entry| index(entry) > written);
-            let rest: Vec<JournalEntry> = rest.cloned().collect();
-            let last = rest.last().map_or(written, index);
-            (files.reader(since), rest, last)
+            (
+                files.reader(since),
+                self.pending.lock().clone(),
+                files.last_index(),
+            )
         };
         let reading = async move {
-            if reader.each(&mut take)? && !rest.is_empty() {
-                take(JournalPage {
-                    entries: rest,
-                    after_gap: false,
-                });
+            let last = written.max(pending.last_index().unwrap_or(0));
+            if reader.each(&mut take)? {
+                // During a write, entries are both pending and on disk.
+                let mut rest = pending.select(|at| at.index > written && at.time() >= since);
+                rest.all(take);
             }
             Ok(last)
         };
@@ -113,19 +111,37 @@ impl Journal {
         read.map_err(io::Error::other)?
     }
 
-    /// Returns the number of failed tasks per service since the journal was opened.
+    /// Returns the number of failed tasks of each existing service since the journal was opened.
     #[must_use]
     pub fn failures(&self) -> BTreeMap<String, u64> {
         self.failures.lock().clone()
     }
 
-    fn count(&self, entries: &[JournalEntry], state: &State) {
-        let events = entries.iter().filter_map(|entry| entry.event.as_ref());
-        let failed = events.filter(|event| {
-            event.kind() == ObjectKind::Task
-                && ["failed", "rejected"].contains(&event.action.as_str())
-        });
-        for service in failed.filter_map(|event| state.service(&event.service_id)) {
+    /// Adds the entries of a change to the pending ones, and returns their size in bytes.
+    fn record(&self, change: &Change, now: Duration) -> usize {
+        let mut page = Page::default();
+        let entries = entry::entries(change, now).inspect(|entry| self.count(entry, &change.state));
+        let bytes = entries.map(|entry| page.push(&entry)).sum();
+        // Readers must see all entries of an index or none.
+        self.pending.lock().entries.append(&mut page.entries);
+        for event in change.events.iter() {
+            if let Event::Service {
+                old: Some(old),
+                new: None,
+            } = event
+            {
+                self.failures.lock().remove(old.name());
+            }
+        }
+        bytes
+    }
+
+    fn count(&self, entry: &JournalEntry, state: &State) {
+        if let Some(event) = &entry.event
+            && event.kind() == ObjectKind::Task
+            && ["failed", "rejected"].contains(&event.action.as_str())
+            && let Some(service) = state.service(&event.service_id)
+        {
             let name = service.name().to_owned();
             *self.failures.lock().entry(name).or_default() += 1;
         }
@@ -144,7 +160,7 @@ impl Journal {
                 watch
             }
         };
-        let mut due = None;
+        let (mut due, mut pending_bytes) = (None, 0);
         loop {
             let change = tokio::select! {
                 () = cancel.cancelled() => {
@@ -152,14 +168,14 @@ impl Journal {
                     return;
                 }
                 () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                    due = None;
+                    (due, pending_bytes) = (None, 0);
                     self.write().await;
                     continue;
                 }
                 change = watch.next() => change,
             };
             let begun = Instant::now();
-            let changes = match change.and_then(|first| watch.drain(first, ENTRIES_MAX)) {
+            let changes = match change.and_then(|first| watch.drain(first, EVENTS_MAX)) {
                 Ok(changes) => changes,
                 Err(WatchError::Lagged { .. }) => {
                     let (state, next) = store.watch();
@@ -170,15 +186,10 @@ impl Journal {
             };
             due.get_or_insert(begun + BATCH_DELAY);
             for change in changes {
-                let entries: Vec<JournalEntry> = entry::entries(&change, clock()).collect();
-                self.count(&entries, &change.state);
+                pending_bytes += self.record(&change, clock());
                 known = change.state;
-                let waiting = {
-                    let mut pending = self.pending.lock();
-                    pending.entries.extend(entries);
-                    pending.entries.len()
-                };
-                if waiting >= ENTRIES_MAX {
+                if pending_bytes >= PENDING_BYTES {
+                    pending_bytes = 0;
                     self.write().await;
                 }
             }

@@ -350,10 +350,9 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
             (Some(_), Some(journal)) => {
                 let found: Arc<parking_lot::Mutex<Vec<Happening>>> = Arc::default();
                 let (sink, filter) = (Arc::clone(&found), wanted.clone());
-                let read = journal.read(wanted.since, move |page| {
+                let read = journal.read(wanted.since, move |entry| {
                     let mut found = sink.lock();
-                    let entries = page.entries.into_iter();
-                    found.extend(entries.filter_map(|entry| filter.select(entry)));
+                    found.extend(filter.select(entry));
                     found.len() <= PAST_MAX
                 });
                 let from = read.await.map_err(|error| {

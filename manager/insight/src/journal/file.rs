@@ -12,20 +12,22 @@ use std::time::Duration;
 use prost::Message as _;
 use swarm_disk::{Disk, File, Replacement};
 use swarm_identity::DataKey;
-use swarm_proto::v1::{JournalEntry, JournalPage};
+use swarm_proto::v1::JournalEntry;
 use swarm_seal::Sealer;
-use tokio_util::bytes::Buf as _;
+use tokio_util::bytes::Bytes;
 
-use super::time_of;
+use super::page::{Page, Position};
 
 /// Size in bytes at which a file is compacted and a new one is started.
 const FILE_MAX: u64 = 4 << 20;
-/// Target number of entries per page in a compacted file.
-const PAGE_ENTRIES: usize = 20_000;
+/// Target size of a decompressed page in a compacted file, in bytes: twice zstd's window.
+const PAGE_BYTES: usize = 4 << 20;
 /// Maximum size of a decompressed page in bytes.
 const PAGE_MAX: usize = 256 << 20;
-/// The zstd level. Higher levels are much slower and save little.
-const LEVEL: i32 = 6;
+/// The zstd level of a new page.
+const APPEND_LEVEL: i32 = 1;
+/// The zstd level of a compacted file. Higher levels are much slower and save little.
+const COMPACT_LEVEL: i32 = 6;
 const SUFFIX: &str = ".journal";
 
 /// One journal file on disk.
@@ -57,40 +59,45 @@ fn associated_data(path: &Path, offset: u64) -> Vec<u8> {
     [name, &offset.to_le_bytes()].concat()
 }
 
-fn packed(sealer: &Sealer, path: &Path, offset: u64, page: &JournalPage) -> io::Result<Vec<u8>> {
-    let packed = zstd::bulk::compress(&page.encode_to_vec(), LEVEL)?;
+fn packed(
+    sealer: &Sealer,
+    path: &Path,
+    offset: u64,
+    page: &[u8],
+    level: i32,
+) -> io::Result<Vec<u8>> {
+    let packed = zstd::bulk::compress(page, level)?;
     let sealed = sealer.seal(&associated_data(path, offset), &packed);
     let length = u32::try_from(sealed.len()).map_err(io::Error::other)?;
     Ok([&length.to_le_bytes()[..], &sealed].concat())
 }
 
-/// Decodes a file's pages, stopping at the first damaged or incomplete one.
-fn pages(sealer: &Sealer, path: &Path, bytes: &[u8]) -> Vec<JournalPage> {
-    let mut pages = Vec::new();
+fn unpacked(sealer: &Sealer, path: &Path, offset: u64, sealed: &[u8]) -> io::Result<Page> {
+    let packed = sealer.open(&associated_data(path, offset), sealed);
+    let packed = packed.map_err(io::Error::other)?;
+    let size = zstd::zstd_safe::get_frame_content_size(&packed)
+        .ok()
+        .flatten();
+    let size = size.map_or(PAGE_MAX, |size| PAGE_MAX.min(size as usize));
+    Ok(Page::decode(Bytes::from(zstd::bulk::decompress(
+        &packed, size,
+    )?))?)
+}
+
+/// Decodes a file's pages one at a time, stopping at the first damaged or incomplete one.
+fn pages(sealer: &Sealer, path: &Path, bytes: &[u8]) -> impl Iterator<Item = Page> {
     let mut rest = bytes;
-    while rest.len() > 4 {
+    let next = move || {
         let offset = (bytes.len() - rest.len()) as u64;
-        let length = rest.get_u32_le() as usize;
-        let Some(sealed) = rest.get(..length) else {
-            break;
-        };
-        let opened = sealer.open(&associated_data(path, offset), sealed);
-        let opened = opened
-            .map_err(|error| error.to_string())
-            .and_then(|packed| {
-                let plain = zstd::bulk::decompress(&packed, PAGE_MAX).map_err(|e| e.to_string())?;
-                JournalPage::decode(&*plain).map_err(|error| error.to_string())
-            });
-        match opened {
-            Ok(page) => pages.push(page),
-            Err(error) => {
-                tracing::warn!(path = %path.display(), error, "cannot decode a page of the event journal; skipping the rest of the file");
-                break;
-            }
-        }
-        rest = &rest[length..];
-    }
-    pages
+        let (length, body) = rest.split_first_chunk()?;
+        let sealed;
+        (sealed, rest) = body.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        let page = unpacked(sealer, path, offset, sealed).inspect_err(|error| {
+            tracing::warn!(path = %path.display(), %error, "cannot decode a page of the event journal; skipping the rest of the file");
+        });
+        page.ok()
+    };
+    std::iter::from_fn(next).fuse()
 }
 
 impl Files {
@@ -126,9 +133,8 @@ impl Files {
         if let Some(last) = segments.last() {
             let bytes = disk.read(&last.path)?;
             let pages = pages(&sealer, &last.path, &bytes);
-            let mut entries = pages.iter().flat_map(|page| &page.entries);
-            let last_event = entries.next_back().and_then(|entry| entry.event.as_ref());
-            last_index = last_event.map_or(last.index, |event| event.index);
+            let indexes = pages.filter_map(|page| page.last_index());
+            last_index = indexes.last().unwrap_or(last.index);
         }
         // A crash may have truncated the last page, so never append to an existing file.
         Ok(Self {
@@ -146,11 +152,10 @@ impl Files {
         self.last_index
     }
 
-    pub(super) async fn append(&mut self, page: &JournalPage) -> io::Result<()> {
-        let (Some(first), Some(last)) = (page.entries.first(), page.entries.last()) else {
+    pub(super) async fn append(&mut self, page: &Page) -> io::Result<()> {
+        let (Some(first), Some(last_index)) = (page.entries.first(), page.last_index()) else {
             return Ok(());
         };
-        let index = first.event.as_ref().map_or(0, |event| event.index);
         let full = self
             .segments
             .last()
@@ -158,7 +163,8 @@ impl Files {
         if full || self.open.is_none() {
             self.open = None;
             self.compact().await?;
-            let since = time_of(first).as_secs();
+            let first = Position::of(first);
+            let (index, since) = (first.index, first.time().as_secs());
             let path = self.dir.join(format!("{index:020}-{since:012}{SUFFIX}"));
             self.open = Some(self.disk.open(&path)?);
             self.segments.retain(|segment| segment.path != path);
@@ -172,8 +178,15 @@ impl Files {
         let (Some(file), Some(segment)) = (&self.open, self.segments.last_mut()) else {
             return Ok(());
         };
-        let written = packed(&self.sealer, &segment.path, segment.bytes, page)
-            .and_then(|bytes| file.write_at(&bytes, segment.bytes).map(|()| bytes.len()));
+        let page = page.encode_to_vec();
+        let written = packed(
+            &self.sealer,
+            &segment.path,
+            segment.bytes,
+            &page,
+            APPEND_LEVEL,
+        )
+        .and_then(|bytes| file.write_at(&bytes, segment.bytes).map(|()| bytes.len()));
         match written {
             Ok(length) => segment.bytes += length as u64,
             // The failed write may have left a partial page, and readers ignore everything after
@@ -183,7 +196,7 @@ impl Files {
                 return Err(error);
             }
         }
-        self.last_index = last.event.as_ref().map_or(index, |event| event.index);
+        self.last_index = last_index;
         Ok(())
     }
 
@@ -192,21 +205,18 @@ impl Files {
     async fn compact(&mut self) -> io::Result<()> {
         if let Some(segment) = self.segments.last_mut() {
             let bytes = self.disk.read(&segment.path)?;
-            let pages = pages(&self.sealer, &segment.path, &bytes);
-            let mut large: Vec<JournalPage> = Vec::new();
-            for mut page in pages {
-                match large.last_mut() {
-                    Some(last) if !page.after_gap && last.entries.len() < PAGE_ENTRIES => {
-                        last.entries.append(&mut page.entries);
-                    }
-                    _ => large.push(page),
-                }
-            }
+            let mut pages = pages(&self.sealer, &segment.path, &bytes).peekable();
             let aside = segment.path.with_extension("new");
             let mut file = Replacement::begin(&*self.disk, &segment.path, &aside)?;
             let mut offset = 0;
-            for page in &large {
-                let bytes = packed(&self.sealer, &segment.path, offset, page)?;
+            while let Some(first) = pages.next() {
+                // Concatenated messages decode as one.
+                let mut large = first.encode_to_vec();
+                while let Some(page) = pages.next_if(|it| !it.after_gap && large.len() < PAGE_BYTES)
+                {
+                    page.encode(&mut large)?;
+                }
+                let bytes = packed(&self.sealer, &segment.path, offset, &large, COMPACT_LEVEL)?;
                 file.append(&bytes).await?;
                 offset += bytes.len() as u64;
             }
@@ -240,6 +250,7 @@ impl Files {
                 .iter()
                 .map(|segment| segment.path.clone())
                 .collect(),
+            since,
             last_index: self.last_index,
         }
     }
@@ -251,24 +262,23 @@ pub(super) struct Reader {
     disk: Arc<dyn Disk>,
     sealer: Sealer,
     paths: Vec<PathBuf>,
+    since: Duration,
     last_index: u64,
 }
 
 impl Reader {
-    /// Passes each page to `take`. Returns false if `take` stopped the iteration.
-    pub(super) fn each(self, take: &mut impl FnMut(JournalPage) -> bool) -> io::Result<bool> {
+    /// Passes each entry to `take`. Returns false if `take` stopped the iteration.
+    pub(super) fn each(self, take: &mut impl FnMut(JournalEntry) -> bool) -> io::Result<bool> {
         for path in self.paths {
             let bytes = match self.disk.read(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 bytes => bytes?,
             };
-            for mut page in pages(&self.sealer, &path, &bytes) {
-                let index =
-                    |entry: &JournalEntry| entry.event.as_ref().map_or(0, |event| event.index);
-                // Skip entries written after this reader was created. The caller has already copied
-                // them from the in-memory buffer.
-                page.entries.retain(|entry| index(entry) <= self.last_index);
-                if !take(page) {
+            for page in pages(&self.sealer, &path, &bytes) {
+                // The caller has the later entries from the pending ones.
+                let is_wanted =
+                    |at: Position| at.index <= self.last_index && at.time() >= self.since;
+                if !page.select(is_wanted).all(&mut *take) {
                     return Ok(false);
                 }
             }

@@ -73,12 +73,10 @@ pub async fn object_at(
     // IDs of objects to skip: they have the wanted name, but were created after `at` or had already
     // ended by then.
     let mut others = HashSet::new();
-    let reading = journal.read(at, move |page| {
-        for entry in page.entries {
-            if time_of(&entry) <= at {
-                continue;
-            }
-            let Some(event) = entry.event else { continue };
+    let reading = journal.read(at, move |entry| {
+        if time_of(&entry) > at
+            && let Some(event) = entry.event
+        {
             let mut found = sink.lock();
             let known = found.first().map(|(id, _)| id.clone());
             let is_it = match known {
@@ -139,13 +137,10 @@ pub async fn changes(
     let seen: Arc<Mutex<BTreeMap<(i32, String), Both>>> = Arc::default();
     let sink = Arc::clone(&seen);
     let wanted: Vec<i32> = kinds.iter().map(|kind| (*kind).into()).collect();
-    let reading = journal.read(from, move |page| {
+    let reading = journal.read(from, move |entry| {
         let mut seen = sink.lock();
-        for entry in page.entries {
-            let at = time_of(&entry);
-            let Some(event) = entry.event.filter(|event| wanted.contains(&event.kind)) else {
-                continue;
-            };
+        let at = time_of(&entry);
+        if let Some(event) = entry.event.filter(|event| wanted.contains(&event.kind)) {
             let key = (event.kind, event.id);
             if at > to {
                 if let Some((_, later)) = seen.get_mut(&key) {

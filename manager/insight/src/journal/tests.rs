@@ -66,9 +66,8 @@ async fn record(journal: &Journal, store: &Arc<Store>) {
 async fn events(journal: &Journal) -> Vec<Happening> {
     let found: Arc<Mutex<Vec<Happening>>> = Arc::default();
     let sink = Arc::clone(&found);
-    let take = move |page: JournalPage| {
-        sink.lock()
-            .extend(page.entries.into_iter().filter_map(|entry| entry.event));
+    let take = move |entry: JournalEntry| {
+        sink.lock().extend(entry.event);
         true
     };
     journal.read(Duration::ZERO, take).await.expect("readable");
@@ -233,13 +232,11 @@ async fn the_oldest_file_is_deleted_at_the_size_limit() {
             index,
             ..Happening::default()
         };
-        let page = JournalPage {
-            entries: vec![JournalEntry {
-                event: Some(event),
-                before: None,
-            }],
-            after_gap: false,
-        };
+        let mut page = Page::default();
+        page.push(&JournalEntry {
+            event: Some(event),
+            before: None,
+        });
         files.append(&page).await.unwrap();
     }
     let all = std::fs::read_dir(dir.path().join("journal")).unwrap();
@@ -248,8 +245,8 @@ async fn the_oldest_file_is_deleted_at_the_size_limit() {
         .sum();
     assert!(bytes <= 9 << 20, "{bytes}");
     let mut first = None;
-    let each = &mut |page: JournalPage| {
-        first.get_or_insert(time_of(&page.entries[0]));
+    let each = &mut |entry: JournalEntry| {
+        first.get_or_insert(time_of(&entry));
         true
     };
     files.reader(Duration::ZERO).each(each).unwrap();
@@ -271,4 +268,25 @@ async fn a_reopened_journal_keeps_recording() {
     let after = events(&open(dir.path(), &key, BYTES_MAX).await).await;
     assert_eq!(after.len(), before + 1);
     assert_eq!(after.last().unwrap().name, "next");
+}
+
+#[tokio::test]
+async fn the_failures_of_a_removed_service_are_forgotten() {
+    let dir = tempfile::tempdir().unwrap();
+    let journal = open(dir.path(), &DataKey::random(), BYTES_MAX).await;
+    let store = history();
+    write(
+        &store,
+        50,
+        [
+            create(service("n", "next", &[])),
+            create(task("u", "n", &[])),
+        ],
+    );
+    write(&store, 60, [report("u", TaskState::Failed, 1)]);
+    record(&journal, &store).await;
+    assert_eq!(journal.failures(), [("next".to_owned(), 1)].into());
+    write(&store, 70, [remove(ObjectKind::Service, "n")]);
+    record(&journal, &store).await;
+    assert!(journal.failures().is_empty());
 }
