@@ -131,6 +131,8 @@ impl ResponseCache {
 
     fn put(&self, key: String, mark: StateMark, response: Bytes) {
         let mut entries = self.entries.lock();
+        // No later request can have an earlier index.
+        entries.retain(|_, (of, _)| of.index >= mark.index);
         let size: usize = entries
             .iter()
             .map(|(key, (_, response))| key.len() + response.len())

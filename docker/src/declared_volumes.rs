@@ -4,12 +4,13 @@
 //! lookup also fetches the image's configuration, so the write needs no registry request to warn
 //! about the image's volumes.
 
-use std::collections::VecDeque;
-
 use parking_lot::Mutex;
+use swarm_proto::recent::{Recent, text_bytes};
 
 /// Maximum number of images. The oldest is dropped when it would be exceeded.
 const IMAGES_MAX: usize = 256;
+/// Maximum memory for all images, in bytes.
+const BYTES_MAX: usize = 256 << 10;
 
 /// Maximum memory for one image's paths, in bytes. An image that needs more is not remembered.
 const IMAGE_BYTES_MAX: usize = 16 << 10;
@@ -17,20 +18,18 @@ const IMAGE_BYTES_MAX: usize = 16 << 10;
 /// The `VOLUME` paths of recently resolved images, by digest. A digest identifies its content, so
 /// an entry never becomes stale.
 #[derive(Default)]
-pub(crate) struct DeclaredVolumes(Mutex<VecDeque<(String, Vec<String>)>>);
+pub(crate) struct DeclaredVolumes(Mutex<Recent<(String, Vec<String>), BYTES_MAX, IMAGES_MAX>>);
 
 impl DeclaredVolumes {
     /// Records the paths of `image`, if the reference has a digest.
     pub(crate) fn insert(&self, image: &str, paths: Vec<String>) {
-        let sizes = paths.iter().map(|path| size_of::<String>() + path.len());
-        let fits = sizes.sum::<usize>() <= IMAGE_BYTES_MAX;
-        let Some(digest) = digest(image).filter(|_| fits) else {
+        let bytes = text_bytes(&paths);
+        let Some(digest) = digest(image).filter(|_| bytes <= IMAGE_BYTES_MAX) else {
             return;
         };
         let mut images = self.0.lock();
         images.retain(|(known, _)| known != digest);
-        images.truncate(IMAGES_MAX - 1);
-        images.push_front((digest.to_owned(), paths));
+        images.push((digest.to_owned(), paths), digest.len() + bytes);
     }
 
     /// Returns the paths of `image`, if the reference has a digest that was recorded.

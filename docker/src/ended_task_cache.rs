@@ -1,27 +1,28 @@
 //! The ended tasks whose logs were recently served. The Docker CLI inspects each task that appears
 //! in a log, and every such request would otherwise search all nodes.
 
-use std::collections::VecDeque;
-
 use parking_lot::Mutex;
-use swarm_proto::defaults::RETAINED_LOGS_MAX;
+use prost::Message as _;
+use swarm_proto::recent::Recent;
 use swarm_proto::v1::Task;
 
-/// Maximum number of tasks. The oldest entry is evicted first.
-const CAPACITY: usize = 4 * RETAINED_LOGS_MAX as usize;
+/// Maximum size in bytes, which is room for about 2,000 tasks.
+const BYTES_MAX: usize = 1 << 20;
 
-/// A cache that all users share, so an entry says nothing about a user's rights.
+/// Encoded tasks by ID. All users share them, so an entry says nothing about a user's rights.
 #[derive(Default)]
-pub(crate) struct EndedTaskCache(Mutex<VecDeque<Task>>);
+pub(crate) struct EndedTaskCache(Mutex<Recent<(String, Vec<u8>), BYTES_MAX>>);
 
 impl EndedTaskCache {
     pub(crate) fn insert(&self, task: Task) {
-        let mut tasks = self.0.lock();
-        tasks.truncate(CAPACITY - 1);
-        tasks.push_front(task);
+        let encoded = task.encode_to_vec();
+        let bytes = task.id.len() + encoded.len();
+        self.0.lock().push((task.id, encoded), bytes);
     }
 
     pub(crate) fn get(&self, id: &str) -> Option<Task> {
-        self.0.lock().iter().find(|task| task.id == id).cloned()
+        let tasks = self.0.lock();
+        let (_, encoded) = tasks.iter().rfind(|(known, _)| known == id)?;
+        Task::decode(encoded.as_slice()).ok()
     }
 }

@@ -1,20 +1,22 @@
 //! The log of recent cluster events, which `docker events` replays and then follows.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use swarm_docker_api::swarm::event::Event;
+use swarm_proto::recent::{Recent, text_bytes};
 use tokio::sync::broadcast;
 
 /// Number of events retained for `since` queries; the same as in dockerd.
 const RETAINED_MAX: usize = 256;
+/// Maximum size of their attributes in bytes.
+const RETAINED_BYTES: usize = 1 << 20;
 /// Number of events buffered for a slow client.
 const QUEUE_MAX: usize = 1024;
 
 /// Recent cluster events and a broadcast channel for new ones.
 pub struct EventLog {
-    last: Mutex<VecDeque<Arc<Event>>>,
+    last: Mutex<Recent<Arc<Event>, RETAINED_BYTES, RETAINED_MAX>>,
     new: broadcast::Sender<Arc<Event>>,
 }
 
@@ -32,10 +34,8 @@ impl EventLog {
     pub fn publish(&self, event: Event) {
         let event = Arc::new(event);
         let mut last = self.last.lock();
-        if last.len() == RETAINED_MAX {
-            last.pop_front();
-        }
-        last.push_back(Arc::clone(&event));
+        let texts = (event.actor.attributes.iter()).flat_map(|(key, value)| [key, value]);
+        last.push(Arc::clone(&event), text_bytes(texts));
         // `send` fails only if there are no subscribers. Sending under the lock ensures that a new
         // subscriber neither misses an event nor gets it twice.
         let _ = self.new.send(event);
@@ -43,7 +43,7 @@ impl EventLog {
 
     /// Discards the retained events.
     pub fn clear(&self) {
-        self.last.lock().clear();
+        *self.last.lock() = Recent::default();
     }
 
     /// Returns the retained events and a receiver for all later ones.

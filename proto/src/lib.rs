@@ -22,6 +22,7 @@ pub mod level;
 pub mod liveness;
 pub mod names;
 pub mod network;
+pub mod recent;
 pub mod rollout;
 pub mod round_trip;
 pub mod size;

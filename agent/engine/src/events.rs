@@ -1,14 +1,17 @@
 //! The node's event log, for `docker events`.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use swarm_proto::recent::{Recent, text_bytes};
 use tokio::sync::broadcast;
 
 /// Number of past events retained, as in Docker.
 const HISTORY: usize = 256;
+/// Maximum size of those events in bytes. Each has all labels of its container.
+const HISTORY_BYTES: usize = 2 << 20;
 /// Capacity of a subscriber's buffer. A subscriber that lags further loses events and gets an
 /// error.
 const LAG_MAX: usize = 1024;
@@ -64,7 +67,7 @@ pub struct Events {
 
 /// Retains recent events and broadcasts new ones.
 pub(crate) struct EventLog {
-    past: Mutex<VecDeque<Arc<Event>>>,
+    past: Mutex<Recent<Arc<Event>, HISTORY_BYTES, HISTORY>>,
     sender: broadcast::Sender<Arc<Event>>,
 }
 
@@ -90,7 +93,10 @@ impl EventLog {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let now = i64::try_from(now.unwrap_or_default().as_nanos()).unwrap_or(i64::MAX);
         // Clients resume from the last event's timestamp, so timestamps must be unique.
-        let time_nanos = past.back().map_or(now, |last| now.max(last.time_nanos + 1));
+        let time_nanos = past
+            .iter()
+            .next_back()
+            .map_or(now, |last| now.max(last.time_nanos + 1));
         let event = Arc::new(Event {
             kind,
             action: action.into(),
@@ -98,10 +104,14 @@ impl EventLog {
             attributes,
             time_nanos,
         });
-        if past.len() == HISTORY {
-            past.pop_front();
-        }
-        past.push_back(event.clone());
+        let texts = event
+            .attributes
+            .iter()
+            .flat_map(|(key, value)| [key, value]);
+        past.push(
+            event.clone(),
+            text_bytes(texts.chain([&event.action, &event.actor])),
+        );
         // Sending fails only if there are no subscribers, which is harmless.
         let _ = self.sender.send(event);
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use swarm_proto::ContainerId;
+use swarm_proto::recent::text_bytes;
 use swarm_runtime::{ExecInput, ExecOutput, ExecSession};
 use swarm_sys::owner::Owner;
 use tokio::sync::{mpsc, watch};
@@ -16,6 +17,10 @@ use crate::view::ExecView;
 
 /// Number of exec instances retained. Beyond that, the oldest non-running instance is evicted.
 const RETAINED_MAX: usize = 2048;
+/// The same limit for the size of their requests, in bytes.
+const RETAINED_BYTES: usize = 16 << 20;
+/// The size beyond which the oldest instance that has exited is evicted.
+const EXITED_BYTES: usize = 1 << 20;
 /// Capacity, in chunks, of the queues to and from a client.
 const QUEUE: usize = 4;
 
@@ -29,6 +34,8 @@ pub(crate) struct Exec {
     pub new: NewExec,
     pub view: ExecView,
     started: bool,
+    /// The approximate memory of this instance.
+    bytes: usize,
     /// Input channel of the process; `None` until it has started. Resize requests wait for the
     /// channel.
     input: watch::Sender<Option<mpsc::Sender<ExecInput>>>,
@@ -37,8 +44,31 @@ pub(crate) struct Exec {
 #[derive(Default)]
 struct Known {
     execs: BTreeMap<String, Exec>,
-    /// The IDs of `execs`, oldest first.
+    /// The IDs of `execs`, in the order of their creation or exit.
     order: VecDeque<String>,
+}
+
+impl Known {
+    /// Evicts the oldest instances that do not run, until one of this size fits.
+    fn make_room(&mut self, needed: usize) {
+        let Self { execs, order } = self;
+        let mut bytes = needed + execs.values().map(|exec| exec.bytes).sum::<usize>();
+        let exited = execs.values().filter(|exec| exec.view.exit_code.is_some());
+        let mut exited: usize = exited.map(|exec| exec.bytes).sum();
+        order.retain(|id| {
+            let exec = &execs[id];
+            let has_exited = exec.view.exit_code.is_some();
+            let is_full = execs.len() >= RETAINED_MAX || bytes > RETAINED_BYTES;
+            let is_evicted =
+                !exec.view.running && (is_full || (has_exited && exited > EXITED_BYTES));
+            if is_evicted {
+                bytes -= exec.bytes;
+                exited -= if has_exited { exec.bytes } else { 0 };
+                execs.remove(id);
+            }
+            !is_evicted
+        });
+    }
 }
 
 /// All exec instances of this node.
@@ -60,7 +90,12 @@ impl Execs {
             exit_code: None,
             pid: 0,
         };
+        let config = &new.config;
+        let texts = [&id, &new.docker_config, &config.user, &config.dir];
+        let texts = text_bytes(config.command.iter().chain(&config.env).chain(texts));
         let exec = Exec {
+            // The view has a copy of most texts.
+            bytes: size_of::<Exec>() + 2 * texts,
             owner,
             new,
             view,
@@ -68,17 +103,9 @@ impl Execs {
             input: watch::Sender::new(None),
         };
         let mut known = self.0.lock();
-        let Known { execs, order } = &mut *known;
-        if execs.len() >= RETAINED_MAX {
-            let idle = order
-                .iter()
-                .position(|id| execs.get(id).is_none_or(|exec| !exec.view.running));
-            if let Some(old) = idle.and_then(|at| order.remove(at)) {
-                execs.remove(&old);
-            }
-        }
-        execs.insert(id.clone(), exec);
-        order.push_back(id.clone());
+        known.make_room(exec.bytes);
+        known.execs.insert(id.clone(), exec);
+        known.order.push_back(id.clone());
         id
     }
 
@@ -128,6 +155,13 @@ impl Execs {
             (exec.view.running, exec.view.exit_code) = (false, Some(code));
             exec.input.send_replace(None);
         });
+        // The client is about to inspect it, however long it has run.
+        let order = &mut self.0.lock().order;
+        let moved = order
+            .iter()
+            .rposition(|it| it == id)
+            .and_then(|at| order.remove(at));
+        order.extend(moved);
     }
 
     fn change(&self, id: &str, change: impl FnOnce(&mut Exec)) {
@@ -283,5 +317,23 @@ mod tests {
         }
         assert!(execs.get(&first).is_err());
         assert_eq!(execs.0.lock().execs.len(), RETAINED_MAX);
+    }
+
+    #[test]
+    fn large_execs_are_evicted_sooner_and_in_the_order_of_their_exits() {
+        let execs = Execs::default();
+        let large = NewExec {
+            docker_config: "x".repeat(EXITED_BYTES / 10),
+            ..NewExec::default()
+        };
+        let add = || execs.add(Owner::Node, String::new(), large.clone());
+        let slow = add();
+        (0..20).for_each(|_| execs.ended(&add(), 0));
+        execs.ended(&slow, 3);
+        add();
+        assert_eq!(execs.get(&slow).unwrap().view.exit_code, Some(3));
+        assert_eq!(execs.0.lock().execs.len(), 5);
+        (0..200).for_each(|_| drop(add()));
+        assert!(execs.0.lock().execs.len() < 80);
     }
 }

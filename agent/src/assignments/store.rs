@@ -35,8 +35,8 @@ use self::mark::open_mark;
 use self::records::read_all;
 use self::writer::{Commit, StoreFiles, write_loop};
 
-/// Size of the database's page cache.
-const CACHE_BYTES: u64 = 16 << 20;
+/// Size of the database's page cache. The agent has all records in memory anyway.
+const CACHE_BYTES: u64 = 1 << 20;
 /// Capacity of the writer's queue. Callers wait when it is full.
 const PENDING_MAX: usize = 256;
 

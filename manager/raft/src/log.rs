@@ -35,10 +35,10 @@ use crate::log_database::{LogDatabase, Mark, Recovered, entry_size};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 use swarm_seal::Sealer;
 
-/// Entries kept in memory for replication.
-const TAIL_ENTRIES: usize = 20_000;
-/// Bytes of entries kept in memory for replication.
+/// Bytes of entries kept in memory while the oldest one is not committed.
 const TAIL_BYTES: usize = 32 << 20;
+/// Bytes of committed entries kept in memory, for the state machine and for slower followers.
+const COMMITTED_BYTES: usize = 2 << 20;
 /// Maximum size of the entries waiting to be written, in KiB. Further appends wait for the writer.
 const PENDING_KIB: u32 = 64 << 10;
 /// Capacity of the writer's job queue. One job holds a whole batch of entries, so it rarely fills.
@@ -93,14 +93,17 @@ impl LogCache {
     }
 
     fn evict(&mut self) {
-        while self.tail.len() > TAIL_ENTRIES || self.tail_bytes > TAIL_BYTES {
-            match self.tail.front() {
-                Some(entry) if entry.log_id().index < self.written => {
-                    self.tail_bytes -= entry_size(entry);
-                    self.tail.pop_front();
+        while let Some(oldest) = self.tail.front().map(Entry::log_id)
+            && oldest.index < self.written
+            && self.tail_bytes
+                > if Some(oldest) <= self.committed {
+                    COMMITTED_BYTES
+                } else {
+                    TAIL_BYTES
                 }
-                _ => break,
-            }
+            && let Some(entry) = self.tail.pop_front()
+        {
+            self.tail_bytes -= entry_size(&entry);
         }
     }
 

@@ -40,8 +40,8 @@ const LENGTH: usize = size_of::<u32>();
 /// Size of the largest entry that fits into one record. A larger entry is split into pieces of this
 /// size, which gives at least two pieces; a single piece would be misread as unsplit entries.
 pub(crate) const PIECE_MAX: usize = PAYLOAD_MAX - LENGTH;
-/// Size of sled's page cache in bytes; sled's default is 1 GiB.
-const CACHE_BYTES: u64 = 64 << 20;
+/// Size of sled's page cache in bytes. The log has its own cache of the newest entries.
+const CACHE_BYTES: u64 = 256 << 10;
 
 /// The log state recovered from disk.
 #[derive(Debug, Default)]

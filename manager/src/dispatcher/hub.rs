@@ -406,6 +406,12 @@ impl Registry {
             return;
         };
         self.state = delta.state().clone();
+        // Finding the oldest state in use visits all sessions, so a large cluster does it rarely.
+        if self.journal.deltas() > self.sessions.len() {
+            let behind = self.sessions.values().filter_map(|it| it.behind.as_ref());
+            self.journal
+                .forget(behind.map(Missed::index).fold(prior.index(), u64::min));
+        }
         self.journal.push(&prior, &delta);
         self.tables.forget(&delta);
         for node_id in delta.nodes() {

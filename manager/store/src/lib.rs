@@ -13,6 +13,7 @@ mod draft;
 mod epoch;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod history;
 mod index;
 mod kinds;
 mod objects;

@@ -102,6 +102,13 @@ macro_rules! objects {
                 }
             }
 
+            /// Returns the size of the object's struct in bytes.
+            pub(crate) fn size(&self) -> usize {
+                match self {
+                    $(Self::$Kind(_) => size_of::<$Kind>(),)*
+                }
+            }
+
             /// Returns the size of the protobuf encoding in bytes.
             pub(crate) fn encoded_len(&self) -> usize {
                 match self {

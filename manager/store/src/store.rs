@@ -4,7 +4,6 @@
 //! writer. Watchers have no queues of their own: they all read one ring buffer of recent changes.
 //! A watcher whose next change has been evicted gets [`WatchError::Lagged`].
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,17 +13,9 @@ use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::{Author, Rejection, Transaction};
 use tokio::sync::watch;
 
+use crate::history::{History, RetainedChange, footprint};
 use crate::objects::Event;
 use crate::state::State;
-
-/// Maximum number of changes retained for watchers that lag or resume.
-const RETAINED_CHANGES: usize = 4096;
-/// Maximum number of events in the retained changes. Limits the memory used by huge transactions.
-const RETAINED_EVENTS: usize = 1 << 16;
-
-/// Maximum number of retained changes that also keep the resulting [`State`]. It is lower than
-/// `RETAINED_CHANGES`, because each old state keeps replaced objects in memory.
-const RETAINED_STATES: usize = 256;
 
 /// The holder of the latest [`State`], which notifies watchers of every change.
 ///
@@ -32,7 +23,7 @@ const RETAINED_STATES: usize = 256;
 #[derive(Debug)]
 pub struct Store {
     newest: watch::Sender<Arc<State>>,
-    recent: Arc<Mutex<Recent>>,
+    history: Arc<Mutex<History>>,
     changes: AtomicU64,
 }
 
@@ -40,8 +31,10 @@ pub struct Store {
 #[derive(Debug)]
 pub struct Watch {
     newest: watch::Receiver<Arc<State>>,
-    recent: Arc<Mutex<Recent>>,
+    history: Arc<Mutex<History>>,
     after: u64,
+    /// The value of `after` that the history knows. It is updated when the watch has caught up.
+    registered: u64,
 }
 
 /// The error that ends a watch.
@@ -65,7 +58,7 @@ pub struct Change {
     pub index: u64,
     /// The events, in the order in which they were applied.
     pub events: Arc<[Event]>,
-    /// The state after the entry. A watcher that is hundreds of changes behind gets a later state;
+    /// The state after the entry. A watcher that resumes or is far behind may get a later state;
     /// compare [`State::index`] to detect this.
     pub state: Arc<State>,
     /// The proposer's timestamp; `None` if several entries were merged.
@@ -89,73 +82,15 @@ impl Change {
     }
 }
 
-#[derive(Debug)]
-struct RetainedChange {
-    index: u64,
-    events: Arc<[Event]>,
-    state: Option<Arc<State>>,
-    at: Option<Timestamp>,
-    author: Option<Arc<Author>>,
-}
-
-/// A ring buffer of recent changes, oldest first, and the index of the last evicted change.
-#[derive(Debug)]
-struct Recent {
-    changes: VecDeque<RetainedChange>,
-    events: usize,
-    forgotten: u64,
-}
-
-impl Recent {
-    /// Appends a change. Returns the evicted data, which is slow to free and should be dropped
-    /// outside the lock.
-    fn push(&mut self, change: Change) -> impl Sized + use<> {
-        self.events += change.events.len();
-        self.changes.push_back(RetainedChange {
-            index: change.index,
-            events: change.events,
-            state: Some(change.state),
-            at: change.at,
-            author: change.author,
-        });
-        let outdated = self.changes.len().checked_sub(RETAINED_STATES + 1);
-        let state = outdated.and_then(|outdated| self.changes[outdated].state.take());
-        let mut forgotten = Vec::new();
-        while self.changes.len() > RETAINED_CHANGES
-            || (self.events > RETAINED_EVENTS && self.changes.len() > 1)
-        {
-            let Some(oldest) = self.changes.pop_front() else {
-                break;
-            };
-            self.events -= oldest.events.len();
-            self.forgotten = oldest.index;
-            forgotten.push(oldest);
-        }
-        (state, forgotten)
-    }
-
-    /// Returns the first change after `index`.
-    fn after(&self, index: u64) -> Result<Option<&RetainedChange>, WatchError> {
-        if index < self.forgotten {
-            return Err(WatchError::Lagged { after: index });
-        }
-        let next = self.changes.partition_point(|change| change.index <= index);
-        Ok(self.changes.get(next))
-    }
-}
-
 impl Store {
     /// Creates a store that starts from `state`.
     #[must_use]
     pub fn new(state: State) -> Arc<Self> {
-        let forgotten = state.index();
+        let mut history = History::default();
+        history.restart(state.index());
         Arc::new(Self {
             newest: watch::Sender::new(Arc::new(state)),
-            recent: Arc::new(Mutex::new(Recent {
-                changes: VecDeque::new(),
-                events: 0,
-                forgotten,
-            })),
+            history: Arc::new(Mutex::new(history)),
             changes: AtomicU64::new(0),
         })
     }
@@ -175,15 +110,9 @@ impl Store {
     /// Returns the latest state and a watch of all later changes.
     #[must_use]
     pub fn watch(&self) -> (Arc<State>, Watch) {
-        let newest = self.newest.subscribe();
-        let state = newest.borrow().clone();
-        let after = state.index();
-        let recent = self.recent.clone();
-        let watch = Watch {
-            newest,
-            recent,
-            after,
-        };
+        let mut history = self.history.lock();
+        let state = self.state();
+        let watch = self.add_watch(&mut history, state.index());
         (state, watch)
     }
 
@@ -192,18 +121,26 @@ impl Store {
     /// # Errors
     /// Fails if the changes after `index` are no longer retained.
     pub fn watch_from(&self, index: u64) -> Result<Watch, WatchError> {
-        self.recent.lock().after(index)?;
+        let mut history = self.history.lock();
+        if index < history.forgotten() {
+            return Err(WatchError::Lagged { after: index });
+        }
         let index = if Bug::WatchRepeats.enabled() {
-            let forgotten = self.recent.lock().forgotten;
-            index.saturating_sub(1).max(forgotten)
+            index.saturating_sub(1).max(history.forgotten())
         } else {
             index
         };
-        Ok(Watch {
+        Ok(self.add_watch(&mut history, index))
+    }
+
+    fn add_watch(&self, history: &mut History, after: u64) -> Watch {
+        history.add_reader(after);
+        Watch {
             newest: self.newest.subscribe(),
-            recent: self.recent.clone(),
-            after: index,
-        })
+            history: self.history.clone(),
+            after,
+            registered: after,
+        }
     }
 
     /// Waits until the state has reached `index`, and returns it.
@@ -232,20 +169,22 @@ impl Store {
                     self.newest.send_replace(state);
                     return Ok(());
                 }
-                let change = Change {
+                let change = RetainedChange {
                     index,
+                    bytes: footprint(&applied.events),
                     events: applied.events.into(),
-                    state: state.clone(),
+                    state: Some(state.clone()),
                     at: transaction.proposed_at,
                     author: transaction.author.clone().map(Arc::new),
                 };
-                let mut recent = self.recent.lock();
-                let forgotten = recent.push(change);
+                let mut history = self.history.lock();
+                history.push(change);
+                let evicted = history.evict();
                 // Publish the state before watchers can see the change. Otherwise a watcher could
                 // react to the change by reading the old state, and would not be notified again.
                 let before = self.newest.send_replace(state);
-                drop(recent);
-                drop((forgotten, before));
+                drop(history);
+                drop((evicted, before));
                 Ok(())
             }
             Err(rejection) => {
@@ -265,10 +204,8 @@ impl Store {
 
     /// Replaces the whole state after a snapshot is installed. Watchers get [`WatchError::Lagged`].
     pub fn replace(&self, state: State) {
-        let mut recent = self.recent.lock();
-        recent.changes.clear();
-        recent.events = 0;
-        recent.forgotten = state.index();
+        let mut history = self.history.lock();
+        history.restart(state.index());
         self.newest.send_replace(Arc::new(state));
     }
 }
@@ -296,8 +233,17 @@ impl Watch {
     /// # Errors
     /// Fails with [`WatchError::Lagged`] if the watcher's next change is no longer retained.
     pub fn try_next(&mut self) -> Result<Option<Change>, WatchError> {
-        let recent = self.recent.lock();
-        let Some(found) = recent.after(self.after)? else {
+        let mut history = self.history.lock();
+        if self.after < history.forgotten() {
+            return Err(WatchError::Lagged { after: self.after });
+        }
+        let Some(found) = history.after(self.after) else {
+            if self.registered != self.after {
+                history.remove_reader(std::mem::replace(&mut self.registered, self.after));
+                history.add_reader(self.after);
+                let evicted = history.evict();
+                drop((history, evicted));
+            }
             return Ok(None);
         };
         self.after = found.index;
@@ -340,10 +286,22 @@ impl Watch {
     }
 }
 
+impl Drop for Watch {
+    fn drop(&mut self) {
+        let mut history = self.history.lock();
+        history.remove_reader(self.registered);
+        let evicted = history.evict();
+        drop((history, evicted));
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use swarm_proto::v1::Node;
+
     use super::*;
-    use crate::testing::{create, node, transaction};
+    use crate::history::{READ_BYTES, RETAINED_BYTES, RETAINED_CHANGES, RETAINED_STATES};
+    use crate::testing::{create, node, transaction, update};
 
     fn store() -> Arc<Store> {
         Store::new(State::default())
@@ -467,5 +425,34 @@ mod tests {
         assert!(store.commit(2, &again).is_err());
         assert_eq!(store.state().index(), 2);
         assert_eq!(store.state().nodes().count(), 1);
+    }
+
+    #[test]
+    fn replaced_objects_are_kept_within_bytes_and_longer_for_a_lagging_watch() {
+        const MIB: usize = 1 << 20;
+        let store = store();
+        add(&store, 1);
+        let mut versions = Vec::new();
+        let mut kept_after = |updates: usize| {
+            for _ in 0..updates {
+                let state = store.state();
+                let old = state.node("node1").expect("added");
+                versions.push(Arc::downgrade(old));
+                let mut new = Node::clone(old);
+                new.description.get_or_insert_default().hostname = "x".repeat(MIB);
+                let committed = store.commit(state.index() + 1, &transaction([update(new)]));
+                committed.expect("the current version");
+            }
+            versions.iter().filter(|it| it.strong_count() > 0).count() * MIB
+        };
+        assert!((MIB..=READ_BYTES).contains(&kept_after(20)));
+        let (_, mut watch) = store.watch();
+        assert_eq!(kept_after(20), 20 * MIB);
+        assert_eq!(std::iter::from_fn(|| watch.try_next().unwrap()).count(), 20);
+        assert!(kept_after(0) <= READ_BYTES);
+        assert!(kept_after(140) <= RETAINED_BYTES);
+        assert!(watch.try_next().is_err());
+        drop(watch);
+        assert!(kept_after(0) <= READ_BYTES);
     }
 }

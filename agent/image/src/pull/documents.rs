@@ -3,19 +3,16 @@
 //! Resolving an image fetches them without storing an image. The pull that follows finds them here,
 //! and so does not count against the registry's limit a second time.
 
-use std::collections::VecDeque;
-
 use parking_lot::Mutex;
+use swarm_proto::recent::Recent;
 
-/// Maximum total size of the documents, in bytes.
-const BYTES_MAX: usize = 8 << 20;
-/// Maximum number of documents.
-const DOCUMENTS_MAX: usize = 1024;
+/// Maximum total size of the documents, in bytes: those of about 100 images.
+const BYTES_MAX: usize = 2 << 20;
 
 /// Documents by "registry/repository@digest", oldest first. The repository is part of the key,
 /// because access to one repository must not reveal the documents of another.
 #[derive(Default)]
-pub(super) struct RecentDocuments(Mutex<VecDeque<(String, Vec<u8>)>>);
+pub(super) struct RecentDocuments(Mutex<Recent<(String, Vec<u8>), BYTES_MAX>>);
 
 impl RecentDocuments {
     pub fn get(&self, key: &str) -> Option<Vec<u8>> {
@@ -27,13 +24,8 @@ impl RecentDocuments {
     pub fn insert(&self, key: String, bytes: &[u8]) {
         let mut documents = self.0.lock();
         documents.retain(|(known, _)| *known != key);
-        documents.push_back((key, bytes.to_vec()));
-        let mut total: usize = documents.iter().map(|(_, bytes)| bytes.len()).sum();
-        while total > BYTES_MAX || documents.len() > DOCUMENTS_MAX {
-            total -= documents
-                .pop_front()
-                .map_or(total, |(_, bytes)| bytes.len());
-        }
+        let size = key.len() + bytes.len();
+        documents.push((key, bytes.to_vec()), size);
     }
 }
 
@@ -45,7 +37,7 @@ mod tests {
     fn the_oldest_documents_make_room() {
         let documents = RecentDocuments::default();
         for key in ["a", "b", "c"] {
-            documents.insert(key.into(), &vec![0; BYTES_MAX / 2]);
+            documents.insert(key.into(), &vec![0; BYTES_MAX * 2 / 5]);
         }
         let kept = ["a", "b", "c"].map(|key| documents.get(key).is_some());
         assert_eq!(kept, [false, true, true]);

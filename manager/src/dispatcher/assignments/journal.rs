@@ -69,6 +69,20 @@ impl Journal {
         }
     }
 
+    /// Drops the rows up to the state `index`, which no node needs any more.
+    pub fn forget(&mut self, index: u64) {
+        while let Some((index, rows)) = self.entries.pop_front_if(|(of, _)| *of <= index) {
+            self.rows -= rows_in(&rows);
+            self.since = index;
+        }
+    }
+
+    /// Returns the number of deltas whose rows are kept.
+    #[must_use]
+    pub fn deltas(&self) -> usize {
+        self.entries.len()
+    }
+
     /// Builds the delta that brings a node's assignments up to date with `next`, which must be the
     /// newest state passed to [`Self::push`].
     pub fn catch_up(&mut self, set: &NodeAssignments, missed: Missed, next: &Arc<State>) -> Delta {
@@ -162,6 +176,12 @@ impl Missed {
             since: state,
             own: TaskChanges::new(),
         }
+    }
+
+    /// Returns the index of the state that the node has.
+    #[must_use]
+    pub fn index(&self) -> u64 {
+        self.since.index()
     }
 
     /// Whether any of the node's own tasks changed.
