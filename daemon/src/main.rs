@@ -3,6 +3,7 @@
 use std::ffi::{c_char, c_int};
 use std::io::Write as _;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Parser as _;
@@ -12,24 +13,29 @@ use swarm_daemon::startup::{current_binary, serve};
 use swarm_daemon::upgrade::builds::Builds;
 use swarm_daemon::upgrade::process::{Handover, ProcessRole};
 use swarm_daemon::upgrade::service::prepare_downgrade;
+use swarm_sys::allocator;
 use tracing_subscriber::EnvFilter;
 
 /// Log filter used when `RUST_LOG` is unset or invalid.
 const DEFAULT_LOG_FILTER: &str = "info";
 /// How long the exit waits for blocking calls. One on an unresponsive volume may never return.
-const EXIT_WAIT: std::time::Duration = std::time::Duration::from_secs(10);
+const EXIT_WAIT: Duration = Duration::from_secs(10);
+/// Maximum number of threads for async tasks.
+const WORKERS_MAX: usize = 8;
+/// How long an idle thread for blocking calls stays. Calls go to these threads in turn, so periodic
+/// work keeps as many of them alive as it makes calls in this time.
+const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(250);
 
 fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
         configure_static_nss();
     }
+    allocator::configure();
     // The DNS server and other helpers run from this binary, and so do the shims if `swarm-shim` is
     // missing. They must be single-threaded, so dispatch to them before anything else starts.
     if let Some(code) = reexecuted() {
         return code;
     }
-    #[cfg(target_env = "gnu")]
-    release_large_buffers();
     let args = Args::parse();
     if args.feature_level {
         println!("{}", swarm_proto::level::LEVEL);
@@ -88,20 +94,6 @@ fn configure_static_nss() {
     }
 }
 
-/// Makes the allocator return large buffers to the kernel when they are freed.
-///
-/// By default glibc raises its mmap threshold to the size of the largest buffer freed so far, and
-/// each thread's arena then retains buffers up to that size.
-#[cfg(target_env = "gnu")]
-fn release_large_buffers() {
-    const LARGE: c_int = 1 << 20;
-    // SAFETY: `mallopt` takes no pointers, and no other thread runs yet.
-    unsafe {
-        nix::libc::mallopt(nix::libc::M_MMAP_THRESHOLD, LARGE);
-        nix::libc::mallopt(nix::libc::M_TRIM_THRESHOLD, 2 * LARGE);
-    }
-}
-
 fn start_log(args: &Args) {
     let filter = std::env::var(EnvFilter::DEFAULT_ENV)
         .ok()
@@ -137,10 +129,14 @@ fn run(args: Args) -> Result<()> {
                 "cannot install the TLS crypto provider: another provider is already installed"
             )
         })?;
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(cores.min(WORKERS_MAX))
+        .thread_keep_alive(THREAD_KEEP_ALIVE)
         .enable_all()
         .build()
         .context("cannot start the async runtime")?;
+    runtime.spawn(allocator::keep_trimmed());
     let result = runtime.block_on(async {
         match process.role.clone() {
             ProcessRole::Supervisor(trial) => {

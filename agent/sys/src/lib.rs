@@ -1,6 +1,7 @@
 //! Low-level pieces that the agent's crates share: processes, file trees and their metadata, tar
-//! archives, HTTP clients, eBPF, locks and retries.
+//! archives, HTTP clients, eBPF, the allocator, locks and retries.
 
+pub mod allocator;
 pub mod bpf;
 pub mod byte_stream;
 pub mod deletion;

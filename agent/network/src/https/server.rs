@@ -96,6 +96,8 @@ impl Server {
                 eprintln!("swarmd https: {request:?} failed: {error}");
                 return;
             }
+            // This frees replaced tables, and with each liveness check the buffers of past load.
+            swarm_sys::allocator::trim();
         }
     }
 
