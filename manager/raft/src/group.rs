@@ -4,6 +4,7 @@
 //! has had no effect. This module spawns no background tasks; the caller must run [`Group::watch`],
 //! [`Group::keep_pace`], [`Group::hold_elections`] and [`Group::maintain_membership`].
 
+pub(crate) mod batches;
 mod election_hold;
 pub(crate) mod join;
 mod leadership;
@@ -31,6 +32,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::batches::Batches;
 use self::read_rounds::ReadRounds;
 use self::responses::LocalError;
 use crate::error::FatalReporter;
@@ -93,6 +95,7 @@ pub(crate) struct Group {
     pub(crate) log_end: LogEnd,
     /// This member's proposals whose result is not known yet.
     pub(crate) proposals: Arc<Proposals>,
+    pub(crate) batches: Batches,
     /// Reads that are waiting for a read index.
     pub(crate) reads: Arc<ReadRounds>,
     /// Serialises membership changes.

@@ -27,6 +27,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::config::RaftConfig;
 use crate::error::{DiskError, FatalReporter, RaftFatal, StartError};
+use crate::group::batches::Batches;
 use crate::group::join::join_at;
 use crate::group::responses::{allocation, is_permanent};
 use crate::group::{Core, Group, Progress};
@@ -237,6 +238,7 @@ impl RaftNode {
             elections_held: watch::Sender::default(),
             log_end,
             proposals,
+            batches: Batches::new(runtime.handle().clone()),
             reads: Arc::default(),
             membership_lock: Semaphore::new(1),
             stop: CancellationToken::new(),

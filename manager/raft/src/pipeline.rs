@@ -4,6 +4,8 @@
 //! commit notification of the previous write. On a LAN one message is in flight at a time, which
 //! makes batches larger.
 
+mod commit_notices;
+
 use std::collections::VecDeque;
 
 use futures::StreamExt as _;
@@ -60,7 +62,7 @@ pub(crate) fn replicate(
 ) -> BoxStream<'static, Appended> {
     let pipeline = Pipeline {
         follower,
-        requests,
+        requests: commit_notices::thinned(requests),
         has_requests: true,
         sent: VecDeque::new(),
         responses: FuturesOrdered::new(),

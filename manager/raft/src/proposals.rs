@@ -45,6 +45,11 @@ impl Proposals {
         }
     }
 
+    /// Returns the number of proposals without a result.
+    pub(crate) fn pending(&self) -> usize {
+        self.waiting.lock().len()
+    }
+
     /// Passes a transaction's outcome to its proposer. Must be called before [`Self::advance`]
     /// for this entry, or the proposer could conclude that the proposal was lost.
     pub(crate) fn applied(&self, proposal: u64, index: u64, outcome: &Outcome) {

@@ -169,12 +169,14 @@ impl Settings {
             list(&mut settings, version);
             settings.all
         });
+        let mut suspects = outside_common_ends(&old, &new);
         // If a setting is repeated, the last one applies.
-        let [before, after] =
-            [&old, &new].map(|all| BTreeMap::from_iter(all.iter().map(|one| (one.id(), one))));
-        let mut seen = BTreeSet::new();
+        let [before, after] = [&old, &new].map(|all| {
+            let wanted = all.iter().filter(|one| suspects.contains(&one.id()));
+            BTreeMap::from_iter(wanted.map(|one| (one.id(), one)))
+        });
         let ids = new.iter().chain(&old).map(Setting::id);
-        ids.filter(|id| seen.insert(*id))
+        ids.filter(|id| suspects.remove(id))
             .filter_map(|id| Change::of(before.get(&id).copied(), after.get(&id).copied()))
             .collect()
     }
@@ -340,6 +342,19 @@ impl Settings {
             self.push("env", key, variable, text, form);
         }
     }
+}
+
+/// Returns the settings between the lists' equal beginnings and ends. No other can differ.
+fn outside_common_ends<'a>(old: &'a [Setting], new: &'a [Setting]) -> BTreeSet<(&'a str, &'a str)> {
+    let is_same =
+        |(old, new): &(&Setting, &Setting)| old.id() == new.id() && old.value == new.value;
+    let start = old.iter().zip(new).take_while(is_same).count();
+    let [old, new] = [old, new].map(|all| all[start..].iter().rev());
+    let end = old.clone().zip(new.clone()).take_while(is_same).count();
+    old.skip(end)
+        .chain(new.skip(end))
+        .map(Setting::id)
+        .collect()
 }
 
 fn sensitive_if(may_be_credential: bool) -> Form {

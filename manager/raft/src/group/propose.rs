@@ -20,6 +20,9 @@ use crate::timing::{COMMIT_MAX, LEADERLESS_MAX, RESULT_WAIT_MAX};
 use crate::transport::{Lane, leader_hint, was_not_executed};
 use crate::types::{Command, Outcome, TypeConfig};
 
+/// Number of pending proposals from which further ones are batched.
+const BATCHED_FROM: usize = 8;
+
 impl Group {
     /// Commits a command if this member is the leader and its term equals `term` (if given).
     pub(crate) async fn propose_here(
@@ -66,8 +69,19 @@ impl Group {
             return self.raft.client_write(command).await;
         };
         let (responder, written) = ProgressResponder::complete_only();
-        let write = self.raft.write(command).with_leader(term);
-        write.responder(responder).await?;
+        let raft = self.raft.clone();
+        let submit = async move {
+            // Fails only if openraft has stopped, which also drops the responder.
+            let _ = raft
+                .write(command)
+                .with_leader(term)
+                .responder(responder)
+                .await;
+        };
+        match self.proposals.pending() >= BATCHED_FROM {
+            true => self.batches.add(Box::pin(submit)),
+            false => submit.await,
+        }
         let written = written.await;
         let written = written.map_err(|_| RaftError::Fatal(Fatal::Stopped))?;
         written.map_err(RaftError::APIError)
