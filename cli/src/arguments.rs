@@ -57,8 +57,10 @@ const COMMANDS: [(&str, &str); 7] = [
 /// repeated, the last value wins. Boolean flags accept an explicit value (`--force=true`).
 pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
     let words: Vec<OsString> = words.into_iter().collect();
-    let plain = adapted(program(), &next_word_is_the_value);
-    let matches = plain.try_get_matches_from(&words).or_else(|error| {
+    // Preparing the help of all commands takes longer than most requests, and only errors need it.
+    let quick = adapted_for(Cli::command(), &words).try_get_matches_from(&words);
+    let with_help = |_| adapted(program(), &next_word_is_the_value).try_get_matches_from(&words);
+    let matches = quick.or_else(with_help).or_else(|error| {
         if error.kind() != ErrorKind::TooManyValues {
             return with_ps_option(&words).ok_or(error);
         }
@@ -102,6 +104,20 @@ fn adapted(command: Command, adapt: &dyn Fn(Arg) -> Arg) -> Command {
     command
         .mut_args(adapt)
         .mut_subcommands(|inner| adapted(inner, adapt))
+}
+
+/// Applies [`next_word_is_the_value`] only to the commands that `words` may name.
+fn adapted_for(command: Command, words: &[OsString]) -> Command {
+    let is_named = |inner: &Command| {
+        let mut names = inner.get_all_aliases().chain([inner.get_name()]);
+        names.any(|name| words.iter().any(|word| word == name))
+    };
+    command
+        .mut_args(next_word_is_the_value)
+        .mut_subcommands(|inner| match is_named(&inner) {
+            true => adapted_for(inner, words),
+            false => inner,
+        })
 }
 
 fn next_word_is_the_value(arg: Arg) -> Arg {
