@@ -369,13 +369,15 @@ async fn launch(shared: Arc<Shared>, container: Container, is_requested: bool) -
 }
 
 /// Whether a change to the record must be written to disk. False if only the health check results
-/// changed: they change often, and are meaningless after a restart.
+/// changed, which are meaningless after a restart, or only the time of an exit that is about to be
+/// saved with its code.
 fn needs_persisting(before: &Container, now: &Container) -> bool {
     let without_results = |container: &Container| {
         let mut container = container.clone();
         if let Some(progress) = &mut container.progress {
             progress.health_results.clear();
             progress.failing_streak = 0;
+            progress.finished_at = None;
         }
         container
     };

@@ -128,8 +128,15 @@ pub(super) fn limit_swap(group: &str, bytes: i64) -> Result<(), String> {
 /// Reads a cgroup file from the first hierarchy that has it.
 pub(super) fn read(group: &str, file: &str) -> Option<String> {
     let group = group.trim_start_matches('/');
-    let mut points = hierarchies().ok()?.iter();
-    points.find_map(|point| fs::read_to_string(point.join(group).join(file)).ok())
+    let mut points = Vec::from_iter(hierarchies().ok()?);
+    // With cgroup v1, a file is in the hierarchy that has the name of its controller.
+    let controller = file.split('.').next()?;
+    points.sort_by_cached_key(|point| {
+        let names = point.file_name().unwrap_or_default().to_string_lossy();
+        !names.split(',').any(|name| name == controller)
+    });
+    let read = |point: &PathBuf| fs::read_to_string(point.join(group).join(file)).ok();
+    points.into_iter().find_map(read)
 }
 
 /// Writes to a cgroup file. Returns `false` if no hierarchy has the file.

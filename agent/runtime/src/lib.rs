@@ -29,6 +29,7 @@ mod limits;
 mod logs;
 mod memory_controller;
 mod oci;
+mod overwrite;
 mod shim;
 mod signal_readiness;
 mod spec;

@@ -6,6 +6,8 @@
 //! fails is retried; this delays acknowledging the revision, but not programming other networks. A
 //! network is removed only when no local task is attached to it.
 
+mod pacing;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +18,7 @@ use swarm_network::{Dataplane, NetworkView};
 use swarm_proto::NetworkId;
 use swarm_sys::retry::RETRY;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::state::AssignmentState;
@@ -52,10 +54,17 @@ pub(crate) async fn run(
     let mut settling: VecDeque<(u64, Instant)> = VecDeque::new();
     let mut forgotten = Instant::now();
     let mut leaving = BTreeSet::new();
+    let mut paused_until = Instant::now();
     loop {
-        let wanted = goal.borrow_and_update().clone();
+        if Instant::now() < paused_until {
+            let current = programmed.borrow().networks.clone();
+            let urgent = goal.wait_for(|goal| !pacing::can_wait(&current, &goal.held.networks));
+            drop(timeout_at(paused_until, urgent).await);
+        }
+        let (wanted, began) = (goal.borrow_and_update().clone(), Instant::now());
         let (succeeded, remembered) = program(dataplane.as_ref(), &wanted, &programmed).await;
         let now = Instant::now();
+        paused_until = paused_until.max(now + pacing::pause_after(now - began));
         forgotten = forgotten.max(now + remembered);
         let last = settling.back().map(|(revision, _)| *revision);
         let last = last.unwrap_or_else(|| programmed.borrow().revision);

@@ -11,8 +11,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, setns, unshare};
 
+use super::netlink::Socket;
 use super::nft::Nft;
 use super::route::Route;
 
@@ -189,6 +191,33 @@ impl Netns {
             None::<&str>,
         )?;
         Ok(true)
+    }
+
+    /// Deletes the interfaces of a group, with their peers.
+    pub fn remove_links(&self, group: u32) -> io::Result<()> {
+        if let Err(error) = self.begin_removal(group) {
+            tracing::debug!(%error, "cannot delete interfaces in the background");
+        }
+        // This waits for the kernel's lock, and so until the interfaces are gone.
+        self.route.remove_group(group)
+    }
+
+    /// Starts the deletion on another thread, and returns once the kernel works on it.
+    ///
+    /// After the interfaces are gone, the kernel makes the caller wait tens of milliseconds until it
+    /// can free their memory.
+    fn begin_removal(&self, group: u32) -> io::Result<()> {
+        let (route, changes) = run_in(Some(self.fd()), || {
+            Ok((
+                Route::open()?,
+                Socket::listen(libc::NETLINK_ROUTE, &[libc::RTNLGRP_LINK])?,
+            ))
+        })?;
+        let (ended, running) = io::pipe()?;
+        std::thread::Builder::new().spawn(move || drop((route.remove_group(group), running)))?;
+        let mut either =
+            [changes.as_fd(), ended.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+        Ok(poll(&mut either, PollTimeout::NONE).map(drop)?)
     }
 
     /// Deletes the namespace's interfaces, then its mount. A process may keep the namespace alive.

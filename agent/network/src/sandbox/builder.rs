@@ -107,9 +107,7 @@ impl SandboxBuilder {
     pub fn destroy(&self, live: LiveSandbox) -> Result<(), NetworkError> {
         let owner = &live.plan.spec.owner;
         let name = owner.describe();
-        // Deleting interfaces takes tens of milliseconds, so do it through the sandbox's own
-        // netlink socket, which needs no shared lock.
-        let unplugged = live.netns.route.remove_group(SANDBOX_LINKS);
+        let unplugged = live.netns.remove_links(SANDBOX_LINKS);
         let mut result = unplugged
             .map_err(failed_to(format!("remove the links of {name}")))
             .and(self.gateway.detach(owner));

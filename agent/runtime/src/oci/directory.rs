@@ -7,6 +7,7 @@ use std::{fs, io};
 use oci_spec::runtime::{LinuxSeccomp, Spec};
 
 use super::etc;
+use crate::overwrite::overwrite;
 use crate::shim::record::{ShimConfig, names};
 use crate::spec::parts;
 use crate::spec::seccomp::{Compiled, UNCONFINED};
@@ -56,7 +57,7 @@ impl Contents {
             let path = dir.join(name);
             let written = text
                 .map_err(io::Error::other)
-                .and_then(|text| fs::write(&path, text));
+                .and_then(|text| overwrite(&path, text));
             written
                 .and_then(|()| set_mode(&path, mode))
                 .map_err(|err| named(&path, &err))?;
@@ -64,8 +65,8 @@ impl Contents {
         if self.shim.engine.is_none() {
             let path = dir.join(names::FILTER);
             let written = match &self.filter {
-                Some(filter) => fs::write(&path, filters.program(filter)?),
-                None => fs::write(&path, UNCONFINED),
+                Some(filter) => overwrite(&path, filters.program(filter)?),
+                None => overwrite(&path, UNCONFINED),
             };
             written.map_err(|err| named(&path, &err))?;
         }

@@ -5,6 +5,8 @@ use std::fs;
 use std::io::{self, Read as _};
 use std::path::Path;
 
+use crate::overwrite::overwrite;
+
 /// Maximum bytes read from `hosts` or `resolv.conf`. A hosts file used as a blocklist can be
 /// several megabytes.
 const LENGTH_MAX: u64 = 16 << 20;
@@ -21,8 +23,8 @@ fn original_name(name: &str) -> String {
 
 /// Writes `hosts` or `resolv.conf`, and an unedited backup of it, before the container starts.
 pub(super) fn write(dir: &Path, name: &str, text: &str) -> io::Result<()> {
-    fs::write(dir.join(name), text)?;
-    fs::write(dir.join(original_name(name)), text)
+    overwrite(dir.join(name), text)?;
+    overwrite(dir.join(original_name(name)), text)
 }
 
 /// Updates `hosts` or `resolv.conf` in a running container, preserving the container's own edits.
@@ -41,7 +43,7 @@ pub(super) fn update(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     let now = String::from_utf8_lossy(&now);
     write(dir, name, text)?;
     if now != original && !original.is_empty() && (length as u64) < LENGTH_MAX {
-        fs::write(dir.join(name), merged(&now, &original, text))?;
+        overwrite(dir.join(name), merged(&now, &original, text))?;
     }
     Ok(())
 }

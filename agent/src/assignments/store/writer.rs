@@ -61,9 +61,7 @@ pub(super) async fn write_loop(
 
 impl StoreFiles {
     async fn write_group(&mut self, group: &[Commit]) -> Result<(), DatabaseError> {
-        for commit in group {
-            self.write(&commit.batch)?;
-        }
+        self.write(group)?;
         if Bug::AgentNotSynced.enabled() {
             return Ok(());
         }
@@ -73,11 +71,12 @@ impl StoreFiles {
         Ok(self.mark.write_at(&mark(self.sum.commits), 0)?)
     }
 
-    fn write(&mut self, batch: &WriteBatch) -> Result<(), DatabaseError> {
-        // The last write to a key in a batch wins.
-        let writes: BTreeMap<&String, &Option<Vec<u8>>> = batch
-            .writes
+    /// Writes the group as one batch, because sled syncs at the start of each.
+    fn write(&mut self, group: &[Commit]) -> Result<(), DatabaseError> {
+        // The last write to a key wins.
+        let writes: BTreeMap<&String, &Option<Vec<u8>>> = group
             .iter()
+            .flat_map(|commit| &commit.batch.writes)
             .map(|(key, value)| (key, value))
             .collect();
         let mut changes = Changes::new();

@@ -5,7 +5,7 @@
 //! network namespace of the thread that opened it.
 
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::TimeVal;
@@ -24,6 +24,12 @@ const RECEIVE_TIMEOUT: TimeVal = TimeVal::new(10, 0);
 /// A socket to one netlink family in one namespace.
 #[derive(Debug)]
 pub struct Socket(sys::Socket);
+
+impl AsFd for Socket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
 
 impl AsRawFd for Socket {
     fn as_raw_fd(&self) -> RawFd {

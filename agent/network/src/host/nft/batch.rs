@@ -279,6 +279,10 @@ impl Batch {
             (TYPE_INTEGER, 4),
             Some(value),
         );
+        // With its size, the kernel uses a fixed hash table instead of growing one.
+        self.request.nest(9, |size| {
+            size.be32(1, values.len() as u32);
+        });
         let elements: Vec<_> = values
             .iter()
             .enumerate()

@@ -9,6 +9,7 @@ use oci_spec::runtime::{LinuxResources, Spec};
 use swarm_sys::process::Process;
 use swarm_sys::tree::remove_tree;
 
+use crate::overwrite::overwrite;
 use crate::shim::children::{self, in_child};
 use crate::shim::engine::{self, Stdio3};
 use crate::shim::record::{ShimConfig, names};
@@ -56,7 +57,8 @@ fn create_in_child(
         .block_io_mut()
         .take_if(|_| is_builtin_v2);
     let path = dir.join(parts::FILE);
-    spec.save(&path)
+    let json = serde_json::to_vec(&spec).map_err(std::io::Error::other);
+    json.and_then(|json| overwrite(&path, json))
         .map_err(|err| format!("cannot write {}: {err}", path.display()))?;
     secret_env::write_bundle(config, dir, &spec)?;
     engine::create(config, dir, identity, pid_file, stdio)?;
