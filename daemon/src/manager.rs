@@ -216,6 +216,7 @@ impl RunningManager {
         let raft = unless_stopped(stop, member)
             .await
             .context("cannot start the Raft member")?;
+        let for_journal = raft.store().watch_retained();
         let replica = Arc::downgrade(&raft);
         context.identity.trust().set_replica(Some(Box::new(move || {
             let known = replica.upgrade().map(|raft| quorum_recovery::known(&raft));
@@ -274,7 +275,9 @@ impl RunningManager {
                 (journal.clone(), Arc::clone(raft.store()), cancel.clone());
             tokio::spawn(async move {
                 if let Some(journal) = journal {
-                    journal.follow(store, system_clock(), cancel).await;
+                    journal
+                        .follow(store, for_journal, system_clock(), cancel)
+                        .await;
                 }
             })
         };

@@ -27,7 +27,7 @@ use swarm_disk::{Disk, Threads};
 use swarm_identity::DataKey;
 use swarm_manager::clock::Clock;
 use swarm_proto::v1::{JournalEntry, ObjectKind};
-use swarm_store::{Change, Event, State, Store, WatchError};
+use swarm_store::{Change, Event, State, Store, Watch, WatchError};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -148,18 +148,22 @@ impl Journal {
     }
 
     /// Records the store's changes until cancelled.
-    pub async fn follow(self, store: Arc<Store>, clock: Clock, cancel: CancellationToken) {
+    ///
+    /// `retained` is from [`Store::watch_retained`]; it keeps the changes while the journal opens.
+    pub async fn follow(
+        self,
+        store: Arc<Store>,
+        retained: Watch,
+        clock: Clock,
+        cancel: CancellationToken,
+    ) {
         let mut known = store.state();
         let last = self.files.lock().await.last_index();
-        let mut watch = match store.watch_from(last) {
-            Ok(watch) => watch,
-            Err(_) => {
-                self.pending.lock().after_gap = last > 0;
-                let (state, watch) = store.watch();
-                known = state;
-                watch
-            }
-        };
+        let mut watch = store.watch_from(last).unwrap_or_else(|_| {
+            self.pending.lock().after_gap = last > 0;
+            store.watch_retained()
+        });
+        drop(retained);
         let (mut due, mut pending_bytes) = (None, 0);
         loop {
             let change = tokio::select! {

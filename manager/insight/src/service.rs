@@ -346,6 +346,7 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
         let now = (self.clock)();
         let wanted = EventFilter::new(&request);
         let store = context.consensus.store();
+        let _retained = store.watch_retained();
         let (past, from) = match (&request.since, &context.journal) {
             (Some(_), Some(journal)) => {
                 let found: Arc<parking_lot::Mutex<Vec<Happening>>> = Arc::default();

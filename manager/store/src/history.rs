@@ -97,7 +97,7 @@ impl History {
     /// outside the lock.
     #[must_use]
     pub fn evict(&mut self) -> impl Sized + use<> {
-        let read = self.readers.keys().next().map_or(u64::MAX, |index| *index);
+        let read = self.read_by_all();
         let (mut states, mut changes) = (Vec::new(), Vec::new());
         let with_states = self.changes.len() - self.states..;
         for change in self.changes.range_mut(with_states) {
@@ -112,7 +112,7 @@ impl History {
             self.states -= 1;
             states.push(change.state.take());
         }
-        while self.is_too_long(read)
+        while self.is_too_long()
             && let Some(oldest) = self.changes.pop_front()
         {
             self.events -= oldest.events.len();
@@ -124,7 +124,18 @@ impl History {
         (states, changes)
     }
 
-    fn is_too_long(&self, read: u64) -> bool {
+    /// Returns the index up to which every watcher has read. One that has lost changes needs no more.
+    fn read_by_all(&self) -> u64 {
+        match self.readers.range(self.forgotten..).next() {
+            Some((index, _)) => *index,
+            // A manager replays its log before the first watcher exists.
+            None if self.readers.is_empty() => 0,
+            None => u64::MAX,
+        }
+    }
+
+    fn is_too_long(&self) -> bool {
+        let read = self.read_by_all();
         let is_read = self.changes.front().is_some_and(|it| it.index <= read);
         let exceeds_limits = self.changes.len() > RETAINED_CHANGES
             || self.events > RETAINED_EVENTS

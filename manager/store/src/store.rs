@@ -33,8 +33,6 @@ pub struct Watch {
     newest: watch::Receiver<Arc<State>>,
     history: Arc<Mutex<History>>,
     after: u64,
-    /// The value of `after` that the history knows. It is updated when the watch has caught up.
-    registered: u64,
 }
 
 /// The error that ends a watch.
@@ -133,13 +131,21 @@ impl Store {
         Ok(self.add_watch(&mut history, index))
     }
 
+    /// Returns a watch of all retained changes. Until it is read or dropped, it keeps them for a
+    /// caller that does not know its index yet.
+    #[must_use]
+    pub fn watch_retained(&self) -> Watch {
+        let mut history = self.history.lock();
+        let oldest = history.forgotten();
+        self.add_watch(&mut history, oldest)
+    }
+
     fn add_watch(&self, history: &mut History, after: u64) -> Watch {
         history.add_reader(after);
         Watch {
             newest: self.newest.subscribe(),
             history: self.history.clone(),
             after,
-            registered: after,
         }
     }
 
@@ -238,23 +244,21 @@ impl Watch {
             return Err(WatchError::Lagged { after: self.after });
         }
         let Some(found) = history.after(self.after) else {
-            if self.registered != self.after {
-                history.remove_reader(std::mem::replace(&mut self.registered, self.after));
-                history.add_reader(self.after);
-                let evicted = history.evict();
-                drop((history, evicted));
-            }
             return Ok(None);
         };
-        self.after = found.index;
         let state = found.state.clone();
-        Ok(Some(Change {
+        let change = Change {
             index: found.index,
             events: found.events.clone(),
             state: state.unwrap_or_else(|| self.newest.borrow().clone()),
             at: found.at,
             author: found.author.clone(),
-        }))
+        };
+        history.remove_reader(std::mem::replace(&mut self.after, change.index));
+        history.add_reader(self.after);
+        let evicted = history.evict();
+        drop((history, evicted));
+        Ok(Some(change))
     }
 
     /// Returns the index of the last delivered change, or of the initial state.
@@ -289,7 +293,7 @@ impl Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         let mut history = self.history.lock();
-        history.remove_reader(self.registered);
+        history.remove_reader(self.after);
         let evicted = history.evict();
         drop((history, evicted));
     }
@@ -445,14 +449,19 @@ mod tests {
             }
             versions.iter().filter(|it| it.strong_count() > 0).count() * MIB
         };
-        assert!((MIB..=READ_BYTES).contains(&kept_after(20)));
+        assert_eq!(kept_after(20), 20 * MIB, "before the first watch");
+        let retained = store.watch_retained();
         let (_, mut watch) = store.watch();
-        assert_eq!(kept_after(20), 20 * MIB);
-        assert_eq!(std::iter::from_fn(|| watch.try_next().unwrap()).count(), 20);
+        assert_eq!(kept_after(1), 21 * MIB);
+        drop(retained);
+        assert!((MIB..=READ_BYTES).contains(&kept_after(0)));
+        assert_eq!(kept_after(19), 20 * MIB);
+        let mut read = |count| (0..count).all(|_| watch.try_next().unwrap().is_some());
+        assert!(read(10));
+        assert_eq!(kept_after(0), 10 * MIB);
+        assert!(read(10));
         assert!(kept_after(0) <= READ_BYTES);
-        assert!(kept_after(140) <= RETAINED_BYTES);
+        assert!(kept_after(RETAINED_BYTES / MIB + 1) <= READ_BYTES);
         assert!(watch.try_next().is_err());
-        drop(watch);
-        assert!(kept_after(0) <= READ_BYTES);
     }
 }

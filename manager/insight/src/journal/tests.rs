@@ -45,11 +45,12 @@ async fn record(journal: &Journal, store: &Arc<Store>) {
     let cancel = CancellationToken::new();
     // A removed object has no timestamp, so the journal's clock supplies it.
     let clock: Clock = Arc::new(|| at(40));
-    let following = tokio::spawn(
-        journal
-            .clone()
-            .follow(Arc::clone(store), clock, cancel.clone()),
-    );
+    let following = tokio::spawn(journal.clone().follow(
+        Arc::clone(store),
+        store.watch_retained(),
+        clock,
+        cancel.clone(),
+    ));
     let index = store.state().index();
     while journal
         .read(Duration::ZERO, |_| true)
