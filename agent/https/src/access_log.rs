@@ -165,6 +165,12 @@ impl AccessLog {
         }
     }
 
+    /// Drops the counters of the services that are no longer routed.
+    pub fn retain_services(&self, is_routed: impl Fn(&str) -> bool) {
+        let requests = &mut self.queue.lock().requests;
+        requests.retain(|(service, _), _| service.as_deref().is_none_or(&is_routed));
+    }
+
     pub fn metrics(&self) -> ProxyMetrics {
         let queue = self.queue.lock();
         let requests =

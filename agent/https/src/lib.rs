@@ -77,6 +77,7 @@ impl Proxy {
             .table
             .swap(table.clone())
             .retire(&table, &routes.skipped);
+        self.0.log.retain_services(|name| table.has_service(name));
         self.0.table_changed.notify_waiters();
     }
 

@@ -267,6 +267,8 @@ async fn the_longest_prefix_of_whole_segments_wins() {
         counts,
         [("web".to_owned(), 2, 2), ("web/api".to_owned(), 2, 2)]
     );
+    site.proxy.set_routes(&ProxyRoutes::default());
+    assert_eq!(site.proxy.metrics().requests, []);
 }
 
 #[tokio::test]

@@ -148,6 +148,24 @@ impl Scheduler {
         }
     }
 
+    /// Forgets the failures of removed services. Their tasks can still fail after the removal.
+    pub(crate) fn forget_removed(&mut self, state: &State, events: &[Event]) {
+        for event in events {
+            let id = match event {
+                Event::Service { new: None, .. } => event.id(),
+                Event::Task {
+                    old: Some(task),
+                    new: None,
+                } => &task.service_id,
+                _ => continue,
+            };
+            let is_idle = self.services.get(id).is_some_and(|it| it.active.is_empty());
+            if is_idle && state.service(id).is_none() {
+                self.services.remove(id);
+            }
+        }
+    }
+
     /// Reverts an uncommitted decision, resetting the task to its version in `state`.
     pub(crate) fn revert(&mut self, state: &State, task_id: &str) {
         if let Some(task) = state.task(task_id) {
@@ -440,5 +458,19 @@ mod tests {
         let missing = r#"create data: error looking up volume plugin nas: plugin "nas" not found"#;
         assert_eq!(failures(missing), FAILURES_MAX as usize);
         assert_eq!(failures("no such image"), 1);
+    }
+
+    #[test]
+    fn the_failures_of_a_removed_service_go_with_its_tasks() {
+        let mut scheduler = Scheduler::default();
+        let task = Arc::new(Task::default());
+        scheduler.note_failure(&task);
+        assert_eq!(scheduler.services.len(), 1);
+        let removed = Event::Task {
+            old: Some(task),
+            new: None,
+        };
+        scheduler.forget_removed(&State::default(), &[removed]);
+        assert!(scheduler.services.is_empty());
     }
 }

@@ -52,7 +52,10 @@ pub(crate) async fn run(context: LoopContext) {
             () = tokio::task::yield_now(), if scheduler.was_cut() => continue,
         };
         let Some(changes) = fed else { return };
-        let observe = |_: &State, events: &[Event]| scheduler.observe(events);
+        let observe = |state: &State, events: &[Event]| {
+            scheduler.observe(events);
+            scheduler.forget_removed(state, events);
+        };
         budget.each(&changes, observe).await;
     }
 }
