@@ -35,9 +35,8 @@ pub(super) async fn of_service(
     let mut found = search(api, &request).await?;
     found.tasks.retain(|(_, task)| api.may_see(task));
     found.truncated &= tail.is_none();
-    for (_, task) in &found.tasks {
-        api.ended_tasks().insert(task.clone());
-    }
+    let tasks = found.tasks.iter().map(|(_, task)| task);
+    api.ended_tasks().extend(tasks);
     Ok(found)
 }
 
