@@ -161,7 +161,9 @@ fn bridge_settings(link: &str) -> [(String, &'static str); 2] {
 
 /// Returns the interfaces on which traffic for containers can arrive.
 pub(crate) fn uplinks<'a>(links: &'a [Link], ours: &[String]) -> impl Iterator<Item = &'a str> {
-    let own = links.iter().filter(|link| link.master.is_none());
+    // Unlike a port of a bridge or bond, a member of a VRF is routed with its own settings.
+    let is_vrf = move |index| links.iter().any(|it| it.index == index && it.kind == "vrf");
+    let own = links.iter().filter(move |it| it.master.is_none_or(is_vrf));
     own.map(|link| link.name.as_str()).filter(|name| {
         !["lo", INGRESS].contains(name)
             && !ours.iter().any(|ours| ours == name)

@@ -383,13 +383,12 @@ pub fn port(published: u32, target: u32) -> PortConfig {
     }
 }
 
-/// Polls until `fact` is true; panics after ten seconds.
+/// Polls until `fact` is true; panics after a minute.
 #[track_caller]
 pub fn eventually(what: &str, mut fact: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !fact() {
         let waited = begin.elapsed();
-        // An emulated machine needs more than ten seconds for one repair pass.
         assert!(waited < Duration::from_secs(60), "never came true: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }

@@ -485,8 +485,10 @@ async fn replies_stay_in_the_vrf_of_their_request() {
     }
     site.lab.hosts[0].ensure_sandbox(&site.local).await.unwrap();
     site.add_second_uplink();
+    // Forwarding is reset, because the node may have enabled it before `up1` joined the VRF.
     site.host(&format!(
         "ip link add blue up type vrf table 7; ip link set up1 master blue
+         sysctl -w net.ipv4.conf.up1.forwarding=0
          ip addr add 2001:db8:1::1/64 dev up1 nodad; ip route add default via 2001:db8:1::fe table 7
          sysctl -w net.ipv4.tcp_l3mdev_accept=1 net.ipv4.udp_l3mdev_accept=1
          {FIRST_DEFAULT}; {SECOND_TABLE}"
