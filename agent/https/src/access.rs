@@ -4,7 +4,6 @@
 
 mod apr1;
 mod delegate;
-mod spelling;
 pub mod users;
 
 use std::net::IpAddr;
@@ -14,12 +13,12 @@ use http::header::HeaderValue;
 use http::request::Parts;
 use http::{HeaderMap, Response, StatusCode};
 
-use self::spelling::Readings;
 use crate::access_log::Entry;
 use crate::answer::Refusal;
 use crate::client::Client;
 use crate::exchange::Content;
 use crate::route::Route;
+use crate::spelling::{self, Readings};
 use crate::table::Host;
 
 const NOT_ALLOWED: Refusal = (StatusCode::FORBIDDEN, "your address has no access");
@@ -58,16 +57,20 @@ pub fn guards(host: &Host, route: &Route, path: &str) -> Option<Vec<Arc<Route>>>
         true => Some(Readings::of(path.get(own.len()..)?)?),
         false => None,
     };
-    let applies = |other: &&Arc<Route>| {
-        let prefix = &other.spec.path;
-        // The task cannot tell a stripped path from one that has come through `other`.
-        let is_alias = other.service == route.service
+    let direct = (host.guarded.above(&readings)).filter(|other| other.spec.path.len() >= own.len());
+    // The task cannot tell a stripped path from one that has come through `other`.
+    let aliases = (stripped.iter().flat_map(|it| host.guarded.above(it))).filter(|other| {
+        other.service == route.service
             && other.spec.port == route.spec.port
             && !other.spec.strip_prefix
-            && stripped.iter().any(|it| it.may_be_below(prefix));
-        prefix == own || (prefix.len() >= own.len() && readings.may_be_below(prefix)) || is_alias
-    };
-    Some(host.guarded.iter().filter(applies).cloned().collect())
+    });
+    let mut guards = Vec::new();
+    for other in direct.chain(aliases) {
+        if !guards.iter().any(|known| Arc::ptr_eq(known, other)) {
+            guards.push(Arc::clone(other));
+        }
+    }
+    Some(guards)
 }
 
 /// Applies every rule of `guards`, the cheapest first.

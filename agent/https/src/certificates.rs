@@ -71,9 +71,12 @@ impl Certificates {
     /// Returns the host names whose certificate is unusable.
     pub fn replace(&self, new: &HostCertificates) -> Vec<String> {
         let (mut keys, mut unusable) = (BTreeMap::new(), Vec::new());
+        // Hosts with the same certificate share its key.
+        let mut parsed = BTreeMap::new();
         for certificate in &new.certificates {
-            match parse(&certificate.pem) {
-                Some(key) => drop(keys.insert(certificate.host.clone(), Arc::new(key))),
+            let key = parsed.entry(&certificate.pem[..]);
+            match key.or_insert_with_key(|pem| parse(pem).map(Arc::new)) {
+                Some(key) => drop(keys.insert(certificate.host.clone(), Arc::clone(key))),
                 None => unusable.push(certificate.host.clone()),
             }
         }

@@ -36,6 +36,7 @@ mod request;
 mod route;
 mod settings;
 mod shared;
+mod spelling;
 mod table;
 #[cfg(test)]
 mod tests;

@@ -11,6 +11,7 @@ use swarm_proto::v1::{ProxyRoute, ProxyRoutes};
 
 use crate::backend::Backend;
 use crate::route::{Route, Tiers};
+use crate::spelling::Prefixes;
 
 #[derive(Default)]
 pub struct Table {
@@ -27,7 +28,7 @@ pub struct Host {
     /// The length of the longest prefix.
     longest: usize,
     /// Those with access rules.
-    pub guarded: Vec<Arc<Route>>,
+    pub guarded: Prefixes<Arc<Route>>,
     /// Whether the certificate is from a secret.
     pub has_secret: bool,
 }
@@ -72,7 +73,7 @@ impl Table {
         host.longest = host.longest.max(route.spec.path.len());
         host.has_secret |= !route.spec.tls_secret.is_empty();
         if route.spec.has_access_rules() {
-            host.guarded.push(Arc::clone(&route));
+            host.guarded.insert(&route.spec.path, Arc::clone(&route));
         }
         (host.by_prefix).insert(route.spec.path.clone(), Arc::clone(&route));
         let service = self.services.entry(Arc::clone(&route.service));

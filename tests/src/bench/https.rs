@@ -20,6 +20,8 @@ const PROXIES: [(&str, u16); 3] = [("swarm", 443), ("Traefik", 8443), ("nginx", 
 const BACKEND_PORT: u16 = 8080;
 /// The number of routes of the large table, and of each service that fills it.
 const MANY_ROUTES: (usize, usize) = (1000, 100);
+/// The comparisons of the two tables in each round. A single one varies by more than their difference.
+const TABLE_TURNS: usize = 3;
 /// The task. It responds to an upload only after it has read it.
 const BACKEND_CONFIG: &str = "user root; pid /run/nginx.pid; events {}
     http { access_log off; keepalive_requests 1000000; server { listen 80; root /var/www/html;
@@ -91,7 +93,7 @@ fn compare(cluster: &Cluster, load: Load, rounds: usize, section: &mut Section) 
 fn compare_tables(cluster: &Cluster, rounds: usize, section: &mut Section) -> Result<()> {
     let (mut one, mut many) = (Measured::default(), Measured::default());
     let port = PROXIES[0].1;
-    for _ in 0..rounds {
+    for _ in 0..rounds * TABLE_TURNS {
         measure(cluster, Load::Http1, port, &mut one)?;
         let services = add_routes(cluster)?;
         measure(cluster, Load::Http1, port, &mut many)?;
@@ -103,6 +105,10 @@ fn compare_tables(cluster: &Cluster, rounds: usize, section: &mut Section) -> Re
     }
     let title = format!("requests with {} routes", MANY_ROUTES.0);
     section.add_samples(&format!("swarm, {title} per second"), &many.rate, None);
+    for (routes, it) in [(1, &one), (MANY_ROUTES.0, &many)] {
+        let cpu = format!("swarm, table of {routes}, CPU for each request in µs");
+        section.add_samples(&cpu, &it.cpu_micros, None);
+    }
     let ratio = many.rate.ratio_to(&one.rate);
     let title = format!("HTTPS: {title} / with one");
     section.headline(title, ratio, Goal::AtLeast(1.0));
@@ -113,13 +119,15 @@ fn compare_tables(cluster: &Cluster, rounds: usize, section: &mut Section) -> Re
     Ok(())
 }
 
-/// Fills the table, half with other host names and half with prefixes of the measured one. Returns the
-/// new services.
+/// Fills the table, half with other host names and half with protected prefixes of the measured one.
+/// Returns the new services.
 fn add_routes(cluster: &Cluster) -> Result<Vec<String>> {
     let (addr, mut services) = (cluster.addr("h1")?, Vec::new());
     for numbers in Vec::from_iter(1..MANY_ROUTES.0).chunks(MANY_ROUTES.1) {
         let routes = numbers.iter().map(|number| match number % 2 {
-            0 => format!("--route=host=shop.example,path=/{number},port=80,tls-secret=pem"),
+            0 => format!(
+                "--route=host=shop.example,path=/{number},allow=192.0.2.0/24,port=80,tls-secret=pem"
+            ),
             _ => format!("--route=host=n{number}.shop.example,port=80,tls-secret=pem"),
         });
         let mut flags = Vec::from_iter(routes);

@@ -3,6 +3,7 @@
 //! Servers differ in how often they decode, and in whether they ignore case, empty segments, trailing
 //! dots and ";" parameters. An access rule must hold for all of them.
 
+use foldhash::HashMap;
 use percent_encoding::percent_decode;
 
 /// The number of times that a path is decoded: by a web server, a framework and an application.
@@ -27,11 +28,45 @@ impl Readings {
         }
         Some(Self(readings))
     }
+}
 
-    /// Whether a server could take the path for `prefix`, or for one below it.
-    pub fn may_be_below(&self, prefix: &str) -> bool {
-        let prefix = simplest(prefix.as_bytes()).unwrap_or_default();
-        self.0.iter().any(|path| path.starts_with(&prefix))
+/// Values by path prefix. The time of a lookup does not depend on their number.
+pub struct Prefixes<T> {
+    by_simplest: HashMap<Vec<u8>, Vec<T>>,
+    /// The length of the longest key.
+    longest: usize,
+}
+
+impl<T> Default for Prefixes<T> {
+    fn default() -> Self {
+        Self {
+            by_simplest: HashMap::default(),
+            longest: 0,
+        }
+    }
+}
+
+impl<T> Prefixes<T> {
+    pub fn insert(&mut self, prefix: &str, value: T) {
+        // A prefix with ".." could stand for any path.
+        let key = simplest(prefix.as_bytes()).unwrap_or_else(|| vec![b'/']);
+        self.longest = self.longest.max(key.len());
+        self.by_simplest.entry(key).or_default().push(value);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.by_simplest.is_empty()
+    }
+
+    /// Returns the values of the prefixes at or below which a server could find the path, once for
+    /// each such reading.
+    pub fn above<'a>(&'a self, readings: &'a Readings) -> impl Iterator<Item = &'a T> {
+        let keys = readings.0.iter().flat_map(move |path| {
+            let ends = (0..path.len().min(self.longest)).filter(move |end| path[*end] == b'/');
+            ends.map(move |end| &path[..=end])
+        });
+        keys.filter_map(move |key| self.by_simplest.get(key))
+            .flatten()
     }
 }
 
@@ -74,7 +109,23 @@ mod tests {
     use super::*;
 
     fn is_admin(path: &str) -> Option<bool> {
-        Readings::of(path).map(|it| it.may_be_below("/Admin"))
+        matching(&["/Admin"], path).map(|found| !found.is_empty())
+    }
+
+    fn matching<'a>(all: &[&'a str], path: &str) -> Option<Vec<&'a str>> {
+        let mut prefixes = Prefixes::default();
+        for prefix in all {
+            prefixes.insert(prefix, *prefix);
+        }
+        Some(prefixes.above(&Readings::of(path)?).copied().collect())
+    }
+
+    #[test]
+    fn nested_prefixes_and_those_that_read_alike_all_match() {
+        let all = ["", "/x/..", "/a", "/A", "/a/b", "/a/b/c", "/ab", "/b"];
+        assert_eq!(matching(&all, "/a//B/d").unwrap(), all[..5]);
+        assert_eq!(matching(&all, "/a/b/c").unwrap(), all[..6]);
+        assert_eq!(matching(&all, "/").unwrap(), all[..2]);
     }
 
     #[test]
