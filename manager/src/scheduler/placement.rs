@@ -27,6 +27,8 @@ use super::volume_affinity::mounts::{lacks_plugin, local_names};
 const FAILURES_MAX: u32 = 5;
 /// Maximum number of failures remembered per service.
 const FAILURES_KEPT: usize = 4096;
+/// Number of removed nodes whose entries are not worth freeing.
+const REMOVED_NODES_KEPT: usize = 64;
 
 /// The resources that a task holds on its node.
 #[derive(Debug)]
@@ -78,6 +80,8 @@ struct WaitingGroup {
 pub struct Scheduler {
     nodes: Vec<NodeInfo>,
     by_id: HashMap<NodeId, u32>,
+    /// The number of `nodes` that have left the cluster.
+    nodes_removed: usize,
     services: HashMap<ServiceId, ServiceInfo>,
     tasks: HashMap<TaskId, TaskSeen>,
     waiting: BTreeMap<GroupKey, WaitingGroup>,
@@ -148,6 +152,12 @@ impl Scheduler {
         }
     }
 
+    /// Whether most of the known nodes have left the cluster. A node's index is never reused, so only
+    /// a new scheduler frees their entries.
+    pub(crate) fn is_mostly_stale(&self) -> bool {
+        self.nodes_removed > REMOVED_NODES_KEPT.max(self.nodes.len() / 2)
+    }
+
     /// Forgets the failures of removed services. Their tasks can still fail after the removal.
     pub(crate) fn forget_removed(&mut self, state: &State, events: &[Event]) {
         for event in events {
@@ -190,6 +200,7 @@ impl Scheduler {
 
     fn node_changed(&mut self, id: &str, node: Option<&Arc<Node>>) {
         self.node_mut(id).set(node.cloned());
+        self.nodes_removed += usize::from(node.is_none());
         self.try_all = true;
     }
 
@@ -472,5 +483,20 @@ mod tests {
         };
         scheduler.forget_removed(&State::default(), &[removed]);
         assert!(scheduler.services.is_empty());
+    }
+
+    #[test]
+    fn a_scheduler_is_stale_once_most_of_many_nodes_are_removed() {
+        for (nodes, removals) in [(70, REMOVED_NODES_KEPT + 1), (1000, 501)] {
+            let mut scheduler = Scheduler::default();
+            for number in 0..nodes {
+                scheduler.node_changed(&number.to_string(), Some(&Arc::default()));
+            }
+            for number in 0..removals {
+                assert!(!scheduler.is_mostly_stale());
+                scheduler.node_changed(&number.to_string(), None);
+            }
+            assert!(scheduler.is_mostly_stale());
+        }
     }
 }

@@ -57,5 +57,9 @@ pub(crate) async fn run(context: LoopContext) {
             scheduler.forget_removed(state, events);
         };
         budget.each(&changes, observe).await;
+        if scheduler.is_mostly_stale() {
+            feed = Feed::new(&context);
+            scheduler = Scheduler::new(feed.state());
+        }
     }
 }

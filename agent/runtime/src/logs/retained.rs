@@ -80,7 +80,7 @@ impl RetainedLogs {
 
     fn insert(&self, log: &Path, task: &Task) -> io::Result<()> {
         let mut index = self.index.lock();
-        if index.iter().any(|known| known.task_id == task.id) || !log.exists() {
+        if index.iter().any(|known| *known.task_id == task.id) || !log.exists() {
             return Ok(());
         }
         // Removing a task whose log has filled the disk must free that space.
@@ -137,7 +137,7 @@ impl RetainedLogs {
         self.remove(move |index| {
             let logs = index
                 .iter()
-                .filter(|log| services.contains(&log.service_id));
+                .filter(|log| services.contains(&*log.service_id));
             logs.map(|log| log.number).collect()
         })
         .await
@@ -147,8 +147,8 @@ impl RetainedLogs {
     #[must_use]
     pub fn services(&self) -> Vec<String> {
         let index = self.index.lock();
-        let services: BTreeSet<&String> = index.iter().map(|log| &log.service_id).collect();
-        services.into_iter().cloned().collect()
+        let services: BTreeSet<&str> = index.iter().map(|log| &*log.service_id).collect();
+        services.into_iter().map(str::to_owned).collect()
     }
 
     /// Returns the tasks whose logs do not expire, because they may be in the task history.
@@ -165,7 +165,7 @@ impl RetainedLogs {
     pub fn unpin(&self, tasks: Vec<String>) {
         let tasks = BTreeSet::from_iter(tasks);
         for log in self.index.lock().iter_mut() {
-            if tasks.contains(&log.task_id) {
+            if tasks.contains(&*log.task_id) {
                 log.pinned = None;
             }
         }
@@ -174,7 +174,7 @@ impl RetainedLogs {
     /// Returns the directory that holds a task's log.
     pub(crate) fn find(&self, task: &TaskId) -> Option<PathBuf> {
         let index = self.index.lock();
-        let found = index.iter().rfind(|log| log.task_id == **task)?;
+        let found = index.iter().rfind(|log| log.task_id == *task)?;
         Some(self.path(found.number, &found.task_id))
     }
 
@@ -225,7 +225,7 @@ impl RetainedLogs {
 
 fn is_match(log: &Entry, request: &ListRetainedLogsRequest) -> bool {
     log.bytes > 0
-        && (request.service_id.is_empty() || log.service_id == request.service_id)
+        && (request.service_id.is_empty() || *log.service_id == request.service_id)
         && log.task_id.starts_with(&request.task_prefix)
         && (request.since).is_none_or(|since| since_epoch(&since) <= log.ended + MTIME_LAG)
         && (request.until).is_none_or(|until| log.first_line < since_epoch(&until))
@@ -242,8 +242,8 @@ fn read_entry(path: &Path) -> Option<Entry> {
     let log = path.join(names::LOG);
     Some(Entry {
         number: number.parse().ok()?,
-        task_id: task.id.clone(),
-        service_id: task.service_id.clone(),
+        task_id: (&task.id).into(),
+        service_id: (&task.service_id).into(),
         bytes: size(&log).ok()?,
         task_bytes: task.encoded_len() as u64,
         first_line: first_time(&log).unwrap_or_default(),

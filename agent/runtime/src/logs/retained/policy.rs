@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use swarm_proto::defaults::{LOG_RETENTION, LOG_RETENTION_BYTES, TASK_HISTORY};
 use swarm_proto::v1::Task;
+use swarm_proto::{ServiceId, TaskId};
 use swarm_space::Room;
 
 /// Inodes of a small log: two directories, the task and one log file.
@@ -31,11 +32,13 @@ impl Default for LogRetention {
 }
 
 /// The index entry of a retained log. Times count from the Unix epoch.
-#[derive(Debug, Default)]
+///
+/// Unless it is pinned, it owns no allocation: one that lasts for days keeps a whole page resident.
+#[derive(Debug)]
 pub(super) struct Entry {
     pub number: u64,
-    pub task_id: String,
-    pub service_id: String,
+    pub task_id: TaskId,
+    pub service_id: ServiceId,
     pub bytes: u64,
     /// Size of the encoded task.
     pub task_bytes: u64,
@@ -158,13 +161,16 @@ mod tests {
         let each = runs.iter().flat_map(|run| std::iter::repeat_n(*run, run.1));
         let entries = each.zip(0..).map(|((service, _, bytes), number)| Entry {
             number,
-            service_id: service.to_owned(),
+            task_id: "task".into(),
+            service_id: service.into(),
             bytes,
             pinned: Some(Box::new(Task {
                 service_id: service.to_owned(),
                 ..Task::default()
             })),
-            ..Entry::default()
+            task_bytes: 0,
+            first_line: Duration::ZERO,
+            ended: Duration::ZERO,
         });
         let mut logs: Vec<Entry> = entries.collect();
         limit_pins(&mut logs);
@@ -238,5 +244,13 @@ mod tests {
         all.append(&mut runs);
         limit_pins(&mut all);
         assert!(all[0].pinned.is_some());
+    }
+
+    #[test]
+    fn the_size_limit_of_the_logs_bounds_their_index() {
+        let (logs, limit) = (logs(&[("crash", 2000, 1)]), 16 << 20);
+        let unpinned = logs.iter().filter(|log| log.pinned.is_none()).count();
+        let kept = unpinned - deleted(&logs, limit, FREE, 0).len();
+        assert!(kept > 1000 && (kept * size_of::<Entry>()) as u64 <= limit / 128);
     }
 }
