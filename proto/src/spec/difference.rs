@@ -26,7 +26,13 @@ impl Difference {
         let mut changes = Settings::compare(&old.task, &new.task, |settings, task| {
             settings.task(task.as_deref(), names);
         });
-        changes.extend(Settings::compare(old, new, Settings::service));
+        changes.extend(Settings::compare(
+            &(old, new),
+            &(new, old),
+            |settings, (spec, other)| {
+                settings.service_unlike(spec, Some(other));
+            },
+        ));
         if changes.iter().any(|change| change.topic == "image") {
             let repetition = format!("label {STACK_IMAGE_LABEL}");
             changes.retain(|change| change.label != repetition);

@@ -35,6 +35,12 @@ impl NetworkNames for Vec<Network> {
 impl Settings {
     /// Adds the settings of a service, except those that [`Self::task`] adds.
     pub fn service(&mut self, spec: &ServiceSpec) {
+        self.service_unlike(spec, None);
+    }
+
+    /// Like [`Self::service`], but omits the long groups that `other` has too. Every manager compares
+    /// the specs of every update, and most updates change one group.
+    pub(crate) fn service_unlike(&mut self, spec: &ServiceSpec, other: Option<&ServiceSpec>) {
         let ServiceSpec {
             annotations,
             task: _,
@@ -47,23 +53,30 @@ impl Settings {
             depends_on,
             routes,
             prefer_backends: _,
-        } = spec.clone();
-        mode(self.group("replicas"), service_mode.unwrap_or_default());
-        endpoint(self.group("ports"), endpoint_spec.unwrap_or_default());
-        let Routes { routes } = routes.unwrap_or_default();
-        self.group("routes")
-            .items("route", routes.iter().map(route));
-        let Annotations { name, labels } = annotations.unwrap_or_default();
-        self.group("labels").map("label", &labels);
-        schedule(self.group("schedule"), job_schedule.unwrap_or_default());
-        update_config(self.group("update rules"), "update", update);
-        // Without a configured order, a task that moves to another node may start first.
-        self.optional("update order", update.map(|config| config.order().word()));
-        update_config(self, "rollback", rollback);
-        self.value(
-            "rollback order",
-            rollback.unwrap_or_default().order().word(),
-        );
+        } = spec;
+        if other.is_none_or(|it| it.mode != *service_mode) {
+            mode(self.group("replicas"), service_mode.unwrap_or_default());
+        }
+        if other.is_none_or(|it| it.endpoint != *endpoint_spec) {
+            endpoint(
+                self.group("ports"),
+                endpoint_spec.clone().unwrap_or_default(),
+            );
+        }
+        let routes = routes.iter().flat_map(|Routes { routes }| routes);
+        self.group("routes").items("route", routes.map(route));
+        let none = Annotations::default();
+        let Annotations { name, labels } = annotations.as_ref().unwrap_or(&none);
+        self.group("labels").map("label", labels);
+        if other.is_none_or(|it| it.schedule != *job_schedule) {
+            schedule(
+                self.group("schedule"),
+                job_schedule.clone().unwrap_or_default(),
+            );
+        }
+        if other.is_none_or(|it| it.update != *update || it.rollback != *rollback) {
+            update_rules(self.group("update rules"), *update, *rollback);
+        }
         self.group("").value("name", name);
         self.items("dependency", depends_on.iter().map(dependency));
         let preference = Some(spec.backend_preference()).filter(|it| *it != BackendPreference::Any);
@@ -71,7 +84,7 @@ impl Settings {
             "preferred backends",
             preference.map(BackendPreference::word),
         );
-        let extra = Some(docker_extra).filter(|json| json != "{}");
+        let extra = Some(docker_extra.as_str()).filter(|json| *json != "{}");
         self.hidden("other Docker API fields", extra.unwrap_or_default());
     }
 
@@ -383,6 +396,21 @@ fn port(port: &PortConfig) -> String {
     let (protocol, mode) = (port.protocol().word(), port.publish_mode().word());
     let text = format!("{name} {}/{protocol} ({mode})", parts.join(":"));
     text.trim_start().to_owned()
+}
+
+fn update_rules(
+    settings: &mut Settings,
+    update: Option<UpdateConfig>,
+    rollback: Option<UpdateConfig>,
+) {
+    update_config(settings, "update", update);
+    // Without a configured order, a task that moves to another node may start first.
+    settings.optional("update order", update.map(|config| config.order().word()));
+    update_config(settings, "rollback", rollback);
+    settings.value(
+        "rollback order",
+        rollback.unwrap_or_default().order().word(),
+    );
 }
 
 /// Adds all fields but the order, whose default depends on `kind`.
