@@ -188,6 +188,9 @@ pub fn owners(wanted: &BTreeSet<u32>) -> BTreeMap<u32, (i32, String)> {
     let mut found = BTreeMap::new();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     for process in processes {
+        if found.len() == wanted.len() {
+            break;
+        }
         let name = process.file_name();
         let Some(pid) = name.to_str().and_then(|name| name.parse().ok()) else {
             continue;

@@ -32,19 +32,24 @@ const POSTROUTING: u32 = libc::NF_INET_POST_ROUTING as u32;
 pub fn table(family: Family, plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) -> Batch {
     let mut batch = Batch::of(family, INGRESS_TABLE);
     batch.replace_table();
-    add_ports(&mut batch, family, plan, open);
+    let has_closed = add_ports(&mut batch, family, plan, open);
     add_forwarding(&mut batch, family, plan, mtu);
     add_masquerading(&mut batch, family, plan);
-    add_rejects(&mut batch);
+    // These rules cost every packet to the host four lookups.
+    if has_closed {
+        add_rejects(&mut batch);
+    }
     batch
 }
 
 /// Adds the maps of published ports, and a round-robin DNAT chain for each port with backends.
-fn add_ports(batch: &mut Batch, family: Family, plan: &Plan, open: impl Fn(&Port) -> bool) {
+/// Returns whether a port has none.
+fn add_ports(batch: &mut Batch, family: Family, plan: &Plan, open: impl Fn(&Port) -> bool) -> bool {
     batch.add_verdict_map(PORTS, (TYPE_PROTO_PORT, 8));
     batch.add_verdict_map(PORTS_AT, address_protocol_and_port(family));
     batch.add_set(CLOSED, (TYPE_PROTO_PORT, 8), None);
     batch.add_set(CLOSED_AT, address_protocol_and_port(family), None);
+    let mut has_closed = false;
     for (port, backends) in plan.ports.iter().filter(|(port, _)| open(port)) {
         let backends: Vec<_> = backends
             .iter()
@@ -59,6 +64,7 @@ fn add_ports(batch: &mut Batch, family: Family, plan: &Plan, open: impl Fn(&Port
         };
         if backends.is_empty() {
             batch.add_elements(closed, &[(key(port), Value::None)]);
+            has_closed = true;
             continue;
         }
         let chain = chain_of(port);
@@ -76,6 +82,7 @@ fn add_ports(batch: &mut Batch, family: Family, plan: &Plan, open: impl Fn(&Port
         });
         batch.add_elements(ports, &[(key(port), Value::Jump(chain))]);
     }
+    has_closed
 }
 
 /// Returns the port as the rules of `family` must match it; `None` if they must ignore it.
@@ -113,7 +120,7 @@ fn add_forwarding(batch: &mut Batch, family: Family, plan: &Plan, mtu: u32) {
     for (chain, kind, number, priority) in [
         ("go-on", "filter", PREROUTING, MARK_PRIORITY),
         // DNAT reroutes a local packet at once, and drops it if there is no route.
-        ("before-dnat", "route", OUTPUT, -101),
+        ("before-dnat", "filter", OUTPUT, -101),
         ("go-on-local", "route", OUTPUT, MARK_PRIORITY),
     ] {
         batch.add_chain(chain, hook(kind, number, priority));
