@@ -41,3 +41,27 @@ impl EndedTaskCache {
         Task::decode(entry.encoded.as_slice()).ok()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_task_stays_until_a_request_finds_it_a_minute_old() {
+        let [old, recent] = ["old", "recent"].map(|id| Task {
+            id: id.to_owned(),
+            ..Task::default()
+        });
+        let cache = EndedTaskCache::default();
+        for task in [&old, &recent] {
+            cache.extend(std::iter::once(task));
+            tokio::time::advance(AGE_MAX / 2).await;
+        }
+        assert_eq!(cache.get("old"), Some(old));
+        cache.extend(std::iter::empty());
+        assert_eq!(
+            (cache.get("old"), cache.get("recent")),
+            (None, Some(recent))
+        );
+    }
+}

@@ -42,12 +42,16 @@ async fn open(dir: &Path, key: &DataKey, bytes_max: u64) -> Journal {
 
 /// Runs the journal until it has caught up with the store, then stops it.
 async fn record(journal: &Journal, store: &Arc<Store>) {
+    record_from(journal, store, store.watch_retained()).await;
+}
+
+async fn record_from(journal: &Journal, store: &Arc<Store>, retained: Watch) {
     let cancel = CancellationToken::new();
     // A removed object has no timestamp, so the journal's clock supplies it.
     let clock: Clock = Arc::new(|| at(40));
     let following = tokio::spawn(journal.clone().follow(
         Arc::clone(store),
-        store.watch_retained(),
+        retained,
         clock,
         cancel.clone(),
     ));
@@ -290,4 +294,24 @@ async fn the_failures_of_a_removed_service_are_forgotten() {
     write(&store, 70, [remove(ObjectKind::Service, "n")]);
     record(&journal, &store).await;
     assert!(journal.failures().is_empty());
+}
+
+#[tokio::test]
+async fn changes_that_others_read_while_the_journal_opens_are_recorded() {
+    let store = Store::new(State::default());
+    let retained = store.watch_retained();
+    let (_, mut other) = store.watch();
+    // Together they exceed what the store keeps of the changes that every watcher has read.
+    let names = Vec::from_iter((0..12).map(|number| format!("s{number}")));
+    for name in &names {
+        let mut large = service(name, name, &[]);
+        large.spec.as_mut().unwrap().docker_extra = "x".repeat(1 << 20);
+        write(&store, 1, [create(large)]);
+        other.try_next().unwrap();
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let journal = open(dir.path(), &DataKey::random(), BYTES_MAX).await;
+    record_from(&journal, &store, retained).await;
+    let recorded = events(&journal).await.into_iter().map(|event| event.name);
+    assert_eq!(Vec::from_iter(recorded), names);
 }
