@@ -6,7 +6,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::io::copy_bidirectional;
+use swarm_node_client::half_closed;
 
 use super::members::{Member, target, unreachable};
 use crate::hijack;
@@ -72,8 +72,8 @@ fn splice(mut response: Response<Incoming>, client: OnUpgrade) -> ApiResponse {
                 return;
             }
         };
-        let (mut client, mut node) = (TokioIo::new(client), TokioIo::new(node));
-        if let Err(error) = copy_bidirectional(&mut client, &mut node).await {
+        let (client, node) = (TokioIo::new(client), TokioIo::new(node));
+        if let Err(error) = half_closed::splice(client, node).await {
             // One side disconnected, which is routine.
             tracing::debug!(%error, "a forwarded stream was interrupted");
         }

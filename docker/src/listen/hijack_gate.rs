@@ -77,7 +77,11 @@ impl<C: AsyncWrite + Unpin> AsyncWrite for HijackGate<C> {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.poll_write_vectored(cx, &[IoSlice::new(buf)])
+        match buf {
+            // This asks whether the peer is gone. An empty `writev` never fails.
+            [] => Pin::new(&mut self.get_mut().connection).poll_write(cx, buf),
+            _ => self.poll_write_vectored(cx, &[IoSlice::new(buf)]),
+        }
     }
 
     fn poll_write_vectored(

@@ -2,6 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use swarm_docker_api::engine::exec::parse_detach_keys;
+use swarm_node_client::half_closed::HalfClose;
 use swarm_runtime::{ExecInput, ExecOutput, ExecSession};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
@@ -93,16 +94,19 @@ pub(super) async fn pass(client: Box<dyn Io>, session: ExecSession, streams: Str
         keys: streams.detach_keys.clone(),
         seen: 0,
     };
-    let stdin = streams.stdin;
-    let typing = async move {
-        if relay_input(&mut reader, &input, escape, stdin).await {
-            return;
+    let half_close = HalfClose::default();
+    let typing = async {
+        match relay_input(&mut reader, &input, escape, streams.stdin).await {
+            InputEnd::Detached => return,
+            // The process may read piped data long after its sender has left.
+            InputEnd::Closed { has_data: true } if !streams.tty => {}
+            InputEnd::Closed { .. } => half_close.set(),
         }
         // Keep relaying output after the input ends.
         std::future::pending::<()>().await;
     };
     let showing = async {
-        while let Some(next) = output.recv().await {
+        while let Ok(Some(next)) = half_close.unless_gone(&mut writer, output.recv()).await {
             let written = match &next {
                 ExecOutput::Stdout(data) => streams.written(Channel::Stdout, data),
                 ExecOutput::Stderr(data) => streams.written(Channel::Stderr, data),
@@ -122,31 +126,37 @@ pub(super) async fn pass(client: Box<dyn Io>, session: ExecSession, streams: Str
     }
 }
 
-/// Forwards the client's input. Returns `true` if the user detached, `false` at EOF.
+enum InputEnd {
+    Detached,
+    Closed { has_data: bool },
+}
+
+/// Forwards the client's input until it ends.
 async fn relay_input(
     reader: &mut (impl tokio::io::AsyncRead + Unpin),
     input: &mpsc::Sender<ExecInput>,
     mut escape: DetachDetector,
     wanted: bool,
-) -> bool {
-    let mut piece = vec![0; CHUNK_MAX];
+) -> InputEnd {
+    let (mut piece, mut has_data) = (vec![0; CHUNK_MAX], false);
     loop {
         match reader.read(&mut piece).await {
             Ok(0) | Err(_) => {
                 if wanted {
                     let _ = input.send(ExecInput::Close).await;
                 }
-                return false;
+                return InputEnd::Closed { has_data };
             }
             Ok(_) if !wanted => {}
             Ok(length) => {
+                has_data = true;
                 let (passed, left) = escape.pass(&piece[..length]);
                 if !passed.is_empty() && input.send(ExecInput::Stdin(passed)).await.is_err() {
                     // The process closed its stdin. The session continues until the output ends.
-                    return false;
+                    return InputEnd::Closed { has_data };
                 }
                 if left {
-                    return true;
+                    return InputEnd::Detached;
                 }
             }
         }
@@ -227,5 +237,26 @@ mod tests {
         client.read_to_end(&mut all).await.unwrap();
         assert_eq!(all, b"\x02\0\0\0\0\0\0\x03out");
         passing.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_session_ends_with_its_client_unless_piped_data_could_be_lost() {
+        for (tty, data, ends) in [
+            (false, "", true),
+            (true, "ls", true),
+            (false, "rows", false),
+        ] {
+            let (session, _typed, _emitted) = session();
+            let (mut client, ours) = tokio::io::duplex(1024);
+            let passing = tokio::spawn(pass(Box::new(ours), session, streams(tty)));
+            let wait = || tokio::time::sleep(std::time::Duration::from_mins(1));
+            client.write_all(data.as_bytes()).await.unwrap();
+            client.shutdown().await.unwrap();
+            wait().await;
+            assert!(!passing.is_finished());
+            drop(client);
+            wait().await;
+            assert_eq!(passing.is_finished(), ends);
+        }
     }
 }

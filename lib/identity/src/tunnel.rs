@@ -55,7 +55,7 @@ impl Tunnel {
         end: CancellationToken,
     ) -> Self {
         Self {
-            inbound: inbound.boxed(),
+            inbound: inbound.fuse().boxed(),
             rest: Bytes::new(),
             read_all: false,
             outbound: PollSender::new(outbound),
@@ -170,6 +170,11 @@ impl AsyncWrite for Tunnel {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         ready!(this.poll_room(cx))?;
+        if buf.is_empty() {
+            // After its last chunk, the peer's stream ends only when it drops the tunnel.
+            let is_gone = this.read_all && this.inbound.poll_next_unpin(cx).is_ready();
+            return Poll::Ready(if is_gone { Err(peer_closed()) } else { Ok(0) });
+        }
         let length = buf.len().min(CHUNK_MAX);
         let chunk = RelayChunk {
             data: Bytes::copy_from_slice(&buf[..length]),
@@ -267,5 +272,18 @@ mod tests {
         }
         assert_eq!(sent, CHUNKS * CHUNK_MAX);
         drop(far);
+    }
+
+    #[tokio::test]
+    async fn an_empty_write_tells_a_dropped_peer_from_a_half_closed_one() {
+        let (mut near, mut far, _end) = pair();
+        near.shutdown().await.unwrap();
+        far.read_to_end(&mut Vec::new()).await.unwrap();
+        assert_eq!(far.write(&[]).await.unwrap(), 0);
+        drop(near);
+        assert_eq!(
+            far.write(&[]).await.unwrap_err().kind(),
+            io::ErrorKind::BrokenPipe
+        );
     }
 }

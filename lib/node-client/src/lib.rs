@@ -3,6 +3,7 @@
 //! Each request spawns a task that drives its connection. The task ends when the response is
 //! complete or the connection is upgraded.
 
+pub mod half_closed;
 pub mod retained_logs;
 
 use std::io;

@@ -14,8 +14,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, Stream, StreamExt as _};
 use parking_lot::Mutex;
-use swarm_identity::tunnel::{CHUNK_MAX, CHUNKS};
+use swarm_identity::tunnel::CHUNKS;
 use swarm_identity::{Caller, Tunnel};
+use swarm_node_client::half_closed::splice;
 use swarm_node_client::{Io, Nodes};
 use swarm_proto::level::RELAY;
 use swarm_proto::v1::relay_client::RelayClient;
@@ -25,7 +26,6 @@ use swarm_proto::v1::{
 };
 use swarm_proto::{NodeId, SessionId};
 use swarm_store::Consensus;
-use tokio::io::copy_bidirectional_with_sizes;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -355,15 +355,13 @@ impl relay_server::Relay for Relay {
         let session = self.session(&node_id).ok_or_else(no_session)?;
         let opened =
             tokio::time::timeout(self.limit(), self.open_via_session(&node_id, session)).await;
-        let mut node = opened.map_err(|_| {
+        let node = opened.map_err(|_| {
             Status::unavailable("the node did not respond to the relayed request")
         })??;
-        let (mut caller, response) = self.tunnel(inbound);
+        let (caller, response) = self.tunnel(inbound);
         self.0.running.spawn(async move {
             // An error at either end closes the other.
-            let passed =
-                copy_bidirectional_with_sizes(&mut caller, &mut node, CHUNK_MAX, CHUNK_MAX).await;
-            if let Err(error) = passed {
+            if let Err(error) = splice(caller, node).await {
                 tracing::debug!(%error, node = %node_id, "a forwarded connection failed");
             }
         });

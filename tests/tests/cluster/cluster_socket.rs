@@ -4,6 +4,8 @@ use anyhow::{Result, ensure};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
 use swarm_tests::lab::wait_until;
 
+use crate::support::Commands as _;
+
 /// Runs `docker` against a host's cluster socket.
 fn docker(cluster: &Cluster, host: &str, line: &str) -> Result<String> {
     let socket = "unix:///run/swarm/cluster.sock";
@@ -158,4 +160,33 @@ fn unreachable_node_keeps_its_containers() -> Result<()> {
         let listed = docker(&cluster, "h1", status)?;
         Ok(listed.starts_with(&format!("{id} web Up")).then_some(()))
     })
+}
+
+#[test]
+fn attached_clients_that_disconnect_are_released_and_half_closed_ones_are_kept() -> Result<()> {
+    let cluster = Cluster::up(3, 2)?;
+    let run = "run -d --name=quiet --env=constraint:node==h3";
+    docker(&cluster, "h1", &format!("{run} {} sleep 1000", busybox()))?;
+    let pid = docker(&cluster, "h1", "inspect -f {{.State.Pid}} quiet")?;
+    let shim = cluster.host_sh("h3", &format!("ps -o ppid= -p {pid}"))?;
+    let count = format!("ls /proc/{}/fd | wc -l", shim.trim());
+    let before: usize = cluster.host_sh("h3", &count)?.trim().parse()?;
+    // One of the managers reaches h3 through the other.
+    let paths = [("h1", "cluster"), ("h2", "cluster"), ("h3", "docker")];
+    let client = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/abandoned.py");
+    for (host, socket) in paths {
+        let start =
+            format!("/usr/bin/python3 {client} /run/swarm/{socket}.sock quiet >/run/attach 2>&1 &");
+        cluster.host_sh(host, &start)?;
+        cluster.wait_script(host, "grep -x attached /run/attach")?;
+    }
+    cluster.wait_script(
+        "h3",
+        &format!("[ $({count}) -le {} ]", before + paths.len()),
+    )?;
+    docker(&cluster, "h1", "exec quiet sh -c 'echo late >/proc/1/fd/1'")?;
+    for (host, _) in paths {
+        cluster.wait_script(host, "grep -x late /run/attach")?;
+    }
+    Ok(())
 }

@@ -49,7 +49,9 @@ pub fn docker_stream(data: &[u8]) {
         detach_keys: if is(4) { KEYS.to_vec() } else { Vec::new() },
     };
     let script = Script::parse(rest);
-    let runtime = tokio::runtime::Builder::new_current_thread().build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build();
     let runtime = runtime.expect("a runtime can be made");
     let (received, taken) = runtime.block_on(play(&script, streams.clone()));
 
