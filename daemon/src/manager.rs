@@ -216,7 +216,7 @@ impl RunningManager {
         let raft = unless_stopped(stop, member)
             .await
             .context("cannot start the Raft member")?;
-        let for_journal = raft.store().watch_retained();
+        let for_journal = raft.store().hold_changes();
         let replica = Arc::downgrade(&raft);
         context.identity.trust().set_replica(Some(Box::new(move || {
             let known = replica.upgrade().map(|raft| quorum_recovery::known(&raft));

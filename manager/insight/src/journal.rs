@@ -27,7 +27,7 @@ use swarm_disk::{Disk, Threads};
 use swarm_identity::DataKey;
 use swarm_manager::clock::Clock;
 use swarm_proto::v1::{JournalEntry, ObjectKind};
-use swarm_store::{Change, Event, State, Store, Watch, WatchError};
+use swarm_store::{Change, ChangeHold, Event, State, Store, WatchError};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -149,11 +149,11 @@ impl Journal {
 
     /// Records the store's changes until cancelled.
     ///
-    /// `retained` is from [`Store::watch_retained`]; it keeps the changes while the journal opens.
+    /// `hold` has kept the changes while the journal opened.
     pub async fn follow(
         self,
         store: Arc<Store>,
-        retained: Watch,
+        hold: ChangeHold,
         clock: Clock,
         cancel: CancellationToken,
     ) {
@@ -163,7 +163,7 @@ impl Journal {
             self.pending.lock().after_gap = last > 0;
             store.watch_retained()
         });
-        drop(retained);
+        drop(hold);
         let (mut due, mut pending_bytes) = (None, 0);
         loop {
             let change = tokio::select! {

@@ -346,7 +346,7 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
         let now = (self.clock)();
         let wanted = EventFilter::new(&request);
         let store = context.consensus.store();
-        let _retained = store.watch_retained();
+        let _hold = store.hold_changes();
         let (past, from) = match (&request.since, &context.journal) {
             (Some(_), Some(journal)) => {
                 let found: Arc<parking_lot::Mutex<Vec<Happening>>> = Arc::default();
@@ -375,8 +375,7 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
         }
         let watch = store
             .watch_from(from)
-            .or_else(|_| store.watch_from(store.state().index()));
-        let watch = watch.map_err(|error| Status::aborted(error.to_string()))?;
+            .unwrap_or_else(|_| store.watch_retained());
         let end = wanted.until.map(|until| until.saturating_sub(now));
         let live = live(watch, wanted, Arc::clone(&self.clock)).take_until(async move {
             match end {

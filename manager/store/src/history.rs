@@ -51,6 +51,8 @@ pub(crate) struct History {
     forgotten: u64,
     /// The number of watchers by an index up to which they have read.
     readers: BTreeMap<u64, usize>,
+    /// The number of future watchers, for which no change counts as read.
+    pub holds: usize,
 }
 
 impl History {
@@ -59,6 +61,7 @@ impl History {
         *self = Self {
             forgotten: index,
             readers: std::mem::take(&mut self.readers),
+            holds: self.holds,
             ..Self::default()
         };
     }
@@ -126,12 +129,12 @@ impl History {
 
     /// Returns the index up to which every watcher has read. One that has lost changes needs no more.
     fn read_by_all(&self) -> u64 {
-        match self.readers.range(self.forgotten..).next() {
-            Some((index, _)) => *index,
-            // A manager replays its log before the first watcher exists.
-            None if self.readers.is_empty() => 0,
-            None => u64::MAX,
+        // A manager replays its log before the first watcher exists.
+        if self.holds > 0 || self.readers.is_empty() {
+            return 0;
         }
+        let slowest = self.readers.range(self.forgotten..).next();
+        slowest.map_or(u64::MAX, |(index, _)| *index)
     }
 
     fn is_too_long(&self) -> bool {

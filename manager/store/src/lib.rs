@@ -32,7 +32,7 @@ pub use kinds::{ResolveError, files_of, uses};
 pub use objects::{AnyObject, Event};
 pub use snapshot::{DecodeError, PIECE_MAX, split};
 pub use state::{Applied, State, is_older_than};
-pub use store::{Change, Store, Watch, WatchError};
+pub use store::{Change, ChangeHold, Store, Watch, WatchError};
 pub use swarm_proto::v1::{ObjectKind, Rejection};
 
 #[cfg(test)]

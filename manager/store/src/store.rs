@@ -35,6 +35,19 @@ pub struct Watch {
     after: u64,
 }
 
+/// Makes the store retain changes as for a watcher that lags, until it is dropped.
+#[derive(Debug)]
+pub struct ChangeHold(Arc<Mutex<History>>);
+
+impl Drop for ChangeHold {
+    fn drop(&mut self) {
+        let mut history = self.0.lock();
+        history.holds -= 1;
+        let evicted = history.evict();
+        drop((history, evicted));
+    }
+}
+
 /// The error that ends a watch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
@@ -131,8 +144,14 @@ impl Store {
         Ok(self.add_watch(&mut history, index))
     }
 
-    /// Returns a watch of all retained changes. Until it is read or dropped, it keeps them for a
-    /// caller that does not know its index yet.
+    /// Keeps the changes for a caller that does not know yet from which index it will watch.
+    #[must_use]
+    pub fn hold_changes(&self) -> ChangeHold {
+        self.history.lock().holds += 1;
+        ChangeHold(Arc::clone(&self.history))
+    }
+
+    /// Returns a watch of all retained changes.
     #[must_use]
     pub fn watch_retained(&self) -> Watch {
         let mut history = self.history.lock();
@@ -450,7 +469,7 @@ mod tests {
             versions.iter().filter(|it| it.strong_count() > 0).count() * MIB
         };
         assert_eq!(kept_after(20), 20 * MIB, "before the first watch");
-        let retained = store.watch_retained();
+        let retained = store.hold_changes();
         let (_, mut watch) = store.watch();
         assert_eq!(kept_after(1), 21 * MIB);
         drop(retained);
@@ -463,5 +482,21 @@ mod tests {
         assert!(kept_after(0) <= READ_BYTES);
         assert!(kept_after(RETAINED_BYTES / MIB + 1) <= READ_BYTES);
         assert!(watch.try_next().is_err());
+    }
+
+    #[test]
+    fn a_hold_outlasts_the_loss_of_the_oldest_changes() {
+        let store = store();
+        let (hold, (_, mut other)) = (store.hold_changes(), store.watch());
+        add(&store, 1);
+        for index in 2..RETAINED_CHANGES as u64 + 10 {
+            let mut new = Node::clone(store.state().node("node1").expect("added"));
+            new.description.get_or_insert_default().hostname = "x".repeat(4096);
+            store.commit(index, &transaction([update(new)])).unwrap();
+            while other.try_next().unwrap().is_some() {}
+        }
+        assert!(store.watch_from(10).is_ok());
+        drop(hold);
+        assert!(store.watch_from(10).is_err());
     }
 }

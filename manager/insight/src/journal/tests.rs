@@ -42,16 +42,16 @@ async fn open(dir: &Path, key: &DataKey, bytes_max: u64) -> Journal {
 
 /// Runs the journal until it has caught up with the store, then stops it.
 async fn record(journal: &Journal, store: &Arc<Store>) {
-    record_from(journal, store, store.watch_retained()).await;
+    record_from(journal, store, store.hold_changes()).await;
 }
 
-async fn record_from(journal: &Journal, store: &Arc<Store>, retained: Watch) {
+async fn record_from(journal: &Journal, store: &Arc<Store>, hold: ChangeHold) {
     let cancel = CancellationToken::new();
     // A removed object has no timestamp, so the journal's clock supplies it.
     let clock: Clock = Arc::new(|| at(40));
     let following = tokio::spawn(journal.clone().follow(
         Arc::clone(store),
-        retained,
+        hold,
         clock,
         cancel.clone(),
     ));
@@ -299,7 +299,7 @@ async fn the_failures_of_a_removed_service_are_forgotten() {
 #[tokio::test]
 async fn changes_that_others_read_while_the_journal_opens_are_recorded() {
     let store = Store::new(State::default());
-    let retained = store.watch_retained();
+    let hold = store.hold_changes();
     let (_, mut other) = store.watch();
     // Together they exceed what the store keeps of the changes that every watcher has read.
     let names = Vec::from_iter((0..12).map(|number| format!("s{number}")));
@@ -311,7 +311,7 @@ async fn changes_that_others_read_while_the_journal_opens_are_recorded() {
     }
     let dir = tempfile::tempdir().unwrap();
     let journal = open(dir.path(), &DataKey::random(), BYTES_MAX).await;
-    record_from(&journal, &store, retained).await;
+    record_from(&journal, &store, hold).await;
     let recorded = events(&journal).await.into_iter().map(|event| event.name);
     assert_eq!(Vec::from_iter(recorded), names);
 }
