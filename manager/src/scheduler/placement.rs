@@ -102,7 +102,16 @@ impl Scheduler {
         for node in state.nodes() {
             scheduler.node_changed(&node.id, Some(node));
         }
+        let mut failed = Vec::new();
         for task in state.tasks() {
+            match has_failed(task) {
+                true => failed.push(task),
+                false => scheduler.task_changed(None, Some(task)),
+            }
+        }
+        // A failure of another version erases the earlier ones, so their order matters.
+        failed.sort_by_key(|task| task.version());
+        for task in failed {
             scheduler.task_changed(None, Some(task));
         }
         scheduler
@@ -229,8 +238,8 @@ impl Scheduler {
         }
         let state = task.state();
         if is_terminal(state) {
-            let failed = matches!(state, TaskState::Failed | TaskState::Rejected);
-            if failed && !task.is_one_off() && old.is_none_or(|old| old.state() != state) {
+            if has_failed(task) && !task.is_one_off() && old.is_none_or(|old| old.state() != state)
+            {
                 self.note_failure(task);
             }
         } else if state >= TaskState::Assigned {
@@ -414,6 +423,10 @@ fn waits(tasks: &HashMap<TaskId, TaskSeen>, queued: &Arc<Task>) -> bool {
     }
 }
 
+fn has_failed(task: &Task) -> bool {
+    matches!(task.state(), TaskState::Failed | TaskState::Rejected)
+}
+
 fn is_active(task: &Task) -> bool {
     task.desired_state() <= TaskState::Running
 }
@@ -447,7 +460,8 @@ fn group_key(task: &Task) -> GroupKey {
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::TaskStatus;
+    use swarm_proto::v1::{TaskStatus, Version};
+    use swarm_store::testing::{create, node, report, service, task, transaction};
 
     use super::*;
 
@@ -498,5 +512,24 @@ mod tests {
             }
             assert!(scheduler.is_mostly_stale());
         }
+    }
+
+    #[test]
+    fn a_new_scheduler_counts_the_failures_of_the_version_that_failed_last() {
+        let mut actions = vec![create(node("n", "")), create(service("s", "web", &[]))];
+        for (id, index) in [("c", 1), ("b", 2), ("a", 2)] {
+            actions.push(create(Task {
+                node_id: "n".to_owned(),
+                spec_version: Some(Version { index }),
+                ..task(id, "s", &[])
+            }));
+            actions.push(report(id, TaskState::Failed, 1));
+        }
+        let mut state = State::default();
+        for (index, action) in (1..).zip(actions) {
+            state = state.apply(index, &transaction([action])).unwrap().state;
+        }
+        let known = &Scheduler::new(&state).services["s"];
+        assert_eq!((known.failed_version, known.failures.len()), (2, 2));
     }
 }
