@@ -162,11 +162,10 @@ fn listening() -> io::Result<Vec<SocketInfo>> {
     let chosen_from: u16 = first
         .and_then(|first| first.parse().ok())
         .unwrap_or(u16::MAX);
-    let mut waiting = sockets::owned_by_processes(libc::IPPROTO_TCP as u8)?;
-    let datagrams = sockets::owned_by_processes(libc::IPPROTO_UDP as u8)?.into_iter();
+    let mut waiting = sockets::listeners(libc::IPPROTO_TCP as u8)?;
+    let datagrams = sockets::listeners(libc::IPPROTO_UDP as u8)?.into_iter();
     // Skip ephemeral ports, which UDP clients bind only briefly.
     waiting.extend(datagrams.filter(|socket| socket.port < chosen_from));
-    waiting.retain(SocketInfo::is_listening);
     Ok(waiting)
 }
 

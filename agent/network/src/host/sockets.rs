@@ -57,12 +57,7 @@ pub struct SocketInfo {
 impl SocketInfo {
     /// Whether this is a listening TCP socket or an unconnected UDP socket.
     pub fn is_listening(&self) -> bool {
-        // The kernel reports an unconnected UDP socket as closed.
-        let waiting = match i32::from(self.protocol) {
-            libc::IPPROTO_TCP => LISTENING,
-            _ => CLOSED,
-        };
-        self.state == waiting
+        self.state == listening_state(self.protocol)
     }
 
     /// Whether the application can still write to the connection, or has yet to accept it.
@@ -86,8 +81,27 @@ impl SocketInfo {
 
 /// Lists the IPv4 and IPv6 sockets of a protocol in the calling thread's namespace.
 fn all(protocol: u8) -> io::Result<Vec<SocketInfo>> {
+    in_states(protocol, u32::MAX)
+}
+
+/// Lists the listening sockets that a process has open. The kernel skips its table of connections.
+pub fn listeners(protocol: u8) -> io::Result<Vec<SocketInfo>> {
+    let mut sockets = in_states(protocol, 1 << listening_state(protocol))?;
+    sockets.retain(|socket| socket.inode != 0);
+    Ok(sockets)
+}
+
+/// The kernel reports an unconnected UDP socket as closed.
+fn listening_state(protocol: u8) -> u8 {
+    match i32::from(protocol) {
+        libc::IPPROTO_TCP => LISTENING,
+        _ => CLOSED,
+    }
+}
+
+/// `states` has a bit for each wanted state.
+fn in_states(protocol: u8, states: u32) -> io::Result<Vec<SocketInfo>> {
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
-    const ALL_STATES: u32 = u32::MAX;
     const INFO: u16 = 2;
     const V6_ONLY: u16 = 11;
     const RETRANSMISSION_TIMER: u8 = 1;
@@ -105,7 +119,7 @@ fn all(protocol: u8) -> io::Result<Vec<SocketInfo>> {
         header[0] = family as u8;
         header[1] = protocol;
         header[2] = 1 << (INFO - 1);
-        header[4..8].copy_from_slice(&ALL_STATES.to_ne_bytes());
+        header[4..8].copy_from_slice(&states.to_ne_bytes());
         let mut request = Request::default();
         request.message(SOCK_DIAG_BY_FAMILY, DUMP, &header);
         let dumped = socket.dump(&request, |found| {
@@ -182,7 +196,7 @@ pub fn owned_by_processes(protocol: u8) -> io::Result<Vec<SocketInfo>> {
     Ok(sockets)
 }
 
-/// Maps socket inodes to the owning process's PID and a label such as "nginx (812)". Scans all of
+/// Maps socket inodes to the owning process's PID and a label such as "nginx (812)". Searches
 /// `/proc/*/fd`.
 pub fn owners(wanted: &BTreeSet<u32>) -> BTreeMap<u32, (i32, String)> {
     let mut found = BTreeMap::new();
