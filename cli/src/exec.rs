@@ -184,6 +184,16 @@ fn size() -> Option<ExecResize> {
     })
 }
 
+async fn forward_sizes(mut resized: Signal, input: mpsc::Sender<ExecRequest>) {
+    while let Some(()) = resized.recv().await
+        && let Ok(slot) = input.reserve().await
+    {
+        if let Some(size) = size() {
+            slot.send(message(exec_request::Message::Resize(size)));
+        }
+    }
+}
+
 async fn in_task(
     flags: &Exec,
     task: &str,
@@ -192,6 +202,9 @@ async fn in_task(
     daemon: &Daemon,
     unknown: Option<Unknown>,
 ) -> Result {
+    let watch = |kind| signal(kind).map_err(|error| format!("cannot watch for signals: {error}"));
+    // Before the size is read, so that no later change is missed.
+    let resized = watch(SignalKind::window_change())?;
     let start = ExecStart {
         task: task.to_owned(),
         command: command.to_vec(),
@@ -204,6 +217,9 @@ async fn in_task(
     let (input, requests) = mpsc::channel(QUEUE);
     // Cannot fail: the queue is empty.
     let _ = input.try_send(message(exec_request::Message::Start(start)));
+    if flags.tty {
+        tokio::spawn(forward_sizes(resized, input.clone()));
+    }
     if flags.interactive {
         let input = input.clone();
         tokio::spawn(async move {
@@ -226,8 +242,6 @@ async fn in_task(
         (Err(status), Some(unknown)) => return Err(unknown.explain(status, task)),
         (response, _) => response?.into_inner(),
     };
-    let watch = |kind| signal(kind).map_err(|error| format!("cannot watch for signals: {error}"));
-    let mut resized = watch(SignalKind::window_change())?;
     let in_raw_mode = flags.tty && flags.interactive && std::io::stdin().is_terminal();
     // Catch these signals in raw mode, so that the terminal is restored on exit.
     let mut ended = match in_raw_mode {
@@ -244,13 +258,6 @@ async fn in_task(
     let code = loop {
         let chunk = tokio::select! {
             chunk = output.message() => chunk?,
-            Some(()) = resized.recv(), if flags.tty => {
-                if let Some(size) = size() {
-                    // Drop the resize message if the queue is full; the next one corrects the size.
-                    let _ = input.try_send(message(exec_request::Message::Resize(size)));
-                }
-                continue;
-            }
             code = termination_signal(&mut ended) => return Err(Failure::Exit(code)),
             failure = writer.failed() => return Err(failure),
         };

@@ -261,6 +261,43 @@ impl Terminal {
             }
         }
     }
+
+    fn resize(&self, rows: u16, columns: u16) -> Result<()> {
+        let size = Winsize {
+            ws_row: rows,
+            ws_col: columns,
+            ws_xpixel: 0,
+            ws_ypixel: 0,
+        };
+        // SAFETY: the structure is of the type that this request reads.
+        ensure!(unsafe { libc::ioctl(self.master.as_raw_fd(), libc::TIOCSWINSZ, &size) } == 0);
+        Ok(())
+    }
+
+    fn wait_for_size(&mut self, size: &str) -> Result<()> {
+        wait_until(WAIT_TIMEOUT, "the new size is known inside", || {
+            self.press("stty size; echo again-$((1+1))\r")?;
+            let shown = self.shows("again-2")?;
+            ensure!(shown.contains(size), "the terminal shows {shown:?}");
+            Ok(Some(()))
+        })
+    }
+}
+
+#[test]
+fn a_resize_while_exec_starts_is_not_lost() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    cluster.create_service("h1", "box", 1, &format!("{} sleep 1000000", busybox()))?;
+    // Resizes the terminal just after the command has read its size, and before it continues.
+    let script = "strace -DD -o /run/trace -e trace=ioctl -e inject=ioctl:delay_exit=1s -P $(tty) swarm exec -it box.1 sh";
+    let (mut terminal, _slave, mut child) = Terminal::run(&cluster, "h1", &["sh", "-c", script])?;
+    // The first such call only tests for a terminal.
+    cluster.wait_script("h1", "[ $(grep -c TIOCGWINSZ /run/trace) -ge 2 ]")?;
+    terminal.resize(50, 80)?;
+    terminal.wait_for_size("50 80")?;
+    terminal.press("exit\r")?;
+    ensure!(child.wait()?.success());
+    Ok(())
 }
 
 #[test]
@@ -272,18 +309,8 @@ fn exec_with_a_tty_handles_resize_interrupt_and_hangup() -> Result<()> {
     // The container sees the terminal size, initially and after a resize.
     terminal.press("stty size; echo done-$((1+1))\r")?;
     ensure!(terminal.shows("done-2")?.contains("33 101"));
-    let size = Winsize {
-        ws_row: 50,
-        ws_col: 80,
-        ws_xpixel: 0,
-        ws_ypixel: 0,
-    };
-    // SAFETY: the structure is of the type that this request reads.
-    ensure!(unsafe { libc::ioctl(terminal.master.as_raw_fd(), libc::TIOCSWINSZ, &size) } == 0);
-    wait_until(WAIT_TIMEOUT, "the new size is known inside", || {
-        terminal.press("stty size; echo again-$((1+1))\r")?;
-        Ok(terminal.shows("again-2")?.contains("50 80").then_some(()))
-    })?;
+    terminal.resize(50, 80)?;
+    terminal.wait_for_size("50 80")?;
     // Ctrl-C reaches the process in the container, not `swarm`. The command prints when it is
     // ready, because a shell that has not started it yet would swallow the signal.
     terminal.press("sh -c 'echo ready-$((1+1)); exec sleep 1000000'\r")?;
