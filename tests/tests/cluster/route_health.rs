@@ -25,29 +25,23 @@ fn a_closed_port_and_sustained_errors_are_findings() -> Result<()> {
         cluster.wait_script("h1", &format!("{curl} -f '{page}?200'"))?;
     }
     let has = |code: &str| format!("swarm service ls | grep {code}");
-    let fail = format!(
-        "{h1} '{page}?500'; {h2} '{page}?500'; {}",
-        has("route-errors")
-    );
-    cluster.wait_script("h1", &fail)?;
+    // The nodes' periods are not aligned, so errors that have only just become sustained may cease to be.
+    let while_failing = |check: &str| {
+        cluster.wait_script(
+            "h1",
+            &format!("{h1} '{page}?500'; {h2} '{page}?500'; {check}"),
+        )
+    };
+    while_failing(&has("route-errors"))?;
     cluster.wait_script("h1", &has("route-refused"))?;
-    cluster.script(
-        "h1",
-        "{ swarm status || true; } | grep '^      1. see which requests fail'",
+    while_failing("{ swarm status || true; } | grep '^      1. see which requests fail'")?;
+    while_failing(
+        "swarm route ls --format '{{.Route}}:{{.State}}:{{.Certificate}}' | xargs |
+        grep -Fx 'shop.example:failing:valid shop.example/admin:refused:valid'",
     )?;
     let last =
         "swarm route logs --format json --status 2xx -n 2 shop.example | jq -r .Node | xargs";
-    cluster.expect(
-        "h1",
-        &[
-            (
-                "swarm route ls --format '{{.Route}}:{{.State}}:{{.Certificate}}' | xargs",
-                0,
-                "shop.example:failing:valid shop.example/admin:refused:valid",
-            ),
-            (last, 0, "h1 h2"),
-        ],
-    )?;
+    cluster.expect("h1", &[(last, 0, "h1 h2")])?;
     cluster.cli_fails(
         "h1",
         "route logs other.example",
