@@ -103,7 +103,7 @@ impl Puller {
     ) -> Result<ImageRecord, ImageError> {
         let reference = parse(image)?;
         if reference.digest().is_some()
-            && let Some(record) = self.local_images(&reference).await?.any()
+            && let Some(record) = &self.local_image(&reference).await?
             && self.store.has_content(record)
             && self
                 .store
@@ -190,6 +190,11 @@ impl Puller {
 
     async fn credentials(&self, image: &ImageRef, given: Option<&RegistryAuth>) -> Credentials {
         Credentials::find(&self.helpers, image.registry(), given).await
+    }
+
+    async fn local_image(&self, reference: &ImageRef) -> Result<Option<ImageRecord>, ImageError> {
+        let (store, reference) = (self.store.clone(), reference.clone());
+        blocking(move || local::find(&store, &reference)).await
     }
 
     async fn local_images(&self, reference: &ImageRef) -> Result<LocalImages, ImageError> {

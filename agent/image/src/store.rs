@@ -22,7 +22,7 @@
 mod content;
 mod sweep;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt as _;
@@ -344,7 +344,7 @@ impl ImageStore {
             && before.kept
         {
             record.kept = true;
-            let others = self.records()?.into_values();
+            let others = self.records()?;
             let mut others = others.filter(|other| other.reference != record.reference);
             if before.config != record.config && !others.any(|other| other.config == before.config)
             {
@@ -394,7 +394,7 @@ impl ImageStore {
     /// Returns an image with this digest, under any reference, if its configuration and layers are
     /// all present.
     pub(crate) fn find_digest(&self, digest: &str) -> Option<ImageRecord> {
-        self.records().ok()?.into_values().find(|record| {
+        self.records().ok()?.find(|record| {
             record.digests.iter().any(|known| known == digest) && self.is_complete(record)
         })
     }
@@ -431,16 +431,18 @@ impl ImageStore {
         sync_dir(&self.root.join("images"))
     }
 
-    /// Returns all records, keyed by file path.
-    pub(crate) fn records(&self) -> io::Result<BTreeMap<PathBuf, ImageRecord>> {
-        let mut records = BTreeMap::new();
-        for entry in fs::read_dir(self.root.join("images"))? {
-            let path = entry?.path();
-            if let Some(record) = read_record(&path) {
-                records.insert(path, record);
-            }
-        }
-        Ok(records)
+    /// Iterates over all records with their paths, in the order of the paths. Reads one at a time,
+    /// because a node may have thousands.
+    fn stored_records(&self) -> io::Result<impl Iterator<Item = (PathBuf, ImageRecord)> + use<>> {
+        let entries = fs::read_dir(self.root.join("images"))?;
+        let paths: io::Result<BTreeSet<PathBuf>> = entries.map(|it| Ok(it?.path())).collect();
+        let read = |path: PathBuf| read_record(&path).map(|record| (path, record));
+        Ok(paths?.into_iter().filter_map(read))
+    }
+
+    /// Iterates over all records, in a stable order.
+    pub(crate) fn records(&self) -> io::Result<impl Iterator<Item = ImageRecord> + use<>> {
+        Ok(self.stored_records()?.map(|(_, record)| record))
     }
 
     /// Reads the image's configuration.
@@ -460,7 +462,7 @@ impl ImageStore {
     /// Sets the last-use time of the image with this configuration digest to now. Called when one
     /// of its containers is removed.
     pub fn touch_image(&self, config: &str) -> io::Result<()> {
-        for (path, record) in self.records()? {
+        for (path, record) in self.stored_records()? {
             if record.config == config {
                 File::open(path)?.set_modified(SystemTime::now())?;
             }

@@ -88,7 +88,7 @@ impl Puller {
     async fn has_image(&self, id: &str) -> Result<bool, ImageError> {
         let (store, id) = (self.store.clone(), id.to_owned());
         blocking(move || {
-            let mut records = store.records()?.into_values();
+            let mut records = store.records()?;
             Ok(records.any(|record| record.config == id && store.is_complete(&record)))
         })
         .await

@@ -57,12 +57,8 @@ impl LocalImages {
     /// Reads the store's records. Blocks.
     pub fn read(store: &ImageStore, reference: &ImageRef) -> io::Result<Self> {
         let whole = reference.whole();
-        let all: Vec<ImageRecord> = store.records()?.into_values().collect();
-        let is_named = |record: &&ImageRecord| match reference.digest() {
-            Some(pin) => digests_of(record).any(|digest| digest == pin),
-            None => record.reference == whole,
-        };
-        let named = all.iter().filter(is_named);
+        let all: Vec<ImageRecord> = store.records()?.collect();
+        let named = all.iter().filter(|it| is_named(it, reference));
         let mut matching: Vec<_> = named.filter(|it| store.is_complete(it)).cloned().collect();
         matching.sort_by_key(|record| record.reference != whole);
         Ok(Self {
@@ -74,8 +70,8 @@ impl LocalImages {
 
     /// Like [`Self::read`], for an image ID, which belongs to no repository.
     pub fn with_id(store: &ImageStore, id: &str) -> io::Result<Self> {
-        let mut all: Vec<ImageRecord> = store.records()?.into_values().collect();
-        all.retain(|record| record.config == id && store.is_complete(record));
+        let is_wanted = |it: &ImageRecord| it.config == id && store.is_complete(it);
+        let all: Vec<ImageRecord> = store.records()?.filter(is_wanted).collect();
         Ok(Self {
             repository: String::new(),
             matching: all.clone(),
@@ -118,6 +114,25 @@ impl LocalImages {
 
     fn is_in_repository(&self, record: &ImageRecord) -> bool {
         repository_of(&record.reference) == self.repository
+    }
+}
+
+/// Returns the complete image that `reference` names, whoever may use it. Reads the other records
+/// only for a digest that is not stored under this reference. Blocks.
+pub(super) fn find(store: &ImageStore, reference: &ImageRef) -> io::Result<Option<ImageRecord>> {
+    let own = store.find(&reference.whole());
+    let own = own.filter(|it| is_named(it, reference));
+    if own.is_some() || reference.digest().is_none() {
+        return Ok(own);
+    }
+    let mut records = store.records()?;
+    Ok(records.find(|it| is_named(it, reference) && store.is_complete(it)))
+}
+
+fn is_named(record: &ImageRecord, reference: &ImageRef) -> bool {
+    match reference.digest() {
+        Some(pin) => digests_of(record).any(|digest| digest == pin),
+        None => record.reference == reference.whole(),
     }
 }
 

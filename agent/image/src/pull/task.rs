@@ -65,16 +65,21 @@ impl Puller {
             return self.find_by_id(image, auth, rules).await;
         }
         let reference = parse(image)?;
-        let local = self.local_images(&reference).await?;
+        let local = self.local_image(&reference).await?;
         if rules.in_cluster {
-            return match local.any() {
+            return match &local {
                 Some(record) => self.adopt(&reference, record).await,
                 None => Box::pin(self.receive(image, peers, None)).await,
             };
         }
-        let usable = |verdict| match rules.restricted {
-            true => local.accessible(auth, verdict),
-            false => local.any(),
+        // The rights of a restricted task can come from any record of the same image.
+        let restricted_to = match rules.restricted {
+            true => Some(self.local_images(&reference).await?),
+            false => None,
+        };
+        let usable = |verdict| match &restricted_to {
+            Some(images) => images.accessible(auth, verdict),
+            None => local.as_ref(),
         };
         let prefers_local = match rules.policy {
             PullPolicy::Always => false,
@@ -85,7 +90,7 @@ impl Puller {
             return self.adopt(&reference, record).await;
         }
         if rules.policy == PullPolicy::Never {
-            return Err(ImageError::Invalid(match local.any() {
+            return Err(ImageError::Invalid(match &local {
                 Some(_) => format!("cannot use {image} with the pull policy \"never\": {NO_RIGHT}"),
                 None => format!(
                     "No such image: {image}: the pull policy is \"never\"; load or pull the image on this node, or change the policy"
@@ -103,9 +108,9 @@ impl Puller {
             restricted: rules.restricted,
             patience,
         };
-        let reusable = match rules.restricted {
-            true => Reusable::of(&self.store, local.visible(auth)).await?,
-            false => Reusable::All,
+        let reusable = match &restricted_to {
+            Some(images) => Reusable::of(&self.store, images.visible(auth)).await?,
+            None => Reusable::All,
         };
         let pull = async {
             let pull = Pull {
@@ -127,7 +132,7 @@ impl Puller {
         if !may_fall_back {
             return Err(error);
         }
-        if local.any().is_none() {
+        if local.is_none() {
             // While the registry is down, a pinned image can still come from a node that runs it.
             if verdict == Verdict::Undecided && !rules.restricted && reference.digest().is_some() {
                 return Box::pin(self.receive(image, peers, None))

@@ -273,7 +273,7 @@ fn put_image(
     content: &Content,
     mut names: Vec<String>,
 ) -> io::Result<()> {
-    let mut known: Vec<ImageRecord> = store.records()?.into_values().collect();
+    let mut known: Vec<ImageRecord> = store.records()?.collect();
     known.retain(|it| it.config == record.config);
     known.sort_by_key(|it| !names.contains(&it.reference));
     let (complete, incomplete): (Vec<_>, Vec<_>) =

@@ -51,7 +51,7 @@ impl NamedImage {
 /// Returns all images whose configuration and layers are present, by ID.
 pub(super) fn all(store: &ImageStore) -> io::Result<BTreeMap<String, NamedImage>> {
     let mut images: BTreeMap<String, NamedImage> = BTreeMap::new();
-    for record in store.records()?.into_values() {
+    for record in store.records()? {
         if store.is_complete(&record) {
             let id = record.config.clone();
             let image = images.entry(id.clone()).or_insert(NamedImage {

@@ -36,7 +36,7 @@ impl ImageStore {
             .iter()
             .map(|layer| Self::layer_name(layer).to_owned())
             .collect();
-        for (path, record) in self.records()? {
+        for (path, record) in self.stored_records()? {
             let used = record.kept
                 || reserved.contains(&record.reference)
                 || keep.contains(&record.reference)

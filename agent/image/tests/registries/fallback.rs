@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use swarm_proto::v1::PullPolicy;
 use swarm_test_registry::{Fault, Registry, digest};
 
@@ -101,4 +102,25 @@ async fn always_asks_the_registry_for_a_pinned_image_too() {
     let refused = node.task_with(&pinned, PullPolicy::Always).await;
     assert_fails(refused, "no such image");
     node.task(&pinned).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_task_finds_its_image_without_reading_the_records_of_others() {
+    let (node, registry) = (Node::new(), public());
+    let [app, other] = ["app", "other"].map(|name| {
+        let (name, digest) = put(&registry, name);
+        format!("{name}@{digest}")
+    });
+    node.task(&other).await.unwrap();
+    let reads = Inotify::init(InitFlags::IN_NONBLOCK).unwrap();
+    for record in std::fs::read_dir(node.dir.path().join("store/images")).unwrap() {
+        let path = record.unwrap().path();
+        reads.add_watch(&path, AddWatchFlags::IN_OPEN).unwrap();
+    }
+    // The first pull looks for the digest under other names.
+    let id = node.task(&app).await.unwrap();
+    assert!(reads.read_events().is_ok());
+    assert_eq!(node.task(&app).await.unwrap(), id);
+    node.images.pulled(&app).await.unwrap();
+    assert_eq!(reads.read_events().err(), Some(nix::Error::EAGAIN));
 }

@@ -147,7 +147,9 @@ impl RetainedLogs {
     #[must_use]
     pub fn services(&self) -> Vec<String> {
         let index = self.index.lock();
-        let services: BTreeSet<&str> = index.iter().map(|log| &*log.service_id).collect();
+        // `collect` would first copy and sort an ID for every log.
+        let mut services = BTreeSet::<&str>::new();
+        services.extend(index.iter().map(|log| &*log.service_id));
         services.into_iter().map(str::to_owned).collect()
     }
 
