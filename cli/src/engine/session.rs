@@ -57,6 +57,13 @@ pub async fn relay(
     let mut typing = pin!(forward_input(sender, options, &left));
     let mut showing = pin!(show(reader, options.tty));
     resize(engine, options).await;
+    // A resize queues behind the input, which the process may not read until its output is shown.
+    let mut resizing = pin!(async {
+        while resized.recv().await.is_some() {
+            resize(engine, options).await;
+        }
+        std::future::pending::<std::convert::Infallible>().await
+    });
     loop {
         tokio::select! {
             shown = &mut showing => {
@@ -64,7 +71,7 @@ pub async fn relay(
                 break;
             }
             never = &mut typing => match never {},
-            Some(()) = resized.recv(), if options.tty => resize(engine, options).await,
+            never = &mut resizing => match never {},
             name = signals.next() => match &options.signals_to {
                 Some(container) if raw.is_none() => {
                     let kill = ApiRequest::post(&["containers", container, "kill"]).with("signal", name.0);

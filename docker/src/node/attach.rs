@@ -113,7 +113,7 @@ pub(super) async fn pass(client: Box<dyn Io>, session: ExecSession, streams: Str
                 ExecOutput::Exit(_) => break,
             };
             if let Some(written) = written
-                && writer.write_all(&written).await.is_err()
+                && (writer.write_all(&written).await.is_err() || writer.flush().await.is_err())
             {
                 return;
             }
@@ -258,5 +258,16 @@ mod tests {
             wait().await;
             assert_eq!(passing.is_finished(), ends);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_prompt_does_not_stay_in_the_buffer_of_a_connection() {
+        let (session, _typed, emitted) = session();
+        let (mut client, ours) = tokio::io::duplex(1024);
+        let buffered = tokio::io::BufWriter::new(ours);
+        tokio::spawn(pass(Box::new(buffered), session, streams(true)));
+        emitted.send(ExecOutput::Stdout("$".into())).await.unwrap();
+        let shown = tokio::time::timeout(std::time::Duration::from_mins(1), client.read_u8());
+        assert_eq!(shown.await.unwrap().unwrap(), b'$');
     }
 }

@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::process::CommandExt as _;
 use std::sync::mpsc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use nix::pty::{OpenptyResult, Winsize, openpty};
@@ -246,6 +246,16 @@ impl Terminal {
         Ok(self.master.write_all(keys.as_bytes())?)
     }
 
+    /// Pastes endless text, and returns once none has been accepted for a second.
+    fn paste_until_blocked(&self) -> Result<()> {
+        let (mut keyboard, (sender, progress)) = (self.master.try_clone()?, mpsc::channel());
+        std::thread::spawn(move || {
+            while keyboard.write_all(&[b'x'; 4096]).is_ok() && sender.send(()).is_ok() {}
+        });
+        while progress.recv_timeout(Duration::from_secs(1)).is_ok() {}
+        Ok(())
+    }
+
     /// Waits until the terminal shows `what`, and consumes and returns the output up to there.
     fn shows(&mut self, what: &str) -> Result<String> {
         let end = Instant::now() + WAIT_TIMEOUT;
@@ -282,6 +292,30 @@ impl Terminal {
             Ok(Some(()))
         })
     }
+}
+
+#[test]
+fn a_resize_behind_unread_input_does_not_stop_the_output() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let image = busybox();
+    cluster.create_service("h1", "box", 1, &format!("{image} sleep 1000000"))?;
+    cluster.swarm(
+        "h1",
+        &["run", "-d", "--name=solo", &image, "sleep", "1000000"],
+    )?;
+    for name in ["box.1", "solo"] {
+        let script = "stty raw -echo; mkfifo /pipe; echo ready; cat /pipe; exec sleep 1000000";
+        let argv = ["swarm", "exec", "-it", name, "sh", "-c", script];
+        let (mut terminal, _slave, mut child) = Terminal::run(&cluster, "h1", &argv)?;
+        terminal.shows("ready")?;
+        terminal.paste_until_blocked()?;
+        terminal.resize(50, 80)?;
+        cluster.sh("h1", name, "echo answer >/pipe")?;
+        terminal.shows("answer")?;
+        child.kill()?;
+        child.wait()?;
+    }
+    Ok(())
 }
 
 #[test]
