@@ -38,6 +38,16 @@ impl NetnsDir {
     pub fn sandbox(&self, owner: &Owner) -> PathBuf {
         self.0.join(label(owner))
     }
+
+    /// Whether a task has a namespace file. A directory that cannot be read has none.
+    pub fn has_tasks(&self) -> bool {
+        let mut files = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
+        files.any(|file| {
+            let name = file.file_name();
+            let name = name.to_string_lossy();
+            !name.starts_with(STANDALONE_PREFIX) && !name.starts_with(NETWORK_PREFIX)
+        })
+    }
 }
 
 /// Whether the owner is a standalone container.

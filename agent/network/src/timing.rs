@@ -149,8 +149,8 @@ pub(crate) const HTTPS_END_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a response from the DNS server process.
 pub(crate) const DNS_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long after swarmd starts the old DNS server or its sockets are kept for sandboxes that the
-/// agent has not listed yet.
+/// How long the old DNS server of a node without tasks, and the sockets of a replaced server, are
+/// kept for sandboxes that have not been listed yet.
 pub(crate) const DNS_ADOPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which a TCP connection without a query is closed.
 pub(crate) const DNS_IDLE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -24,7 +24,7 @@ use self::updater::Updater;
 use super::wire::{NetworkRecords, SandboxDns, ServiceRecord, Subnet, TaskRecord};
 use crate::config::DataplaneConfig;
 use crate::helper::Supervisor;
-use crate::naming::{STANDALONE_PREFIX, label};
+use crate::naming::{NetnsDir, STANDALONE_PREFIX, label};
 use crate::timing::TRIAL_TIMEOUT;
 use crate::{NetworkError, NetworkView, SandboxSpec};
 
@@ -55,6 +55,7 @@ impl DnsClient {
             jobs,
             cancel: cancel.clone(),
             started: Instant::now(),
+            had_tasks: NetnsDir::new(&config.run_dir).has_tasks(),
         };
         Self {
             desired,

@@ -307,30 +307,54 @@ async fn dns_recovers_after_agent_and_dns_server_both_died() {
     lab.end().await;
 }
 
+/// Starts a fake server that replies to each handshake with these hexadecimal bytes.
+async fn fake_server(run_dir: &Path, reply: &str) -> tokio::process::Child {
+    let script = "import socket,sys\n\
+        s=socket.socket(socket.AF_UNIX); s.bind(sys.argv[1]); s.listen()\n\
+        print('ready', flush=True)\n\
+        while True:\n c,_=s.accept(); c.recv(100); c.send(bytes.fromhex(sys.argv[2]))";
+    let mut server = tokio::process::Command::new("python3")
+        .args(["-c", script])
+        .arg(run_dir.join("names.sock"))
+        .arg(reply)
+        .stdout(std::process::Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let ready = tokio::io::AsyncReadExt::read_u8(server.stdout.as_mut().unwrap());
+    ready.await.unwrap();
+    server
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_dns_server_stays_until_a_slow_agent_has_listed_its_tasks() {
+    let (mut lab, view, one, _) = two_hosts().await;
+    lab.hosts.remove(0).close().await;
+    let run_dir = lab.run_dir(1);
+    let pid = nix::unistd::Pid::from_raw(helper(&run_dir).unwrap());
+    nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).unwrap();
+    std::fs::remove_file(run_dir.join("names.sock")).unwrap();
+    // `Reply::Hello(7)`
+    let mut older = fake_server(&run_dir, "000000020007").await;
+    let new = lab.start(1).await;
+    new.reconcile_standalone(vec![], vec![]).await.unwrap();
+    let beyond_adopt_timeout = Duration::from_secs(12);
+    let ended = tokio::time::timeout(beyond_adopt_timeout, older.wait()).await;
+    assert!(ended.is_err(), "{ended:?}");
+    new.reconcile(vec![spec(&[&view], 11)]).await.unwrap();
+    new.set_network(view.clone()).await.unwrap();
+    older.wait().await.unwrap();
+    let (found, _) = resolve(&one.netns, "web").unwrap();
+    assert_eq!(found, addrs(&["10.77.0.200"]));
+    lab.hosts.insert(0, new);
+    lab.end().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dns_server_with_an_invalid_handshake_is_replaced() {
     let lab = Lab::new(1).await;
-    // A fake server that replies to the handshake with an invalid, empty frame.
-    let path = lab.run_dir(1).join("names.sock");
-    let stranger = std::process::Command::new("python3")
-        .args([
-            "-c",
-            "import socket,sys\n\
-             s=socket.socket(socket.AF_UNIX); s.bind(sys.argv[1]); s.listen()\n\
-             print('ready', flush=True)\n\
-             while True:\n c,_=s.accept(); c.recv(100); c.send(bytes(4))",
-        ])
-        .arg(&path)
-        .stdout(std::process::Stdio::piped())
-        .spawn();
-    let mut stranger = stranger.unwrap();
-    let mut ready = [0; 5];
-    stranger
-        .stdout
-        .as_mut()
-        .unwrap()
-        .read_exact(&mut ready)
-        .unwrap();
+    let empty_frame = "00000000";
+    let mut stranger = fake_server(&lab.run_dir(1), empty_frame).await;
     let mut view = network("a", "10.77.0.0/24", 5000, false);
     add_task(&mut view, 11, 1);
     lab.set_network(&view).await;
@@ -340,7 +364,7 @@ async fn a_dns_server_with_an_invalid_handshake_is_replaced() {
         .unwrap();
     let (found, _) = resolve(&one.netns, "web").unwrap();
     assert_eq!(found, addrs(&["10.77.0.200"]));
-    stranger.wait().unwrap();
+    stranger.wait().await.unwrap();
     lab.end().await;
 }
 

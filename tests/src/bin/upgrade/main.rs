@@ -94,12 +94,12 @@ fn main() -> Result<()> {
         written.check(&cluster, host)?;
     }
     let (good, bad, why) = fetcher.stop(&cluster, WORKER)?;
+    // First, because a replaced container would explain failed requests.
+    check_old_containers(&cluster, &before, &confined)?;
     ensure!(
         bad == 0 && good > 100,
         "{good} requests were answered, {bad} failed: {why}"
     );
-
-    check_old_containers(&cluster, &before, &confined)?;
     check_new_features(&cluster)?;
     match traffic {
         Some(traffic) => traffic.finish(&cluster)?,

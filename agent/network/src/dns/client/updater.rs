@@ -29,6 +29,8 @@ pub(super) struct Updater {
     pub(super) jobs: mpsc::Receiver<Job>,
     pub(super) cancel: CancellationToken,
     pub(super) started: Instant,
+    /// Whether a previous agent has left sandboxes of tasks.
+    pub(super) had_tasks: bool,
 }
 
 struct Connection {
@@ -200,7 +202,11 @@ impl Updater {
             let awaits_tables = desired.networks.values().any(Option::is_none);
             return awaits_tables.then_some(Duration::MAX);
         }
-        // Limit the wait for the managers' task list: a node outside a swarm never receives one.
+        // The agent of a busy or locked node can take any time to list its tasks.
+        if self.had_tasks {
+            return Some(Duration::MAX);
+        }
+        // A node outside a swarm never lists any.
         DNS_ADOPT_TIMEOUT.checked_sub(self.started.elapsed())
     }
 
