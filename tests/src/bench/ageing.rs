@@ -54,10 +54,18 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     let rounds = bench.ageing_rounds;
     let mut workload = Workload::start()?;
     let mut run = Run(vec![(0, read(&mut workload)?)]);
+    let mut recent = NODES.map(|_| Samples::default());
     for round in 1..=rounds {
         workload.round(round)?;
+        // Between two trims of the heap, memory varies by more than the goal allows it to grow.
+        for ((_, host, _), samples) in NODES.iter().zip(&mut recent) {
+            samples.push(reading::memory(workload.cluster.swarmd(host)?.as_raw())?);
+        }
         if round % rounds.div_ceil(READINGS) == 0 || round == rounds {
-            let reading = read(&mut workload)?;
+            let mut reading = read(&mut workload)?;
+            for ((role, ..), samples) in NODES.iter().zip(std::mem::take(&mut recent)) {
+                reading.insert(key(role, "swarmd", MEMORY), samples.p50());
+            }
             let memory = NODES.map(|(role, ..)| number(reading[&key(role, "swarmd", MEMORY)]));
             eprintln!("round {round} of {rounds}: {} MiB", memory.join(" and "));
             run.0.push((round, reading));

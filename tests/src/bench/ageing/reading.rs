@@ -81,10 +81,15 @@ fn helpers(cluster: &Cluster, host: &str, swarmd: i32) -> Result<Vec<(i32, Strin
     Ok(lines.lines().filter_map(helper).collect())
 }
 
+/// Returns the anonymous memory of a process, in MiB.
+pub(super) fn memory(pid: i32) -> Result<f64> {
+    memory_of(pid, "Anonymous:")
+}
+
 fn of_process(pid: i32) -> Result<[(&'static str, f64); 4]> {
     let count = |dir: &str| fs::read_dir(format!("/proc/{pid}/{dir}")).map(|it| it.count() as f64);
     Ok([
-        (MEMORY, memory_of(pid, "Anonymous:")?),
+        (MEMORY, memory(pid)?),
         ("resident MiB", memory_of(pid, "Rss:")?),
         (THREADS, count("task")?),
         ("descriptors", count("fd")?),
