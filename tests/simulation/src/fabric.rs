@@ -31,6 +31,8 @@ pub enum NetEvent {
     SynReply { conn: usize, accepted: bool },
     /// A reset arrives at one side.
     Reset { conn: usize, side: usize },
+    /// One side sends a keep-alive probe, after `lost` without a response.
+    Probe { conn: usize, side: usize, lost: u32 },
     /// The sender's acknowledgement timeout expires. Resets the connection if `stuck` still
     /// applies.
     GiveUp { pipe: usize, stuck: Stuck },

@@ -6,6 +6,8 @@
 //!
 //! A connection consists of two pipes. Data travels in segments, and each arrival is one event.
 
+mod keep_alive;
+
 use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -26,6 +28,8 @@ const SYN_RETRY: u64 = SECOND;
 const SYN_RETRIES: u32 = 6;
 /// Size of a listener's accept queue.
 const BACKLOG: usize = 1024;
+/// The lowest port for a listener that asks for any. Only the target of a volume move does.
+const EPHEMERAL_MIN: u16 = 32_768;
 /// Size up to which writes share a segment between regions. Only the first uses bandwidth.
 const SHARED_MAX: usize = 1448;
 
@@ -124,6 +128,7 @@ impl World {
                 }
                 self.reset(conn, side);
             }
+            NetEvent::Probe { conn, side, lost } => self.probe(conn, side, lost),
             NetEvent::GiveUp { pipe, stuck } => {
                 let (from, to) = self.ends(pipe);
                 let still = match stuck {
@@ -183,6 +188,11 @@ impl World {
             }
             _ => false,
         };
+        if accepted && port >= EPHEMERAL_MIN {
+            for side in [0, 1] {
+                self.schedule_probe(conn, side, 0);
+            }
+        }
         self.trace(2, conn as u64, u64::from(accepted));
         self.pass(server, client, NetEvent::SynReply { conn, accepted });
     }
@@ -528,7 +538,7 @@ impl SimListener {
             while port == 0
                 || (addr.port() == 0 && world.fabric.listeners.contains_key(&(host, port)))
             {
-                port = world.fabric.rng.between(32_768, 60_999) as u16;
+                port = world.fabric.rng.between(EPHEMERAL_MIN.into(), 60_999) as u16;
             }
             if world.fabric.listeners.contains_key(&(host, port)) {
                 return Err(io::ErrorKind::AddrInUse.into());
