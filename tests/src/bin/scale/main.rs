@@ -205,11 +205,12 @@ impl Scale {
             .add("largest message to an agent, KiB", largest as f64 / 1024.0);
         let lost = self.stats.lost.load(Ordering::Relaxed);
         self.results.add("sessions lost", lost as f64);
+        // Before the restarts, which would overwrite the reason for the last loss.
+        ensure!(lost == 0, "{lost} sessions were lost");
         if self.args.restart {
             self.restart().await?;
         }
         ensure!(largest <= MESSAGE_LIMIT, "a message of {largest} bytes");
-        ensure!(lost == 0, "{lost} sessions were lost");
         Ok(())
     }
 
