@@ -79,7 +79,7 @@ impl LocalImages {
         })
     }
 
-    /// Returns the image that the reference names, whoever may use it.
+    /// Returns the image that the reference names, without checking access.
     pub fn any(&self) -> Option<&ImageRecord> {
         self.matching.first()
     }
@@ -117,8 +117,8 @@ impl LocalImages {
     }
 }
 
-/// Returns the complete image that `reference` names, whoever may use it. Reads the other records
-/// only for a digest that is not stored under this reference. Blocks.
+/// Returns the complete image that `reference` names, without checking access. Reads the other
+/// records only for a digest that is not stored under this reference. Blocks.
 pub(super) fn find(store: &ImageStore, reference: &ImageRef) -> io::Result<Option<ImageRecord>> {
     let own = store.find(&reference.whole());
     let own = own.filter(|it| is_named(it, reference));
