@@ -49,6 +49,15 @@ impl DryRun {
         }
     }
 
+    /// Returns an independent simulation that continues from this one's state and time.
+    #[must_use]
+    pub fn fork(&self) -> Self {
+        Self {
+            ids: self.ids,
+            ..Self::new(self.state.clone(), self.now)
+        }
+    }
+
     /// Returns the current simulated state.
     #[must_use]
     pub fn state(&self) -> &State {

@@ -1,5 +1,6 @@
 //! `swarm whatif`: runs the real orchestrator and scheduler on a copy of the state. Pure.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,34 +131,58 @@ pub fn forecast(
         Change::Service { replicas, .. } => replicas.unwrap_or_default(),
         _ => 0,
     });
-    let tasks = added.fold(state.tasks().count() as u64, u64::saturating_add);
-    if tasks > TASKS_MAX {
-        return Err(format!(
-            "cannot simulate {tasks} tasks: whatif simulates at most {TASKS_MAX}"
-        ));
+    Baseline::new(state, now, added.fold(0, u64::saturating_add))?.forecast(changes)
+}
+
+/// The cluster after pending scheduling and updates have finished. Forecasts start from it, so that
+/// they do not report that work as an effect of their changes.
+struct Baseline {
+    dry_run: DryRun,
+    slots: Slots,
+}
+
+impl Baseline {
+    /// `added` is the number of tasks that a forecast may add.
+    fn new(state: &State, now: Duration, added: u64) -> Result<Self, String> {
+        let tasks = added.saturating_add(state.tasks().count() as u64);
+        if tasks > TASKS_MAX {
+            return Err(format!(
+                "cannot simulate {tasks} tasks: whatif simulates at most {TASKS_MAX}"
+            ));
+        }
+        let mut dry_run = DryRun::new(state.clone(), now);
+        dry_run.settle_for(SPAN, &instant_agent)?;
+        let slots = slots(dry_run.state());
+        Ok(Self { dry_run, slots })
     }
-    let mut dry_run = DryRun::new(state.clone(), now);
-    // Let pending scheduling and updates finish first, so that they are not reported as effects of
-    // the simulated changes.
-    dry_run.settle_for(SPAN, &healthy_agent)?;
-    let before = slots(dry_run.state());
-    let lost = changes.iter().filter_map(|change| match change {
-        Change::Down(id) => Some(id.as_str()),
-        _ => None,
-    });
-    let quorum = quorum(state, &lost.collect::<Vec<_>>());
-    for (at, change) in changes.iter().enumerate() {
-        let action = action(dry_run.state(), change, at)?;
-        dry_run.write([action])?;
+
+    fn forecast(&self, changes: &[Change]) -> Result<ForecastResponse, String> {
+        let mut dry_run = self.dry_run.fork();
+        let lost = changes.iter().filter_map(|change| match change {
+            Change::Down(id) => Some(id.as_str()),
+            _ => None,
+        });
+        let quorum = quorum(dry_run.state(), &lost.collect::<Vec<_>>());
+        for (at, change) in changes.iter().enumerate() {
+            let action = action(dry_run.state(), change, at)?;
+            dry_run.write([action])?;
+        }
+        if quorum.is_none() {
+            dry_run.settle_for(SPAN, &instant_agent)?;
+        }
+        let after = dry_run.state();
+        Ok(ForecastResponse {
+            services: compare(after, &self.slots, &slots(after)),
+            quorum: quorum.unwrap_or_default(),
+        })
     }
-    if quorum.is_none() {
-        dry_run.settle_for(SPAN, &healthy_agent)?;
-    }
-    let after = dry_run.state();
-    Ok(ForecastResponse {
-        services: compare(after, &before, &slots(after)),
-        quorum: quorum.unwrap_or_default(),
-    })
+}
+
+/// A [`healthy_agent`] that skips the intermediate states of a start, because each report costs a
+/// pass of the orchestrator over all services.
+fn instant_agent(task: &Task) -> Option<TaskState> {
+    let next = healthy_agent(task)?;
+    Some(next.max(task.desired_state().min(TaskState::Running)))
 }
 
 fn compare(state: &State, before: &Slots, after: &Slots) -> Vec<ServiceForecast> {
@@ -317,12 +342,15 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), Weakness> {
             ready.len()
         )),
     };
+    let baseline = LazyCell::new(|| Baseline::new(state, now, 0));
     let mut reasons = Vec::new();
     for node in others {
         if is_too_large || !state.tasks_on_node(&node.id).any(|task| is_wanted(task)) {
             continue;
         }
-        let result = match forecast(state, now, &[Change::Down(node.id.clone())]) {
+        let down = [Change::Down(node.id.clone())];
+        let baseline = baseline.as_ref().map_err(String::clone);
+        let result = match baseline.and_then(|baseline| baseline.forecast(&down)) {
             Ok(result) => result,
             Err(error) => {
                 because.get_or_insert(error);
@@ -481,6 +509,32 @@ mod tests {
         );
         // A forecast does not modify the state.
         assert!(state.tasks().all(|task| task.state() == TaskState::Running));
+    }
+
+    #[test]
+    fn forecasts_from_one_baseline_do_not_affect_each_other() {
+        let state = running(4, 2 << 30);
+        let baseline = Baseline::new(&state, NOW, 0).unwrap();
+        for node in ["h1", "h2", "h3"] {
+            let down = [Change::Down(node.to_owned())];
+            let result = baseline.forecast(&down).unwrap();
+            assert_eq!(result.services[0].running_after, 4);
+            assert_eq!(Ok(result), forecast(&state, NOW, &down));
+        }
+    }
+
+    #[test]
+    fn a_simulated_task_reaches_its_desired_state_with_one_report() {
+        let mut task = Task::default();
+        for desired in [TaskState::Ready, TaskState::Running, TaskState::Shutdown] {
+            task.set_desired_state(desired);
+            task.status
+                .get_or_insert_default()
+                .set_state(TaskState::Assigned);
+            assert_eq!(instant_agent(&task), Some(desired));
+            task.status.get_or_insert_default().set_state(desired);
+            assert_eq!(instant_agent(&task), None);
+        }
     }
 
     #[test]
