@@ -78,6 +78,7 @@ mod tests {
     use std::time::SystemTime;
 
     use swarm_proto::v1::NodeRole;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
     use crate::RootCa;
@@ -91,6 +92,26 @@ mod tests {
             server.accept_node(Box::new(far)),
         );
         connected.and(accepted).ok().map(|(client, _)| client)
+    }
+
+    #[tokio::test]
+    async fn both_ends_send_keep_alive_probes() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let near = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        let (far, _) = listener.accept().await.unwrap();
+        let sockets = [&near, &far].map(|end| rustix::io::dup(end).unwrap());
+        let root = RootCa::create(SystemTime::now()).unwrap();
+        let node = Identity::new(material(&root, "w", NodeRole::Worker)).unwrap();
+        tokio::try_join!(
+            node.connect_node(Box::new(near), "w"),
+            node.accept_node(Box::new(far)),
+        )
+        .unwrap();
+        for socket in sockets {
+            assert!(rustix::net::sockopt::socket_keepalive(socket).unwrap());
+        }
     }
 
     #[tokio::test]
