@@ -20,13 +20,14 @@ fn exec_delivers_every_short_line_to_a_reader_that_pauses() -> Result<()> {
     let cluster = with_remote_task()?;
     // A process per line spaces the lines out, so that each is a frame. The readers start only when
     // all lines are written. The first exec stalls on its output, and the second on its input.
+    // The timeouts only end a deadlock: 8,000 processes can take a minute on a busy machine.
     let script = r#"
         write='head -c 700000 /dev/zero; for i in $(seq 8000); do /bin/echo x; done'
         await='until [ -e /tmp/$0 ]; do sleep 0.1; done'
         swarm exec box.1 sh -c "$write; touch /tmp/out" |
-            { swarm exec box.1 timeout 60 sh -c "$await" out </dev/null; wc -l; }
+            { swarm exec box.1 timeout 300 sh -c "$await" out </dev/null; wc -l; }
         { sh -c "$write"; swarm exec box.1 touch /tmp/in; } |
-            swarm exec -i box.1 timeout 60 sh -c "$await; wc -l" in
+            swarm exec -i box.1 timeout 300 sh -c "$await; wc -l" in
     "#;
     let counts = cluster.script("h1", script)?;
     ensure!(counts == "8000\n8000", "{counts}");
