@@ -174,6 +174,9 @@ impl Backend {
 
     /// Keeps a connection whose request and response are both complete.
     pub fn give_back(&self, link: Link) {
+        if let Link::Http2 { stream, .. } = link {
+            return stream.complete();
+        }
         let (Link::Http1(connection), Some(pool)) = (link, &mut *self.pool.lock()) else {
             return;
         };

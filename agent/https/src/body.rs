@@ -1,4 +1,4 @@
-//! The body of a request, which is streamed and never collected.
+//! The body of a request, which is streamed. Only the start of a gRPC call is kept, for a retry.
 
 use std::io;
 use std::pin::Pin;
@@ -9,11 +9,12 @@ use bytes::Bytes;
 use http::StatusCode;
 use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::activity::Activity;
 use crate::headers::Kind;
-use crate::limits::UPLOAD_TIMEOUT;
+use crate::limits::{REPLAY_MAX, UPLOAD_TIMEOUT};
 use crate::unread::Unread;
 
 pub type Polled = Poll<Option<io::Result<Frame<Bytes>>>>;
@@ -41,6 +42,15 @@ struct Uploading {
     left: Option<u64>,
     kind: Kind,
     stalled: Option<Pin<Box<Sleep>>>,
+    /// What an earlier attempt has taken from `body`, and this one must send first.
+    replay: Option<Bytes>,
+    recording: Option<Recording>,
+}
+
+/// The bytes sent so far, and where the body goes when its connection drops it.
+struct Recording {
+    sent: Vec<u8>,
+    owner: oneshot::Sender<RequestBody>,
 }
 
 impl RequestBody {
@@ -62,8 +72,47 @@ impl RequestBody {
             left: max,
             kind,
             stalled: None,
+            replay: None,
+            recording: None,
         };
         (Self(Some(Box::new(uploading))), Some(state))
+    }
+
+    /// Returns a receiver that gets this body, rewound, when it is dropped. The receiver fails if
+    /// the body has sent trailers or more than [`REPLAY_MAX`].
+    pub fn record(&mut self) -> oneshot::Receiver<Self> {
+        let ((owner, rewound), sent) = (oneshot::channel(), Vec::new());
+        match &mut self.0 {
+            Some(uploading) => uploading.recording = Some(Recording { sent, owner }),
+            None => drop(owner.send(Self(None))),
+        }
+        rewound
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        if let Some(mut uploading) = self.0.take()
+            && let Some(Recording { sent, owner }) = uploading.recording.take()
+        {
+            if !sent.is_empty() {
+                uploading.replay = Some(sent.into());
+            }
+            let _ = owner.send(Self(Some(uploading)));
+        }
+    }
+}
+
+impl Recording {
+    /// Adds a frame. Returns `None` if a retry is no longer possible or wanted.
+    fn with(mut self, frame: &io::Result<Frame<Bytes>>) -> Option<Self> {
+        let data = frame.as_ref().ok()?.data_ref()?;
+        if self.owner.is_closed() || self.sent.len() + data.len() > REPLAY_MAX {
+            return None;
+        }
+        self.sent.reserve_exact(data.len());
+        self.sent.extend_from_slice(data);
+        Some(self)
     }
 }
 
@@ -74,6 +123,17 @@ impl Uploading {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Polled {
+        let frame = match self.replay.take() {
+            Some(data) => Some(Ok(Frame::data(data))),
+            None => ready!(self.poll_client(cx)),
+        };
+        if let Some(frame) = &frame {
+            self.recording = self.recording.take().and_then(|it| it.with(frame));
+        }
+        Poll::Ready(frame)
+    }
+
+    fn poll_client(&mut self, cx: &mut Context<'_>) -> Polled {
         let frame = match self.body.poll_frame(cx) {
             Poll::Ready(Some(Err(()))) => return self.fail(StatusCode::BAD_REQUEST),
             Poll::Ready(frame) => frame.and_then(Result::ok),
@@ -112,10 +172,14 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.as_ref().is_none_or(|it| it.body.has_ended())
+        (self.0.as_ref()).is_none_or(|it| it.replay.is_none() && it.body.has_ended())
     }
 
     fn size_hint(&self) -> SizeHint {
-        (self.0.as_ref()).map_or(SizeHint::with_exact(0), |it| it.body.size_hint())
+        match &self.0 {
+            None => SizeHint::with_exact(0),
+            Some(uploading) if uploading.replay.is_some() => SizeHint::default(),
+            Some(uploading) => uploading.body.size_hint(),
+        }
     }
 }

@@ -35,7 +35,7 @@ const NO_RESPONSE: Refusal = (
     StatusCode::BAD_GATEWAY,
     "the task closed the connection without a valid response",
 );
-/// A gRPC client repeats such a call by itself, if it is told in the same way.
+/// Some gRPC clients repeat such a call by themselves, if they are told in the same way.
 pub const STREAM_REFUSED: Refusal = (
     StatusCode::SERVICE_UNAVAILABLE,
     "the task refused the stream without reading it",
@@ -65,15 +65,27 @@ impl Forwarding<'_> {
         let is_repeatable = self.upload.is_none() && request.method().is_idempotent();
         let (mut tried, began) = (Vec::new(), Instant::now());
         let pinned = (self.route.affinity.as_ref()).and_then(|it| it.read(request.headers()));
-        for _ in 0..SENDS_MAX {
-            let (backend, mut link) = self.connect(pinned, is_repeatable, &mut tried).await?;
+        for attempt in 1..=SENDS_MAX {
+            // Every connection in the pool may be about to refuse calls.
+            let may_reuse = self.kind != Kind::Grpc || attempt < SENDS_MAX;
+            let (backend, mut link) = self
+                .connect(pinned, is_repeatable, may_reuse, &mut tried)
+                .await?;
             self.entry.backend = Some(Arc::clone(&backend.addr_text));
             let spare = is_repeatable.then(|| copy_of(&request));
+            let recorded = (self.kind == Kind::Grpc && attempt < SENDS_MAX)
+                .then(|| copy_of(&request).map(|_| request.body_mut().record()));
+            let mut blames_backend = true;
             let unsent = tokio::select! {
                 biased;
                 sent = link.send(request) => match sent {
                     Ok(response) => return Ok(self.finish(response, pinned, backend, link)),
-                    Err(error) if !is_repeatable && is_unread(error.error()) => return Err(STREAM_REFUSED),
+                    Err(error) if is_unread(error.error()) => {
+                        // One refusal concerns the connection, and must not end an affinity.
+                        blames_backend = attempt > 1;
+                        let (head, body) = recorded.ok_or(STREAM_REFUSED)?.into_parts();
+                        Some(Request::from_parts(head, body.await.or(Err(STREAM_REFUSED))?))
+                    }
                     Err(mut error) => error.take_message(),
                 },
                 () = backend.failed.cancelled(), if is_repeatable => None,
@@ -87,7 +99,7 @@ impl Forwarding<'_> {
             }
             request = unsent.or(spare).ok_or(NO_RESPONSE)?;
             self.entry.retries += 1;
-            tried.push(backend.addr);
+            tried.extend(blames_backend.then_some(backend.addr));
         }
         Err(NO_RESPONSE)
     }
@@ -97,6 +109,7 @@ impl Forwarding<'_> {
         &mut self,
         pinned: Option<Token>,
         is_repeatable: bool,
+        may_reuse: bool,
         tried: &mut Vec<SocketAddr>,
     ) -> Result<(Arc<Backend>, Link), Refusal> {
         let mut deadline = None;
@@ -104,7 +117,7 @@ impl Forwarding<'_> {
             let changed = pin!(self.client.shared.table_changed.notified());
             let (backend, count) = self.choose(pinned, tried);
             if let Some(backend) = backend {
-                if let Some(link) = backend.reuse(self.kind, is_repeatable).await {
+                if may_reuse && let Some(link) = backend.reuse(self.kind, is_repeatable).await {
                     return Ok((backend, link));
                 }
                 let is_last = tried.len() + 1 >= count;
@@ -179,7 +192,8 @@ impl Forwarding<'_> {
         {
             cookie.write(backend.token, response.headers_mut());
         }
-        let upload = self.upload.clone();
+        // The end of its response ends a gRPC call.
+        let upload = self.upload.clone().filter(|_| self.kind != Kind::Grpc);
         let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         let completed = move || {
             if !is_upgraded && upload.is_none_or(|it| matches!(*it.lock(), Upload::Complete(_))) {
@@ -199,7 +213,7 @@ fn is_unread(error: &hyper::Error) -> bool {
     })
 }
 
-/// Copies a request that has no body.
+/// Copies a request, without its body.
 fn copy_of(request: &Request<RequestBody>) -> Request<RequestBody> {
     let mut copy = Request::new(RequestBody::default());
     copy.method_mut().clone_from(request.method());

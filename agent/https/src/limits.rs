@@ -79,6 +79,8 @@ pub const LAST_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of times that a request is sent.
 pub const SENDS_MAX: u32 = 3;
+/// Bytes of a gRPC call that are kept in case the backend refuses it.
+pub const REPLAY_MAX: usize = 64 << 10;
 /// Time from the last byte of a request until its response must begin, except for gRPC, unless the
 /// route sets another.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);

@@ -3,6 +3,7 @@
 mod access;
 mod balancers;
 mod options;
+mod refusals;
 mod transparency;
 
 use std::convert::Infallible;

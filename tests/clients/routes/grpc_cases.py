@@ -93,6 +93,8 @@ def observe(connect, seed):
     """Returns the outcome of every call by its name. `connect` opens a channel with a connection of its own."""
     rng = random.Random(seed)
     found = {"the stream limit": beside_full_connections(connect), "a paused reader": to_a_paused_reader(connect)}
+    # The server counts the cancelled calls of one round against its limit in the next.
+    found |= {f"after cancellations {number}": beside_full_connections(connect) for number in range(10)}
     with connect() as channel:
         found["an unknown method"] = outcome(channel, [], method="Missing")
         found["only trailers"] = outcome(channel, [], [("case-silent", "1"), ("case-status", "NOT_FOUND")])

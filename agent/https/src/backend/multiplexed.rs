@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use http::{Request, Response};
@@ -30,6 +30,9 @@ struct State {
     driver: Weak<Driver>,
     /// A request has failed. The backend may be closing the connection, and refuse every new one.
     has_failed: AtomicBool,
+    /// The requests in progress, and all that were cancelled. gRPC's C core counts those against
+    /// its limit until their handlers end, of which it sends no notice.
+    incomplete: AtomicUsize,
 }
 
 impl Stream {
@@ -47,6 +50,7 @@ impl Stream {
         let state = Arc::new(State {
             driver: Arc::downgrade(&running),
             has_failed: false.into(),
+            incomplete: 1.into(),
         });
         tokio::spawn(poll_fn(move |cx| running.lock().as_mut().poll(cx)));
         Ok(Self { sender, state })
@@ -61,6 +65,11 @@ impl Stream {
         sent
     }
 
+    /// Makes room for another request, after the response to this one has ended.
+    pub fn complete(self) {
+        self.state.incomplete.fetch_sub(1, Ordering::Relaxed);
+    }
+
     fn is_usable(&self) -> bool {
         !self.sender.is_closed() && !self.state.has_failed.load(Ordering::Relaxed)
     }
@@ -72,7 +81,8 @@ impl Stream {
 
     fn has_room(&self) -> bool {
         let driver = self.state.driver.upgrade();
-        driver.is_some_and(|it| self.requests() < it.lock().current_max_send_streams())
+        let incomplete = self.state.incomplete.load(Ordering::Relaxed);
+        driver.is_some_and(|it| incomplete < it.lock().current_max_send_streams())
     }
 }
 
@@ -92,6 +102,9 @@ impl Connections {
     pub fn reserve(&mut self) -> Option<Stream> {
         let mut open = self.0.iter().filter(|it| it.is_usable());
         let reserved = open.find(|it| it.has_room()).cloned();
+        if let Some(stream) = &reserved {
+            stream.state.incomplete.fetch_add(1, Ordering::Relaxed);
+        }
         (self.0).retain(|it| it.requests() > 0 && it.is_usable());
         reserved
     }

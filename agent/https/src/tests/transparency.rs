@@ -103,30 +103,6 @@ async fn a_request_that_cannot_be_parsed_is_logged_with_the_cause() {
 }
 
 #[tokio::test]
-async fn a_refused_stream_can_be_repeated_and_then_gets_another_connection() {
-    let (listener, addr) = listen().await;
-    let site = Site::new(&[("", &[addr])]).await;
-    tokio::spawn(async move {
-        for is_broken in [true, false] {
-            let handshake = h2::server::handshake(listener.accept().await.unwrap().0);
-            let mut server = handshake.await.unwrap();
-            tokio::spawn(async move {
-                while let Some(Ok((_, mut respond))) = server.accept().await {
-                    match is_broken {
-                        true => respond.send_reset(h2::Reason::REFUSED_STREAM),
-                        false => drop(respond.send_response(Response::new(()), true)),
-                    }
-                }
-            });
-        }
-    });
-    let mut client = site.connect_http2().await;
-    let refused = client.send_request(grpc("/")).await.unwrap_err();
-    assert_has(&format!("{refused:?}"), &["REFUSED_STREAM"]);
-    assert_eq!(client.send_request(grpc("/")).await.unwrap().status(), 200);
-}
-
-#[tokio::test]
 async fn an_empty_message_has_the_length_that_its_protocol_needs() {
     let empty = canned("HTTP/1.1 204 OK\r\nContent-Length: 5\r\n\r\n").await;
     let site = Site::new(&[("", &[echo("web").await]), ("/empty", &[empty])]).await;
