@@ -67,6 +67,8 @@ struct Detour {
     alive: Option<Instant>,
     /// When a handshake last began or completed. No offer is taken for [`DETOUR_GRACE`].
     dialed: Option<Instant>,
+    /// The address and port of the relay to dial next, and when.
+    offer: Option<(SocketAddr, Instant)>,
     requested: Option<Instant>,
     /// The requests since the peer was lost, and the position of the next one among the relays.
     requests: usize,
@@ -81,7 +83,7 @@ struct Detour {
 }
 
 fn is_recent(event: Option<Instant>, limit: Duration, now: Instant) -> bool {
-    event.is_some_and(|at| now - at < limit)
+    event.is_some_and(|at| now < at + limit)
 }
 
 impl Detour {
@@ -120,6 +122,21 @@ impl Detour {
         }
         let known = self.round_trip.shortest();
         took + SAVING_MIN.max(known / 3) <= known
+    }
+
+    /// Schedules a handshake through `relay`, if the peer is lost or the relay is much nearer.
+    ///
+    /// WireGuard replies to the source of the latest packet, so one that is still in flight would
+    /// take both ends back to the old relay. A working detour therefore pauses for a round trip.
+    fn consider(&mut self, relay: Ipv4Addr, port: u16, member: &Member, now: Instant) {
+        let due = match self.is_lost(member) {
+            true => now,
+            false if self.time_offer(relay, now) => now + self.round_trip.shortest(),
+            false => return,
+        };
+        if !is_recent(self.dialed, DETOUR_GRACE, now) {
+            (self.dialed, self.offer) = (Some(due), Some(((relay, port).into(), due)));
+        }
     }
 
     /// Returns the relays to ask now. While the detour works, the end that `refreshes` keeps
@@ -169,7 +186,7 @@ impl Detours {
     ) -> (Change, Signals) {
         self.observe(at, now);
         let (mut change, mut outbox) = (Change::default(), Signals::new());
-        let offers = self.receive(at, inbox, &mut outbox, now);
+        self.receive(at, inbox, &mut outbox, now);
         let mut stale: BTreeSet<Key> = at.remotes.iter().map(|remote| remote.key).collect();
         self.0.retain(|&peer, detour| {
             let Some(member) = at.members.get(&peer) else {
@@ -187,13 +204,15 @@ impl Detours {
             // needless route would cut off the pairs that are relayed over that path.
             let is_needed = detour.is_routed || is_lost || detour.pongs == 0;
             detour.is_routed = is_needed && detour.via.is_some() && detour.pongs < PONGS_TO_RETURN;
-            let offer = offers.get(&peer).copied();
-            if is_open && (offer.is_some() || !stale.remove(&member.key)) {
+            let offer = detour.offer.take_if(|(_, due)| *due <= now).map(|it| it.0);
+            let is_paused = detour.offer.is_some();
+            let ends_session = is_paused && std::mem::take(&mut detour.is_connected);
+            if is_open && (offer.is_some() || ends_session || !stale.remove(&member.key)) {
                 change.add.push(Remote {
                     key: member.key,
                     addr: peer,
                     // A new key keeps the relay. Without an endpoint, the peer dials.
-                    endpoint: offer.or(detour.via),
+                    endpoint: offer.or(detour.via).filter(|_| !is_paused),
                     handshake_done: false,
                 });
             }
@@ -243,15 +262,14 @@ impl Detours {
         }
     }
 
-    /// Handles the messages. Returns the relay's address and port for each peer to dial.
+    /// Handles the messages.
     fn receive(
         &mut self,
         at: &Situation,
         inbox: &[(Ipv4Addr, Signal)],
         outbox: &mut Signals,
         now: Instant,
-    ) -> BTreeMap<Ipv4Addr, SocketAddr> {
-        let mut offers = BTreeMap::new();
+    ) {
         for &(from, signal) in inbox {
             match signal {
                 Signal::Pong => {
@@ -276,16 +294,11 @@ impl Detours {
                         continue;
                     };
                     detour.record_seen(seen, now);
-                    let is_wanted = detour.is_lost(member) || detour.time_offer(from, now);
-                    if is_wanted && !is_recent(detour.dialed, DETOUR_GRACE, now) {
-                        detour.dialed = Some(now);
-                        offers.insert(peer, SocketAddr::from((from, port)));
-                    }
+                    detour.consider(from, port, member, now);
                 }
                 _ => {}
             }
         }
-        offers
     }
 
     /// Returns the peers that need a route through the detour device.
@@ -319,7 +332,7 @@ impl Detours {
     pub fn awaits(&self, now: Instant) -> bool {
         self.0.values().any(|detour| {
             !detour.is_connected
-                && detour.pongs == 0
+                && (detour.pongs == 0 || detour.offer.is_some())
                 && is_recent(detour.alive, DETOUR_GRACE, now)
                 && is_recent(detour.found, DETOUR_TIMEOUT, now)
         })

@@ -189,6 +189,24 @@ fn only_a_much_nearer_relay_takes_over() {
 }
 
 #[test]
+fn a_nearer_relay_is_dialed_once_nothing_is_in_flight_through_the_old_one() {
+    let mut node = Node::relayed();
+    assert_eq!(node.relays_used([200, 300]), [NEAR]);
+    let request = (FAR, Signal::Request { peer: PEER });
+    while !node.step(false, &[]).contains(&request) {}
+    // A direct path that replies now and then must not prolong the pause.
+    node.receive(&[(PEER, Signal::Pong)]);
+    for _ in 0..20 {
+        node.receive(&[(FAR, OFFER)]);
+        assert_eq!(node.at.remotes[0].endpoint, None);
+        assert!(node.at.routes.contains(&PEER) && node.detours.awaits(node.now));
+        node.now += Duration::from_millis(10);
+    }
+    node.receive(&[]);
+    assert_eq!(node.at.remotes[0].endpoint, Some((FAR, 50000).into()));
+}
+
+#[test]
 fn a_relay_that_becomes_slow_is_replaced() {
     let mut node = Node::relayed();
     assert_eq!(node.relays_used([20, 40]), [NEAR]);
