@@ -26,6 +26,8 @@ use crate::proxy::Proxy;
 /// Routing table for traffic to tasks. The main table is not used, because the ingress subnet may
 /// overlap an external network.
 const TABLE: u8 = 101;
+/// The first rule priority after those of the kernel's `main` and `default` tables.
+const LAST_RESORT: u32 = 32_768;
 
 /// This node's endpoint on the ingress network, and its published ports.
 #[derive(Debug, Default)]
@@ -94,10 +96,13 @@ impl IngressEndpoint {
             remove_rules(host, family)
                 .map_err(failed_to("remove the nftables rules for published ports"))?;
         }
+        let remove_routing = |family| {
+            let mut rules = routing_rules(family).into_iter();
+            rules.try_for_each(|rule| host.route.remove_routing_rule(rule))
+        };
         // The kernel may have no IPv6.
-        let _ = host.route.remove_routing_rule(routing_rule(Family::V6));
-        host.route
-            .remove_routing_rule(routing_rule(Family::V4))
+        let _ = remove_routing(Family::V6);
+        remove_routing(Family::V4)
             .and(host.route.remove_link(LINK))
             .map_err(failed_to("detach this node from the ingress network"))
     }
@@ -259,20 +264,33 @@ fn configure_interface(host: &Host, link: u32, plan: &Plan) -> io::Result<()> {
         let own = plan.own_in(family);
         host.route.add_address(link, IpNet::from(own.addr()))?;
         host.route.set_route_in(TABLE, link, own.trunc())?;
-        host.route.add_routing_rule(routing_rule(family))?;
+        for rule in routing_rules(family) {
+            host.route.add_routing_rule(rule)?;
+        }
     }
     Ok(())
 }
 
-/// Returns the policy routing rule that makes marked packets use [`TABLE`].
-fn routing_rule(family: Family) -> RoutingRule<'static> {
-    RoutingRule {
+/// Returns the policy routing rules that select [`TABLE`].
+fn routing_rules(family: Family) -> [RoutingRule<'static>; 2] {
+    let marked = RoutingRule {
         family,
         priority: TABLE.into(),
         table: TABLE.into(),
         arrives_by: None,
         marked: Some(marks::INGRESS),
-    }
+        protocol: None,
+    };
+    // Path MTU discovery needs the host's ICMP errors. The kernel routes them before nftables can
+    // mark them, so a host without a default route would send none.
+    let icmp_errors = RoutingRule {
+        priority: LAST_RESORT,
+        arrives_by: Some("lo"),
+        marked: None,
+        protocol: Some(family.icmp()),
+        ..marked
+    };
+    [marked, icmp_errors]
 }
 
 fn delete_stale_flows(host: &Host, stale: &StaleFlows) -> io::Result<()> {

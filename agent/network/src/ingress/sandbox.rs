@@ -70,6 +70,7 @@ pub fn connect(
         table: TABLE.into(),
         arrives_by: None,
         marked: Some(Mark::within(subnet)),
+        protocol: None,
     })
 }
 

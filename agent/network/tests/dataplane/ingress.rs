@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use swarm_network::{Dataplane, NetworkView, Sandbox, SandboxAttachment, SandboxSpec};
+use swarm_proto::network::{INGRESS_IPV6, embed};
 use swarm_proto::v1::{EndpointEntry, PortConfig, PortProtocol, ServiceEntry};
 use swarm_sys::owner::Owner;
 
@@ -177,13 +178,48 @@ async fn every_node_forwards_a_published_port_and_keeps_the_client_address() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_response_reaches_a_client_behind_a_narrow_link() {
-    let (lab, task) = one_published_task(2, 2).await;
-    serve(&task.netns, 80, "x".repeat(30_000).leak());
-    for (node, mtu) in [(1, 1200), (2, 1000)] {
-        let narrow = format!("ip route add 192.0.2.254 dev up0 mtu {mtu}");
-        assert!(command(&lab.netns(node), &narrow).0);
-        let page = fetch(&lab.switch(), &format!("192.0.2.{node}:8080"));
-        assert_eq!(page.unwrap().len(), 30_000);
+    let lab = Lab::new(2).await;
+    let mut view = ingress(2);
+    view.network.spec.as_mut().unwrap().ipv6 = true;
+    let spec = add_published(&mut view, 11, 2);
+    edit(&mut view, 11, |row| {
+        row.addr6 = embed(INGRESS_IPV6, [10, 255, 1, 11].into()).to_string();
+    });
+    assert!(command(&lab.switch(), "ip addr add fd99::fe/64 dev sw nodad").0);
+    for node in [1, 2] {
+        let add = format!("ip addr add fd99::{node}/64 dev up0 nodad");
+        assert!(command(&lab.netns(node), &add).0);
+    }
+    lab.set_network(&view).await;
+    let task = make(&lab, 2, &spec).await;
+    serve_at(
+        &task.netns,
+        "[::]:80".parse().unwrap(),
+        "x".repeat(30_000).leak(),
+    );
+    // The task remembers the path MTU, so each link is narrower than the one before.
+    for (node, mtu, default_route) in [
+        (1, 1400, "add"),
+        (2, 1360, "add"),
+        (1, 1320, "del"),
+        (2, 1280, "del"),
+    ] {
+        for (client, published) in [
+            ("192.0.2.254", format!("192.0.2.{node}:8080")),
+            ("fd99::fe", format!("[fd99::{node}]:8080")),
+        ] {
+            let narrow = format!(
+                "ip route {default_route} default via {client} &&
+                 ip route replace {client} dev up0 mtu {mtu}"
+            );
+            assert!(command(&lab.netns(node), &narrow).0);
+            let copied = format!("ip route show table all | grep '^{client} .*table .*mtu {mtu}'");
+            eventually("replies take the narrow route", || {
+                command(&lab.netns(node), &copied).0
+            });
+            let page = fetch(&lab.switch(), &published);
+            assert_eq!(page.expect(&narrow).len(), 30_000);
+        }
     }
     lab.end().await;
 }

@@ -166,7 +166,9 @@ impl Lab {
             let routing =
                 "ip rule; ip -6 rule; ip route show table all; ip -6 route show table all";
             let (_, routing) = command(&self.netns(n), routing);
-            assert!(!routing.contains(" 13982100"), "routing left: {routing}");
+            for table in [" 13982100", "lookup 101"] {
+                assert!(!routing.contains(table), "routing left: {routing}");
+            }
         }
     }
 }
@@ -295,6 +297,7 @@ pub fn fetch(netns: &Path, addr: &str) -> std::io::Result<String> {
     let addr: SocketAddr = addr.parse().unwrap();
     within(netns, || {
         let mut stream = TcpStream::connect_timeout(&addr, Duration::from_secs(3))?;
+        stream.set_read_timeout(Some(Duration::from_secs(30)))?;
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
         Ok(text)

@@ -122,6 +122,7 @@ impl Plan {
             table,
             arrives_by,
             marked: Some(mark),
+            protocol: None,
         };
         let mut rules = Vec::new();
         for path in &self.paths {
@@ -150,6 +151,7 @@ impl Plan {
             table: table_of(path.slot),
             arrives_by: None,
             marked: Some(marks::PROXY),
+            protocol: None,
         };
         self.paths.iter().map(rule).collect()
     }

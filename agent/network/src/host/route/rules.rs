@@ -55,6 +55,8 @@ pub struct RoutingRule<'a> {
     pub arrives_by: Option<&'a str>,
     /// Matches packets with this mark.
     pub marked: Option<Mark>,
+    /// Matches packets with this IP protocol number.
+    pub protocol: Option<u8>,
 }
 
 /// A rule of any program, as listed by the kernel. Selectors without a field here are ignored.
@@ -83,6 +85,7 @@ impl ListedRule {
             table: self.table,
             arrives_by: self.arrives_by.as_deref(),
             marked: self.marked,
+            protocol: None,
         }
     }
 }
@@ -104,6 +107,10 @@ impl RoutingRule<'_> {
                 RuleAttribute::FwMark(mark.value),
                 RuleAttribute::FwMask(mark.mask),
             ]);
+        }
+        if let Some(protocol) = self.protocol {
+            rule.attributes
+                .push(RuleAttribute::IpProtocol(protocol.into()));
         }
         rule
     }
