@@ -116,7 +116,7 @@ fn add_forwarding(batch: &mut Batch, family: Family, plan: &Plan, mtu: u32) {
         }
     }
     // Mark the remaining packets of each DNATed connection, so that they use the ingress routing
-    // table. Packets addressed directly to a task get no mark, so they cannot reach it.
+    // table. Packets addressed to a task get no mark, so only the host's own ICMP reaches it.
     for (chain, kind, number, priority) in [
         ("go-on", "filter", PREROUTING, MARK_PRIORITY),
         // DNAT reroutes a local packet at once, and drops it if there is no route.

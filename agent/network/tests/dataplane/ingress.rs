@@ -208,8 +208,10 @@ async fn a_large_response_reaches_a_client_behind_a_narrow_link() {
             ("192.0.2.254", format!("192.0.2.{node}:8080")),
             ("fd99::fe", format!("[fd99::{node}]:8080")),
         ] {
+            // IPv6 forwarding may ignore a route's MTU, but not the interface's.
             let narrow = format!(
                 "ip route {default_route} default via {client} &&
+                 sysctl -w net.ipv6.conf.up0.mtu={mtu} &&
                  ip route replace {client} dev up0 mtu {mtu}"
             );
             assert!(command(&lab.netns(node), &narrow).0);
@@ -359,6 +361,7 @@ async fn deleted_ingress_routes_and_interfaces_are_restored() {
             "ip rule del pref 100 && ip rule del pref 101",
             "ip rule | grep ^100: && ip rule | grep ^101:",
         ),
+        ("ip rule del pref 32768", "ip rule | grep ^32768:"),
         (
             "ip route flush table 101",
             "ip route show table 101 | grep swarm_ingress",

@@ -131,7 +131,7 @@ impl Routing {
         own.map(|rule| rule.as_rule(self.family))
     }
 
-    /// Returns the rules of other programs.
+    /// Returns the rules of other programs, and the ingress rule for ICMP, which follows `main`.
     pub fn foreign_rules(&self) -> impl Iterator<Item = &ListedRule> {
         let rules = self.rules.iter();
         rules.filter(|rule| !is_own_rule(rule) && rule.marked != Some(marks::INGRESS))
