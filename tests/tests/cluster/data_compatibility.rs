@@ -45,6 +45,15 @@ const VOLUME_ROUTE_AND_IMAGE: &str = "set -e; cd $(mktemp -d -p /run)
     umoci init --layout layout; umoci new --image layout:1; umoci insert --image layout:1 files /
     tar -C layout -c . | swarm image push --tag note:1 -
     swarm service create -q --name note --mount type=bind,src=/usr,dst=/usr,ro note:1 /bin/sleep infinity";
+/// Creates a service with the options of level 13, a webhook, a trusted proxy and a record of a backup.
+const RULES_AND_RECORDS: &str = "set -e
+    swarm service create -q --name admin --health-http 80 --prefer-backends node \
+        --secret source=stored,env=WORD --mount src=uploads,dst=/uploads,consistency=overlap \
+        --route host=shop.example,path=/admin,port=80,tls-secret=tls,allow=192.0.2.0/24 nginx
+    swarm service run admin true
+    swarm notify add ops http://127.0.0.1:9/hook
+    swarm cluster update --trusted-proxy-add 203.0.113.0/24
+    SWARM_PASSPHRASE=sesame swarm backup --volume rows /var/lib/swarm/saved/";
 
 fn stored() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("cases/stored")
@@ -117,6 +126,25 @@ fn ensure_volume_route_and_image(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Checks what [`RULES_AND_RECORDS`] has created.
+fn ensure_rules_and_records(cluster: &Cluster) -> Result<()> {
+    cluster.cli(
+        "h1",
+        &format!("service update -d --image {} admin", nginx()),
+    )?;
+    for script in [
+        "swarm exec admin.1 env | grep -x WORD=kept",
+        "curl -ksI -m 10 --noproxy '*' --resolve shop.example:443:127.0.0.1 \
+            https://shop.example/admin | grep ' 403'",
+        "swarm notify ls | grep ops",
+        "swarm info | grep 203.0.113.0/24",
+        "swarm backup verify /var/lib/swarm/saved",
+    ] {
+        cluster.wait_script("h1", script)?;
+    }
+    Ok(())
+}
+
 #[test]
 fn manager_reads_the_data_of_every_earlier_version() -> Result<()> {
     let mut archives = Vec::new();
@@ -158,6 +186,9 @@ fn manager_reads_the_data_of_every_earlier_version() -> Result<()> {
         }
         if level >= 12 {
             ensure_volume_route_and_image(&cluster)?;
+        }
+        if level >= 13 {
+            ensure_rules_and_records(&cluster)?;
         }
         if level >= 2 {
             // Published ports and previous specs are stored since level 2.
@@ -229,6 +260,7 @@ fn write() -> Result<()> {
          swarm service create -q --name fixed --network name=sealed,ip=10.77.0.53 nginx",
     )?;
     cluster.host_sh("h1", VOLUME_ROUTE_AND_IMAGE)?;
+    cluster.host_sh("h1", RULES_AND_RECORDS)?;
     for number in 0..NETWORKS {
         create(&format!("n{number}"))?;
     }
