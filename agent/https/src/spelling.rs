@@ -1,7 +1,8 @@
 //! The paths that a server could read in the path of a request. Does no I/O.
 //!
 //! Servers differ in how often they decode, and in whether they ignore case, empty segments, trailing
-//! dots and ";" parameters. An access rule must hold for all of them.
+//! dots and ";" parameters. Frameworks read "/users.json" as "/users" in another format. An access
+//! rule must hold for all of them.
 
 use foldhash::HashMap;
 use percent_encoding::percent_decode;
@@ -32,6 +33,7 @@ impl Readings {
 
 /// Values by path prefix. The time of a lookup does not depend on their number.
 pub struct Prefixes<T> {
+    /// The keys have no final slash.
     by_simplest: HashMap<Vec<u8>, Vec<T>>,
     /// The length of the longest key.
     longest: usize,
@@ -49,7 +51,8 @@ impl<T> Default for Prefixes<T> {
 impl<T> Prefixes<T> {
     pub fn insert(&mut self, prefix: &str, value: T) {
         // A prefix with ".." could stand for any path.
-        let key = simplest(prefix.as_bytes()).unwrap_or_else(|| vec![b'/']);
+        let mut key = simplest(prefix.as_bytes()).unwrap_or_default();
+        key.pop();
         self.longest = self.longest.max(key.len());
         self.by_simplest.entry(key).or_default().push(value);
     }
@@ -62,8 +65,9 @@ impl<T> Prefixes<T> {
     /// each such reading.
     pub fn above<'a>(&'a self, readings: &'a Readings) -> impl Iterator<Item = &'a T> {
         let keys = readings.0.iter().flat_map(move |path| {
-            let ends = (0..path.len().min(self.longest)).filter(move |end| path[*end] == b'/');
-            ends.map(move |end| &path[..=end])
+            let ends = 0..path.len().min(self.longest + 1);
+            let ends = ends.filter(move |end| matches!(path[*end], b'/' | b'.'));
+            ends.map(move |end| &path[..end])
         });
         keys.filter_map(move |key| self.by_simplest.get(key))
             .flatten()
@@ -132,11 +136,19 @@ mod tests {
     fn every_spelling_of_a_prefix_is_below_it() {
         let spellings = r"/admin /ADMIN/x //admin /./admin /%61dmin /%2561dmin /admin%2fx /%2fadmin
             /\admin /admin;a=b/x /;/admin /;x%2fy/admin /%3bx%5cy/admin /admin. /admin%20 /admin%00.png
-            /admin%3f /%09admin /admin%c2%a0 /%2e/admin";
+            /admin%3f /%09admin /admin%c2%a0 /%2e/admin
+            /admin.json /admin.json/ /Admin%2eXML /admin.tar.gz /admin.php/x /admin.json;a";
         for path in spellings.split_whitespace() {
             assert_eq!(is_admin(path), Some(true), "{path}");
         }
-        for path in ["/", "/administrator", "/x/admin", "/admin.css", "/.admin"] {
+        for path in [
+            "/",
+            "/administrator",
+            "/x/admin",
+            "/admins.css",
+            "/x.admin",
+            "/.admin",
+        ] {
             assert_eq!(is_admin(path), Some(false), "{path}");
         }
     }

@@ -15,6 +15,7 @@ async fn no_spelling_of_a_path_avoids_its_allow_list() {
         ("web", route("", |_| {}), web),
         ("web", route("/admin", allow("192.0.2.0/24")), web),
         ("web", route("/v1", |it| it.strip_prefix = true), web),
+        ("web", route("/admin.css", |_| {}), web),
         ("web", route("/admin/open", allow("127.0.0.1")), web),
     ])
     .await;
@@ -24,6 +25,11 @@ async fn no_spelling_of_a_path_avoids_its_allow_list() {
         ("/v1/a", " 200 "),
         ("/v1/admin", " 403 "),
         ("/admin", " 403 "),
+        ("/admin.json", " 403 "),
+        ("/v1/admin.json", " 403 "),
+        ("/admin/open.json", " 403 "),
+        ("/admin.css", " 200 "),
+        ("/admin.css.json", " 403 "),
         ("//%41dmin;a/b", " 403 "),
         ("/%61dmin/OPEN", " 403 "),
         ("https://SHOP.example.:443/admin", " 403 "),
