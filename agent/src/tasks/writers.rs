@@ -1,9 +1,12 @@
-//! Lets one task of a slot at a time write to a volume or a bound directory.
+//! Starts a task only after its predecessors on a volume or a bound directory have exited.
 //!
 //! The managers cannot ensure this: they do not know what runs on a node that was down, or what is
 //! left of a removed service. Two tasks of a slot overlap only while the managers want both to run,
 //! which is how they ask for a `start-first` update. A one-off task counts as a task of every slot,
 //! and overlaps only on mounts that allow it.
+//!
+//! A task that is stopping also precedes the tasks of other slots and services, as after a rename.
+//! The exception is a service that already shared the data with it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,7 +16,7 @@ use imbl::OrdMap;
 use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_proto::TaskId;
 use swarm_proto::bug_injection::Bug;
-use swarm_proto::v1::{Mount, MountType, Task, TaskState};
+use swarm_proto::v1::{Mount, MountConsistency, MountType, Task, TaskState};
 use swarm_proto::writers::are_nested;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -23,6 +26,8 @@ use crate::timing::RESOLVE_TIMEOUT;
 /// The directory on the host of each mount source. One directory can have several names.
 type Places = BTreeMap<String, PathBuf>;
 
+type Tasks = OrdMap<TaskId, Arc<Task>>;
+
 /// The node's tasks that write to mounts. All tasks must have their templates expanded.
 #[derive(Debug, Default)]
 pub(crate) struct Writers(watch::Sender<State>);
@@ -30,16 +35,32 @@ pub(crate) struct Writers(watch::Sender<State>);
 #[derive(Debug, Default)]
 struct State {
     /// The tasks whose containers run, or may start.
-    admitted: BTreeMap<TaskId, Arc<Task>>,
-    assigned: OrdMap<TaskId, Arc<Task>>,
+    admitted: Tasks,
+    assigned: Tasks,
+    /// For each admitted task that is not wanted, the tasks that were admitted when it began to stop.
+    beside: BTreeMap<TaskId, Tasks>,
 }
 
 impl State {
+    fn assign(&mut self, tasks: Tasks) {
+        self.assigned = tasks;
+        self.beside.retain(|id, _| self.admitted.contains_key(id));
+        for (id, task) in &self.admitted {
+            if !self.is_wanted(task) && !self.beside.contains_key(id) {
+                self.beside.insert(id.clone(), self.admitted.clone());
+            }
+        }
+    }
+
+    fn may_precede(&self, old: &Task, new: &Task) -> bool {
+        old.id != new.id && (are_of_one_slot(old, new) || !self.is_wanted(old))
+    }
+
     /// Returns the possible predecessors of `new`.
-    fn of_slot(&self, new: &Task) -> Vec<Arc<Task>> {
+    fn candidates(&self, new: &Task) -> Vec<Arc<Task>> {
         let admitted = self.admitted.values();
         admitted
-            .filter(|old| are_of_one_slot(old, new))
+            .filter(|old| self.may_precede(old, new))
             .cloned()
             .collect()
     }
@@ -64,15 +85,31 @@ impl State {
             old.service_id == new.service_id && self.is_wanted(old) && self.is_wanted(new);
         let may_overlap =
             |of_old: &Mount, of_new: &Mount| match (old.is_one_off(), new.is_one_off()) {
+                _ if !are_of_one_slot(old, new) => {
+                    [of_old, of_new]
+                        .iter()
+                        .any(|it| it.consistency() == MountConsistency::Overlap)
+                        || self.was_shared(old, new, of_new)
+                }
                 (_, true) => !of_new.excludes_one_offs(),
                 (true, false) => !of_old.excludes_one_offs(),
                 (false, false) => are_wanted,
             };
         let conflict =
             |one: &Mount, other: &Mount| share_data(one, other) && !may_overlap(one, other);
-        are_of_one_slot(old, new)
+        self.may_precede(old, new)
             && (old.written_mounts())
                 .any(|one| new.written_mounts().any(|other| conflict(one, other)))
+    }
+
+    /// Whether the service of `new` wrote to `mount` while `old` ran.
+    fn was_shared(&self, old: &Task, new: &Task, mount: &Mount) -> bool {
+        let beside = self.beside.get(old.id.as_str()).into_iter();
+        beside.flat_map(Tasks::values).any(|other| {
+            other.id != old.id
+                && other.service_id == new.service_id
+                && other.written_mounts().any(|it| it.source == mount.source)
+        })
     }
 
     fn is_wanted(&self, task: &Task) -> bool {
@@ -87,7 +124,6 @@ fn are_of_one_slot(old: &Task, new: &Task) -> bool {
         || old.is_one_off()
         || new.is_one_off()
         || old.service_id != new.service_id)
-        && old.id != new.id
         && old.service_name() == new.service_name()
 }
 
@@ -118,8 +154,8 @@ async fn places(task: &Task, others: &[Arc<Task>], volumes: &dyn TaskVolumes) ->
 
 impl Writers {
     /// Sets the node's assignments. Call it before any task acts on them.
-    pub fn set_assigned(&self, tasks: &OrdMap<TaskId, Arc<Task>>) {
-        self.0.send_modify(|state| state.assigned = tasks.clone());
+    pub fn set_assigned(&self, tasks: &Tasks) {
+        self.0.send_modify(|state| state.assign(tasks.clone()));
     }
 
     /// Registers a task that is already running.
@@ -138,12 +174,12 @@ impl Writers {
     ) {
         let mut changes = self.0.subscribe();
         loop {
-            let others = self.0.borrow().of_slot(task);
+            let others = self.0.borrow().candidates(task);
             let places = places(task, &others, volumes).await;
             let (mut predecessor, mut is_stale) = (None, false);
             self.0.send_if_modified(|state| {
                 predecessor = state.predecessor(task, &places).cloned();
-                is_stale = state.of_slot(task) != others;
+                is_stale = state.candidates(task) != others;
                 if predecessor.is_none() && !is_stale {
                     state.admitted.insert((&task.id).into(), task.clone());
                 }
@@ -173,7 +209,7 @@ impl Writers {
 #[cfg(test)]
 mod tests {
     use swarm_engine::ContainerError;
-    use swarm_proto::v1::{Annotations, ContainerSpec, MountConsistency, TaskSpec, Volume};
+    use swarm_proto::v1::{Annotations, ContainerSpec, TaskSpec, Volume};
 
     use super::*;
 
@@ -281,14 +317,56 @@ mod tests {
         assert!(blocks(false, |old| mount(old).source = "/link".into()));
         assert!(blocks(false, |old| mount(old).source = "/srv".into()));
         assert!(!blocks(true, |_| {}));
-        assert!(!blocks(false, |old| old.slot = 2));
+        assert!(!blocks(true, |old| old.slot = 2));
         assert!(!blocks(false, |old| mount(old).read_only = true));
         assert!(!blocks(false, |old| mount(old).source = "other".into()));
+    }
+
+    fn rename(task: &mut Task) {
         let other = Annotations {
             name: "other".into(),
             ..Annotations::default()
         };
-        assert!(!blocks(false, |old| old.service_annotations = Some(other.into())));
+        (task.service_id, task.service_annotations) = ("other".into(), Some(other.into()));
+    }
+
+    #[test]
+    fn a_stopping_task_blocks_whatever_its_service_and_slot() {
+        let renamed = |is_assigned, change: fn(&mut Task)| {
+            blocks(is_assigned, |old| {
+                rename(old);
+                change(old);
+            })
+        };
+        assert!(blocks(false, |old| old.slot = 2));
+        assert!(renamed(false, |_| {}));
+        assert!(renamed(true, |old| old.set_desired_state(TaskState::Remove)));
+        assert!(renamed(false, |old| mount(old).source = "/link".into()));
+        assert!(!renamed(true, |_| {}));
+        assert!(!renamed(false, |old| mount(old).source = "other".into()));
+        assert!(!renamed(false, |old| mount(old)
+            .set_consistency(MountConsistency::Overlap)));
+    }
+
+    #[test]
+    fn tasks_that_already_share_their_data_do_not_delay_each_others_updates() {
+        let changes: [fn(&mut Task); 2] = [rename, |old| old.slot = 2];
+        for change in changes {
+            for (source, is_blocked) in [("data", false), ("other", true)] {
+                let (writers, mut slow, mut former) =
+                    (Writers::default(), task("slow"), task("former"));
+                change(&mut slow);
+                mount(&mut former).source = source.into();
+                writers.adopt(slow.into());
+                writers.adopt(former.into());
+                writers.set_assigned(&Tasks::new());
+                writers.release(&"former".into());
+                writers.set_assigned(&Tasks::unit("new".into(), task("new").into()));
+                let state = writers.0.borrow();
+                let found = state.predecessor(&task("new"), &Places::new());
+                assert_eq!(found.is_some(), is_blocked, "{source}");
+            }
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{
-    Node, NodeAvailability, Service, StoreAction, Task, TaskState, UpdateState, service_mode,
+    Mount, Node, NodeAvailability, Service, StoreAction, Task, TaskState, UpdateState, service_mode,
 };
 use swarm_proto::{ServiceId, Siblings, TaskId};
 use swarm_space::spare;
@@ -21,7 +21,9 @@ use tokio::time::Instant;
 use super::decide;
 use super::enforcer::blocks_volume_move;
 use super::throttle::Throttle;
-use super::view::{WAITS_FOR_ROOM, is_good, is_lost, is_pending_with, on_departing_node};
+use super::view::{
+    WAITS_FOR_ROOM, is_good, is_lost, is_pending_with, is_wanted, on_departing_node,
+};
 use crate::leader::{ActionGroup, Feed, LoopContext, YieldBudget, sleep_until, weight};
 use crate::timing::{RETRY, TIMER_MAX};
 
@@ -73,9 +75,9 @@ pub(crate) async fn run(context: LoopContext) {
 #[derive(Debug, Default)]
 struct WorkQueue {
     dirty: BTreeSet<ServiceId>,
-    /// Services whose last write the state machine rejected. They are retried at the next change,
-    /// or at `again_at` at the latest. Retrying at once would busy-loop if the write is always
-    /// rejected.
+    /// Services that were deferred, or whose last write the state machine rejected. They are
+    /// retried at the next change, or at `again_at` at the latest. Retrying at once would busy-loop
+    /// if the write is always rejected.
     refused: BTreeSet<ServiceId>,
     again_at: Option<Instant>,
     /// Wake-up timers on the monotonic clock. When one fires, the service is reconciled against the
@@ -108,6 +110,7 @@ impl WorkQueue {
             return None;
         }
         let state = context.consensus.store().state();
+        self.defer_successors(&state);
         let mut groups = Vec::new();
         let (mut changes, mut looked) = (0, 0);
         let mut ids = Siblings::new();
@@ -131,6 +134,23 @@ impl WorkQueue {
             self.set_timer(service, wake_at);
         }
         Some((state, groups))
+    }
+
+    /// Postpones the services that write to mounts until the writers of removed services are given
+    /// up. A node would otherwise take a renamed service for one that shares the data.
+    fn defer_successors(&mut self, state: &State) {
+        let has_left_a_writer = |id: &ServiceId| {
+            state.service(id).is_none()
+                && (state.tasks_of_service(id))
+                    .any(|task| is_wanted(task) && task.written_mounts().next().is_some())
+        };
+        if self.dirty.union(&self.refused).any(has_left_a_writer) {
+            self.refused.extend(self.dirty.extract_if(.., |id| {
+                let spec = state.service(id).and_then(|service| service.task_spec());
+                spec.is_some_and(|spec| spec.mounts().iter().any(Mount::is_written))
+            }));
+            self.again_at.get_or_insert_with(|| Instant::now() + RETRY);
+        }
     }
 
     /// Schedules another reconciliation of the service whose action was rejected. `seen` is the
@@ -379,4 +399,32 @@ fn node_differs(old: Option<&Node>, new: Option<&Node>) -> bool {
         || old.volumes_recorded != new.volumes_recorded
         || seen(old) != seen(new)
         || described(old) != described(new)
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_store::ObjectKind;
+    use swarm_store::testing::remove;
+
+    use super::*;
+    use crate::test_cluster::TestCluster;
+    use crate::test_cluster::volumes::mounts;
+
+    #[test]
+    fn a_writer_gets_no_task_until_those_of_removed_services_are_given_up() {
+        let mut world = TestCluster::with_volumes(1);
+        world.service("db", 1, mounts(&["data"]));
+        world.settle_volumes();
+        world.write(vec![remove(ObjectKind::Service, "db")]);
+        world.service("postgres", 1, mounts(&["data"]));
+        world.service("web", 1, |_| {});
+        let mut queue = WorkQueue::default();
+        queue.add_all(world.state());
+        queue.defer_successors(world.state());
+        assert_eq!(queue.dirty, ["db", "web"].map(ServiceId::from).into());
+        world.settle();
+        queue.add_refused();
+        queue.defer_successors(world.state());
+        assert!(queue.dirty.contains("postgres"));
+    }
 }

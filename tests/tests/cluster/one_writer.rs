@@ -73,6 +73,35 @@ fn a_task_waits_for_a_predecessor_that_the_managers_have_given_up() -> Result<()
 }
 
 #[test]
+fn a_renamed_service_waits_for_its_former_task() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    let deploy = |stack: &str, service: &str| {
+        let program = WRITER.split('\'').nth(1).unwrap().replace('$', "$$");
+        let file = serde_json::json!({
+            "services": {service: {
+                "image": "busybox",
+                "command": ["sh", "-c", program],
+                "environment": ["DIR=/d"],
+                "volumes": ["rows:/d"],
+                "deploy": {"placement": {"constraints": ["node.hostname==h2"]}},
+            }},
+            "volumes": {"rows": {"name": "rows"}},
+        });
+        let script = format!("swarm stack deploy -d --prune -c - {stack} <<'END'\n{file}\nEND");
+        cluster.script("h1", &script)
+    };
+    deploy("shop", "db")?;
+    expect_log(&cluster, "shop_db", "<")?;
+    deploy("shop", "postgres")?;
+    expect_log(&cluster, "shop_postgres", "<><")?;
+    cluster.cli("h1", "stack undo -d shop")?;
+    expect_log(&cluster, "shop_db", "<><><")?;
+    cluster.cli("h1", "service rm shop_db")?;
+    deploy("store", "db")?;
+    expect_log(&cluster, "store_db", "<><><><")
+}
+
+#[test]
 fn start_first_overlaps_only_where_that_is_safe_or_allowed() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
     let cases = [
