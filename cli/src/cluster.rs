@@ -4,6 +4,7 @@ pub mod ca;
 mod encryption;
 pub mod info;
 pub mod init;
+pub mod inspect;
 pub mod join;
 pub mod join_token;
 pub mod leave;
@@ -16,5 +17,6 @@ pub mod upgrade;
 /// Manage the settings of the swarm
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
+    Inspect(inspect::Inspect),
     Update(update::Update),
 }

@@ -87,6 +87,7 @@ struct Cli {
 enum Command {
     #[command(flatten)]
     Cluster(ClusterCommand),
+    Backup(backup::Backup),
     Exec(exec::Exec),
     PortForward(port_forward::PortForward),
     Logs(logs::Logs),
@@ -122,7 +123,6 @@ enum ClusterCommand {
     Ca(cluster::ca::Ca),
     Unlock(cluster::lock::Unlock),
     UnlockKey(cluster::lock::UnlockKey),
-    Backup(backup::Backup),
     Restore(recovery::restore::Restore),
     Recover(recovery::recover::Recover),
     Import(import::Import),
@@ -244,6 +244,7 @@ fn report(failure: &Failure, lines: Vec<String>) -> ExitCode {
 async fn run(command: Command, target: &Target) -> Result {
     let engine = || Engine::of(target);
     match command {
+        Command::Backup(flags) => backup::run(flags, target).await,
         Command::Exec(flags) => exec::run(flags, target).await,
         Command::PortForward(flags) => port_forward::run(flags, target).await,
         Command::Logs(flags) => logs::run(flags, target).await,
@@ -260,10 +261,6 @@ async fn run(command: Command, target: &Target) -> Result {
         // Only reads files, so it works without a daemon.
         Command::Cluster(ClusterCommand::Stack(stack::Command::Config(flags))) => {
             stack::config(&flags)
-        }
-        // With a location, these work without a daemon.
-        Command::Cluster(ClusterCommand::Backup(flags)) if flags.reads() => {
-            backup::read(flags, target).await
         }
         // There may be no cluster yet.
         Command::Cluster(ClusterCommand::Node(node::Command::Add(flags))) => {
@@ -285,13 +282,15 @@ async fn run_cluster_command(command: ClusterCommand, daemon: &Daemon) -> Result
         ClusterCommand::Ca(flags) => cluster::ca::run(flags, daemon).await,
         ClusterCommand::Unlock(flags) => cluster::lock::unlock(flags, daemon).await,
         ClusterCommand::UnlockKey(flags) => cluster::lock::key(flags, daemon).await,
-        ClusterCommand::Backup(flags) => backup::run(flags, daemon).await,
         ClusterCommand::Restore(flags) => recovery::restore::run(flags, daemon).await,
         ClusterCommand::Recover(flags) => recovery::recover::run(flags, daemon).await,
         ClusterCommand::Import(flags) => import::run(flags, daemon).await,
         ClusterCommand::Upgrade(flags) => cluster::upgrade::run(flags, daemon).await,
         ClusterCommand::Rebalance(flags) => cluster::rebalance::run(flags, daemon).await,
         ClusterCommand::Insight(command) => insight::run(command, daemon).await,
+        ClusterCommand::Cluster(cluster::Command::Inspect(flags)) => {
+            cluster::inspect::run(flags, daemon).await
+        }
         ClusterCommand::Cluster(cluster::Command::Update(flags)) => {
             cluster::update::run(flags, daemon).await
         }

@@ -38,8 +38,9 @@ pub enum Command {
     Ps(Ps),
     #[command(alias = "remove", alias = "down")]
     Rm(deploy::Rm),
+    #[command(visible_alias = "undo")]
+    Rollback(deploy::Undo),
     Services(ls::Services),
-    Undo(deploy::Undo),
 }
 
 /// Runs the subcommand.
@@ -52,7 +53,7 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
         Command::Ps(flags) => ps(flags, daemon).await,
         Command::Rm(flags) => deploy::remove(flags, daemon).await,
         Command::Services(flags) => ls::services(flags, daemon).await,
-        Command::Undo(flags) => deploy::undo(flags, daemon).await,
+        Command::Rollback(flags) => deploy::undo(flags, daemon).await,
     }
 }
 

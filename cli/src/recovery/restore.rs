@@ -52,7 +52,7 @@ pub struct Restore {
     passphrase: Passphrase,
     #[command(flatten)]
     access: Access,
-    /// File, directory or s3:// URL written by `swarm backup`, or "-" for STDIN
+    /// File, directory or s3:// URL written by `swarm backup create`, or "-" for STDIN
     #[arg(value_name = "LOCATION", value_hint = clap::ValueHint::AnyPath)]
     file: String,
 }

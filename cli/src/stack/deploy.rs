@@ -1,4 +1,4 @@
-//! `swarm stack deploy`, `config`, `rm` and `undo`.
+//! `swarm stack deploy`, `config`, `rm` and `rollback`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};

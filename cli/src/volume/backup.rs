@@ -1,4 +1,4 @@
-//! `swarm volume backup`, and the volumes of `swarm backup --volumes`.
+//! `swarm volume backup`, and the volumes of `swarm backup create --volumes`.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
@@ -36,7 +36,7 @@ use crate::passphrase::Passphrase;
 /// Back up a volume to an encrypted file or to S3; its containers are paused for a moment
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "To back up volumes on a schedule, see `swarm backup --every 6h --volumes DIR`."
+    after_help = "To back up volumes on a schedule, see `swarm backup schedule --every 6h --volumes DIR`."
 )]
 pub struct Backup {
     /// Output file, s3://BUCKET[/PATH], or "-" for STDOUT (default: STDOUT)

@@ -34,7 +34,7 @@ use crate::passphrase::Passphrase;
 #[derive(clap::Args, Debug)]
 pub struct Restore {
     /// Restore the newest backup of each lost volume and pushed image in a directory or an s3:// URL
-    /// that `swarm backup --volumes` has written
+    /// that `swarm backup create --volumes` has written
     #[arg(long, value_name = "LOCATION", value_hint = clap::ValueHint::DirPath, conflicts_with_all = ["volume", "file", "from"])]
     all: Option<String>,
     /// The node that gets the volume (default: the node that had it if that is Ready, or one that

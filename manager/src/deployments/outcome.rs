@@ -75,7 +75,7 @@ pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Du
     } else {
         let goes_on = failed
             .is_none()
-            .then(|| "its updates continue: `swarm stack undo` reverts them".to_owned());
+            .then(|| "its updates continue: `swarm stack rollback` reverts them".to_owned());
         let files = services
             .iter()
             .filter_map(|one| unrestored_files(state, state.service(&one.id)?));

@@ -6,7 +6,7 @@ use super::read;
 use crate::arguments::{all_commands, examples, program};
 
 /// The commands that change something, or whose output is a stream or a file. All others read.
-const NOT_READING: &str = "attach, cert create, cert revoke, cluster update, completion, \
+const NOT_READING: &str = "attach, backup create, cert create, cert revoke, cluster update, completion, \
     certificate renew, certificate revoke, \
     config create, config rm, config update, context create, context rm, context use, \
     image push, image rm, node add, system dial-stdio, cp, create, dashboard, exec, import, init, join, \
@@ -16,7 +16,7 @@ const NOT_READING: &str = "attach, cert create, cert revoke, cluster update, com
     pause, port-forward, pull, rebalance, recover, rename, \
     restart, restore, rm, \
     rmi, run, save, secret create, secret rm, secret update, service create, service rm, \
-    service rollback, service run, service scale, service update, stack deploy, stack rm, stack undo, start, \
+    service rollback, service run, service scale, service update, stack deploy, stack rm, stack rollback, start, \
     stop, tag, unlock, unpause, update, upgrade, volume adopt, volume assign, volume backup, \
     volume create, volume forget, volume move, volume prune, volume restore, volume revive, \
     volume rm, wait";

@@ -73,7 +73,7 @@ pub(super) fn check(state: &State, found: &mut Findings) {
                 "wait for the schedule, which begins with a new volume within a minute"
             }
             _ => {
-                "schedule backups with `swarm backup --every 6h --volumes LOCATION`, or exclude a service with the label swarm.backup=false"
+                "schedule backups with `swarm backup schedule --every 6h --volumes LOCATION`, or exclude a service with the label swarm.backup=false"
             }
         };
         let note = found.add_general(Code::NoBackup, "backups", text, advice);

@@ -80,7 +80,7 @@ impl Control {
             let name = &former.author.name;
             let known = certificate(state, name).ok_or_else(|| {
                 Status::permission_denied(format!(
-                    "the certificate of {name} has been revoked: run `swarm stack undo {}`",
+                    "the certificate of {name} has been revoked: run `swarm stack rollback {}`",
                     head.stack
                 ))
             })?;

@@ -122,7 +122,7 @@ pub(in crate::control::stack) fn roll_back(
 ) -> Result<Plan, Status> {
     if head.changes.is_empty() {
         return Err(Status::failed_precondition(
-            "this deployment changed no setting: `swarm stack undo` reverts the last one that did",
+            "this deployment changed no setting: `swarm stack rollback` reverts the last one that did",
         ));
     }
     let rollback = Rollback::of(state, head);
