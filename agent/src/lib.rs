@@ -10,7 +10,7 @@ pub mod description;
 pub mod disk_consumers;
 pub mod docker_import;
 mod error;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 mod garbage;
 pub mod locked;

@@ -22,7 +22,7 @@ mod engine;
 mod exec;
 mod failure;
 mod filter;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 mod health_flags;
 mod image;

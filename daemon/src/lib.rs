@@ -13,7 +13,7 @@ pub mod docker;
 mod docker_events;
 pub mod down;
 pub mod environment;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 mod grpc_routes;
 pub mod host;
@@ -38,6 +38,8 @@ pub mod router;
 mod run_dir;
 pub mod settings;
 pub mod startup;
+#[cfg(feature = "testing")]
+pub mod testing;
 pub mod timing;
 pub mod upgrade;
 

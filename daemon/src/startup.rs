@@ -4,7 +4,7 @@ mod components;
 mod configure;
 mod data_watch;
 mod listeners;
-mod servers;
+pub(crate) mod servers;
 mod shutdown;
 mod systemd;
 

@@ -13,7 +13,7 @@ mod disk_usage;
 mod ended_task_cache;
 mod event_log;
 pub mod filters;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod hijack;
 mod json_error;

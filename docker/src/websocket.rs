@@ -3,7 +3,7 @@
 //! Message boundaries have no meaning on that stream, so payloads are relayed as they arrive and a
 //! frame of any length needs only a small buffer.
 
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 
 use std::io;

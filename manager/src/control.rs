@@ -58,13 +58,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
+use swarm_disk::Threads;
 use swarm_identity::{Principal, principal_of};
 use swarm_proto::NodeId;
 use swarm_proto::v1::attachments_server::AttachmentsServer;
 use swarm_proto::v1::control_server::ControlServer;
 use swarm_proto::v1::tasks_server::TasksServer;
 use swarm_proto::v1::{Author, Meta, Rights, StoreAction, Transaction, Version};
-use swarm_raft::Threads;
 use swarm_store::{Consensus, State};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;

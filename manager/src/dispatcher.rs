@@ -173,7 +173,7 @@ impl Dispatcher {
 }
 
 /// Returns the messages of a node's complete assignment set, for the fuzz targets.
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub(crate) fn complete(
     state: &swarm_store::State,
     node: &NodeId,

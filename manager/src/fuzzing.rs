@@ -86,7 +86,7 @@ pub fn control_requests(mut data: &[u8]) -> State {
         NodeId::from("w1"),
         Arc::new(|| Duration::from_secs(1_000_000)),
         CancellationToken::new(),
-        swarm_raft::Threads::CallerRuntime,
+        swarm_disk::Threads::CallerRuntime,
     );
     runtime(async {
         for _ in 0..REQUESTS {

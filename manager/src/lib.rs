@@ -15,7 +15,7 @@ pub mod deployments;
 pub mod dispatcher;
 pub mod dry_run;
 pub mod encryption;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 mod htpasswd;
 pub mod images;
@@ -31,11 +31,11 @@ pub mod volumes;
 
 use std::sync::Arc;
 
+use swarm_disk::Threads;
 use swarm_identity::Identity;
 use swarm_proto::NodeId;
 use swarm_proto::v1::ca_server::CaServer;
 use swarm_proto::v1::liveness_server::LivenessServer;
-use swarm_raft::Threads;
 use swarm_store::Consensus;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;

@@ -48,7 +48,7 @@ impl Fixture {
             clock: system_clock(),
             connect: Arc::new(|addr| Err(format!("there is no other manager at {addr}"))),
             reach: Arc::new(|addr| Err(format!("there is no other manager at {addr}"))),
-            threads: swarm_raft::Threads::Dedicated,
+            threads: swarm_disk::Threads::Dedicated,
             web: Arc::new(swarm_manager::acme::Internet),
         });
         let listener = TcpListener::bind("127.0.0.1:0")

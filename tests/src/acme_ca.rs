@@ -1,8 +1,8 @@
 //! Runs Pebble, an ACME test CA, and its DNS server on the lab's switch.
 
 use crate::cluster::{Cluster, WAIT_TIMEOUT};
-use crate::lab::{host_dir, wait_until};
 use anyhow::Result;
+use swarm_lab::{host_dir, wait_until};
 
 const ADDRESS: &str = "172.30.99.254";
 

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::lab::bin_dir;
+use swarm_lab::bin_dir;
 
 /// Marker string in binaries that support bug injection; must match `MARK` in `swarm_proto`.
 pub const MARK: &str = "swarm-museum: known bugs can be put back";

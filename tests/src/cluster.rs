@@ -8,7 +8,7 @@ use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::{GetClusterRequest, UpdateClusterRequest};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::lab::{Lab, LabConfig, REGISTRY, host_dir, wait_until};
+use swarm_lab::{Lab, LabConfig, REGISTRY, host_dir, wait_until};
 
 /// Timeout for operations that normally take a second; generous because the machine may be busy.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -68,7 +68,7 @@ impl Cluster {
     pub fn on_file_system(kind: &str, megabytes: u64) -> Result<Self> {
         let mut cluster = Self::unformed(1)?;
         cluster.stop("h1")?;
-        let disk = crate::lab::host_dir("h1").join(kind);
+        let disk = swarm_lab::host_dir("h1").join(kind);
         let (disk, options) = (disk.display(), if kind == "ext4" { "-m 0" } else { "" });
         let script = format!(
             "set -e; truncate -s {megabytes}M {disk}; mkfs.{kind} -q {options} {disk}
@@ -184,7 +184,7 @@ impl Cluster {
         )?;
         self.start(host)?;
         self.wait_ready(WAIT_TIMEOUT)?;
-        let dir = crate::lab::host_dir(host)
+        let dir = swarm_lab::host_dir(host)
             .join("admin")
             .display()
             .to_string();
@@ -330,7 +330,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the log cannot be read.
     pub fn log(&self, host: &str) -> Result<String> {
-        let path = crate::lab::host_dir(host).join("swarmd.log");
+        let path = swarm_lab::host_dir(host).join("swarmd.log");
         Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
     }
 
@@ -419,7 +419,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for host in self.lab.hosts() {
-                let log = crate::lab::host_dir(&host).join("swarmd.log");
+                let log = swarm_lab::host_dir(&host).join("swarmd.log");
                 let text = std::fs::read_to_string(log).unwrap_or_default();
                 let lines: Vec<&str> = text.lines().collect();
                 eprintln!("--- {host}: end of swarmd's log");

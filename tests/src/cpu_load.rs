@@ -6,10 +6,11 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context as _, Result};
 
 /// Loops that keep all cores busy until this is dropped.
-pub(crate) struct CpuLoad(Vec<Child>);
+pub struct CpuLoad(Vec<Child>);
 
 impl CpuLoad {
-    pub(crate) fn start() -> Result<Self> {
+    /// Starts one loop per core.
+    pub fn start() -> Result<Self> {
         let cores = std::thread::available_parallelism()?.get();
         let mut cpu_load = Self(Vec::new());
         for _ in 0..cores {

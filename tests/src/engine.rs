@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::cluster::WAIT_TIMEOUT;
-use crate::lab::{self, Lab, REGISTRY, wait_until};
+use swarm_lab::{Lab, REGISTRY, wait_until};
 
 /// Script that sets up private mounts and then executes `dockerd`.
 const START: &str = r#"set -e
@@ -33,7 +33,7 @@ impl Engine {
     /// Fails if `dockerd` is not installed (Debian: `docker.io`), or it ends; the error has the end
     /// of its log.
     pub fn start(lab: &Lab, host: &str) -> Result<Self> {
-        let dir = lab::host_dir(host).join("docker");
+        let dir = swarm_lab::host_dir(host).join("docker");
         fs::create_dir_all(&dir)?;
         let (socket, log) = (dir.join("docker.sock"), dir.join("dockerd.log"));
         let output = fs::File::create(&log)?;
@@ -53,7 +53,7 @@ impl Engine {
             .args(["--exec-root=/run/docker", "--pidfile=/run/docker.pid"])
             .arg(format!(
                 "--cgroup-parent={}",
-                lab::cgroup(&format!("docker-{host}"))
+                swarm_lab::cgroup(&format!("docker-{host}"))
             ))
             .arg(format!("--insecure-registry={REGISTRY}"))
             .stdin(Stdio::null())
@@ -72,7 +72,7 @@ impl Engine {
         }
         bail!(
             "Docker Engine on {host} does not answer; its log ends with:\n{}",
-            lab::tail(&log, 20)
+            swarm_lab::tail(&log, 20)
         )
     }
 

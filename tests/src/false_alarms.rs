@@ -18,10 +18,10 @@ use swarm_proto::v1::{
 
 use crate::cluster::{WAIT_TIMEOUT, busybox};
 use crate::cpu_load::CpuLoad;
-use crate::lab::{Lab, host_dir, wait_until};
 use crate::linearizability::history::ClientId;
 use crate::linearizability::nemesis::leader;
 use crate::linearizability::workload::{Client, Shared, connect};
+use swarm_lab::{Lab, host_dir, wait_until};
 
 /// Clients that write while disks stall.
 const CLIENTS: u16 = 6;

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use parking_lot::Mutex;
 
 use crate::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use crate::lab::{Lab, wait_until};
+use swarm_lab::{Lab, wait_until};
 
 /// Fetches a URL in a loop from inside a container until stopped.
 pub struct Fetcher {

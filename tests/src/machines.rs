@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 
 use crate::cluster::Cluster;
-use crate::lab::host_dir;
+use swarm_lab::host_dir;
 
 fn sh(cluster: &Cluster, host: &str, script: &str) -> Result<String> {
     let output = cluster.host_sh(host, &format!("set -e\n{script}"))?;

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use crate::cluster::WAIT_TIMEOUT;
-use crate::lab::{IMAGE_DIR, Lab, wait_until};
+use swarm_lab::{IMAGE_DIR, Lab, wait_until};
 
 /// The server's URL.
 pub const ENDPOINT: &str = "http://172.30.99.254:8333";

@@ -11,7 +11,7 @@ use nix::sched::{CloneFlags, setns};
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::lab::Lab;
+use swarm_lab::Lab;
 
 const SWITCH: &str = "172.30.99.254";
 

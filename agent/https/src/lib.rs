@@ -22,7 +22,7 @@ mod escape;
 mod exchange;
 mod filtered;
 mod forward;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 mod headers;
 mod health;

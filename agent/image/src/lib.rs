@@ -16,7 +16,7 @@
 mod access;
 mod credential_helper;
 mod error;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod implicit;
 pub mod layer;

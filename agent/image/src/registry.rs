@@ -32,7 +32,7 @@ use swarm_proto::image::ImageRef;
 use swarm_proto::v1::RegistryAuth;
 
 pub(crate) use self::error::RegistryError;
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "testing"))]
 pub(crate) use self::error::parse_errors;
 use self::error::{read, within};
 use self::request::location;

@@ -38,7 +38,7 @@ mod error;
 pub mod failover;
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 mod gateway;
 mod helper;

@@ -11,7 +11,7 @@
 mod detour;
 mod device;
 mod dialer;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub(super) mod fuzzing;
 mod interface;
 mod kernel;

@@ -21,7 +21,7 @@ mod exec;
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
 mod files;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod health;
 pub mod image_service;

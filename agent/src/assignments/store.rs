@@ -14,7 +14,7 @@
 mod batch;
 mod contents;
 mod error;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 mod mark;
 mod records;

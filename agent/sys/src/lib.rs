@@ -7,8 +7,6 @@ pub mod byte_stream;
 pub mod deletion;
 #[cfg(feature = "testing")]
 pub mod fuse;
-#[cfg(feature = "http")]
-pub mod http;
 pub mod inode;
 pub mod locks;
 pub mod metadata;

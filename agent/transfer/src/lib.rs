@@ -42,7 +42,7 @@ mod control;
 mod digest;
 mod error;
 mod frame;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 mod hash;
 mod local;

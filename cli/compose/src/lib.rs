@@ -36,7 +36,7 @@ mod variables;
 mod write;
 mod yaml;
 
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "testing"))]
 pub mod test_files;
 
 use std::cell::RefCell;

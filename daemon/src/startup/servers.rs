@@ -123,7 +123,11 @@ impl Servers {
 }
 
 /// Serves gRPC on the local socket until `stop` is cancelled.
-async fn serve_grpc(listener: LocalListener, services: LocalRouter, stop: CancellationToken) {
+pub(crate) async fn serve_grpc(
+    listener: LocalListener,
+    services: LocalRouter,
+    stop: CancellationToken,
+) {
     let served = grpc_server()
         .max_frame_size(LOCAL_FRAME_MAX)
         .initial_stream_window_size(swarm_proto::windows::LOCAL)

@@ -163,7 +163,7 @@ async fn relay_input(
     }
 }
 
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ pub mod caller;
 pub mod cert;
 pub mod docker;
 pub mod expired;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod host_certificate;
 pub mod identity;

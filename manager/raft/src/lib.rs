@@ -8,7 +8,7 @@ mod async_runtime;
 mod config;
 mod epoch;
 mod error;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 mod group;
 mod log;
@@ -34,6 +34,5 @@ pub use error::{DiskError, RaftFatal, StartError};
 pub use group::Progress;
 pub use node::RaftNode;
 pub use service::RaftService;
-pub use swarm_disk::Threads;
 pub use timing::RaftTiming;
 pub use transport::Repeats;

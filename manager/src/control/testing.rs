@@ -30,7 +30,7 @@ impl Fixture {
             NodeId::from("local"),
             Arc::new(|| Duration::from_secs(1_000_000)),
             CancellationToken::new(),
-            swarm_raft::Threads::CallerRuntime,
+            swarm_disk::Threads::CallerRuntime,
         );
         let fixture = Self { consensus, control };
         fixture.write([create(cluster("c1"))]);

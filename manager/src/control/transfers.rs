@@ -10,8 +10,8 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use swarm_disk::Threads;
 use swarm_proto::NodeId;
-use swarm_raft::Threads;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;

@@ -11,7 +11,7 @@ mod apply;
 pub mod consensus;
 mod draft;
 mod epoch;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 mod history;
 mod index;

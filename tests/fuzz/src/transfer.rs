@@ -92,16 +92,3 @@ pub fn sender_seeds() -> Vec<Vec<u8>> {
     let stream = request(b"hard", 1, b"text").unwrap();
     paths.map(Vec::from).into_iter().chain([stream]).collect()
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_recorded_stream_is_accepted() {
-        let [target, index] = [(); 2].map(|()| directory());
-        fix_key(index.path());
-        let stream = &*receiver_seeds()[2];
-        receive(target.path(), index.path(), stream, io::sink(), &|_, _| {}).unwrap();
-    }
-}

@@ -186,3 +186,18 @@ fn the_https_seeds_reach_the_backend() {
         assert!(is_forwarded, "{}", seed.escape_ascii());
     }
 }
+
+#[test]
+fn a_recorded_stream_is_accepted() {
+    let [volume, index] = [(); 2].map(|()| tempfile::tempdir_in("/dev/shm").unwrap());
+    swarm_transfer::fuzzing::fix_key(index.path());
+    let stream = &*(target("transfer_receiver").unwrap().seeds)()[2];
+    swarm_transfer::receive(
+        volume.path(),
+        index.path(),
+        stream,
+        std::io::sink(),
+        &|_, _| {},
+    )
+    .unwrap();
+}

@@ -5,6 +5,8 @@
 //! This is test code and is not shipped.
 
 pub mod disk;
+#[cfg(test)]
+mod flips;
 pub mod member;
 pub mod mount;
 pub mod run;

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::workload::Shared;
 use crate::cluster::WAIT_TIMEOUT;
-use crate::lab::{Lab, host_dir, wait_until};
+use swarm_lab::{Lab, host_dir, wait_until};
 
 /// A fault that can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,7 +16,7 @@ use super::model;
 use super::nemesis::{ALL, Fault, Nemesis};
 use super::workload::{Client, Shared};
 use crate::cluster::busybox;
-use crate::lab::Lab;
+use swarm_lab::Lab;
 
 /// Number of histories that get a stale read as a negative control.
 const CONTROLS: usize = 50;

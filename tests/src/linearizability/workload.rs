@@ -28,7 +28,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use super::history::{ClientId, History, Observed, Record, Request, Response};
-use crate::lab::host_dir;
+use swarm_lab::host_dir;
 
 /// Objects in use at a time.
 const OBJECTS: usize = 24;

@@ -30,7 +30,7 @@ use self::verdict::Allowed;
 use self::world::World;
 use super::site::HOSTS;
 use super::steps::{Draw, Selection, Steps, Tally};
-use crate::lab::LabConfig;
+use swarm_lab::LabConfig;
 
 type Operation = fn(&mut World, &mut StdRng) -> Result<Allowed>;
 

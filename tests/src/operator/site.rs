@@ -6,7 +6,7 @@ use anyhow::Result;
 use tempfile::TempDir;
 
 use crate::cluster::{Cluster, WAIT_TIMEOUT};
-use crate::lab::{Lab, LabConfig, wait_until};
+use swarm_lab::{Lab, LabConfig, wait_until};
 
 /// The lab's hosts. The first ones are managers, and the last is a worker.
 pub(super) const HOSTS: [&str; 4] = ["h1", "h2", "h3", "h4"];

@@ -10,7 +10,7 @@ use anyhow::Result;
 use serde_json::Value;
 
 use super::site::CONSOLE;
-use crate::lab::{bin_dir, host_dir};
+use swarm_lab::{bin_dir, host_dir};
 
 /// How long a service may fail before `swarm status` must report it.
 pub(super) const FAILING_MAX: Duration = Duration::from_secs(10);

@@ -1,8 +1,8 @@
 //! Nodes whose addresses change: expired DHCP leases, networks that come up late, firewalls.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::wait_until;
 
 use crate::support::Commands as _;
 

@@ -1,8 +1,8 @@
 //! Standalone containers, started with `docker` on their nodes, on attachable overlay networks.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
-use swarm_tests::lab::wait_until;
 
 use crate::support::Commands as _;
 

@@ -1,8 +1,8 @@
 //! The cluster port rejects invalid join tokens, missing certificates and stalled handshakes.
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::{host_dir, wait_until};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::{host_dir, wait_until};
 
 use crate::support::Commands as _;
 

@@ -1,8 +1,8 @@
 //! Roles and limits, checked against the resources that a spec actually gets.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::wait_until;
 
 const STACK: &str = "com.docker.stack.namespace";
 

@@ -3,8 +3,8 @@
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::host_dir;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::host_dir;
 use swarm_tests::visitor::Visitor;
 
 use crate::authorization::listen;

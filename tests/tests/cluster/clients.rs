@@ -8,8 +8,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::{host_dir, wait_until};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::{host_dir, wait_until};
+
+use crate::support::Commands as _;
 
 /// Where `tests/run` installs what these tests need.
 const INSTALLED: &str = "/var/cache/swarm-lab";
@@ -258,4 +260,28 @@ fn a_node_update_survives_concurrent_writes_that_change_nothing() -> Result<()> 
         docker node update --availability active h1 # The first one adds empty annotations.
         seq 3 | xargs -P 3 -I{} docker node update --availability active h1";
     cluster.host_sh("h1", script).map(drop)
+}
+
+#[test]
+fn a_node_update_is_out_of_sequence_only_after_a_change_that_docker_shows() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let version = "docker node inspect -f '{{.Version.Index}}' self";
+    let seen = cluster.script("h1", version)?;
+    // The node reports its routes to the managers.
+    cluster.script("h1", "ip route add 198.51.100.0/24 dev eth0")?;
+    cluster.wait_script("h1", &format!("[ $({version}) != {seen} ]"))?;
+    let update = |value: &str| {
+        let spec =
+            format!(r#"{{"Role":"manager","Availability":"active","Labels":{{"a":"{value}"}}}}"#);
+        let script = format!(
+            "curl -s --unix-socket /run/swarm/docker.sock --json '{spec}' \
+             http://docker/nodes/h1/update?version={seen}"
+        );
+        cluster.script("h1", &script)
+    };
+    assert_eq!(update("first")?, "");
+    ensure!(update("second")?.contains("update out of sequence"));
+    let label = "docker node inspect -f '{{.Spec.Labels.a}}' self";
+    assert_eq!(cluster.script("h1", label)?, "first");
+    Ok(())
 }

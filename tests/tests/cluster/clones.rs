@@ -1,8 +1,8 @@
 //! Machines that boot with a copy of another node's data directory.
 
 use anyhow::{Result, ensure};
+use swarm_lab::host_dir;
 use swarm_tests::cluster::Cluster;
-use swarm_tests::lab::host_dir;
 
 use crate::support::Commands as _;
 

@@ -1,8 +1,8 @@
 //! The whole cluster as one engine: `docker` against a manager's `cluster.sock`.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
-use swarm_tests::lab::wait_until;
 
 use crate::support::Commands as _;
 

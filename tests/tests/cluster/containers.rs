@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
-use swarm_tests::lab::wait_until;
 
 use crate::support::Commands as _;
 
@@ -331,7 +331,7 @@ fn cached_images_run_without_the_registry() -> Result<()> {
     cluster.cli("h1", "service scale --detach first=3")?;
     cluster.wait_running("h1", "first", 3)?;
     // A task whose image is missing reports the cause and keeps retrying.
-    let missing = format!("{}/nginx", swarm_tests::lab::REGISTRY);
+    let missing = format!("{}/nginx", swarm_lab::REGISTRY);
     let started = Instant::now();
     let (code, output) = cluster.try_cli(
         "h1",
@@ -344,7 +344,7 @@ fn cached_images_run_without_the_registry() -> Result<()> {
     ensure!(started.elapsed() < Duration::from_secs(30));
     wait_until(WAIT_TIMEOUT, "the task reports the pull error", || {
         let text = cluster.cli("h1", "service ps --no-trunc web")?;
-        Ok((text.contains(swarm_tests::lab::REGISTRY) && text.contains("refused")).then_some(()))
+        Ok((text.contains(swarm_lab::REGISTRY) && text.contains("refused")).then_some(()))
     })
     .with_context(|| {
         cluster

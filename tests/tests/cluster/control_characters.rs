@@ -2,8 +2,8 @@
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::wait_until;
 
 /// Sets the title, clears the screen (by ESC and by C1), reverses the text, and forges a row and a column.
 const HOSTILE: &str = "é\u{1b}]0;T\u{7}\u{1b}[2J\u{9b}2J\u{7f}\u{202e}\r\nFORGED\tCELL";

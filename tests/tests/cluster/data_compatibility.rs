@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Map, Value};
+use swarm_lab::{Lab, LabConfig, host_dir, wait_until};
 use swarm_proto::level::LEVEL;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
-use swarm_tests::lab::{Lab, LabConfig, host_dir, wait_until};
 
 use crate::support::Commands as _;
 

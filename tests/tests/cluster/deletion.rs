@@ -1,8 +1,8 @@
 //! Nothing in use is deleted, and no directory tree harms the daemon.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::wait_until;
 
 use crate::resource_limits::{check_growth, peak_memory};
 use crate::support::Commands as _;
@@ -128,7 +128,7 @@ fn a_tree_100_000_levels_deep_is_served_or_refused() -> Result<()> {
         let left = "find /var/lib/swarm/volumes /var/lib/swarm/runtime/tmp -mindepth 1 -maxdepth 1";
         Ok(cluster.host_sh("h1", left)?.is_empty().then_some(()))
     })?;
-    ensure!(swarm_tests::lab::alive(daemon.as_raw()));
+    ensure!(swarm_lab::alive(daemon.as_raw()));
     check_growth(&cluster, memory)
 }
 

@@ -27,7 +27,7 @@ configs: {{script: {{content: "${{SCRIPT:-touch /tmp/ready; sleep 1000}}"}}}}
 "#
     );
     Ok(std::fs::write(
-        swarm_tests::lab::host_dir("h1").join("run/shop.yaml"),
+        swarm_lab::host_dir("h1").join("run/shop.yaml"),
         text,
     )?)
 }

@@ -5,8 +5,8 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::{REGISTRY, wait_until};
 use swarm_tests::cluster::{Cluster, busybox, nginx};
-use swarm_tests::lab::{REGISTRY, wait_until};
 
 use crate::support::Commands as _;
 

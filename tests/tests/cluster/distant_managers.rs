@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
+use swarm_lab::{Link, wait_until};
 use swarm_tests::cluster::{Cluster, busybox};
-use swarm_tests::lab::{Link, wait_until};
 
 use crate::support::Commands as _;
 

@@ -78,17 +78,3 @@ fn the_path_stays_with_another_engine_and_a_setting_redirects_the_tasks() -> Res
     cluster.script("h1", "[ $(readlink /run/docker.sock) = /run/other.sock ]")?;
     Ok(())
 }
-
-#[test]
-fn a_bind_of_dockers_data_directory_gets_the_alternative() -> Result<()> {
-    let cluster = Cluster::up(1, 1)?;
-    let bind = "--mount type=bind,source=/var/lib/docker/containers,target=/logs";
-    for program in ["swarm", "docker"] {
-        let create = format!(
-            "{program} service create -d --replicas 0 {bind} {}",
-            busybox()
-        );
-        cluster.script("h1", &format!("{create} 2>&1 | grep 'log driver'"))?;
-    }
-    Ok(())
-}

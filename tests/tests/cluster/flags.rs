@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
-use swarm_tests::lab::wait_until;
 
 use crate::support::{Commands as _, quote};
 
@@ -179,78 +179,6 @@ fn restarts_follow_condition_delay_and_attempts() -> Result<()> {
         ensure!(lines.len() == count, "{name} was run {} times", lines.len());
     }
     Ok(())
-}
-
-#[test]
-fn placement_follows_constraints_preferences_and_reservations() -> Result<()> {
-    let cluster = Cluster::up(3, 1)?;
-    for (host, zone) in [("h1", "a"), ("h2", "a"), ("h3", "b")] {
-        let label = format!("zone={zone}");
-        cluster.cli("h1", &format!("node update --label-add {label} {host}"))?;
-    }
-    let image = busybox();
-    let nodes = |name: &str, count: usize| -> Result<Vec<String>> {
-        let tasks = cluster.wait_running("h1", name, count)?;
-        let mut nodes: Vec<_> = tasks.into_iter().map(|task| task.node).collect();
-        nodes.sort_unstable();
-        Ok(nodes)
-    };
-    let place =
-        |name: &str, flags: &str| create(&cluster, name, &format!("{flags} {image} sleep 1000000"));
-    // Waits until `running` tasks run and the others are pending for `reason`.
-    let waits = |name: &str, running: usize, reason: &str| -> Result<()> {
-        wait_until(WAIT_TIMEOUT, &format!("{name} says {reason}"), || {
-            let text = cluster.cli("h1", &format!("service ps --no-trunc {name}"))?;
-            let tasks = cluster.tasks("h1", name)?;
-            let run = tasks.iter().filter(|task| task.state == "Running").count();
-            Ok((run == running && text.contains(reason)).then_some(()))
-        })
-        .with_context(|| {
-            cluster
-                .cli("h1", &format!("service ps --no-trunc {name}"))
-                .unwrap_or_default()
-        })
-    };
-    place(
-        "spread",
-        "--replicas 4 --placement-pref spread=node.labels.zone",
-    )?;
-    let placed = nodes("spread", 4)?;
-    ensure!(placed == ["h1", "h2", "h3", "h3"], "{placed:?}");
-    place("most", "--replicas 4 --replicas-max-per-node 1")?;
-    waits(
-        "most",
-        3,
-        "no suitable node (maximum replicas per node reached on 3 nodes)",
-    )?;
-    place(
-        "here",
-        "--replicas 2 --constraint node.labels.zone==a --constraint node.hostname!=h1",
-    )?;
-    ensure!(nodes("here", 2)? == ["h2", "h2"]);
-    place("global", "--mode global --constraint node.labels.zone==a")?;
-    ensure!(nodes("global", 2)? == ["h1", "h2"]);
-    // Reserve more than half of a node's CPUs, so that one task fits per node on any machine.
-    let cpus = std::thread::available_parallelism()?.get();
-    let most = format!("{}", cpus as f64 * 0.6);
-    place("cpus", &format!("--replicas 4 --reserve-cpu {most}"))?;
-    waits("cpus", 3, "no suitable node (insufficient CPU on 3 nodes)")?;
-    cluster.cli("h1", "service rm cpus")?;
-    let kib = std::fs::read_to_string("/proc/meminfo")?
-        .split_whitespace()
-        .nth(1)
-        .and_then(|kib| kib.parse::<u64>().ok())
-        .context("no memory")?;
-    let most = format!("{}k", kib * 6 / 10);
-    place("memory", &format!("--replicas 4 --reserve-memory {most}"))?;
-    waits(
-        "memory",
-        3,
-        "no suitable node (insufficient memory on 3 nodes)",
-    )?;
-    // A freed reservation is reused at once.
-    cluster.cli("h1", "service scale --detach memory=3")?;
-    nodes("memory", 3).map(drop)
 }
 
 #[test]

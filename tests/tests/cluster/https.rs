@@ -1,9 +1,9 @@
 //! HTTPS routes, with certificates from an ACME CA and from secrets.
 
 use anyhow::{Result, ensure};
+use swarm_lab::{host_dir, wait_until};
 use swarm_tests::acme_ca::Ca;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
-use swarm_tests::lab::{host_dir, wait_until};
 use swarm_tests::visitor::Visitor;
 
 use crate::support::{Commands as _, quote};

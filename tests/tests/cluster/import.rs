@@ -1,9 +1,9 @@
 //! `swarm import` beside a real Docker Swarm, following docs/migrating.md.
 
 use anyhow::Result;
+use swarm_lab::{REGISTRY, host_dir, wait_until};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
 use swarm_tests::engine::Engine;
-use swarm_tests::lab::{REGISTRY, host_dir, wait_until};
 
 use crate::support::Commands as _;
 

@@ -1,8 +1,8 @@
 //! Jobs: each task of a run completes once, and the history of runs is kept.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::wait_until;
 
 use crate::support::{Commands as _, quote};
 

@@ -4,8 +4,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use swarm_lab::{bin_dir, wait_until};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::{bin_dir, wait_until};
 
 use crate::support::Commands as _;
 
@@ -85,7 +85,7 @@ fn cuts_and_packet_loss_affect_only_the_named_hosts_until_healed() -> Result<()>
         &["skew", "h1", "90s"],
         &["full-disk", "h4"],
     ] {
-        let lab = swarm_tests::lab::bin_dir()?.join("lab");
+        let lab = swarm_lab::bin_dir()?.join("lab");
         let output = std::process::Command::new(lab).args(bad).output()?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(
@@ -139,7 +139,7 @@ fn disk_and_clock_faults_affect_a_running_swarmd_until_healed() -> Result<()> {
     cluster.cli("h1", "network create --driver overlay again")?;
     ensure!(year(&cluster, "again")? == now);
     // Child processes of swarmd do not inherit the faults.
-    let own = swarm_tests::lab::host_dir("h1");
+    let own = swarm_lab::host_dir("h1");
     let inherited = cluster.host_sh(
         "h1",
         &format!(
@@ -161,7 +161,7 @@ fn disk_and_clock_faults_affect_a_running_swarmd_until_healed() -> Result<()> {
     wait_until(WAIT_TIMEOUT, "the manager exits on the full disk", || {
         Ok(cluster.swarmd("h1").is_err().then_some(()))
     })?;
-    let log = std::fs::read_to_string(swarm_tests::lab::host_dir("h1").join("swarmd.log"))?;
+    let log = std::fs::read_to_string(swarm_lab::host_dir("h1").join("swarmd.log"))?;
     ensure!(
         log.lines()
             .any(|line| line.contains("swarmd is exiting") && line.contains("No space left")),

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use nix::sched::{CloneFlags, setns};
+use swarm_lab::{Lab, LabConfig, Link, Nat, REGISTRY, wait_until};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::{Lab, LabConfig, Link, Nat, REGISTRY, wait_until};
 
 const PORT: u16 = 4000;
 

@@ -1,8 +1,8 @@
 //! Nodes join, change their role and leave.
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::wait_until;
 
 use crate::support::Commands as _;
 
@@ -274,37 +274,6 @@ fn init_flags_set_addresses_ports_and_pools() -> Result<()> {
         "for f in /run/swarm/netns/net-*; do nsenter --net=$f bridge fdb show | grep -o 'dst [0-9.]*'; done",
     )?;
     ensure!(peers == "dst 172.30.99.101\n", "h2 sends to {peers}");
-    Ok(())
-}
-
-#[test]
-fn drained_and_paused_nodes_get_no_tasks() -> Result<()> {
-    let cluster = Cluster::up(2, 1)?;
-    cluster.create_service(
-        "h1",
-        "web",
-        2,
-        &format!(
-            "--replicas 2 --stop-grace-period 1s {} sleep 1000000",
-            busybox()
-        ),
-    )?;
-    cluster.cli("h1", "node update --availability drain h2")?;
-    wait_until(WAIT_TIMEOUT, "all tasks have left h2", || {
-        let tasks = cluster.tasks("h1", "web")?;
-        Ok(
-            (tasks.len() == 2 && tasks.iter().all(|t| t.node == "h1" && t.state == "Running"))
-                .then_some(()),
-        )
-    })?;
-    cluster.cli("h1", "node update --availability active h2")?;
-    cluster.cli("h1", "node update --availability pause h1")?;
-    cluster.cli("h1", "service scale --detach web=4")?;
-    let tasks = cluster.wait_running("h1", "web", 4)?;
-    ensure!(
-        tasks.iter().filter(|task| task.node == "h2").count() == 2,
-        "{tasks:?}"
-    );
     Ok(())
 }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, nginx};
-use swarm_tests::lab::wait_until;
 
 use crate::support::Commands as _;
 

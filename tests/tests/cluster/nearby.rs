@@ -1,8 +1,8 @@
 //! `--prefer-backends`, judged by which nodes answer.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::wait_until;
 use swarm_tests::visitor::Visitor;
 
 use crate::https::{create_certificate, curl};

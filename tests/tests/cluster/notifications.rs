@@ -2,8 +2,8 @@
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::wait_until;
 use swarm_tests::webhook::{Receiver, is_one_resolved_problem};
 
 use crate::support::Commands as _;

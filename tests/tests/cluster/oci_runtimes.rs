@@ -1,8 +1,8 @@
 //! External OCI runtimes, selected with the `oci-runtime` setting.
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::{host_dir, wait_until};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::{host_dir, wait_until};
 
 use crate::support::Commands as _;
 

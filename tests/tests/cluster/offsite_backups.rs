@@ -1,8 +1,8 @@
 //! Backups in S3: the schedule, `backup ls` and `backup verify`, and the ways in which a bucket fails.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::wait_until;
 use swarm_tests::s3::{self, ADMIN, APPEND_ONLY, S3};
 
 use crate::pushed_images::write_archive;

@@ -1,8 +1,8 @@
 //! `swarm port-forward`, to tasks on another node.
 
 use anyhow::{Result, ensure};
+use swarm_lab::host_dir;
 use swarm_tests::cluster::{Cluster, busybox};
-use swarm_tests::lab::host_dir;
 
 use crate::support::{Commands as _, quote};
 

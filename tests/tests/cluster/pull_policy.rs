@@ -1,8 +1,8 @@
 //! When a task runs the node's own copy of its image.
 
 use anyhow::Result;
+use swarm_lab::REGISTRY;
 use swarm_tests::cluster::{Cluster, busybox};
-use swarm_tests::lab::REGISTRY;
 
 use crate::support::Commands as _;
 

@@ -1,11 +1,11 @@
 //! Images that are pushed to the cluster, and layers that nodes get from each other.
 
 use anyhow::{Result, ensure};
+use swarm_lab::host_dir;
 use swarm_proto::v1::cluster_images_client::ClusterImagesClient;
 use swarm_proto::v1::image_transfer_client::ImageTransferClient;
 use swarm_proto::v1::{ExportImageRequest, ListImagesRequest};
 use swarm_tests::cluster::{Cluster, busybox, nginx, noise_image, with_socket};
-use swarm_tests::lab::host_dir;
 
 use crate::support::{Commands as _, quote};
 
@@ -160,7 +160,7 @@ fn a_rollout_downloads_each_layer_from_the_registry_once() -> Result<()> {
         r#"url=http://{}/v2/nginx
         curl -fsS -H 'Accept: application/vnd.oci.image.manifest.v1+json,application/vnd.docker.distribution.manifest.v2+json' \
             $url/manifests/latest | jq '[.layers[].size] | add'"#,
-        swarm_tests::lab::REGISTRY
+        swarm_lab::REGISTRY
     );
     let image: u64 = cluster.script("h1", &one)?.parse()?;
     ensure!(

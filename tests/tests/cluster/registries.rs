@@ -5,9 +5,9 @@ use std::net::TcpListener;
 
 use anyhow::{Result, ensure};
 use nix::sched::{CloneFlags, setns};
+use swarm_lab::host_dir;
 use swarm_test_registry::{Identity, Registry, Tls};
 use swarm_tests::cluster::{Cluster, busybox};
-use swarm_tests::lab::host_dir;
 
 use crate::support::Commands as _;
 

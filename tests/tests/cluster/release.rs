@@ -1,7 +1,7 @@
 //! Installs and upgrades from a release directory that the laptop serves on its loopback.
 
 use anyhow::Result;
-use swarm_tests::lab::bin_dir;
+use swarm_lab::bin_dir;
 use swarm_tests::machines::Machines;
 
 use crate::ssh::follow_tutorial;

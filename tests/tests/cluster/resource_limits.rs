@@ -6,8 +6,8 @@ use std::process::{Child, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use swarm_lab::{host_dir, wait_until};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::{host_dir, wait_until};
 
 use crate::support::{Commands as _, quote};
 

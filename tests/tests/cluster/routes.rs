@@ -5,8 +5,8 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
+use swarm_lab::host_dir;
 use swarm_tests::cluster::{Cluster, busybox};
-use swarm_tests::lab::host_dir;
 
 /// Runs a script on the manager of a new cluster.
 fn run(hosts: usize, script: &str) -> Result<()> {

@@ -1,11 +1,11 @@
-//! Tasks that a node rejects or that fit on no node.
+//! Tasks that a node rejects, and ports that are taken.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
-use swarm_tests::lab::{host_dir, wait_until};
+use swarm_lab::{host_dir, wait_until};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
 
 use crate::support::{Commands as _, quote};
 
@@ -76,51 +76,4 @@ fn tasks_avoid_nodes_where_another_program_uses_their_port() -> Result<()> {
     );
     cluster.host_sh("h2", &format!("kill {}", pid.trim()))?;
     Ok(())
-}
-
-#[test]
-fn unschedulable_task_reports_the_reason() -> Result<()> {
-    let cluster = Cluster::up(3, 1)?;
-    cluster.cli(
-        "h1",
-        &format!(
-            "service create --detach --name big --reserve-memory 1000g {}",
-            busybox()
-        ),
-    )?;
-    cluster.cli(
-        "h1",
-        &format!(
-            "service create --detach --name picky --constraint node.labels.zone==b {}",
-            busybox()
-        ),
-    )?;
-    for (service, reason) in [
-        ("big", "no suitable node (insufficient memory on 3 nodes)"),
-        (
-            "picky",
-            "no suitable node (constraint node.labels.zone==b not met on 3 nodes)",
-        ),
-    ] {
-        wait_until(WAIT_TIMEOUT, "the reason is in service ps", || {
-            Ok(cluster
-                .cli("h1", &format!("service ps --no-trunc {service}"))?
-                .contains(reason)
-                .then_some(()))
-        })
-        .with_context(|| {
-            cluster
-                .cli("h1", &format!("service ps --no-trunc {service}"))
-                .unwrap_or_default()
-        })?;
-    }
-    // The task is scheduled as soon as a node fits.
-    cluster.cli("h1", "node update --label-add zone=b h2")?;
-    wait_until(WAIT_TIMEOUT, "the task is placed", || {
-        Ok(cluster
-            .tasks("h1", "picky")?
-            .iter()
-            .any(|task| task.node == "h2")
-            .then_some(()))
-    })
 }

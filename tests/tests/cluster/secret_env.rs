@@ -1,8 +1,8 @@
 //! Secrets as environment variables.
 
 use anyhow::{Result, ensure};
+use swarm_lab::host_dir;
 use swarm_tests::cluster::Cluster;
-use swarm_tests::lab::host_dir;
 
 use crate::secrets::places_with;
 use crate::support::Commands as _;

@@ -4,8 +4,8 @@ use std::io::Write as _;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use swarm_lab::{host_dir, wait_until};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::{host_dir, wait_until};
 
 use crate::support::Commands as _;
 

@@ -1,8 +1,8 @@
 //! Agents' sessions over long and broken paths.
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::{Lab, LabConfig, Link, Nat, wait_until};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
-use swarm_tests::lab::{Lab, LabConfig, Link, Nat, wait_until};
 
 use crate::support::Commands as _;
 

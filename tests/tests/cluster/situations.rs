@@ -10,8 +10,8 @@ mod two_faults;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::wait_until;
 
 use crate::support::Commands as _;
 

@@ -1,8 +1,8 @@
 //! Stacks: deploying a Compose file as a whole, start order and undo.
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
-use swarm_tests::lab::wait_until;
 
 use crate::support::Commands as _;
 
@@ -47,7 +47,7 @@ fn stack_starts_in_order_and_is_updated_and_undone_as_a_whole() -> Result<()> {
     let (busybox, nginx) = (busybox(), nginx());
     let write = |pages: &str| {
         let text = file((&busybox, &nginx), pages);
-        std::fs::write(swarm_tests::lab::host_dir("h1").join("run/shop.yaml"), text)
+        std::fs::write(swarm_lab::host_dir("h1").join("run/shop.yaml"), text)
     };
     let stack = |words: &str| {
         let command = format!("cd /run/swarm && SHOP_PASSWORD=hunter2 swarm stack {words} >&2");
@@ -103,7 +103,7 @@ fn stack_starts_in_order_and_is_updated_and_undone_as_a_whole() -> Result<()> {
         "    init: true\n",
         "    init: true\n    storage_opt: {size: 1g}\n",
     );
-    std::fs::write(swarm_tests::lab::host_dir("h1").join("run/shop.yaml"), text)?;
+    std::fs::write(swarm_lab::host_dir("h1").join("run/shop.yaml"), text)?;
     let (code, output) = stack("deploy -c shop.yaml shop")?;
     ensure!(
         code == Some(1) && output.contains("shop.yaml:8") && output.contains("storage_opt"),
@@ -126,7 +126,7 @@ fn stack_starts_in_order_and_is_updated_and_undone_as_a_whole() -> Result<()> {
 #[test]
 fn typical_published_stacks_work() -> Result<()> {
     let cluster = Cluster::up(3, 1)?;
-    let there = swarm_tests::lab::host_dir("h1").join("run/stacks");
+    let there = swarm_lab::host_dir("h1").join("run/stacks");
     let cases = concat!(env!("CARGO_MANIFEST_DIR"), "/cases/stacks");
     let copied = std::process::Command::new("cp")
         .args(["-r", cases])
@@ -164,38 +164,5 @@ fn typical_published_stacks_work() -> Result<()> {
     }
     let left = cluster.cli("h1", "service ls -q")?;
     ensure!(left.is_empty(), "{left}");
-    Ok(())
-}
-
-#[test]
-fn redeploying_the_same_file_with_either_cli_replaces_nothing() -> Result<()> {
-    let cluster = Cluster::up(1, 1)?;
-    let file = "{version: '3.8',
-        services: {web: {image: nginx, secrets: [key], configs: [page]}, plain: {image: nginx, networks: [own]}},
-        networks: {own: {external: true, name: host}},
-        secrets: {key: {file: ./key}}, configs: {page: {file: ./page}}}";
-    cluster.host_sh(
-        "h1",
-        &format!("cd /run/swarm; echo a | tee key >page; echo \"{file}\" >c.yml"),
-    )?;
-    let deploy = |command: &str| {
-        let line = format!("{command} stack deploy --detach=false -c /run/swarm/c.yml shop");
-        cluster.host_sh(
-            "h1",
-            &format!(
-                "DOCKER_HOST=unix:///run/swarm/docker.sock {line} >&2 && swarm stack ps -q shop"
-            ),
-        )
-    };
-    let tasks = deploy("swarm")?;
-    for command in ["docker", "docker", "swarm"] {
-        assert_eq!(deploy(command)?, tasks, "{command}");
-    }
-    cluster.host_sh("h1", "echo b >/run/swarm/key")?;
-    let refused = deploy("docker").expect_err("Docker's secrets never change");
-    ensure!(
-        refused.to_string().contains("only updates to Labels"),
-        "{refused}"
-    );
     Ok(())
 }

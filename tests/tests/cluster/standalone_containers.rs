@@ -1,8 +1,8 @@
 //! Standalone containers through `swarm run` and related commands, and Docker's API over TLS.
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::wait_until;
 
 use crate::support::Commands as _;
 

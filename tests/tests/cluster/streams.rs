@@ -1,8 +1,8 @@
 //! Streams whose reader pauses, and bulk data on a slow link.
 
 use anyhow::{Result, ensure};
+use swarm_lab::{Link, host_dir};
 use swarm_tests::cluster::{Cluster, busybox, noise_image};
-use swarm_tests::lab::{Link, host_dir};
 
 use crate::support::Commands as _;
 

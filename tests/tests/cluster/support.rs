@@ -3,8 +3,8 @@
 use std::process::Output;
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, TaskLine, WAIT_TIMEOUT};
-use swarm_tests::lab::wait_until;
 
 /// Commands on a host. A `line` holds the arguments of `swarm`, quoted as in a shell.
 pub(crate) trait Commands {

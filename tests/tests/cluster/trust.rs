@@ -1,8 +1,8 @@
 //! Which servers, epochs and root CAs a node trusts, and which claims of workers are accepted.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::wait_until;
 
 use crate::support::Commands as _;
 

@@ -1,4 +1,6 @@
-//! Runs the commands of docs/tutorial.md in order on three hosts.
+//! Runs the commands of docs/tutorial.md in order on three hosts, and the quickstart.
+
+use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use swarm_tests::cluster::Cluster;
@@ -48,5 +50,24 @@ fn every_command_of_the_tutorial_succeeds() -> Result<()> {
             .host_sh(host, &script)
             .with_context(|| format!("docs/tutorial.md: {host}$ {command}"))?;
     }
+    Ok(())
+}
+
+#[test]
+fn the_quickstart_walks_through_with_programs_that_are_already_built() -> Result<()> {
+    let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/quickstart"))
+        .arg("--down")
+        .env("SWARM_BIN_DIR", swarm_lab::bin_dir()?)
+        .env(
+            swarm_lab::NAME_VARIABLE,
+            format!("quickstart{}", std::process::id()),
+        )
+        .output()?;
+    let [out, errors] = [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it));
+    ensure!(
+        output.status.success() && out.contains("Welcome to nginx!"),
+        "{out}{errors}"
+    );
+    ensure!(!errors.contains("building"), "{errors}");
     Ok(())
 }

@@ -8,8 +8,8 @@ mod spread;
 mod tasks;
 
 use anyhow::{Result, ensure};
+use swarm_lab::{REGISTRY, wait_until};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::{REGISTRY, wait_until};
 use swarm_tests::load::container_pid;
 use swarm_tests::operator;
 

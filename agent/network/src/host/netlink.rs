@@ -6,7 +6,7 @@ mod message;
 mod socket;
 
 pub use error::{code, error_reply, ignore_exists, ignore_gone, kernel_error};
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub use message::replies;
 pub use message::{HEADER, Request, as_text, as_u32, attribute, attributes};
 pub use rtnetlink::packet_core::{

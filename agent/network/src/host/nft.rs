@@ -13,9 +13,9 @@ mod tables;
 
 pub use batch::{Batch, Hook, Value};
 pub use client::Nft;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub(crate) use client::parse_elements;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "testing")]
 pub(crate) use conntrack::parse_connection;
 pub use ended::{EndedFlow, ended_flows};
 pub use forwarded::count_forwarded;

@@ -7,7 +7,7 @@
 mod addresses;
 mod connection;
 mod devices;
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "testing"))]
 pub(crate) mod fuzzing;
 mod hops;
 mod links;

@@ -14,7 +14,7 @@
 mod coalesce;
 mod control;
 mod event_loop;
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 mod offload;
 mod outbox;

@@ -5,6 +5,7 @@
 //! the container: lines stay in the files, and are lost only if rotation deletes them before they
 //! are sent. After a crash, some lines may be sent twice.
 
+mod http_client;
 mod journald;
 mod otlp;
 mod syslog;

@@ -30,7 +30,7 @@ fn start() -> (Arc<LocalConsensus>, Control, Leader) {
         "local".into(),
         clock.clone(),
         CancellationToken::new(),
-        swarm_raft::Threads::CallerRuntime,
+        swarm_disk::Threads::CallerRuntime,
     );
     let leader = Leader::start(
         consensus.clone(),

@@ -11,9 +11,9 @@ use super::containers::on_host;
 use super::verdict::Allowed;
 use super::world::{World, log};
 use crate::cluster::WAIT_TIMEOUT;
-use crate::lab::wait_until;
 use crate::operator::site::CONSOLE;
 use crate::operator::steps::pick;
+use swarm_lab::wait_until;
 
 /// Deploys a new release of the web application, with its migration.
 pub(super) fn deploy(world: &mut World, _: &mut StdRng) -> Result<Allowed> {

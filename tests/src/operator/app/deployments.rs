@@ -11,8 +11,8 @@ use super::releases::{Kind, Release, Victim};
 use super::verdict::{Allowed, Version, judge_transition};
 use super::world::{World, log};
 use crate::cluster::WAIT_TIMEOUT;
-use crate::lab::{host_dir, tail, wait_until};
 use crate::operator::site::{CONSOLE, HOSTS};
+use swarm_lab::{host_dir, tail, wait_until};
 
 /// Time for a deployment and its rollback.
 const END_TIMEOUT: Duration = Duration::from_secs(120);

@@ -10,9 +10,9 @@ use super::containers::{Service, on_host};
 use super::verdict::Allowed;
 use super::world::{World, log};
 use crate::cluster::WAIT_TIMEOUT;
-use crate::lab::wait_until;
 use crate::operator::site::{CONSOLE, HOSTS};
 use crate::operator::steps::pick;
+use swarm_lab::wait_until;
 
 /// Removes the copies that moves and restores leave behind.
 const PRUNE: &str = "swarm volume prune --all --force";

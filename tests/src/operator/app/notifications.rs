@@ -7,9 +7,9 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use super::world::World;
-use crate::lab::wait_until;
 use crate::operator::site::CONSOLE;
 use crate::webhook::is_one_resolved_problem;
+use swarm_lab::wait_until;
 
 /// Time for the cluster to recover, and for the minute that a finding must then be gone.
 const RESOLUTION_TIMEOUT: Duration = Duration::from_secs(200);

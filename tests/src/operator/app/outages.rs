@@ -17,9 +17,9 @@ use super::notifications;
 use super::verdict::Allowed;
 use super::world::{World, log};
 use crate::cluster::WAIT_TIMEOUT;
-use crate::lab::wait_until;
 use crate::operator::site::{CONSOLE, HOSTS};
 use crate::operator::steps::pick;
+use swarm_lab::wait_until;
 
 /// Draws the length of an outage: within a second of a timeout, or rarely anything up to 70 s.
 fn pick_length(rng: &mut StdRng) -> Duration {

@@ -11,8 +11,8 @@ use super::verdict::Allowed;
 use super::world::{World, log};
 use crate::capture::Capture;
 use crate::false_alarms::Logs;
-use crate::lab::{LabConfig, Link, Nat};
 use crate::operator::site::CONSOLE;
+use swarm_lab::{LabConfig, Link, Nat};
 
 /// Text of the requests to the application and to each store.
 const CLEARTEXT: [&str; 4] = [

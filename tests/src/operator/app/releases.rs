@@ -6,8 +6,8 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 
-use crate::lab::REGISTRY;
 use crate::operator::steps::{Draw, pick};
+use swarm_lab::REGISTRY;
 
 /// Longer than `web` needs to start, so that a release that does not wait is noticed.
 const SLOW_MIGRATION: Duration = Duration::from_secs(7);

@@ -17,12 +17,12 @@ use super::containers::{self, Container, Service};
 use super::notifications::Deployments;
 use super::verdict::{Allowed, Version, judge_keys, judge_status, judge_version};
 use crate::cluster::WAIT_TIMEOUT;
-use crate::lab::{IMAGE_DIR, LabConfig, wait_until};
 use crate::operator::site::{CONSOLE, HOSTS, Site};
 use crate::operator::status::Sampling;
 use crate::operator::steps::pick;
 use crate::s3::S3;
 use crate::webhook::Receiver;
+use swarm_lab::{IMAGE_DIR, LabConfig, wait_until};
 
 const COMPOSE_FILE: &str = include_str!("../../../../deploy/production/compose.yaml");
 const DISK_MEGABYTES: u64 = 2048;

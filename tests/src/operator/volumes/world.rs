@@ -9,8 +9,8 @@ use anyhow::{Context as _, Result, ensure};
 use super::ledger::Ledger;
 use super::stack::{STACK, Service, compose_file};
 use crate::cluster::WAIT_TIMEOUT;
-use crate::lab::{LabConfig, wait_until};
 use crate::operator::site::{HOSTS, Site};
+use swarm_lab::{LabConfig, wait_until};
 
 const DISK_MEGABYTES: u64 = 1024;
 

@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::IMAGE_DIR;
 use swarm_tests::cluster::Cluster;
-use swarm_tests::compare::archive::{self, Node};
-use swarm_tests::compare::images::Storage;
-use swarm_tests::compare::samples;
-use swarm_tests::lab::IMAGE_DIR;
+use swarm_tests::oci::archive::{self, Node};
+use swarm_tests::oci::images::Storage;
+use swarm_tests::oci::samples;
 
 /// Paths that the engine provides in every container, regardless of the image.
 const PROVIDED: [&str; 8] = [

@@ -1,8 +1,8 @@
 //! Adding subnets, static addresses, and macvlan and bridge networks.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::wait_until;
 
 use super::{Steps as _, form};
 use crate::support::Commands as _;

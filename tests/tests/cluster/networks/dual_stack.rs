@@ -1,8 +1,8 @@
 //! Published ports for IPv6 clients of tasks and containers that have only IPv4.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::wait_until;
 
 use super::ipv6::give_ipv6;
 use super::{Steps as _, signal_helper};

@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use nix::sched::{CloneFlags, setns};
+use swarm_lab::{Lab, LabConfig, Nat, host_dir, wait_until};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
-use swarm_tests::lab::{Lab, LabConfig, Nat, host_dir, wait_until};
 use swarm_tests::load::{ExternalClients, Fetcher};
 
 use super::{Running, Steps as _, firewall, form};

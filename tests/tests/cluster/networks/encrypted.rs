@@ -1,8 +1,8 @@
 //! Encrypted networks.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::wait_until;
 
 use super::{Steps as _, captured, firewall, form, signal_helper};
 use crate::support::Commands as _;

@@ -1,8 +1,8 @@
 //! Nodes skip backends that they cannot reach or that have failed, with no manager's help.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
-use swarm_tests::lab::wait_until;
 
 use super::firewall;
 use crate::support::Commands as _;

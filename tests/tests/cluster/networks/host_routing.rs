@@ -9,8 +9,8 @@ mod shapes;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::wait_until;
 
 use self::echo::{EchoServer, Protocol};
 use self::shapes::Shape;

@@ -1,8 +1,8 @@
 //! A task's hostname, and a program that listens only on the address of that name.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::wait_until;
 
 use super::Steps as _;
 use crate::support::Commands as _;

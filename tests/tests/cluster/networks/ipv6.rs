@@ -1,8 +1,8 @@
 //! IPv6 in overlays, in the underlay and for external traffic.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::wait_until;
 
 use super::{Steps as _, captured, form};
 use crate::support::Commands as _;

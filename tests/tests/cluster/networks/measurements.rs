@@ -1,11 +1,11 @@
 //! What a node measures for the dashboard: usage history, connection rates and denials.
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::wait_until;
 use swarm_proto::v1::get_usage_history_request::Subject;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_proto::v1::{GetUsageHistoryRequest, ListCallsRequest, ListCallsResponse, UsageSample};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, with_socket};
-use swarm_tests::lab::wait_until;
 
 use super::Steps as _;
 use crate::support::Commands as _;

@@ -1,8 +1,8 @@
 //! Network policies: which services may connect to each other.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_tests::lab::wait_until;
 
 use super::{Steps as _, captured};
 use crate::support::Commands as _;
@@ -163,37 +163,4 @@ fn removing_a_rule_ends_its_udp_flows() -> Result<()> {
         send("cam", 5000, tv, 6000).map(Some)
     })
     .map(drop)
-}
-
-#[test]
-fn stack_file_sets_the_network_policy() -> Result<()> {
-    let cluster = Cluster::up(1, 1)?;
-    let deploy = |command: &str, options: &str| {
-        let services = "{web: {image: nginx, deploy: {replicas: 0}}}";
-        let file = format!(
-            "{{version: '3.8', services: {services}, networks: {{default: {{driver_opts: {{{options}}}}}}}}}"
-        );
-        cluster.host_sh("h1", &format!("echo \"{file}\" | DOCKER_HOST=unix:///run/swarm/docker.sock {command} stack deploy -d -c - shop"))
-    };
-    let has = |rules: &str| {
-        let shown = cluster.cli("h1", "network inspect -f '{{json .Policy}}' shop_default")?;
-        let has = |rule| shown.replace("\\u003e", ">").contains(rule);
-        ensure!(
-            ["a->web:80", "b->web", "c->web"]
-                .iter()
-                .all(|rule| has(rule) == rules.contains(rule)),
-            "{shown}"
-        );
-        Ok(())
-    };
-    deploy("docker", "swarm.allow: 'a->web:80, b->web'")?;
-    has("a->web:80 b->web")?;
-    deploy("swarm", "swarm.allow: 'c->web'")?;
-    has("c->web")?;
-    cluster.cli("h1", "stack undo shop")?;
-    has("a->web:80 b->web")?;
-    deploy("swarm", "")?;
-    has("a->web:80 b->web")?;
-    ensure!(deploy("swarm", "swarm.allow: web").is_err());
-    Ok(())
 }

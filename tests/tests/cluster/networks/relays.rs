@@ -2,8 +2,8 @@
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
+use swarm_lab::{Lab, LabConfig, Link, Nat, wait_until};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::{Lab, LabConfig, Link, Nat, wait_until};
 use swarm_tests::load::Fetcher;
 
 use super::{Steps as _, firewall};

@@ -1,9 +1,9 @@
 //! Recovery from a lost quorum, lost managers, changed addresses and expired certificates.
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::wait_until;
 use swarm_tests::acme_ca::Ca;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::lab::wait_until;
 
 use super::Workload;
 use crate::address_changes::readdress;

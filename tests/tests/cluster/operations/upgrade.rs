@@ -1,8 +1,8 @@
 //! `swarm upgrade` under load, with builds that work and builds that do not.
 
 use anyhow::{Result, ensure};
+use swarm_lab::Link;
 use swarm_tests::cluster::Cluster;
-use swarm_tests::lab::Link;
 
 use super::Workload;
 use crate::support::Commands as _;

@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use swarm_lab::wait_until;
 use swarm_proto::v1::BackupVolumeRequest;
 use swarm_proto::v1::volume_backups_client::VolumeBackupsClient;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, with_socket};
-use swarm_tests::lab::wait_until;
 
 use crate::support::Commands as _;
 

@@ -8,8 +8,8 @@ use reqwest::header::RETRY_AFTER;
 use reqwest::{ClientBuilder, Response, redirect};
 use serde_json::{Value, json};
 use swarm_proto::log_driver::Otlp;
-use swarm_sys::http::HttpClient;
 
+use super::http_client::HttpClient;
 use super::{LogMetadata, SendError, text};
 use crate::LogLine;
 use crate::timing::{LOG_RESPONSE_TIMEOUT, LOG_RETRY_AFTER_MAX};

@@ -57,7 +57,7 @@ impl World {
             NodeId::from("local"),
             Arc::new(move || now),
             CancellationToken::new(),
-            swarm_raft::Threads::CallerRuntime,
+            swarm_disk::Threads::CallerRuntime,
         )
     }
 

@@ -1,0 +1,6 @@
+//! Tests of the image store against registries.
+
+#![allow(clippy::disallowed_methods, reason = "tests may panic")]
+
+mod identity;
+mod registries;

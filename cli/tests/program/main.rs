@@ -1,0 +1,10 @@
+//! Tests that run the `swarm` program, against nodes in this process.
+
+mod cluster;
+mod compose_differential;
+mod invalid_input;
+mod node;
+mod placement;
+mod service_parity;
+mod settings;
+mod stack_files;

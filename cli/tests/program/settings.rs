@@ -1,0 +1,33 @@
+//! The cluster's settings and its backups, by each name of their commands.
+
+use anyhow::Result;
+
+use crate::cluster::Cluster;
+
+#[test]
+fn cluster_inspect_shows_what_cluster_update_has_set() -> Result<()> {
+    let cluster = Cluster::up(1)?;
+    cluster.cli(
+        "h1",
+        "cluster update --task-history-limit 9 --rebalance-per-hour 2",
+    )?;
+    let format = "{{.Spec.Orchestration.TaskHistoryRetentionLimit}} {{.Spec.RebalancePerHour}}";
+    assert_eq!(
+        cluster.cli("h1", &format!("cluster inspect -f '{format}'"))?,
+        "9 2\n"
+    );
+    assert!(!cluster.cli("h1", "cluster inspect")?.contains("SWMTKN"));
+    Ok(())
+}
+
+#[test]
+fn backups_are_created_and_scheduled_and_a_stray_verb_is_reported() -> Result<()> {
+    let script = "export SWARM_PASSPHRASE=sesame
+        swarm backup create state; test -s state
+        swarm backup schedule --every 6h $PWD/scheduled
+        swarm backup schedule | grep 'every 6h'
+        swarm backup schedule --off
+        swarm backup | grep 'No backups are scheduled'
+        swarm backup restore 2>warning; grep 'swarm restore' warning; test -s restore";
+    Cluster::up(1)?.script("h1", script).map(drop)
+}

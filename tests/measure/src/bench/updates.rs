@@ -1,0 +1,112 @@
+//! Measures rolling updates of ten replicas that start at once, optionally against another build.
+
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::Result;
+
+use super::api::Api;
+use super::https::create_certificate;
+use super::machine::Conditions;
+use super::report::{Goal, Report, Samples, Section};
+use super::{Bench, block_on};
+use swarm_lab::{Lab, LabConfig, bin_dir, wait_until};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
+
+const ROUTE: &str = "--route=host=shop.example,port=80,tls-secret=pem";
+/// The services, with their flags. A route gives every node a proxy, so those with one come last.
+const SERVICES: [(&str, &[&str]); 4] = [
+    ("stop-first", &[]),
+    ("start-first", &["--update-order=start-first"]),
+    ("routed, stop-first", &[ROUTE]),
+    (
+        "routed, start-first",
+        &[ROUTE, "--update-order=start-first"],
+    ),
+];
+/// A fifth of Docker Swarm's time.
+const GOAL: Goal = Goal::AtMost(2.8);
+
+/// The seconds of each update, in the order of [`SERVICES`].
+type Times = [Samples; SERVICES.len()];
+
+/// Runs the benchmark.
+///
+/// # Errors
+/// Fails if a cluster operation fails.
+pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
+    let mut conditions = Conditions::default();
+    conditions.sample()?;
+    let (mut ours, mut others) = (Times::default(), Times::default());
+    for _ in 0..bench.rounds {
+        round(&bin_dir()?, &mut ours)?;
+        if let Some(build) = &bench.against {
+            round(build, &mut others)?;
+        }
+    }
+    let mut section = Section::with_percentiles("Rolling update of 10 replicas, in s");
+    for (((name, _), ours), others) in SERVICES.iter().zip(&ours).zip(&others) {
+        section.add_samples(name, ours, Some(GOAL));
+        if !others.is_empty() {
+            section.add_samples(&format!("{name}: the other build"), others, None);
+            let name = format!("update time / the other build's, {name}");
+            section.headline(name, ours.ratio_to(others), Goal::AtMost(1.0));
+        }
+    }
+    section.note(
+        "Three hosts, all of them managers. The update replaces one task after the other, from the start of \
+         `swarm service update --detach` to the last new task RUNNING; without a route, stop-first took Docker Swarm 14.1 s. \
+         Each round has a new cluster for each build.",
+    );
+    conditions.sample()?;
+    section.set_conditions(conditions);
+    report.add(section);
+    Ok(())
+}
+
+/// Updates each service once, on a cluster of the programs in `build`.
+fn round(build: &Path, times: &mut Times) -> Result<()> {
+    let cluster = Cluster::of(Lab::up(&LabConfig {
+        bin_dir: build.canonicalize()?,
+        ..LabConfig::new(3, 3)?
+    })?);
+    create_certificate(&cluster)?;
+    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "net"])?;
+    let image = nginx();
+    for ((_, flags), samples) in SERVICES.into_iter().zip(times) {
+        let mut args = flags.to_vec();
+        args.extend(["--network=net", "--replicas=10", image.as_str()]);
+        cluster.service("h1", "web", 10, &args)?;
+        if flags.contains(&ROUTE) {
+            wait_on_hosts(&cluster, "ss -lnt | grep ':443 '")?;
+        }
+        samples.push(update(&cluster)?);
+        cluster.swarm("h1", &["service", "rm", "web"])?;
+        wait_on_hosts(&cluster, r#"[ -z "$(swarm ps -q)" ]"#)?;
+    }
+    Ok(())
+}
+
+/// Returns the seconds from the call of `service update` until all tasks have been replaced.
+fn update(cluster: &Cluster) -> Result<f64> {
+    block_on(async {
+        let mut tasks = Api::local("h1").tasks().await?;
+        let start = Instant::now();
+        cluster.swarm(
+            "h1",
+            &["service", "update", "--detach", "--env-add", "A=1", "web"],
+        )?;
+        tasks.until_replaced("web").await?;
+        Ok(start.elapsed().as_secs_f64())
+    })
+}
+
+/// Waits until a script has succeeded on every host.
+fn wait_on_hosts(cluster: &Cluster, script: &str) -> Result<()> {
+    for host in cluster.hosts() {
+        wait_until(WAIT_TIMEOUT, script, || {
+            cluster.host_sh(&host, script).map(Some)
+        })?;
+    }
+    Ok(())
+}
