@@ -133,13 +133,13 @@ impl Runner {
     }
 
     pub async fn run(mut self, mut inbox: mpsc::Receiver<Request>, adopted: Vec<Adopted>) {
-        self.deps.writers.set_assigned(&self.held.tasks);
         for Adopted { task, .. } in adopted.iter().filter(|it| it.machine.is_running()) {
             let expanded = expand(&self.deps.node, &self.deps.description.borrow(), task);
             self.deps
                 .writers
                 .adopt(expanded.map_or_else(|_| task.clone(), |it| it.task));
         }
+        self.deps.writers.set_assigned(&self.held.tasks);
         for task in adopted {
             let id = TaskId::from(&task.task.id);
             // The status may not have been acknowledged. Resending is safe: merging is idempotent.

@@ -6,7 +6,7 @@
 //! and overlaps only on mounts that allow it.
 //!
 //! A task that is stopping also precedes the tasks of other slots and services, as after a rename.
-//! The exception is a service that already shared the data with it.
+//! Services that have shared the data, or will, do not wait for each other.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -86,10 +86,11 @@ impl State {
         let may_overlap =
             |of_old: &Mount, of_new: &Mount| match (old.is_one_off(), new.is_one_off()) {
                 _ if !are_of_one_slot(old, new) => {
-                    [of_old, of_new]
-                        .iter()
-                        .any(|it| it.consistency() == MountConsistency::Overlap)
-                        || self.was_shared(old, new, of_new)
+                    let chosen = [of_old, of_new].map(Mount::consistency);
+                    !chosen.contains(&MountConsistency::Exclusive)
+                        && (chosen.contains(&MountConsistency::Overlap)
+                            || self.was_shared(old, new, of_new)
+                            || self.stays_shared(old, new, of_old))
                 }
                 (_, true) => !of_new.excludes_one_offs(),
                 (true, false) => !of_old.excludes_one_offs(),
@@ -105,17 +106,24 @@ impl State {
     /// Whether the service of `new` wrote to `mount` while `old` ran.
     fn was_shared(&self, old: &Task, new: &Task, mount: &Mount) -> bool {
         let beside = self.beside.get(old.id.as_str()).into_iter();
-        beside.flat_map(Tasks::values).any(|other| {
-            other.id != old.id
-                && other.service_id == new.service_id
-                && other.written_mounts().any(|it| it.source == mount.source)
-        })
+        (beside.flat_map(Tasks::values)).any(|it| it.id != old.id && writes_like(it, new, mount))
+    }
+
+    /// Whether the service of `old` will write to `mount` while `new` runs.
+    fn stays_shared(&self, old: &Task, new: &Task, mount: &Mount) -> bool {
+        (self.assigned.values())
+            .any(|it| it.id != new.id && writes_like(it, old, mount) && self.is_wanted(it))
     }
 
     fn is_wanted(&self, task: &Task) -> bool {
         (self.assigned.get(task.id.as_str()))
             .is_some_and(|it| it.desired_state() <= TaskState::Running)
     }
+}
+
+/// Whether `task` belongs to the service of `other`, and writes to its `mount`.
+fn writes_like(task: &Task, other: &Task, mount: &Mount) -> bool {
+    task.service_id == other.service_id && task.written_mounts().any(|it| it.source == mount.source)
 }
 
 fn are_of_one_slot(old: &Task, new: &Task) -> bool {
@@ -366,6 +374,20 @@ mod tests {
                 let found = state.predecessor(&task("new"), &Places::new());
                 assert_eq!(found.is_some(), is_blocked, "{source}");
             }
+        }
+    }
+
+    #[test]
+    fn a_job_does_not_wait_for_the_update_of_a_service_unless_its_mount_is_exclusive() {
+        for (consistency, is_blocked) in [
+            (MountConsistency::Default, false),
+            (MountConsistency::Exclusive, true),
+        ] {
+            let (mut state, mut old, mut job) = (State::default(), task("old"), task("job"));
+            rename(&mut job);
+            mount(&mut old).set_consistency(consistency);
+            state.assigned.insert("next".into(), task("next").into());
+            assert_eq!(state.blocks(&old, &job, &Places::new()), is_blocked);
         }
     }
 

@@ -113,3 +113,19 @@ fn redeploying_the_same_file_with_either_cli_replaces_nothing() -> Result<()> {
     );
     Ok(())
 }
+
+#[test]
+fn a_rename_without_prune_gets_a_warning() -> Result<()> {
+    let cluster = Cluster::up(1)?;
+    let warns = |name: &str, volume: &str, flags: &str| {
+        let service = format!("{{image: postgres, volumes: ['{volume}:/data']}}");
+        let file = format!("{{services: {{{name}: {service}}}, volumes: {{{volume}: }}}}");
+        let script = format!("echo \"{file}\" | swarm stack deploy {flags} -c - shop 2>&1");
+        anyhow::Ok(cluster.script("h1", &script)?.contains("both write to"))
+    };
+    ensure!(!warns("db", "rows", "--detach")?);
+    ensure!(warns("postgres", "rows", "--dry-run")?);
+    ensure!(!warns("postgres", "rows", "--dry-run --prune")?);
+    ensure!(!warns("postgres", "other", "--dry-run")?);
+    Ok(())
+}

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use swarm_proto::actions::remove;
 use swarm_proto::metadata::with_object;
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{Network, ObjectKind, Service, StackAction};
+use swarm_proto::v1::{Network, ObjectKind, Service, ServiceSpec, StackAction};
 use tonic::Status;
 
 use super::files::before_file;
@@ -53,9 +53,30 @@ impl Planner<'_> {
             {
                 let detail = "not in the file: --prune removes it".to_owned();
                 self.step(StackAction::Keep, ObjectKind::Service, old.name(), detail);
+                self.warn_of_rename(&spec, wanted);
             }
         }
         Ok(())
+    }
+
+    /// Warns if a service of the file writes to the data of one that is `kept` only for lack of
+    /// `--prune`.
+    fn warn_of_rename(&mut self, kept: &ServiceSpec, wanted: &DesiredStack) {
+        fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+            let mounts = spec.task.iter().flat_map(|task| task.mounts());
+            mounts
+                .filter(|it| it.excludes_one_offs())
+                .map(|it| &*it.source)
+        }
+        for new in &wanted.services {
+            if let Some(source) = sources(new).find(|own| sources(kept).any(|it| it == *own)) {
+                self.planned.warnings.push(format!(
+                    "service {}: {} is not in the file but keeps running, and both write to {source}, which can corrupt a database: to rename a service, deploy with --prune",
+                    new.name(),
+                    kept.name()
+                ));
+            }
+        }
     }
 
     /// Plans the removal of networks, secrets and configs. Runs last, once no service uses them.
