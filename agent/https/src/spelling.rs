@@ -9,6 +9,8 @@ use percent_encoding::percent_decode;
 
 /// The number of times that a path is decoded: by a web server, a framework and an application.
 const DECODINGS: usize = 3;
+/// What can follow a resource's name: a child, a format, a custom method of a gRPC gateway, an OData key.
+const NAME_ENDS: &[u8] = b"/.:(";
 
 /// The simplest forms of one path, each in lower case and with a final slash.
 pub struct Readings(Vec<Vec<u8>>);
@@ -66,7 +68,7 @@ impl<T> Prefixes<T> {
     pub fn above<'a>(&'a self, readings: &'a Readings) -> impl Iterator<Item = &'a T> {
         let keys = readings.0.iter().flat_map(move |path| {
             let ends = 0..path.len().min(self.longest + 1);
-            let ends = ends.filter(move |end| matches!(path[*end], b'/' | b'.'));
+            let ends = ends.filter(move |end| NAME_ENDS.contains(&path[*end]));
             ends.map(move |end| &path[..end])
         });
         keys.filter_map(move |key| self.by_simplest.get(key))
@@ -137,7 +139,8 @@ mod tests {
         let spellings = r"/admin /ADMIN/x //admin /./admin /%61dmin /%2561dmin /admin%2fx /%2fadmin
             /\admin /admin;a=b/x /;/admin /;x%2fy/admin /%3bx%5cy/admin /admin. /admin%20 /admin%00.png
             /admin%3f /%09admin /admin%c2%a0 /%2e/admin
-            /admin.json /admin.json/ /Admin%2eXML /admin.tar.gz /admin.php/x /admin.json;a";
+            /admin.json /admin.json/ /Admin%2eXML /admin.tar.gz /admin.php/x /admin.json;a
+            /admin:batchGet /admin(1)";
         for path in spellings.split_whitespace() {
             assert_eq!(is_admin(path), Some(true), "{path}");
         }
