@@ -18,5 +18,5 @@ pub mod upgrade;
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
     Inspect(inspect::Inspect),
-    Update(update::Update),
+    Update(Box<update::Update>),
 }

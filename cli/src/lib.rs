@@ -292,7 +292,7 @@ async fn run_cluster_command(command: ClusterCommand, daemon: &Daemon) -> Result
             cluster::inspect::run(flags, daemon).await
         }
         ClusterCommand::Cluster(cluster::Command::Update(flags)) => {
-            cluster::update::run(flags, daemon).await
+            cluster::update::run(*flags, daemon).await
         }
         ClusterCommand::Node(command) => node::run(command, daemon).await,
         ClusterCommand::Service(command) => service::run(command, daemon).await,

@@ -1,8 +1,9 @@
 //! Runs Pebble, an ACME test CA, and its DNS server on the lab's switch.
 
-use crate::cluster::{Cluster, WAIT_TIMEOUT};
 use anyhow::Result;
 use swarm_lab::{host_dir, wait_until};
+
+use crate::cluster::{Cluster, WAIT_TIMEOUT};
 
 const ADDRESS: &str = "172.30.99.254";
 

@@ -1,7 +1,8 @@
 //! Bug injection for real processes: requires a `swarmd` built with the `museum` feature.
 
-use anyhow::{Context as _, Result, ensure};
+use std::process::Command;
 
+use anyhow::{Result, ensure};
 use swarm_lab::bin_dir;
 
 /// Marker string in binaries that support bug injection; must match `MARK` in `swarm_proto`.
@@ -15,9 +16,17 @@ const VARIABLE: &str = "SWARM_MUSEUM";
 /// Fails if the binary cannot be read.
 pub fn program_has(name: &str, text: &str) -> Result<bool> {
     let path = bin_dir()?.join(name);
-    let program = std::fs::read(&path).with_context(|| path.display().to_string())?;
-    let mut places = program.windows(text.len());
-    Ok(places.any(|place| place == text.as_bytes()))
+    // An unoptimised search takes seconds.
+    let status = Command::new("grep")
+        .args(["-qaF", text])
+        .arg(&path)
+        .status()?;
+    ensure!(
+        matches!(status.code(), Some(0 | 1)),
+        "cannot search {}",
+        path.display()
+    );
+    Ok(status.success())
 }
 
 /// Injects `bug` into every `swarmd` started later. Must be called before any thread is started.

@@ -6,9 +6,9 @@ use std::process::{Child, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 
 use anyhow::{Context as _, Result};
+use swarm_lab::wait_until;
 
 use crate::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_lab::wait_until;
 
 /// Texts that h1 sends to h2, which prove that the capture sees such packets.
 const MARKS: [&str; 2] = ["the-first-packet", "the-last-packet"];

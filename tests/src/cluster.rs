@@ -4,11 +4,10 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::{Lab, LabConfig, REGISTRY, host_dir, wait_until};
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::{GetClusterRequest, UpdateClusterRequest};
 use tonic::transport::{Channel, Endpoint};
-
-use swarm_lab::{Lab, LabConfig, REGISTRY, host_dir, wait_until};
 
 /// Timeout for operations that normally take a second; generous because the machine may be busy.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use swarm_lab::{Lab, REGISTRY, wait_until};
 
 use crate::cluster::WAIT_TIMEOUT;
-use swarm_lab::{Lab, REGISTRY, wait_until};
 
 /// Script that sets up private mounts and then executes `dockerd`.
 const START: &str = r#"set -e

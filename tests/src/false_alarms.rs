@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
+use swarm_lab::{Lab, host_dir, wait_until};
 use swarm_proto::v1::{
     ListNodesRequest, NodeState, NodeStatus, ObjectKind, WatchAction, WatchRequest, object,
 };
@@ -21,7 +22,6 @@ use crate::cpu_load::CpuLoad;
 use crate::linearizability::history::ClientId;
 use crate::linearizability::nemesis::leader;
 use crate::linearizability::workload::{Client, Shared, connect};
-use swarm_lab::{Lab, host_dir, wait_until};
 
 /// Clients that write while disks stall.
 const CLIENTS: u16 = 6;

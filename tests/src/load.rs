@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use parking_lot::Mutex;
+use swarm_lab::{Lab, wait_until};
 
 use crate::cluster::{Cluster, WAIT_TIMEOUT, busybox};
-use swarm_lab::{Lab, wait_until};
 
 /// Fetches a URL in a loop from inside a container until stopped.
 pub struct Fetcher {

@@ -1,9 +1,9 @@
 //! Fresh machines that have only `sshd`, and a laptop that reaches them.
 
 use anyhow::{Result, ensure};
+use swarm_lab::host_dir;
 
 use crate::cluster::Cluster;
-use swarm_lab::host_dir;
 
 fn sh(cluster: &Cluster, host: &str, script: &str) -> Result<String> {
     let output = cluster.host_sh(host, &format!("set -e\n{script}"))?;

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use swarm_lab::{IMAGE_DIR, Lab, wait_until};
 
 use crate::cluster::WAIT_TIMEOUT;
-use swarm_lab::{IMAGE_DIR, Lab, wait_until};
 
 /// The server's URL.
 pub const ENDPOINT: &str = "http://172.30.99.254:8333";

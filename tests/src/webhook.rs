@@ -10,7 +10,6 @@ use anyhow::{Result, anyhow};
 use nix::sched::{CloneFlags, setns};
 use parking_lot::Mutex;
 use serde_json::Value;
-
 use swarm_lab::Lab;
 
 const SWITCH: &str = "172.30.99.254";

@@ -125,6 +125,8 @@ pub(super) fn enter(command: &mut Command, holder: i32) -> Result<()> {
     }
     // The working directory is the host's own after entering its mounts.
     command.current_dir("/");
+    // Cargo's search path for libraries would slow down the start of every program.
+    command.env_remove("LD_LIBRARY_PATH");
     Ok(())
 }
 

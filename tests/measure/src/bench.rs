@@ -37,9 +37,9 @@ use std::process::Child;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use report::Report;
-
 use swarm_tests::cluster::Cluster;
+
+use report::Report;
 
 /// Settings shared by all benchmarks.
 #[derive(Clone, Debug)]

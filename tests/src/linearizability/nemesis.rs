@@ -8,10 +8,10 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::{Lab, host_dir, wait_until};
 
 use super::workload::Shared;
 use crate::cluster::WAIT_TIMEOUT;
-use swarm_lab::{Lab, host_dir, wait_until};
 
 /// A fault that can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

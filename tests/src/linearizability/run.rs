@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
+use swarm_lab::Lab;
 
 use super::checker::Verdict;
 use super::history::{ClientId, ObjectHistory};
@@ -16,7 +17,6 @@ use super::model;
 use super::nemesis::{ALL, Fault, Nemesis};
 use super::workload::{Client, Shared};
 use crate::cluster::busybox;
-use swarm_lab::Lab;
 
 /// Number of histories that get a stale read as a negative control.
 const CONTROLS: usize = 50;

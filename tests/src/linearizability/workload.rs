@@ -16,6 +16,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rand::Rng as _;
 use rand::rngs::StdRng;
+use swarm_lab::host_dir;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::{
     Annotations, ContainerSpec, CreateNetworkRequest, CreateServiceRequest, Filters,
@@ -28,7 +29,6 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use super::history::{ClientId, History, Observed, Record, Request, Response};
-use swarm_lab::host_dir;
 
 /// Objects in use at a time.
 const OBJECTS: usize = 24;

@@ -24,13 +24,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+use swarm_lab::LabConfig;
 
 use self::releases::Release;
 use self::verdict::Allowed;
 use self::world::World;
 use super::site::HOSTS;
 use super::steps::{Draw, Selection, Steps, Tally};
-use swarm_lab::LabConfig;
 
 type Operation = fn(&mut World, &mut StdRng) -> Result<Allowed>;
 

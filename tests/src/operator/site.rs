@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
+use swarm_lab::{Lab, LabConfig, wait_until};
 use tempfile::TempDir;
 
 use crate::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_lab::{Lab, LabConfig, wait_until};
 
 /// The lab's hosts. The first ones are managers, and the last is a worker.
 pub(super) const HOSTS: [&str; 4] = ["h1", "h2", "h3", "h4"];

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use serde_json::Value;
+use swarm_lab::{bin_dir, host_dir};
 
 use super::site::CONSOLE;
-use swarm_lab::{bin_dir, host_dir};
 
 /// How long a service may fail before `swarm status` must report it.
 pub(super) const FAILING_MAX: Duration = Duration::from_secs(10);

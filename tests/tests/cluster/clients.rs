@@ -35,7 +35,8 @@ fn drive_at(socket: &str, program: &str, script: &str, arguments: &[&str]) -> Re
         .args(arguments)
         .env("DOCKER_HOST", format!("unix:///run/swarm/{socket}"))
         .env("NODE_PATH", format!("{INSTALLED}/node/node_modules"))
-        .env("PYTHONDONTWRITEBYTECODE", "1")
+        .env_remove("PYTHONDONTWRITEBYTECODE")
+        .env("PYTHONPYCACHEPREFIX", format!("{INSTALLED}/bytecode"))
         .stdin(Stdio::null())
         .output()
         .with_context(|| format!("starting {program}; tests/run installs it"))?;

@@ -30,7 +30,7 @@ fn every_node_serves_a_published_port_and_preserves_the_client_address() -> Resu
     // Sends `rounds` requests to every node, and counts the client addresses that the tasks saw.
     let seen = |script: &dyn Fn(&str) -> Result<String>, rounds: usize| -> Result<String> {
         let fetch = format!(
-            "for n in $(seq {rounds}); do for door in {}; do curl -sf -m 5 http://$door/caller || echo failed; done; done | sort | uniq -c",
+            "for door in {}; do curl -sf -m 5 -H 'Connection: close' \"http://$door/caller?[1-{rounds}]\" || echo failed; done | sort | uniq -c",
             endpoints.join(" ")
         );
         let counts = script(&fetch)?;

@@ -173,6 +173,7 @@ pub fn rules(
     batch.add_rule("answer", |rule| {
         rule.is_original_direction(false).restore_mark_in(subnet);
     });
-    debug_assert_eq!(octets(subnet.addr()).len(), 4);
+    #[cfg(feature = "testing")]
+    assert_eq!(octets(subnet.addr()).len(), 4);
     batch
 }

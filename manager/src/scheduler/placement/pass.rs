@@ -252,8 +252,8 @@ impl Scheduler {
         let Some(chosen) = self.nodes[node as usize].node.as_ref() else {
             return;
         };
-        debug_assert!(
-            state.node(&chosen.id).is_some(),
+        assert!(
+            !cfg!(feature = "testing") || state.node(&chosen.id).is_some(),
             "the mirror follows the state"
         );
         // The node filter has already checked that enough generic resources are free.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use hyper_util::rt::TokioIo;
 use swarm_identity::{Identity, KeyStore};
+use swarm_lab::host_dir;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::{
     Annotations, ContainerSpec, CreateServiceRequest, ListNetworksRequest, NetworkAttachmentConfig,
@@ -18,8 +19,6 @@ use swarm_proto::v1::{
 use tokio::net::UnixStream;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
-
-use swarm_lab::host_dir;
 
 /// Timeout for any measured operation.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

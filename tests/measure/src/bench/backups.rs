@@ -4,13 +4,13 @@ use std::fs;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use swarm_lab::{REGISTRY, host_dir, wait_until};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
+use swarm_tests::s3::{ADMIN, BUCKET, ENDPOINT, S3};
 
 use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section};
 use super::{Bench, resident_megabytes};
-use swarm_lab::{REGISTRY, host_dir, wait_until};
-use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::s3::{ADMIN, BUCKET, ENDPOINT, S3};
 
 /// The file systems, each with the goal for its pause in seconds.
 const FILE_SYSTEMS: [(&str, f64); 2] = [("xfs", 1.0), ("ext4", 3.0)];

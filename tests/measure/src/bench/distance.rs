@@ -4,14 +4,14 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use swarm_lab::{Link, host_dir, wait_until};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx, noise_image};
 
 use super::https::create_certificate;
 use super::load::Kind;
 use super::report::{Goal, Report, Samples, Section};
 use super::writes::{Etcd, load};
 use super::{Background, Bench, leaders};
-use swarm_lab::{Link, host_dir, wait_until};
-use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx, noise_image};
 
 const ROUND_TRIP: Duration = Duration::from_millis(150);
 const KILLS: usize = 5;

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use swarm_lab::time_until;
+use swarm_tests::cluster::{Cluster, nginx};
+use swarm_tests::engine::Engine;
 
 use super::Bench;
 use super::machine::Conditions;
 use super::report::{Report, Samples, Section};
-use swarm_lab::time_until;
-use swarm_tests::cluster::{Cluster, nginx};
-use swarm_tests::engine::Engine;
 
 const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 

@@ -9,14 +9,14 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use nix::sched::{CloneFlags, setns};
 use serde_json::{Value, json};
+use swarm_lab::host_dir;
 use swarm_test_registry::{Layer, Registry};
+use swarm_tests::cluster::{Cluster, busybox};
+use swarm_tests::engine::Engine;
 
 use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section};
 use super::{Bench, layer};
-use swarm_lab::host_dir;
-use swarm_tests::cluster::{Cluster, busybox};
-use swarm_tests::engine::Engine;
 
 /// Number of containers or `exec` processes per round.
 const REPEATS: usize = 10;

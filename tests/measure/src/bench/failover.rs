@@ -7,14 +7,14 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-
-use super::Bench;
-use super::machine::Conditions;
-use super::report::{Goal, Report, Samples, Section};
 use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
 use swarm_tests::cpu_load::CpuLoad;
 use swarm_tests::steady_load::{Request, SteadyLoad, longest_run_without, outage};
+
+use super::Bench;
+use super::machine::Conditions;
+use super::report::{Goal, Report, Samples, Section};
 
 /// How long the clients run before a fault, and after it.
 const BEFORE: Duration = Duration::from_secs(3);

@@ -3,16 +3,16 @@
 use std::time::Instant;
 
 use anyhow::Result;
-
-use super::Bench;
-use super::machine::Conditions;
-use super::report::{Goal, Report, Samples, Section};
 use swarm_lab::wait_until;
 use swarm_tests::acme_ca::Ca;
 use swarm_tests::cluster::{WAIT_TIMEOUT, busybox};
 use swarm_tests::engine::Engine;
 use swarm_tests::machines::Machines;
 use swarm_tests::visitor::Visitor;
+
+use super::Bench;
+use super::machine::Conditions;
+use super::report::{Goal, Report, Samples, Section};
 
 const IMAGE_MB: u32 = 300;
 const COMPOSE: &str = "services: {web: {build: ./site, init: true, x-routes: [shop.example:80], deploy: {replicas: 2}}}";

@@ -4,13 +4,13 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::{host_dir, wait_until};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
+use swarm_tests::engine::Engine;
 
 use super::Bench;
 use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section};
-use swarm_lab::{host_dir, wait_until};
-use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
-use swarm_tests::engine::Engine;
 
 const TASKS: usize = 50;
 const INTERVAL: &str = "--health-interval=5s";

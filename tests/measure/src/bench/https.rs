@@ -6,13 +6,13 @@ use std::fs;
 use std::process::Stdio;
 
 use anyhow::Result;
+use swarm_lab::{host_dir, wait_until};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
 
 use self::load::{CONNECTIONS, LARGE_BYTES, LARGE_CONNECTIONS, Load, SECONDS};
 use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section};
 use super::{Background, Bench, cpu_of, resident_megabytes};
-use swarm_lab::{host_dir, wait_until};
-use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
 
 /// Each proxy with its port on h1.
 const PROXIES: [(&str, u16); 3] = [("swarm", 443), ("Traefik", 8443), ("nginx", 9443)];

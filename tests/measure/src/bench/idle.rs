@@ -6,12 +6,12 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use swarm_lab::bin_dir;
+use swarm_tests::cluster::{Cluster, nginx};
 
 use super::machine::Conditions;
 use super::report::{Goal, Report, Section, number};
 use super::{Bench, leader, memory_of};
-use swarm_lab::bin_dir;
-use swarm_tests::cluster::{Cluster, nginx};
 
 const WORKER: &str = "h4";
 /// Duration of one measurement, which spans several rounds of each periodic check.

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 use swarm_proto::v1::{GetServiceRequest, Service};
+use swarm_tests::cluster::Cluster;
 use tokio::task::JoinHandle;
 
 use super::api::{Api, WAIT_TIMEOUT, relabel, service};
 use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section};
 use super::{Bench, block_on, leader};
-use swarm_tests::cluster::Cluster;
 
 /// Default number of leader kills: enough for a meaningful 99th percentile.
 const KILLS: usize = 20;

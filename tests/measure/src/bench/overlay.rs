@@ -6,12 +6,12 @@ use std::process::Stdio;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::wait_until;
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 
 use super::machine::Conditions;
 use super::report::{Report, Samples, Section, number};
 use super::{Background, Bench, wireguard_go};
-use swarm_lab::wait_until;
-use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 
 /// Round trips of one measurement.
 const ROUND_TRIPS: usize = 5000;

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::host_dir;
+use swarm_tests::cluster::{Cluster, nginx};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -11,8 +13,6 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section};
 use super::{Bench, block_on, cpu_of};
-use swarm_lab::host_dir;
-use swarm_tests::cluster::{Cluster, nginx};
 
 const CLIENTS: u32 = 200;
 /// Polling interval of each client.

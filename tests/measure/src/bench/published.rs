@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use nix::sched::{CloneFlags, setns};
+use swarm_lab::wait_until;
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
 
 use super::Bench;
 use super::machine::Conditions;
 use super::report::{Report, Samples, Section, number};
-use swarm_lab::wait_until;
-use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
 
 /// Duration of one measurement of one path.
 const TURN: Duration = Duration::from_millis(200);

@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use serde_json::Value;
-
 use swarm_lab::host_dir;
 use swarm_tests::cluster::Cluster;
 

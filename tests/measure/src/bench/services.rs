@@ -4,16 +4,16 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use swarm_lab::{Lab, LabConfig, host_dir, wait_until};
 use swarm_proto::v1::ResolveImageRequest;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
 
 use super::api::{Api, service};
 use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section};
 use super::runc::Bundles;
 use super::{Bench, block_on, memory_of, published};
-use swarm_lab::{Lab, LabConfig, host_dir, wait_until};
-use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
 
 const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 

@@ -4,12 +4,12 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_tests::cluster::{Cluster, busybox};
+use swarm_tests::engine::Engine;
 
 use super::Bench;
 use super::machine::Conditions;
 use super::report::{Report, Samples, Section};
-use swarm_tests::cluster::{Cluster, busybox};
-use swarm_tests::engine::Engine;
 
 /// Bytes that go into `exec -i`.
 const SENT: usize = 1 << 30;

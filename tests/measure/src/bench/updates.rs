@@ -4,14 +4,14 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::Result;
+use swarm_lab::{Lab, LabConfig, bin_dir, wait_until};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
 
 use super::api::Api;
 use super::https::create_certificate;
 use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section};
 use super::{Bench, block_on};
-use swarm_lab::{Lab, LabConfig, bin_dir, wait_until};
-use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
 
 const ROUTE: &str = "--route=host=shop.example,port=80,tls-secret=pem";
 /// The services, with their flags. A route gives every node a proxy, so those with one come last.

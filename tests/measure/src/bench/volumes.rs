@@ -4,12 +4,12 @@ use std::fs;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::{REGISTRY, host_dir, wait_until};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
 
 use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section};
 use super::{Background, Bench, resident_megabytes};
-use swarm_lab::{REGISTRY, host_dir, wait_until};
-use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
 
 /// The two workers between which the volumes move.
 const ENDS: [&str; 2] = ["h2", "h3"];

@@ -6,10 +6,10 @@ use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-
-use super::Background;
 use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
+
+use super::Background;
 
 /// The address of h1 inside the tunnel.
 pub const ADDR: &str = "192.168.78.1";

@@ -13,13 +13,13 @@ use rcgen::{
 };
 use serde::Serialize;
 use serde_json::json;
+use swarm_lab::{host_dir, wait_until};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
 
 use super::load::{Kind, LoadResult};
 use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section, number};
 use super::{Background, Bench, cpu_of, leader};
-use swarm_lab::{host_dir, wait_until};
-use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
 
 const MEMBERS: [&str; 3] = ["h1", "h2", "h3"];
 /// Where the client runs: a worker without tasks.

@@ -12,10 +12,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use regex::Regex;
 use serde::Deserialize;
+use swarm_lab::{REGISTRY, wait_until};
 
 use super::driver::Client;
 use super::facts::Facts;
-use swarm_lab::{REGISTRY, wait_until};
 
 /// Timeout for an `await` directive.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);

@@ -5,7 +5,6 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-
 use swarm_lab::wait_until;
 use swarm_tests::cluster::Cluster;
 

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
+use swarm_lab::{REGISTRY, wait_until};
 
 use super::cluster_script::Script;
 use super::facts::Facts;
 use super::normalizer::{self, Normalizer};
-use swarm_lab::{REGISTRY, wait_until};
 
 /// Timeout for an `await` directive.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);

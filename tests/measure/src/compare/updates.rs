@@ -10,12 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use swarm_lab::wait_until;
+use swarm_tests::cluster::WAIT_TIMEOUT;
 
 use self::sequence::Step;
 use self::tasks::Task;
 use super::driver::{Client, call};
-use swarm_lab::wait_until;
-use swarm_tests::cluster::WAIT_TIMEOUT;
 
 /// Pause between two samples. A task takes ten times as long to stop.
 const INTERVAL: Duration = Duration::from_millis(100);

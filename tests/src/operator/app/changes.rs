@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use rand::Rng as _;
 use rand::rngs::StdRng;
+use swarm_lab::wait_until;
 
 use super::containers::Service::{self, Db, Etcd, Web};
 use super::containers::on_host;
@@ -13,7 +14,6 @@ use super::world::{World, log};
 use crate::cluster::WAIT_TIMEOUT;
 use crate::operator::site::CONSOLE;
 use crate::operator::steps::pick;
-use swarm_lab::wait_until;
 
 /// Deploys a new release of the web application, with its migration.
 pub(super) fn deploy(world: &mut World, _: &mut StdRng) -> Result<Allowed> {

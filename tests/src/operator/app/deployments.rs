@@ -5,6 +5,7 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::{host_dir, tail, wait_until};
 
 use super::containers::Service;
 use super::releases::{Kind, Release, Victim};
@@ -12,7 +13,6 @@ use super::verdict::{Allowed, Version, judge_transition};
 use super::world::{World, log};
 use crate::cluster::WAIT_TIMEOUT;
 use crate::operator::site::{CONSOLE, HOSTS};
-use swarm_lab::{host_dir, tail, wait_until};
 
 /// Time for a deployment and its rollback.
 const END_TIMEOUT: Duration = Duration::from_secs(120);

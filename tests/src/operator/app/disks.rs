@@ -5,6 +5,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use rand::Rng as _;
 use rand::rngs::StdRng;
+use swarm_lab::wait_until;
 
 use super::containers::{Service, on_host};
 use super::verdict::Allowed;
@@ -12,7 +13,6 @@ use super::world::{World, log};
 use crate::cluster::WAIT_TIMEOUT;
 use crate::operator::site::{CONSOLE, HOSTS};
 use crate::operator::steps::pick;
-use swarm_lab::wait_until;
 
 /// Removes the copies that moves and restores leave behind.
 const PRUNE: &str = "swarm volume prune --all --force";

@@ -5,11 +5,11 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
+use swarm_lab::wait_until;
 
 use super::world::World;
 use crate::operator::site::CONSOLE;
 use crate::webhook::is_one_resolved_problem;
-use swarm_lab::wait_until;
 
 /// Time for the cluster to recover, and for the minute that a finding must then be gone.
 const RESOLUTION_TIMEOUT: Duration = Duration::from_secs(200);

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use rand::Rng as _;
 use rand::rngs::StdRng;
+use swarm_lab::wait_until;
 use swarm_proto::defaults::{
     HEARTBEAT, RESTART_DELAY, SESSION_BACKOFF_MAX, SESSION_PROBE_INTERVAL, SESSION_PROBE_TIMEOUT,
     STOP_GRACE,
@@ -19,7 +20,6 @@ use super::world::{World, log};
 use crate::cluster::WAIT_TIMEOUT;
 use crate::operator::site::{CONSOLE, HOSTS};
 use crate::operator::steps::pick;
-use swarm_lab::wait_until;
 
 /// Draws the length of an outage: within a second of a timeout, or rarely anything up to 70 s.
 fn pick_length(rng: &mut StdRng) -> Duration {

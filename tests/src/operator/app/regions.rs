@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use rand::rngs::StdRng;
+use swarm_lab::{LabConfig, Link, Nat};
 
 use super::changes;
 use super::containers::Service::Etcd;
@@ -12,7 +13,6 @@ use super::world::{World, log};
 use crate::capture::Capture;
 use crate::false_alarms::Logs;
 use crate::operator::site::CONSOLE;
-use swarm_lab::{LabConfig, Link, Nat};
 
 /// Text of the requests to the application and to each store.
 const CLEARTEXT: [&str; 4] = [

@@ -5,9 +5,9 @@ use std::time::Duration;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
+use swarm_lab::REGISTRY;
 
 use crate::operator::steps::{Draw, pick};
-use swarm_lab::REGISTRY;
 
 /// Longer than `web` needs to start, so that a release that does not wait is noticed.
 const SLOW_MIGRATION: Duration = Duration::from_secs(7);

@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use serde_json::Value;
+use swarm_lab::{IMAGE_DIR, LabConfig, wait_until};
 
 use super::clients::{CERTIFICATE, Clients, stored_keys};
 use super::containers::{self, Container, Service};
@@ -22,7 +23,6 @@ use crate::operator::status::Sampling;
 use crate::operator::steps::pick;
 use crate::s3::S3;
 use crate::webhook::Receiver;
-use swarm_lab::{IMAGE_DIR, LabConfig, wait_until};
 
 const COMPOSE_FILE: &str = include_str!("../../../../deploy/production/compose.yaml");
 const DISK_MEGABYTES: u64 = 2048;

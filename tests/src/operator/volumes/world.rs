@@ -5,12 +5,12 @@ use std::fs;
 use std::ops::{Deref, DerefMut};
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_lab::{LabConfig, wait_until};
 
 use super::ledger::Ledger;
 use super::stack::{STACK, Service, compose_file};
 use crate::cluster::WAIT_TIMEOUT;
 use crate::operator::site::{HOSTS, Site};
-use swarm_lab::{LabConfig, wait_until};
 
 const DISK_MEGABYTES: u64 = 1024;
 

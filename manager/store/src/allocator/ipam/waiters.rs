@@ -15,8 +15,8 @@ impl Ipam {
             }
         };
         let alone = self.restore_waiting(waiter, network, turn);
-        debug_assert!(
-            alone,
+        assert!(
+            !cfg!(feature = "testing") || alone,
             "the waiter was just dequeued, and turn numbers are unique"
         );
     }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::{Context as _, Result};
-
-use crate::bench::memory_of;
 use swarm_lab::cgroup;
 use swarm_tests::cluster::Cluster;
+
+use crate::bench::memory_of;
 
 /// Values by their [`key`].
 pub(super) type Reading = BTreeMap<String, f64>;

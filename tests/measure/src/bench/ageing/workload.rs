@@ -5,13 +5,13 @@ use std::process::Stdio;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result};
+use swarm_lab::host_dir;
+use swarm_tests::cluster::{Cluster, busybox, nginx, noise_image};
 
 use super::reading::Reading;
 use crate::bench::Background;
 use crate::bench::https::create_certificate;
 use crate::bench::report::Samples;
-use swarm_lab::host_dir;
-use swarm_tests::cluster::{Cluster, busybox, nginx, noise_image};
 
 pub(super) const DESCRIPTION: &str = "One manager and one worker run a routed site with a volume and a health check, and a crash loop. \
     Each round deploys a stack (four nginx replicas with a port and a route, and a job of four), requests its page, runs `exec`, \

@@ -1,7 +1,6 @@
 //! The kinds of traffic with which the proxies are measured.
 
 use anyhow::{Context as _, Result, ensure};
-
 use swarm_lab::host_dir;
 use swarm_tests::cluster::Cluster;
 

@@ -5,7 +5,6 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::Result;
-
 use swarm_tests::cluster::busybox;
 
 /// The program of a task. On SIGTERM it changes its command line, and exits a second later.
