@@ -35,6 +35,16 @@ fn mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
     spec.task.iter().flat_map(|task| task.mounts())
 }
 
+/// Returns a volume or directory that both services write to, without having allowed an overlap.
+pub(crate) fn common_data<'a>(one: &'a ServiceSpec, other: &ServiceSpec) -> Option<&'a str> {
+    let is_written =
+        |source: &str| mounts(other).any(|it| it.excludes_one_offs() && it.source == source);
+    let found = mounts(one).find(|it| {
+        it.excludes_one_offs() && !it.depends_on(Input::Service) && is_written(&it.source)
+    });
+    found.map(|mount| &*mount.source)
+}
+
 /// Returns the mounts that the service's old and new tasks would both write to.
 fn exposed(service: &Service) -> impl Iterator<Item = &Mount> {
     let spec = service

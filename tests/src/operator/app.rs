@@ -44,6 +44,7 @@ const OPERATIONS: &[(&str, usize, Operation)] = &[
     ("update-etcd", 1, changes::update_etcd),
     ("start-first", 3, changes::start_first),
     ("recreate", 2, changes::recreate),
+    ("rename", 2, changes::rename),
     ("redeploy", 2, changes::redeploy),
     ("restore-cluster", 1, changes::restore_cluster),
     ("restart-swarmd", 10, outages::restart_swarmd),

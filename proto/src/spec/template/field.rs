@@ -64,6 +64,8 @@ fn label_key(action: &str) -> Option<String> {
 /// Something that can differ between the tasks of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Input {
+    /// The service's ID or name.
+    Service,
     /// The service's labels.
     Labels,
     /// The node's ID, hostname or platform.
@@ -79,14 +81,14 @@ impl Template<'_, Field> {
     #[must_use]
     pub fn depends_on(&self, input: Input) -> bool {
         self.placeholders().any(|field| match field {
-            Field::ServiceId | Field::ServiceName => false,
+            Field::ServiceId | Field::ServiceName => input == Input::Service,
             Field::Labels | Field::Label(_) => input == Input::Labels,
             Field::NodeId | Field::Hostname | Field::Platform | Field::Architecture | Field::Os => {
                 input == Input::Node
             }
             Field::Slot => input == Input::Slot,
             Field::TaskId => input == Input::Task,
-            Field::TaskName => matches!(input, Input::Slot | Input::Task),
+            Field::TaskName => matches!(input, Input::Service | Input::Slot | Input::Task),
         })
     }
 }

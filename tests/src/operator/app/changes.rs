@@ -112,6 +112,22 @@ pub(super) fn recreate(world: &mut World, rng: &mut StdRng) -> Result<Allowed> {
     Ok(Allowed::replacing(&[store]))
 }
 
+/// Renames the database's service, which keeps its volume and its DNS name, and takes that back.
+pub(super) fn rename(world: &mut World, rng: &mut StdRng) -> Result<Allowed> {
+    let renamed = std::fs::read_to_string(world.path("compose.yaml"))?
+        .replacen(
+            "\n  db:",
+            "\n  postgres:\n    networks: {default: {aliases: [db]}}",
+            1,
+        )
+        .replace("db: {condition", "postgres: {condition");
+    std::fs::write(world.path("renamed.yaml"), renamed)?;
+    world.swarm("stack deploy --prune -c renamed.yaml --detach=false shop")?;
+    let back = pick(rng, &["rollback", "deploy --prune -c compose.yaml"]);
+    world.swarm(format_args!("stack {back} --detach=false shop"))?;
+    Ok(Allowed::replacing(&[Db]))
+}
+
 /// Removes the stack, and deploys it again while its tasks stop.
 pub(super) fn redeploy(world: &mut World, _: &mut StdRng) -> Result<Allowed> {
     world.swarm("stack rm shop")?;

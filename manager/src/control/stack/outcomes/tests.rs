@@ -375,6 +375,38 @@ async fn a_rollback_keeps_later_changes() {
 }
 
 #[tokio::test]
+async fn a_rollback_of_a_rename_leaves_one_writer() {
+    let database = |name| {
+        let mut service = Service {
+            spec: Some(server(name, "v1")),
+            ..Service::default()
+        };
+        crate::test_cluster::volumes::mounts(&["rows"])(&mut service);
+        service.spec.unwrap()
+    };
+    for is_changed_later in [false, true] {
+        let mut world = World::new(true);
+        world.head.prune = true;
+        world
+            .succeeds("x", &[server("web", "v1"), database("db")])
+            .await;
+        world
+            .deploy("x", &[server("web", BAD_IMAGE), database("postgres")])
+            .await;
+        if is_changed_later {
+            let id = world.service("postgres").id;
+            world.cluster.change_service(&id, |service| {
+                service.revision += 1;
+                container(service).image = "hotfix".to_owned();
+            });
+        }
+        world.ends(RolledBack, "").await;
+        let exist = ["db", "postgres"].map(|it| world.cluster.state.service_by_name(it).is_some());
+        assert_eq!(exist, [!is_changed_later, is_changed_later]);
+    }
+}
+
+#[tokio::test]
 async fn a_rollback_needs_the_rights_that_its_author_has_now() {
     let certify = |world: &mut World, role: Option<PersonRole>| {
         let mut cluster = Cluster::clone(world.cluster.state.cluster().unwrap());

@@ -12,6 +12,7 @@ use super::files::before_file;
 use super::services::with_names;
 use super::{DesiredStack, Planner, belongs};
 use crate::control::held;
+use crate::volumes::overlap::common_data;
 
 impl Planner<'_> {
     fn remove(
@@ -62,14 +63,8 @@ impl Planner<'_> {
     /// Warns if a service of the file writes to the data of one that is `kept` only for lack of
     /// `--prune`.
     fn warn_of_rename(&mut self, kept: &ServiceSpec, wanted: &DesiredStack) {
-        fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
-            let mounts = spec.task.iter().flat_map(|task| task.mounts());
-            mounts
-                .filter(|it| it.excludes_one_offs())
-                .map(|it| &*it.source)
-        }
         for new in &wanted.services {
-            if let Some(source) = sources(new).find(|own| sources(kept).any(|it| it == *own)) {
+            if let Some(source) = common_data(new, kept) {
                 self.planned.warnings.push(format!(
                     "service {}: {} is not in the file but keeps running, and both write to {source}, which can corrupt a database: to rename a service, deploy with --prune",
                     new.name(),

@@ -17,6 +17,7 @@ use swarm_store::State;
 use crate::deployments::records;
 use crate::deployments::services::{runs_once, unused_counter};
 use crate::orchestrator::view::{created_at, is_live};
+use crate::volumes::overlap::common_data;
 
 /// Maximum number of stale tasks that a service lists. With more, all of its tasks are replaced.
 const STALE_MAX: usize = 1000;
@@ -103,6 +104,12 @@ impl Rollback {
                 notes.push(format!("{kind} {name} keeps a later change"));
                 continue;
             }
+            if let Some(successor) = self.kept_successor(state, change) {
+                notes.push(format!(
+                    "service {name} stays removed, because {successor} writes to its data"
+                ));
+                continue;
+            }
             if self.is_mid_run(state, change) {
                 notes.push(format!("the running task of {name} is left to finish"));
                 // Removing a service that the deployment has created would stop the task.
@@ -130,6 +137,27 @@ impl Rollback {
                 version > self.index && !state.network(&id).is_some_and(|network| network.removing)
             }),
         }
+    }
+
+    /// Returns a service that the deployment has created on the data of a pruned one, and that stays.
+    fn kept_successor(&self, state: &State, pruned: &StackChange) -> Option<&str> {
+        let (Some(Before::Service(old)), None) =
+            (&pruned.before, state.service_by_name(&pruned.name))
+        else {
+            return None;
+        };
+        let mut created = self
+            .changes
+            .values()
+            .filter(|it| it.before.is_none() && self.deployed(it).is_some());
+        let found = created.find(|change| {
+            let new = state
+                .service_by_name(&change.name)
+                .and_then(|it| it.spec.as_ref());
+            self.was_changed_later(state, change)
+                && new.is_some_and(|new| common_data(old, new).is_some())
+        });
+        found.map(|change| &*change.name)
     }
 
     fn is_mid_run(&self, state: &State, change: &StackChange) -> bool {
