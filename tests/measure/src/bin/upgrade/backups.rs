@@ -20,7 +20,8 @@ fn wait(cluster: &Cluster, condition: &str) -> Result<()> {
 
 /// Backs up the state and the volume of "db". Returns false if the build cannot.
 pub fn write(cluster: &Cluster) -> Result<bool> {
-    if !script(cluster, "swarm backup --help || true")?.contains("--volumes") {
+    // A release without `create` takes it for the path.
+    if !script(cluster, "swarm backup create --help || true")?.contains("--volumes") {
         return Ok(false);
     }
     let [manual, scheduled] = DIRS;

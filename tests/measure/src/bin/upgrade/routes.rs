@@ -44,8 +44,18 @@ pub fn check(config: &LabConfig, to: &Path) -> Result<()> {
         "h1",
         &format!("swarm service update -d {protect} site 2>&1"),
     )?;
-    ensure!(said.contains("serves no route of a.example"), "{said}");
-    wait_for(&cluster, "403 200 404 200")?;
+    // An old node enforces the rule if it can, and otherwise serves nothing of that host name.
+    let level: u32 = cluster
+        .host_sh("h2", "swarmd --feature-level")?
+        .trim()
+        .parse()?;
+    let has_rules = level >= swarm_proto::level::SITES;
+    ensure!(
+        said.contains("serves no route of a.example") != has_rules,
+        "{said}"
+    );
+    let at_old = if has_rules { 403 } else { 404 };
+    wait_for(&cluster, &format!("403 200 {at_old} 200"))?;
     let old = config.bin_dir.join("swarm");
     let update = format!("'{}' service update -d --label-add a=b site", old.display());
     cluster.host_sh("h1", &update)?;
