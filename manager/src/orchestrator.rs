@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::TaskId;
-use swarm_proto::v1::{Service, StoreAction, TaskState, object, service_mode, store_action};
+use swarm_proto::v1::{Service, StoreAction, Task, TaskState, object, service_mode, store_action};
 use swarm_store::State;
 
 use crate::leader::ActionGroup;
@@ -28,6 +28,7 @@ mod dirty;
 mod dormant;
 mod enforcer;
 mod global;
+mod handover;
 mod hold;
 mod hooks;
 mod job;
@@ -48,7 +49,6 @@ pub mod view;
 
 pub(crate) use dirty::move_order;
 pub(crate) use enforcer::displaces_tasks;
-pub(crate) use hold::serving_task_if_gated;
 
 /// Maximum number of tasks created per service and pass; the rest follow in the next pass.
 const CREATE_MAX: usize = 4096;
@@ -103,11 +103,27 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
     decision
 }
 
-/// Whether a dependency or a `pre_start` hook keeps the service's current version from starting.
+/// Whether another service or a `pre_start` hook keeps the service's current version from starting.
 #[must_use]
 pub fn is_held(state: &State, service: &Service) -> bool {
     service.pending_hook.is_some()
-        || dependencies::unmet(state, service, &mut Decision::default()).is_some()
+        || held_by_others(state, service, &mut Decision::default()).is_some()
+}
+
+fn held_by_others(state: &State, service: &Service, decision: &mut Decision) -> Option<hold::Hold> {
+    dependencies::unmet(state, service, decision)
+        .or_else(|| handover::awaited(state, service, decision))
+}
+
+/// Returns a task of the serving version if the current one is held back, or may still be.
+pub(crate) fn serving_task_if_gated<'a>(
+    state: &'a State,
+    service: &Service,
+) -> Option<&'a Arc<Task>> {
+    let may_wait = !service.spec.as_ref()?.depends_on.is_empty()
+        && !service.rolled_back
+        && !hold::is_released(state, service);
+    (may_wait || is_held(state, service)).then(|| hold::serving_task(state, service))?
 }
 
 /// Reconciles a service with its current version or, while that is held back, the serving one.
@@ -118,7 +134,7 @@ fn reconcile(
     ids: Ids<'_>,
     decision: &mut Decision,
 ) {
-    let hold = dependencies::unmet(state, service, decision)
+    let hold = held_by_others(state, service, decision)
         .or_else(|| hooks::decide(state, service, now, ids, decision));
     let serving = hold
         .as_ref()
@@ -128,7 +144,7 @@ fn reconcile(
             &mut slot::Pass::new(state, service, now, ids, decision),
             hold,
         );
-        if hold.needs_volumes {
+        if hold.needs_volumes || handover::must_yield(state, service) {
             let tasks = state
                 .tasks_of_service(&service.id)
                 .filter(|task| view::is_wanted(task));

@@ -16,8 +16,7 @@ use swarm_store::State;
 use super::Decision;
 use super::hold::{Hold, is_released, runs_revision, serving_task};
 use super::restart::was_rejected;
-use super::update::status::current;
-use super::view::{created_at, is_good, is_pending_with, is_wanted};
+use super::view::{created_at, current_update, is_good, is_pending_with, is_wanted};
 
 /// Returns the dependency that holds back the service's current version, preferring a failed one.
 pub(super) fn unmet(state: &State, service: &Service, decision: &mut Decision) -> Option<Hold> {
@@ -100,7 +99,7 @@ fn check(
                 .max_by_key(|task| created_at(task))
                 .map(|task| &*task.id),
         )
-    } else if current(other).is_some_and(|it| it.state() == UpdateState::Paused) {
+    } else if current_update(other).is_some_and(|it| it.state() == UpdateState::Paused) {
         failure("could not be updated", named_task())
     } else {
         let until = match condition {
@@ -129,7 +128,7 @@ fn is_met(state: &State, other: &Service, condition: DependencyCondition, is_upd
         };
     }
     // A completed update has left only the tasks that it cannot replace, as on a paused node.
-    let is_updated = current(other).is_some_and(|it| it.completed_at.is_some());
+    let is_updated = current_update(other).is_some_and(|it| it.completed_at.is_some());
     let is_current = |task: &Task| is_updated || is_up_to_date(task, other);
     let tasks = || state.tasks_of_service(&other.id).map(|task| &**task);
     let wanted = || tasks().filter(|task| is_wanted(task) && !task.stranded);

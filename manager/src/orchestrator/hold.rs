@@ -1,7 +1,8 @@
 //! Keeps a service on its previous version while the current one may not start.
 //!
-//! A dependency or a `pre_start` hook holds a version back. Meanwhile the slots are reconciled with
-//! the version that is serving, so that restarts, scaling and drains do not start the new one.
+//! A dependency, a former writer of its data or a `pre_start` hook holds a version back. Meanwhile
+//! the slots are reconciled with the version that is serving, so that restarts, scaling and drains
+//! do not start the new one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,17 +70,6 @@ pub(super) fn serving_task<'a>(state: &'a State, service: &Service) -> Option<&'
                 created_at(task),
             )
         })
-}
-
-/// Returns a task of the serving version if the current one has yet to pass a dependency or a hook.
-pub(crate) fn serving_task_if_gated<'a>(
-    state: &'a State,
-    service: &Service,
-) -> Option<&'a Arc<Task>> {
-    let may_wait = !service.spec.as_ref()?.depends_on.is_empty()
-        && !service.rolled_back
-        && !is_released(state, service);
-    (may_wait || service.pending_hook.is_some()).then(|| serving_task(state, service))?
 }
 
 /// Whether the task's container is what the revision specifies.

@@ -11,7 +11,7 @@ use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{
-    Mount, Node, NodeAvailability, Service, StoreAction, Task, TaskState, UpdateState, service_mode,
+    Node, NodeAvailability, Service, StoreAction, Task, TaskState, UpdateState, service_mode,
 };
 use swarm_proto::{ServiceId, Siblings, TaskId};
 use swarm_space::spare;
@@ -21,9 +21,7 @@ use tokio::time::Instant;
 use super::decide;
 use super::enforcer::blocks_volume_move;
 use super::throttle::Throttle;
-use super::view::{
-    WAITS_FOR_ROOM, is_good, is_lost, is_pending_with, is_wanted, on_departing_node,
-};
+use super::view::{WAITS_FOR_ROOM, is_good, is_lost, is_pending_with, on_departing_node};
 use crate::leader::{ActionGroup, Feed, LoopContext, YieldBudget, sleep_until, weight};
 use crate::timing::{RETRY, TIMER_MAX};
 
@@ -75,7 +73,7 @@ pub(crate) async fn run(context: LoopContext) {
 #[derive(Debug, Default)]
 struct WorkQueue {
     dirty: BTreeSet<ServiceId>,
-    /// Services that were deferred, or whose last write the state machine rejected. They are
+    /// Services whose last write the state machine rejected. They are
     /// retried at the next change, or at `again_at` at the latest. Retrying at once would busy-loop
     /// if the write is always rejected.
     refused: BTreeSet<ServiceId>,
@@ -110,7 +108,6 @@ impl WorkQueue {
             return None;
         }
         let state = context.consensus.store().state();
-        self.defer_successors(&state);
         let mut groups = Vec::new();
         let (mut changes, mut looked) = (0, 0);
         let mut ids = Siblings::new();
@@ -134,23 +131,6 @@ impl WorkQueue {
             self.set_timer(service, wake_at);
         }
         Some((state, groups))
-    }
-
-    /// Postpones the services that write to mounts until the writers of removed services are given
-    /// up. A node would otherwise take a renamed service for one that shares the data.
-    fn defer_successors(&mut self, state: &State) {
-        let has_left_a_writer = |id: &ServiceId| {
-            state.service(id).is_none()
-                && (state.tasks_of_service(id))
-                    .any(|task| is_wanted(task) && task.written_mounts().next().is_some())
-        };
-        if self.dirty.union(&self.refused).any(has_left_a_writer) {
-            self.refused.extend(self.dirty.extract_if(.., |id| {
-                let spec = state.service(id).and_then(|service| service.task_spec());
-                spec.is_some_and(|spec| spec.mounts().iter().any(Mount::is_written))
-            }));
-            self.again_at.get_or_insert_with(|| Instant::now() + RETRY);
-        }
     }
 
     /// Schedules another reconciliation of the service whose action was rejected. `seen` is the
@@ -181,9 +161,9 @@ impl WorkQueue {
         }
     }
 
-    /// Queues the services that wait for `service`.
-    fn add_waiting(&mut self, service: Option<&Arc<Service>>) {
-        if let Some(waiters) = service.and_then(|service| self.waiting.get(service.name())) {
+    /// Queues the services that wait for the service `name`, which may have been removed.
+    fn add_waiting(&mut self, name: Option<&str>) {
+        if let Some(waiters) = name.and_then(|name| self.waiting.get(name)) {
             self.dirty.extend(waiters.iter().cloned());
         }
     }
@@ -219,15 +199,11 @@ impl WorkQueue {
             match event {
                 Event::Service { old, new } => {
                     self.dirty.insert(ServiceId::from(event.id()));
-                    self.add_waiting(new.as_ref().or(old.as_ref()));
+                    self.add_waiting(new.as_deref().or(old.as_deref()).map(Service::name));
                 }
                 Event::Task { old, new } => {
                     let task = new.as_ref().or(old.as_ref());
-                    if !self.waiting.is_empty()
-                        && let Some(task) = task
-                    {
-                        self.add_waiting(state.service(&task.service_id));
-                    }
+                    self.add_waiting(task.map(|task| task.service_name()));
                     if let Some(task) = task
                         && task_differs(old.as_deref(), new.as_deref())
                         && !is_normal_progress(state, old.as_deref(), new.as_deref())
@@ -273,9 +249,10 @@ impl WorkQueue {
         }
     }
 
-    /// Queues the services with a task on the node, and all global services.
+    /// Queues the services with a task on the node, those that wait for them, and all global services.
     fn add_node(&mut self, state: &State, node_id: &str) {
         for task in state.tasks_on_node(node_id) {
+            self.add_waiting(Some(task.service_name()));
             self.dirty.insert(ServiceId::from(&task.service_id));
         }
         for service in state.services() {
@@ -399,32 +376,4 @@ fn node_differs(old: Option<&Node>, new: Option<&Node>) -> bool {
         || old.volumes_recorded != new.volumes_recorded
         || seen(old) != seen(new)
         || described(old) != described(new)
-}
-
-#[cfg(test)]
-mod tests {
-    use swarm_store::ObjectKind;
-    use swarm_store::testing::remove;
-
-    use super::*;
-    use crate::test_cluster::TestCluster;
-    use crate::test_cluster::volumes::mounts;
-
-    #[test]
-    fn a_writer_gets_no_task_until_those_of_removed_services_are_given_up() {
-        let mut world = TestCluster::with_volumes(1);
-        world.service("db", 1, mounts(&["data"]));
-        world.settle_volumes();
-        world.write(vec![remove(ObjectKind::Service, "db")]);
-        world.service("postgres", 1, mounts(&["data"]));
-        world.service("web", 1, |_| {});
-        let mut queue = WorkQueue::default();
-        queue.add_all(world.state());
-        queue.defer_successors(world.state());
-        assert_eq!(queue.dirty, ["db", "web"].map(ServiceId::from).into());
-        world.settle();
-        queue.add_refused();
-        queue.defer_successors(world.state());
-        assert!(queue.dirty.contains("postgres"));
-    }
 }

@@ -1,6 +1,7 @@
 //! Tests that span the files of this module.
 
 mod dependencies;
+mod handover;
 mod job;
 mod moves;
 mod one_off;

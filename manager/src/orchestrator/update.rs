@@ -8,7 +8,7 @@ mod failures;
 pub(super) mod held;
 pub(super) mod paused;
 mod rollback;
-pub(super) mod status;
+mod status;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -21,13 +21,15 @@ use swarm_proto::v1::{
 };
 
 use self::failures::{had_no_place, is_on_closed_node, lacks_node};
-use self::status::{Operation, current, set_status};
+use self::status::{Operation, set_status};
 use super::budget;
 use super::dirty::config;
 use super::enforcer::has_new_constraints;
 use super::global::Retiring;
 use super::slot::{Pass, Slot};
-use super::view::{desire, ended_by_itself, has_ended, is_good, is_wanted, on_departing_node};
+use super::view::{
+    current_update, desire, ended_by_itself, has_ended, is_good, is_wanted, on_departing_node,
+};
 use crate::clock::CLOCK_SKEW_MAX;
 use crate::scheduler::headroom;
 
@@ -35,7 +37,7 @@ use crate::scheduler::headroom;
 pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>], retiring: &Retiring<'a>) {
     let service = pass.service;
     let operation = Operation::of(service);
-    match current(service) {
+    match current_update(service) {
         Some(status) if status.blocked && !is_blocked(pass, slots, retiring, status) => {
             let status = UpdateStatus {
                 failed_task_id: String::new(),

@@ -1,4 +1,4 @@
-//! Predicates on tasks and nodes, and constructors for store actions.
+//! Predicates on tasks, services and nodes, and constructors for store actions.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use swarm_proto::network::Driver;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
-    Departure, Node, NodeAvailability, NodeState, StoreAction, Task, TaskSpec, TaskState,
-    TaskStatus, TaskStatusUpdate, store_action,
+    Departure, Node, NodeAvailability, NodeState, Service, StoreAction, Task, TaskSpec, TaskState,
+    TaskStatus, TaskStatusUpdate, UpdateStatus, store_action,
 };
 use swarm_store::State;
 
@@ -75,6 +75,11 @@ pub fn updated_at(task: &Task) -> Duration {
 pub fn ran_for(task: &Task) -> Option<Duration> {
     let since = task.running_since.as_ref().map(since_epoch)?;
     Some(updated_at(task).saturating_sub(since))
+}
+
+/// Returns the status of the update to the service's current version, if that has begun.
+pub(crate) fn current_update(service: &Service) -> Option<&UpdateStatus> {
+    (service.update_status.as_ref()).filter(|status| status.spec_version == service.spec_version)
 }
 
 /// Whether the node is down or disconnected, so that its tasks count as lost.

@@ -1,6 +1,7 @@
 //! A slot's tasks write to its data one after the other.
 
 use anyhow::{Result, ensure};
+use serde_json::{Value, json};
 use swarm_tests::cluster::Cluster;
 
 use crate::support::Commands as _;
@@ -17,6 +18,21 @@ fn create(cluster: &Cluster, name: &str, mount: &str, dir: &str) -> Result<Strin
         "h1",
         &format!("swarm service create -d {flags} {WRITER} 2>&1"),
     )
+}
+
+/// Returns the writer as a service of a Compose file.
+fn compose_writer(volume: &str) -> Value {
+    let program = WRITER.split('\'').nth(1).unwrap().replace('$', "$$");
+    json!({
+        "image": "busybox",
+        "command": ["sh", "-c", program],
+        "environment": ["DIR=/d"],
+        "volumes": [format!("{volume}:/d")],
+        "deploy": {
+            "placement": {"constraints": ["node.hostname==h2"]},
+            "update_config": {"monitor": "1ms"},
+        },
+    })
 }
 
 /// Waits until the writer's log has the length of `expected`, and compares them.
@@ -76,15 +92,8 @@ fn a_task_waits_for_a_predecessor_that_the_managers_have_given_up() -> Result<()
 fn a_renamed_service_waits_for_its_former_task() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
     let deploy = |stack: &str, service: &str| {
-        let program = WRITER.split('\'').nth(1).unwrap().replace('$', "$$");
-        let file = serde_json::json!({
-            "services": {service: {
-                "image": "busybox",
-                "command": ["sh", "-c", program],
-                "environment": ["DIR=/d"],
-                "volumes": ["rows:/d"],
-                "deploy": {"placement": {"constraints": ["node.hostname==h2"]}},
-            }},
+        let file = json!({
+            "services": {service: compose_writer("rows")},
             "volumes": {"rows": {"name": "rows"}},
         });
         let script = format!("swarm stack deploy -d --prune -c - {stack} <<'END'\n{file}\nEND");
@@ -99,6 +108,25 @@ fn a_renamed_service_waits_for_its_former_task() -> Result<()> {
     cluster.cli("h1", "service rm shop_db")?;
     deploy("store", "db")?;
     expect_log(&cluster, "store_db", "<><><><")
+}
+
+#[test]
+fn a_volume_passes_to_another_service_of_the_stack_and_back() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    let deploy = |services: Value| {
+        let file = json!({"services": services, "volumes": {"rows": {}, "cache": {}}});
+        cluster.script(
+            "h1",
+            &format!("swarm stack deploy --detach=false -c - shop <<'END'\n{file}\nEND"),
+        )
+    };
+    deploy(json!({"app": compose_writer("rows")}))?;
+    let mut app = compose_writer("cache");
+    app["depends_on"] = json!({"db": {"condition": "service_started"}});
+    deploy(json!({"app": app, "db": compose_writer("rows")}))?;
+    expect_log(&cluster, "shop_db", "<><")?;
+    cluster.cli("h1", "stack rollback shop")?;
+    expect_log(&cluster, "shop_app", "<><><")
 }
 
 #[test]

@@ -2,16 +2,18 @@
 
 use swarm_proto::level;
 use swarm_proto::time::timestamp;
-use swarm_proto::v1::{UpdateState, UpdateStatus};
+use swarm_proto::v1::UpdateStatus;
 
 use super::rollback::roll_back_or_pause;
-use super::status::{current, set_status};
+use super::status::{Operation, set_status};
 use crate::orchestrator::hold::Hold;
 use crate::orchestrator::slot::Pass;
+use crate::orchestrator::view::current_update;
 
 /// Advances an update that `hold` keeps from replacing any task.
 pub(crate) fn decide(pass: &mut Pass<'_>, hold: &Hold) {
-    let stored = current(pass.service).filter(|it| it.completed_at.is_none());
+    let operation = Operation::of(pass.service);
+    let stored = current_update(pass.service).filter(|it| it.completed_at.is_none());
     let status = UpdateStatus {
         started_at: stored.map_or(Some(timestamp(pass.now)), |it| it.started_at),
         spec_version: pass.service.spec_version,
@@ -21,16 +23,16 @@ pub(crate) fn decide(pass: &mut Pass<'_>, hold: &Hold) {
     };
     // Below this level `blocked` is not stored, so a pause would never end.
     if hold.failed_task.is_some() && pass.state.feature_level() >= level::DEPLOYMENTS {
-        if stored.is_none_or(|it| it.state() != UpdateState::Paused) {
+        if stored.is_none_or(|it| it.state() != operation.paused) {
             roll_back_or_pause(pass, &status, format!("because {}", hold.message), true);
         }
         return;
     }
     let message = match hold.failed_task {
-        Some(_) => format!("update waits because {}", hold.message),
-        None => format!("update {}", hold.message),
+        Some(_) => format!("{} waits because {}", operation.what, hold.message),
+        None => format!("{} {}", operation.what, hold.message),
     };
     if stored.is_none_or(|it| it.message != message) {
-        set_status(pass, &status, UpdateState::Updating, message);
+        set_status(pass, &status, operation.begun, message);
     }
 }

@@ -9,16 +9,15 @@ use swarm_proto::v1::{Service, Task, TaskState, UpdateState};
 use swarm_store::State;
 
 use super::rollback::check_files_exist;
-use super::status::current;
 use crate::orchestrator::dirty::{SpecCache, is_dirty};
 use crate::orchestrator::enforcer::has_new_constraints;
 use crate::orchestrator::hold::{runs_revision, version_of};
 use crate::orchestrator::slot::{SlotKey, Versions};
-use crate::orchestrator::view::{ended_by_program, is_wanted, updated_at};
+use crate::orchestrator::view::{current_update, ended_by_program, is_wanted, updated_at};
 
 /// Returns the slots that keep an earlier version. There are none unless the update is paused.
 pub(crate) fn versions<'a>(state: &'a State, service: &'a Service) -> Versions<'a> {
-    if current(service).is_none_or(|status| status.state() != UpdateState::Paused) {
+    if current_update(service).is_none_or(|status| status.state() != UpdateState::Paused) {
         return Versions::new();
     }
     let mut slots: BTreeMap<_, Vec<&Arc<Task>>> = BTreeMap::new();

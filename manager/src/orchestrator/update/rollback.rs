@@ -12,6 +12,7 @@ use super::status::{Operation, set_status};
 use crate::certificates::secret_named;
 use crate::orchestrator::convergence::history_mark;
 use crate::orchestrator::dirty::config;
+use crate::orchestrator::handover::successors;
 use crate::orchestrator::slot::Pass;
 use crate::routing::lost_rules;
 
@@ -59,6 +60,10 @@ fn roll_back(
         let cluster = pass.state.cluster().map(|cluster| &**cluster);
         check_allowed(cluster, service.spec.as_ref(), spec).map_err(|(_, message)| message)?;
         check_files_exist(pass.state, spec)?;
+        if let Some((other, source)) = successors(pass.state, service, spec.task.as_deref()).next()
+        {
+            return Err(format!("service {} takes over {source}", other.name()));
+        }
         let current = service.spec.as_ref().map_or(&[][..], ServiceSpec::routes);
         if let Some((address, _)) = lost_rules(pass.state, current, spec.routes()).first() {
             message += &format!("; this has also removed the access rules of {address}");

@@ -39,11 +39,6 @@ impl Operation {
     }
 }
 
-/// Returns the status of the update to the service's current version, if that has begun.
-pub(crate) fn current(service: &Service) -> Option<&UpdateStatus> {
-    (service.update_status.as_ref()).filter(|status| status.spec_version == service.spec_version)
-}
-
 pub(super) fn set_status(
     pass: &mut Pass<'_>,
     before: &UpdateStatus,
