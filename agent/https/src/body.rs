@@ -134,7 +134,7 @@ impl Uploading {
     }
 
     fn poll_client(&mut self, cx: &mut Context<'_>) -> Polled {
-        let frame = match self.body.poll_frame(cx) {
+        let mut frame = match self.body.poll_frame(cx) {
             Poll::Ready(Some(Err(()))) => return self.fail(StatusCode::BAD_REQUEST),
             Poll::Ready(frame) => frame.and_then(Result::ok),
             Poll::Pending if self.kind == Kind::Grpc => return Poll::Pending,
@@ -145,6 +145,12 @@ impl Uploading {
                 return self.fail(StatusCode::REQUEST_TIMEOUT);
             }
         };
+        // A gRPC request has no trailers, and a server could take them for headers of the proxy.
+        if self.kind == Kind::Grpc
+            && let Some(trailers) = frame.as_mut().and_then(Frame::trailers_mut)
+        {
+            trailers.clear();
+        }
         self.stalled = None;
         self.activity.touch();
         let size = frame

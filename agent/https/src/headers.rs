@@ -163,7 +163,11 @@ fn is_spoofable(name: &HeaderName) -> bool {
         "x-real-ip",
         "forwarded",
         "x-original-url",
+        "x-original-uri",
+        "x-original-method",
         "x-rewrite-url",
+        "x-replaced-path",
+        "script-name",
     ];
     prefixes.into_iter().any(starts_with) || matches!(name.as_str(), "proxy" | "http2-settings")
 }

@@ -19,10 +19,18 @@ impl Readings {
     /// Returns `None` if a server could find a ".." segment.
     pub fn of(path: &str) -> Option<Self> {
         let mut readings = vec![simplest(path.as_bytes())?];
-        // A parameter can hide a separator that only a later decoding reveals.
+        // A parameter or a host can hide a separator that only a later decoding reveals.
         let mut path = path.as_bytes().to_vec();
         for _ in 0..DECODINGS {
-            if path.contains(&b';') {
+            let rest = after_host(&path);
+            if let Some(rest) = rest {
+                readings.push(simplest(rest)?);
+            }
+            for path in rest
+                .into_iter()
+                .chain([&*path])
+                .filter(|it| it.contains(&b';'))
+            {
                 let segments = path.split(|byte| *byte == b'/');
                 let bare = segments.filter_map(|it| it.split(|byte| *byte == b';').next());
                 readings.push(simplest(&Vec::from_iter(bare).join(&b'/'))?);
@@ -83,13 +91,24 @@ pub fn has_parent_segment(path: &str) -> bool {
     segments.any(|segment| segment == b"..")
 }
 
+fn is_separator(byte: u8) -> bool {
+    matches!(byte, b'/' | b'\\')
+}
+
+/// Returns the path that a URL parser finds in "//HOST/PATH".
+fn after_host(path: &[u8]) -> Option<&[u8]> {
+    let start = path.iter().position(|byte| !is_separator(*byte))?;
+    let length = path[start..].iter().position(|byte| is_separator(*byte))?;
+    (start >= 2).then(|| &path[start + length..])
+}
+
 fn simplest(path: &[u8]) -> Option<Vec<u8>> {
     let mut path = path.to_vec();
     for _ in 0..DECODINGS {
         path = percent_decode(&path).collect();
     }
     let mut simplest = vec![b'/'];
-    for segment in path.split(|byte| matches!(byte, b'/' | b'\\')) {
+    for segment in path.split(|byte| is_separator(*byte)) {
         let name = segment.split(|byte| b";?#\0".contains(byte)).next()?;
         let name = trim(name, |byte| !byte.is_ascii_graphic());
         if name == b".." {
@@ -140,7 +159,8 @@ mod tests {
             /\admin /admin;a=b/x /;/admin /;x%2fy/admin /%3bx%5cy/admin /admin. /admin%20 /admin%00.png
             /admin%3f /%09admin /admin%c2%a0 /%2e/admin
             /admin.json /admin.json/ /Admin%2eXML /admin.tar.gz /admin.php/x /admin.json;a
-            /admin:batchGet /admin(1)";
+            /admin:batchGet /admin(1) //x/admin /\x/admin ///x:80/admin.json //x%2fy/admin //x/;a%2fb/admin
+            /%2fx/admin";
         for path in spellings.split_whitespace() {
             assert_eq!(is_admin(path), Some(true), "{path}");
         }
@@ -148,6 +168,8 @@ mod tests {
             "/",
             "/administrator",
             "/x/admin",
+            "/x//admin",
+            "//x/y/admin",
             "/admins.css",
             "/x.admin",
             "/.admin",

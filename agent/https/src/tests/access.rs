@@ -25,6 +25,8 @@ async fn no_spelling_of_a_path_avoids_its_allow_list() {
         ("/v1/a", " 200 "),
         ("/v1/admin", " 403 "),
         ("/admin", " 403 "),
+        ("//host/admin", " 403 "),
+        ("/v1//host/admin", " 403 "),
         ("/admin.json", " 403 "),
         ("/v1/admin.json", " 403 "),
         ("/admin/open.json", " 403 "),
@@ -36,9 +38,35 @@ async fn no_spelling_of_a_path_avoids_its_allow_list() {
         ("/a/../admin", " 400 "),
         ("/admin/open/%2e%2e/a", " 400 "),
     ] {
-        let forged = "X-Forwarded-For: 192.0.2.1\r\nX-Original-URL: /evil\r\n";
+        let forged = "X-Forwarded-For: 192.0.2.1\r\nX-Original-URL: /evil\r\nX-Replaced-Path: /evil\r\n\
+            X-Original-URI: /evil\r\nX-Original-Method: evil\r\nScript_Name: /evil\r\n";
         assert_has(&site.ask(&get(path, forged)).await, &[status, "!evil"]);
     }
+}
+
+#[tokio::test]
+async fn a_grpc_client_forges_no_header_in_its_trailers() {
+    let (listener, addr) = listen().await;
+    let site = Site::new(&[("", &[addr])]).await;
+    let service = service_fn(async |request: Request<Incoming>| {
+        let body = request.collect().await.unwrap();
+        let count = body.trailers().map_or(0, HeaderMap::len);
+        Ok::<_, Infallible>(Response::new(count.to_string()))
+    });
+    tokio::spawn(async move {
+        let stream = TokioIo::new(listener.accept().await.unwrap().0);
+        let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+        server.serve_connection(stream, service).await
+    });
+    let (mut sender, connection) = h2::client::handshake(site.connect("h2").await)
+        .await
+        .unwrap();
+    tokio::spawn(connection);
+    let (response, mut stream) = sender.send_request(grpc("/").map(drop), false).unwrap();
+    let forged = [("x-forwarded-user".parse().unwrap(), 1.into())];
+    stream.send_trailers(HeaderMap::from_iter(forged)).unwrap();
+    let count = response.await.unwrap().into_body().data().await;
+    assert_eq!(count.unwrap().unwrap(), "0");
 }
 
 #[tokio::test]
