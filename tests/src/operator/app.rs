@@ -123,7 +123,7 @@ impl fmt::Display for Summary {
 /// The first steps are one of each kind. Hosts that are a `round_trip` apart have public addresses.
 ///
 /// # Errors
-/// Fails at the first violation; `docs/internals/testing.md` lists the rules.
+/// Fails at the first violation; `docs/internals/fault-runs.md` lists the rules.
 pub fn run(
     selection: &Selection,
     count: usize,
@@ -147,7 +147,7 @@ pub fn run(
 /// releases. The first releases are one of each kind.
 ///
 /// # Errors
-/// Fails at the first violation; `docs/internals/testing.md` lists the rules.
+/// Fails at the first violation; `docs/internals/fault-runs.md` lists the rules.
 pub fn run_deployments(selection: &Selection, count: usize) -> Result<Summary> {
     let steps = Steps::<Release>::new(selection.seed, &selection.only)?;
     let mut world = World::start(&LabConfig::new(HOSTS.len(), 3)?)?;
@@ -157,7 +157,7 @@ pub fn run_deployments(selection: &Selection, count: usize) -> Result<Summary> {
 /// Runs the application across regions and homes for at least `duration`, and returns a summary.
 ///
 /// # Errors
-/// Fails at the first violation; `docs/internals/testing.md` lists the rules.
+/// Fails at the first violation; `docs/internals/fault-runs.md` lists the rules.
 pub fn run_regions(duration: Duration) -> Result<String> {
     let mut world = regions::start()?;
     let rounds = regions::operate(&mut world, duration, &mut StdRng::seed_from_u64(1))

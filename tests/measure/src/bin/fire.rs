@@ -1,4 +1,4 @@
-//! Command line of the linearizability, false-alarm and random operator tests. See `docs/internals/testing.md`.
+//! Command line of the linearizability, false-alarm and random operator tests. See `docs/internals/fault-runs.md`.
 
 use std::process::ExitCode;
 use std::time::Duration;
