@@ -107,12 +107,17 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
 #[must_use]
 pub fn is_held(state: &State, service: &Service) -> bool {
     service.pending_hook.is_some()
-        || held_by_others(state, service, &mut Decision::default()).is_some()
+        || held_by_others(state, service, Duration::MAX, &mut Decision::default()).is_some()
 }
 
-fn held_by_others(state: &State, service: &Service, decision: &mut Decision) -> Option<hold::Hold> {
+fn held_by_others(
+    state: &State,
+    service: &Service,
+    now: Duration,
+    decision: &mut Decision,
+) -> Option<hold::Hold> {
     dependencies::unmet(state, service, decision)
-        .or_else(|| handover::awaited(state, service, decision))
+        .or_else(|| handover::awaited(state, service, now, decision))
 }
 
 /// Returns a task of the serving version if the current one is held back, or may still be.
@@ -123,7 +128,7 @@ pub(crate) fn serving_task_if_gated<'a>(
     let may_wait = !service.spec.as_ref()?.depends_on.is_empty()
         && !service.rolled_back
         && !hold::is_released(state, service);
-    (may_wait || is_held(state, service)).then(|| hold::serving_task(state, service))?
+    hold::serving_task(state, service).filter(|_| may_wait || is_held(state, service))
 }
 
 /// Reconciles a service with its current version or, while that is held back, the serving one.
@@ -134,7 +139,7 @@ fn reconcile(
     ids: Ids<'_>,
     decision: &mut Decision,
 ) {
-    let hold = held_by_others(state, service, decision)
+    let hold = held_by_others(state, service, now, decision)
         .or_else(|| hooks::decide(state, service, now, ids, decision));
     let serving = hold
         .as_ref()
@@ -144,7 +149,7 @@ fn reconcile(
             &mut slot::Pass::new(state, service, now, ids, decision),
             hold,
         );
-        if hold.needs_volumes || handover::must_yield(state, service) {
+        if hold.needs_volumes || handover::must_yield(state, service, now) {
             let tasks = state
                 .tasks_of_service(&service.id)
                 .filter(|task| view::is_wanted(task));

@@ -19,6 +19,7 @@ pub(crate) mod record;
 pub(crate) mod report;
 pub(crate) mod restore;
 pub mod spread;
+pub(crate) mod succession;
 #[cfg(test)]
 pub(crate) mod testing;
 mod uses;

@@ -6,51 +6,95 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use swarm_proto::template::Input;
-use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{Service, Task, TaskSpec, UpdateState};
+use swarm_proto::v1::{Service, Task, UpdateState};
 use swarm_store::State;
 
 use super::Decision;
 use super::hold::{Hold, is_released, serving_task};
+use super::node_down::runs_until;
 use super::view::{current_update, is_wanted, occupies};
+use crate::volumes::succession::{sources, successors, takes_over, writes};
 
 /// Returns the former writer that holds back the service's current version.
-pub(super) fn awaited(state: &State, service: &Service, decision: &mut Decision) -> Option<Hold> {
-    if sources(service.task_spec()).next().is_none() || is_released(state, service) {
-        return None;
-    }
-    let serving = serving_task(state, service).and_then(|task| task.spec.as_deref());
-    let mut gained = sources(service.task_spec()).filter(|source| !writes(serving, source));
-    let (task, source) = gained.find_map(|source| {
-        let task = (state.tasks()).find(|task| precedes(state, task, service, source))?;
-        Some((task, source))
-    })?;
+pub(super) fn awaited(
+    state: &State,
+    service: &Service,
+    now: Duration,
+    decision: &mut Decision,
+) -> Option<Hold> {
+    let (task, source) = predecessors(state, service, now).pop()?;
     let name = task.service_name();
     decision.waits_for.push(name.to_owned());
+    if let Some(until) = runs_until(state, task).filter(|until| *until > now) {
+        decision.wake(until);
+    }
     let status = state
         .service(&task.service_id)
         .and_then(|it| current_update(it));
-    let paused = status.filter(|it| it.state() == UpdateState::Paused && is_wanted(task));
+    let paused = status.filter(|it| {
+        is_wanted(task)
+            && matches!(
+                it.state(),
+                UpdateState::Paused | UpdateState::RollbackPaused
+            )
+    });
+    let place = match state.node(&task.node_id) {
+        Some(node) => format!("{source} on {}", node.hostname()),
+        None => source.to_owned(),
+    };
     Some(Hold {
         object: format!("service {}", task.service_id),
         message: match paused {
-            Some(_) => format!("service {name} could not be updated, and still writes to {source}"),
-            None => format!("waits for service {name} to stop writing to {source}"),
+            Some(_) => format!("service {name} could not be updated, and still writes to {place}"),
+            None => format!("waits for service {name} to stop writing to {place}"),
         },
         failed_task: paused.map(|it| it.failed_task_id.clone()),
         needs_volumes: false,
     })
 }
 
-/// Whether `task` must stop before `service` begins to write to `source`.
-fn precedes(state: &State, task: &Task, service: &Service, source: &str) -> bool {
+/// Whether the serving version of a held service must not run: another service has its data, or
+/// each would wait for the other.
+pub(super) fn must_yield(state: &State, service: &Service, now: Duration) -> bool {
+    serving_task(state, service).is_some_and(|task| {
+        let spec = task.spec.as_deref();
+        (predecessors(state, service, now).iter()).any(|(_, source)| writes(spec, source))
+            || successors(state, service, spec).any(|(successor, _)| {
+                !is_wanted(task) || prerequisites(state, service, now).contains(successor.name())
+            })
+    })
+}
+
+/// Returns the tasks that must stop before the service's current version starts, with their data.
+fn predecessors<'a>(
+    state: &'a State,
+    service: &'a Service,
+    now: Duration,
+) -> Vec<(&'a Task, &'a str)> {
+    let mut gained = Vec::from_iter(sources(service.task_spec()));
+    if gained.is_empty() || is_released(state, service) {
+        return Vec::new();
+    }
+    if let Some(serving) = serving_task(state, service).filter(|task| is_wanted(task)) {
+        gained.retain(|source| !writes(serving.spec.as_deref(), source));
+    }
+    let pairs = gained
+        .into_iter()
+        .flat_map(|source| state.tasks().map(move |task| (&**task, source)));
+    pairs
+        .filter(|(task, source)| precedes(state, task, service, source, now))
+        .collect()
+}
+
+fn precedes(state: &State, task: &Task, service: &Service, source: &str, now: Duration) -> bool {
     if task.is_one_off() || task.written_mounts().next().is_none() {
         return false;
     }
-    // A replica that has failed is wanted until its successor exists.
-    let may_write = (occupies(state, task) || (is_wanted(task) && task.run == 0))
-        && writes(task.spec.as_deref(), source);
+    let may_write = writes(task.spec.as_deref(), source)
+        && (occupies(state, task)
+            || runs_until(state, task) > Some(now)
+            // A replica that has failed is wanted until its successor exists.
+            || (is_wanted(task) && task.run == 0));
     match state.service(&task.service_id) {
         Some(former) => may_write && takes_over(service, former, source),
         // Only the node knows whether two sources are one directory. It checks unwanted tasks.
@@ -58,69 +102,19 @@ fn precedes(state: &State, task: &Task, service: &Service, source: &str) -> bool
     }
 }
 
-/// Whether the serving version of a held service must stop, or stay stopped, for another service to
-/// take over its data. Otherwise each could wait for the other.
-pub(super) fn must_yield(state: &State, service: &Service) -> bool {
-    serving_task(state, service).is_some_and(|task| {
-        successors(state, service, task.spec.as_deref()).any(|(successor, _)| {
-            !is_wanted(task)
-                || depends_on(state, service, successor.name())
-                || awaited(state, service, &mut Decision::default()).is_some()
-        })
-    })
-}
-
-/// Returns the services that take over data from an `earlier` version of `former`, with its source.
-pub(super) fn successors<'a>(
-    state: &'a State,
-    former: &'a Service,
-    earlier: Option<&'a TaskSpec>,
-) -> impl Iterator<Item = (&'a Service, &'a str)> {
-    sources(earlier).flat_map(move |source| {
-        let found = (state.services()).filter(move |it| takes_over(it, former, source));
-        found.map(move |it| (&**it, source))
-    })
-}
-
-/// Whether `service` has got `source` since `former` lost it, so that they never shared it.
-fn takes_over(service: &Service, former: &Service, source: &str) -> bool {
-    writes(service.task_spec(), source)
-        && !(former.task_spec().iter().flat_map(|spec| spec.mounts()))
-            .any(|mount| mount.is_written() && mount.source == source)
-        && changed_at(service, source) >= changed_at(former, source)
-}
-
-/// Returns when the service's spec last got or lost `source`.
-fn changed_at(service: &Service, source: &str) -> Option<Duration> {
-    let has_it = writes(service.task_spec(), source);
-    let alike = service.history.iter().rev().take_while(|revision| {
-        let spec = revision.spec.as_ref().and_then(|it| it.task.as_deref());
-        writes(spec, source) == has_it
-    });
-    let at = alike.last().map_or(service.revised_at, |it| it.since);
-    at.as_ref().map(since_epoch)
-}
-
-/// Returns the data that another service can name too, and that allows no overlap.
-fn sources(spec: Option<&TaskSpec>) -> impl Iterator<Item = &str> {
-    (spec.into_iter().flat_map(TaskSpec::mounts))
-        .filter(|mount| mount.excludes_one_offs() && !mount.depends_on(Input::Service))
-        .map(|mount| &*mount.source)
-}
-
-fn writes(spec: Option<&TaskSpec>, source: &str) -> bool {
-    sources(spec).any(|it| it == source)
-}
-
-/// Whether the service depends on the service `name`, directly or through others.
-fn depends_on(state: &State, service: &Service, name: &str) -> bool {
+/// Returns the names of the services that the service may wait for, directly or through others.
+fn prerequisites<'a>(state: &'a State, service: &'a Service, now: Duration) -> BTreeSet<&'a str> {
     let (mut found, mut unread) = (BTreeSet::new(), vec![service]);
     while let Some(next) = unread.pop() {
-        for dependency in next.spec.iter().flat_map(|spec| &spec.depends_on) {
-            if found.insert(&*dependency.service) {
-                unread.extend(state.service_by_name(&dependency.service).map(|it| &**it));
+        let dependencies = next.spec.iter().flat_map(|spec| &spec.depends_on);
+        let writers = predecessors(state, next, now)
+            .into_iter()
+            .map(|(task, _)| task.service_name());
+        for name in dependencies.map(|it| &*it.service).chain(writers) {
+            if found.insert(name) {
+                unread.extend(state.service_by_name(name).map(|it| &**it));
             }
         }
     }
-    found.contains(name)
+    found
 }

@@ -200,6 +200,13 @@ impl WorkQueue {
                 Event::Service { old, new } => {
                     self.dirty.insert(ServiceId::from(event.id()));
                     self.add_waiting(new.as_deref().or(old.as_deref()).map(Service::name));
+                    // A new version can close a cycle of waiting services anywhere.
+                    if old.as_ref().map(|it| it.spec_version)
+                        != new.as_ref().map(|it| it.spec_version)
+                    {
+                        self.dirty
+                            .extend(std::mem::take(&mut self.waiting).into_values().flatten());
+                    }
                 }
                 Event::Task { old, new } => {
                     let task = new.as_ref().or(old.as_ref());

@@ -30,6 +30,7 @@ use super::{Decision, Ids, dirty, enforcer, node_down};
 use crate::leader::ActionGroup;
 use crate::scheduler::constraint::Constraint;
 use crate::volumes::overlap::{self, Protection};
+use crate::volumes::succession::has_successor;
 
 /// Maximum number of tasks that one action creates atomically.
 const CREATE_TOGETHER: usize = 500;
@@ -123,14 +124,16 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Whether the task is a job's, is outdated, and still waits to start. No rolling update reaches
-    /// it, so it is replaced at once. A task that its node has been told to run is left to finish:
-    /// it may have started since the node's last report.
+    /// Whether the task is outdated, still waits to start, and must be replaced at once: no rolling
+    /// update reaches a job's task, or a held one whose data another service waits for. A task that
+    /// its node has been told to run is left to finish: it may have started since the last report.
     fn is_obsolete(&self, task: &Task) -> bool {
         let is_held =
             task.desired_state() < TaskState::Running && task.state() < TaskState::Starting;
         let waits = is_held || task.state() < TaskState::Assigned;
-        task.run > 0 && is_wanted(task) && waits && self.is_dirty(task)
+        let is_awaited =
+            || self.held.is_some() && has_successor(self.state, self.service, task.spec.as_deref());
+        is_wanted(task) && waits && (task.run > 0 || is_awaited()) && self.is_dirty(task)
     }
 
     /// Whether the task keeps its slot, instead of being replaced, although its node is down.

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use swarm_proto::level;
 use swarm_proto::template::Input;
+use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     Mount, MountConsistency, MountType, Service, ServiceSpec, UpdateOrder, VolumeScope,
 };
 use swarm_store::State;
 
-use super::uses;
 use crate::scheduler::volume_affinity::mounts::{fixed_name, is_local_for, may_be_local};
 use crate::scheduler::volume_affinity::next_task;
 
@@ -142,14 +142,13 @@ fn two_writers(mount: &Mount) -> String {
 }
 
 /// Returns the undecided mounts that several replicas may write to at once.
-fn shared_by_replicas(service: &Service) -> impl Iterator<Item = &Mount> {
-    let spec = service.spec.iter().filter(|spec| {
-        !spec.is_job() && (spec.autoscale().is_some() || uses::slot_count(service) > Some(1))
-    });
-    spec.flat_map(mounts)
-        .filter(|mount| mount.is_undecided())
+pub(super) fn shared_by_replicas(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
+    let has_several = matches!(spec.mode.and_then(|it| it.mode), Some(Mode::Replicated(it)) if it.replicas > Some(1))
+        || spec.autoscale().is_some();
+    mounts(spec)
+        .filter(move |mount| has_several && mount.is_undecided())
         .filter(|mount| {
-            let placement = service.placement();
+            let placement = spec.task.as_ref().and_then(|task| task.placement.as_ref());
             let is_apart = placement.is_some_and(|placement| placement.max_replicas == 1)
                 && mount.volume_scope() != Some(VolumeScope::Shared);
             !is_apart && !mount.depends_on(Input::Slot) && !mount.depends_on(Input::Task)
@@ -159,7 +158,12 @@ fn shared_by_replicas(service: &Service) -> impl Iterator<Item = &Mount> {
 /// Whether the [`warnings`] depend on the image's `VOLUME` paths.
 pub(crate) fn depends_on_image(service: &Service) -> bool {
     exposed(service).any(|mount| mount.is_undecided() && mount.r#type() == MountType::Bind)
-        || shared_by_replicas(service).next().is_some()
+        || service
+            .spec
+            .iter()
+            .flat_map(shared_by_replicas)
+            .next()
+            .is_some()
 }
 
 /// Returns a warning if the service's tasks must stop for its `pre_start` hooks.
@@ -190,8 +194,11 @@ pub(crate) fn warnings(
         false => (protection(state, service) == Protection::None)
             .then(|| format!("{}: {CHOICE}", two_writers(mount))),
     });
-    let shared =
-        shared_by_replicas(service).find(|mount| mount.covers_any(declared.unwrap_or_default()));
+    let shared = service
+        .spec
+        .iter()
+        .flat_map(shared_by_replicas)
+        .find(|mount| mount.covers_any(declared.unwrap_or_default()));
     let shared = shared.map(|Mount { source, target, .. }| {
         format!(
             "its replicas may share {source} at the image's VOLUME {target}, which can corrupt a database: give each its own with {source}-{{{{.Task.Slot}}}}, or confirm with the mount option `consistency=overlap`"

@@ -1,12 +1,16 @@
 //! Tests of data that passes from one service to another, in an in-memory cluster.
 
+use std::time::Duration;
+
 use swarm_proto::v1::{
-    Dependency, FailureAction, MountConsistency, Service, TaskState, UpdateOrder, UpdateState,
+    Dependency, DependencyCondition, FailureAction, MountConsistency, MountType, NodeAvailability,
+    NodeState, Service, SilenceAction, SilencePolicy, TaskState, UpdateOrder, UpdateState,
+    UpdateStatus,
 };
 
 use crate::orchestrator::view::has_ended;
 use crate::test_cluster::volumes::{mount, mounts};
-use crate::test_cluster::{BAD_IMAGE, TestCluster, container};
+use crate::test_cluster::{BAD_IMAGE, TestCluster, container, global, task_spec};
 
 /// Starts "app" on the volume "rows", and "db" on its `own` volumes.
 fn start(own: &[&str]) -> TestCluster {
@@ -122,7 +126,7 @@ fn a_held_service_stops_only_if_it_waits_for_the_one_that_takes_over() {
         revise(&mut world, "app", &[], |service| {
             depend_on(service, "migrate");
             let dependency = &mut service.spec.as_mut().unwrap().depends_on[0];
-            dependency.set_condition(swarm_proto::v1::DependencyCondition::Completed);
+            dependency.set_condition(DependencyCondition::Completed);
         });
         revise(&mut world, "db", &["rows"], |_| {});
         world.service("migrate", 1, |service| {
@@ -200,4 +204,137 @@ fn a_service_may_roll_back_to_data_that_it_has_shared() {
     world.settle_for(60);
     assert_eq!(outcome(&world, "app").0, UpdateState::RollbackCompleted);
     assert_eq!(writers(&world, "rows").len(), 2);
+}
+
+#[test]
+fn a_failed_handover_is_reverted_with_one_writer_and_keeps_its_cause() {
+    let mut world = start(&[]);
+    revise(&mut world, "app", &[], |it| {
+        container(it).image = BAD_IMAGE.into()
+    });
+    revise(&mut world, "db", &["rows"], |_| {});
+    world.settle_for(5);
+    assert_eq!(writers(&world, "rows"), ["db"]);
+    revise(&mut world, "app", &["rows"], |service| {
+        container(service).image = "v1".into();
+        service.rolled_back = true;
+        service.update_status = Some(UpdateStatus {
+            state: UpdateState::RollbackStarted.into(),
+            rollback_cause: "the cause".into(),
+            ..UpdateStatus::default()
+        });
+    });
+    revise(&mut world, "db", &[], start_first);
+    assert_eq!(most_writers(&mut world), 1);
+    assert_eq!(writers(&world, "rows"), ["app"]);
+    let status = world
+        .state
+        .service("app")
+        .unwrap()
+        .update_status
+        .clone()
+        .unwrap();
+    assert_eq!(
+        (status.state(), &*status.rollback_cause),
+        (UpdateState::RollbackCompleted, "the cause")
+    );
+}
+
+#[test]
+fn files_of_the_host_and_data_that_replicas_share_stop_no_service() {
+    for (source, replicas, serving) in [
+        ("/etc/localtime", 1, 1),
+        ("/var/log/shop", 1, 1),
+        ("/srv/uploads", 3, 3),
+        ("/srv/db", 1, 0),
+        ("/srv/db-{{.Task.Slot}}", 3, 0),
+    ] {
+        let bind = |service: &mut Service| mount(service, source).set_type(MountType::Bind);
+        let mut world = TestCluster::with_volumes(1);
+        world.service("app", replicas, bind);
+        world.settle();
+        revise(&mut world, "app", &[], |service| {
+            depend_on(service, "new");
+            service.spec.as_mut().unwrap().depends_on[0]
+                .set_condition(DependencyCondition::Completed);
+        });
+        world.service("new", 1, bind);
+        world.settle();
+        assert_eq!(world.running("app").len(), serving, "{source}");
+        assert_eq!(world.running("new").len(), 1, "{source}");
+    }
+}
+
+#[test]
+fn the_middle_of_a_chain_serves_on_while_it_waits() {
+    let mut world = start(&["files"]);
+    revise(&mut world, "app", &[], start_first);
+    revise(&mut world, "db", &["rows"], |_| {});
+    world.service("new", 1, mounts(&["files"]));
+    world.managers();
+    assert_eq!(world.running("db").len(), 1);
+    assert_eq!(most_writers(&mut world), 1);
+    assert_eq!(writers(&world, "files"), ["new"]);
+}
+
+#[test]
+fn a_renamed_service_waits_until_a_lost_node_has_stopped_its_former_task() {
+    let bind = |service: &mut Service| mount(service, "/nfs").set_type(MountType::Bind);
+    let mut world = TestCluster::with_volumes(2);
+    world.service("db", 1, |service| {
+        bind(service);
+        task_spec(service).silence = Some(SilencePolicy {
+            action: SilenceAction::Stop.into(),
+            after: Duration::from_secs(60).try_into().ok(),
+        });
+    });
+    world.settle();
+    let node = world.running("db").remove(0).node_id;
+    world.set_node_state(&node, NodeState::Down);
+    world.remove_service("db");
+    world.service("new", 1, bind);
+    for (seconds, running) in [(89, 0), (1, 1)] {
+        world.settle_for(seconds);
+        assert_eq!(world.running("new").len(), running);
+    }
+}
+
+#[test]
+fn tasks_that_never_started_hold_nothing_back() {
+    let volumes = ["rows-{{.Task.Slot}}"];
+    let mut world = TestCluster::with_volumes(1);
+    world.service("db", 1, |it| container(it).image = BAD_IMAGE.into());
+    world.service("app", 2, |service| {
+        mounts(&volumes)(service);
+        depend_on(service, "db");
+        service.spec.as_mut().unwrap().depends_on[0].set_condition(DependencyCondition::Healthy);
+    });
+    world.settle_for(10);
+    revise(&mut world, "app", &[], |_| {});
+    revise(&mut world, "db", &volumes, |it| {
+        container(it).image = "v1".into()
+    });
+    world.settle_for(60);
+    assert_eq!(world.running("app").len(), 2);
+    assert_eq!(writers(&world, volumes[0]), ["db"]);
+}
+
+#[test]
+fn a_paused_update_does_not_return_a_drained_node_to_the_former_writer() {
+    let mut world = TestCluster::with_volumes(2);
+    world.service("app", 1, |service| {
+        service.spec.as_mut().unwrap().mode = global();
+        mounts(&["rows"])(service);
+    });
+    world.settle();
+    world.set_availability("n1", NodeAvailability::Drain);
+    world.settle_for(60);
+    revise(&mut world, "app", &[], |it| {
+        container(it).image = BAD_IMAGE.into()
+    });
+    world.service("new", 1, mounts(&["rows"]));
+    world.settle_for(60);
+    world.set_availability("n1", NodeAvailability::Active);
+    world.settle_for(60);
+    assert_eq!(writers(&world, "rows"), ["new"]);
 }

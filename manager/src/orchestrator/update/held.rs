@@ -14,10 +14,15 @@ use crate::orchestrator::view::current_update;
 pub(crate) fn decide(pass: &mut Pass<'_>, hold: &Hold) {
     let operation = Operation::of(pass.service);
     let stored = current_update(pass.service).filter(|it| it.completed_at.is_none());
+    let rollback = (pass.service.update_status.as_ref())
+        .filter(|it| pass.service.rolled_back && it.completed_at.is_none());
     let status = UpdateStatus {
         started_at: stored.map_or(Some(timestamp(pass.now)), |it| it.started_at),
         spec_version: pass.service.spec_version,
         failed_task_id: hold.failed_task.clone().unwrap_or_default(),
+        rollback_cause: rollback
+            .map(|it| it.rollback_cause.clone())
+            .unwrap_or_default(),
         blocked: true,
         ..UpdateStatus::default()
     };

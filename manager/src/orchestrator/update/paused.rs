@@ -14,6 +14,7 @@ use crate::orchestrator::enforcer::has_new_constraints;
 use crate::orchestrator::hold::{runs_revision, version_of};
 use crate::orchestrator::slot::{SlotKey, Versions};
 use crate::orchestrator::view::{current_update, ended_by_program, is_wanted, updated_at};
+use crate::volumes::succession::has_successor;
 
 /// Returns the slots that keep an earlier version. There are none unless the update is paused.
 pub(crate) fn versions<'a>(state: &'a State, service: &'a Service) -> Versions<'a> {
@@ -34,6 +35,9 @@ pub(crate) fn versions<'a>(state: &'a State, service: &'a Service) -> Versions<'
     let mut known = BTreeMap::new();
     let kept = slots.into_iter().filter_map(|(place, tasks)| {
         let last = old_occupant(service, &tasks, is_old)?;
+        if !is_wanted(last) && has_successor(state, service, last.spec.as_deref()) {
+            return None;
+        }
         let version = known
             .entry(last.spec_version?.index)
             .or_insert_with(|| version_of(service, last).filter(|it| can_start(state, it)));

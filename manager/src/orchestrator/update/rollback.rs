@@ -12,9 +12,9 @@ use super::status::{Operation, set_status};
 use crate::certificates::secret_named;
 use crate::orchestrator::convergence::history_mark;
 use crate::orchestrator::dirty::config;
-use crate::orchestrator::handover::successors;
 use crate::orchestrator::slot::Pass;
 use crate::routing::lost_rules;
+use crate::volumes::succession::successors;
 
 /// Rolls a failed update back if its failure action and `may_roll_back` say so, or else pauses it.
 pub(super) fn roll_back_or_pause(
