@@ -52,6 +52,9 @@ const VERBS: [(&str, &str); 6] = [
 pub struct Backup {
     #[command(flatten)]
     short: Schedule,
+    /// The arguments of an unknown command.
+    #[arg(value_hint = clap::ValueHint::Other)]
+    rest: Vec<String>,
     #[command(subcommand)]
     command: Option<Command>,
 }
@@ -69,6 +72,15 @@ enum Command {
 impl Backup {
     /// Returns the command that is named, or that the arguments stand for.
     fn command(self) -> Result<Command> {
+        if let Some(extra) = self.rest.first() {
+            return Err(match self.stray_verb() {
+                Some((word, meant)) => {
+                    format!("{word:?} is not a command of `swarm backup`. Did you mean `{meant}`?")
+                }
+                None => format!("unexpected argument {extra:?}: see `swarm backup --help`"),
+            }
+            .into());
+        }
         match (self.command, self.short) {
             (Some(_), short) if short.is_given() => Err(
                 "put the options after `create`, `ls`, `schedule` or `verify`; for a file of that name, use ./NAME".into(),
@@ -82,6 +94,14 @@ impl Backup {
     /// Returns a warning if the path looks like a command. Scripts may use such a path, so it is
     /// no error.
     fn warning(&self) -> Option<String> {
+        let (word, meant) = self.stray_verb().filter(|_| self.rest.is_empty())?;
+        Some(format!(
+            "WARNING: {word:?} is not a command of `swarm backup`, so it is the path of a new backup. Did you mean `{meant}`? For a path, write ./{word}"
+        ))
+    }
+
+    /// Returns the path if it looks like a command, and the command that it may mean.
+    fn stray_verb(&self) -> Option<(&str, &str)> {
         let word = self.short.path.as_ref()?.to_str()?;
         if self.command.is_some() || !word.chars().all(char::is_alphabetic) {
             return None;
@@ -91,9 +111,7 @@ impl Backup {
         let (_, meant) = VERBS
             .iter()
             .find(|(verbs, _)| verbs.split(' ').any(|it| it == verb))?;
-        Some(format!(
-            "WARNING: {word:?} is not a command of `swarm backup`, so it is the path of a new backup. Did you mean `{meant}`? For a path, write ./{word}"
-        ))
+        Some((word, meant))
     }
 }
 

@@ -44,12 +44,17 @@ struct Keys {
 }
 
 pub async fn run(flags: Verify, target: &Target) -> Result {
-    let destination = flags.place.open(target).await?;
-    // Before the listing, which then has every recorded backup or a later one.
-    let mut missing = recorded_in(&destination, target).await;
-    let all = inventory::read(&destination).await?;
-    missing.retain(|path| all.lacks(path));
-    let files = files(all);
+    let mut destination = flags.place.open(target).await?;
+    let named = split_off_file(&mut destination);
+    let (files, missing) = if let Some(name) = named.clone() {
+        (vec![(name, Kind::State)], Vec::new())
+    } else {
+        // Before the listing, which then has every recorded backup or a later one.
+        let mut missing = recorded_in(&destination, target).await;
+        let all = inventory::read(&destination).await?;
+        missing.retain(|path| all.lacks(path));
+        (files(all), missing)
+    };
     if files.is_empty() {
         return Err(format!("{} has no backups", destination.show("")).into());
     }
@@ -72,7 +77,7 @@ pub async fn run(flags: Verify, target: &Target) -> Result {
     for (path, kind) in files {
         let error = check(&destination, &path, kind, keys.clone()).await.err();
         // A schedule may have deleted the backup since it was listed.
-        if error.is_none() || !is_gone(&destination, &path).await {
+        if error.is_none() || named.is_some() || !is_gone(&destination, &path).await {
             report(path, error)?;
         }
     }
@@ -85,6 +90,16 @@ pub async fn run(flags: Verify, target: &Target) -> Result {
         output::json(&json!({"Backups": results}))?;
     }
     list::finish(&errors)
+}
+
+/// If the destination is a file, as `backup create` writes one, replaces it with its directory and
+/// returns the file's name.
+fn split_off_file(destination: &mut Destination) -> Option<String> {
+    let Destination::Directory(path) = destination else {
+        return None;
+    };
+    let name = path.file_name()?.to_str()?.to_owned();
+    (path.is_file() && path.pop()).then_some(name)
 }
 
 fn files(all: Inventory) -> Vec<(String, Kind)> {

@@ -24,6 +24,9 @@ fn cluster_inspect_shows_what_cluster_update_has_set() -> Result<()> {
 fn backups_are_created_and_scheduled_and_a_stray_verb_is_reported() -> Result<()> {
     let script = "export SWARM_PASSPHRASE=sesame
         swarm backup create state; test -s state
+        swarm backup verify state | grep 'state: OK'
+        truncate -s -1 state; if swarm backup verify state; then false; fi
+        if swarm backup crate new 2>error; then false; fi; grep 'backup create' error; test ! -e crate
         swarm backup schedule --every 6h $PWD/scheduled
         swarm backup schedule | grep 'every 6h'
         swarm backup schedule --off
