@@ -6,7 +6,7 @@
 
 mod builds;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::time::{Duration, SystemTime};
 
 use serde_json::json;
@@ -114,13 +114,13 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
     let nodes = select_nodes(daemon, &flags.nodes).await?;
     let unchanged = |cause| Failure::Lines(vec![cause, "Nothing was changed.".to_owned()]);
     let (title, builds) = flags.source.load(&nodes).await.map_err(unchanged)?;
-    let info = daemon.info().await?;
     let rollout = Rollout {
         daemon,
-        local_node_id: info.node_id,
-        distance: allowance_of(info.cluster_allowance_ms) * ALLOWANCES,
+        local_node_id: daemon.info().await?.node_id,
+        distance: Cell::default(),
         flags,
     };
+    rollout.update_distance().await;
     let mut pending = Vec::new();
     for (node, build) in nodes.iter().zip(&builds) {
         let staged = rollout.stage(node, &build.swarmd).await;
@@ -181,7 +181,7 @@ struct Rollout<'a> {
     /// ID of the node that the CLI is connected to.
     local_node_id: String,
     /// The time that the cluster's distances add to a request or a health check.
-    distance: Duration,
+    distance: Cell<Duration>,
     flags: Upgrade,
 }
 
@@ -196,14 +196,23 @@ impl Rollout<'_> {
         }
     }
 
+    /// Follows paths that have become slower. The distance never shrinks, because a node that has
+    /// just restarted has no measurements.
+    async fn update_distance(&self) {
+        if let Ok(Ok(info)) = timeout(self.request_timeout(), self.daemon.info()).await {
+            let measured = allowance_of(info.cluster_allowance_ms) * ALLOWANCES;
+            self.distance.set(self.distance.get().max(measured));
+        }
+    }
+
     fn request_timeout(&self) -> Duration {
-        REQUEST_TIMEOUT + self.distance
+        REQUEST_TIMEOUT + self.distance.get()
     }
 
     /// Returns the time for a node to pass the health checks before and after `--monitor`.
     fn trial_time(&self) -> Duration {
         let on_a_lan = self.flags.timeout.saturating_add(self.flags.monitor);
-        on_a_lan.saturating_add(self.distance * 2)
+        on_a_lan.saturating_add(self.distance.get() * 2)
     }
 
     /// Retries `attempt` until it succeeds. Fails with the last error once `within` has passed.
@@ -345,6 +354,7 @@ impl Rollout<'_> {
                 broken_hops(self.daemon).await
             })
             .await?;
+        self.update_distance().await;
         // Allow for the request that ends the trial, and for the upload of the shim before it.
         let requests = 1 + u32::from(shim.is_some());
         let within = self
