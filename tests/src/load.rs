@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -62,6 +62,32 @@ impl Fetcher {
         })
     }
 
+    /// Returns when `count` fetches have ended since the start, however slow the machine is.
+    ///
+    /// # Errors
+    /// Fails if no fetch ends for [`WAIT_TIMEOUT`].
+    pub fn wait_for(&self, count: usize) -> Result<()> {
+        let lines = |name: &str| -> Result<usize> {
+            let path = format!("/proc/{}/root/tmp/{name}", self.container);
+            Ok(std::fs::read_to_string(path)?.lines().count())
+        };
+        wait_for_requests(count, || Ok(lines("good")? + lines("bad")?))
+    }
+
+    /// Stops after at least `count` fetches.
+    ///
+    /// # Errors
+    /// Fails if a fetch has failed.
+    pub fn finish(self, cluster: &Cluster, host: &str, count: usize) -> Result<()> {
+        self.wait_for(count)?;
+        let (good, bad, reason) = self.stop(cluster, host)?;
+        ensure!(
+            bad == 0,
+            "{good} fetches were answered, {bad} failed: {reason}"
+        );
+        Ok(())
+    }
+
     /// Stops fetching. Returns the numbers of successes and failures, and the error messages.
     ///
     /// # Errors
@@ -83,6 +109,16 @@ impl Fetcher {
             read("cat /tmp/bad /tmp/why")?,
         ))
     }
+}
+
+fn wait_for_requests(count: usize, ended: impl Fn() -> Result<usize>) -> Result<()> {
+    let mut seen = 0;
+    while seen < count {
+        seen = wait_until(WAIT_TIMEOUT, "another request ends", || {
+            Ok(Some(ended()?).filter(|now| *now > seen))
+        })?;
+    }
+    Ok(())
 }
 
 /// The first process of a task's container.
@@ -216,6 +252,8 @@ impl Written {
 /// HTTP clients outside the cluster that continuously fetch a page from published ports.
 pub struct ExternalClients {
     stop: Arc<AtomicBool>,
+    /// The number of requests that have ended.
+    ended: Arc<AtomicUsize>,
     threads: Vec<JoinHandle<RequestResults>>,
     detector: JoinHandle<()>,
 }
@@ -286,15 +324,16 @@ impl ExternalClients {
     fn of(cluster: &Cluster, addrs: &[String], clients: [Client; 2]) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let detector = PauseDetector::default();
+        let ended = Arc::new(AtomicUsize::new(0));
         let mut threads = Vec::new();
         for (addr, client) in addrs.iter().flat_map(|addr| clients.map(|it| (addr, it))) {
             let (netns, stop, detector) = (cluster.switch_netns()?, stop.clone(), detector.clone());
-            let addr = addr.parse()?;
+            let (addr, ended) = (addr.parse()?, ended.clone());
             threads.push(std::thread::spawn(move || {
                 if let Err(error) = nix::sched::setns(netns, nix::sched::CloneFlags::CLONE_NEWNET) {
                     return (0, vec![format!("entering the switch: {error}")]);
                 }
-                call(addr, client, &stop, &detector)
+                call(addr, client, &stop, &ended, &detector)
             }));
         }
         let detector = std::thread::spawn({
@@ -303,9 +342,24 @@ impl ExternalClients {
         });
         Ok(Self {
             stop,
+            ended,
             threads,
             detector,
         })
+    }
+
+    /// Stops after at least `count` requests.
+    ///
+    /// # Errors
+    /// Fails if a request has failed.
+    pub fn finish(self, count: usize) -> Result<()> {
+        wait_for_requests(count, || Ok(self.ended.load(Ordering::Relaxed)))?;
+        let (good, failed) = self.stop()?;
+        ensure!(
+            failed.is_empty(),
+            "{good} requests were answered, and these failed: {failed:?}"
+        );
+        Ok(())
     }
 
     /// Stops the clients. Returns the number of successes and the errors.
@@ -332,6 +386,7 @@ fn call(
     addr: std::net::SocketAddr,
     client: Client,
     stop: &AtomicBool,
+    ended: &AtomicUsize,
     detector: &PauseDetector,
 ) -> RequestResults {
     let keep_alive = client != Client::OneShot;
@@ -368,6 +423,7 @@ fn call(
                 begin.elapsed()
             )),
         }
+        ended.fetch_add(1, Ordering::Relaxed);
         std::thread::sleep(pause);
     }
     (good, bad)

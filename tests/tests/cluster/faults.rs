@@ -40,11 +40,7 @@ fn scaling_updating_and_draining_fail_no_request() -> Result<()> {
         let tasks = cluster.wait_running("h1", "web", 4)?;
         Ok(tasks.iter().all(|task| task.node == "h1").then_some(()))
     })?;
-    let (good, bad, reason) = fetcher.stop(&cluster, "h3")?;
-    ensure!(
-        bad == 0 && good > 100,
-        "{good} fetches were answered, {bad} failed: {reason}"
-    );
+    fetcher.finish(&cluster, "h3", 100)?;
     Ok(())
 }
 
@@ -64,7 +60,8 @@ fn killing_every_swarmd_in_turn_fails_no_request() -> Result<()> {
     cluster.client("h1", "client", "h3", "net")?;
     let before = cluster.wait_running("h1", "web", 2)?;
     let fetcher = Fetcher::start(&cluster, "h3", "client.1", "http://web")?;
-    for host in ["h1", "h2", "h3"] {
+    for (host, fetches) in [("h1", 10), ("h2", 40), ("h3", 70)] {
+        fetcher.wait_for(fetches)?;
         cluster.kill(host)?;
         let until = Instant::now() + Duration::from_secs(5);
         cluster.start(host)?;
@@ -72,11 +69,7 @@ fn killing_every_swarmd_in_turn_fails_no_request() -> Result<()> {
         // This paces the faults; it does not wait for their effect.
         std::thread::sleep(until.saturating_duration_since(Instant::now()));
     }
-    let (good, bad, reason) = fetcher.stop(&cluster, "h3")?;
-    ensure!(
-        bad == 0 && good > 100,
-        "{good} fetches were answered, {bad} failed: {reason}"
-    );
+    fetcher.finish(&cluster, "h3", 100)?;
     let after = cluster.wait_running("h1", "web", 2)?;
     ensure!(
         before == after,
@@ -115,11 +108,7 @@ fn losing_the_leader_loses_no_acknowledged_write() -> Result<()> {
         written.gap
     );
     written.check(&cluster, other)?;
-    let (good, bad, reason) = fetcher.stop(&cluster, "h3")?;
-    ensure!(
-        bad == 0 && good > 10,
-        "{good} fetches were answered, {bad} failed: {reason}"
-    );
+    fetcher.finish(&cluster, "h3", 10)?;
     cluster.start(&leader)?;
     cluster.wait_ready(WAIT_TIMEOUT)?;
     Ok(())

@@ -36,11 +36,7 @@ impl Workload {
     }
 
     fn ensure_no_request_failed(self, cluster: &Cluster) -> Result<()> {
-        let (good, bad, reason) = self.fetcher.stop(cluster, self.hosts[0])?;
-        ensure!(
-            bad == 0 && good > 0,
-            "{good} answered, {bad} failed: {reason}"
-        );
+        self.fetcher.finish(cluster, self.hosts[0], 1)?;
         Ok(())
     }
 

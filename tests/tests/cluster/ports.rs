@@ -135,16 +135,8 @@ fn no_request_fails_during_update_scaling_drain_and_rollback() -> Result<()> {
     let shown = cluster.cli("h1", "service inspect --format {{.UpdateStatus.State}} web")?;
     ensure!(shown.trim() == "rollback_completed", "{shown}");
     cluster.wait_running("h1", "web", 5)?;
-    let (good, failed, reason) = fetcher.stop(&cluster, "h4")?;
-    ensure!(
-        failed == 0 && good > 100,
-        "{good} fetches by name were answered, {failed} failed: {reason}"
-    );
-    let (good, failed) = clients.stop().context("the external clients")?;
-    ensure!(
-        failed.is_empty() && good > 1000,
-        "{good} requests were answered, and these failed: {failed:?}"
-    );
+    fetcher.finish(&cluster, "h4", 100)?;
+    clients.finish(1000)?;
     Ok(())
 }
 
@@ -170,11 +162,7 @@ fn a_keep_alive_connection_ends_with_a_response_and_not_across_a_request() -> Re
     wait_until(WAIT_TIMEOUT, "the old task is gone", || {
         Ok((!has_sandbox(&cluster, "h2", &old)?).then_some(()))
     })?;
-    let (good, failed) = clients.stop()?;
-    ensure!(
-        failed.is_empty() && good > 20,
-        "{good} requests were answered, and these failed: {failed:?}"
-    );
+    clients.finish(20)?;
     Ok(())
 }
 
@@ -265,11 +253,7 @@ fn task_serves_until_cached_dns_records_expire() -> Result<()> {
         cluster.cli("h1", &format!("service scale {service}=1"))?;
     }
     for (name, fetcher) in fetchers {
-        let (good, failed, reason) = fetcher.stop(&cluster, "h2")?;
-        ensure!(
-            failed == 0 && good > 100,
-            "{name}: {good} fetches were answered, {failed} failed: {reason}"
-        );
+        fetcher.finish(&cluster, "h2", 100).context(name)?;
     }
     Ok(())
 }
@@ -327,15 +311,7 @@ fn a_lost_node_fails_no_request_once_it_is_down() -> Result<()> {
         let left = cluster.host_sh("h3", "ls /run/swarm/netns | grep -vc ^net- || true")?;
         Ok((cluster.status_of("h1", "h3")? == "Ready" && left.trim() == "0").then_some(()))
     })?;
-    let (good, failed, reason) = fetcher.stop(&cluster, "h1")?;
-    ensure!(
-        failed == 0 && good > 10,
-        "{good} fetches by name were answered, {failed} failed: {reason}"
-    );
-    let (good, failed) = clients.stop().context("the external clients")?;
-    ensure!(
-        failed.is_empty() && good > 100,
-        "{good} requests were answered, and these failed: {failed:?}"
-    );
+    fetcher.finish(&cluster, "h1", 10)?;
+    clients.finish(100)?;
     Ok(())
 }

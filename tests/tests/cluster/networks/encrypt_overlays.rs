@@ -126,10 +126,8 @@ fn switching_encryption_on_and_off_fails_no_request_and_keeps_connections() -> R
                 == is_on
         );
     }
-    let (good, errors) = outside.stop()?;
-    ensure!(good > 0 && errors.is_empty(), "{errors:?}");
-    let (good, bad, why) = inside.stop(&cluster, "h1")?;
-    ensure!(good > 0 && bad == 0, "{why}");
+    outside.finish(1)?;
+    inside.finish(&cluster, "h1", 1)?;
     Ok(())
 }
 
@@ -144,8 +142,7 @@ fn a_closed_tunnel_port_fails_the_switch_but_no_request() -> Result<()> {
     firewall(&cluster, "h1", "")?;
     cluster.wait_output("h1", SWITCH_ON, "All overlay traffic is encrypted")?;
     ensure!(!leaks(&cluster)?);
-    let (good, bad, why) = load.stop(&cluster, "h1")?;
-    ensure!(good > 0 && bad == 0, "{why}");
+    load.finish(&cluster, "h1", 1)?;
     Ok(())
 }
 

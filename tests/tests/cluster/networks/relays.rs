@@ -100,8 +100,7 @@ fn a_nearer_relay_and_a_new_key_take_over_and_no_request_fails() -> Result<()> {
     expect_way(&cluster, &["h1"])?;
     cluster.cli("h1", "network update --rotate-keys sealed")?;
     expect_way(&cluster, &["h1"])?;
-    let (good, bad, why) = load.stop(&cluster, "h2")?;
-    ensure!(good > 0 && bad == 0, "{why}");
+    load.finish(&cluster, "h2", 1)?;
     Ok(())
 }
 

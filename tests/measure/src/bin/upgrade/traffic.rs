@@ -51,10 +51,8 @@ impl Traffic {
 
     /// Checks that no request has failed, and that the port opens on IPv6 only when asked to.
     pub(crate) fn finish(self, cluster: &Cluster) -> Result<()> {
-        let (good, bad) = self.published.stop()?;
-        ensure!(bad.is_empty() && good > 100, "published: {good} {bad:?}");
-        let (good, bad, why) = self.encrypted.stop(cluster, self.host)?;
-        ensure!(bad == 0 && good > 100, "encrypted: {good} {bad} {why}");
+        self.published.finish(100)?;
+        self.encrypted.finish(cluster, self.host, 100)?;
 
         cluster.swarm("h1", &["service", "update", "--env-add=NEW=1", "sealed"])?;
         let opened = cluster.host_sh(self.host, FETCH_IPV6).is_ok();
