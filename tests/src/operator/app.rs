@@ -45,6 +45,7 @@ const OPERATIONS: &[(&str, usize, Operation)] = &[
     ("start-first", 3, changes::start_first),
     ("recreate", 2, changes::recreate),
     ("rename", 2, changes::rename),
+    ("hand-over", 2, changes::hand_over),
     ("redeploy", 2, changes::redeploy),
     ("restore-cluster", 1, changes::restore_cluster),
     ("restart-swarmd", 10, outages::restart_swarmd),

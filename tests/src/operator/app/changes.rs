@@ -114,14 +114,37 @@ pub(super) fn recreate(world: &mut World, rng: &mut StdRng) -> Result<Allowed> {
 
 /// Renames the database's service, which keeps its volume and its DNS name, and takes that back.
 pub(super) fn rename(world: &mut World, rng: &mut StdRng) -> Result<Allowed> {
+    pass_database_on(world, rng, "")
+}
+
+/// Like [`rename`], but the former service stays, without the volume and in an update that stops its
+/// task late.
+pub(super) fn hand_over(world: &mut World, rng: &mut StdRng) -> Result<Allowed> {
+    let late = pick(
+        rng,
+        &[
+            "deploy: {update_config: {order: start-first}}",
+            "depends_on: {postgres: {condition: service_healthy}}",
+        ],
+    );
+    log(late);
+    let idle = "image: busybox, command: sleep 1d, init: true, networks: [spare]";
+    pass_database_on(world, rng, &format!("\n  db: {{{idle}, {late}}}"))
+}
+
+/// Deploys the database as the service `postgres`, beside the service `former`, and takes that back.
+fn pass_database_on(world: &World, rng: &mut StdRng, former: &str) -> Result<Allowed> {
     let renamed = std::fs::read_to_string(world.path("compose.yaml"))?
         .replacen(
             "\n  db:",
-            "\n  postgres:\n    networks: {default: {aliases: [db]}}",
+            &format!("{former}\n  postgres:\n    networks: {{default: {{aliases: [db]}}}}"),
             1,
         )
         .replace("db: {condition", "postgres: {condition");
-    std::fs::write(world.path("renamed.yaml"), renamed)?;
+    std::fs::write(
+        world.path("renamed.yaml"),
+        renamed + "networks: {spare: {}}\n",
+    )?;
     world.swarm("stack deploy --prune -c renamed.yaml --detach=false shop")?;
     let back = pick(rng, &["rollback", "deploy --prune -c compose.yaml"]);
     world.swarm(format_args!("stack {back} --detach=false shop"))?;
