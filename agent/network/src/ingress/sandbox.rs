@@ -15,7 +15,7 @@ use swarm_proto::defaults::INGRESS_LINK as LINK;
 use swarm_sys::bpf;
 use swarm_sys::bpf::{CLASSIFIER, Register, instruction};
 
-use crate::host::family::{Family, octets};
+use crate::host::family::Family;
 use crate::host::netns;
 use crate::host::netns::Netns;
 use crate::host::nft::{Batch, Hook, INGRESS_TABLE, TYPE_PROTO_PORT, Value};
@@ -174,6 +174,6 @@ pub fn rules(
         rule.is_original_direction(false).restore_mark_in(subnet);
     });
     #[cfg(feature = "testing")]
-    assert_eq!(octets(subnet.addr()).len(), 4);
+    assert!(subnet.addr().is_ipv4());
     batch
 }
