@@ -252,6 +252,8 @@ impl SessionLoop {
             }
         }
         drop(verified);
+        self.reporter
+            .set_level(registered.info.as_ref().map_or(0, |it| it.feature_level));
         if epoch(&registered.info) > epoch(&self.state.borrow().info) {
             self.reporter.revoke_acknowledgements();
         }

@@ -7,6 +7,7 @@ pub(crate) mod fair_lock;
 pub(crate) mod health;
 pub(crate) mod lookup;
 pub mod machine;
+mod mount_facts;
 mod recovery;
 mod restart;
 pub mod spec;

@@ -44,13 +44,13 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const LINK_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
 
+/// Minimum time between a task's reports of processes killed for memory. Each costs a Raft write.
+pub(crate) const OOM_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
 // Volumes.
 
 /// Time to follow the symbolic links in a mount's source, whose file system may hang.
 pub(crate) const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a service's last task drains its connections when it stops for a move of its volumes.
-/// Requests in progress can finish in that time, but it adds to the service's downtime.
-pub(crate) const MOVE_DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a task waits for a volume before its status says so. Each notice costs a Raft write.
 pub(crate) const VOLUME_WAIT_NOTICE: Duration = Duration::from_secs(1);
 /// Delay between a change to the node's volumes and its report, so that changes share a report.

@@ -175,6 +175,17 @@ impl Daemon {
         quiet: bool,
         check: impl AsyncFn() -> Result<Vec<String>>,
     ) -> Result {
+        self.follow_timed(kinds, quiet, async || Ok((check().await?, None)))
+            .await
+    }
+
+    /// Like [`Self::follow`], and also calls `check` after the time that it has returned.
+    pub async fn follow_timed(
+        &self,
+        kinds: &[ObjectKind],
+        quiet: bool,
+        check: impl AsyncFn() -> Result<(Vec<String>, Option<Duration>)>,
+    ) -> Result {
         let request = WatchRequest {
             kinds: kinds.iter().map(|kind| *kind as i32).collect(),
             with_one_offs: true,
@@ -184,7 +195,7 @@ impl Daemon {
             self.control().watch(request.clone()).await?.into_inner();
         let mut before = Vec::new();
         loop {
-            let lines = check().await?;
+            let (lines, again) = check().await?;
             if lines.is_empty() {
                 return Ok(());
             }
@@ -196,7 +207,12 @@ impl Daemon {
             before = lines;
             // Handle all pending events with one check. Reopen the watch if it has ended or failed,
             // e.g. because this client fell behind.
-            let batch = (&mut changes).ready_chunks(PAGE_SIZE as usize).next().await;
+            let mut batches = (&mut changes).ready_chunks(PAGE_SIZE as usize);
+            let Ok(batch) =
+                tokio::time::timeout(again.unwrap_or(Duration::MAX), batches.next()).await
+            else {
+                continue;
+            };
             if batch.is_none_or(|batch| batch.iter().any(std::result::Result::is_err)) {
                 changes = self.control().watch(request.clone()).await?.into_inner();
             }

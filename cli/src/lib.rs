@@ -28,6 +28,7 @@ mod health_flags;
 mod image;
 mod import;
 mod insight;
+mod judge;
 mod locate;
 mod login;
 mod logs;

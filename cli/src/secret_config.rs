@@ -205,7 +205,17 @@ async fn find(
 async fn change(flags: Update, kind: ObjectKind, daemon: &Daemon) -> Result {
     let old = find(daemon, kind, &flags.name).await?;
     let mut labels = old.spec.annotations.unwrap_or_default().labels;
-    labels.retain(|key, _| !flags.label_rm.contains(key));
+    for key in flags
+        .label_rm
+        .iter()
+        .filter(|key| labels.remove(*key).is_none())
+    {
+        output::warn(&format!(
+            "WARNING: --label-rm {key} matches nothing: {} {} has no such label",
+            kind.word(),
+            flags.name
+        ));
+    }
     labels.extend(key_values(&flags.label_add)?);
     let data = match &flags.file {
         Some(file) => read(file, kind)?,

@@ -21,12 +21,12 @@ mod run;
 mod runs;
 pub(crate) mod scale;
 pub(crate) mod spec;
+mod unmatched;
 pub(crate) mod update;
 
 use swarm_proto::v1::{GetServiceRequest, Service, ServiceSpec, UpdateServiceRequest};
 use tonic::Code;
 
-pub use self::common::replicas;
 use crate::daemon::Daemon;
 use crate::engine::Target;
 use crate::failure::{Failure, Result};

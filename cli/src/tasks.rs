@@ -224,7 +224,7 @@ pub fn task_error(task: &Task) -> String {
     let waiting = status.state() < TaskState::Running || task_state::is_terminal(status.state());
     match &status.reason {
         Some(reason) if waiting => reason.message.clone(),
-        _ => String::new(),
+        _ => task.oom_report().unwrap_or_default(),
     }
 }
 

@@ -9,6 +9,9 @@ pub(crate) const START_RETRY: Duration = Duration::from_millis(200);
 pub(crate) const START_RETRY_MAX: Duration = Duration::from_secs(10);
 /// How long `init`, `join` and recovery wait for the node's agent to connect, as in Docker.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum wait for the session to show a new state or role of this node. A manager of an earlier
+/// release does not announce the state.
+pub(crate) const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Grace period for in-flight requests when the manager stops. It can lengthen `systemctl restart`
 /// by this much.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -10,6 +10,7 @@ use swarm_store::{Change, Event, State, Store, WatchError};
 use tokio::sync::watch;
 
 use crate::images::{digests_in_cluster, upkeep};
+use crate::routing::served;
 use crate::{certificates, htpasswd};
 
 /// Returns the assets of a node.
@@ -42,7 +43,8 @@ pub(crate) fn trusted_proxies(state: &State) -> Option<&TrustedProxies> {
 
 /// Returns the users of all routes. A proxy refuses every request of a route whose users it lacks.
 fn users(state: &State) -> Vec<RouteUsers> {
-    let names = state.routes().map(|(_, route)| route.basic_auth.as_str());
+    let routes = served::all(state);
+    let names = routes.iter().map(|route| route.basic_auth.as_str());
     let names: BTreeSet<&str> = names.filter(|name| !name.is_empty()).collect();
     let read = |name: &str| {
         let secret = certificates::secret_named(state, name)?.spec.as_ref()?;

@@ -8,6 +8,7 @@
 //! the connection's certificate; access to objects is checked in [`rights`].
 
 mod agent_api;
+mod assess;
 mod assets;
 mod attachment;
 mod backups;

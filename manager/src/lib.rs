@@ -262,6 +262,7 @@ pub fn deciding_loops() -> Vec<LeaderLoop> {
         LeaderLoop::new("orchestrator", orchestrator::run::run),
         LeaderLoop::new("scheduler", scheduler::run::run),
         LeaderLoop::new("moves", moves::run::run),
+        LeaderLoop::new("volumes", volumes::upkeep::run),
         LeaderLoop::new("roles", orchestrator::roles::run),
         LeaderLoop::new("growth", orchestrator::subnet_growth::run),
         LeaderLoop::new("autoscaler", orchestrator::autoscale::run),

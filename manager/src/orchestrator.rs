@@ -18,6 +18,7 @@ use swarm_proto::v1::{Service, StoreAction, Task, TaskState, object, service_mod
 use swarm_store::State;
 
 use crate::leader::ActionGroup;
+use crate::volumes::directories;
 
 pub(crate) mod admission;
 pub mod autoscale;
@@ -87,7 +88,12 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
         return decision;
     }
     match state.service(service_id) {
-        None => replicated::remove_all(state, service_id, &mut decision),
+        None => {
+            for record in directories::of_removed(state, service_id) {
+                decision.push(vec![record]);
+            }
+            replicated::remove_all(state, service_id, &mut decision);
+        }
         Some(service) if service.is_dormant() => dormant::decide(state, service, &mut decision),
         Some(service) => reconcile(state, service, now, ids, &mut decision),
     }
@@ -101,6 +107,14 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
     let touched: HashSet<String> = touched.collect();
     reaper::decide(state, service_id, now, &touched, &mut decision);
     decision
+}
+
+/// Whether the orchestrator has caught up with a service. Until then, a new global service or one
+/// with new constraints looks converged.
+pub(crate) fn is_reconciled(state: &State, service_id: &str, now: Duration) -> bool {
+    decide(state, service_id, now, &mut || TaskId::from("unused"))
+        .groups
+        .is_empty()
 }
 
 /// Whether another service or a `pre_start` hook keeps the service's current version from starting.

@@ -1,5 +1,7 @@
 //! Predicts where the proxies send a request, to check a change of routes. Pure.
 
+pub(crate) mod served;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::routes::wildcard_of;

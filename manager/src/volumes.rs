@@ -1,6 +1,8 @@
 //! Decides how the cluster's volume records change, and what users and agents are told about them.
 //!
-//! Every function maps the state and a request to store actions or messages, and performs no I/O.
+//! Except for the loop in [`upkeep`], every function maps the state and a request to store actions or
+//! messages, and performs no I/O.
+//!
 //! The gRPC services in [`crate::control`] commit the actions, and decide again after a version
 //! conflict. `docs/internals/volumes.md` explains the rules.
 
@@ -11,17 +13,21 @@ mod bindings;
 mod claims;
 pub(crate) mod copy;
 mod cut_off;
+pub mod directories;
 mod history;
+mod hostnames;
 pub(crate) mod lookup;
 pub(crate) mod options;
 pub mod overlap;
 pub(crate) mod record;
 pub(crate) mod report;
 pub(crate) mod restore;
+pub mod rivals;
 pub mod spread;
 pub(crate) mod succession;
 #[cfg(test)]
 pub(crate) mod testing;
+pub(crate) mod upkeep;
 mod uses;
 pub(crate) mod warnings;
 

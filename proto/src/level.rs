@@ -10,7 +10,7 @@ mod managers;
 mod specs;
 
 pub use self::agents::{to_join, to_run};
-pub use self::managers::{omit_unsupported_causes, to_apply};
+pub use self::managers::{omit_unsupported_details, to_apply};
 pub use self::specs::has_volumes;
 
 /// The feature level of this version. Increment it for anything that an earlier version would
@@ -38,7 +38,12 @@ pub use self::specs::has_volumes;
 /// - 13: one writer per slot; stranded tasks; restarts without a manager; announced restarts and
 ///   shutdowns; copies of nodes; typed causes; everything under [`DEPLOYMENTS`], [`REGIONS`],
 ///   [`BACKUPS`] and [`SITES`].
-pub const LEVEL: u32 = 13;
+/// - 14: everything under [`DATA`].
+pub const LEVEL: u32 = 14;
+
+/// First feature level that supports slots that are bound to directories, kept hostnames, last
+/// resorts, and a task's report of its mounts, its ports and its processes killed for memory.
+pub const DATA: u32 = 14;
 
 /// First feature level that supports the lineage of volumes, records of backups, and backups in S3.
 pub const BACKUPS: u32 = 13;

@@ -54,7 +54,8 @@ pub use spec::{
     task_restart, template, validate,
 };
 pub use storage::{
-    image_volumes, lineage, succession, volume_record, volume_state, volumes, writers,
+    directories, hostnames, image_volumes, lineage, succession, volume_record, volume_state,
+    volumes, writers,
 };
 pub use wire::assignments::{ChangesError, pack};
 pub use wire::shared::Shared;

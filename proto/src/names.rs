@@ -1,4 +1,4 @@
-//! Display names of tasks, container name validation, and the paths of secrets and configs.
+//! Display names of tasks, the rule for each kind of name, and the paths of secrets and configs.
 //!
 //! Tasks store no name: the CLI, agents and logs all derive the same one.
 
@@ -61,15 +61,41 @@ pub fn file_path(kind: ObjectKind, file: &FileReference) -> String {
     }
 }
 
-/// Whether `name` is a valid container name by Docker's rules.
+/// Whether `name` begins with a letter or digit, and otherwise has only those and `others`.
+fn consists_of(name: &str, others: &str) -> bool {
+    name.starts_with(|it: char| it.is_ascii_alphanumeric())
+        && name
+            .chars()
+            .all(|it| it.is_ascii_alphanumeric() || others.contains(it))
+}
+
+/// Like [`is_service_name`], for a name of any length.
+pub(crate) fn is_dns_label(name: &str) -> bool {
+    consists_of(name, "-_") && !name.ends_with(['-', '_'])
+}
+
+/// Whether `name` is valid for a service or a network.
+#[must_use]
+pub fn is_service_name(name: &str) -> bool {
+    is_dns_label(name) && name.len() <= 63
+}
+
+/// Whether `name` is valid for a stack.
+#[must_use]
+pub fn is_stack_name(name: &str) -> bool {
+    consists_of(name, "-_") && name.len() <= 128
+}
+
+/// Whether `name` is valid for a secret or a config.
+#[must_use]
+pub fn is_file_name(name: &str) -> bool {
+    consists_of(name, "-_.") && !name.ends_with(['-', '_', '.']) && name.len() <= 64
+}
+
+/// Whether `name` is valid for a container or a volume.
 #[must_use]
 pub fn is_container_name(name: &str) -> bool {
-    let mut bytes = name.bytes();
-    let begins = bytes
-        .next()
-        .is_some_and(|byte| byte.is_ascii_alphanumeric());
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    begins && (2..=255).contains(&name.len()) && bytes.all(allowed)
+    consists_of(name, "-_.") && (2..=255).contains(&name.len())
 }
 
 #[cfg(test)]

@@ -1,16 +1,22 @@
-//! Judges whether the services of a stack run what was deployed. Pure.
+//! The one judge of whether services run. Pure.
 //!
-//! The leader derives a deployment's outcome from this. The CLI derives its progress lines from it,
-//! and its exit status if the managers record no outcome.
+//! The leader derives a deployment's outcome from this, and managers serve it as `AssessServices`.
+//! The CLI uses it for a stack's progress lines, and in place of older managers.
 
 mod assessment;
 mod model;
+mod needs;
+mod objects;
+mod request;
 mod service;
 mod slots;
 
 use std::time::Duration;
 
 pub use self::assessment::{Assessment, Phase, failure, worst};
+pub use self::needs::{Excuse, excuse, excuse_of_hook};
+pub use self::objects::{Listed, Objects, is_being_removed};
+pub use self::request::judge;
 use crate::v1::DeploymentOutcome;
 
 /// Maximum timeout of a deployment.

@@ -1,5 +1,7 @@
 //! Rules for volumes: their identity, lineage, owners, states and writers.
 
+pub mod directories;
+pub mod hostnames;
 pub mod image_volumes;
 pub mod lineage;
 pub mod succession;

@@ -131,6 +131,10 @@ impl Backend {
         }
     }
 
+    pub fn is_withdrawn(&self) -> bool {
+        self.pool.lock().is_none()
+    }
+
     /// Reserves a wide window, if the backend is distant and one is left.
     fn reserve_wide(&self, has_connected_slowly: bool) -> Option<OwnedSemaphorePermit> {
         if !has_connected_slowly && self.pool.lock().as_ref()?.wide.is_empty() {
@@ -205,7 +209,9 @@ impl Backend {
             Ok(None) => Err(io::ErrorKind::HostUnreachable.into()),
             Err(elapsed) => Err(elapsed.into()),
         };
-        self.reach.note(stream.as_ref().err().map(io::Error::kind));
+        if !self.is_withdrawn() {
+            self.reach.note(stream.as_ref().err().map(io::Error::kind));
+        }
         let stream = stream?;
         configure(&stream)?;
         if kind != Kind::Grpc {

@@ -114,8 +114,9 @@ impl Forwarding<'_> {
     ) -> Result<(Arc<Backend>, Link), Refusal> {
         let mut deadline = None;
         loop {
-            let changed = pin!(self.client.shared.table_changed.notified());
+            let mut changed = pin!(self.client.shared.table_changed.notified());
             let (backend, count) = self.choose(pinned, tried);
+            let is_stopping = backend.as_ref().is_some_and(|it| it.is_withdrawn());
             if let Some(backend) = backend {
                 if may_reuse && let Some(link) = backend.reuse(self.kind, is_repeatable).await {
                     return Ok((backend, link));
@@ -127,7 +128,12 @@ impl Forwarding<'_> {
                     CONNECT_TIMEOUT
                 };
                 deadline.get_or_insert_with(|| Instant::now() + BACKEND_WAIT);
-                if let Ok(link) = Box::pin(backend.connect(self.kind, timeout)).await {
+                let connected = tokio::select! {
+                    connected = Box::pin(backend.connect(self.kind, timeout)) => connected.ok(),
+                    // Its address may be gone.
+                    () = &mut changed, if is_stopping => None,
+                };
+                if let Some(link) = connected {
                     return Ok((backend, link));
                 }
                 self.entry.retries += 1;
@@ -135,7 +141,11 @@ impl Forwarding<'_> {
             }
             let deadline = *deadline.get_or_insert_with(|| Instant::now() + BACKEND_WAIT);
             if deadline <= Instant::now() {
-                return Err(if count == 0 { NO_BACKEND } else { UNREACHABLE });
+                return Err(if count == 0 || is_stopping {
+                    NO_BACKEND
+                } else {
+                    UNREACHABLE
+                });
             } else if count == 0 {
                 let _ = timeout_at(deadline, changed).await;
             } else if tried.len() >= count {

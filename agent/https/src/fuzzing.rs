@@ -50,6 +50,7 @@ impl Site {
         let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))?;
         let proxy = Proxy::new(None, log_dir)?;
         let route = ProxyRoute {
+            last_resorts: Vec::new(),
             route: Some(Route {
                 max_body: BODY_MAX as u64,
                 ..Route::at("shop.example/api")

@@ -54,13 +54,24 @@ impl Table {
         device: Option<&'static str>,
     ) -> Tiers {
         let mut tiers: BTreeMap<u32, Vec<Arc<Backend>>> = BTreeMap::new();
-        for (index, addr) in entry.backends.iter().enumerate() {
+        for (index, addr) in entry.backends.iter().chain(&entry.last_resorts).enumerate() {
             let Ok(addr) = addr.parse::<SocketAddr>() else {
                 continue;
             };
-            let kept = || before.backends.get(&addr).cloned();
+            let is_last_resort = index >= entry.backends.len();
+            // A slot's next task may have the same address.
+            let kept = || {
+                before
+                    .backends
+                    .get(&addr)
+                    .filter(|it| is_last_resort || !it.is_withdrawn())
+                    .cloned()
+            };
             let made = || kept().unwrap_or_else(|| Arc::new(Backend::new(addr, device)));
             let backend = Arc::clone(self.backends.entry(addr).or_insert_with(made));
+            if is_last_resort {
+                backend.withdraw(false);
+            }
             let distance = entry.distances.get(index).copied().unwrap_or(0);
             tiers.entry(distance).or_default().push(backend);
         }
@@ -150,6 +161,7 @@ mod tests {
     #[test]
     fn near_backends_share_the_requests_and_retries_reach_distant_ones() {
         let route = v1::ProxyRoute {
+            last_resorts: Vec::new(),
             route: Some(v1::Route::at("a.example")),
             service: "web".to_owned(),
             backends: (1..=4).map(|port| format!("127.0.0.1:{port}")).collect(),

@@ -150,6 +150,7 @@ impl Site {
 
     fn route(&self, routes: &[(&str, &[SocketAddr])], skipped: &[&str]) {
         let routes = routes.iter().map(|(path, backends)| ProxyRoute {
+            last_resorts: Vec::new(),
             route: Some(Route {
                 max_body: if path.starts_with("/a.B") { 0 } else { 100 },
                 tls_secret: if *path == "/.well-known" { "own" } else { "" }.to_owned(),

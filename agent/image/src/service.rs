@@ -21,7 +21,7 @@ pub use self::export::ExportScope;
 use self::lookup::{NamedImage, all, describe, find, raw_config};
 use self::sharing::Sharing;
 pub use self::sharing::{Received, SharedImages};
-use crate::config::{ImageConfig, declared_volumes};
+use crate::config::{ImageConfig, declared_volumes, exposed_ports};
 use crate::error::{ImageError, blocking, failed};
 use crate::model::{HistoryEntry, Image, ImagesInUse};
 use crate::pull::{PullRules, Puller, ResolvedImage};
@@ -168,6 +168,17 @@ impl ImageService {
         blocking(move || {
             let config = store.blob(&id).ok_or(io::ErrorKind::NotFound)?;
             Ok(declared_volumes(&config))
+        })
+        .await
+    }
+
+    /// Returns the TCP ports that the image with this config digest declares with `EXPOSE`.
+    pub async fn ports(&self, id: String) -> Result<Vec<u16>, ImageError> {
+        let store = self.store.clone();
+        blocking(move || {
+            Ok(exposed_ports(
+                &store.blob(&id).ok_or(io::ErrorKind::NotFound)?,
+            ))
         })
         .await
     }

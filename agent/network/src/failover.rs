@@ -11,5 +11,5 @@ pub(crate) mod nearby;
 mod transitions;
 
 pub use self::detector::FailureDetector;
-pub use self::filter::skip_backends;
+pub use self::filter::{skip_backends, with_last_resorts};
 pub use self::transitions::{EndpointStates, Transitions};

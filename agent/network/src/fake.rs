@@ -18,7 +18,8 @@ use tokio::sync::watch;
 
 use super::failover::EndpointStates;
 use super::{
-    Connection, Dataplane, Endpoint, Families, NetworkError, NetworkView, Sandbox, SandboxSpec,
+    Connection, Dataplane, Endpoint, Families, NetworkError, NetworkView, Routed, Sandbox,
+    SandboxSpec,
 };
 
 /// The recorded state of the fake, and the faults it injects.
@@ -339,6 +340,20 @@ impl Dataplane for FakeDataplane {
 
     async fn drain_sandbox(&self, owner: &Owner, _: Duration, _: &(dyn Fn(usize) + Sync)) {
         self.begin(format!("drain {owner}")).await;
+    }
+
+    async fn drain_last_backend(
+        &self,
+        owner: &Owner,
+        _: Duration,
+        _: &Routed,
+        _: &(dyn Fn(usize) + Sync),
+    ) {
+        self.begin(format!("drain {owner}")).await;
+    }
+
+    async fn listening_ports(&self, _: &Owner) -> io::Result<BTreeSet<u16>> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     async fn remove_sandbox(&self, owner: &Owner) -> Result<(), NetworkError> {

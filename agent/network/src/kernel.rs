@@ -19,7 +19,7 @@
 //! Take a lock only while holding locks of a lower rank. All other locks, such as those of `Tables`
 //! and `DataPath`, are held briefly and may be taken under any of these.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::net::IpAddr;
@@ -58,11 +58,11 @@ use crate::naming::{NetnsDir, is_standalone};
 use crate::overlay::Overlays;
 use crate::proxy::Proxy;
 use crate::reconcile::{Adopter, Repairer, Targets, Updater};
-use crate::sandbox::{Drains, SandboxBuilder, SandboxPlan, Sandboxes, connect};
+use crate::sandbox::{Drains, SandboxBuilder, SandboxPlan, Sandboxes, connect, listening_ports};
 use crate::sync::blocking;
 use crate::tables::Tables;
 use crate::underlay::DataPath;
-use crate::{Dataplane, bridges};
+use crate::{Dataplane, Routed, bridges};
 
 /// Builds sandboxes and overlay networks over netlink.
 #[derive(Debug)]
@@ -450,6 +450,27 @@ impl Dataplane for KernelDataplane {
         if let Err(error) = self.drains.drain(owner, &netns, limit, on_wait).await {
             tracing::warn!(%owner, %error, "cannot drain the container's connections");
         }
+    }
+
+    async fn drain_last_backend(
+        &self,
+        owner: &Owner,
+        limit: Duration,
+        routed: &Routed,
+        on_wait: &(dyn Fn(usize) + Sync),
+    ) {
+        let netns = self.sandboxes.netns_path(owner);
+        if let Err(error) = self
+            .drains
+            .drain_last(owner, &netns, limit, routed, on_wait)
+            .await
+        {
+            tracing::warn!(%owner, %error, "cannot drain the container's connections");
+        }
+    }
+
+    async fn listening_ports(&self, owner: &Owner) -> io::Result<BTreeSet<u16>> {
+        listening_ports(self.sandboxes.netns_path(owner)).await
     }
 
     async fn remove_sandbox(&self, owner: &Owner) -> Result<(), NetworkError> {

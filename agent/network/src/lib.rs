@@ -64,6 +64,7 @@ mod tunnel;
 mod underlay;
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::process::ExitCode;
@@ -81,7 +82,7 @@ use tokio::sync::watch;
 
 pub use self::error::NetworkError;
 pub use self::model::{
-    Connection, Endpoint, Families, NetworkView, Sandbox, SandboxAttachment, SandboxSpec,
+    Connection, Endpoint, Families, NetworkView, Routed, Sandbox, SandboxAttachment, SandboxSpec,
 };
 pub use self::naming::mac_of;
 pub use self::sandbox::parse_mac;
@@ -156,6 +157,19 @@ pub trait Dataplane: Send + Sync + 'static {
     /// delays the container's responses and returns; the caller must then stop the container at
     /// once. If the wait is long, calls `on_wait` with the number of connections in use.
     async fn drain_sandbox(&self, owner: &Owner, limit: Duration, on_wait: &(dyn Fn(usize) + Sync));
+
+    /// Like [`Self::drain_sandbox`], for a task that still gets new connections. Only requests through
+    /// a route get the whole `limit`.
+    async fn drain_last_backend(
+        &self,
+        owner: &Owner,
+        limit: Duration,
+        routed: &Routed,
+        on_wait: &(dyn Fn(usize) + Sync),
+    );
+
+    /// Returns the TCP ports at which a sandbox accepts connections from others.
+    async fn listening_ports(&self, owner: &Owner) -> io::Result<BTreeSet<u16>>;
 
     /// Removes a sandbox, and each of its networks that no other sandbox uses. If the sandbox was
     /// drained, waits for its last responses to be delivered before removing it.

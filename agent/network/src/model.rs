@@ -1,5 +1,6 @@
 //! The arguments and results of the [`Dataplane`](crate::Dataplane) trait.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -194,4 +195,13 @@ pub struct Sandbox {
     pub host_ports: Vec<PortConfig>,
     /// The host's DNS resolver configuration.
     pub resolver: ResolvConf,
+}
+
+/// Tells the requests that reach a task through its routes from its other connections.
+#[derive(Clone, Debug, Default)]
+pub struct Routed {
+    /// The addresses from which the proxies connect.
+    pub proxies: BTreeSet<IpAddr>,
+    /// The ports to which they connect.
+    pub ports: BTreeSet<u16>,
 }

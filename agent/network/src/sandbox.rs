@@ -27,7 +27,7 @@ use swarm_proto::NetworkId;
 use swarm_sys::owner::Owner;
 
 pub use self::builder::SandboxBuilder;
-pub use self::connect::connect;
+pub use self::connect::{connect, listening_ports};
 pub use self::drain::Drains;
 pub use self::live::LiveSandbox;
 pub use self::plan::{SandboxPlan, parse_mac};

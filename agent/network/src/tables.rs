@@ -13,7 +13,7 @@ use swarm_proto::{NetworkId, NodeId, TaskId};
 use tokio::sync::{Notify, watch};
 
 use crate::error::NetworkError;
-use crate::failover::{EndpointStates, Transitions, skip_backends};
+use crate::failover::{EndpointStates, Transitions, skip_backends, with_last_resorts};
 use crate::model::NetworkView;
 
 /// A snapshot of the endpoint tables of some networks, by network ID.
@@ -132,7 +132,11 @@ impl Tables {
     /// Returns a network's table for DNS and load balancing; see [`skip_backends`]. On an encrypted
     /// network, a task counts as ready only after a WireGuard handshake with its node.
     pub fn view(&self, network: &NetworkId) -> Option<Arc<NetworkView>> {
-        Some(self.failures().apply(self.assigned(network)?))
+        let table = self.assigned(network)?;
+        Some(with_last_resorts(
+            &table,
+            self.failures().apply(table.clone()),
+        ))
     }
 
     /// Returns the addresses of the endpoints that are ready for the managers, but not in

@@ -14,6 +14,11 @@ pub(crate) const DRAIN_REPORT_AFTER: Duration = Duration::from_millis(500);
 /// clients keep such connections in pools. A longer timeout slows every update. A shorter one cuts
 /// off sessions that pause between requests.
 pub(crate) const CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a service's last backend waits for a moment at which no request is in progress.
+pub(crate) const LAST_DRAIN_TIMEOUT: Duration = Duration::from_millis(700);
+/// How long at a time it refuses new requests from a route, so that the last ones can finish. The
+/// proxies hold a request for 5 s.
+pub(crate) const LAST_REQUESTS: Duration = Duration::from_secs(3);
 /// Idle time after which a drain stops waiting for a connection that the task forwards. It is long
 /// because the kernel cannot tell whether such a connection has a request in progress.
 pub(crate) const FORWARDED_IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -87,18 +87,23 @@ fn sub_group(group: &str, membership: &str) -> Option<String> {
     Some(below.to_owned())
 }
 
+/// Returns the file that counts the cgroup's OOM kills.
+pub(super) fn oom_file(group: &str) -> Option<PathBuf> {
+    let all = directories(group).ok()?.into_iter();
+    all.flat_map(|dir| ["memory.oom_control", "memory.events"].map(|file| dir.join(file)))
+        .find(|path| path.exists())
+}
+
+/// Returns the number of OOM kills in the text of an [`oom_file`].
+pub(super) fn oom_count(text: &str) -> u32 {
+    let line = text.lines().find_map(|line| line.strip_prefix("oom_kill "));
+    line.and_then(|count| count.trim().parse().ok())
+        .unwrap_or(0)
+}
+
 /// Returns whether the OOM killer has killed a process in the cgroup.
 pub(super) fn oom_killed(group: &str) -> bool {
-    let count = |dir: &Path, file: &str| {
-        let text = fs::read_to_string(dir.join(file)).unwrap_or_default();
-        let line = text.lines().find_map(|line| line.strip_prefix("oom_kill "));
-        line.and_then(|count| count.trim().parse::<u64>().ok())
-            .unwrap_or(0)
-    };
-    directories(group)
-        .unwrap_or_default()
-        .iter()
-        .any(|dir| count(dir, "memory.oom_control") > 0 || count(dir, "memory.events") > 0)
+    oom_file(group).is_some_and(|path| oom_count(&fs::read_to_string(path).unwrap_or_default()) > 0)
 }
 
 /// Limits the cgroup to `bytes` of swap in addition to its memory limit, which must already be set.

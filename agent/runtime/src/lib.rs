@@ -29,6 +29,7 @@ mod limits;
 mod logs;
 mod memory_controller;
 mod oci;
+mod oom;
 mod overwrite;
 mod shim;
 mod signal_readiness;
@@ -94,6 +95,17 @@ pub trait Runtime: Send + Sync + 'static {
     async fn image_volumes(&self, image: &str) -> Result<Vec<String>, RuntimeError> {
         let _ = image;
         Ok(Vec::new())
+    }
+
+    /// Returns the TCP ports that an image on this node declares with `EXPOSE`.
+    async fn image_ports(&self, _image: &str) -> Result<Vec<u16>, RuntimeError> {
+        Ok(Vec::new())
+    }
+
+    /// Waits until the kernel has killed more than `known` of a running container's processes for
+    /// lack of memory, and returns their number. Returns `None` if that cannot be watched.
+    async fn oom_kills(&self, _owner: &Owner, _known: u32) -> Option<u32> {
+        None
     }
 
     /// Creates the container, ready to start. The image must already be on this node.

@@ -351,6 +351,17 @@ impl Runtime for OciRuntime {
         Ok(self.images.volumes(record.config).await?)
     }
 
+    async fn image_ports(&self, image: &str) -> Result<Vec<u16>, RuntimeError> {
+        let (record, _) = self.images.pulled(image).await?;
+        Ok(self.images.ports(record.config).await?)
+    }
+
+    async fn oom_kills(&self, owner: &Owner, known: u32) -> Option<u32> {
+        crate::oom::kills_above(&self.cgroup(owner), known)
+            .await
+            .ok()
+    }
+
     async fn create(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
         let owner = &config.owner;
         if !swarm_proto::id::is_id(owner.as_str()) {

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use swarm_proto::TaskId;
 use swarm_proto::defaults::REPORTS_AHEAD;
-use swarm_proto::v1::{Reason, StatusReport, TaskState, TaskStatus, TaskStatusUpdate};
+use swarm_proto::v1::{MountFacts, Reason, StatusReport, TaskState, TaskStatus, TaskStatusUpdate};
 use tokio::sync::Notify;
 
 /// Maximum encoded bytes of updates in one report; far below the message limit.
@@ -25,6 +25,15 @@ const AHEAD: u64 = REPORTS_AHEAD as u64;
 /// Number of `TaskStatus::order` values reserved for each start of the agent, so that statuses
 /// after a restart sort after earlier ones. Too large to be exhausted.
 const PER_START: u64 = 1 << 40;
+
+/// What a task's statuses say about its mounts.
+#[derive(Debug, Default)]
+pub struct Notes {
+    /// The reason for each state, unless the status has another.
+    pub reasons: BTreeMap<TaskState, Reason>,
+    /// As in [`TaskStatus`].
+    pub mounts: Option<MountFacts>,
+}
 
 /// The queue, shared by the tasks that fill it and the session that empties it.
 #[derive(Debug)]
@@ -56,9 +65,9 @@ impl Reporter {
         self.changed.notify_one();
     }
 
-    /// Attaches each reason to the task's later statuses in that state, unless they have another.
-    pub fn note(&self, task: &TaskId, reasons: BTreeMap<TaskState, Reason>) {
-        self.queue.lock().notes.insert(task.clone(), reasons);
+    /// Attaches the notes to the task's later statuses, until it ends.
+    pub fn note(&self, task: &TaskId, notes: Notes) {
+        self.queue.lock().notes.insert(task.clone(), notes);
     }
 
     /// Drops the status of a task that is no longer in the managers' store.
@@ -118,6 +127,25 @@ impl Reporter {
         queue.entries.append(&mut queue.committed);
     }
 
+    /// Notes the managers' feature level. If it has changed, repeats the statuses of which they may have
+    /// dropped a part.
+    pub fn set_level(&self, level: u32) {
+        let queue = &mut *self.queue.lock();
+        if queue.level.replace(level).is_some_and(|old| old != level) {
+            let all = queue
+                .committed
+                .iter()
+                .chain(&queue.entries)
+                .filter(|(_, it)| it.status.has_observations());
+            for (task, status) in
+                Vec::from_iter(all.map(|(task, it)| (task.clone(), it.status.clone())))
+            {
+                queue.push(&task, status);
+            }
+            self.changed.notify_one();
+        }
+    }
+
     /// How many tasks have a status that no manager has acknowledged.
     #[must_use]
     pub fn unacknowledged(&self) -> usize {
@@ -143,7 +171,9 @@ struct Queue {
     /// Entries not sent in this session, oldest change first.
     unsent: BTreeMap<u64, TaskId>,
     /// See [`Reporter::note`].
-    notes: BTreeMap<TaskId, BTreeMap<TaskState, Reason>>,
+    notes: BTreeMap<TaskId, Notes>,
+    /// See [`Reporter::set_level`].
+    level: Option<u32>,
     next_order: u64,
     last_sequence: u64,
     /// Sequence number of the newest acknowledged report in this session.
@@ -168,8 +198,12 @@ impl Queue {
         }
         if status.state() > TaskState::Running {
             self.notes.remove(task);
-        } else if let (None, Some(notes)) = (&status.reason, self.notes.get(task)) {
-            status.reason = notes.get(&status.state()).cloned();
+        } else if let Some(notes) = self.notes.get(task) {
+            status.reason = status
+                .reason
+                .take()
+                .or_else(|| notes.reasons.get(&status.state()).cloned());
+            status.mounts.clone_from(&notes.mounts);
         }
         let order = self.next_order;
         self.next_order += 1;

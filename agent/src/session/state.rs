@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use swarm_proto::SessionId;
-use swarm_proto::v1::SessionInfo;
+use swarm_proto::v1::{Node, SessionInfo};
 use tokio::time::Instant;
 
 use crate::timing::WITHDRAWAL_TIMEOUT;
@@ -55,6 +55,12 @@ impl SessionState {
             true => WITHDRAWAL_TIMEOUT + self.timing.allowance,
             false => WITHDRAWAL_TIMEOUT,
         }
+    }
+
+    /// Returns this node as a manager last described it.
+    #[must_use]
+    pub fn node(&self) -> Option<&Node> {
+        self.info.as_ref()?.node.as_ref()
     }
 
     /// Whether there is a session with a manager that can reach the leader.

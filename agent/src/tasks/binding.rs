@@ -9,9 +9,7 @@
 
 use swarm_engine::ContainerError;
 use swarm_engine::tasks::volumes::TaskVolumes;
-use swarm_proto::v1::{
-    BindVolumeRequest, BindVolumeResponse, Mount, Reason, Task, Volume, VolumeRole,
-};
+use swarm_proto::v1::{BindVolumeRequest, BindVolumeResponse, Mount, Task, Volume, VolumeRole};
 use swarm_sys::retry::pause;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
@@ -19,7 +17,7 @@ use tonic::Code;
 use super::waiting::Waiting;
 use crate::manager_link::volumes::VolumeLink;
 
-/// The binding of one mount of a named volume.
+/// The binding of one mount of a named volume or a directory.
 pub(crate) struct Binding<'a> {
     pub link: &'a VolumeLink,
     pub volumes: &'a dyn TaskVolumes,
@@ -29,11 +27,11 @@ pub(crate) struct Binding<'a> {
 }
 
 impl Binding<'_> {
-    /// Returns the volume that the task may mount, and the managers' warning about it.
+    /// Returns the volume that the task may mount, and the managers' response.
     ///
     /// # Errors
     /// Fails if the task must be rejected.
-    pub async fn run(&self) -> Result<(Volume, Option<Reason>), ContainerError> {
+    pub async fn run(&self) -> Result<(Volume, BindVolumeResponse), ContainerError> {
         let name = &self.mount.source;
         let never = CancellationToken::new();
         let mut may_create = false;
@@ -62,9 +60,17 @@ impl Binding<'_> {
                     duplicates += 1;
                     self.link.renew_identities(&[volume.id()]).await?;
                 }
-                response => return Ok((volume, response.and_then(|response| response.warning))),
+                response => return Ok((volume, response.unwrap_or_default())),
             }
         }
+    }
+
+    /// Binds the task's slot to the directory of a bind mount.
+    ///
+    /// # Errors
+    /// Fails if the task must be rejected.
+    pub async fn directory(&self, is_empty: bool) -> Result<BindVolumeResponse, ContainerError> {
+        Ok(self.ask(None, is_empty).await?.unwrap_or_default())
     }
 
     /// Waits until no move or restore is about to replace the node's copy, and returns that copy.
@@ -101,6 +107,7 @@ impl Binding<'_> {
             name: name.clone(),
             copy: volume.map(|volume| volume.to_copy(true, None)),
             created,
+            takes_hostname: true,
         };
         let asking = async {
             let never = CancellationToken::new();

@@ -8,14 +8,15 @@ mod images;
 mod mount;
 mod prepare;
 mod restart;
+mod stop;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use swarm_engine::probe::Prober;
 use swarm_engine::tasks::expanded::{Expanded, expand};
@@ -26,7 +27,7 @@ use swarm_network::{Dataplane, Sandbox};
 use swarm_proto::v1::{NodeDescription, PortConfig, Task, TaskState, TaskStatus};
 use swarm_proto::{NodeId, TaskId};
 use swarm_runtime::supervise::watch_exit;
-use swarm_runtime::timing::{KILL_TIMEOUT, SHUTDOWN_TIMEOUT};
+use swarm_runtime::timing::SHUTDOWN_TIMEOUT;
 use swarm_runtime::{Runtime, RuntimeError};
 use swarm_sys::owner::Owner;
 use swarm_sys::retry::pause;
@@ -42,7 +43,6 @@ use super::fair_lock::FairLock;
 use super::health;
 use super::machine::{Action, DesiredState, Event, Machine, Prepare, StepFailure};
 use super::restart::History;
-use super::spec::stop_grace;
 use super::status_cache::StatusCache;
 use super::waiting::Waiting;
 use super::writers::Writers;
@@ -53,6 +53,7 @@ use crate::manager_link::ManagerLink;
 use crate::manager_link::volumes::VolumeLink;
 use crate::retained_logs::log_owner;
 use crate::session::reporter::Reporter;
+use crate::timing::OOM_REPORT_INTERVAL;
 
 /// Dependencies shared by all task loops.
 pub(crate) struct Deps {
@@ -380,6 +381,7 @@ impl Driver {
                 })
             }),
             Action::Watch => {
+                self.watch_memory();
                 let stop = self.stop.clone();
                 self.step("watch", async move {
                     tokio::select! {
@@ -392,6 +394,9 @@ impl Driver {
                 });
             }
             Action::CheckHealth { passed } => {
+                if passed && self.machine.status().listening().is_awaited() {
+                    self.watch_ports();
+                }
                 let running = self.running.clone();
                 let notes = self.notes.0.clone();
                 // The receiver is gone when the agent stops.
@@ -455,18 +460,7 @@ impl Driver {
                     if !pause(attempt, &stop).await {
                         return Done::Nothing;
                     }
-                    let grace = stop_grace(&task);
-                    let call = deps.runtime.stop(&owner, grace);
-                    Done::Event(
-                        match tokio::time::timeout(grace + KILL_TIMEOUT, call).await {
-                            Ok(Ok(exit)) => Event::Stopped(exit),
-                            Ok(Err(error)) => Event::StopStuck(error.to_string()),
-                            Err(_) => Event::StopStuck(format!(
-                                "the process is still running {} s after SIGKILL",
-                                KILL_TIMEOUT.as_secs()
-                            )),
-                        },
-                    )
+                    Done::Event(stop::stop(&*deps.runtime, &task).await)
                 });
             }
             Action::RemoveSandbox => {
@@ -557,6 +551,35 @@ impl Driver {
                     Err(failure) => Event::PrepareFailed(Prepare::Container, failure),
                 },
             )
+        });
+    }
+
+    fn watch_memory(&mut self) {
+        let (deps, owner) = (self.deps.clone(), Owner::Task(self.id.clone()));
+        let (running, notes) = (self.running.clone(), self.notes.0.clone());
+        let mut known = self.machine.status().oom_kills;
+        let watch = async move {
+            while let Some(count) = deps.runtime.oom_kills(&owner, known).await {
+                known = count;
+                drop(notes.send(Event::OomKills(count)));
+                tokio::time::sleep(OOM_REPORT_INTERVAL).await;
+            }
+        };
+        self.step(
+            "memory",
+            running
+                .run_until_cancelled_owned(watch)
+                .map(|_| Done::Nothing),
+        );
+    }
+
+    fn watch_ports(&mut self) {
+        let (deps, task, running) = (self.deps.clone(), self.task(), self.running.clone());
+        let expected = self.machine.status().listening();
+        self.step("ports", async move {
+            let watch = health::listening::wait(&*deps.runtime, &*deps.dataplane, &task, expected);
+            (running.run_until_cancelled(watch).await)
+                .map_or(Done::Nothing, |it| Done::Event(Event::Listens(it)))
         });
     }
 

@@ -1,6 +1,7 @@
 //! Runs a task's health check, as defined by its spec or its image. Unless that is a command, the
 //! task also waits for the ports of its [`routes`].
 
+pub(super) mod listening;
 mod routes;
 
 use std::sync::Arc;
@@ -50,6 +51,9 @@ pub(crate) async fn watch(
             event => event,
         },
         (None, true) => std::future::pending().await,
+        (None, false) if routes::routed_ports(&task).is_empty() => {
+            listening::begin(prober, &task).await
+        }
         (None, false) => routes::wait_until_listening(prober.dataplane, assigned, notify).await,
     }
 }

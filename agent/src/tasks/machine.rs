@@ -357,6 +357,16 @@ impl Machine {
                 }
                 self.status.healthy = true;
             }
+            Event::HealthyUnchecked(listening) => {
+                self.status.set_listening(listening);
+                return self.on(Event::Healthy);
+            }
+            Event::Listens(listening) => return self.observe(|it| it.set_listening(listening)),
+            Event::OomKills(count) => return self.observe(|it| it.oom_kills = count),
+            Event::Killed(exit, grace) => {
+                self.note_kill(grace);
+                return self.on(Event::Stopped(exit));
+            }
             Event::NotHealthyYet(_) | Event::WaitingForPort(..)
                 if self.ending.is_some() || self.has_been_healthy() => {}
             Event::NotHealthyYet(results) => {

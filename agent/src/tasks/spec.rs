@@ -118,7 +118,7 @@ pub fn container_config(task: &Task, sandbox: &Sandbox) -> Result<ContainerConfi
     }
     spec.labels.extend(labels(task));
     let hostname: String = if spec.hostname.is_empty() {
-        task.id.chars().take(12).collect()
+        task.default_hostname().to_owned()
     } else {
         spec.hostname.clone()
     };

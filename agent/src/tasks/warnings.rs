@@ -1,7 +1,5 @@
 //! The warnings about a task's volumes that its status carries.
 
-use std::collections::BTreeMap;
-
 use swarm_engine::tasks::spec::container_spec;
 use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_proto::image_volumes;
@@ -10,20 +8,24 @@ use swarm_proto::volume_record::{OPTIONS_DIFFER, is_built_in};
 use swarm_proto::volumes::UNMOUNTED_VOLUME;
 use swarm_proto::writers::bound_volume;
 
+use super::mount_facts;
+use crate::session::reporter::Notes;
+use crate::timing::RESOLVE_TIMEOUT;
+
 /// Maximum number of warnings in one status. Managers drop the reason of an oversized status.
 const JOINED_MAX: usize = 6;
 
-/// Returns the reasons for the task's statuses. A running task has the warning about its image's
+/// Returns the notes for the task's statuses. A running task has the warning about its image's
 /// `VOLUME`s without a mount, if there are any, and then the `others`. Both a ready and a running
 /// task report a bind mount over a `VOLUME`. The task's container must exist.
-pub(crate) async fn by_state(
-    volumes: &dyn TaskVolumes,
-    task: &Task,
-    others: &[Reason],
-) -> BTreeMap<TaskState, Reason> {
+pub(crate) async fn by_state(volumes: &dyn TaskVolumes, task: &Task, others: &[Reason]) -> Notes {
     let mounts = container_spec(task).map_or(&[][..], |spec| &spec.mounts);
     let declared = volumes.image_volumes(&task.into()).await;
     let bound = bound_volume(declared.as_deref().unwrap_or_default(), mounts);
+    let facts = mount_facts::of(task, declared.as_deref().unwrap_or_default());
+    let facts = tokio::time::timeout(RESOLVE_TIMEOUT, facts)
+        .await
+        .unwrap_or_default();
     let message = match declared {
         Ok(declared) => image_volumes::warning(&declared, mounts),
         Err(error) => Some(format!(
@@ -43,9 +45,12 @@ pub(crate) async fn by_state(
         running.object.clone_from(&bound.object);
     }
     let reasons = [(TaskState::Ready, bound), (TaskState::Running, running)].into_iter();
-    reasons
-        .filter_map(|(state, reason)| Some((state, reason?)))
-        .collect()
+    Notes {
+        reasons: reasons
+            .filter_map(|(state, reason)| Some((state, reason?)))
+            .collect(),
+        mounts: facts,
+    }
 }
 
 /// Joins warnings into one reason, which has the first code and the first object that is set.

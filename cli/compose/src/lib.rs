@@ -51,6 +51,7 @@ use fields::{Field, Fields};
 use objects::{File, Objects};
 pub use places::Places;
 pub use privileges::restrict;
+use swarm_proto::names::is_stack_name;
 use swarm_proto::template::is_plain;
 use swarm_proto::v1::{FileSpec, NetworkSpec, ObjectKind, ServiceSpec};
 
@@ -101,7 +102,7 @@ pub struct Stack {
 /// Fails with all problems found, ordered by file and line.
 pub fn load(name: &str, input: &Input<'_>) -> Result<Stack, Vec<Problem>> {
     let context = Context::new(name, input);
-    if !objects::is_name(name) {
+    if !is_stack_name(name) {
         let message = format!(
             "a stack name may contain only letters, digits, - and _, e.g. shop (given: {name:?})"
         );

@@ -168,7 +168,7 @@ fn long(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
     mount.target = fields.text("target");
     mount.read_only = fields.boolean("read_only");
     match MountConsistency::parse(&fields.text("consistency")) {
-        Ok(consistency) => mount.set_consistency(consistency),
+        Ok(parsed) => (mount.shared, mount.consistency) = parsed,
         Err(error) => field.warn(format!("ignoring the {error}")),
     }
     for &(key, of) in MountType::WORDS {

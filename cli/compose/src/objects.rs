@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use swarm_proto::defaults::STACK_LABEL;
-use swarm_proto::names::is_container_name;
+use swarm_proto::names::{is_container_name, is_file_name, is_service_name};
 use swarm_proto::template;
 use swarm_proto::v1::{Annotations, FileSpec, NetworkSpec, ObjectKind};
 
@@ -183,18 +183,6 @@ fn naming(short: &str, fields: &Fields<'_>) -> (String, bool) {
     (name, is_external)
 }
 
-/// Returns whether `name` is valid for a service or a network.
-pub fn is_name(name: &str) -> bool {
-    is_plain(name, b"-_") && name.len() <= 63
-}
-
-fn is_plain(name: &str, others: &[u8]) -> bool {
-    let is_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
-    let bytes = name.as_bytes();
-    let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || others.contains(byte);
-    is_end(bytes.first()) && is_end(bytes.last()) && bytes.iter().all(is_allowed)
-}
-
 fn check_name(field: &Field<'_>, name: &str, is_good: bool, rule: &str) {
     if !is_good {
         field.problem(format!(
@@ -233,7 +221,7 @@ fn network(short: &str, fields: &Fields<'_>) -> Network {
             spec: Err(missing),
         };
     }
-    check_name(field, &name, is_name(&name), NAME_RULE);
+    check_name(field, &name, is_service_name(&name), NAME_RULE);
     let spec = NetworkSpec {
         annotations: Some(Annotations {
             name: name.clone(),
@@ -309,7 +297,7 @@ fn file<'a>(short: &str, field: &Field<'a>, kind: ObjectKind) -> File<'a> {
 /// Checks the name and the source of a secret or config that the stack creates.
 fn check_file(name: &str, fields: &Fields<'_>) {
     let field = &fields.field;
-    let is_good = is_plain(name, b"-_.") && name.len() <= 64;
+    let is_good = is_file_name(name);
     let rule = "letters, digits, -, _ and . only, at most 64 characters";
     check_name(field, name, is_good, rule);
     if let Some(driver) = fields.non_empty("driver") {

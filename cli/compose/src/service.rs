@@ -2,6 +2,7 @@
 
 use swarm_flag_values as flag_values;
 use swarm_proto::defaults::STACK_IMAGE_LABEL;
+use swarm_proto::names::is_service_name;
 use swarm_proto::v1::{
     Annotations, ContainerSpec, EndpointMode, EndpointSpec, HostOptions, PullPolicy, ServiceSpec,
     TaskSpec,
@@ -11,7 +12,7 @@ use swarm_proto::validate::{container as validate, text};
 use super::depends::{self, PendingService};
 use super::deploy::Deploy;
 use super::fields::{Field, Fields};
-use super::objects::{HOST, Objects, is_name, with_stack};
+use super::objects::{HOST, Objects, with_stack};
 use super::{
     attachments, build, command, environment, hooks, host, keys, mounts, ports, references, routes,
 };
@@ -27,7 +28,7 @@ pub fn service<'a>(
     let field = &fields.field;
     keys::report(fields);
     let full_name = format!("{}_{name}", field.context.stack);
-    if !is_name(&full_name) {
+    if !is_service_name(&full_name) {
         field.problem(format!(
             "the name must consist of letters, digits, - and _ only, at most 63 characters (the full name is {full_name:?})"
         ));

@@ -48,7 +48,9 @@ pub fn mount(text: &str) -> Result<Mount, String> {
             }
             "bind-nonrecursive" => {}
             "bind-recursive" => mount.bind_recursive = value,
-            "consistency" => mount.set_consistency(MountConsistency::parse(&value.to_lowercase())?),
+            "consistency" => {
+                (mount.shared, mount.consistency) = MountConsistency::parse(&value.to_lowercase())?
+            }
             "volume-subpath" => mount.sub_path = value,
             "volume-driver" => mount.volume_driver = value,
             "volume-label" => mount.volume_labels.extend([key_value(&value)?]),

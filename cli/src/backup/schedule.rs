@@ -15,7 +15,7 @@ use super::location::{self, is_url};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output::human::{parse_duration, show_duration};
-use crate::volume::backup::warn_of_unreported;
+use crate::volume::backup::warn_of_omissions;
 use crate::{output, volume};
 
 /// Schedule backups; without options, show the schedule
@@ -100,7 +100,7 @@ async fn add_key(
     };
     // An older manager would ignore this part of the schedule, so fail here if it cannot list.
     volume::inventory::volumes(daemon, ListVolumesRequest::default()).await?;
-    warn_of_unreported(volume::inventory::nodes(daemon).await?.values());
+    warn_of_omissions(daemon).await?;
     schedule.volumes = Some(VolumeBackupSchedule {
         names,
         recipient,

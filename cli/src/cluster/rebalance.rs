@@ -1,10 +1,13 @@
 //! `swarm rebalance`
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use swarm_proto::v1::{RebalanceRequest, RebalanceResponse, Task};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
+use crate::judge::{self, Judge};
 use crate::node::wait_until_gone;
 use crate::output::list::table;
 use crate::output::{self, DryRunFormat};
@@ -61,6 +64,9 @@ pub async fn run(flags: Rebalance, daemon: &Daemon) -> Result {
         return Ok(());
     }
     let leaves = |task: &Task| task.moving && moves.iter().any(|one| one.task_id == task.id);
-    wait_until_gone(daemon, leaves, None).await?;
+    let replaced = judge::slots(&wait_until_gone(daemon, leaves, None).await?);
+    Judge::of_restart(daemon)
+        .wait(&replaced, "the tasks have moved", Duration::MAX, true)
+        .await?;
     output::line("Rebalance complete.")
 }

@@ -103,7 +103,7 @@ fn new_nodes(text: &str) -> std::result::Result<NewNodes, String> {
 }
 
 fn as_json(response: &ForecastResponse) -> Value {
-    let task = |task: &TaskForecast| json!({"Name": task.name, "From": task.from, "To": task.to, "PendingReason": task.waits});
+    let task = |task: &TaskForecast| json!({"Name": task.name, "From": task.from, "To": task.to, "PendingReason": task.waits, "LeftBehind": task.left_behind});
     let services = response.services.iter().map(|service| {
         json!({
             "Name": service.name,
@@ -125,7 +125,13 @@ fn line(task: &TaskForecast) -> String {
         (from, "") => format!("{name} on {from} would be removed"),
         ("", to) => format!("{name} would start on {to}"),
         (from, to) if from == to => format!("{name} would be replaced on {to}"),
-        (from, to) => format!("{name} would move from {from} to {to}"),
+        (from, to) if task.left_behind.is_empty() => {
+            format!("{name} would move from {from} to {to}")
+        }
+        (from, to) => format!(
+            "{name} would move from {from} to {to}, and leave behind the data of the bind mount {}",
+            task.left_behind.join(", ")
+        ),
     }
 }
 

@@ -1,10 +1,15 @@
 //! `swarm node set-address`
 
+use std::time::Duration;
+
 use swarm_proto::v1::NodeAddresses;
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output;
+use crate::{output, retry};
+
+/// How long a manager may take to reach a quorum from its new address.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Change the address of this node; it keeps its identity and its running containers
 #[derive(clap::Args, Debug)]
@@ -29,5 +34,15 @@ pub async fn run(flags: SetAddress, daemon: &Daemon) -> Result {
     output::line(&format!(
         "This node's address is now {}.",
         now.advertise_addr
-    ))
+    ))?;
+    if !daemon.is_worker().await? {
+        let read = retry::across_failover(async || daemon.cluster().await);
+        if !matches!(tokio::time::timeout(QUORUM_TIMEOUT, read).await, Ok(Ok(_))) {
+            output::warn(&format!(
+                "WARNING: no quorum of managers has recorded this address yet. If most managers have changed their addresses, run `swarm recover --advertise-addr {}` here, and the `swarm join` that it prints on every other node.",
+                now.advertise_addr
+            ));
+        }
+    }
+    Ok(())
 }

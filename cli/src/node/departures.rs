@@ -1,5 +1,8 @@
 //! Waits for tasks to leave their nodes during a drain or a rebalance, and explains what holds them.
 
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
 use swarm_proto::names::task_short_name;
 use swarm_proto::task_state::{self, is_terminal};
 use swarm_proto::v1::{
@@ -10,7 +13,8 @@ use swarm_proto::v1::{
 use super::halts;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
-use crate::tasks::is_wanted;
+use crate::judge::{self, Judge, Slots};
+use crate::tasks::{created, is_wanted};
 use crate::volume::inventory::{self, Inventory};
 
 /// A node that is being drained.
@@ -42,9 +46,9 @@ impl Departure<'_> {
     /// Returns the names of the volumes that tie the task to `node`, and that are not moving.
     fn volumes(&self, node: &Node, records: &Inventory) -> Vec<String> {
         let task = self.old;
-        let names = (task.named_volumes()).filter_map(|mount| task.volume_name_on(mount, node));
+        let names = (task.recorded_mounts()).filter_map(|mount| task.volume_name_on(mount, node));
         let is_held = |name: &String| {
-            if !node.volumes_recorded {
+            if !node.volumes_recorded && !name.starts_with('/') {
                 // Without records, only the scheduler knows whether volumes are the obstacle.
                 return (self.new).is_some_and(|new| new.diagnosis().cause().is_volume_affinity());
             }
@@ -59,7 +63,7 @@ impl Departure<'_> {
 }
 
 /// Waits until the tasks for which `leaves` returns true have stopped and their replacements are
-/// running. Prints the progress of each task.
+/// running. Prints the progress of each task, and returns the slots for the judge.
 ///
 /// With `drained`, fails once no task can make progress and volumes, failures or a paused update
 /// hold at least one.
@@ -67,7 +71,10 @@ pub async fn wait_until_gone(
     daemon: &Daemon,
     leaves: impl Fn(&Task) -> bool,
     drained: Option<&Drained<'_>>,
-) -> Result {
+) -> Result<Slots> {
+    let judge = Judge::of_restart(daemon);
+    // The history may no longer have a task when its replacement is judged.
+    let replaced = RefCell::new(BTreeSet::new());
     let check = async || {
         let all = ListTasksRequest {
             with_one_offs: true,
@@ -76,22 +83,59 @@ pub async fn wait_until_gone(
         let tasks = daemon.tasks(all).await?;
         let nodes = daemon.nodes(Default::default()).await?;
         let waiting = departures(&tasks, &nodes, &leaves);
-        if drained.is_some() {
+        let replicas = Vec::from_iter(
+            tasks
+                .iter()
+                .filter(|it| leaves(it) && it.slot > 0 && it.run == 0 && !it.is_one_off()),
+        );
+        let has_successor = |old: &&&Task| {
+            tasks
+                .iter()
+                .any(|new| succeeds(new, old) && created(new) > created(old))
+        };
+        (replaced.borrow_mut()).extend(
+            replicas
+                .iter()
+                .filter(has_successor)
+                .map(|it| (it.service_name().to_owned(), it.slot)),
+        );
+        if !waiting.is_empty() {
+            let failed = failed_beside(&judge, &replicas).await?;
             let services = daemon.services(Default::default()).await?;
             let halted = services
                 .iter()
-                .flat_map(|service| halts::find(service, &tasks, &leaves));
-            check_halted(&Vec::from_iter(halted), &tasks, &nodes, &leaves)?;
+                .flat_map(|service| halts::find(service, &tasks, &failed, &leaves));
+            check_halted(
+                &Vec::from_iter(halted),
+                &tasks,
+                &nodes,
+                &leaves,
+                drained.is_some(),
+            )?;
         }
         let id = drained.map(|drained| drained.node_id);
         let node = nodes.iter().find(|node| Some(node.id.as_str()) == id);
         if let Some((drained, node)) = drained.zip(node).filter(|_| are_stuck(&waiting)) {
-            let records = match node.volumes_recorded {
-                true => Inventory::fetch(daemon, inventory::on_node(&node.id)).await?,
-                false => Inventory::default(),
-            };
+            let records =
+                match node.volumes_recorded || waiting.iter().any(|it| it.old.binds_directories) {
+                    true => Inventory::fetch(daemon, inventory::on_node(&node.id)).await?,
+                    false => Inventory::default(),
+                };
             if let Some(mut lines) = held_by_volumes(&waiting, node, &records) {
-                lines.extend_from_slice(&drained.advice);
+                let held = Vec::from_iter(waiting.iter().map(|it| it.volumes(node, &records)));
+                let directories = records.volumes.iter().filter(|it| {
+                    it.is_directory() && held.iter().flatten().any(|name| name == it.name())
+                });
+                lines.extend(
+                    directories
+                        .map(|it| format!("A bind mount does not move: {}.", it.release_advice())),
+                );
+                if held
+                    .iter()
+                    .any(|names| !names.is_empty() && !names.iter().any(|it| it.starts_with('/')))
+                {
+                    lines.extend_from_slice(&drained.advice);
+                }
                 return Err(Failure::Lines(lines));
             }
         }
@@ -103,7 +147,34 @@ pub async fn wait_until_gone(
             false,
             check,
         )
-        .await
+        .await?;
+    Ok(replaced.take())
+}
+
+/// Returns the IDs of the tasks that show the failing slots in the services of the `leaving` tasks.
+async fn failed_beside(judge: &Judge<'_>, leaving: &[&Task]) -> Result<Vec<String>> {
+    let mut services = BTreeMap::new();
+    for task in leaving {
+        let service = services
+            .entry(&task.service_id)
+            .or_insert_with(|| judge::whole(&task.service_id));
+        service.replaced_task_ids.push(task.id.clone());
+    }
+    let response = judge.ask(&Vec::from_iter(services.into_values())).await?;
+    Ok(response
+        .services
+        .into_iter()
+        .flat_map(|it| it.failed_task_ids)
+        .collect())
+}
+
+/// Whether `new` is another replica in the slot of `old`.
+fn succeeds(new: &Task, old: &Task) -> bool {
+    new.id != old.id
+        && old.slot > 0
+        && !old.is_one_off()
+        && !new.is_one_off()
+        && (&new.service_id, new.slot) == (&old.service_id, old.slot)
 }
 
 /// Fails if some tasks are `halted` and no other can make progress.
@@ -112,6 +183,7 @@ fn check_halted(
     tasks: &[Task],
     nodes: &[Node],
     leaves: impl Fn(&Task) -> bool,
+    is_drain: bool,
 ) -> Result {
     if halted.is_empty() {
         return Ok(());
@@ -122,17 +194,20 @@ fn check_halted(
     if !others.is_empty() && !are_stuck(&others) {
         return Ok(());
     }
-    let mut lines = vec!["the drain cannot finish:".to_owned()];
+    let (what, alternative) = match is_drain {
+        true => ("drain", ", or use --force to stop the remaining tasks"),
+        false => ("rebalancing", ""),
+    };
+    let mut lines = vec![format!("the {what} cannot finish:")];
     lines.extend(
         halted
             .iter()
             .map(|(old, why)| format!("  {}: {why}", task_short_name(old))),
     );
     lines.extend(others.iter().map(|one| format!("  {}", one.line())));
-    lines.push(
-        "Fix the cause (see `swarm why SERVICE`), or use --force to stop the remaining tasks."
-            .to_owned(),
-    );
+    lines.push(format!(
+        "Fix the cause (see `swarm why SERVICE`){alternative}."
+    ));
     Err(Failure::Lines(lines))
 }
 
@@ -146,14 +221,9 @@ fn departures<'a>(
         node.is_some_and(|node| node.state() == NodeState::Down)
     };
     let departure = |old: &'a Task| {
-        let same_slot = |new: &&Task| {
-            new.id != old.id
-                && old.slot > 0
-                && !old.is_one_off()
-                && !new.is_one_off()
-                && (&new.service_id, new.slot) == (&old.service_id, old.slot)
-        };
-        let new = tasks.iter().filter(same_slot).find(|new| is_wanted(new));
+        let new = tasks
+            .iter()
+            .find(|new| succeeds(new, old) && is_wanted(new));
         let is_gone = is_terminal(old.state()) || (!is_wanted(old) && is_down(&old.node_id));
         let text = waits_for(old, is_gone, new)?;
         Some(Departure { old, new, text })
@@ -176,6 +246,9 @@ fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
         Some(_) if diagnosis.cause().is_volume_affinity() && is_wanted(old) => Some(format!(
             "keeps running because its replacement cannot start: its volumes are on {holder}"
         )),
+        Some(status) if status.state() == TaskState::Starting && !status.err.is_empty() => {
+            Some(format!("its replacement is starting: {}", status.err))
+        }
         Some(status) if !status.err.is_empty() && is_wanted(old) => Some(format!(
             "keeps running because its replacement cannot start: {} (`node drain --force` stops it and keeps its volumes)",
             status.err

@@ -1,6 +1,6 @@
 //! `swarm node drain`
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use swarm_proto::names::is_attachment;
 use swarm_proto::task_state::is_terminal;
@@ -10,6 +10,7 @@ use super::departures::{Drained, wait_until_gone};
 use super::{change, get};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
+use crate::judge::{self, Judge, Slots};
 use crate::output::human::{parse_duration, show_duration};
 use crate::volume::{inventory, moves};
 use crate::{output, retry};
@@ -66,7 +67,7 @@ pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
         let leaves = |task: &Task| {
             task.node_id == node.id && !is_attachment(task) && !past.contains(&task.id)
         };
-        let limit = flags.timeout.unwrap_or(Duration::MAX);
+        let (limit, began) = (flags.timeout.unwrap_or(Duration::MAX), Instant::now());
         let wait = async {
             match flags.move_volumes {
                 true => moves::until_interrupted(evacuate(daemon, &node, leaves), "NAME").await,
@@ -84,21 +85,32 @@ pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
             }
         };
         let waited = tokio::time::timeout(limit, wait).await;
-        waited.map_err(|_| {
+        let slots = waited.map_err(|_| {
             format!(
                 "{} still has tasks after {}, and the drain continues in the background: use --force to stop the remaining tasks",
                 flags.node,
                 show_duration(limit)
             )
         })??;
+        let (judge, slots) = (Judge::of_restart(daemon), judge::slots(&slots));
+        let running = judge.wait(
+            &slots,
+            "the node is drained",
+            limit.saturating_sub(began.elapsed()),
+            true,
+        );
+        match flags.move_volumes {
+            true => moves::until_interrupted(running, "NAME").await?,
+            false => running.await?,
+        }
     }
     output::line(&flags.node)
 }
 
 /// Moves the node's volumes and waits for its tasks to leave. Fails if a volume cannot move.
-async fn evacuate(daemon: &Daemon, node: &Node, leaves: impl Fn(&Task) -> bool) -> Result {
+async fn evacuate(daemon: &Daemon, node: &Node, leaves: impl Fn(&Task) -> bool) -> Result<Slots> {
     let mut advice = Vec::new();
-    let skipped = moves::evacuate(daemon, &node.id).await?;
+    let (moved, skipped) = moves::evacuate(daemon, &node.id).await?;
     if !skipped.is_empty() {
         advice.push(format!("some volumes cannot leave {}:", node.hostname()));
         advice.extend(skipped.iter().map(|reason| format!("  {reason}")));
@@ -107,9 +119,11 @@ async fn evacuate(daemon: &Daemon, node: &Node, leaves: impl Fn(&Task) -> bool) 
         node_id: &node.id,
         advice,
     };
-    retry::across_failover(async || wait_until_gone(daemon, &leaves, Some(&drained)).await).await?;
+    let replaced =
+        retry::across_failover(async || wait_until_gone(daemon, &leaves, Some(&drained)).await)
+            .await?;
     match skipped.is_empty() {
-        true => Ok(()),
+        true => Ok(&moved | &replaced),
         false => Err(Failure::Lines(drained.advice)),
     }
 }

@@ -1,23 +1,19 @@
 //! Finds the tasks whose drain will not finish without an operator.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use swarm_proto::defaults::UPDATE_MONITOR;
 use swarm_proto::names::task_short_name;
 use swarm_proto::replace::is_up_to_date;
-use swarm_proto::time::{since_epoch, span};
-use swarm_proto::v1::{FailureAction, RestartCondition, Service, Task, TaskState, UpdateState};
+use swarm_proto::v1::{FailureAction, Service, Task, TaskState, UpdateState};
 
 use crate::tasks::is_wanted;
 
-/// Number of restarts after which a failing slot is not expected to recover by itself.
-const RESTARTS_MAX: u32 = 2;
-
 /// Returns the service's leaving tasks that get no working replacement, each with the reason.
+/// `failed` has the IDs of the tasks for which the managers judge their slots as failing.
 pub(super) fn find<'a>(
     service: &Service,
     tasks: &'a [Task],
+    failed: &[String],
     leaves: impl Fn(&Task) -> bool,
 ) -> Vec<(&'a Task, String)> {
     let mut slots: BTreeMap<u64, Vec<&Task>> = BTreeMap::new();
@@ -34,11 +30,14 @@ pub(super) fn find<'a>(
             false => spec.update,
         })
         .unwrap_or_default();
-    let monitor = span(config.monitor.as_ref(), UPDATE_MONITOR);
     let failures: Vec<&Task> = slots
         .values()
         .filter(|slot| slot.iter().any(|task| is_wanted(task) || leaves(task)))
-        .filter_map(|slot| lasting_failure(slot, monitor))
+        .filter_map(|slot| {
+            slot.iter()
+                .copied()
+                .find(|it| failed.contains(&it.id) && it.state() > TaskState::Running)
+        })
         .filter(|task| is_up_to_date(task, service) && !leaves(task))
         .collect();
     #[allow(clippy::cast_precision_loss)] // a ratio of counts
@@ -84,25 +83,6 @@ fn is_update_paused<'a>(service: &Service, mut tasks: impl Iterator<Item = &'a T
     })
 }
 
-/// Returns the slot's latest attempt if it failed within `monitor`, repeatedly or for the last time.
-fn lasting_failure<'a>(slot: &[&'a Task], monitor: Duration) -> Option<&'a Task> {
-    let attempts = slot
-        .iter()
-        .copied()
-        .filter(|task| task.state() >= TaskState::Running);
-    let last = attempts.max_by_key(|task| Some(since_epoch(&task.meta?.created_at?)))?;
-    let is_early = last
-        .running_since
-        .zip(last.meta?.updated_at)
-        .is_none_or(|(from, to)| since_epoch(&to).saturating_sub(since_epoch(&from)) < monitor);
-    let policy = last.policy();
-    let is_lasting = last.restarts >= RESTARTS_MAX
-        || policy.condition() == RestartCondition::None
-        || (1..=u64::from(last.restarts)).contains(&policy.max_attempts);
-    let has_failed = matches!(last.state(), TaskState::Failed | TaskState::Rejected);
-    (has_failed && is_early && is_lasting).then_some(last)
-}
-
 #[cfg(test)]
 mod tests {
     use swarm_proto::v1::{UpdateStatus, Version};
@@ -117,29 +97,28 @@ mod tests {
         }
     }
 
-    fn reasons(service: &Service, tasks: &[Task]) -> Vec<String> {
-        let found = find(service, tasks, |task| task.id.starts_with("old"));
+    fn reasons(service: &Service, tasks: &[Task], failed: &str) -> Vec<String> {
+        let found = find(service, tasks, &[failed.to_owned()], |task| {
+            task.id.starts_with("old")
+        });
         found.into_iter().map(|(_, reason)| reason).collect()
     }
 
     #[test]
-    fn a_replacement_that_keeps_failing_halts_the_drain_until_one_runs() {
-        let mut tasks = vec![
+    fn a_replacement_that_keeps_failing_halts_the_drain() {
+        let tasks = [
             task("old1", 1, 1, TaskState::Running, ""),
             task("old2", 2, 1, TaskState::Running, ""),
             task("new", 1, 2, TaskState::Failed, "exit code 1"),
         ];
-        assert!(reasons(&service(), &tasks).is_empty());
-        tasks[2].restarts = RESTARTS_MAX;
+        assert!(reasons(&service(), &tasks, "").is_empty());
         assert_eq!(
-            reasons(&service(), &tasks),
+            reasons(&service(), &tasks, "new"),
             [
                 "its replacement fails: exit code 1",
                 "keeps running while web.1 is failing"
             ]
         );
-        tasks.push(task("newer", 1, 3, TaskState::Running, ""));
-        assert!(reasons(&service(), &tasks).is_empty());
     }
 
     #[test]
@@ -158,7 +137,7 @@ mod tests {
                 ..service()
             };
             let tasks = [task("old", 1, 1, TaskState::Running, "")];
-            assert_eq!(reasons(&paused, &tasks).is_empty(), blocked);
+            assert_eq!(reasons(&paused, &tasks, "").is_empty(), blocked);
         }
     }
 }

@@ -1,14 +1,15 @@
 //! `swarm node restore`
 
 use serde_json::{Value, json};
-use swarm_proto::v1::VolumeBinding;
+use swarm_proto::v1::{NodeRole, VolumeBinding};
 
 use crate::backup::location::{self, Access};
 use crate::daemon::Daemon;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::output::{self, DryRunFormat};
 use crate::passphrase::Passphrase;
 use crate::recovery::running::Running;
+use crate::tasks::is_wanted;
 use crate::volume::inventory;
 use crate::volume::restore::{Archive, Scope, Step, explain};
 
@@ -84,15 +85,52 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
         .await?;
     errors.extend(restored.errors);
     output::list::finish(&errors)?;
+    check_directories(daemon, &id).await?;
     (flags.running)
         .wait(daemon, |it| restored.services.contains(it.name()))
         .await?;
     if !others.iter().any(is_change) {
         output::line("No volume was restored.")?;
     }
+    let is_manager = inventory::nodes(daemon)
+        .await?
+        .get(&id)
+        .is_some_and(|it| it.role() == NodeRole::Manager);
+    let demote = if is_manager {
+        format!("`swarm node demote {name}` and ")
+    } else {
+        String::new()
+    };
     output::line(&format!(
-        "No task waits for a volume of {name}. If it is still in `swarm node ls`, remove it with `swarm node rm {name}`."
+        "No task waits for a volume of {name}. If it is still in `swarm node ls`, remove it with {demote}`swarm node rm {name}`."
     ))
+}
+
+/// Fails if a replica waits for a bind mount on the lost node.
+async fn check_directories(daemon: &Daemon, node_id: &str) -> Result {
+    let tasks = daemon.tasks(Default::default()).await?;
+    let mut lost = inventory::volumes(daemon, Default::default()).await?;
+    lost.retain(|it| it.is_directory() && it.node_id == node_id);
+    let waits = |slot: &VolumeBinding| {
+        tasks.iter().any(|it| {
+            (it.service_name(), it.slot) == (&slot.service_name, slot.slot)
+                && is_wanted(it)
+                && it.node_id.is_empty()
+                && it.directories().next().is_some()
+        })
+    };
+    let errors = lost
+        .iter()
+        .filter(|it| it.bindings.iter().any(waits))
+        .map(|it| {
+            format!(
+                "no backup includes the bind mount of {}: {}",
+                inventory::slot_names(&it.bindings),
+                it.release_advice()
+            )
+            .into()
+        });
+    output::list::finish(&Vec::<Failure>::from_iter(errors))
 }
 
 fn as_json(step: &Step<'_>) -> Option<Value> {

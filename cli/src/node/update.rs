@@ -3,7 +3,8 @@
 use swarm_proto::keyword::Keyword as _;
 use swarm_proto::v1::{NodeAvailability, NodeRole, NodeSpec};
 
-use super::change;
+use super::promote::wait_for_role;
+use super::{change, get};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
@@ -41,7 +42,18 @@ fn role(text: &str) -> std::result::Result<NodeRole, String> {
 
 /// Updates the settings named by the flags.
 pub async fn run(flags: Update, daemon: &Daemon) -> Result {
+    let awaited = match &flags.role {
+        Some(text) => Some((
+            role(text)?,
+            get(daemon, &flags.node).await?,
+            daemon.info().await?.node_id,
+        )),
+        None => None,
+    };
     change(daemon, &flags.node, |old| changed(old, &flags).map(Some)).await?;
+    if let Some((role, node, own)) = awaited {
+        wait_for_role(daemon, &node, role, &own).await?;
+    }
     output::line(&flags.node)
 }
 

@@ -1,6 +1,6 @@
 //! Refuses the settings of a service that managers of an older release would drop or misread.
 
-use swarm_proto::level::{DEPLOYMENTS, REGIONS, SITES};
+use swarm_proto::level::{DATA, DEPLOYMENTS, REGIONS, SITES};
 use swarm_proto::v1::ServiceSpec;
 
 use crate::daemon::Daemon;
@@ -25,7 +25,9 @@ pub async fn check(daemon: &Daemon, spec: &ServiceSpec) -> Result {
 /// Names a feature of `spec` that older managers lack, with its level.
 fn new_feature(spec: &ServiceSpec) -> Option<(&'static str, u32)> {
     let container = spec.container()?;
-    if spec.routes().iter().any(|it| it.has_site_options()) {
+    if container.mounts.iter().any(|it| it.shared) {
+        Some(("consistency=shared", DATA))
+    } else if spec.routes().iter().any(|it| it.has_site_options()) {
         Some(("these options of routes", SITES))
     } else if spec.prefer_backends != 0 {
         Some(("preferred backends", REGIONS))

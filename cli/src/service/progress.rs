@@ -1,23 +1,30 @@
 //! Waits for a service to converge after `service create`, `update` or `scale`, and shows progress.
 //!
 //! [`wait`] watches the service and its tasks, feeds the events to `tracker`, and draws the
-//! resulting lines on a [`Screen`].
+//! resulting lines on a [`Screen`]. The managers judge when the wait is over.
 
 mod tracker;
 
 use std::time::Duration;
 
-use swarm_proto::v1::{ObjectKind, Service, WatchMessage, WatchRequest};
-use tokio::time::Instant;
+use futures::StreamExt as _;
+use swarm_proto::paging::PAGE_SIZE;
+use swarm_proto::v1::{
+    AssessServicesResponse, ObjectKind, RunVerdict, Service, WatchMessage, WatchRequest,
+};
 use tonic::Streaming;
 
 use self::tracker::Progress;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
+use crate::judge::{self, Judge};
 use crate::output::screen::Screen;
 use crate::tasks::closed_ports;
 use crate::volume_warnings::TaskWarnings;
 use crate::{output, retry};
+
+/// The verdict also depends on nodes and on other services, which the watch leaves out.
+const NODE_RECHECK: Duration = Duration::from_secs(5);
 
 /// Shows progress until the service has converged and stayed stable. `shown` is the name to print
 /// for the service; `quiet` suppresses progress. Ctrl-C stops the wait, not the operation.
@@ -58,90 +65,129 @@ async fn unmounted_volume(service: &Service, daemon: &Daemon) -> Option<String> 
     found.map(|reason| reason.message)
 }
 
-async fn follow(daemon: &Daemon, service: &Service, shown: &str, mut screen: Screen) -> Result {
-    let mut since: Option<Instant> = None;
-    let mut warnings = TaskWarnings::default();
-    loop {
-        let mut progress = Progress::new(service);
-        let mut stream = open(daemon, vec![service.id.clone()]).await?;
-        // The state is incomplete until the watch's initial snapshot has arrived.
-        let mut complete = false;
-        loop {
-            if complete {
-                for text in warnings.unseen(progress.current_tasks()) {
-                    screen.warn(&text);
-                }
-                progress.end().map_err(Failure::Plain)?;
-                let rollback_reason = progress.rollback_reason().map(str::to_owned);
-                if let Some(why) = &rollback_reason {
-                    screen.draw("rollback", &format!("rollback: {why}"))?;
-                }
-                let view = progress.view();
-                for (name, text) in &view.lines {
-                    screen.draw(name, text)?;
-                }
-                let monitor = progress.monitor();
-                match (view.converged, since) {
-                    (true, since)
-                        if monitor.is_zero()
-                            || since.is_some_and(|since| since.elapsed() >= monitor) =>
-                    {
-                        let text = match progress.is_job() {
-                            true => "job complete".to_owned(),
-                            false => format!("verify: Service {shown} converged"),
-                        };
-                        if !progress.awaits_first_run() {
-                            screen.draw("verify", &text)?;
-                        }
-                        return match rollback_reason {
-                            Some(why) => Err(format!("service rolled back: {why}").into()),
-                            None => Ok(()),
-                        };
-                    }
-                    (true, _) => {
-                        let began = *since.get_or_insert_with(Instant::now);
-                        let left = monitor.saturating_sub(began.elapsed()).as_secs_f64().ceil();
-                        // Count down only on a terminal; elsewhere, each second would add a line.
-                        let seconds = if screen.terminal.is_some() {
-                            left
-                        } else {
-                            monitor.as_secs_f64()
-                        };
-                        let text = format!(
-                            "verify: Waiting {seconds} seconds to verify that tasks are stable..."
-                        );
-                        screen.draw("verify", &text)?;
-                    }
-                    (false, Some(_)) => {
-                        since = None;
-                        screen.draw("verify", "verify: Detected task failure")?;
-                    }
-                    (false, None) => {}
-                }
-            }
-            // During the stability check, wake up every full second to update the countdown.
-            let tick =
-                since.map(|since| since + Duration::from_secs(since.elapsed().as_secs() + 1));
-            let message = tokio::select! {
-                message = stream.message() => message,
-                () = tokio::time::sleep_until(tick.unwrap_or_else(Instant::now)), if tick.is_some() => continue,
-            };
-            match message.map_err(Failure::from) {
-                Ok(Some(WatchMessage {
-                    events,
-                    snapshot_done,
-                    ..
-                })) => {
-                    complete |= snapshot_done;
-                    events.into_iter().for_each(|event| progress.take(event));
-                }
-                // The manager disconnected or this client fell behind, so open a new watch.
-                Ok(None) => break,
-                Err(failure) if failure.is_transient() => break,
-                Err(failure) => return Err(failure),
-            }
+async fn follow(daemon: &Daemon, service: &Service, shown: &str, screen: Screen) -> Result {
+    let mut display = Display {
+        progress: Progress::new(service),
+        screen,
+        warnings: TaskWarnings::default(),
+        is_verifying: false,
+    };
+    let (judge, subject) = (Judge::of_update(daemon), [judge::whole(&service.id)]);
+    let mut changes = display.watch(daemon, service).await?;
+    let decided = loop {
+        let looks_converged = display.draw()?;
+        let response = judge.ask(&subject).await?;
+        if response.verdict() != RunVerdict::Undecided {
+            break response;
         }
-        tokio::time::sleep(retry::PAUSE).await;
+        let left = judge::recheck(&response);
+        display.verify(left.filter(|_| looks_converged), looks_converged)?;
+        let pause = left.map_or(NODE_RECHECK, |it| it.min(Duration::from_secs(1)));
+        let mut batches = (&mut changes).ready_chunks(PAGE_SIZE as usize);
+        match tokio::time::timeout(pause, batches.next()).await {
+            Err(_) => {}
+            Ok(Some(batch)) if batch.iter().all(|it| it.is_ok()) => {
+                for event in batch.into_iter().flatten().flat_map(|it| it.events) {
+                    display.progress.take(event);
+                }
+            }
+            // The manager disconnected or this client fell behind.
+            Ok(_) => changes = display.watch(daemon, service).await?,
+        }
+    };
+    // The watch may be behind the verdict.
+    display.watch(daemon, service).await?;
+    display.draw()?;
+    display.finish(&decided, shown)
+}
+
+struct Display {
+    progress: Progress,
+    screen: Screen,
+    warnings: TaskWarnings,
+    is_verifying: bool,
+}
+
+impl Display {
+    /// Opens a watch, and replaces the known tasks with its snapshot.
+    async fn watch(
+        &mut self,
+        daemon: &Daemon,
+        service: &Service,
+    ) -> Result<Streaming<WatchMessage>> {
+        retry::across_failover(async || {
+            let mut stream = open(daemon, vec![service.id.clone()]).await?;
+            self.progress.forget_tasks();
+            loop {
+                let message = stream.message().await?.ok_or(Failure::ConnectionLost)?;
+                message
+                    .events
+                    .into_iter()
+                    .for_each(|event| self.progress.take(event));
+                if message.snapshot_done {
+                    return Ok(stream);
+                }
+            }
+        })
+        .await
+    }
+
+    /// Draws the tasks, and returns whether all of them run. Fails if the managers have given up.
+    fn draw(&mut self) -> Result<bool> {
+        for text in self.warnings.unseen(self.progress.current_tasks()) {
+            self.screen.warn(&text);
+        }
+        self.progress.end().map_err(Failure::Plain)?;
+        if let Some(why) = self.progress.rollback_reason() {
+            self.screen.draw("rollback", &format!("rollback: {why}"))?;
+        }
+        let view = self.progress.view();
+        for (name, text) in &view.lines {
+            self.screen.draw(name, text)?;
+        }
+        Ok(view.converged)
+    }
+
+    /// Shows the time that is `left` of the monitor period. Counts down only on a terminal.
+    fn verify(&mut self, left: Option<Duration>, looks_converged: bool) -> Result {
+        let was_verifying = self.is_verifying;
+        self.is_verifying = looks_converged && (was_verifying || left.is_some());
+        match left.map(|it| it.as_secs_f64().ceil()) {
+            Some(seconds) if !was_verifying || self.screen.terminal.is_some() => self.screen.draw(
+                "verify",
+                &format!("verify: Waiting {seconds} seconds to verify that tasks are stable..."),
+            ),
+            None if was_verifying && !looks_converged => {
+                self.screen.draw("verify", "verify: Detected task failure")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn finish(&mut self, decided: &AssessServicesResponse, shown: &str) -> Result {
+        if decided.services.is_empty() {
+            return Err(format!("service {shown} was removed").into());
+        }
+        if decided.verdict() == RunVerdict::Fails {
+            let why = || {
+                format!(
+                    "service {}; `swarm why {shown}` has details",
+                    decided.failure
+                )
+            };
+            return Err(self.progress.hook_failure().unwrap_or_else(why).into());
+        }
+        let text = match self.progress.is_job() {
+            true => "job complete".to_owned(),
+            false => format!("verify: Service {shown} converged"),
+        };
+        if !self.progress.awaits_first_run() {
+            self.screen.draw("verify", &text)?;
+        }
+        match self.progress.rollback_reason() {
+            Some(why) => Err(format!("service rolled back: {why}").into()),
+            None => Ok(()),
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use swarm_proto::v1::{Service, ServiceSpec};
 
 use super::flags::Common;
 pub use super::flags::Update;
-use super::{change, get, image, progress, rollback, spec};
+use super::{change, get, image, progress, rollback, spec, unmatched};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::{output, volume_warnings};
@@ -30,11 +30,25 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
             id
         };
     }
+    let old = get(daemon, &flags.service).await?.spec.unwrap_or_default();
+    let networks = match flags.network_rm.is_empty() {
+        true => Vec::new(),
+        false => daemon.networks(Default::default()).await?,
+    };
+    let shown = |text: &String| {
+        networks
+            .iter()
+            .find(|it| it.id == *text)
+            .map_or(text.as_str(), |it| it.name())
+            .to_owned()
+    };
+    for text in unmatched::warnings(&old, &mut flags, shown) {
+        output::warn(&text);
+    }
     // Prepare the image once, outside the retry loop, since the registry may be slow.
     let mut prepared: Option<ServiceSpec> = None;
     let mut findings = image::Findings::default();
     if flags.image.is_some() || flags.common.with_registry_auth {
-        let old = get(daemon, &flags.service).await?.spec.unwrap_or_default();
         let wanted = prepared.insert(spec::update(&old, &flags)?);
         if flags.image.is_some() {
             // The new image may support other platforms.

@@ -12,13 +12,13 @@ use swarm_backup::destination::{Destination, Sink, Stream};
 use swarm_backup::encryption::{Encryption, MAGIC};
 use swarm_backup::file::NewFile;
 use swarm_backup::layout::VolumeFile;
-use swarm_backup::selection::{select, unreported};
+use swarm_backup::selection::{omitted_binds, select, unreported};
 use swarm_backup::terms::Terms;
 use swarm_backup::turns::{Turn, Turns};
 use swarm_backup::writer::{Content, Writer};
 use swarm_proto::v1::{
     BackupConsistency, BackupVolumeRequest, ClusterVolume, ListServicesRequest, ListVolumesRequest,
-    Node, VolumeScope,
+    VolumeScope,
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tonic::Request;
@@ -190,7 +190,7 @@ impl Volumes {
             nodes: inventory::nodes(daemon).await?,
             ..Locations::default()
         };
-        warn_of_unreported(known.nodes.values());
+        warn_of_omissions(daemon).await?;
         let services = daemon.services(ListServicesRequest::default()).await?;
         let selection = select(names, &known.volumes, &services, |id| known.nodes.get(id));
         if let Some(name) = selection.unknown.first() {
@@ -234,14 +234,23 @@ impl Volumes {
     }
 }
 
-/// Warns of the nodes whose volumes a backup of the cluster cannot include.
-pub fn warn_of_unreported<'a>(nodes: impl IntoIterator<Item = &'a Node>) {
-    let hostnames = unreported(nodes).join(", ");
+/// Warns of the data that a backup of the cluster cannot include.
+pub async fn warn_of_omissions(daemon: &Daemon) -> Result {
+    let tasks = daemon.tasks(Default::default()).await?;
+    for service in daemon.services(Default::default()).await? {
+        for bind in omitted_binds(&service, &tasks) {
+            output::warn(&format!(
+                "WARNING: the bind mount {bind} is not backed up: use a named volume, or back it up by other means"
+            ));
+        }
+    }
+    let hostnames = unreported(inventory::nodes(daemon).await?.values()).join(", ");
     if !hostnames.is_empty() {
         output::warn(&format!(
             "WARNING: the volumes of these nodes are not backed up until their swarmd is upgraded: {hostnames}"
         ));
     }
+    Ok(())
 }
 
 /// Encrypts the volume's archive to `sink`, which errors call `shown`. Prints and returns the node's

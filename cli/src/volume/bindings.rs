@@ -34,7 +34,7 @@ pub struct Forget {
     /// Do not prompt for confirmation
     #[arg(short, long)]
     force: bool,
-    /// Volume name or ID
+    /// Volume name or ID, or the path of a bound directory
     volume: String,
 }
 

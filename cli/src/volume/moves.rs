@@ -3,7 +3,6 @@
 //! The managers and nodes carry out a move. The CLI only starts it and shows its progress, so it
 //! may exit and attach again at any time.
 
-mod failures;
 mod progress;
 mod restart;
 
@@ -17,11 +16,11 @@ use self::progress::Display;
 use super::inventory::{self, explained, hostname, node_reference, refers_to_node};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
-use crate::output::human::show_duration;
+use crate::judge::{self, Judge, Slots};
 use crate::{output, retry};
 
 /// How long `volume move` waits for the tasks to run again after the volumes have moved.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(600);
 /// The exit status of a process that SIGINT has ended.
 const EXIT_INTERRUPTED: u8 = 130;
 
@@ -76,19 +75,17 @@ pub async fn run(flags: Move, daemon: &Daemon) -> Result {
     let wait = async {
         let ended = display.follow(daemon, vec![started.clone()]).await?;
         check_complete(&ended, &display)?;
-        match tokio::time::timeout(RESTART_TIMEOUT, restart::wait(daemon, &ended, flags.quiet))
+        let slots = judge::slots(&restart::awaited(daemon, &ended).await?);
+        Judge::of_restart(daemon)
+            .wait(&slots, "the data has moved", RESTART_TIMEOUT, flags.quiet)
             .await
-        {
-            Ok(result) => result,
-            Err(_) => Err(not_restarted(daemon, &ended).await),
-        }
     };
     until_interrupted(wait, name).await
 }
 
-/// Moves all volumes that tie tasks to the node, and waits until those tasks run again. Returns the
+/// Moves all volumes that tie tasks to the node. Returns their slots, and the
 /// reasons why the remaining ones cannot move.
-pub async fn evacuate(daemon: &Daemon, node_id: &str) -> Result<Vec<String>> {
+pub async fn evacuate(daemon: &Daemon, node_id: &str) -> Result<(Slots, Vec<String>)> {
     let mut display = Display::new(inventory::nodes(daemon).await?, false);
     let mut moved = Vec::new();
     // The managers may start only some of the moves at a time.
@@ -102,8 +99,7 @@ pub async fn evacuate(daemon: &Daemon, node_id: &str) -> Result<Vec<String>> {
         .await?;
         if batch.moves.is_empty() {
             batch.unused.iter().for_each(|text| output::warn(text));
-            restart::wait(daemon, &moved, false).await?;
-            return Ok(batch.skipped);
+            return Ok((restart::awaited(daemon, &moved).await?, batch.skipped));
         }
         for started in &batch.moves {
             display.announce(started)?;
@@ -115,7 +111,10 @@ pub async fn evacuate(daemon: &Daemon, node_id: &str) -> Result<Vec<String>> {
 }
 
 /// Runs `wait` until Ctrl-C, and then says how to cancel the move of `volume`.
-pub async fn until_interrupted(wait: impl Future<Output = Result>, volume: &str) -> Result {
+pub async fn until_interrupted<T>(
+    wait: impl Future<Output = Result<T>>,
+    volume: &str,
+) -> Result<T> {
     tokio::select! {
         result = wait => result,
         _ = tokio::signal::ctrl_c() => {
@@ -147,17 +146,6 @@ fn check_complete(ended: &[VolumeMove], display: &Display) -> Result {
         lines if lines.is_empty() => Ok(()),
         lines => Err(Failure::Lines(lines)),
     }
-}
-
-/// Builds the error for tasks that have not restarted in time.
-async fn not_restarted(daemon: &Daemon, moved: &[VolumeMove]) -> Failure {
-    let mut lines = vec![format!(
-        "the data has moved, but not all tasks are running after {}",
-        show_duration(RESTART_TIMEOUT)
-    )];
-    lines.extend(restart::pending(daemon, moved).await.unwrap_or_default());
-    lines.push("They keep trying to start; `swarm why SERVICE` has details.".to_owned());
-    Failure::Lines(lines)
 }
 
 async fn cancel(volume: &VolumeRef, daemon: &Daemon) -> Result {

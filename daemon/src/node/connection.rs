@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::{Node, not_in_swarm};
 use crate::member::Membership;
-use crate::timing::CONNECT_TIMEOUT;
+use crate::timing::{CONNECT_TIMEOUT, RECORD_TIMEOUT};
 
 /// The agent's attempts to connect, which can be awaited without the membership lock.
 struct Attempts {
@@ -41,7 +41,7 @@ impl Attempts {
         }
     }
 
-    /// Returns once there is a session. Fails with the cause and a remedy.
+    /// Returns once there is a session and the node is Ready. Fails with the cause and a remedy.
     async fn outcome(&mut self) -> Result<(), String> {
         // With a mismatch, the first failure shows that nothing forwards the advertised address.
         let is_first_final = self.mismatch.is_some() && self.is_alone;
@@ -51,10 +51,12 @@ impl Attempts {
                 || (is_first_final && state.last_error.is_some())
         };
         let _ = tokio::time::timeout(CONNECT_TIMEOUT, self.session.wait_for(is_decided)).await;
-        let state = self.session.borrow();
-        if state.manager.is_some() {
+        if self.session.borrow().manager.is_some() {
+            let is_ready = |state: &SessionState| state.node().is_some_and(|node| node.is_ready());
+            let _ = tokio::time::timeout(RECORD_TIMEOUT, self.session.wait_for(is_ready)).await;
             return Ok(());
         }
+        let state = self.session.borrow();
         let cause = state
             .last_error
             .as_deref()

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context as _;
-use swarm_proto::v1::{LeaveClusterResponse, NodeRole};
+use swarm_proto::v1::{self, LeaveClusterResponse, NodeRole};
 use swarm_runtime::RuntimeError;
 use swarm_sys::owner::Owner;
 use tonic::Status;
@@ -13,7 +13,7 @@ use crate::member::Membership;
 use crate::raft_dir::Reason;
 use crate::router::{COPY, NOT_IN_A_SWARM};
 use crate::settings::Settings;
-use crate::timing::CLEANUP_TIMEOUT;
+use crate::timing::{CLEANUP_TIMEOUT, RECORD_TIMEOUT};
 
 const LEAVING_LAST: &str = "You are attempting to leave the swarm on a node that is participating \
                             as a manager. Removing the last manager erases all current state of \
@@ -30,6 +30,7 @@ impl Node {
     /// # Errors
     /// Fails if the node is not in a swarm, or is a manager and `force` is not set.
     pub async fn leave(&self, force: bool) -> Result<LeaveClusterResponse, Status> {
+        let is_demoted = !force && self.is_demoted().await;
         let mut slot = self.member.write().await;
         self.check_data_dir(slot.as_ref())?;
         match (slot.is_some(), self.is_locked()) {
@@ -40,6 +41,7 @@ impl Node {
             _ => {}
         }
         if !force
+            && !is_demoted
             && let Some(member) = &*slot
             && member.identity.role() == NodeRole::Manager
         {
@@ -51,6 +53,33 @@ impl Node {
             }));
         }
         self.depart(&mut slot).await
+    }
+
+    /// Waits for a demotion in progress, and returns whether the managers have completed it. The node's
+    /// certificate follows only later.
+    async fn is_demoted(&self) -> bool {
+        let Some(mut session) = self
+            .member
+            .read()
+            .await
+            .as_ref()
+            .map(|it| it.agent.session())
+        else {
+            return false;
+        };
+        let is_pending = |node: &v1::Node| {
+            node.role() == NodeRole::Manager
+                && node
+                    .spec
+                    .iter()
+                    .any(|it| it.desired_role() == NodeRole::Worker)
+        };
+        let settled = session.wait_for(|state| !state.node().is_some_and(is_pending));
+        let _ = tokio::time::timeout(RECORD_TIMEOUT, settled).await;
+        session
+            .borrow()
+            .node()
+            .is_some_and(|it| it.role() == NodeRole::Worker && it.manager_status.is_none())
     }
 
     /// Whether both this machine and another have been the node, so that their logs may differ.

@@ -223,7 +223,7 @@ impl From<&v1::Mount> for Mount {
             source: mount.source.clone(),
             target: mount.target.clone(),
             read_only: mount.read_only,
-            consistency: mount.consistency().word().to_owned(),
+            consistency: mount.consistency_option().to_owned(),
             bind_options: non_default(BindOptions {
                 propagation: mount.bind_propagation.clone(),
                 non_recursive: mount.bind_recursive == "disabled",
@@ -277,6 +277,8 @@ impl TryFrom<Mount> for v1::Mount {
             bind if bind.read_only_force_recursive => "readonly",
             _ => "",
         };
+        let (shared, consistency) =
+            v1::MountConsistency::parse(&mount.consistency).unwrap_or_default();
         Ok(Self {
             r#type: kind.into(),
             source: mount.source,
@@ -293,9 +295,8 @@ impl TryFrom<Mount> for v1::Mount {
             tmpfs_size_bytes: tmpfs.size_bytes,
             tmpfs_mode: tmpfs.mode,
             tmpfs_options: tmpfs.joined_options()?,
-            consistency: v1::MountConsistency::parse(&mount.consistency)
-                .unwrap_or_default()
-                .into(),
+            shared,
+            consistency,
         })
     }
 }

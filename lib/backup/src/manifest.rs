@@ -117,6 +117,8 @@ pub struct Lineage {
     ancestors: Vec<(String, u64)>,
     /// Pairs of a service's name and a slot.
     slots: Vec<(String, u64)>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    slot_hostnames: BTreeMap<String, String>,
     /// The ID of the cluster; empty if the volume's node knew of no slots.
     cluster: String,
     /// Pairs of an epoch and a log index: first the backup's, then the ends of the earlier epochs.
@@ -138,6 +140,7 @@ impl Lineage {
             ancestors: ancestors.map(|it| (it.volume_id, it.serial)).collect(),
             slots: slots.map(|it| (it.service_name, it.slot)).collect(),
             history: history.collect(),
+            slot_hostnames: claim.slot_hostnames,
             cluster: claim.as_of.map(|at| at.cluster_id).unwrap_or_default(),
         }
     }
@@ -150,6 +153,7 @@ impl Lineage {
             ancestors: (ancestors.map(|(volume_id, serial)| VolumeAncestor { volume_id, serial }))
                 .collect(),
             first_serial: self.first_serial,
+            slot_hostnames: self.slot_hostnames.clone(),
         }
     }
 

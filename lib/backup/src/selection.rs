@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::defaults::{BACKUP_AFTER_LABEL, BACKUP_BEFORE_LABEL, BACKUP_PAUSE_LABEL};
 use swarm_proto::level;
-use swarm_proto::v1::{BackupConsistency, ClusterVolume, Node, Service, VolumeScope};
+use swarm_proto::v1::{BackupConsistency, ClusterVolume, Node, Service, Task, VolumeScope};
 
 /// With the value "false" on a volume or a service, excludes the volume unless it is named.
 const INCLUDE_LABEL: &str = "swarm.backup";
@@ -47,6 +47,19 @@ pub fn unreported<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Vec<&'a str>
     hostnames
 }
 
+/// Describes the service's data in bind mounts, which no backup includes, unless a label excludes the
+/// service anyway.
+pub fn omitted_binds<'a>(
+    service: &Service,
+    tasks: impl IntoIterator<Item = &'a Task>,
+) -> Vec<String> {
+    let binds = service.local_directories(tasks).into_iter();
+    let binds = binds.filter(|_| !is_false(service.labels(), INCLUDE_LABEL));
+    binds
+        .map(|it| format!("{} of service {}", it.source, service.name()))
+        .collect()
+}
+
 /// The volumes that a backup of the cluster covers.
 #[derive(Debug, Default)]
 pub struct Selection<'a> {
@@ -77,7 +90,7 @@ pub fn select<'a>(
             && (volume.bindings.is_empty() || users.any(|name| !excluded.contains(name)))
     };
     let mut chosen = Vec::new();
-    for volume in volumes {
+    for volume in volumes.into_iter().filter(|it| !it.is_directory()) {
         let is_wanted = match names.is_empty() {
             true => is_default(volume),
             false => names.iter().any(|name| name == volume.name()),

@@ -254,6 +254,10 @@ pub const TABLE: &[(&str, Allowed)] = &[
         Allowed::ManagerOrLocal(Deploy),
     ),
     (
+        "/swarm.v1.Control/AssessServices",
+        Allowed::ManagerOrLocal(Read),
+    ),
+    (
         "/swarm.v1.Control/GetStackHistory",
         Allowed::ManagerOrLocal(Read),
     ),

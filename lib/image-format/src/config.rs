@@ -45,6 +45,18 @@ pub fn declared_volumes(config: &[u8]) -> Vec<String> {
     volumes.map_or_else(Vec::new, |volumes| volumes.keys().cloned().collect())
 }
 
+/// Returns the TCP ports that an image declares with `EXPOSE`, given its configuration as JSON.
+pub fn exposed_ports(config: &[u8]) -> Vec<u16> {
+    let config: serde_json::Value = serde_json::from_slice(config).unwrap_or_default();
+    let ports = config["config"]["ExposedPorts"]
+        .as_object()
+        .into_iter()
+        .flatten();
+    ports
+        .filter_map(|(port, _)| port.trim_end_matches("/tcp").parse().ok())
+        .collect()
+}
+
 /// The image's default process settings.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -60,6 +60,8 @@ struct SlotState {
     runs: bool,
     waits: String,
     cause: Cause,
+    /// The bound directories with data on its node.
+    directories: Vec<String>,
 }
 
 /// The placement of each replica, keyed by service ID and then by slot number or, for a global
@@ -88,7 +90,12 @@ fn slots(state: &State) -> Slots {
             }
             _ => (KEPT.to_owned(), Cause::NotReplaced),
         };
+        let directories =
+            (task.written_mounts()).filter(|it| it.has_local_data(task.mount_facts()));
         *slot = SlotState {
+            directories: directories
+                .filter_map(|it| task.volume_name_on(it, state.node(&task.node_id)?))
+                .collect(),
             task: task.id.clone(),
             name: display::task(state, task),
             node: task.node_id.clone(),
@@ -202,7 +209,11 @@ fn compare(state: &State, before: &Slots, after: &Slots) -> Vec<ServiceForecast>
             if same {
                 continue;
             }
+            let left = then.filter(|then| now.runs && then.node != now.node);
             tasks.push(TaskForecast {
+                left_behind: left
+                    .map(|then| then.directories.clone())
+                    .unwrap_or_default(),
                 name: now.name.clone(),
                 from: then.map_or_else(String::new, |then| host(&then.node)),
                 to: if now.runs {

@@ -20,7 +20,9 @@ mod encryption;
 mod findings;
 mod hosts;
 mod jobs;
+mod kills;
 mod managers;
+mod mounts;
 mod networks;
 mod nodes;
 mod notifications;
@@ -65,6 +67,8 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     encryption::check(state, &mut found);
     volumes::check(state, &mut found);
     let running = services::check(view, facts, &mut found);
+    mounts::check(state, &mut found);
+    kills::check(view, &mut found);
     routes::check(view, facts, &mut found);
     backups::check(state, &mut found);
     notifications::check(state, &mut found);

@@ -88,12 +88,25 @@ pub(crate) fn of_finding(finding: &Finding) -> Notice {
         },
         code: finding.code.clone(),
         subject,
-        text: bounded(without_output(&finding.text), TEXT_MAX),
+        text: bounded(&text_of(finding), TEXT_MAX),
         advice: bounded(&finding.advice, ADVICE_MAX),
         is_error: finding.severity() == Severity::Error,
         objects: (objects.take(OBJECTS_MAX).map(|(_, it)| it.id.clone())).collect(),
         is_outage,
         ..Notice::default()
+    }
+}
+
+/// Returns the finding's text; for a node that is down, with the services that this affects.
+fn text_of(finding: &Finding) -> String {
+    let text = without_output(&finding.text);
+    let services = finding
+        .affected
+        .iter()
+        .filter(|it| it.kind() == ObjectKind::Service);
+    match Vec::from_iter(services.map(|it| it.name.as_str())).join(", ") {
+        names if names.is_empty() || Code::of(finding) != Some(Code::NodeDown) => text.to_owned(),
+        names => format!("{text}; it affects {names}"),
     }
 }
 

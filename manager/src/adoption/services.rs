@@ -312,6 +312,7 @@ impl Adoption {
             spec_version: newest.spec_version,
             endpoint: Some(endpoint),
             volume_claims: newest.volume_claims.clone(),
+            binds_directories: newest.binds_directories,
             revision: 1,
             revised_at: newest.meta.and_then(|meta| meta.created_at),
             ..Service::default()

@@ -7,24 +7,24 @@ use swarm_identity::{Caller, principal_of};
 use swarm_proto::metadata::with_warnings;
 use swarm_proto::v1::control_server::Control as ControlApi;
 use swarm_proto::v1::{
-    Cluster, ClusterContainer, Config, CreateClientCertificateRequest,
-    CreateClientCertificateResponse, CreateClusterContainerRequest, CreateFileRequest,
-    CreateNetworkRequest, CreateRunRequest, CreateServiceRequest, CreateServiceResponse,
-    GetClusterRequest, GetFileRequest, GetJoinTokensRequest, GetNetworkRequest, GetNodeRequest,
-    GetServiceRequest, GetStackHistoryRequest, GetStateMarkRequest, GetTaskRequest,
-    GetUnlockKeyRequest, JoinTokens, ListClusterContainersRequest, ListClusterContainersResponse,
-    ListConfigsResponse, ListFilesRequest, ListNetworksRequest, ListNetworksResponse,
-    ListNodesRequest, ListNodesResponse, ListSecretsResponse, ListServicesRequest,
-    ListServicesResponse, ListTasksRequest, ListTasksResponse, Network, NetworkDetail, Node,
-    RebalanceRequest, RebalanceResponse, RemoveClusterContainerRequest,
-    RemoveClusterContainerResponse, RemoveFileRequest, RemoveFileResponse, RemoveNetworkRequest,
-    RemoveNetworkResponse, RemoveNodeRequest, RemoveNodeResponse, RemoveServiceRequest,
-    RemoveServiceResponse, RevokeClientCertificateRequest, RevokeClientCertificateResponse,
-    RollbackServiceRequest, RotateJoinTokenRequest, RotateRootRequest, ScheduleBackupsRequest,
-    Secret, Service, ServiceHistory, StackHistory, StackPart, StackPlan, StateMark, Task,
-    UndoStackRequest, UnlockKey, UpdateClusterContainerRequest, UpdateClusterRequest,
-    UpdateFileRequest, UpdateNetworkRequest, UpdateNodeRequest, UpdateRunRequest,
-    UpdateServiceRequest, WatchRequest,
+    AssessServicesRequest, AssessServicesResponse, Cluster, ClusterContainer, Config,
+    CreateClientCertificateRequest, CreateClientCertificateResponse, CreateClusterContainerRequest,
+    CreateFileRequest, CreateNetworkRequest, CreateRunRequest, CreateServiceRequest,
+    CreateServiceResponse, GetClusterRequest, GetFileRequest, GetJoinTokensRequest,
+    GetNetworkRequest, GetNodeRequest, GetServiceRequest, GetStackHistoryRequest,
+    GetStateMarkRequest, GetTaskRequest, GetUnlockKeyRequest, JoinTokens,
+    ListClusterContainersRequest, ListClusterContainersResponse, ListConfigsResponse,
+    ListFilesRequest, ListNetworksRequest, ListNetworksResponse, ListNodesRequest,
+    ListNodesResponse, ListSecretsResponse, ListServicesRequest, ListServicesResponse,
+    ListTasksRequest, ListTasksResponse, Network, NetworkDetail, Node, RebalanceRequest,
+    RebalanceResponse, RemoveClusterContainerRequest, RemoveClusterContainerResponse,
+    RemoveFileRequest, RemoveFileResponse, RemoveNetworkRequest, RemoveNetworkResponse,
+    RemoveNodeRequest, RemoveNodeResponse, RemoveServiceRequest, RemoveServiceResponse,
+    RevokeClientCertificateRequest, RevokeClientCertificateResponse, RollbackServiceRequest,
+    RotateJoinTokenRequest, RotateRootRequest, ScheduleBackupsRequest, Secret, Service,
+    ServiceHistory, StackHistory, StackPart, StackPlan, StateMark, Task, UndoStackRequest,
+    UnlockKey, UpdateClusterContainerRequest, UpdateClusterRequest, UpdateFileRequest,
+    UpdateNetworkRequest, UpdateNodeRequest, UpdateRunRequest, UpdateServiceRequest, WatchRequest,
 };
 use swarm_proto::v1::{
     ListCertificatesRequest, ListCertificatesResponse, RenewCertificateRequest, RouteCertificate,
@@ -228,6 +228,7 @@ control_api! {
     changed_by create_config(CreateFileRequest) -> Config;
     changed_by deploy_stack(Streaming<StackPart>) -> StackPlan;
     changed_by undo_stack(UndoStackRequest) -> StackPlan;
+    seen_by assess_services(AssessServicesRequest) -> AssessServicesResponse;
     seen_by get_stack_history(GetStackHistoryRequest) -> StackHistory;
     seen_by list_cluster_containers(ListClusterContainersRequest) -> ListClusterContainersResponse;
     changed_by create_cluster_container(CreateClusterContainerRequest) -> ClusterContainer;

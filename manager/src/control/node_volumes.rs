@@ -165,6 +165,7 @@ impl NodeVolumesApi for NodeVolumes {
         request: Request<BindVolumeRequest>,
     ) -> Result<Response<BindVolumeResponse>, Status> {
         let node_id = node_of(&request)?;
+        let task_id = request.get_ref().task_id.clone();
         let bind = Bind::new(request.into_inner())?;
         let decide = |state: &State, node: &Node| {
             let mut verdict = bind.decide(state, node)?;
@@ -182,7 +183,16 @@ impl NodeVolumesApi for NodeVolumes {
                 (None, true)
             }
         };
-        Ok(Response::new(BindVolumeResponse { warning, duplicate }))
+        let state = self.control.consensus.store().state();
+        let kept_hostname = state
+            .task(&task_id)
+            .map(|it| it.kept_hostname.clone())
+            .unwrap_or_default();
+        Ok(Response::new(BindVolumeResponse {
+            warning,
+            duplicate,
+            kept_hostname,
+        }))
     }
 
     type WatchVolumesStream = BoxStream<'static, Result<VolumeAssignments, Status>>;

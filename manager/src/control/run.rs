@@ -156,7 +156,7 @@ fn admit(state: &State, task: &Task) -> Result<(), Status> {
     match other_writer(state, task) {
         None => Ok(()),
         Some((other, mount)) => Err(Status::failed_precondition(format!(
-            "task {} writes to {}, which a second writer could corrupt: add --no-volumes, scale {name} to 0 first, or allow both with the mount option `consistency=overlap`",
+            "task {} writes to {}, which a second writer could corrupt: use `swarm exec {name}`, add --no-volumes, scale {name} to 0 first, or allow both with the mount option `consistency=overlap`",
             task_short_name(other),
             mount.source
         ))),

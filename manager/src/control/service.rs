@@ -31,7 +31,7 @@ use super::{
 };
 use crate::orchestrator::convergence::history_mark;
 use crate::orchestrator::view::is_lost;
-use crate::volumes::overlap;
+use crate::volumes::{directories, overlap};
 
 /// The valid values of the `mode` filter.
 const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"];
@@ -231,6 +231,7 @@ pub(super) fn creation(
         id,
         revision: revisions::first(state),
         protects_mounts: overlap::protects(state, None, &spec),
+        binds_directories: directories::binds(state, None, &spec),
         spec: Some(spec),
         ..Service::default()
     };
@@ -274,6 +275,7 @@ pub(super) fn change(
     let only_scaled = revisions::is_scaled(&old, &spec);
     let new = Service {
         protects_mounts: overlap::protects(state, Some(&old), &spec),
+        binds_directories: directories::binds(state, Some(&old), &spec),
         spec: Some(spec),
         revision,
         rolled_back: old.rolled_back && revision == old.revision,

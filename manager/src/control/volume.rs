@@ -8,17 +8,17 @@ use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::volume_control_server::{VolumeControl, VolumeControlServer};
 use swarm_proto::v1::{
     AdoptVolumeRequest, ClusterVolume, ForgetVolumeRequest, ForgetVolumeResponse,
-    GetBackupCredentialsRequest, GetVolumeWarningsRequest, GetVolumeWarningsResponse,
+    GetBackupCredentialsRequest, GetVolumeWarningsRequest, GetVolumeWarningsResponse, ImageVolumes,
     ListVolumesRequest, ListVolumesResponse, Object, ObjectKind, PlaceVolumeRequest,
     PlaceVolumeResponse, RecordBackupRequest, RecordBackupResponse, S3Credentials, Service,
-    StoreAction, object,
+    StoreAction, Transaction, object,
 };
 use swarm_store::State;
 use tonic::{Code, Request, Response, Status};
 
 use super::page::Page;
 use super::{Control, bounded, error, found, rights, service, written};
-use crate::volumes::{admin, lookup, options, overlap, restore, warnings};
+use crate::volumes::{admin, directories, lookup, options, overlap, restore, rivals, warnings};
 
 /// Maximum attempts of a write that conflicts with concurrent changes to volume records.
 const ATTEMPTS: usize = 10;
@@ -28,6 +28,8 @@ const PAGE_SIZE: u32 = 1000;
 const SERVICES_MAX: usize = 10_000;
 /// Maximum number of `VOLUME` paths of one image that are examined for warnings.
 const PATHS_MAX: usize = 256;
+/// Maximum number of other services whose images are looked up for the warnings about one service.
+const RIVALS_MAX: usize = 8;
 
 impl Control {
     /// Returns the gRPC service for users' requests about volumes.
@@ -86,15 +88,21 @@ impl Control {
         Ok(())
     }
 
-    /// Returns the warnings about concurrent writers that the services would have after `actions`.
+    /// Returns the [`data_warnings`] that the services would have after `actions`.
     pub(super) fn writer_warnings(
         &self,
         state: &Arc<State>,
         actions: &[StoreAction],
     ) -> Vec<String> {
-        let seen = self.in_scope(state);
+        let transaction = Transaction {
+            actions: actions.to_vec(),
+            ..Transaction::default()
+        };
+        let after = state.apply(state.index() + 1, &transaction);
+        let seen =
+            self.in_scope(&after.map_or_else(|_| Arc::clone(state), |it| Arc::new(it.state)));
         written_services(actions)
-            .flat_map(|service| overlap::warnings(&seen, service, None))
+            .flat_map(|service| data_warnings(&seen, service, &[]))
             .collect()
     }
 
@@ -104,6 +112,38 @@ impl Control {
             None => Arc::clone(state),
         }
     }
+}
+
+/// Returns the warnings about concurrent writers, and about data that a move would leave behind.
+fn data_warnings(state: &State, service: &Service, images: &[ImageVolumes]) -> Vec<String> {
+    let declared = |service: &Service| {
+        let image = &service.container()?.image;
+        let known = images
+            .iter()
+            .take(SERVICES_MAX)
+            .find(|it| it.image == *image)?;
+        Some(&known.paths[..known.paths.len().min(PATHS_MAX)])
+    };
+    let (name, own) = (service.name(), declared(service));
+    let mut all = overlap::warnings(state, service, own);
+    if let Some(rival) = rivals::find(state, service, declared) {
+        all.push(format!(
+            "service {name}: {}: {}",
+            rival.text,
+            rivals::REMEDY
+        ));
+    }
+    if let Some(text) = directories::left_behind(state, service, own.unwrap_or_default()) {
+        let doubt = match own.is_none() && service.binds_directories {
+            true => ", unless that holds a VOLUME of the image",
+            false => "",
+        };
+        all.push(format!(
+            "service {name}: {text}{doubt}: {}",
+            directories::REMEDY
+        ));
+    }
+    all
 }
 
 fn written_services(actions: &[StoreAction]) -> impl Iterator<Item = &Service> {
@@ -170,18 +210,19 @@ impl VolumeControl for Control {
                 warnings.extend(warnings::of_service(&state, service));
                 let spec = service.spec.iter();
                 warnings.extend(spec.flat_map(|spec| super::binds::warnings(&state, spec)));
-                let task = service.task_spec();
-                let image = task.and_then(|task| Some(&task.container.as_ref()?.image));
-                let mut known = request.get_ref().images.iter().take(SERVICES_MAX);
-                let declared = known.find(|known| Some(&known.image) == image);
-                let declared =
-                    declared.map(|known| &known.paths[..known.paths.len().min(PATHS_MAX)]);
-                warnings.extend(overlap::warnings(&state, service, declared));
-                images.extend(
-                    image
-                        .filter(|_| overlap::depends_on_image(service))
-                        .cloned(),
+                warnings.extend(data_warnings(&state, service, &request.get_ref().images));
+                let others = Vec::from_iter(
+                    rivals::sharing(&state, service)
+                        .map(|it| it.1)
+                        .take(RIVALS_MAX),
                 );
+                if overlap::depends_on_image(service)
+                    || service.binds_directories
+                    || !others.is_empty()
+                {
+                    let all = others.into_iter().chain([&**service]);
+                    images.extend(all.filter_map(|it| Some(it.container()?.image.clone())));
+                }
             }
         }
         let images = images.into_iter().collect();

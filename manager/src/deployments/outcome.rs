@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use swarm_proto::TaskId;
-use swarm_proto::rollout::{Assessment, Phase, failure, worst};
+use swarm_proto::defaults::STACK_LABEL;
+use swarm_proto::rollout::{Assessment, Phase, failure, is_being_removed, worst};
 use swarm_proto::time::span;
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::{DeployedService, DeploymentOutcome, StackRevision};
 use swarm_store::State;
 
 use super::records::{self, Verdict};
-use super::services::{assess, deployed, unrestored_files};
-use crate::orchestrator;
+use super::services::{deployed, unrestored_files};
+use crate::orchestrator::is_reconciled;
 
 /// Time that a rollback gets, unless the deployment's timeout is longer.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(600);
@@ -33,22 +33,28 @@ pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Du
         timeout = timeout.max(Some(ROLLBACK_TIMEOUT));
     }
     let services = awaited(state, head, rollout.reverted);
-    let all: Vec<Assessment> = services.iter().map(|one| assess(state, one, now)).collect();
+    let all: Vec<Assessment> = services.iter().map(|one| one.assess(state, now)).collect();
     let last = worst(&all).cloned().unwrap_or_default();
     // The verdict describes what the failure actions of held services leave behind.
     let is_deciding = |one: &DeployedService| {
         let status = state
             .service(&one.id)
             .and_then(|it| it.update_status.as_ref());
-        status.is_some_and(|it| it.blocked) && !is_reconciled(state, one, now)
+        status.is_some_and(|it| it.blocked) && !is_reconciled(state, &one.id, now)
     };
     let failed =
         failure(&all).filter(|_| rollout.rollback_on_failure || !services.iter().any(is_deciding));
     let (why, task_id) = if let Some(failed) = failed {
         (failed.text.clone(), failed.task_id.clone())
     } else if last.phase <= Phase::Superseded
-        && services.iter().all(|one| is_reconciled(state, one, now))
+        && services
+            .iter()
+            .all(|one| is_reconciled(state, &one.id, now))
     {
+        // A slow stop delays the outcome, but is no failure.
+        if timeout.is_none_or(|it| age < it) && has_surplus(state, &head.stack) {
+            return Next::Wait(timeout.map(|it| it.saturating_sub(age)));
+        }
         return Next::Conclude(match last.phase {
             _ if rollout.reverted => Verdict::new(DeploymentOutcome::RolledBack, None),
             Phase::Done => Verdict::new(DeploymentOutcome::Succeeded, None),
@@ -105,10 +111,13 @@ fn awaited(state: &State, head: &StackRevision, is_reverted: bool) -> Vec<Deploy
         .collect()
 }
 
-/// Whether the orchestrator has caught up. Until then, a new global service or one with new
-/// constraints looks converged.
-fn is_reconciled(state: &State, service: &DeployedService, now: Duration) -> bool {
-    orchestrator::decide(state, &service.id, now, &mut || TaskId::from("unused"))
-        .groups
-        .is_empty()
+/// Whether a task that the stack no longer has is still stopping.
+fn has_surplus(state: &State, stack: &str) -> bool {
+    state.tasks().any(|task| {
+        let mut labels = task
+            .service_annotations
+            .iter()
+            .flat_map(|it| it.labels.get(STACK_LABEL));
+        labels.any(|it| it == stack) && is_being_removed(state, task)
+    })
 }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use swarm_proto::replace::is_up_to_date;
-use swarm_proto::rollout::{Assessment, Phase};
+use swarm_proto::rollout::Phase;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
-    DeployedService, ObjectKind, Service, ServiceRevision, ServiceSpec, Task, TaskState,
+    DeployedService, ObjectKind, Service, ServiceRevision, ServiceSpec, TaskState,
 };
 use swarm_store::{State, files_of};
 
@@ -15,18 +15,6 @@ use crate::orchestrator::view::{created_at, is_good, is_live};
 /// Describes the service's current version.
 pub(crate) fn deployed(state: &State, service: &Service) -> DeployedService {
     DeployedService::of(service, state.services().map(|other| &**other))
-}
-
-pub(crate) fn assess(state: &State, wanted: &DeployedService, now: Duration) -> Assessment {
-    let tasks: Vec<&Task> = state
-        .all_tasks_of_service(&wanted.id)
-        .map(|task| &**task)
-        .collect();
-    wanted.assess(
-        state.service(&wanted.id).map(|service| &**service),
-        &tasks,
-        now,
-    )
 }
 
 /// Whether the service is a job or a one-shot service. The restart policy alone does not tell,
@@ -42,7 +30,7 @@ pub(crate) fn runs_once(state: &State, service: &Service) -> bool {
 /// Whether a deployment of the service's current spec can succeed only with new tasks.
 pub(crate) fn needs_retry(state: &State, service: &Service, now: Duration) -> bool {
     let mut tasks = state.tasks_of_service(&service.id);
-    match assess(state, &deployed(state, service), now).phase {
+    match deployed(state, service).assess(state, now).phase {
         Phase::Failed => true,
         Phase::Failing => !tasks.any(|task| is_good(task) && is_up_to_date(task, service)),
         _ => unrestored_files(state, service).is_some(),

@@ -82,7 +82,7 @@ pub(crate) fn evacuate(state: &State, source: &Node, now: Duration) -> Evacuatio
         let (name, set) = (volume.name(), users.set_of(vec![volume]));
         let host = source.hostname();
         if set.followers.is_empty() {
-            plan.unused.extend((!volume.missing).then(|| format!(
+            plan.unused.extend((!volume.missing && !volume.is_directory()).then(|| format!(
                 "volume {name} stays on {host}: no service uses it; to move it anyway, run `swarm volume move {name} NODE --from {host}`"
             )));
             continue;
@@ -151,6 +151,10 @@ impl<'a> Planner<'a> {
         Err(match (volume.scope(), moving) {
             (VolumeScope::Shared, _) => "is shared, so it ties no task to a node".to_owned(),
             (VolumeScope::Ephemeral, _) => "is ephemeral, so it ties no task to a node".to_owned(),
+            _ if volume.is_directory() => format!(
+                "is a bind mount, whose data swarm does not move: {}",
+                volume.release_advice()
+            ),
             _ if volume.missing => format!("is missing on {}", volume.hostname),
             _ if !volume.details.iter().all(is_plain) => {
                 "has a plugin or mount options, so swarm does not manage its data".to_owned()

@@ -73,7 +73,7 @@ impl<'a> Users<'a> {
     /// Records the local volumes that the task mounts on the node.
     fn add(&mut self, service: &'a Service, task: &Task) {
         let (state, node) = (self.state, self.node);
-        for mount in task.named_volumes() {
+        for mount in task.recorded_mounts() {
             let name = task.volume_name_on(mount, node).unwrap_or_default();
             let volumes = state.volumes_named(&name).filter(|volume| {
                 volume.node_id == node.id

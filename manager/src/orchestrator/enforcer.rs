@@ -129,7 +129,7 @@ pub(crate) fn must_leave(state: &State, task: &Task, constraints: &[Constraint])
 
 /// Whether the task's volumes keep it on its node during a rolling drain.
 pub(crate) fn is_kept_by_volumes(state: &State, task: &Task) -> bool {
-    task.named_volumes().next().is_some()
+    task.recorded_mounts().next().is_some()
         && (state.node(&task.node_id)).is_some_and(|node| is_draining_gradually(node))
         && matches!(affinity(state, task), Affinity::Node(holder)
             if holder.node.id == task.node_id && holder.keeps_during_drain(task))
@@ -153,7 +153,7 @@ pub(crate) fn is_moving(state: &State, task: &Task, constraints: &[Constraint]) 
                 NodeAvailability::Drain if !is_draining_gradually(node) => false,
                 // A task with a local volume stops at once, and its successor follows the volume.
                 _ if is_shutting_down(node) => {
-                    (task.named_volumes().next().is_none()
+                    (task.recorded_mounts().next().is_none()
                         || matches!(affinity(state, task), Affinity::Free | Affinity::Shared(_)))
                         && awaits_reboot_until(state, task).is_none()
                         && task.policy().condition() != RestartCondition::None

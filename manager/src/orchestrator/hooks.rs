@@ -1,18 +1,20 @@
 //! Runs a service's `pre_start` hooks as one-off tasks, and holds the service until they succeed.
 //!
 //! The state machine keeps `Service::pending_hook`. A hook that the cluster or its host interrupts
-//! runs again; one that fails runs again only after a change of the service.
+//! runs again; one that fails runs again only after a change of the service, or once a service that
+//! was still starting accepts connections.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::actions::create;
+use swarm_proto::rollout::excuse_of_hook;
 use swarm_proto::v1::{HookStep, Mount, OneOff, Service, Task, TaskState};
 use swarm_store::State;
 
 use super::hold::Hold;
 use super::one_off::{self, contested, may_be_running, must_stop, other_writer};
-use super::view::{desire, ended_by_program, has_no_place, is_live, occupies};
+use super::view::{created_at, desire, ended_by_program, has_no_place, is_live, occupies};
 use super::{Decision, Ids};
 
 /// Advances the pending hook. Returns `None` if all hooks have succeeded.
@@ -34,8 +36,22 @@ pub(super) fn decide(
             && task.spec_version == service.spec_version
             && ended_by_program(task)
     };
-    if let Some(task) = hooks().find(|task| has_failed(task)) {
-        return Some(failed(step, task));
+    if let Some(task) = hooks()
+        .filter(|task| has_failed(task))
+        .max_by_key(|task| created_at(task))
+        && !hooks().any(|other| other.hook() == Some(step) && is_live(other))
+    {
+        let Some(excuse) = excuse_of_hook(state, service, task) else {
+            return Some(failed(step, task));
+        };
+        if excuse.lasts {
+            decision.waits_for.push(excuse.service.name().to_owned());
+            return Some(Hold {
+                message: format!("pre_start hook {} will run again: {excuse}", step.number()),
+                failed_task: None,
+                ..failed(step, task)
+            });
+        }
     }
     // This includes the hook of an earlier version that is still stopping.
     let active = hooks().filter(|task| is_live(task) || occupies(state, task));

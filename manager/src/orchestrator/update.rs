@@ -97,7 +97,7 @@ fn advance<'a>(
 ) {
     let (config, started) = (config(pass.service), started_at(status));
     let monitor = span(config.monitor.as_ref(), UPDATE_MONITOR);
-    let mut failed = failures::ended_early(slots, pass.service, started, monitor);
+    let (mut failed, is_undecided) = failures::ended_early(pass, slots, started, monitor);
     if config.failure_action() != FailureAction::Continue {
         failed.extend(failures::unplaced(pass, slots, started, monitor));
     }
@@ -106,6 +106,18 @@ fn advance<'a>(
     }
     if has_no_node(pass.service, retiring) {
         return fail(pass, slots, status, None);
+    }
+    if is_undecided {
+        // Only the slots that have tried the new version try it again.
+        for slot in slots {
+            if !slot.touched
+                && needs_task(pass, slot)
+                && (pass.failed_beside(slot).is_some() || departs(pass, slot))
+            {
+                pass.renew(slot);
+            }
+        }
+        return;
     }
     // Failures within the allowed failure ratio must not block the update of the other slots.
     let failed: HashSet<&str> = failed.iter().map(|task| task.id.as_str()).collect();

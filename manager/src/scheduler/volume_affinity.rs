@@ -60,6 +60,7 @@ pub fn next_task(service: &Service, slot: u64) -> Task {
         service_id: service.id.clone(),
         service_annotations: spec.and_then(|spec| Some(spec.annotations.clone()?.into())),
         slot,
+        binds_directories: service.binds_directories,
         spec: spec.and_then(|spec| spec.task.clone()),
         endpoint: endpoint.map(|endpoint| Endpoint {
             ports: endpoint.ports.clone(),
@@ -97,7 +98,8 @@ pub(crate) fn stopping_moves<'a>(
 #[must_use]
 pub fn mounts_volume(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
     let is_mounted_on = |node: &Node| {
-        let mut names = (task.named_volumes()).filter_map(|mount| task.volume_name_on(mount, node));
+        let mut names =
+            (task.recorded_mounts()).filter_map(|mount| task.volume_name_on(mount, node));
         names.any(|name| name == volume.name())
     };
     match state.node(&volume.node_id) {
@@ -130,6 +132,27 @@ pub fn returns_to(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
         && mounts_volume(state, task, volume)
 }
 
+/// Returns the paths of the task's directories whose data awaits a slot, as after a rename. A job
+/// also joins the data of a service.
+pub(crate) fn vacant_directories(state: &State, task: &Task) -> Vec<String> {
+    let is_vacant = |volume: &Arc<ClusterVolume>| {
+        let is_used = volume.bindings.iter().any(|it| {
+            let service = state
+                .service_by_name(&it.service_name)
+                .filter(|it| !it.is_job());
+            service
+                .is_some_and(|service| mounts_volume(state, &next_task(service, it.slot), volume))
+        });
+        !volume.bindings.is_empty() && (task.run > 0 || !is_used)
+    };
+    let paths = task
+        .directories()
+        .filter_map(|it| mounts::fixed_name(task, it));
+    paths
+        .filter(|path| state.volumes_named(path).any(is_vacant))
+        .collect()
+}
+
 /// An index of one service's volumes by slot, to look up the [`Affinity`] of many tasks.
 #[derive(Debug)]
 pub(crate) struct Affinities<'a> {
@@ -149,7 +172,7 @@ impl<'a> Affinities<'a> {
             imported: slot_nodes::of(task),
             history: History::of(state, task),
         };
-        if task.named_volumes().next().is_none() {
+        if task.recorded_mounts().next().is_none() {
             return index;
         }
         let service = task.service_name();
@@ -167,7 +190,7 @@ impl<'a> Affinities<'a> {
 
     /// Returns where the task must run, or why it waits.
     pub(crate) fn get(&self, task: &Task) -> Affinity<'a> {
-        if task.named_volumes().next().is_none() {
+        if task.recorded_mounts().next().is_none() {
             return Affinity::Free;
         }
         let state = self.state;
@@ -240,13 +263,14 @@ impl<'a> Affinities<'a> {
             service_name: task.service_name().to_owned(),
             slot: task.slot,
         };
-        for volume in &volumes {
+        let home = |volume| copies::home(self.state, volume);
+        for &volume in &volumes {
             if let Some(why) = explain_dispute(self.state, volume, &slot) {
                 return Err(why);
             }
             let (name, host) = (volume.name(), &volume.hostname);
             let advice = || format!(": {}", replace_advice(self.state, volume));
-            if self.state.node(&volume.node_id).is_none() {
+            if self.state.node(home(volume)).is_none() {
                 let problem =
                     format!("its volumes are on {host}, which is no longer in the cluster");
                 let advice = advice() + "; if that host still has the data, join it again instead";
@@ -260,7 +284,13 @@ impl<'a> Affinities<'a> {
                 return Err(Unplaced::new(Cause::Other, "", &problem, &advice()));
             }
         }
-        if let Some(other) = volumes.iter().find(|one| one.node_id != first.node_id) {
+        if let Some(other) = volumes.iter().find(|one| home(one) != home(first)) {
+            // A directory cannot move.
+            let (first, other) = if other.is_directory() {
+                (other, first)
+            } else {
+                (first, other)
+            };
             let (here, name, there) = (&first.hostname, other.name(), &other.hostname);
             let list = format!("{} on {here}, {name} on {there}", first.name());
             let message = format!(
@@ -268,7 +298,7 @@ impl<'a> Affinities<'a> {
             );
             return Err(Unplaced::new(Cause::VolumesSplit, &list, &message, ""));
         }
-        let node = self.state.node(&first.node_id);
+        let node = self.state.node(home(first));
         Ok(node.map(|node| Holder { node, volumes }))
     }
 }
@@ -295,12 +325,16 @@ impl Holder<'_> {
                 "",
             )
         };
-        let advice = match self.volumes.first() {
+        let advice = match self.volumes.iter().min_by_key(|it| !it.is_directory()) {
             None => {
                 return noting(format!(
                     "`swarm node rm --force {host}` abandons those volumes"
                 ));
             }
+            Some(volume) if volume.is_directory() && is_lost(self.node) => {
+                format!("start {host} again; {}", volume.release_advice())
+            }
+            Some(volume) if volume.is_directory() => volume.release_advice(),
             Some(volume) if is_lost(self.node) => {
                 format!("start {host} again, {}", replace_advice(state, volume))
             }
@@ -318,6 +352,9 @@ impl Holder<'_> {
 
 /// Lists the commands that replace a volume whose data is out of reach.
 fn replace_advice(state: &State, volume: &ClusterVolume) -> String {
+    if volume.is_directory() {
+        return volume.release_advice();
+    }
     let (name, host) = (volume.name(), &volume.hostname);
     let advice = format!(
         "restore volume {name} with `swarm volume restore`, use another copy with `swarm volume adopt {name} NODE`, or start empty with `swarm volume forget {name} --node {host}`"

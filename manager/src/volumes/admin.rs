@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::level;
-use swarm_proto::names::is_container_name;
+use swarm_proto::names::is_service_name;
 use swarm_proto::v1::{
     AdoptVolumeRequest, ClaimedSlot, ClusterVolume, StoreAction, TaskState, VolumeBinding,
     VolumeRef, VolumeScope,
@@ -98,7 +98,7 @@ fn chosen_slots(
     target: &ClusterVolume,
 ) -> Result<Vec<VolumeBinding>, Status> {
     let name = target.name();
-    let is_invalid = |slot: &ClaimedSlot| !is_container_name(&slot.service_name);
+    let is_invalid = |slot: &ClaimedSlot| !is_service_name(&slot.service_name);
     if request.slots.len() > bindings::BINDINGS_MAX || request.slots.iter().any(is_invalid) {
         return Err(Status::invalid_argument(format!(
             "a volume can have at most {} slots, each with a valid service name",
@@ -170,6 +170,9 @@ pub(crate) fn forget(
     let mut volume = known.clone();
     let released = std::mem::take(&mut volume.bindings);
     volume.former_slots.clear();
+    if released.is_empty() && volume.is_directory() {
+        volume.slot_hostnames.clear();
+    }
     let action = match record::is_available(state, known) {
         true => record::save(state, volume),
         false => Some(known.removal()),

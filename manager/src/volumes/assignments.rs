@@ -25,7 +25,7 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
         .chain(state.volumes_superseded_on(node_id))
         .chain(staged_ids.iter().filter_map(|id| state.volume(id)))
         .map(|volume| &**volume)
-        .filter(|volume| volume.scope() == VolumeScope::Local)
+        .filter(|volume| volume.scope() == VolumeScope::Local && !volume.is_directory())
         .chain(moved)
         .map(|volume| (volume.id.as_str(), volume))
         .collect();

@@ -1,7 +1,8 @@
-//! Decides whether a task may mount a named volume, and binds the task's slot to it.
+//! Decides whether a task may mount a named volume or a directory, and binds the task's slot to it.
 
 use std::collections::BTreeSet;
 
+use swarm_proto::directories::record_name;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::template::Input;
 use swarm_proto::v1::{
@@ -14,7 +15,7 @@ use tonic::Status;
 
 use super::copy::{Quota, ReportedCopy, Standing, awaits_report};
 use super::history::History;
-use super::{bindings, claims, options, record, uses};
+use super::{bindings, claims, directories, hostnames, options, record, uses};
 use crate::scheduler::volume_affinity::mounts::{is_local_for, is_undefined};
 use crate::scheduler::volume_affinity::{copies, returns_to};
 
@@ -30,6 +31,7 @@ pub(crate) struct Bind {
     name: String,
     copy: Option<ReportedCopy>,
     created: bool,
+    takes_hostname: bool,
 }
 
 /// The result of a request that is not refused.
@@ -53,7 +55,8 @@ impl Bind {
         }
         Ok(Self {
             task_id: request.task_id,
-            name: request.name,
+            name: record_name(request.name),
+            takes_hostname: request.takes_hostname,
             copy,
             created: request.created,
         })
@@ -79,8 +82,18 @@ impl Bind {
             task,
             mount,
             name,
-            creates: self.created || self.copy.is_none(),
+            creates: self.created || (self.copy.is_none() && !mount.may_be_local_directory()),
+            takes_hostname: self.takes_hostname,
         };
+        if mount.may_be_local_directory() {
+            return mounting.bind(directories::record_for(
+                state,
+                node,
+                task,
+                name,
+                self.created,
+            )?);
+        }
         let Some(copy) = &self.copy else {
             mounting.check_moves(None)?;
             mounting.previous_volume(None)?;
@@ -90,6 +103,7 @@ impl Bind {
             Standing::Authoritative(mut volume) => {
                 copy.describe_scope(&mut volume);
                 let bindings = volume.bindings.clone();
+                hostnames::learn(state, &mut volume, copy);
                 let settlement = claims::settle(state, &mut volume, copy.claim.as_ref());
                 if volume.bindings != bindings || !settlement.others.is_empty() {
                     return Err(Status::unavailable(format!(
@@ -129,6 +143,7 @@ struct Mounting<'a> {
     name: &'a str,
     /// Whether the node has created the volume for this task, or is about to.
     creates: bool,
+    takes_hostname: bool,
 }
 
 impl<'a> Mounting<'a> {
@@ -146,7 +161,7 @@ impl<'a> Mounting<'a> {
                     self.node.hostname()
                 )));
             }
-            if !self.creates {
+            if !self.creates && !volume.is_directory() {
                 History::of(state, self.node).adopt(&mut volume);
             }
         }
@@ -166,6 +181,12 @@ impl<'a> Mounting<'a> {
         let intended = intended.flatten();
         if intended.is_none() && !self.mount.depends_on(Input::Task) {
             bindings::add(state, &mut volume, slot);
+            actions.extend(hostnames::keep(
+                state,
+                self.task,
+                &mut volume,
+                self.takes_hostname,
+            ));
         }
         let warning = self.warning(&volume, previous, intended);
         actions.extend(record::save(state, volume));
@@ -235,6 +256,9 @@ impl<'a> Mounting<'a> {
     fn explain_local(&self, bound: &ClusterVolume, has_other: bool) -> String {
         let (name, here) = (self.name, self.node.hostname());
         let holder = record::hostname(self.state, bound);
+        if bound.is_directory() {
+            return format!("the task's data is on {holder}: {}", bound.release_advice());
+        }
         let restore = "restore it with `swarm volume restore`".to_owned();
         let (cause, remedy) = if bound.node_id == self.node.id && has_other {
             (
@@ -263,7 +287,17 @@ impl<'a> Mounting<'a> {
 
     /// Returns the hostnames of the nodes with other lasting volumes of the same name.
     fn other_holders(&self, volume: &ClusterVolume) -> Vec<String> {
+        // Services that their constraints keep apart often use the same path.
+        let may_run_on = uses::may_run_on(self.task);
+        let is_apart = |other: &ClusterVolume| {
+            other.is_directory()
+                && self
+                    .state
+                    .node(&other.node_id)
+                    .is_some_and(|it| !may_run_on(it))
+        };
         let hostnames: BTreeSet<&str> = (self.state.volumes_named(self.name))
+            .filter(|other| !is_apart(other))
             .filter(|other| other.id != volume.id && copies::is_lasting(other))
             .map(|other| record::hostname(self.state, other))
             .collect();

@@ -95,6 +95,8 @@ pub(super) fn settle(
     volume: &mut ClusterVolume,
     claim: Option<&SlotClaim>,
 ) -> Settlement {
+    // That of a copy with a new identity has only hostnames.
+    let claim = claim.filter(|it| it.as_of.is_some() || !it.slots.is_empty());
     let mut settlement = Settlement::default();
     let known = state.volume(&volume.id);
     let is_first = known.is_none_or(|known| known.epoch < state.epoch());

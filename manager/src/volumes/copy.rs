@@ -42,6 +42,8 @@ pub(crate) struct ReportedCopy {
     frozen: bool,
     pub(super) details: VolumeDetails,
     pub(super) claim: Option<SlotClaim>,
+    /// The hostnames in the backup from which it was last restored.
+    pub(super) restored_hostnames: BTreeMap<String, String>,
 }
 
 /// How a copy relates to the record of its identity.
@@ -118,6 +120,11 @@ impl ReportedCopy {
             (ownership.owners).retain(|owner| take(&mut room, owner.encoded_len() + 4));
         }
         Ok(Self {
+            restored_hostnames: details
+                .ancestry
+                .as_mut()
+                .map(|it| std::mem::take(&mut it.slot_hostnames))
+                .unwrap_or_default(),
             id: volume_id(&copy.identity),
             generation: copy.generation,
             superseded: copy.superseded,

@@ -3,6 +3,7 @@
 //! A node is matched against the records, not only against the cluster's members. A volume
 //! therefore stays addressable after its node is removed, or joins again under the same hostname.
 
+use swarm_proto::directories::record_name;
 use swarm_proto::v1::{ClusterVolume, ObjectKind, VolumeRef};
 use swarm_store::{ResolveError, State};
 use tonic::Status;
@@ -20,7 +21,9 @@ pub(crate) fn matching<'a>(
 ) -> Result<Vec<&'a ClusterVolume>, Status> {
     let mut found: Vec<_> = match state.volume(reference) {
         Some(volume) => vec![volume],
-        None => state.volumes_named(reference).collect(),
+        None => state
+            .volumes_named(&record_name(reference.to_owned()))
+            .collect(),
     };
     if found.is_empty() {
         let later = state.volumes_after(reference);

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::copy::{Quota, ReportedCopy, Standing, VOLUMES_MAX};
 use super::history::History;
-use super::{claims, cut_off, record};
+use super::{claims, cut_off, hostnames, record};
 
 /// Maximum number of copies, and of removed volumes, in one report.
 const ENTRIES_MAX: usize = 2 * VOLUMES_MAX;
@@ -87,6 +87,7 @@ impl Report {
                         Some(known) => volume.details.clone_from(&known.details),
                     }
                     holds_any = true;
+                    hostnames::learn(state, &mut volume, copy);
                     let settlement = claims::settle(state, &mut volume, copy.claim.as_ref());
                     let others = settlement.others.keys().filter_map(|id| state.volume(id));
                     let changed_others = others.map(|other| present.insert(&*other.id)).count() > 0;
@@ -155,7 +156,7 @@ impl Report {
         known: &ClusterVolume,
     ) -> Option<StoreAction> {
         let is_removed = self.removed.contains(&known.id);
-        if !is_removed && !self.is_complete {
+        if known.is_directory() || (!is_removed && !self.is_complete) {
             return None;
         }
         let mut volume = known.clone();

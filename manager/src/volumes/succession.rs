@@ -1,6 +1,5 @@
 //! Tells from the revisions of two services whether one takes over the other's data, or shares it.
 
-use std::path::Path;
 use std::time::Duration;
 
 use swarm_proto::template::Input;
@@ -9,9 +8,6 @@ use swarm_proto::v1::{Mount, Service, ServiceRevision, TaskSpec};
 use swarm_store::State;
 
 use super::overlap::shared_by_replicas;
-
-/// Directories that unrelated services bind, often without `:ro`.
-const HOST_DIRECTORIES: [&str; 6] = ["/dev", "/etc", "/proc", "/sys", "/usr/share", "/var/log"];
 
 /// Returns the data that another service can name too, and that allows no overlap.
 pub(crate) fn sources(spec: Option<&TaskSpec>) -> impl Iterator<Item = &str> {
@@ -64,10 +60,9 @@ fn changed_at(service: &Service, source: &str) -> Option<Duration> {
 }
 
 fn is_data(mount: &Mount) -> bool {
-    let is_of_host = (HOST_DIRECTORIES.iter()).any(|it| Path::new(&mount.source).starts_with(it));
     mount.excludes_one_offs()
         && !mount.depends_on(Input::Service)
-        && !(is_of_host && mount.is_undecided())
+        && !(mount.is_of_host() && mount.is_undecided())
 }
 
 fn mounts(spec: Option<&TaskSpec>) -> impl Iterator<Item = &Mount> {

@@ -197,6 +197,7 @@ impl World {
             name: details.map_or("data", |details| &details.name).to_owned(),
             copy,
             created,
+            takes_hostname: true,
         };
         let node = self.state.node(&self.state.task(task).unwrap().node_id);
         match Bind::new(request)?.decide(&self.state, node.unwrap())? {

@@ -20,7 +20,7 @@ pub(super) fn mounts_of<'a>(
     node: &'a Node,
     name: &'a str,
 ) -> impl Iterator<Item = &'a Mount> {
-    (task.named_volumes())
+    (task.recorded_mounts())
         .filter(move |mount| task.volume_name_on(mount, node).as_deref() == Some(name))
 }
 

@@ -245,7 +245,8 @@ impl Copies<'_> {
         (spreads && self.nodes.len() > 1).then(|| {
             format!(
                 "volume {name} is local, so nodes {others} each get a new, empty volume of that \
-                 name; its data is not shared between nodes"
+                 name; its data is not shared between nodes: to share it, use network storage such as \
+                 NFS, or constrain the service to one node"
             )
         })
     }

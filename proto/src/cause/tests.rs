@@ -145,7 +145,7 @@ fn causes_are_not_proposed_while_a_manager_would_drop_them() {
     let typed = report(Some(Cause::RegistryDenied.into()));
     for (level, expected) in [(13, typed.clone()), (12, report(None))] {
         let mut proposed = typed.clone();
-        crate::level::omit_unsupported_causes(&mut proposed, || level);
+        crate::level::omit_unsupported_details(&mut proposed, || level);
         assert_eq!(proposed, expected);
     }
 }

@@ -2,16 +2,16 @@
 
 use super::agents::{to_join, to_run};
 use super::specs::{
-    has_address_families, has_cluster_image, has_consistency, has_slot_addresses,
+    has_address_families, has_cluster_image, has_consistency, has_shared_bind, has_slot_addresses,
     has_start_interval, needs_deployments, needs_level_4, needs_level_5, needs_level_11,
     port_needs_level_2, service_needs_level_5,
 };
 use super::{
-    BACKUPS, CAUSES, DEPLOYMENTS, DUAL_STACK, IMAGES, NETWORKS, OPERATIONS, OUTAGES, OWNERSHIP,
-    PULL_POLICY, REGIONS, ROUTES, SITES, VOLUMES,
+    BACKUPS, CAUSES, DATA, DEPLOYMENTS, DUAL_STACK, IMAGES, NETWORKS, OPERATIONS, OUTAGES,
+    OWNERSHIP, PULL_POLICY, REGIONS, ROUTES, SITES, VOLUMES,
 };
 use crate::names::is_attachment;
-use crate::v1::{Object, ServiceSpec, StoreAction, Transaction, object, store_action};
+use crate::v1::{Object, ServiceSpec, StoreAction, TaskStatus, Transaction, object, store_action};
 
 /// Whether the object uses a field that was introduced at feature level [`OPERATIONS`].
 fn has_operations(object: &object::Object) -> bool {
@@ -178,8 +178,25 @@ fn has_certificate_upkeep(object: &object::Object) -> bool {
     }
 }
 
+/// Whether the object uses a field that was introduced at feature level [`DATA`].
+fn uses_data(object: &object::Object) -> bool {
+    any_spec(object, |spec| {
+        spec.task.as_deref().is_some_and(has_shared_bind)
+    }) || match object {
+        object::Object::Service(service) => service.binds_directories,
+        object::Object::Task(task) => !task.kept_hostname.is_empty(),
+        object::Object::ClusterVolume(volume) => {
+            volume.is_directory() || !volume.slot_hostnames.is_empty()
+        }
+        _ => false,
+    }
+}
+
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
+    if object.object.iter().any(uses_data) {
+        return DATA;
+    }
     if object.object.iter().any(has_certificate_upkeep) {
         return SITES;
     }
@@ -310,12 +327,20 @@ pub fn to_apply(transaction: &Transaction) -> u32 {
     levels.max().unwrap_or(1)
 }
 
-/// Removes typed causes if the oldest manager, which has `level`, would drop them from its replica.
-/// Readers then derive them from the messages; see [`crate::cause`].
-pub fn omit_unsupported_causes(transaction: &mut Transaction, level: impl FnOnce() -> u32) {
+impl TaskStatus {
+    /// Whether it has a field that was introduced at feature level [`DATA`].
+    #[must_use]
+    pub fn has_observations(&self) -> bool {
+        self.mounts.is_some() || self.listening != 0 || self.oom_kills > 0
+    }
+}
+
+/// Removes the details of statuses that the oldest manager, which has `level`, would drop from its
+/// replica. Readers then derive causes from the messages; see [`crate::cause`].
+pub fn omit_unsupported_details(transaction: &mut Transaction, level: impl FnOnce() -> u32) {
     use store_action::Action;
     // Finding the level visits every node, and most transactions have no cause.
-    let is_unsupported = std::cell::LazyCell::new(|| level() < CAUSES);
+    let level = std::cell::LazyCell::new(level);
     for action in transaction.actions.iter_mut().flat_map(|it| &mut it.action) {
         let status = match action {
             Action::TaskStatus(update) => update.status.as_mut(),
@@ -323,7 +348,7 @@ pub fn omit_unsupported_causes(transaction: &mut Transaction, level: impl FnOnce
             Action::Create(new) | Action::Update(new) => match &mut new.object {
                 Some(object::Object::Task(task)) => task.status.as_mut(),
                 Some(object::Object::Service(service)) => {
-                    if let Some(update) = service.update_status.as_mut().filter(|_| *is_unsupported)
+                    if let Some(update) = service.update_status.as_mut().filter(|_| *level < CAUSES)
                     {
                         update.failed_task_id.clear();
                         update.blocked = false;
@@ -335,8 +360,12 @@ pub fn omit_unsupported_causes(transaction: &mut Transaction, level: impl FnOnce
             },
             _ => None,
         };
-        if let Some(reason) = status.and_then(|it| it.reason.as_mut()) {
-            reason.diagnosis.take_if(|_| *is_unsupported);
+        let Some(status) = status else { continue };
+        if status.has_observations() && *level < DATA {
+            (status.mounts, status.listening, status.oom_kills) = (None, 0, 0);
+        }
+        if let Some(reason) = &mut status.reason {
+            reason.diagnosis.take_if(|_| *level < CAUSES);
         }
     }
 }
@@ -365,6 +394,11 @@ fn of_action(action: &StoreAction) -> u32 {
         Some(Action::Remove(remove)) => {
             let removed = remove.r#ref.as_ref();
             removed.map_or(1, |removed| removed.kind().since())
+        }
+        Some(Action::TaskStatus(update))
+            if update.status.iter().any(TaskStatus::has_observations) =>
+        {
+            DATA
         }
         Some(
             Action::TaskStatus(_)

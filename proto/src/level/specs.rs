@@ -114,3 +114,7 @@ pub(super) fn has_consistency(spec: &TaskSpec) -> bool {
 pub(super) fn needs_deployments(spec: &TaskSpec) -> bool {
     has_secret_env(spec) || spec.has_port_check()
 }
+
+pub(super) fn has_shared_bind(spec: &TaskSpec) -> bool {
+    spec.mounts().iter().any(|mount| mount.shared)
+}

@@ -39,6 +39,11 @@ pub struct Assessment {
     pub due: Option<Duration>,
     /// When it last failed if it is failing, and otherwise when it began to run.
     pub(super) at: Duration,
+    /// Whether a service that it needs fails too.
+    pub(super) is_consequence: bool,
+    /// These two are as in [`crate::v1::ServiceAssessment`].
+    pub(super) ready_slots: u64,
+    pub(super) failed_tasks: Vec<String>,
 }
 
 impl Assessment {
@@ -89,8 +94,10 @@ pub fn failure(all: &[Assessment]) -> Option<&Assessment> {
         .map(|one| one.at)
         .max();
     let is_settled = in_phase(Phase::Starting).next().is_none();
-    let failing = in_phase(Phase::Failing).find(|one| is_settled && Some(one.at) >= started);
-    in_phase(Phase::Failed).next().or(failing)
+    let failing = in_phase(Phase::Failing).filter(|one| is_settled && Some(one.at) >= started);
+    in_phase(Phase::Failed)
+        .chain(failing)
+        .min_by_key(|one| one.is_consequence)
 }
 
 /// Returns the assessment that is furthest from done, preferably one that names a task.

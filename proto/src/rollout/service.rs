@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use super::assessment::{Assessment, Phase, worst};
 use super::model::{created_at, has_failed, is_scheduled, is_wanted};
-use super::slots::{SKEW_MAX, Subject};
+use super::needs::{excuse, excuse_of_hook, suspect};
+use super::objects::Objects;
+use super::slots::{SKEW_MAX, Scope, Subject};
 use crate::defaults::UPDATE_MONITOR;
 use crate::time::{since_epoch, span};
 use crate::v1::service_mode::Mode;
@@ -43,9 +45,19 @@ impl DeployedService {
         service.id != self.id || service.revision > self.revision + u64::from(service.rolled_back)
     }
 
-    /// Assesses `service` and its tasks against this version. The text names the service.
+    /// Assesses the service and its tasks against this version. The text names the service.
     #[must_use]
-    pub fn assess(&self, service: Option<&Service>, tasks: &[&Task], now: Duration) -> Assessment {
+    pub fn assess(&self, objects: &dyn Objects, now: Duration) -> Assessment {
+        self.assess_in(Scope::default(), objects, now)
+    }
+
+    pub(super) fn assess_in(
+        &self,
+        scope: Scope<'_>,
+        objects: &dyn Objects,
+        now: Duration,
+    ) -> Assessment {
+        let (service, tasks) = (objects.find_service(&self.id), &objects.tasks_of(&self.id));
         let mut found = match service {
             None => Assessment::new(Phase::Superseded, "removed", ""),
             Some(service) if self.is_superseded(service) => {
@@ -55,11 +67,18 @@ impl DeployedService {
                 Some(status) => Assessment::of_failed_update(status, tasks),
                 None => Assessment::new(Phase::Failed, "rolled back", ""),
             },
-            Some(service) if is_scheduled(service) => Assessment::new(Phase::Done, "scheduled", ""),
+            Some(service)
+                if is_scheduled(service)
+                    && !(scope.awaits_run && service.current_run().is_some()) =>
+            {
+                Assessment::new(Phase::Done, "scheduled", "")
+            }
             Some(service) if service.is_dormant() => {
                 Assessment::new(Phase::Done, "not run again", "")
             }
             Some(service) => Subject {
+                objects,
+                scope,
                 service,
                 tasks,
                 must_complete: self.must_complete,
@@ -67,8 +86,31 @@ impl DeployedService {
             }
             .assess(),
         };
+        let failed = tasks
+            .iter()
+            .find(|it| it.id == found.task_id && it.state() == TaskState::Failed);
+        if let Some((service, failed)) = service
+            .zip(failed)
+            .filter(|_| found.phase >= Phase::Failing)
+        {
+            blame(&mut found, objects, service, failed);
+        }
         found.text = format!("{}: {}", self.name, found.text);
         found
+    }
+}
+
+/// Names the other service that may have caused a failure.
+fn blame(found: &mut Assessment, objects: &dyn Objects, service: &Service, failed: &Task) {
+    if let Some((text, task)) = suspect(objects, service) {
+        found.text = format!("{}; {text}", found.text);
+        found.task_id.clone_from(&task.id);
+        found.is_consequence = true;
+    } else if let Some(excuse) = excuse(objects, service, failed) {
+        found.text = format!(
+            "{}; {excuse}: to wait for it, give it a health check such as `x-tcp`, and name it in `depends_on` with `condition: service_healthy`",
+            found.text
+        );
     }
 }
 
@@ -83,6 +125,7 @@ impl Subject<'_> {
         }
         let slots = self.slots();
         let total = match self.service.mode() {
+            _ if !self.scope.slots.is_empty() => slots.len() as u64,
             Mode::Replicated(mode) => mode.replicas.unwrap_or(1),
             Mode::ReplicatedJob(job) => job.total(),
             Mode::Global(_) | Mode::GlobalJob(_) => slots.len() as u64,
@@ -110,6 +153,16 @@ impl Subject<'_> {
             self.verify(&mut found);
         }
         found.text = format!("{ready}/{total} {}", found.text);
+        found.due = slots.iter().filter_map(|it| it.due).chain(found.due).min();
+        found.ready_slots = slots
+            .iter()
+            .filter(|it| it.phase <= Phase::Verifying)
+            .count() as u64;
+        found.failed_tasks = slots
+            .into_iter()
+            .filter(|it| it.phase >= Phase::Failing)
+            .map(|it| it.task_id)
+            .collect();
         found
     }
 
@@ -127,14 +180,23 @@ impl Subject<'_> {
 
     /// Assesses the `pre_start` hook that the service waits for, once that has a task.
     fn hook(&self) -> Option<Assessment> {
-        let step = self.service.pending_hook?;
+        let step = self
+            .service
+            .pending_hook
+            .filter(|_| !self.scope.any_version)?;
         let attempts = self.tasks.iter().filter(|task| {
             task.hook() == Some(step) && task.spec_version == self.service.spec_version
         });
         let task = *attempts.max_by_key(|task| created_at(task))?;
         let was_interrupted = task.status.iter().any(TaskStatus::is_ended_by_host);
         let (mut found, verb) = match has_failed(task) && !was_interrupted {
-            true => (Assessment::of_task(Phase::Failed, task), " has failed"),
+            true => match excuse_of_hook(self.objects, self.service, task) {
+                Some(excuse) => (
+                    Assessment::new(Phase::Waiting, &excuse.to_string(), &task.id),
+                    " will run again",
+                ),
+                None => (Assessment::of_task(Phase::Failed, task), " has failed"),
+            },
             false => (self.unready(task, &[], true), ""),
         };
         found.text = format!("pre_start hook {}{verb}: {}", step.number(), found.text);
@@ -184,6 +246,7 @@ impl Subject<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rollout::Listed;
     use crate::v1::{GlobalJob, JobRun};
 
     #[test]
@@ -203,7 +266,13 @@ mod tests {
             task.status
                 .get_or_insert_default()
                 .set_state(TaskState::Failed);
-            let found = DeployedService::default().assess(Some(&service), &[&task], Duration::ZERO);
+            let found = DeployedService::default().assess(
+                &Listed {
+                    services: vec![service.clone()],
+                    tasks: vec![task],
+                },
+                Duration::ZERO,
+            );
             assert_eq!((found.phase, found.task_id.as_str()), expected);
         }
     }
@@ -226,7 +295,13 @@ mod tests {
         let status = task.status.get_or_insert_default();
         status.set_state(TaskState::Shutdown);
         status.err = "its host restarted".to_owned();
-        let found = DeployedService::default().assess(Some(&service), &[&task], Duration::ZERO);
+        let found = DeployedService::default().assess(
+            &Listed {
+                services: vec![service.clone()],
+                tasks: vec![task],
+            },
+            Duration::ZERO,
+        );
         assert_eq!(found.phase, Phase::Failed);
         assert_eq!(found.text, ": a task did not complete: its host restarted");
     }

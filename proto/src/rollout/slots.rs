@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use super::assessment::{Assessment, Phase};
 use super::model::{created_at, has_failed, is_wanted, policy};
+use super::needs::excuse;
+use super::objects::Objects;
 use crate::defaults::NO_SUITABLE_NODE;
 use crate::replace::is_up_to_date;
 use crate::task_restart::STABLE_AFTER;
@@ -19,8 +21,23 @@ const UNPLACED_MAX: Duration = Duration::from_secs(30);
 /// A start time further in the future than this comes from a wrong clock, and is not waited for.
 pub(super) const SKEW_MAX: Duration = Duration::from_secs(10);
 
+/// What counts in an assessment; see [`crate::v1::AssessServicesRequest`].
+#[derive(Clone, Copy, Default)]
+pub(super) struct Scope<'a> {
+    pub(super) slots: &'a [u64],
+    pub(super) replaced: &'a [String],
+    pub(super) any_version: bool,
+    pub(super) since: Duration,
+    /// How long after `since` crashes do not count.
+    pub(super) patience: Duration,
+    /// Whether a scheduled job's run in progress must end.
+    pub(super) awaits_run: bool,
+}
+
 /// A service that has the deployed spec.
 pub(super) struct Subject<'a> {
+    pub(super) objects: &'a dyn Objects,
+    pub(super) scope: Scope<'a>,
     pub(super) service: &'a Service,
     pub(super) tasks: &'a [&'a Task],
     pub(super) must_complete: bool,
@@ -36,6 +53,7 @@ impl Subject<'_> {
     pub(super) fn update_in(&self, states: [UpdateState; 2]) -> Option<&UpdateStatus> {
         self.service.update_status.as_ref().filter(|status| {
             states.contains(&status.state())
+                && !self.scope.any_version
                 && (status.spec_version.is_none()
                     || status.spec_version == self.service.spec_version)
         })
@@ -55,31 +73,44 @@ impl Subject<'_> {
             }
         }
         slots
-            .into_values()
-            .filter_map(|tasks| self.slot(tasks))
+            .into_iter()
+            .filter(|((slot, _), _)| self.scope.slots.is_empty() || self.scope.slots.contains(slot))
+            .filter_map(|(_, tasks)| self.slot(tasks))
             .collect()
     }
 
     /// Assesses one slot. Returns `None` for a node that a global service has left.
     fn slot(&self, mut tasks: Vec<&Task>) -> Option<Assessment> {
         let service = self.service;
+        let is_current = |task: &Task| self.scope.any_version || is_up_to_date(task, service);
+        let replaced = tasks
+            .iter()
+            .filter(|it| self.scope.replaced.contains(&it.id));
+        let replaced_at = replaced.map(|it| created_at(it)).max();
+        tasks.retain(|it| {
+            !self.scope.replaced.contains(&it.id)
+                && (is_wanted(it) || Some(created_at(it)) > replaced_at)
+        });
         tasks.sort_by_key(|task| (is_wanted(task), created_at(task)));
-        let last = *tasks.last()?;
+        let Some(&last) = tasks.last() else {
+            return Some(Assessment::new(Phase::Waiting, "waiting", ""));
+        };
         let policy = policy(service);
         let is_limited = policy.condition() == RestartCondition::None || policy.max_attempts > 0;
         let has_completed =
             |task: &Task| task.state() == TaskState::Complete && service.may_complete();
-        let has_finished = is_up_to_date(last, service)
-            && (has_completed(last) || (is_limited && has_failed(last)));
+        let has_finished =
+            is_current(last) && (has_completed(last) || (is_limited && has_failed(last)));
         if last.slot == 0 && !is_wanted(last) && !has_finished {
             return None;
         }
         let has_outdated = tasks
             .iter()
-            .any(|task| is_wanted(task) && !is_up_to_date(task, service));
+            .any(|task| is_wanted(task) && !is_current(task));
         // Leave out the failures of an earlier deployment of the same spec.
         tasks.retain(|task| {
-            task.spec_version == service.spec_version
+            self.scope.any_version
+                || task.spec_version == service.spec_version
                 || ((is_wanted(task) || task.id == last.id) && is_up_to_date(task, service))
         });
         let waiting = || {
@@ -93,6 +124,7 @@ impl Subject<'_> {
             return Some(waiting());
         };
         let serves = is_wanted(task)
+            && (!self.scope.any_version || self.objects.is_up(&task.node_id))
             && task.state() == TaskState::Running
             && task.status.as_ref().is_some_and(|status| status.healthy);
         if has_completed(task) || (serves && !self.must_complete) {
@@ -118,7 +150,9 @@ impl Subject<'_> {
         if is_limited && !is_wanted(task) && is_terminal(task.state()) && self.update().is_none() {
             return Some(Assessment::of_task(Phase::Failed, task));
         }
-        Some(self.unready(task, &tasks, is_limited))
+        // The attempts within a window may never run out.
+        let is_endless = policy.max_attempts > 0 && u64::from(task.restarts) > policy.max_attempts;
+        Some(self.unready(task, &tasks, is_limited && !is_endless))
     }
 
     /// Assesses a slot whose latest attempt, `task`, is not ready yet.
@@ -127,7 +161,12 @@ impl Subject<'_> {
             .reason()
             .filter(|reason| reason.code == NO_SUITABLE_NODE && task.state() == TaskState::Pending);
         if let Some(reason) = unplaced.filter(|_| task.is_one_off() || self.update().is_none()) {
-            let due = reason.since.as_ref().map_or(created_at(task), since_epoch) + UNPLACED_MAX;
+            let due = reason
+                .since
+                .as_ref()
+                .map_or(created_at(task), since_epoch)
+                .max(self.scope.since)
+                + UNPLACED_MAX;
             return match due > self.now {
                 true => Assessment {
                     due: Some(due),
@@ -162,15 +201,22 @@ impl Subject<'_> {
             .filter(|it| self.must_complete && has_failed(it))
             .count();
         let is_trying = matches!(task.state(), TaskState::Starting | TaskState::Running);
-        let phase =
-            match !is_limited && !is_trying && counted.max(task.restarts as usize) >= ATTEMPTS {
-                true => Phase::Failing,
-                false => Phase::Waiting,
-            };
-        Assessment {
+        let last = ended.last().copied().unwrap_or(task);
+        let mut found = Assessment {
             at: created_at(task),
-            ..Assessment::of_task(phase, ended.last().copied().unwrap_or(task))
+            ..Assessment::of_task(Phase::Waiting, last)
+        };
+        if !is_limited
+            && !is_trying
+            && found.at >= self.scope.since + self.scope.patience
+            && counted.max(task.restarts as usize) >= ATTEMPTS
+        {
+            match excuse(self.objects, self.service, last) {
+                None => found.phase = Phase::Failing,
+                Some(excuse) => found.text = format!("{}; {excuse}", found.text),
+            }
         }
+        found
     }
 }
 

@@ -7,7 +7,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-use crate::names::is_container_name;
+use crate::names::{is_container_name, is_service_name};
 use crate::v1::{NetworkPolicy, PortProtocol};
 
 /// Wildcard that matches every service and container.
@@ -88,9 +88,7 @@ impl FromStr for Rule {
         };
         let name = |text: &str| {
             let bare = text.strip_prefix(CONTAINER).unwrap_or(text);
-            let is_letter =
-                bare.len() == 1 && bare.bytes().all(|byte| byte.is_ascii_alphanumeric());
-            let good = text == WILDCARD || is_letter || is_container_name(bare);
+            let good = text == WILDCARD || is_service_name(bare) || is_container_name(bare);
             good.then(|| text.to_owned())
                 .ok_or("each side of the rule must be a service name, container/NAME or *")
         };

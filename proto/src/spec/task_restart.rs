@@ -10,6 +10,8 @@ use crate::v1::{RestartCondition, RestartPolicy, Task, TaskState, TaskStatus};
 pub const HOST_RESTARTED: &str = "host-restarted";
 /// Reason code of a task whose container has disappeared, as it can in a power cut.
 pub const CONTAINER_LOST: &str = "container-lost";
+/// Reason code of a task whose program did not exit on its stop signal.
+pub const KILLED_AFTER_GRACE: &str = "killed-after-grace";
 
 /// Uptime after which a task counts as stable and its restart backoff resets. A window in the
 /// restart policy overrides this value.
@@ -50,6 +52,18 @@ impl TaskStatus {
 }
 
 impl Task {
+    /// Describes the processes that the container has lost for lack of memory, while it runs on.
+    #[must_use]
+    pub fn oom_report(&self) -> Option<String> {
+        match self.status.as_ref()?.oom_kills {
+            0 => None,
+            1 => Some("out of memory: the kernel has killed a process in the container".to_owned()),
+            count => Some(format!(
+                "out of memory: the kernel has killed {count} processes in the container"
+            )),
+        }
+    }
+
     /// Returns the restart policy that the task's node applies.
     #[must_use]
     pub fn policy(&self) -> RestartPolicy {

@@ -78,6 +78,7 @@ impl VolumeAncestry {
         Self {
             ancestors: all.take(ANCESTORS_MAX).collect(),
             first_serial,
+            slot_hostnames: self.slot_hostnames.clone(),
         }
     }
 
@@ -102,6 +103,7 @@ impl ClusterVolume {
                 serial: 0,
             });
             VolumeAncestry {
+                slot_hostnames: Default::default(),
                 ancestors: origin.into_iter().collect(),
                 first_serial: 0,
             }
@@ -121,6 +123,7 @@ impl ClusterVolume {
         SlotClaim {
             slots: settled.map(VolumeBinding::claimed).collect(),
             as_of: Some(as_of),
+            slot_hostnames: self.slot_hostnames.clone(),
             ..SlotClaim::default()
         }
     }
@@ -159,7 +162,10 @@ impl SlotClaim {
     #[must_use]
     pub fn says_the_same(&self, newer: &Self) -> bool {
         let epoch = |claim: &Self| claim.as_of.clone().map(|at| (at.cluster_id, at.epoch));
-        self.slots == newer.slots && self.signer == newer.signer && epoch(self) == epoch(newer)
+        self.slots == newer.slots
+            && self.slot_hostnames == newer.slot_hostnames
+            && self.signer == newer.signer
+            && epoch(self) == epoch(newer)
     }
 }
 

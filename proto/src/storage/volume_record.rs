@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use sha2::{Digest as _, Sha256};
 
+use crate::directories::record_name;
 use crate::template::{Placeholders, SPEC_MAX};
 use crate::v1::{
     ClusterVolume, Mount, MountType, MovePhase, Node, Task, Volume, VolumeCopy, VolumeDetails,
@@ -20,7 +21,7 @@ pub const EMPTY_COPY: &str = "empty-volume-copy";
 /// Reason code of a task whose mount has other options than the existing volume.
 pub const OPTIONS_DIFFER: &str = "volume-options-differ";
 
-/// File system types whose data is on other hosts.
+/// Network and cluster file systems, whose data other hosts reach too.
 const NETWORK_FILE_SYSTEMS: [&str; 8] = [
     "nfs",
     "nfs4",
@@ -32,9 +33,19 @@ const NETWORK_FILE_SYSTEMS: [&str; 8] = [
     "beegfs",
 ];
 
+/// Further such types. A volume whose options name one of them needs [`SCOPE_LABEL`].
+const CLUSTER_FILE_SYSTEMS: [&str; 8] = [
+    "afs", "gfs2", "gpfs", "ocfs2", "panfs", "pvfs2", "vxfs", "wekafs",
+];
+
 /// FUSE drivers whose data is on other hosts. Only a host can mount them, not a volume's options.
-const NETWORK_FUSE_DRIVERS: [&str; 7] = [
+const NETWORK_FUSE_DRIVERS: [&str; 12] = [
     "ceph-fuse",
+    "gcsfuse",
+    "lizardfs",
+    "mfs",
+    "moosefs",
+    "quobyte",
     "glusterfs",
     "juicefs",
     "rclone",
@@ -48,7 +59,7 @@ const NETWORK_FUSE_DRIVERS: [&str; 7] = [
 pub fn is_network_file_system(kind: &str) -> bool {
     match kind.strip_prefix("fuse.") {
         Some(driver) => NETWORK_FUSE_DRIVERS.contains(&driver),
-        None => NETWORK_FILE_SYSTEMS.contains(&kind),
+        None => NETWORK_FILE_SYSTEMS.contains(&kind) || CLUSTER_FILE_SYSTEMS.contains(&kind),
     }
 }
 
@@ -240,7 +251,9 @@ impl Task {
     #[must_use]
     pub fn volume_name_on(&self, mount: &Mount, node: &Node) -> Option<String> {
         let placeholders = Placeholders::of(self, &node.id, node.description.as_ref());
-        placeholders.expand(&mount.source, SPEC_MAX)
+        placeholders
+            .expand(&mount.source, SPEC_MAX)
+            .map(record_name)
     }
 
     /// Returns the name of the task's service; empty for an attachment.

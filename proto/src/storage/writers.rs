@@ -12,34 +12,45 @@ pub const WAITS_FOR_WRITER: &str = "waiting-for-writer";
 /// Prefix of `Reason::object` in [`bound_volume`]. The object survives when reasons are joined.
 const BIND: &str = "bind ";
 
+/// The values of the mount option `consistency`, with [`Mount::shared`] and the consistency.
+const OPTIONS: [(&str, bool, MountConsistency); 6] = [
+    ("", false, MountConsistency::Default),
+    ("overlap", false, MountConsistency::Overlap),
+    ("exclusive", false, MountConsistency::Exclusive),
+    ("shared", true, MountConsistency::Default),
+    ("shared-overlap", true, MountConsistency::Overlap),
+    ("shared-exclusive", true, MountConsistency::Exclusive),
+];
+
 impl MountConsistency {
-    /// Parses the mount option `consistency`. Docker Desktop's values have no effect.
+    /// Parses the mount option `consistency` into [`Mount::shared`] and [`Mount::consistency`].
+    /// Docker Desktop's values have no effect.
     ///
     /// # Errors
     /// Fails with the valid values.
-    pub fn parse(word: &str) -> Result<Self, String> {
-        match word {
-            "overlap" => Ok(Self::Overlap),
-            "exclusive" => Ok(Self::Exclusive),
-            "" | "default" | "consistent" | "cached" | "delegated" => Ok(Self::Default),
-            _ => Err(format!(
-                "invalid consistency {word:?}: use overlap or exclusive"
+    pub fn parse(word: &str) -> Result<(bool, i32), String> {
+        match OPTIONS.iter().find(|it| it.0 == word) {
+            Some(&(_, shared, consistency)) => Ok((shared, consistency.into())),
+            None if ["default", "consistent", "cached", "delegated"].contains(&word) => {
+                Ok(Default::default())
+            }
+            None => Err(format!(
+                "invalid consistency {word:?}: use overlap or exclusive; for a bind mount also shared, shared-overlap or shared-exclusive"
             )),
-        }
-    }
-
-    /// Returns the value of the mount option; empty for the default.
-    #[must_use]
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Default => "",
-            Self::Overlap => "overlap",
-            Self::Exclusive => "exclusive",
         }
     }
 }
 
 impl Mount {
+    /// Returns the value of the mount option `consistency`; empty for the default.
+    #[must_use]
+    pub fn consistency_option(&self) -> &'static str {
+        let found = OPTIONS
+            .iter()
+            .find(|it| (it.1, it.2) == (self.shared, self.consistency()));
+        found.map_or("", |it| it.0)
+    }
+
     /// Whether a task can write data to it that the next task finds.
     #[must_use]
     pub fn is_written(&self) -> bool {

@@ -185,7 +185,10 @@ fn a_half_closed_connection_gets_its_whole_response_before_the_task_stops() -> R
         let closed = "grep -E ' (09|0B) ' /proc/net/tcp";
         cluster.sh("h1", "web.1", closed).map(Some)
     })?;
-    cluster.cli("h1", "service scale --detach web=0")?;
+    cluster.cli(
+        "h1",
+        "service update --detach --force --update-order start-first web",
+    )?;
     wait_until(
         WAIT_TIMEOUT,
         "the task waits for the client, or is gone",

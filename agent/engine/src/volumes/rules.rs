@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use rand::Rng as _;
 use swarm_proto::ContainerId;
 use swarm_proto::id::docker_id;
+use swarm_proto::names::is_container_name;
 use swarm_proto::v1::{Volume, VolumeRole};
 use swarm_proto::volume_record::is_built_in;
 
@@ -59,7 +60,7 @@ pub(super) fn renewed(volume: Volume) -> Volume {
         reserved_for: String::new(),
         moved_to: String::new(),
         thawed: false,
-        claim: None,
+        claim: volume.claim.and_then(|it| it.only_hostnames()),
         ..volume
     }
 }
@@ -135,12 +136,7 @@ pub(super) fn check_name(name: &str) -> Result<(), ContainerError> {
             "create {name}: volume name is too short, names should be at least two alphanumeric characters"
         )));
     }
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    let begins = name
-        .bytes()
-        .next()
-        .is_some_and(|byte| byte.is_ascii_alphanumeric());
-    if !begins || !name.bytes().all(allowed) {
+    if name.len() <= NAME_MAX && !is_container_name(name) {
         return Err(ContainerError::invalid(format!(
             "create {name}: {name:?} includes invalid characters for a local volume name, only \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. If you intended to pass a host directory, use absolute path"
         )));

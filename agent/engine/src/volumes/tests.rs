@@ -500,6 +500,7 @@ async fn a_restore_in_place_outranks_earlier_backups_and_an_empty_successor_has_
     assert_eq!(
         volume.ancestry,
         Some(VolumeAncestry {
+            slot_hostnames: Default::default(),
             first_serial: 51,
             ..ancestry
         })

@@ -1,5 +1,6 @@
-//! Removes the backends that cannot serve from an endpoint table.
+//! Removes the backends that cannot serve from an endpoint table, and adds the last resorts.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -35,6 +36,30 @@ pub fn skip_backends(
         } else if !is_reachable(row) && row.service_id.is_empty() {
             let aliases = &mut Arc::make_mut(&mut view.endpoints[id]).aliases;
             aliases.retain(|alias| !served_aliases.contains(alias));
+        }
+    }
+    view
+}
+
+/// Makes the stopping tasks ready in `view` whose service has no backend in the managers' `table`.
+#[must_use]
+pub fn with_last_resorts(table: &NetworkView, mut view: Arc<NetworkView>) -> Arc<NetworkView> {
+    let served = LazyCell::new(|| {
+        BTreeSet::from_iter(
+            table
+                .endpoints
+                .values()
+                .filter(|row| row.ready)
+                .map(|row| &row.service_id),
+        )
+    });
+    for (id, row) in &table.endpoints {
+        if row.last_resort
+            && table.services.contains_key(row.service_id.as_str())
+            && !served.contains(&row.service_id)
+        {
+            let row = Arc::make_mut(&mut Arc::make_mut(&mut view).endpoints[id]);
+            (row.ready, row.draining) = (true, false);
         }
     }
     view

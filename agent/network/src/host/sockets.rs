@@ -1,7 +1,7 @@
 //! Lists the sockets and TCP connections of a network namespace through `sock_diag`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -40,6 +40,7 @@ pub struct SocketInfo {
     /// The socket's inode; 0 if no process has it open.
     pub inode: u32,
     peer: Option<IpAddr>,
+    peer_port: u16,
     /// The peer has sent data, and the application has written nothing since.
     unanswered: bool,
     /// The peer has not acknowledged all that the application has written.
@@ -136,6 +137,7 @@ fn in_states(protocol: u8, states: u32) -> io::Result<Vec<SocketInfo>> {
                     || attribute(found.get(ATTRIBUTES..)?, V6_ONLY) == Some(&[1]),
                 inode: number(INODE)?,
                 peer: known(address(&found[24..24 + length])?),
+                peer_port: u16::from_be_bytes(found[6..8].try_into().ok()?),
                 unanswered: number(UNREAD)? > 0 || info.is_some_and(has_unanswered_data),
                 unacknowledged: number(WRITTEN)? > 0,
                 unsent: info.is_some_and(has_unsent),
@@ -245,6 +247,15 @@ impl Connections {
         listening.map(|socket| socket.port).collect()
     }
 
+    /// Keeps the connections whose peers pass `test`.
+    pub fn with_peers(mut self, mut test: impl FnMut(SocketAddr) -> bool) -> Self {
+        self.0.retain(|it| {
+            it.peer
+                .is_some_and(|peer| test((peer.to_canonical(), it.peer_port).into()))
+        });
+        self
+    }
+
     fn inbound(&self, ports: &BTreeSet<u16>) -> impl Iterator<Item = &SocketInfo> {
         self.0.iter().filter(|socket| socket.is_inbound(ports))
     }
@@ -302,6 +313,7 @@ mod tests {
     /// A connection to port 80 that has been idle for a minute, after `change`.
     fn one(state: u8, change: impl FnOnce(&mut SocketInfo)) -> Connections {
         let mut socket = SocketInfo {
+            peer_port: 0,
             protocol: libc::IPPROTO_TCP as u8,
             state,
             port: 80,

@@ -26,7 +26,13 @@ pub fn routes(
     for service in view.services.values() {
         let tasks = serving.get(service.service_id.as_str());
         routes.extend(service.all_routes().map(|route| {
-            let (backends, distances) = (tasks.into_iter().flatten())
+            let those = |last_resort| {
+                tasks
+                    .into_iter()
+                    .flatten()
+                    .filter(move |it| it.last_resort == last_resort)
+            };
+            let (backends, distances) = those(false)
                 .filter_map(|it| Some((backend(it, route)?, distance(service, own, it))))
                 .unzip();
             ProxyRoute {
@@ -34,6 +40,7 @@ pub fn routes(
                 service: service.name.clone(),
                 backends,
                 distances,
+                last_resorts: those(true).filter_map(|it| backend(it, route)).collect(),
             }
         }));
     }

@@ -4,6 +4,7 @@
 //! depend on no endpoint table. Like the rules in [`super::listeners`], which deliver the requests
 //! of routes, a health check tries each address except loopback.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -14,6 +15,7 @@ use nix::ifaddrs::getifaddrs;
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::host::netns::run_in;
+use crate::host::sockets::listeners;
 use crate::model::Families;
 
 /// Maximum number of addresses tried. A privileged container can add any number.
@@ -36,6 +38,18 @@ pub async fn connect(netns: PathBuf, port: u16, families: Families) -> io::Resul
         }
     }
     Err(first_error.unwrap_or_else(|| io::ErrorKind::ConnectionRefused.into()))
+}
+
+/// Returns the TCP ports at which the namespace `netns` accepts connections from outside.
+pub async fn listening_ports(netns: PathBuf) -> io::Result<BTreeSet<u16>> {
+    let list = move || {
+        run_in(Some(File::open(netns)?.as_fd()), || {
+            listeners(libc::IPPROTO_TCP as u8)
+        })
+    };
+    let sockets = tokio::task::spawn_blocking(list).await??.into_iter();
+    let reachable = sockets.filter(|it| it.at.is_none_or(|at| !at.to_canonical().is_loopback()));
+    Ok(reachable.map(|it| it.port).collect())
 }
 
 /// Opens a socket for each address to try in the calling thread's namespace.

@@ -8,10 +8,15 @@
 //!    When the application closes the connection, the kernel adds the FIN to the delayed segment,
 //!    and the client receives its response and the end of the connection together.
 //! 3. After the container has exited, keep the sandbox until the kernel has flushed its sockets.
+//!
+//! For a service's last backend, [`last`] replaces the first two steps.
+
+mod last;
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -71,7 +76,7 @@ impl Drains {
                 sleep(IDLE_POLL_INTERVAL).await;
                 is_forwarding = netns.is_forwarding().await;
             }
-            until_unused(&netns, &ports, on_wait).await
+            until_unused(&netns, &ports, &|_| true, on_wait).await
         };
         match timeout(grace, unused).await {
             Ok(unused) => unused,
@@ -136,6 +141,7 @@ impl Namespace {
 async fn until_unused(
     netns: &Namespace,
     ports: &BTreeSet<u16>,
+    is_awaited: &(dyn Fn(SocketAddr) -> bool + Sync),
     on_wait: &(dyn Fn(usize) + Sync),
 ) -> io::Result<()> {
     let ended = netns.run(watch_closed_sockets).await?;
@@ -146,7 +152,9 @@ async fn until_unused(
     loop {
         // List the connections only after subscribing to close events, so that no event is missed.
         let connections = netns.run(Connections::list).await?;
-        let in_use = connections.in_use(ports, CONNECTION_IDLE_TIMEOUT);
+        let in_use = connections
+            .with_peers(is_awaited)
+            .in_use(ports, CONNECTION_IDLE_TIMEOUT);
         let Some(&until) = in_use.iter().min() else {
             return Ok(());
         };

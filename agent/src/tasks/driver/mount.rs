@@ -7,14 +7,13 @@ use swarm_engine::ContainerError;
 use swarm_engine::tasks::spec::{container_spec, image_volume_mount};
 use swarm_engine::tasks::volumes::make_source;
 use swarm_proto::image_volumes;
-use swarm_proto::v1::{Mount, MountType, Reason, Task, Volume};
-use swarm_proto::volume_record::is_network_file_system;
+use swarm_proto::v1::{BindVolumeResponse, Mount, MountType, Reason, Task, Volume};
 use swarm_runtime::Fill;
-use swarm_sys::mount_table;
 
 use super::{Deps, invalid, runtime_failure};
 use crate::tasks::binding::Binding;
 use crate::tasks::machine::StepFailure;
+use crate::tasks::mount_facts::Source;
 use crate::tasks::restart;
 use crate::tasks::waiting::Waiting;
 use crate::tasks::warnings::options_differ;
@@ -39,6 +38,8 @@ pub(super) struct Mounted {
     pub warnings: Vec<Reason>,
     /// The `VOLUME` paths of the image that got anonymous volumes.
     pub image_volumes: Vec<String>,
+    /// As in [`Task`].
+    pub kept_hostname: String,
 }
 
 /// Prepares the mounts of the task's spec, and an anonymous volume for each `VOLUME` without one.
@@ -65,7 +66,9 @@ pub(super) async fn mount_all(
         ..Mounted::default()
     };
     for mount in mounts {
-        let added = mounted.add(deps, task, mount, waiting, start).await;
+        let added = mounted
+            .add(deps, task, mount, &declared, waiting, start)
+            .await;
         added.map_err(|error| StepFailure {
             code: "volume-unavailable",
             cause: error.cause,
@@ -81,13 +84,15 @@ impl Mounted {
         deps: &Deps,
         task: &Task,
         mut mount: Mount,
+        declared: &[String],
         waiting: &Waiting,
         start: Start,
     ) -> Result<(), ContainerError> {
         if mount.r#type() == MountType::Volume {
-            let (volume, warning) = volume_for(deps, task, &mount, waiting, start).await?;
-            for warning in warning.into_iter().chain(options_differ(&mount, &volume)) {
-                self.warn(&volume, warning);
+            let (volume, consent) = volume_for(deps, task, &mount, waiting, start).await?;
+            self.take(&volume.name, consent);
+            if let Some(warning) = options_differ(&mount, &volume) {
+                self.warn(&volume.name, warning);
             }
             let what = format!("volume {} to be mounted", volume.name);
             let path = (waiting.on(what, deps.volumes.acquire(task, &volume))).await?;
@@ -103,17 +108,44 @@ impl Mounted {
             }
             let what = format!("the mount source {} to be created", mount.source);
             waiting.on(what, make_source(&mount)).await?;
-            if start == Start::Again && mount.is_written() && is_shared(&mount.source).await {
-                return Err(format!("{} is on a network file system", mount.source).into());
+            if start == Start::Again {
+                if mount.is_written()
+                    && (mount.shared || Source::of(&mount).await == Source::Shared)
+                {
+                    return Err(format!("{} is shared with other nodes", mount.source).into());
+                }
+            } else if task.binds_directories
+                && mount.may_be_local_directory()
+                && mount.covers_any(declared)
+                && let Some(link) = deps.volume_link.as_deref()
+                && let Source::Directory { is_empty } = Source::of(&mount).await
+            {
+                let binding = Binding {
+                    link,
+                    volumes: &*deps.volumes,
+                    waiting,
+                    task,
+                    mount: &mount,
+                };
+                self.take(&mount.source, binding.directory(is_empty).await?);
             }
         }
         self.mounts.push(mount);
         Ok(())
     }
 
+    fn take(&mut self, volume: &str, consent: BindVolumeResponse) {
+        if !consent.kept_hostname.is_empty() {
+            self.kept_hostname = consent.kept_hostname;
+        }
+        if let Some(warning) = consent.warning {
+            self.warn(volume, warning);
+        }
+    }
+
     /// Adds a warning, unless the volume has one of that kind already.
-    fn warn(&mut self, volume: &Volume, mut warning: Reason) {
-        warning.object = format!("volume {}", volume.name);
+    fn warn(&mut self, volume: &str, mut warning: Reason) {
+        warning.object = format!("volume {volume}");
         let is_same = |known: &Reason| known.code == warning.code && known.object == warning.object;
         if !self.warnings.iter().any(is_same) {
             self.warnings.push(warning);
@@ -121,30 +153,21 @@ impl Mounted {
     }
 }
 
-/// Whether a task on another node may have bound the same directory.
-async fn is_shared(source: &str) -> bool {
-    let path = tokio::fs::canonicalize(source).await;
-    let table = tokio::fs::read("/proc/self/mountinfo").await;
-    let mounts: Vec<_> = mount_table::parse(&table.unwrap_or_default()).collect();
-    mount_table::containing(&mounts, &path.unwrap_or(source.into()))
-        .is_some_and(|mount| is_network_file_system(&mount.file_system))
-}
-
-/// Returns the mount's volume, and the managers' warning about it.
+/// Returns the mount's volume, and the managers' response.
 async fn volume_for(
     deps: &Deps,
     task: &Task,
     mount: &Mount,
     waiting: &Waiting,
     start: Start,
-) -> Result<(Volume, Option<Reason>), ContainerError> {
+) -> Result<(Volume, BindVolumeResponse), ContainerError> {
     let volumes = &*deps.volumes;
     if start == Start::Again && !mount.source.is_empty() {
         let volume = volumes
             .find(&mount.source)
             .filter(|volume| restart::is_safe(mount, volume));
         let refusal = || format!("volume {} is shared, moving or missing", mount.source);
-        return Ok((volume.ok_or_else(refusal)?, None));
+        return Ok((volume.ok_or_else(refusal)?, Default::default()));
     }
     if let Some(link) = (deps.volume_link.as_deref()).filter(|_| !mount.source.is_empty()) {
         let binding = Binding {
@@ -157,5 +180,8 @@ async fn volume_for(
         return binding.run().await;
     }
     let what = format!("the volume at {} to be created", mount.target);
-    Ok((waiting.on(what, volumes.ensure(task, mount)).await?, None))
+    Ok((
+        waiting.on(what, volumes.ensure(task, mount)).await?,
+        Default::default(),
+    ))
 }

@@ -1,6 +1,7 @@
 //! The steps that prepare a task: pull its image, create its sandbox, and create its container.
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 use swarm_engine::host_files::HostFiles;
 use swarm_engine::tasks::expanded::Expanded;
@@ -155,7 +156,11 @@ pub(super) async fn create(
 ) -> Result<(), StepFailure> {
     let sandbox =
         sandbox.ok_or_else(|| invalid("the task's network sandbox is missing".to_owned()))?;
-    let Expanded { task, env } = expanded.map_err(invalid)?;
+    let Expanded { mut task, env } = expanded.map_err(invalid)?;
+    // The assignment that has the hostname may arrive later.
+    if !mounted.kept_hostname.is_empty() {
+        Arc::make_mut(&mut task).kept_hostname = mounted.kept_hostname;
+    }
     let mut config = container_config(&task, &sandbox).map_err(invalid)?;
     if in_host_network(&task) {
         let host = HostFiles::read().await.of(&config.spec).map_err(invalid)?;

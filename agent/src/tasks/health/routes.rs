@@ -54,7 +54,7 @@ pub(super) async fn wait_until_listening(
 }
 
 /// Returns the ports that the task must listen on. A job's task is judged only by its exit status.
-fn routed_ports(task: &Task) -> BTreeSet<u16> {
+pub(super) fn routed_ports(task: &Task) -> BTreeSet<u16> {
     let is_routed = task.run == 0 && task.networks.iter().any(|network| network.ingress);
     (task.endpoint.iter().filter(|_| is_routed))
         .flat_map(|endpoint| &endpoint.routes)

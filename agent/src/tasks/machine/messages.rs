@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use swarm_proto::TaskId;
 use swarm_proto::v1::{
-    Cause, HealthResult, PortConfig, Reason, RestartCondition, Task, TaskState, TaskStatus,
+    Cause, HealthResult, Listening, PortConfig, Reason, RestartCondition, Task, TaskState,
+    TaskStatus,
 };
 use swarm_runtime::Exit;
 
@@ -117,6 +118,14 @@ pub enum Event {
     StartFailed(StepFailure),
     /// The task is ready: its health check, if any, has passed, and it waits for no routed port.
     Healthy,
+    /// Like [`Self::Healthy`], for a task that may have yet to open its ports.
+    HealthyUnchecked(Listening),
+    /// The wait for those ports has ended.
+    Listens(Listening),
+    /// The kernel has killed this many of the running container's processes.
+    OomKills(u32),
+    /// Like [`Self::Stopped`], for a program that had to be killed after this grace period.
+    Killed(Exit, Duration),
     /// This routed port accepts no connection yet. Carries the time limit of the whole wait.
     WaitingForPort(u16, Duration),
     /// A routed port has accepted no connection in time. Carries the message for the user.

@@ -73,7 +73,7 @@ impl Machine {
         }
         let mut status = self.local_status();
         status.timestamp = Some(at);
-        status.healthy = false;
+        (status.healthy, status.oom_kills) = (false, 0);
         "restarting without a manager".clone_into(&mut status.message);
         let container = status.container.get_or_insert_default();
         container.restarts = container.restarts.saturating_add(1);

@@ -1,6 +1,9 @@
 //! Builds the statuses that the machine reports.
 
+use std::time::Duration;
+
 use swarm_proto::TaskId;
+use swarm_proto::task_restart::KILLED_AFTER_GRACE;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{ContainerStatus, HealthResult, Reason, TaskState, TaskStatus};
 use swarm_runtime::Exit;
@@ -74,6 +77,27 @@ impl Machine {
         };
         let text = format!("task: non-zero exit ({}){why}", exit.code);
         self.fail(TaskState::Failed, StepFailure::new(code, text));
+    }
+
+    /// Reports a detail of a container that runs on.
+    pub(super) fn observe(&mut self, change: impl FnOnce(&mut TaskStatus)) -> Vec<Action> {
+        if self.ending.is_some() || !self.is_running() {
+            return Vec::new();
+        }
+        change(&mut self.status);
+        vec![Action::Report(self.status.clone())]
+    }
+
+    /// Explains the end of a task that has ignored its stop signal, unless it has failed anyway.
+    pub(super) fn note_kill(&mut self, grace: Duration) {
+        let text = format!(
+            "killed after its stop grace period of {grace:?}: if the program ignores the stop signal as PID 1, add --init (`init: true`); if it needs longer, raise --stop-grace-period"
+        );
+        if let Some(ending) = &mut self.ending {
+            ending
+                .reason
+                .get_or_insert(reason(KILLED_AFTER_GRACE, &self.id, &text));
+        }
     }
 
     /// Sets the terminal status, unless one is already decided.

@@ -1,17 +1,15 @@
-//! Tracks a service and its tasks from watch events, and computes the progress lines and whether
-//! the service has converged. No I/O.
+//! Tracks a service and its tasks from watch events, and computes the progress lines. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::replace::is_up_to_date;
+use swarm_proto::task_state;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     Cause, Object, RestartCondition, RunState, Service, Task, TaskState, TaskStatus, UpdateState,
     UpdateStatus, WatchAction, WatchEvent, object,
 };
-use swarm_proto::{defaults, task_state};
 
 use crate::output;
 use crate::service::{common, host};
@@ -52,7 +50,7 @@ pub(super) struct Progress {
     failure: String,
 }
 
-/// The lines to display, and whether the service has converged.
+/// The lines to display, and whether they show every task as running.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct View {
     /// The lines in display order, each as a key (to redraw it in place) and its text.
@@ -81,6 +79,8 @@ impl Progress {
                 self.removed |= gone;
                 if service.version() >= self.version {
                     self.service = Some(service);
+                    // The status has the cause only while the rollback lasts.
+                    self.rollback_reason();
                 }
             }
             Some(object::Object::Task(task)) if task.service_id == self.id => {
@@ -113,17 +113,9 @@ impl Progress {
         tasks
     }
 
-    /// Returns how long the service must stay converged before it counts as stable.
-    pub(super) fn monitor(&self) -> Duration {
-        if self.is_job() {
-            return Duration::ZERO;
-        }
-        let update = self
-            .service
-            .as_ref()
-            .and_then(|service| service.spec.as_ref()?.update);
-        let monitor = update.and_then(|update| update.monitor);
-        swarm_proto::time::span(monitor.as_ref(), defaults::UPDATE_MONITOR)
+    pub(super) fn forget_tasks(&mut self) {
+        self.tasks.clear();
+        self.one_offs.clear();
     }
 
     /// Returns whether the service is a scheduled job that has not run yet.
@@ -136,13 +128,10 @@ impl Progress {
         self.service.as_ref().is_some_and(Service::is_job)
     }
 
-    /// Fails if waiting is pointless: the service was removed, a job or hook failed, or its update paused.
+    /// Fails if waiting is pointless: the service was removed, a job failed, or its update paused.
     pub(super) fn end(&self) -> Result<(), String> {
         if self.removed {
             return Err(format!("service {} was removed", self.id));
-        }
-        if let Some(why) = self.hook_failure() {
-            return Err(why);
         }
         let run = self.service.as_ref().and_then(Service::current_run);
         if let Some(run) = run.filter(|run| run.state() == RunState::Failed) {
@@ -176,7 +165,7 @@ impl Progress {
     }
 
     /// Describes the failed hook of a job or a first version, which have no update to pause.
-    fn hook_failure(&self) -> Option<String> {
+    pub(super) fn hook_failure(&self) -> Option<String> {
         let service = self.service.as_ref()?;
         let step = service.pending_hook?;
         if !service.is_job()

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_proto::replace::is_up_to_date;
-use swarm_proto::rollout::Assessment;
+use swarm_proto::rollout::{Assessment, Objects};
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::object::Object;
 use swarm_proto::v1::{
@@ -126,12 +126,6 @@ impl Tracker {
     pub(super) fn assess(&self, elapsed: Duration) -> Option<Vec<Assessment>> {
         let one = |wanted: &DeployedService| {
             let service = self.services.get(&wanted.id);
-            let tasks: Vec<&Task> = self
-                .tasks
-                .get(&wanted.id)
-                .into_iter()
-                .flat_map(BTreeMap::values)
-                .collect();
             let revision = match service {
                 Some(it) if self.is_rolling_back => it.revision,
                 // The stack's rollback can follow the service's own, and arrive before its record.
@@ -142,7 +136,7 @@ impl Tracker {
                 revision,
                 ..wanted.clone()
             };
-            wanted.assess(service, &tasks, self.now(elapsed))
+            wanted.assess(self, self.now(elapsed))
         };
         self.has_snapshot
             .then(|| self.wanted.iter().map(one).collect())
@@ -169,6 +163,24 @@ impl Tracker {
                 .values()
                 .filter_map(|tasks| tasks.get(task_id))
                 .any(|task| task.state() == TaskState::Failed)
+    }
+}
+
+impl Objects for Tracker {
+    fn all_services(&self) -> Vec<&Service> {
+        self.services().collect()
+    }
+
+    fn tasks_of(&self, service_id: &str) -> Vec<&Task> {
+        self.tasks
+            .get(service_id)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .collect()
+    }
+
+    fn find_service(&self, id: &str) -> Option<&Service> {
+        self.services.get(id)
     }
 }
 

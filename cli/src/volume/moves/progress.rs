@@ -8,7 +8,7 @@ use swarm_proto::v1::{MovePhase, MoveProgress, MoveRequest, Node, VolumeMove};
 use tokio::time::{Instant, timeout_at};
 use tonic::Streaming;
 
-use super::{failures, restart};
+use super::restart;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output::human::show_bytes;
@@ -103,7 +103,7 @@ impl Display {
         let mut ended = Vec::new();
         let mut since = Instant::now();
         loop {
-            let Ok(update) = timeout_at(since + failures::GRACE, updates.next()).await else {
+            let Ok(update) = timeout_at(since + restart::GRACE, updates.next()).await else {
                 if active.iter().all(VolumeMove::awaits_turn) {
                     restart::check_awaited(daemon, &active).await?;
                 }

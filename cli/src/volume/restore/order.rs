@@ -12,6 +12,7 @@ use swarm_proto::v1::{ListTasksRequest, ObjectKind, TaskState};
 
 use super::selection::Restoration;
 use crate::daemon::Daemon;
+use crate::judge::{Judge, whole};
 use crate::retry;
 
 /// How long to wait. The first replicas may need the others, or another service, to become healthy.
@@ -60,8 +61,15 @@ impl<'a> Order<'a> {
                 };
                 // The service may not exist yet.
                 let tasks = daemon.tasks(request).await.unwrap_or_default();
-                let running = tasks.iter().filter(|it| it.state() == TaskState::Running);
-                if tasks.len() >= all.len() && running.count() < majority(all) {
+                let assessed = Judge::of_restart(daemon)
+                    .ask(&[whole(service)])
+                    .await?
+                    .services;
+                if tasks.len() >= all.len()
+                    && assessed
+                        .iter()
+                        .any(|it| it.ready_slots < majority(all) as u64)
+                {
                     pending.push(format!(
                         "Waiting for the replicas of {service} that have the newest data."
                     ));

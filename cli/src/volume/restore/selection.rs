@@ -84,7 +84,7 @@ pub fn plan<'a>(
     for backup in backups {
         names.entry(&backup.file.name).or_default().1.push(backup);
     }
-    for volume in &known.volumes {
+    for volume in known.volumes.iter().filter(|it| !it.is_directory()) {
         names.entry(volume.name()).or_default().0.push(volume);
     }
     let namesakes = names.into_values().map(|(records, backups)| Namesakes {

@@ -59,7 +59,7 @@ prop_compose! {
                 _ => String::new(),
             },
             no_copy: false, volume_labels: BTreeMap::new(), volume_driver: String::new(), volume_options: BTreeMap::new(),
-            tmpfs_options: Vec::new(),
+            tmpfs_options: Vec::new(), shared: true,
             consistency: swarm_proto::v1::MountConsistency::Overlap.into(),
         }
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use swarm_manager::control::shown;
 use swarm_manager::orchestrator::view::is_wanted;
 use swarm_proto::difference::REPLACES_TASKS;
+use swarm_proto::task_restart::KILLED_AFTER_GRACE;
 use swarm_proto::task_state;
 use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{Happening, JournalEntry, Meta, Object, ObjectKind, Service, Task, object};
@@ -245,6 +246,9 @@ fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
         let word = task_state::name(new.state()).to_owned();
         let detail = match task_state::is_terminal(new.state()) {
             true if new.state() != swarm_proto::v1::TaskState::Shutdown => ending(new).1,
+            true => (new.reason().filter(|it| it.code == KILLED_AFTER_GRACE))
+                .map(|it| it.message.clone())
+                .unwrap_or_default(),
             false if err(old) != err(new) && !err(new).is_empty() => err(new),
             _ if old.node_id.is_empty() && !new.node_id.is_empty() => {
                 format!("on {}", state.hostname_of(&new.node_id))
@@ -259,6 +263,12 @@ fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
     }
     if let Some(warning) = new_volume_warning(old, new) {
         return Some(("update".to_owned(), warning));
+    }
+    if let Some(kills) = new
+        .oom_report()
+        .filter(|it| Some(it) != old.oom_report().as_ref())
+    {
+        return Some(("oom".to_owned(), kills));
     }
     if health(old) != health(new) {
         let word = if health(new) { "healthy" } else { "unhealthy" };

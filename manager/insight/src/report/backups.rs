@@ -1,6 +1,6 @@
 //! Notes on backups, from the records of the last ones. [`super::hosts`] reports failures.
 
-use swarm_backup::selection::select;
+use swarm_backup::selection::{omitted_binds, select};
 use swarm_proto::level::BACKUPS;
 use swarm_proto::v1::{BackupRecord, ClusterVolume};
 use swarm_store::State;
@@ -39,6 +39,23 @@ pub(crate) fn last_backups(state: &State) -> [Option<BackupRecord>; 2] {
             ..record?.clone()
         })
     })
+}
+
+fn binds(state: &State, found: &mut Findings) {
+    let omitted = state
+        .services()
+        .flat_map(|it| omitted_binds(it, state.tasks_of_service(&it.id).map(|task| &**task)));
+    let mut omitted = omitted.peekable();
+    if omitted.peek().is_some() {
+        let advice = "use named volumes; or back the directories up by other means, and give their services the label swarm.backup=false if they have no volume";
+        let note = found.add_general(
+            Code::NoBackup,
+            "bind mounts",
+            "backups omit their data",
+            advice,
+        );
+        omitted.for_each(|line| found[note].detail(line));
+    }
 }
 
 pub(super) fn check(state: &State, found: &mut Findings) {
@@ -81,6 +98,7 @@ pub(super) fn check(state: &State, found: &mut Findings) {
             .into_iter()
             .for_each(|line| found[note].detail(line));
     }
+    binds(state, found);
     if let (Some(_), Some(last)) = (&cluster.backup_schedule, &cluster.last_backup)
         && !last.warning.is_empty()
     {

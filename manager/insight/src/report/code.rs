@@ -45,7 +45,7 @@ codes! {
     Recovering = "recovering", Error;
     /// A scheduled backup of the cluster or of a volume was not written.
     BackupFailed = "backup-failed", Error;
-    /// Volumes that services use have no backup.
+    /// Volumes or bind mounts that services use have no backup.
     NoBackup = "no-backup", Note;
     /// The last backup of a volume paused its containers throughout.
     LongBackupPause = "long-backup-pause", Note;
@@ -125,6 +125,14 @@ codes! {
     VolumeMoving = "volume-moving", Note;
     /// The updates of a service from an earlier release run two writers on its data.
     WritersOverlap = "writers-overlap", Warning;
+    /// Two services write to the same data at a `VOLUME` of their images.
+    TwoWriters = "two-writers", Warning;
+    /// A task that moves would leave the data of a bind mount behind; a warning over a `VOLUME`.
+    BindLeftBehind = "bind-left-behind", Note;
+    /// The kernel has killed a process of a running container for lack of memory; a note after an hour.
+    OomKill = "oom-kill", Warning;
+    /// The service's last task to stop was killed after its grace period, within the past day.
+    KilledAfterGrace = "killed-after-grace", Note;
     /// Volumes bind all replicas of a service to one node, although another could run them.
     ReplicasOnOneNode = "replicas-on-one-node", Warning;
     /// Tasks are being scheduled, pulled or started, or are in their start period.
@@ -230,6 +238,10 @@ impl Code {
                 | Self::PolicyUnknownService
                 | Self::RolledBack
                 | Self::WritersOverlap
+                | Self::TwoWriters
+                | Self::BindLeftBehind
+                | Self::OomKill
+                | Self::KilledAfterGrace
                 | Self::ReplicasOnOneNode
         )
     }

@@ -18,7 +18,7 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
         let too_far = distance::excess(&facts.members).filter(|_| reachable >= needed);
         let advice = match reachable < needed {
             true => {
-                "start swarmd on the unreachable managers and unlock any that are locked. Until then containers keep running, but no changes are possible. If the managers are permanently lost, run `swarm recover`"
+                "start swarmd on the unreachable managers and unlock any that are locked. Until then containers keep running, but no changes are possible. If the managers are permanently lost, run `swarm recover`. If most have changed their addresses, run `swarm recover --advertise-addr NEW` on one, and the `swarm join` that it prints on every other node"
             }
             false if too_far.is_some() => distance::ADVICE,
             false => {

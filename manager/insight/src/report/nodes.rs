@@ -7,7 +7,9 @@ use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
 use swarm_proto::defaults::LEFT;
 use swarm_proto::names::is_attachment;
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{HopState, Node, NodeAvailability, NodeRole, Severity, TaskState};
+use swarm_proto::v1::{
+    ClusterVolume, HopState, Node, NodeAvailability, NodeRole, Severity, TaskState,
+};
 use swarm_store::{State, is_older_than};
 
 use super::code::Code;
@@ -185,6 +187,12 @@ fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
     let Some(example) = needed.iter().min_by_key(|one| one.superseded.is_empty()) else {
         return remove;
     };
+    if needed.iter().all(|it| it.is_directory()) {
+        return format!(
+            "take these steps: (1) {}; (2) {remove}",
+            example.release_advice()
+        );
+    }
     let names: Vec<String> = needed.iter().map(|one| one.name().to_owned()).collect();
     format!(
         "take these steps: (1) replace its volumes ({}): run `swarm node restore {reference}`, or {}; (2) {remove}; adding `--force` gives up the data of the volumes not replaced, and their tasks start empty",
@@ -280,6 +288,13 @@ pub(super) fn move_advice(state: &State, node: &Node) -> String {
             .to_owned();
     }
     let name = node.hostname();
+    let is_used = |it: &&ClusterVolume| it.is_directory() && it.details.iter().any(|it| it.in_use);
+    if let Some(directory) = volumes::needed_on(state, &node.id).find(is_used) {
+        return format!(
+            "run `swarm node update --availability active {name}` to keep the tasks there; {}",
+            directory.release_advice()
+        );
+    }
     format!(
         "run `swarm node drain --move-volumes {name}` to move the remaining tasks with their volumes, or `swarm node update --availability active {name}` to keep them there"
     )

@@ -3,7 +3,7 @@
 use swarm_manager::scheduler::volume_affinity::{
     Affinity, affinity, explain_dispute, has_departed, is_inherited, next_task, rivals,
 };
-use swarm_manager::volumes::{overlap, spread};
+use swarm_manager::volumes::spread;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{ClusterVolume, Service, Severity, Task, VolumeScope};
 use swarm_proto::volume_state::VolumeState;
@@ -30,6 +30,9 @@ pub(super) fn needed_on<'a>(
 
 /// Lists the ways to replace a volume whose data is out of reach, without starting empty.
 pub(super) fn replace_advice(state: &State, volume: &ClusterVolume) -> String {
+    if volume.is_directory() {
+        return volume.release_advice();
+    }
     let name = volume.name();
     let mut ways = vec!["restore the volume with `swarm volume restore`".to_owned()];
     let is_usable = |other: &ClusterVolume| {
@@ -67,22 +70,16 @@ pub(super) fn check(state: &State, found: &mut Findings) {
         empty_copies(state, service, found);
         diverged_copies(state, service, found);
         gathered_replicas(state, service, found);
-        if let Some(text) = overlap::unprotected(state, service) {
-            found.add(
-                Code::WritersOverlap,
-                objects::service(service),
-                text,
-                overlap::CHOICE,
-            );
-        }
     }
 }
 
 /// Whether the volume is on a removed node, but no data is lost with it.
 fn is_left_over(state: &State, volume: &ClusterVolume) -> bool {
     let mut named = state.volumes_named(volume.name());
+    // Swarm does not manage a directory, so that matters only to a task that waits for it.
     state.node(&volume.node_id).is_none()
-        && (volume.scope() != VolumeScope::Local
+        && (volume.is_directory()
+            || volume.scope() != VolumeScope::Local
             || (volume.bindings.is_empty()
                 && named.any(|it| it.ancestry().includes(&volume.id, 0))))
 }
@@ -187,6 +184,9 @@ fn gathered_replicas(state: &State, service: &Service, found: &mut Findings) {
     };
     let (host, other) = (gathered.node.hostname(), gathered.alternative.hostname());
     let remedy = match gathered.movable.map(ClusterVolume::name) {
+        Some(_) if gathered.movable.is_some_and(ClusterVolume::is_directory) => {
+            "use named volumes, which can move".to_owned()
+        }
         Some(name) => format!("spread them with `swarm volume move {name} {other} --from {host}`"),
         None => "give each replica its own volume, or use shared storage".to_owned(),
     };
@@ -269,8 +269,12 @@ fn empty_copies(state: &State, service: &Service, found: &mut Findings) {
         };
         let text =
             format!("uses a further, empty copy of {name} on {host}; the data is on {there}");
+        let removal = match original.filter(|it| it.is_directory()) {
+            Some(directory) => format!("run `swarm volume forget {}`", directory.id),
+            None => "remove it on that node".to_owned(),
+        };
         let advice = format!(
-            "to use that data, run `swarm volume adopt {name} {there} --from {host}`; if the empty start was intended and {there}'s volume is obsolete, remove it on that node"
+            "to use that data, run `swarm volume adopt {name} {there} --from {host}`; if the empty start was intended and {there}'s volume is obsolete, {removal}"
         );
         let finding = found.add(Code::EmptyCopy, objects::service(service), text, advice);
         found[finding].affects(objects::volume(volume));

@@ -94,7 +94,7 @@ impl Group {
         only_term: Option<u64>,
     ) -> Result<u64, ProposeError> {
         transaction.proposal = rand::random();
-        level::omit_unsupported_causes(&mut transaction, || self.store.state().feature_level());
+        level::omit_unsupported_details(&mut transaction, || self.store.state().feature_level());
         transaction.level = level::to_apply(&transaction);
         let allowed = self.store.state().allows(transaction.level);
         allowed.map_err(ProposeError::TooNew)?;

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 use swarm_proto::metadata::{with_field, with_object};
+use swarm_proto::names::is_stack_name;
 use swarm_proto::time::{span, timestamp};
 use swarm_proto::v1::DeploymentOutcome::{Failed, Running, Superseded};
 use swarm_proto::v1::stack_change::Before;
@@ -107,9 +108,7 @@ impl DesiredStack {
     /// Runs the checks that need no cluster state.
     pub(super) fn check(&self) -> Result<(), Status> {
         check_timeout(self.options.timeout)?;
-        let plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
-        let begins_well = self.stack.starts_with(|c: char| c.is_ascii_alphanumeric());
-        if !begins_well || !self.stack.chars().all(plain) || self.stack.len() > 128 {
+        if !is_stack_name(&self.stack) {
             return Err(Status::invalid_argument(format!(
                 "invalid stack name: {:?}: use only letters, digits, \"-\" and \"_\", as in \"shop\"",
                 self.stack

@@ -1,5 +1,6 @@
 //! Validates secrets and configs.
 
+use swarm_proto::names::is_file_name;
 use swarm_proto::template;
 use swarm_proto::v1::{FileSpec, ObjectKind};
 use swarm_proto::validate::{Invalid, text};
@@ -10,8 +11,6 @@ use super::bounded;
 const SECRET_MAX: usize = 500 << 10;
 /// Exclusive size limit of a config in bytes, as in Docker.
 const CONFIG_MAX: usize = 1000 << 10;
-/// Maximum length of a name.
-const NAME_MAX: usize = 64;
 
 /// Validates a secret or config.
 ///
@@ -51,15 +50,7 @@ fn name(name: &str) -> Result<(), Invalid> {
     if name.is_empty() {
         return Err(Invalid::argument("name must be provided"));
     }
-    let plain = |byte: &u8| byte.is_ascii_alphanumeric();
-    let bytes = name.as_bytes();
-    let ends = [bytes.first(), bytes.last()];
-    let is_valid = name.len() <= NAME_MAX
-        && ends.into_iter().flatten().all(plain)
-        && bytes
-            .iter()
-            .all(|byte| plain(byte) || b"-_.".contains(byte));
-    match is_valid {
+    match is_file_name(name) {
         true => Ok(()),
         false => Err(Invalid::argument(
             "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character must be [a-zA-Z0-9]",

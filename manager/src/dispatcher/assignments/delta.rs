@@ -11,10 +11,11 @@ use swarm_store::{Change, Event, State};
 
 use super::encode::CommonChanges;
 use super::rows::{
-    Withheld, endpoint_at, gateway_subnet, has_relays, node_fields, nodes_on, service_at,
-    tables_of_node,
+    Withheld, endpoint_at, gateway_subnet, has_last_resorts, has_relays, node_fields, nodes_on,
+    service_at, tables_of_node,
 };
 use super::{change, is_assigned, networks_of};
+use crate::routing::served;
 
 /// A node's task before and after a change; `None` means not assigned.
 pub(super) type TaskChange = (Option<Arc<Task>>, Option<Arc<Task>>);
@@ -92,6 +93,14 @@ impl Delta {
                 Event::Task { old, new } => {
                     merge(&mut tasks, TaskId::from(event.id()), old, new);
                     for task in old.iter().chain(new) {
+                        if let Some(ingress) = next.ingress_network()
+                            && next
+                                .service(&task.service_id)
+                                .is_some_and(|it| served::depends_on_tasks(it))
+                        {
+                            touch(ingress.into(), Row::Service((&task.service_id).into()));
+                            has_new_routes = true;
+                        }
                         networks_of(task).for_each(|n| touch(n, Row::Endpoint((&task.id).into())));
                     }
                 }
@@ -148,7 +157,7 @@ impl Delta {
                     }
                     let place = |node: &Node| {
                         let fields = [false, true].map(|encrypted| node_fields(node, encrypted));
-                        (fields, gateway_subnet(node))
+                        (fields, gateway_subnet(node), has_last_resorts(node))
                     };
                     if old.as_deref().map(place) == new.as_deref().map(place) {
                         continue;

@@ -7,10 +7,13 @@ use swarm_proto::v1::{Node, Task};
 const NAME_MAX: usize = 253;
 
 /// Returns the task's hostname with its templates expanded, and with the task's domain name unless
-/// it has a domain already. Returns `None` for the default hostname, and for an invalid one.
+/// it has a domain already. Returns `None` for the task's own ID, and for an invalid one.
 pub(super) fn of(task: &Task, node: &Node) -> Option<String> {
     let spec = task.spec.as_ref()?;
-    let text = &spec.container.as_ref()?.hostname;
+    let text = match spec.container.as_ref()?.hostname.as_str() {
+        "" => &task.kept_hostname,
+        text => text,
+    };
     let from = Placeholders::of(task, &node.id, Some(node.description.as_ref()?));
     let hostname = from.expand(text, NAME_MAX).filter(|it| !it.is_empty())?;
     let domain = spec.host.as_ref().map_or("", |host| &host.domainname);

@@ -201,6 +201,7 @@ fn same_work(old: &Task, new: &Task) -> bool {
         && old.slot == new.slot
         && old.desired_state == new.desired_state
         && old.withdrawn == new.withdrawn
+        && old.kept_hostname == new.kept_hostname
         && old.restart_policy == new.restart_policy
         && old.not_before == new.not_before
         && old.networks == new.networks

@@ -19,6 +19,7 @@ use swarm_proto::{NetworkId, level};
 use swarm_store::State;
 
 use super::{change, hostname, is_assigned};
+use crate::routing::served;
 
 /// The engine label in which a node behind one-to-one NAT reports its public IP address. Nodes
 /// outside its subnet send overlay traffic to that address.
@@ -110,6 +111,8 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
     };
     let wanted = task.desired_state <= TaskState::Running as i32;
     let healthy = task.status.as_ref().is_some_and(|status| status.healthy);
+    let serves =
+        healthy && !task.is_one_off() && !task.sidelined && task.state() == TaskState::Running;
     Some(EndpointEntry {
         network_id: network.id.clone(),
         task_id: task.id.clone(),
@@ -126,11 +129,14 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
             .and_then(|node| hostname::of(task, node))
             .unwrap_or_default(),
         vni: vni_of(network, addr),
-        ready: wanted
-            && healthy
-            && !task.is_one_off()
-            && !task.sidelined
-            && task.state() == TaskState::Running,
+        ready: wanted && serves,
+        last_resort: !wanted
+            && serves
+            && !task.stranded
+            && !task.service_id.is_empty()
+            && state
+                .node(&task.node_id)
+                .is_some_and(|node| has_last_resorts(node)),
         draining: !wanted,
         ports: match attachment.ingress {
             true => reachable_ports(task.endpoint.as_ref()),
@@ -146,6 +152,11 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
         },
         ..place
     })
+}
+
+/// Whether the node can stop a task that still gets new connections.
+pub(super) fn has_last_resorts(node: &Node) -> bool {
+    node.is_ready() && node.feature_level() >= level::DATA
 }
 
 /// Returns what a task's row says of a route: at which port the task serves it, if it does.
@@ -284,7 +295,7 @@ fn vni_of(network: &Network, addr: &str) -> u32 {
 
 /// The host names that older agents must not serve, computed on first use. All nodes get the same
 /// rows, so these routes go into a field that such agents do not know.
-pub(super) struct Withheld<'a>(&'a State, OnceCell<BTreeSet<&'a str>>);
+pub(super) struct Withheld<'a>(&'a State, OnceCell<BTreeSet<String>>);
 
 impl<'a> Withheld<'a> {
     pub(super) fn of(state: &'a State) -> Self {
@@ -293,7 +304,12 @@ impl<'a> Withheld<'a> {
 
     pub(super) fn has(&self, route: &Route) -> bool {
         let state = self.0;
-        let find = || withheld_hosts(state.routes().map(|(_, route)| route));
+        let find = || {
+            withheld_hosts(&served::all(state))
+                .into_iter()
+                .map(str::to_owned)
+                .collect()
+        };
         self.1.get_or_init(find).contains(route.host.as_str())
     }
 }
@@ -303,7 +319,7 @@ fn service_row(network: &str, service: &Service, withheld: &Withheld<'_>) -> Opt
     let spec = service.spec.as_ref()?;
     let endpoint = service.endpoint.as_ref();
     if let Some(endpoint) = endpoint.filter(|endpoint| endpoint.ingress_network == network) {
-        let all = endpoint.routes.iter().cloned();
+        let all = served::of(withheld.0, service).into_iter();
         let (withheld_routes, routes) = all.partition(|route| withheld.has(route));
         return Some(ServiceEntry {
             network_id: network.to_owned(),

@@ -27,8 +27,11 @@ impl Registry {
                 Event::Node { old, new } => {
                     nodes.insert(NodeId::from(event.id()));
                     let manager = |node: &Option<Arc<Node>>| {
-                        let status = node.as_ref()?.manager_status.as_ref()?;
-                        Some(status.addr.clone())
+                        let node = node.as_ref()?;
+                        Some((
+                            node.manager_status.as_ref()?.addr.clone(),
+                            node.feature_level(),
+                        ))
                     };
                     everyone |= manager(old) != manager(new);
                 }
@@ -56,13 +59,14 @@ impl Registry {
             .cloned()
             .collect::<Vec<_>>()
         {
-            // Besides the spec and role, compare the description and ingress endpoint: a disaster
+            // Besides the spec, role and state, compare the description and ingress endpoint: a
             // recovery rebuilds endpoint tables from the agent's stored copy of them.
             let own = |state: &State| {
                 let node = state.node(&node_id)?;
                 Some((
                     node.spec.clone(),
                     node.role,
+                    node.is_ready(),
                     node.description.clone(),
                     node.ingress.clone(),
                 ))
@@ -138,6 +142,7 @@ fn cluster_info(state: &State) -> SessionInfo {
     let mut info = SessionInfo {
         data_path_port: defaults::DATA_PATH_PORT.into(),
         epoch: state.epoch(),
+        feature_level: state.feature_level(),
         ..SessionInfo::default()
     };
     let Some(cluster) = state.cluster() else {

@@ -102,6 +102,7 @@ impl Session {
         if status.encoded_len() > STATUS_MAX {
             status.ports.clear();
             status.container = None;
+            status.mounts = None;
         }
         Some(update)
     }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_proto::rollout::excuse;
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{RestartCondition, Service, Task, TaskState};
+use swarm_proto::v1::{RestartCondition, Task, TaskState};
 use swarm_store::State;
 
 use crate::orchestrator::enforcer::{meets, previous_constraints};
@@ -15,13 +16,14 @@ use crate::orchestrator::view::{created_at, ended_by_program, ran_for, updated_a
 use crate::timing::PLACEMENT_GRACE;
 
 /// Returns each slot's first task of this update that failed to start or ended within the monitor
-/// period.
+/// period. An excused failure does not count; the flag says that its slot has yet to recover.
 pub(super) fn ended_early<'a>(
+    pass: &mut Pass<'a>,
     slots: &[Slot<'a>],
-    service: &Service,
     started: Duration,
     monitor: Duration,
-) -> Vec<&'a Arc<Task>> {
+) -> (Vec<&'a Arc<Task>>, bool) {
+    let (state, service) = (pass.state, pass.service);
     let condition = restart::policy(service).condition();
     let failed = |task: &&&'a Arc<Task>| {
         // A successful exit is no failure, unless the restart condition is `any`.
@@ -32,10 +34,34 @@ pub(super) fn ended_early<'a>(
             && created_at(task) >= started
             && ran_for(task).is_none_or(|ran| ran < monitor)
     };
-    slots
-        .iter()
-        .filter_map(|slot| slot.tasks.iter().find(failed).copied())
-        .collect()
+    let (mut counted, mut is_undecided) = (Vec::new(), false);
+    for slot in slots {
+        let mut ended = slot.tasks.iter().filter(failed).peekable();
+        if ended.peek().is_none() {
+            continue;
+        }
+        let has_completed = slot.finished
+            && slot
+                .tasks
+                .last()
+                .is_some_and(|it| it.state() == TaskState::Complete);
+        let is_final = (slot.finished && !has_completed) || pass.has_given_up(slot);
+        match ended.find(|task| is_final || excuse(state, service, task).is_none()) {
+            Some(task) => counted.push(*task),
+            None if has_completed => {}
+            None => {
+                let proven = slot
+                    .clean
+                    .and_then(|it| it.running_since)
+                    .map(|at| since_epoch(&at) + monitor);
+                is_undecided |= proven.is_none_or(|at| at > pass.now);
+                proven
+                    .filter(|at| *at > pass.now)
+                    .inspect(|at| pass.decision.wake(*at));
+            }
+        }
+    }
+    (counted, is_undecided)
 }
 
 /// Returns the new tasks that have found no node for too long, in slots that had one.

@@ -291,7 +291,7 @@ impl Scheduler {
 /// because they have the fewest suitable nodes. The first of them decides where a new volume is
 /// created, so constrained tasks precede unconstrained ones, and services precede jobs.
 fn turn(task: &Task) -> [bool; 3] {
-    if task.named_volumes().next().is_none() {
+    if task.recorded_mounts().next().is_none() {
         return [true; 3];
     }
     let placement = task.spec.as_ref().and_then(|spec| spec.placement.as_ref());

@@ -96,6 +96,14 @@ pub fn is_inherited(state: &State, volume: &ClusterVolume, node_id: &str) -> boo
         && (state.node(node_id)).is_some_and(|node| node.hostname() == volume.hostname)
 }
 
+/// Returns the ID of the node on which the volume's slots look for it. A directory has no identity
+/// that a host could report after joining again, so it is expected under the same hostname.
+pub(crate) fn home<'a>(state: &'a State, volume: &'a ClusterVolume) -> &'a str {
+    let mut nodes = state.nodes().take_while(|_| volume.is_directory());
+    let heir = nodes.find(|node| node.is_ready() && is_inherited(state, volume, &node.id));
+    heir.map_or(&volume.node_id, |node| &node.id)
+}
+
 /// Returns the other volumes that the slot of `holder` has used.
 pub fn rivals<'a>(
     state: &'a State,

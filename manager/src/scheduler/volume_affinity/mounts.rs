@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use swarm_proto::directories::record_name;
 use swarm_proto::template::{Field, Input, Placeholders, SPEC_MAX, Template};
 use swarm_proto::v1::{Cause, ClusterVolume, Mount, Task, TaskState, VolumeDetails, VolumeScope};
 use swarm_proto::volume_record::{SCOPE_LABEL, is_built_in};
@@ -34,6 +35,7 @@ pub(crate) fn fixed_name(task: &Task, mount: &Mount) -> Option<String> {
     }
     let values = Placeholders::of(task, &task.node_id, None);
     name.expand(SPEC_MAX, |field| values.value(field))
+        .map(record_name)
 }
 
 /// Returns the names of the task's volumes that may be local and are the same on every node.

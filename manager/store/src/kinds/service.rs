@@ -7,8 +7,11 @@ use prost_types::Timestamp;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::{REVISIONS, REVISIONS_BYTES};
 use swarm_proto::replace::{concerns_tasks, replaces_tasks};
+use swarm_proto::rollout::Objects;
 use swarm_proto::v1::rejection::Code;
-use swarm_proto::v1::{Endpoint, ObjectKind, Rejection, Service, ServiceRevision, ServiceSpec};
+use swarm_proto::v1::{
+    Endpoint, ObjectKind, Rejection, Service, ServiceRevision, ServiceSpec, Task,
+};
 use swarm_proto::{ServiceId, Shared};
 
 use crate::allocator::Waiter;
@@ -186,6 +189,28 @@ impl State {
             let id = ServiceId::from(&service.id);
             add_to_index(&mut self.services_by_network, network, id);
         }
+    }
+}
+
+impl Objects for State {
+    fn all_services(&self) -> Vec<&Service> {
+        self.services().map(|it| &**it).collect()
+    }
+
+    fn tasks_of(&self, service_id: &str) -> Vec<&Task> {
+        self.all_tasks_of_service(service_id)
+            .map(|it| &**it)
+            .collect()
+    }
+
+    fn find_service(&self, reference: &str) -> Option<&Service> {
+        (self.service(reference))
+            .or_else(|| self.service_by_name(reference))
+            .map(|it| &**it)
+    }
+
+    fn is_up(&self, node_id: &str) -> bool {
+        self.node(node_id).is_some_and(|it| it.is_ready())
     }
 }
 

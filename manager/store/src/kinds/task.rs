@@ -9,7 +9,7 @@ use swarm_proto::network::is_ipv6;
 use swarm_proto::task_state::{is_terminal, may_advance};
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
-    AssignTasks, CreateTasks, Endpoint, NodeState, ObjectKind, Rejection, Service, Task,
+    AssignTasks, CreateTasks, Endpoint, Listening, NodeState, ObjectKind, Rejection, Service, Task,
     TaskAssignment, TaskSpec, TaskState, TaskStatus, TaskStatusUpdate,
 };
 use swarm_proto::{ServiceId, Shared, TaskId};
@@ -32,6 +32,7 @@ impl Kind for Task {
             let service = draft.state.service(&self.service_id);
             let service = service.ok_or_else(|| not_found("service", &self.service_id))?;
             share_spec(&mut self.spec, service);
+            self.binds_directories = service.binds_directories;
             if self.endpoint.is_none() {
                 self.endpoint = Some(endpoint_of_task(service));
             }
@@ -385,7 +386,9 @@ impl Draft {
                 self.complete_hook(&old);
             }
             let runs = reported.state() == TaskState::Running;
+            let accepts = reported.listening() >= Listening::Accepts;
             self.put(Task {
+                listening_since: old.listening_since.or(self.at().filter(|_| accepts)),
                 status: Some(reported.clone()),
                 running_since: old.running_since.or(if runs { self.at() } else { None }),
                 meta: self.updated_meta(&old.meta),
@@ -452,4 +455,7 @@ fn same_content(old: &TaskStatus, new: &TaskStatus) -> bool {
         && old.container == new.container
         && old.ports == new.ports
         && old.healthy == new.healthy
+        && old.mounts == new.mounts
+        && old.listening == new.listening
+        && old.oom_kills == new.oom_kills
 }

@@ -142,6 +142,7 @@ fn mount(settings: &mut Settings, mount: &Mount) {
         sub_path,
         bind_recursive,
         consistency: _,
+        shared: _,
         tmpfs_options,
     } = mount;
     let text = |name: &str, value: &str| match value.contains([',', '"']) {
@@ -153,7 +154,7 @@ fn mount(settings: &mut Settings, mount: &Mount) {
         text("source", source),
         text("target", target),
         (*read_only, "readonly".to_owned()),
-        text("consistency", mount.consistency().word()),
+        text("consistency", mount.consistency_option()),
         text("bind-propagation", bind_propagation),
         (
             !matches!(bind_recursive.as_str(), "" | "enabled"),

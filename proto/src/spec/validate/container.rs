@@ -233,6 +233,9 @@ pub fn mount(mount: &Mount) -> Result<(), Invalid> {
     }
     match MountType::try_from(mount.r#type) {
         Ok(MountType::Bind) => bind(mount),
+        Ok(_) if mount.shared => Err(Invalid::argument(
+            "consistency=shared is only for bind mounts: declare a volume as shared with its label swarm.scope=shared",
+        )),
         Ok(MountType::Tmpfs) => tmpfs(mount),
         Ok(MountType::Volume) => volume(mount),
         Err(_) => Err(Invalid::argument(format!(

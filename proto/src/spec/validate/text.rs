@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Invalid;
+use crate::names::is_dns_label;
 
 /// Longest name of an object, one DNS label.
 const NAME_MAX: usize = 63;
@@ -30,16 +31,6 @@ pub fn name(name: &str) -> Result<(), Invalid> {
         return Err(Invalid::argument("name must be 63 characters or fewer"));
     }
     Ok(())
-}
-
-fn is_dns_label(text: &str) -> bool {
-    let edge = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
-    let bytes = text.as_bytes();
-    edge(bytes.first())
-        && edge(bytes.last())
-        && bytes
-            .iter()
-            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
 }
 
 /// Validates a dotted DNS name: a host, an alias or a search domain.

@@ -261,12 +261,12 @@ fn a_held_update_shows_its_reason_and_has_not_converged() {
 }
 
 #[test]
-fn a_failed_hook_ends_the_wait_unless_an_update_judges_it() {
+fn a_failed_hook_explains_the_verdict_unless_an_update_judges_it() {
     for (replica, ends) in [(TaskState::Pending, true), (TaskState::Running, false)] {
         let (mut held, mut hook) = (service(5, Some(1)), task("h", 0, 5, TaskState::Failed));
         held.pending_hook = Some(swarm_proto::v1::HookStep::default());
         hook.one_off.get_or_insert_default().hook = held.pending_hook;
         let progress = progress(held, vec![hook, task("a", 1, 4, replica)]);
-        assert_eq!(progress.end().is_err(), ends);
+        assert_eq!(progress.hook_failure().is_some(), ends);
     }
 }

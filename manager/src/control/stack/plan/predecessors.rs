@@ -9,7 +9,7 @@ use swarm_proto::v1::{DeployedService, DeploymentOutcome, ObjectKind, StackChang
 use swarm_store::State;
 
 use crate::deployments::records;
-use crate::deployments::services::{assess, unrestored_files};
+use crate::deployments::services::unrestored_files;
 
 /// Extends the `changes` of a deployment, which `state` precedes, by those of its predecessors with
 /// one of these `outcomes`. What they have created stays, and so does what another request has
@@ -84,7 +84,7 @@ fn has_served(state: &State, version: &DeployedService, now: Duration) -> bool {
         .flat_map(|service| &service.history);
     match history.find(|it| it.number == version.revision) {
         Some(replaced) => !replaced.unconverged,
-        None => assess(state, version, now).phase <= Phase::Superseded,
+        None => version.assess(state, now).phase <= Phase::Superseded,
     }
 }
 

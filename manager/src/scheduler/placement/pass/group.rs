@@ -22,7 +22,7 @@ use crate::scheduler::explain::{self, Tally, Unplaced};
 use crate::scheduler::filter::{Needs, Obstacle};
 use crate::scheduler::placement::predecessors::Predecessors;
 use crate::scheduler::placement::{GroupKey, Scheduler, is_free, waits};
-use crate::scheduler::volume_affinity::{Affinities, Affinity, Holder, mounts};
+use crate::scheduler::volume_affinity::{Affinities, Affinity, Holder, mounts, vacant_directories};
 
 type Tasks = Vec<Arc<Task>>;
 
@@ -234,14 +234,18 @@ impl Group<'_> {
 
     /// Assigns tasks to nodes that hold local volumes of their names. Returns the remaining tasks.
     fn place_with_volumes(&mut self, tasks: Tasks) -> Tasks {
-        let has_names = |task: &Arc<Task>| task.named_volumes().any(mounts::may_be_local);
+        let has_names = |task: &Arc<Task>| task.recorded_mounts().any(mounts::may_be_local);
         if !tasks.first().is_some_and(has_names) || self.needs.invalid.is_some() {
             return tasks;
         }
         let current = self.current_nodes();
         let mut by_names: BTreeMap<Vec<String>, Tasks> = BTreeMap::new();
         for task in tasks {
-            let names = mounts::local_names(&task);
+            let names = [
+                mounts::local_names(&task),
+                vacant_directories(self.state, &task),
+            ]
+            .concat();
             by_names.entry(names).or_default().push(task);
         }
         let mut rest = Vec::new();

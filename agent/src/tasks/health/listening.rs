@@ -1,0 +1,88 @@
+//! Finds out when a stack's task without a health check begins to accept connections. The task does not
+//! wait for that; see [`swarm_proto::rollout::excuse`].
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use swarm_engine::probe::Prober;
+use swarm_network::Dataplane;
+use swarm_proto::backoff::Backoff;
+use swarm_proto::defaults::STACK_LABEL;
+use swarm_proto::v1::{Listening, Task};
+use swarm_runtime::Runtime;
+use tokio::time::{Instant, sleep};
+
+use crate::tasks::machine::Event;
+
+/// The time that a task gets to open a port, if it is known to be a server.
+const SERVER_PATIENCE: Duration = Duration::from_secs(600);
+/// The same for any other task. If it never listens, its clients' failures count this much later.
+const PATIENCE: Duration = Duration::from_secs(120);
+/// The time without a new port after which no further one is expected. RabbitMQ opens its clients'
+/// port last.
+const SETTLED: Duration = Duration::from_secs(15);
+/// The kernel has no event for a new listener.
+const POLL: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
+
+/// Returns the event for a task that has just started.
+pub(super) async fn begin(prober: Prober<'_>, task: &Task) -> Event {
+    let is_in_stack = task
+        .service_annotations
+        .iter()
+        .any(|it| it.labels.contains_key(STACK_LABEL));
+    if !is_in_stack || task.run > 0 || task.is_one_off() || task.networks.is_empty() {
+        return Event::Healthy;
+    }
+    // Workers often run the image of their web server with another command.
+    let is_default = task.container().is_some_and(|it| {
+        it.command.is_empty() && it.args.first().is_none_or(|first| first.starts_with('-'))
+    });
+    Event::HealthyUnchecked(
+        match is_default && !exposed(prober.runtime, task).await.is_empty() {
+            true => Listening::Expected,
+            false => Listening::NotYet,
+        },
+    )
+}
+
+/// Waits until the task has opened its ports, or its time is over.
+pub(crate) async fn wait(
+    runtime: &dyn Runtime,
+    dataplane: &dyn Dataplane,
+    task: &Task,
+    so_far: Listening,
+) -> Listening {
+    let exposed = exposed(runtime, task).await;
+    let mut end = Instant::now()
+        + if so_far == Listening::Expected {
+            SERVER_PATIENCE
+        } else {
+            PATIENCE
+        };
+    let (limit, mut seen, mut poll) = (end + SETTLED, BTreeSet::new(), POLL);
+    while let Ok(ports) = dataplane.listening_ports(&task.into()).await {
+        if !ports.is_subset(&seen) {
+            seen.extend(ports);
+            end = limit.min(Instant::now() + SETTLED);
+        }
+        if Instant::now() >= end || (!exposed.is_empty() && exposed.is_subset(&seen)) {
+            break;
+        }
+        sleep(poll.next_delay()).await;
+    }
+    match so_far {
+        _ if seen.is_empty() => Listening::Unknown,
+        Listening::Expected => Listening::AsExpected,
+        _ => Listening::Accepts,
+    }
+}
+
+async fn exposed(runtime: &dyn Runtime, task: &Task) -> BTreeSet<u16> {
+    let image = task.container().map_or("", |it| &it.image);
+    runtime
+        .image_ports(image)
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
+}

@@ -1,0 +1,174 @@
+//! Keeps the default hostname of a slot that is bound to data.
+//!
+//! The hostname is recorded with the data, so it also outlasts the service, a move and a restore.
+
+use swarm_proto::actions::update;
+use swarm_proto::hostnames::is_default;
+use swarm_proto::level;
+use swarm_proto::v1::{ClusterVolume, StoreAction, Task, TaskState, VolumeScope};
+use swarm_store::State;
+
+use super::bindings::BINDINGS_MAX;
+use super::copy::ReportedCopy;
+use super::rivals;
+use crate::orchestrator::view::created_at;
+use crate::scheduler::volume_affinity::{mounts_volume, next_task};
+
+/// Maximum length of a key: the name of a service and the number of a slot.
+const KEY_MAX: usize = 100;
+
+fn key(service: &str, slot: u64) -> String {
+    format!("{service}.{slot}")
+}
+
+/// Whether the task uses a default hostname that the next one needs. A job may rely on a new one,
+/// as in the names of the files that it writes.
+fn applies(task: &Task, volume: &ClusterVolume) -> bool {
+    task.run == 0
+        && !task.is_one_off()
+        && task.container().is_some_and(|it| it.hostname.is_empty())
+        && volume.scope() != VolumeScope::Ephemeral
+}
+
+/// Records the hostname of a task that mounts `volume`. Returns the update that gives it to the task,
+/// unless its node is too old to take one.
+pub(super) fn keep(
+    state: &State,
+    task: &Task,
+    volume: &mut ClusterVolume,
+    takes_one: bool,
+) -> Option<StoreAction> {
+    if !applies(task, volume) || state.feature_level() < level::DATA {
+        return None;
+    }
+    let own = task.default_hostname();
+    let chosen = (takes_one && task.kept_hostname.is_empty()).then(|| earlier(state, task, volume));
+    let hostname = chosen.flatten().unwrap_or(own).to_owned();
+    if !is_intruder(state, task, volume) {
+        record(volume, task, &hostname);
+    }
+    (hostname != own).then(|| {
+        update(Task {
+            kept_hostname: hostname,
+            spec: None,
+            ..task.clone()
+        })
+    })
+}
+
+fn record(volume: &mut ClusterVolume, task: &Task, hostname: &str) {
+    let known = &mut volume.slot_hostnames;
+    known.retain(|_, other| other != hostname);
+    if known.len() >= BINDINGS_MAX {
+        let keys = volume
+            .bindings
+            .iter()
+            .map(|it| key(&it.service_name, it.slot));
+        *known = keys.filter_map(|key| known.remove_entry(&key)).collect();
+    }
+    known.insert(key(task.service_name(), task.slot), hostname.to_owned());
+}
+
+/// Returns the hostname under which the task's data was written, or else the one that its slot has.
+fn earlier<'a>(state: &'a State, task: &Task, volume: &'a ClusterVolume) -> Option<&'a str> {
+    let (service, slot) = (task.service_name(), task.slot);
+    // Shared storage has a record on each node that has used it, and a user may have copied a directory.
+    let shared = state.volumes_named(volume.name()).filter(|it| {
+        slot != 0
+            && (it.scope() == VolumeScope::Shared || (it.is_directory() && it.bindings.is_empty()))
+    });
+    let here = state
+        .volumes_on_node(&task.node_id)
+        .filter(|it| mounts_volume(state, task, it));
+    let data = Vec::from_iter(
+        [volume]
+            .into_iter()
+            .chain(here.chain(shared).map(|it| &**it)),
+    );
+    let own = data
+        .iter()
+        .find_map(|it| it.slot_hostnames.get(&key(service, slot)));
+    own.map(String::as_str)
+        .or_else(|| data.iter().find_map(|it| inherited(state, task, it)))
+        .or_else(|| {
+            Some(last_run(state, &task.service_id, slot, &task.node_id)?.default_hostname())
+        })
+}
+
+/// Returns the hostname that the same slot had in a service from which the task takes the volume over.
+fn inherited<'a>(state: &State, task: &Task, volume: &'a ClusterVolume) -> Option<&'a str> {
+    task.written_mounts().next()?;
+    let former = volume
+        .slot_hostnames
+        .iter()
+        .filter_map(|(known, hostname)| {
+            let name = known.strip_suffix(&key("", task.slot))?;
+            let service = state.service_by_name(name);
+            let has_left =
+                service.is_none_or(|it| !mounts_volume(state, &next_task(it, task.slot), volume));
+            has_left.then_some((name, hostname.as_str()))
+        });
+    // In a renamed stack, each service succeeds its namesake.
+    let common_end = |name: &str| {
+        let pairs = name.bytes().rev().zip(task.service_name().bytes().rev());
+        pairs.take_while(|(one, other)| one == other).count()
+    };
+    Some(former.max_by_key(|it| common_end(it.0))?.1)
+}
+
+/// Returns the slot's running task, or else the last that has run.
+fn last_run<'a>(state: &'a State, service_id: &str, slot: u64, node_id: &str) -> Option<&'a Task> {
+    let tasks = state.tasks_of_service(service_id).map(|task| &**task);
+    tasks
+        .filter(|it| it.slot == slot && (slot != 0 || it.node_id == node_id))
+        .filter(|it| it.running_since.is_some() || it.state() == TaskState::Starting)
+        .max_by_key(|it| (it.state() == TaskState::Running, created_at(it)))
+}
+
+/// Records the hostnames of the slots that were bound without one, as by an earlier release.
+pub(super) fn complete(state: &State, volume: &mut ClusterVolume) {
+    for slot in volume.bindings.clone() {
+        let key = key(&slot.service_name, slot.slot);
+        if !volume.slot_hostnames.contains_key(&key)
+            && let Some(task) = last_run(state, &slot.service_id, slot.slot, &volume.node_id)
+            && applies(task, volume)
+            && !is_intruder(state, task, volume)
+            && mounts_volume(state, task, volume)
+        {
+            volume
+                .slot_hostnames
+                .insert(key, task.default_hostname().to_owned());
+        }
+    }
+}
+
+/// Takes over the hostnames that a node has stored with the data, if the record has none or the data was
+/// replaced by a backup's.
+pub(super) fn learn(state: &State, volume: &mut ClusterVolume, copy: &ReportedCopy) {
+    let recorded = state.volume(&volume.id).and_then(|it| it.details.as_ref());
+    let claimed = copy
+        .claim
+        .as_ref()
+        .map(|it| &it.slot_hostnames)
+        .filter(|it| !it.is_empty());
+    let stored = match recorded {
+        Some(recorded) if recorded.ancestry != copy.details.ancestry => &copy.restored_hostnames,
+        _ if volume.slot_hostnames.is_empty() => claimed.unwrap_or(&copy.restored_hostnames),
+        _ => return,
+    };
+    if !stored.is_empty() && state.feature_level() >= level::DATA {
+        let valid = stored
+            .clone()
+            .into_iter()
+            .filter(|it| it.0.len() <= KEY_MAX && is_default(&it.1));
+        volume.slot_hostnames = valid.take(BINDINGS_MAX).collect();
+    }
+}
+
+/// Whether the task's service has joined another on its database, as in a rename without `--prune`. It
+/// gets no entry, so that it can still inherit the other's.
+fn is_intruder(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
+    let has_entry = |service: &str| volume.slot_hostnames.contains_key(&key(service, task.slot));
+    let rival = || rivals::find(state, state.service(&task.service_id)?, |_| None);
+    !has_entry(task.service_name()) && rival().is_some_and(|it| has_entry(it.service.name()))
+}

@@ -1,0 +1,89 @@
+//! The leader loop that completes the records which no node reports: those of directories, and the
+//! hostnames of slots. Tasks from before an upgrade or a recovery have not asked for either.
+
+use std::sync::Arc;
+
+use swarm_proto::level;
+use swarm_proto::v1::{ClusterVolume, Node, StoreAction, Task};
+use swarm_store::{Event, State};
+
+use super::{directories, hostnames, record};
+use crate::leader::{Feed, LoopContext};
+use crate::orchestrator::view::has_ended;
+use crate::scheduler::volume_affinity::mounts_volume;
+use crate::timing::{BATCH_DELAY, RETRY};
+
+/// Runs until the term ends.
+pub(crate) async fn run(context: LoopContext) {
+    let passes = async {
+        loop {
+            let mut feed = Feed::new(&context);
+            let actions = decide(feed.state());
+            if actions.is_empty() {
+                while !feed
+                    .next(&context)
+                    .await?
+                    .iter()
+                    .any(|it| it.events.iter().any(is_relevant))
+                {}
+                tokio::time::sleep(BATCH_DELAY).await;
+                continue;
+            }
+            context
+                .submit(actions.into_iter().map(|it| vec![it]).collect())
+                .await?;
+            tokio::time::sleep(RETRY).await;
+        }
+    };
+    let _: Option<Option<()>> = context.cancel.run_until_cancelled(passes).await;
+}
+
+fn is_relevant(event: &Event) -> bool {
+    match event {
+        Event::Node { old, new } => {
+            let seen = |node: &Arc<Node>| (node.role, node.feature_level(), node.is_ready());
+            old.as_ref().map(seen) != new.as_ref().map(seen)
+        }
+        Event::Task { old, new } => {
+            let has_facts =
+                |task: &Arc<Task>| task.binds_directories && task.mount_facts().is_some();
+            old.iter().any(has_facts) != new.iter().any(has_facts)
+        }
+        Event::ClusterVolume { new, .. } => new.iter().any(|it| it.is_directory()),
+        _ => false,
+    }
+}
+
+fn decide(state: &State) -> Vec<StoreAction> {
+    if state.feature_level() < level::DATA {
+        return Vec::new();
+    }
+    let known = state
+        .volumes_after("")
+        .filter(|it| it.is_directory() || it.slot_hostnames.len() < it.bindings.len());
+    let services = state.services().filter(|it| it.binds_directories);
+    let tasks = services
+        .flat_map(|it| state.tasks_of_service(&it.id))
+        .map(|it| &**it);
+    let all = known
+        .map(|it| ClusterVolume::clone(it))
+        .chain(directories::unrecorded(state, tasks));
+    all.filter_map(|mut volume| {
+        hostnames::complete(state, &mut volume);
+        if volume.is_directory() {
+            let in_use = (state.tasks_on_node(&volume.node_id))
+                .any(|it| !has_ended(it) && mounts_volume(state, it, &volume));
+            // The slots of a forgotten directory take their hostnames along.
+            let is_succeeded = volume.slot_hostnames.is_empty()
+                || state
+                    .volumes_named(volume.name())
+                    .any(|it| !it.bindings.is_empty());
+            if !in_use && volume.bindings.is_empty() && is_succeeded {
+                return Some(volume.removal());
+            }
+            volume.details.get_or_insert_default().in_use = in_use;
+        }
+        record::save(state, volume)
+    })
+    .collect()
+}

@@ -1,0 +1,275 @@
+//! Tells a program that is broken from one that exits until another service of its stack listens.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use super::model::{created_at, has_failed, is_wanted};
+use super::objects::Objects;
+use crate::defaults::STACK_LABEL;
+use crate::time::since_epoch;
+use crate::v1::{Listening, Service, Task, TaskState};
+
+impl Listening {
+    /// Whether the node still waits for the task's ports.
+    #[must_use]
+    pub fn is_awaited(self) -> bool {
+        matches!(self, Self::NotYet | Self::Expected)
+    }
+}
+
+/// A needed service that did not accept connections when a task began.
+#[derive(Clone, Copy, Debug)]
+pub struct Excuse<'a> {
+    /// That service.
+    pub service: &'a Service,
+    /// Whether it is still starting.
+    pub lasts: bool,
+}
+
+impl fmt::Display for Excuse<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = self.service.name();
+        match self.lasts {
+            true => write!(f, "{name} may not accept connections yet"),
+            false => write!(f, "{name} was still starting then"),
+        }
+    }
+}
+
+/// Returns why the exit of `ended`, a task of `service`, says nothing about its program.
+pub fn excuse<'a>(
+    objects: &'a dyn Objects,
+    service: &'a Service,
+    ended: &Task,
+) -> Option<Excuse<'a>> {
+    Search::of(objects, service).excuse(service, began(ended)?, &|_| true)
+}
+
+/// Like [`excuse`], for a hook. Its failure is final unless the other service was starting at that time,
+/// so that no later restart of a database runs a migration again.
+pub fn excuse_of_hook<'a>(
+    objects: &'a dyn Objects,
+    service: &'a Service,
+    failed: &Task,
+) -> Option<Excuse<'a>> {
+    let was_there = |it: &&Task| is_wanted(it) && Some(created_at(it)) <= began(failed);
+    Search::of(objects, service).excuse(service, began(failed)?, &|tasks| {
+        tasks.iter().any(was_there)
+    })
+}
+
+/// Describes the needed service that is probably at fault, and returns the task that shows it.
+pub(super) fn suspect<'a>(
+    objects: &'a dyn Objects,
+    service: &Service,
+) -> Option<(String, &'a Task)> {
+    needed(objects, service).into_iter().find_map(|other| {
+        let tasks = objects.tasks_of(&other.id);
+        let mut wanted = tasks.iter().filter(|it| is_wanted(it));
+        let fails =
+            wanted.all(|it| ready_at(it).is_none() && (is_retry(it, &tasks) || has_failed(it)));
+        let failed = last_ended(&tasks).filter(|it| fails && has_failed(it))?;
+        Some((
+            format!(
+                "it needs {}, which fails: {}",
+                other.name(),
+                failed.status.as_ref()?.err
+            ),
+            failed,
+        ))
+    })
+}
+
+/// Follows the needs of services.
+struct Search<'a> {
+    objects: &'a dyn Objects,
+    /// Whether each service is starting. That is false while the search is within it, so that two cannot
+    /// excuse each other.
+    starting: BTreeMap<&'a str, bool>,
+}
+
+impl<'a> Search<'a> {
+    fn of(objects: &'a dyn Objects, service: &'a Service) -> Self {
+        Self {
+            objects,
+            starting: BTreeMap::from([(service.id.as_str(), false)]),
+        }
+    }
+
+    /// Considers only the services whose tasks pass `counts`.
+    fn excuse(
+        &mut self,
+        service: &'a Service,
+        began: Duration,
+        counts: &dyn Fn(&[&Task]) -> bool,
+    ) -> Option<Excuse<'a>> {
+        let late = needed(self.objects, service)
+            .into_iter()
+            .filter_map(|other| {
+                let tasks = Some(self.objects.tasks_of(&other.id)).filter(|it| counts(it))?;
+                let lasts = match tasks.iter().filter_map(|it| ready_at(it)).min() {
+                    Some(at) if at > began => false,
+                    None if self.is_starting(other, &tasks) => true,
+                    _ => return None,
+                };
+                Some(Excuse {
+                    service: other,
+                    lasts,
+                })
+            });
+        late.max_by_key(|it| it.lasts)
+    }
+
+    /// Whether a service that accepts no connections is on its first attempt, or lacks a third one.
+    fn is_starting(&mut self, service: &'a Service, tasks: &[&Task]) -> bool {
+        if let Some(&known) = self.starting.get(service.id.as_str()) {
+            return known;
+        }
+        self.starting.insert(&service.id, false);
+        let wanted = || tasks.iter().filter(|it| is_wanted(it) && !it.is_one_off());
+        let is_first = |it: &&Task| {
+            !is_retry(it, tasks) && (TaskState::Assigned..=TaskState::Running).contains(&it.state())
+        };
+        let tried = last_ended(tasks).and_then(began).unwrap_or(Duration::MAX);
+        let is_starting = wanted().any(is_first)
+            || (wanted().next().is_some() && self.excuse(service, tried, &|_| true).is_some());
+        self.starting.insert(&service.id, is_starting);
+        is_starting
+    }
+}
+
+/// Whether the task follows a failure that may repeat. A move passes `restarts` on too.
+fn is_retry(task: &Task, tasks: &[&Task]) -> bool {
+    task.restarts > 0
+        && last_ended(tasks).is_none_or(|last| match last.state() {
+            TaskState::Rejected => task.state() < TaskState::Starting,
+            _ => began(last).is_some() && !last.status.iter().any(|it| it.is_ended_by_host()),
+        })
+}
+
+fn last_ended<'a>(tasks: &[&'a Task]) -> Option<&'a Task> {
+    let ended = tasks
+        .iter()
+        .filter(|it| it.state() > TaskState::Running && !it.is_one_off());
+    ended.max_by_key(|it| created_at(it)).copied()
+}
+
+/// Returns when a program that has exited began, or else when it ended.
+fn began(task: &Task) -> Option<Duration> {
+    let at = task.running_since.or(task.meta?.updated_at)?;
+    matches!(task.state(), TaskState::Failed | TaskState::Complete).then(|| since_epoch(&at))
+}
+
+/// Returns since when the task accepts connections, as far as its node can tell.
+fn ready_at(task: &Task) -> Option<Duration> {
+    let status = task
+        .status
+        .as_ref()
+        .filter(|_| is_wanted(task) && !task.is_one_off())?;
+    let is_ready = status.state() == TaskState::Running && !status.listening().is_awaited();
+    task.listening_since
+        .or(task.running_since)
+        .filter(|_| is_ready)
+        .as_ref()
+        .map(since_epoch)
+}
+
+/// Returns the services of the same stack that `service` may connect to. Files for Docker Swarm have
+/// no `depends_on`, so a mention counts too, and so does a server on a common network.
+fn needed<'a>(objects: &'a dyn Objects, service: &Service) -> Vec<&'a Service> {
+    let Some(stack) = service.labels().get(STACK_LABEL) else {
+        return Vec::new();
+    };
+    let mut others = objects.all_services();
+    others.retain(|other| {
+        let is_server = || {
+            (objects.tasks_of(&other.id).iter()).any(|it| {
+                it.status
+                    .iter()
+                    .any(|it| matches!(it.listening(), Listening::Expected | Listening::AsExpected))
+            })
+        };
+        other.id != service.id
+            && !other.is_job()
+            && other.labels().get(STACK_LABEL) == Some(stack)
+            && !depends_on(other, service)
+            && (depends_on(service, other)
+                || names(other, service).any(|name| mentions(service, name) || is_server()))
+    });
+    others
+}
+
+fn depends_on(service: &Service, other: &Service) -> bool {
+    service
+        .spec
+        .iter()
+        .flat_map(|it| &it.depends_on)
+        .any(|it| it.service == other.name())
+}
+
+/// Returns the names under which `client` resolves `service`.
+fn names<'a>(service: &'a Service, client: &'a Service) -> impl Iterator<Item = &'a str> {
+    let networks = |it: &'a Service| it.task_spec().into_iter().flat_map(|it| &it.networks);
+    let common =
+        networks(service).filter(move |it| networks(client).any(|own| own.target == it.target));
+    common.flat_map(|it| {
+        it.aliases
+            .iter()
+            .map(String::as_str)
+            .chain([service.name()])
+    })
+}
+
+fn mentions(service: &Service, host: &str) -> bool {
+    service.container().is_some_and(|it| {
+        let line = [&*it.command, &it.args].concat().join(" ");
+        it.env
+            .iter()
+            .chain([&line])
+            .any(|text| has_host(text, host))
+    })
+}
+
+/// Whether `text` has `host` where a host name stands: as a value, in a URL, or before a port.
+fn has_host(text: &str, host: &str) -> bool {
+    let is_word = |it: char| it.is_alphanumeric() || "-_.".contains(it);
+    text.match_indices(host).any(|(at, _)| {
+        let (before, after) = (&text[..at], &text[at + host.len()..]);
+        let has_port = after
+            .strip_prefix([':', ' '])
+            .is_some_and(|it| it.starts_with(|it: char| it.is_ascii_digit()));
+        !before.ends_with(is_word)
+            && !after.starts_with(is_word)
+            && (has_port
+                || ["=", "//", "@", "-h ", "host "]
+                    .iter()
+                    .any(|it| before.ends_with(it)))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_counts_only_where_a_host_stands() {
+        for text in [
+            "HOST=db",
+            "URL=mysql://u:p@db/shop",
+            "nc -z db 3306",
+            "wget db:80",
+            "psql -h db",
+        ] {
+            assert!(has_host(text, "db"), "{text}");
+        }
+        for text in [
+            "rake db:migrate",
+            "DIR=/db",
+            "HOST=db.example.com",
+            "HOST=mongodb:27017",
+        ] {
+            assert!(!has_host(text, "db"), "{text}");
+        }
+    }
+}

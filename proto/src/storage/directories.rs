@@ -1,0 +1,132 @@
+//! The host directories in which bind mounts keep data. Pure.
+//!
+//! A local directory over a `VOLUME` of the image gets a volume record, whose name is its path.
+
+use std::path::{Path, PathBuf};
+
+use crate::v1::{ClusterVolume, Mount, MountFacts, MountType, Service, Task};
+
+/// Directories that unrelated services bind, often without `:ro`.
+const OF_HOST: [&str; 6] = ["/dev", "/etc", "/proc", "/sys", "/usr/share", "/var/log"];
+
+/// Returns the name of the record for a mount's source. A path has one spelling.
+#[must_use]
+pub fn record_name(source: String) -> String {
+    match source.starts_with('/') {
+        true => PathBuf::from_iter(Path::new(&source).components())
+            .display()
+            .to_string(),
+        false => source,
+    }
+}
+
+impl Mount {
+    /// Whether it is a writable bind mount that the user has not declared as shared.
+    #[must_use]
+    pub fn may_be_local_directory(&self) -> bool {
+        self.r#type() == MountType::Bind && self.is_written() && !self.shared
+    }
+
+    /// Whether its source belongs to the operating system.
+    #[must_use]
+    pub fn is_of_host(&self) -> bool {
+        OF_HOST
+            .iter()
+            .any(|it| Path::new(&self.source).starts_with(it))
+    }
+
+    /// Whether it has data in a directory that only its node has. Without `facts`, that is a guess.
+    #[must_use]
+    pub fn has_local_data(&self, facts: Option<&MountFacts>) -> bool {
+        let is_data = !self.is_of_host() && self.source != "/";
+        self.may_be_local_directory()
+            && match facts {
+                Some(facts) => {
+                    facts.local_directories.contains(&self.target)
+                        && (is_data || facts.over_volume.contains(&self.target))
+                }
+                None => is_data && Path::new(&self.target).extension().is_none(),
+            }
+    }
+}
+
+impl MountFacts {
+    /// Whether the mount binds the slot of a service that [`Service::binds_directories`].
+    #[must_use]
+    pub fn ties(&self, mount: &Mount) -> bool {
+        mount.has_local_data(Some(self)) && self.over_volume.contains(&mount.target)
+    }
+}
+
+impl Task {
+    /// Returns the bind mounts that may bind the task's slot to a node.
+    pub fn directories(&self) -> impl Iterator<Item = &Mount> {
+        (self.written_mounts()).filter(|it| self.binds_directories && it.may_be_local_directory())
+    }
+
+    /// Returns the mounts that may have a record: named volumes and [`Self::directories`].
+    pub fn recorded_mounts(&self) -> impl Iterator<Item = &Mount> {
+        self.named_volumes().chain(self.directories())
+    }
+
+    /// Returns what the task's node has reported about its mounts.
+    #[must_use]
+    pub fn mount_facts(&self) -> Option<&MountFacts> {
+        self.status.as_ref()?.mounts.as_ref()
+    }
+}
+
+impl Service {
+    /// Returns the [`Task::mount_facts`] of one of `tasks` that has the service's image and mounts.
+    pub fn mount_facts<'a>(
+        &self,
+        tasks: impl IntoIterator<Item = &'a Task>,
+    ) -> Option<&'a MountFacts> {
+        let wanted = self.container()?;
+        let is_alike = |task: &&Task| {
+            task.service_id == self.id
+                && task
+                    .container()
+                    .is_some_and(|it| it.image == wanted.image && it.mounts == wanted.mounts)
+        };
+        tasks
+            .into_iter()
+            .filter(is_alike)
+            .find_map(Task::mount_facts)
+    }
+
+    /// Returns the mounts for which [`Mount::has_local_data`] is true.
+    pub fn local_directories<'a>(&self, tasks: impl IntoIterator<Item = &'a Task>) -> Vec<&Mount> {
+        let mounts = self.task_spec().into_iter().flat_map(|it| it.mounts());
+        let mut binds = Vec::from_iter(mounts.filter(|it| it.may_be_local_directory()));
+        if !binds.is_empty() {
+            let facts = self.mount_facts(tasks);
+            binds.retain(|it| it.has_local_data(facts));
+        }
+        binds
+    }
+}
+
+impl ClusterVolume {
+    /// Whether this is the record of a bound directory, which is neither moved nor backed up.
+    #[must_use]
+    pub fn is_directory(&self) -> bool {
+        self.name().starts_with('/')
+    }
+
+    /// Says how the slots of a directory get to another node.
+    #[must_use]
+    pub fn release_advice(&self) -> String {
+        let (path, host) = (self.name(), &self.hostname);
+        let is_plain = path
+            .chars()
+            .all(|it| it.is_alphanumeric() || "/._-+@:".contains(it));
+        let word = match is_plain {
+            true => path.to_owned(),
+            false => format!("'{}'", path.replace('\'', r"'\''")),
+        };
+        format!(
+            "to run its service on another node, scale it to 0, copy the bound directory {path} there, add a constraint for that node, run `swarm volume forget {word} --node {host}`, and scale it up"
+        )
+    }
+}

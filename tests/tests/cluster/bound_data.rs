@@ -1,0 +1,169 @@
+//! A slot stays with the data in its bind mounts, and keeps the hostname under which it stores data.
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use swarm_tests::cluster::Cluster;
+
+use crate::support::Commands as _;
+
+/// Logs the hostname of each task in the image's `VOLUME`.
+const PROGRAM: &str = "hostname >>/data/log; trap exit TERM; sleep 9999 & wait";
+
+fn deploy(cluster: &Cluster, service: &str, source: &str, flags: &str) -> Result<String> {
+    let file = json!({
+        "services": {service: {
+            "image": "redis",
+            "command": ["sh", "-c", PROGRAM],
+            "volumes": [format!("{source}:/data")],
+            "deploy": {"update_config": {"monitor": "100ms"}},
+        }},
+        "volumes": {"rows": {}},
+    });
+    cluster.script(
+        "h1",
+        &format!("swarm stack deploy --detach=false {flags} -c - app 2>&1 <<'END'\n{file}\nEND"),
+    )
+}
+
+/// Returns two nodes that both have `/run/data`, after `create` has placed its tasks on the worker.
+fn on_worker(create: impl FnOnce(&Cluster) -> Result<String>) -> Result<Cluster> {
+    let cluster = Cluster::up(2, 1)?;
+    for host in ["h1", "h2"] {
+        cluster.script(host, "mkdir /run/data")?;
+    }
+    cluster.cli("h1", "node update --availability pause h1")?;
+    create(&cluster)?;
+    cluster.cli("h1", "node update --availability active h1")?;
+    Ok(cluster)
+}
+
+/// Checks that the service's data has seen at least `tasks` tasks, all with one hostname.
+fn expect_log(cluster: &Cluster, service: &str, tasks: usize) -> Result<()> {
+    let read = format!(
+        "log=$(swarm exec {service} cat /data/log); set -- $log; [ $# -ge {tasks} ]; echo $log"
+    );
+    let log = cluster.wait_script("h1", &read)?;
+    ensure!(log.split(' ').all(|name| log.starts_with(name)), "{log}");
+    Ok(())
+}
+
+#[test]
+fn a_database_in_a_bind_mount_waits_for_its_node_until_it_is_released() -> Result<()> {
+    let mut cluster = on_worker(|it| deploy(it, "db", "/run/data", ""))?;
+    cluster.kill("h2")?;
+    cluster.wait_output(
+        "h1",
+        "service ps --no-trunc app_db",
+        "its volumes are on h2",
+    )?;
+    cluster.start("h2")?;
+    cluster.wait_ready_nodes("h1", 2)?;
+    deploy(&cluster, "renamed", "/run/data/", "--prune")?;
+    expect_log(&cluster, "app_renamed", 2)?;
+
+    let join = cluster.script("h1", "swarm join-token worker | grep SWMTKN")?;
+    cluster.cli("h2", "leave")?;
+    cluster.wait_script("h1", "swarm node rm h2")?;
+    cluster.script("h2", &join)?;
+    expect_log(&cluster, "app_renamed", 3)?;
+
+    cluster.script(
+        "h1",
+        "swarm backup --volumes /run/backups 2>&1 | grep '/run/data.* is not backed up'",
+    )?;
+    let release = "volume forget /run/data --node h2";
+    for flag in ["--wait", "--move-volumes"] {
+        cluster.cli_fails("h1", &format!("node drain {flag} h2"), release)?;
+    }
+    cluster.script("h1", "[ ! -e /run/data/log ]")?;
+    cluster.cli("h1", &format!("{release} -f"))?;
+    cluster.wait_script("h1", "[ -e /run/data/log ]").map(drop)
+}
+
+#[test]
+fn other_bind_mounts_fail_over_and_are_named_unless_they_are_shared() -> Result<()> {
+    let mut cluster = on_worker(|cluster| {
+        for (name, rest, is_named) in [
+            ("shared", "/data,consistency=shared", false),
+            ("plain", "/uploads", true),
+            ("bound", "/data", false),
+        ] {
+            let create = format!(
+                "service create -d --name {name} --mount type=bind,bind-create-src,src=/run/{name},dst={rest} redis"
+            );
+            let (_, warnings) = cluster.try_cli("h1", &create)?;
+            ensure!(
+                warnings.contains("leaves behind") == is_named,
+                "{name}: {warnings}"
+            );
+            cluster.wait_running("h1", name, 1)?;
+        }
+        Ok(String::new())
+    })?;
+    for command in ["status", "whatif --down h2"] {
+        let (_, text) = cluster.try_cli_merged("h1", command)?;
+        ensure!(
+            text.matches("behind the data").count() == 1 && text.contains("bind mount /run/plain"),
+            "{text}"
+        );
+    }
+    cluster.kill("h2")?;
+    cluster.wait_script(
+        "h1",
+        "[ -d /run/shared -a -d /run/plain -a ! -d /run/bound ]",
+    )?;
+    cluster.cli("h1", "node rm --force h2")?;
+    cluster.wait_script("h1", "[ -d /run/bound ]").map(drop)
+}
+
+#[test]
+fn a_slot_keeps_its_hostname_with_its_volume() -> Result<()> {
+    let cluster = on_worker(|it| deploy(it, "db", "rows", ""))?;
+    cluster.cli("h1", "service update --force app_db")?;
+    cluster.cli("h1", "node drain --move-volumes h2")?;
+    expect_log(&cluster, "app_db", 3)?;
+    cluster.wait_script(
+        "h1",
+        "swarm exec app_db sh -c 'nslookup -type=a $(hostname).'",
+    )?;
+    // The new cluster has only the backup.
+    cluster.script("h1", "swarm volume backup app_rows -o /run/rows.age; swarm leave --force; swarm volume rm app_rows
+        swarm init; swarm volume restore app_rows /run/rows.age")?;
+    deploy(&cluster, "renamed", "rows", "")?;
+    expect_log(&cluster, "app_renamed", 4)?;
+    // The backup replaces a volume that has been used under another hostname.
+    cluster.script("h1", "swarm stack rm --detach=false app")?;
+    cluster.wait_script("h1", "swarm volume rm app_rows")?;
+    deploy(&cluster, "db", "rows", "")?;
+    cluster.cli("h1", "service scale app_db=0")?;
+    cluster.wait_script(
+        "h1",
+        "swarm volume restore --replace app_rows /run/rows.age",
+    )?;
+    cluster.cli("h1", "service scale app_db=1")?;
+    expect_log(&cluster, "app_db", 4)
+}
+
+#[test]
+fn a_rename_without_prune_is_reported_as_two_writers() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    deploy(&cluster, "db", "rows", "")?;
+    for (flags, warns) in [
+        ("--dry-run --prune", false),
+        ("--dry-run", true),
+        ("", true),
+    ] {
+        let text = deploy(&cluster, "renamed", "rows", flags)?;
+        ensure!(
+            text.contains("both write to app_rows") == warns,
+            "{flags}: {text}"
+        );
+    }
+    cluster.wait_output("h1", "status", "two-writers")?;
+    deploy(&cluster, "renamed", "rows", "--prune")?;
+    let (_, status) = cluster.try_cli_merged("h1", "status")?;
+    ensure!(!status.contains("two-writers"), "{status}");
+    let running = cluster.cli("h1", "ps")?;
+    ensure!(!running.contains("app_db"), "{running}");
+    Ok(())
+}

@@ -1,0 +1,137 @@
+//! Exit statuses are true, and no failure stays quiet.
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use swarm_tests::cluster::Cluster;
+
+use crate::support::Commands as _;
+
+#[test]
+fn every_command_fails_for_a_service_that_crashes_on_its_data() -> Result<()> {
+    let mut cluster = Cluster::up(2, 1)?;
+    // A name of one letter is valid for a service, but not for a container.
+    cluster.script("h1", "swarm node update --availability pause h2
+        swarm service create -d --name c --mount src=rows,dst=/d --init --restart-delay 1s --update-monitor 30s \
+            busybox sh -c '[ -e /d/used ] && sleep 1 && exit 3; touch /d/used; sleep 9999'")?;
+    cluster.wait_script("h1", "swarm exec c ls /d/used")?;
+    cluster.script(
+        "h1",
+        "swarm node update --availability active h2; swarm backup --volumes /run/backups",
+    )?;
+    for command in [
+        "volume move rows h2",
+        "node drain --move-volumes h2",
+        "node update --availability active h2; swarm volume move rows h2",
+    ] {
+        cluster.script_fails("h1", &format!("swarm {command}"), "non-zero exit (3)")?;
+    }
+    cluster.wait_script(
+        "h1",
+        "swarm volume prune -f; ! swarm volume inspect rows | grep Mountpoint",
+    )?;
+    cluster.kill("h2")?;
+    cluster.wait_ready_nodes("h1", 1)?;
+    cluster.script_fails(
+        "h1",
+        "swarm node restore -y h2 /run/backups",
+        "non-zero exit (3)",
+    )?;
+    cluster.script_fails(
+        "h1",
+        "timeout 100 swarm service create --restart-delay 1s --update-monitor 30s busybox false",
+        "non-zero exit (1)",
+    )
+}
+
+fn deploy(database: &str, version: u8) -> String {
+    let service = |program: &str, depends_on: &[&str]| -> Value {
+        json!({
+            "image": "busybox", "init": true, "command": ["sh", "-c", program], "depends_on": depends_on,
+            "environment": {"VERSION": version}, "deploy": {"restart_policy": {"delay": "1s"}},
+        })
+    };
+    let query = "wget -qO/dev/null db:3306/passwd";
+    let mut migrating = service("sleep 9999", &["db"]);
+    migrating["pre_start"] = json!([{"command": query}]);
+    let worker = service(&format!("{query} && exec sleep 9999"), &["db"]);
+    let file = json!({"services": {"db": service(database, &[]), "worker": worker, "migrating": migrating}});
+    format!(
+        "swarm stack deploy --detach=false --rollback-on-failure --timeout 5m -c - a <<'END'\n{file}\nEND"
+    )
+}
+
+#[test]
+fn a_stack_may_restart_until_its_database_listens() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let error = cluster
+        .script("h1", &deploy("exit 7", 0))
+        .err()
+        .map(|it| format!("{it:#}"))
+        .unwrap_or_default();
+    let verdict = error
+        .lines()
+        .find(|it| it.contains("of a rolled back"))
+        .unwrap_or_default();
+    ensure!(
+        verdict.contains("a_db") && !verdict.contains("timed out"),
+        "{error}"
+    );
+    for version in [1, 2] {
+        cluster.script(
+            "h1",
+            &deploy("sleep 8; exec httpd -f -p 3306 -h /etc", version),
+        )?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_steps_for_adding_and_removing_a_manager_work_in_a_script() -> Result<()> {
+    let cluster = Cluster::up(3, 2)?;
+    cluster.script(
+        "h1",
+        "swarm node promote h3; swarm node ls | grep -E 'h3.*(Reachable|Leader)'",
+    )?;
+    cluster.wait_script("h3", "swarm node ls")?;
+    cluster.script("h1", "swarm node demote h1; swarm leave")?;
+    cluster.cli("h3", "node demote h2")?;
+    cluster.cli("h2", "leave")?;
+    cluster.cli("h3", "node rm h1 h2")?;
+    // The leader needs this long to record the node as Ready.
+    cluster.slow_disk("h3", std::time::Duration::from_millis(300))?;
+    let join = cluster.script("h3", "swarm join-token worker | grep SWMTKN")?;
+    cluster.script("h2", &join)?;
+    cluster
+        .script("h3", "swarm node ls | grep 'h2 *Ready'")
+        .map(drop)
+}
+
+#[test]
+fn killed_processes_are_reported() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    cluster.cli("h1", "service create --name app --limit-memory 32m --stop-grace-period 1s --update-monitor 1ms busybox sleep 9999")?;
+    cluster.try_cli(
+        "h1",
+        "exec app dd if=/dev/zero of=/dev/null bs=500M count=1",
+    )?;
+    let reports = [
+        "status",
+        "service ps --no-trunc app",
+        "events --since 1h --until 0s",
+    ];
+    for command in reports {
+        cluster.wait_output("h1", command, "the kernel has killed a process")?;
+    }
+    cluster.cli("h1", "service update --force app")?;
+    for command in reports {
+        cluster.wait_output("h1", command, "killed after its stop grace period of 1s")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_forced_run_of_a_scheduled_job_is_awaited() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    cluster.cli("h1", "service create --name job --mode replicated-job --schedule '0 0 29 2 *' --restart-condition none busybox sh -c 'sleep 2; exit 4'")?;
+    cluster.cli_fails("h1", "service update --force job", "non-zero exit (4)")
+}
