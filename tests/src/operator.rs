@@ -6,6 +6,7 @@
 
 pub mod app;
 mod site;
+pub mod stacks;
 mod status;
 mod steps;
 pub mod volumes;

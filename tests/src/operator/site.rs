@@ -15,6 +15,10 @@ const MORE_HOSTS: [&str; 5] = ["h1", "h2", "h3", "h4", "h5"];
 /// The manager on which the operator works.
 pub(super) const CONSOLE: &str = HOSTS[0];
 const IS_WORKER: &str = "swarm node ls 2>&1 | grep 'Worker nodes'";
+/// Describes the cluster.
+pub(super) const DIAGNOSIS: &str = "exec 2>&1; for command in status 'node ls' 'volume ls --all-nodes'; do timeout 10 swarm $command; done
+    timeout 10 sh -c 'swarm service ps --no-trunc $(swarm service ls -q) \\
+        --format \"{{.Name}} {{.ID}} {{.Node}} {{.DesiredState}}/{{.CurrentState}} {{.Error}}\"'; true";
 
 /// A cluster whose hosts have disks of their own, so that a power cut loses what was not synced.
 pub(super) struct Site {
@@ -56,11 +60,7 @@ impl Site {
 
     /// Runs a script on a host, with the backup passphrase set.
     pub(super) fn sh(&self, host: &str, script: &str) -> Result<String> {
-        let limit = WAIT_TIMEOUT.as_secs() * 2;
-        let prelude = format!(
-            "set -e; export SWARM_PASSPHRASE=sesame; swarm() {{ timeout -v {limit} swarm \"$@\"; }}"
-        );
-        self.cluster.host_sh(host, &format!("{prelude}\n{script}"))
+        self.cluster.host_sh(host, &with_prelude(script))
     }
 
     /// Repeats a script until it succeeds.
@@ -134,9 +134,14 @@ impl Site {
 
     /// Describes the cluster, for the report of a failure.
     pub(super) fn diagnosis(&self) -> String {
-        let script = "exec 2>&1; for command in status 'node ls' 'volume ls --all-nodes'; do timeout 10 swarm $command; done
-            timeout 10 sh -c 'swarm service ps --no-trunc $(swarm service ls -q) \\
-                --format \"{{.Name}} {{.ID}} {{.Node}} {{.DesiredState}}/{{.CurrentState}} {{.Error}}\"'; true";
-        (self.cluster.host_sh(CONSOLE, script)).unwrap_or_else(|error| format!("{error:#}"))
+        (self.cluster.host_sh(CONSOLE, DIAGNOSIS)).unwrap_or_else(|error| format!("{error:#}"))
     }
+}
+
+/// Makes a script stop at the first error, and gives `swarm` the backup passphrase and a time limit.
+pub(super) fn with_prelude(script: &str) -> String {
+    let limit = WAIT_TIMEOUT.as_secs() * 2;
+    format!(
+        "set -e; export SWARM_PASSPHRASE=sesame; swarm() {{ timeout -v {limit} swarm \"$@\"; }}\n{script}"
+    )
 }

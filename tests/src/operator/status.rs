@@ -16,6 +16,8 @@ use super::site::CONSOLE;
 pub(super) const FAILING_MAX: Duration = Duration::from_secs(10);
 /// Pause between two samples.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+/// Notes that a service has while it runs well, and that therefore explain no failure.
+const STANDING_NOTES: [&str; 3] = ["bind-left-behind", "killed-after-grace", "no-backup"];
 
 /// A thread that takes samples. It stops on drop.
 pub(super) struct Sampling<T> {
@@ -87,6 +89,7 @@ impl Console {
 pub(super) fn is_healthy(status: &Value, service: &str) -> bool {
     let findings = status["Findings"].as_array().into_iter().flatten();
     let mut affected = findings
+        .filter(|finding| !STANDING_NOTES.iter().any(|code| finding["Code"] == *code))
         .filter_map(|finding| finding["Affected"].as_array())
         .flatten();
     status["Healthy"] == true && !affected.any(|object| object["Name"] == service)

@@ -62,6 +62,8 @@ enum Part {
         #[command(flatten)]
         draw: operator::Selection,
     },
+    /// Operate a generated stack with overlapping steps and check its data
+    Stacks(operator::stacks::Options),
     /// Operate the reference application at random and check what its users see
     App {
         /// Number of operations
@@ -143,6 +145,7 @@ fn fire(args: Args) -> Result<()> {
         Some(Part::Volumes { steps, draw }) => {
             println!("{}", operator::volumes::run(&draw, steps)?)
         }
+        Some(Part::Stacks(options)) => println!("{}", operator::stacks::run(&options)?),
         Some(Part::App {
             steps,
             draw,

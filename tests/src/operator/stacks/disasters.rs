@@ -1,0 +1,221 @@
+//! Backups, the loss of nodes and managers, and the procedures that repair each.
+//!
+//! A user repeats a command of such a procedure until it works, whatever else is going on.
+
+use std::{fs, thread};
+
+use anyhow::{Result, anyhow};
+use rand::Rng as _;
+use rand::rngs::StdRng;
+use swarm_lab::{Lab, wait_until};
+
+use super::application::Storage;
+use super::world::{World, query};
+use super::{advice, moves};
+use crate::cluster::WAIT_TIMEOUT;
+use crate::operator::site::CONSOLE;
+use crate::operator::steps::pick;
+
+/// The directory with all backups of a run.
+const BACKUPS: &str = "backups";
+const IS_WORKER: &str = "swarm node ls 2>&1 | grep -q 'Worker nodes'";
+
+/// Backs up all volumes, and usually the cluster's state.
+pub(super) fn back_up(world: &World, rng: &mut StdRng) -> Result<()> {
+    let (marks, dir) = (world.ledger.marks(), world.path(BACKUPS));
+    let state = dir.join("cluster.backup");
+    let earlier = fs::read(&state).ok().filter(|_| rng.random_ratio(1, 3));
+    world.run(&format!("swarm backup --volumes {}", dir.display()))?;
+    world.facts.lock().backed_up = marks;
+    Ok(earlier.map_or(Ok(()), |it| fs::write(state, it))?)
+}
+
+/// Takes one volume back to a backup of a moment ago.
+pub(super) fn restore_volume(world: &World, rng: &mut StdRng) -> Result<()> {
+    let ((slot, volume), wanted) = (moves::any_volume(world, rng)?, world.wanted());
+    let (service, store) = (wanted.service(slot.store), &wanted.stores[slot.store]);
+    let file = world.path(&format!("volume-{}.age", rng.random::<u32>()));
+    let (file, host, mut marks) = (file.display(), slot.host, world.ledger.marks());
+    world.run(&format!("rm -f {file}; swarm volume backup --node {host} {volume} -o {file}; swarm service scale {service}=0"))?;
+    marks.retain(|name, _| {
+        *name == slot.name() || (store.storage == Storage::PerNode && name.starts_with(&store.id))
+    });
+    for (name, count) in marks {
+        world.facts.lock().discarded.entry(name).or_insert(count);
+    }
+    let restore = format!("swarm volume restore --replace --node {host} {volume} {file}");
+    let restored = wait_until(WAIT_TIMEOUT / 4, "the volume is restored", || {
+        world.run(&restore).map(Some)
+    });
+    restored.and(world.run(&format!("swarm service scale {service}={}", store.replicas)))
+}
+
+fn demote(world: &World, host: &str) -> Result<()> {
+    world.insist(CONSOLE, &format!("swarm node demote {host}"))?;
+    world.insist(host, IS_WORKER).map(drop)
+}
+
+fn promote_again(world: &World) -> Result<()> {
+    world.managers()[1..].iter().try_for_each(|host| {
+        world
+            .insist(CONSOLE, &format!("swarm node promote {host}"))
+            .map(drop)
+    })
+}
+
+fn join(world: &World, host: &str) -> Result<()> {
+    let command = world.insist(CONSOLE, "swarm join-token worker | grep SWMTKN")?;
+    world.insist(host, &command).map(drop)
+}
+
+fn restore_command() -> Result<String> {
+    Ok(format!(
+        "swarm restore --advertise-addr {}",
+        Lab::open()?.addr(CONSOLE)?
+    ))
+}
+
+/// Backs up the state, moves a volume, and restores the backup, which is then out of date.
+pub(super) fn restore_cluster(world: &World, rng: &mut StdRng) -> Result<()> {
+    world.managers()[1..]
+        .iter()
+        .try_for_each(|host| demote(world, host))?;
+    let file = world.path("state.backup");
+    world.insist(CONSOLE, &format!("swarm backup {}", file.display()))?;
+    let moved = moves::move_volume(world, rng);
+    world.insist(
+        CONSOLE,
+        &format!(
+            "swarm leave --force || true; {} {}",
+            restore_command()?,
+            file.display()
+        ),
+    )?;
+    promote_again(world).and(moved)
+}
+
+/// Loses all managers but the console, and recovers there.
+pub(super) fn recover(world: &World, _: &mut StdRng) -> Result<()> {
+    let others = &world.managers()[1..];
+    let reserved = Vec::from_iter(others.iter().map(|it| world.reserve(it)));
+    others
+        .iter()
+        .try_for_each(|host| world.lab("kill", host, Lab::kill))?;
+    world.insist(CONSOLE, "swarm recover --yes")?;
+    others
+        .iter()
+        .try_for_each(|host| world.lab("start", host, Lab::start))?;
+    drop(reserved);
+    others
+        .iter()
+        .try_for_each(|host| world.insist(host, IS_WORKER).map(drop))?;
+    promote_again(world)
+}
+
+/// Draws a host other than the console, preferably one with data.
+fn any_other(world: &World, rng: &mut StdRng) -> &'static str {
+    let slot = world.slot(rng, |it| it.host != CONSOLE);
+    slot.map_or_else(|_| pick(rng, &world.hosts()[1..]), |it| it.host)
+}
+
+/// Makes a host leave and join again. Its old node is removed before or after it joins.
+pub(super) fn rejoin(world: &World, rng: &mut StdRng) -> Result<()> {
+    let host = any_other(world, rng);
+    demote(world, host)?;
+    let old = world.insist(
+        CONSOLE,
+        &format!("swarm node inspect -f '{{{{.ID}}}}' {host}"),
+    )?;
+    let remove = || {
+        world.insist(CONSOLE, &format!("swarm node rm {0} || swarm node inspect {0} 2>&1 | grep -iE 'no such|not found'", old.trim())).map(drop)
+    };
+    world.insist(host, "swarm leave || swarm info | grep inactive")?;
+    match rng.random() {
+        true => remove().and_then(|()| join(world, host))?,
+        false => join(world, host).and_then(|()| remove())?,
+    }
+    promote_again(world)
+}
+
+/// Notes that the records since the last backup may be gone with a disk.
+fn note_destruction(world: &World) {
+    let (stores, facts) = (world.wanted().stores, &mut *world.facts.lock());
+    for slot in &facts.slots {
+        let saved = match stores[slot.store].storage {
+            Storage::Shared => continue,
+            Storage::Bind => 0,
+            _ => facts.backed_up.get(&slot.name()).copied().unwrap_or(0),
+        };
+        facts.destroyed.insert(slot.name(), saved);
+    }
+}
+
+/// Repeats a restore until it succeeds, and gives up the lost bind mounts that it names.
+fn restore(world: &World, command: &str) -> Result<String> {
+    let command = format!("{command} --timeout 40s {}", world.path(BACKUPS).display());
+    let attempt = || {
+        world.sh(CONSOLE, &command).inspect_err(|error| {
+            let tasks = query(
+                CONSOLE,
+                "swarm service ps --no-trunc $(swarm service ls -q)",
+            )
+            .unwrap_or_default();
+            advice::forget_binds(world, &format!("{error:#}\n{tasks}"));
+        })
+    };
+    wait_until(WAIT_TIMEOUT * 2, "the restore has succeeded", || {
+        attempt().map(Some)
+    })
+}
+
+/// Loses a host and restores its volumes. The host then returns with its old copies, or is replaced.
+pub(super) fn lose_node(world: &World, rng: &mut StdRng) -> Result<()> {
+    let (host, returns) = (any_other(world, rng), rng.random::<bool>());
+    let reserved = world.reserve(host);
+    world.lab("power off", host, Lab::power_off)?;
+    note_destruction(world);
+    world.insist(CONSOLE, &format!("swarm node ls | grep '{host} *Down'"))?;
+    let restored = restore(world, &format!("swarm node restore -y {host}"));
+    let advised = restored.as_deref().ok().and_then(|it| it.lines().last());
+    let Some(advised) = advised.filter(|_| !returns) else {
+        return world
+            .lab("power on", host, Lab::power_on)
+            .and(restored.map(drop));
+    };
+    let followed = advice::commands(advised).try_for_each(|it| world.run(it));
+    if followed.is_err() {
+        world.insist(CONSOLE, &format!("nodes=$(swarm node ls); case $nodes in *' {host} '*) swarm node demote {host}; swarm node rm {host}; esac"))?;
+    }
+    world.lab("replace", host, replace)?;
+    drop(reserved);
+    join(world, host)?;
+    promote_again(world).and(followed)
+}
+
+fn replace(lab: &mut Lab, host: &str) -> Result<()> {
+    lab.replace_disk(host)?;
+    lab.power_on(host)
+}
+
+/// Replaces all hosts, and restores the cluster on the new ones.
+pub(super) fn lose_cluster(world: &World, _: &mut StdRng) -> Result<()> {
+    let hosts = world.hosts();
+    let reserved = Vec::from_iter(hosts.iter().map(|it| world.reserve(it)));
+    hosts
+        .iter()
+        .try_for_each(|host| world.lab("power off", host, Lab::power_off))?;
+    note_destruction(world);
+    hosts
+        .iter()
+        .try_for_each(|host| world.lab("replace", host, replace))?;
+    drop(reserved);
+    let command = format!("{} --nodes {}", restore_command()?, hosts.len());
+    thread::scope(|scope| {
+        let restoring = thread::Builder::new().spawn_scoped(scope, || restore(world, &command))?;
+        let joined = hosts[1..].iter().try_for_each(|host| join(world, host));
+        let restored = restoring
+            .join()
+            .map_err(|_| anyhow!("a thread has panicked"))?;
+        joined.and(promote_again(world)).and(restored.map(drop))
+    })
+}

@@ -1,0 +1,89 @@
+//! The kinds of operation. To add one, write a function that performs it, and list it in [`KINDS`].
+
+use anyhow::Result;
+use rand::rngs::StdRng;
+
+use self::Trait::{Data, Edits, Fault, Membership, Releases, Reverts};
+use super::world::World;
+use super::{changes, disasters, faults, moves};
+
+/// What the plan and the verdict must know about an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Trait {
+    /// It changes where data is, or who writes it. Its pairs come first.
+    Data,
+    /// It changes the stack's services.
+    Edits,
+    /// It may undo a concurrent deployment.
+    Reverts,
+    /// For a while no service has the volumes, so that a user could prune them.
+    Releases,
+    /// It makes a node unreachable.
+    Fault,
+    /// It replaces managers. Two of these at once would lose the quorum for good.
+    Membership,
+}
+
+#[derive(Debug)]
+pub(super) struct Kind {
+    pub(super) name: &'static str,
+    /// The number of nodes that it needs.
+    pub(super) nodes: usize,
+    /// How long it usually takes.
+    pub(super) seconds: u64,
+    traits: &'static [Trait],
+    pub(super) perform: Perform,
+}
+
+type Perform = fn(&World, &mut StdRng) -> Result<()>;
+
+impl Kind {
+    pub(super) fn has(&self, wanted: Trait) -> bool {
+        self.traits.contains(&wanted)
+    }
+}
+
+const fn kind(
+    name: &'static str,
+    nodes: usize,
+    seconds: u64,
+    traits: &'static [Trait],
+    perform: Perform,
+) -> Kind {
+    Kind {
+        name,
+        nodes,
+        seconds,
+        traits,
+        perform,
+    }
+}
+
+#[rustfmt::skip]
+pub(super) const KINDS: &[Kind] = &[
+    kind("deploy",          1,  8, &[Edits], changes::deploy),
+    kind("broken-deploy",   1, 10, &[Edits, Reverts], changes::broken_deploy),
+    kind("update",          1,  6, &[], changes::update),
+    kind("rollback",        1,  6, &[Edits, Reverts], changes::rollback),
+    kind("scale",           1,  4, &[Edits], changes::scale),
+    kind("redeploy",        1,  8, &[Data, Edits, Releases], changes::redeploy),
+    kind("rename-service",  1,  8, &[Data, Edits, Releases], changes::rename_service),
+    kind("rename-volume",   1, 12, &[Data, Edits, Releases], changes::rename_volume),
+    kind("rename-stack",    1,  8, &[Data, Edits, Releases], changes::rename_stack),
+    kind("move",            2,  6, &[Data], moves::move_volume),
+    kind("cancel-move",     2,  1, &[], moves::cancel),
+    kind("drain",           2, 10, &[Data], moves::drain),
+    kind("rebalance",       2,  1, &[], moves::rebalance),
+    kind("prune",           1,  1, &[Data], moves::prune),
+    kind("backup",          1,  4, &[Data], disasters::back_up),
+    kind("restore-volume",  1, 10, &[Data, Edits], disasters::restore_volume),
+    kind("restore-cluster", 2, 15, &[Data, Edits, Reverts, Fault, Membership], disasters::restore_cluster),
+    kind("recover",         4, 15, &[Edits, Reverts, Fault, Membership], disasters::recover),
+    kind("rejoin",          2,  8, &[Data, Fault, Membership], disasters::rejoin),
+    kind("lose-node",       2, 20, &[Data, Fault, Membership], disasters::lose_node),
+    kind("lose-cluster",    1, 30, &[Data, Edits, Reverts, Fault, Membership], disasters::lose_cluster),
+    kind("kill",            1,  6, &[Fault], faults::kill),
+    kind("isolate",         2,  6, &[Fault], faults::isolate),
+    kind("power-cut",       1,  8, &[Fault], faults::power_cut),
+    kind("reboot",          1, 10, &[Fault], faults::reboot),
+];

@@ -1,0 +1,56 @@
+//! The rules that a run checks.
+
+use std::fmt;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rule {
+    /// An acknowledged record is on no disk, although no user or fault has destroyed it.
+    Lost,
+    /// A record is on a disk, but is neither served nor named.
+    Unnamed,
+    /// Like [`Self::Unnamed`], in a copy that a restore has passed over for an older backup.
+    PassedOver,
+    /// A task wrote to its data after its successor had begun.
+    Overlap,
+    /// Clients were refused while a service's only task was not yet asked to stop.
+    Refused,
+    /// A deployment that had succeeded is no longer in effect.
+    Reverted,
+    /// A command has succeeded without its effect, or has failed without a cause.
+    ExitStatus,
+    /// `swarm status` was healthy while a slot was silent.
+    Overlooked,
+    /// A command that the product has printed does not work.
+    Advice,
+    /// The stack does not run after the repair of all faults.
+    Stuck,
+}
+
+impl Rule {
+    /// Whether the product is known to break the rule. That is reported, but fails no run.
+    pub(super) fn is_known(self) -> bool {
+        self == Self::PassedOver
+    }
+
+    pub(super) fn broken(self, text: impl fmt::Display) -> Violation {
+        Violation {
+            rule: self,
+            text: format!("{text:#}"),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Violation {
+    pub(super) rule: Rule,
+    text: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let known = if self.rule.is_known() { "known " } else { "" };
+        write!(f, "{known}violation {:?}: {}", self.rule, self.text)
+    }
+}
+
+impl std::error::Error for Violation {}
