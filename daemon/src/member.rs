@@ -394,6 +394,7 @@ async fn match_role(
     match (context.identity.role(), manager.is_some()) {
         (NodeRole::Manager, false) => {
             context.slot.close(PREPARING);
+            let _held = context.slot.hold_requests().await;
             context.raft_dir.keep_orphan().await?;
             context.rotate_data_key()?;
             let start_mode = StartMode::resume(&context.raft_dir, remotes);

@@ -6,9 +6,11 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use swarm_docker::EventLog;
+use tokio::sync::{RwLock, RwLockWriteGuard};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -27,6 +29,8 @@ pub const COPY: &str = "This machine is a copy of a node, and runs no tasks; \"s
 pub const REPLACED: &str = "The data directory was replaced or changed after swarmd started, and swarmd leaves it alone. Once it is mounted or completely copied, restart swarmd (\"systemctl restart swarmd\") to continue with the state in it. A copy over the files of a running swarm member must be repeated while swarmd is stopped.";
 /// Error for manager requests on a manager that is still starting.
 pub const PREPARING: &str = "This node is not a swarm manager. Manager is being prepared or has trouble connecting to the cluster.";
+/// How long a request waits for the manager of a node that was just promoted.
+const PROMOTION_WAIT: Duration = Duration::from_secs(10);
 
 /// Holds the manager's gRPC services, or the reason why they are unavailable. The node updates it
 /// as the manager starts and stops.
@@ -35,6 +39,7 @@ pub struct ManagerSlot {
     routes: Arc<ArcSwapOption<Routes>>,
     reason: Arc<ArcSwap<&'static str>>,
     events: Arc<EventLog>,
+    promotion: Arc<RwLock<()>>,
 }
 
 impl ManagerSlot {
@@ -42,6 +47,11 @@ impl ManagerSlot {
     pub fn close(&self, reason: &'static str) {
         self.reason.store(Arc::new(reason));
         self.routes.store(None);
+    }
+
+    /// Makes requests wait for the manager's services, until the result is dropped.
+    pub(crate) async fn hold_requests(&self) -> RwLockWriteGuard<'_, ()> {
+        self.promotion.write().await
     }
 
     /// Starts serving `routes`.
@@ -115,10 +125,34 @@ impl Service<Request<Body>> for LocalRouter {
         } else if let Some(routes) = self.manager.routes.load_full() {
             (*routes).clone()
         } else {
-            let reason = self.manager.unavailable_reason();
-            return Box::pin(async move { Ok(Status::unavailable(reason).into_http()) });
+            let slot = self.manager.clone();
+            return Box::pin(async move {
+                drop(tokio::time::timeout(PROMOTION_WAIT, slot.promotion.read()).await);
+                match slot.routes.load_full() {
+                    Some(routes) => Service::call(&mut Routes::clone(&routes), request).await,
+                    None => Ok(Status::unavailable(slot.unavailable_reason()).into_http()),
+                }
+            });
         };
         // `Routes` is always ready, so `poll_ready` can be skipped.
         Box::pin(async move { Service::call(&mut routes, request).await })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_waits_for_the_manager_of_a_promoted_node() {
+        let slot = ManagerSlot::default();
+        let mut router = LocalRouter::new(Routes::default(), &[], slot.clone());
+        let held = slot.hold_requests().await;
+        let response = tokio::spawn(router.call(Request::default()));
+        tokio::task::yield_now().await;
+        slot.open(Routes::default());
+        drop(held);
+        let status = Status::from_header_map(response.await.unwrap().unwrap().headers());
+        assert_eq!(status.unwrap().code(), tonic::Code::Unimplemented);
     }
 }

@@ -31,4 +31,5 @@ pub(crate) mod upkeep;
 mod uses;
 pub(crate) mod warnings;
 
+pub use bind::SHARING_REMEDY;
 pub use warnings::awaited;

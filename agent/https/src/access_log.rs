@@ -135,6 +135,7 @@ impl AccessLog {
                 took,
                 client: entry.client,
                 path: entry.uri.path(),
+                query: entry.uri.query(),
                 status: entry.status,
                 error: entry.error,
             });

@@ -154,6 +154,7 @@ mod tests {
                     took: Duration::ZERO,
                     client: [192, 0, 2, 1].into(),
                     path: "/",
+                    query: None,
                     status: 500,
                     error: None,
                 });

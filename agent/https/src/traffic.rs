@@ -1,7 +1,7 @@
 //! Counts a route's recent requests, from which the managers judge its health.
 
 use std::collections::VecDeque;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -24,6 +24,7 @@ pub struct Answered<'a> {
     pub took: Duration,
     pub client: IpAddr,
     pub path: &'a str,
+    pub query: Option<&'a str>,
     pub status: u16,
     /// Why the proxy has answered it itself.
     pub error: Option<&'static str>,
@@ -49,7 +50,8 @@ struct Recent {
 impl Recent {
     /// Notes an abandoned request. Returns whether another visit was recently abandoned too.
     fn note_abandoned(&mut self, request: &Answered<'_>) -> bool {
-        let key = visit_key(request);
+        // A long poll that has received nothing repeats its query.
+        let key = digest((visit_key(request), request.query));
         if let Some((last, at)) = self.abandoned.replace((key, request.at))
             && last != key
         {
@@ -147,9 +149,13 @@ impl Traffic {
 }
 
 fn visit_key(request: &Answered<'_>) -> u64 {
+    digest((request.client, request.path))
+}
+
+fn digest(value: impl Hash) -> u64 {
     // This hasher has no random key, so that all nodes get the same value.
     let mut hasher = DefaultHasher::new();
-    (request.client, request.path).hash(&mut hasher);
+    value.hash(&mut hasher);
     hasher.finish()
 }
 
@@ -177,6 +183,7 @@ mod tests {
             took: Duration::from_millis(2),
             client: IpAddr::from([192, 0, 2, 1]),
             path,
+            query: None,
             status,
             error: (status == 401).then_some("no login"),
         }
@@ -241,6 +248,19 @@ mod tests {
         assert!((1..10).all(|number| !is_counted("/poll", number * 5)));
         assert!(!is_counted("/", 200));
         assert!(is_counted("/poll", 205));
+    }
+
+    #[test]
+    fn one_clients_abandoned_requests_with_different_queries_are_errors() {
+        let traffic = Traffic::default();
+        for query in ["p=1", "p=2", "p=3"].map(Some) {
+            traffic.count(&Answered {
+                took: PATIENCE,
+                query,
+                ..request(traffic.began, "/", CLIENT_CLOSED)
+            });
+        }
+        assert_eq!(traffic.report(traffic.began).periods[0].errors, 2);
     }
 
     #[test]

@@ -23,6 +23,9 @@ pub struct Drain {
     /// only tasks that their volumes hold are left
     #[arg(short, long, group = "waiting")]
     wait: bool,
+    /// Exit immediately; --detach=false is the same as --wait
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", group = "waiting")]
+    detach: Option<bool>,
     /// Move the volumes that tie tasks to the node, so that those tasks leave too; implies --wait
     #[arg(long, group = "waiting")]
     move_volumes: bool,
@@ -39,6 +42,10 @@ pub struct Drain {
 
 /// Starts the drain and, if requested, waits until the node is empty.
 pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
+    let needs_wait = flags.wait || flags.move_volumes || flags.timeout.is_some();
+    if needs_wait && flags.detach == Some(true) {
+        return Err("--detach conflicts with --wait, --move-volumes and --timeout: omit it".into());
+    }
     let node = get(daemon, &flags.node).await?;
     if flags.move_volumes {
         // Fail before changing the node if the managers are too old to move volumes.
@@ -63,7 +70,7 @@ pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
         }))
     })
     .await?;
-    if flags.wait || flags.move_volumes {
+    if needs_wait || flags.detach == Some(false) {
         let leaves = |task: &Task| {
             task.node_id == node.id && !is_attachment(task) && !past.contains(&task.id)
         };

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::daemon::Daemon;
 use crate::engine::{ApiRequest, Engine};
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::locate::{self, Location};
 use crate::logs::json::{self, first_word};
 use crate::logs::{Log, in_seconds, show, tail, time_flag};
@@ -14,6 +14,7 @@ use crate::output::{self, JsonFlag};
 
 /// Length of a truncated ID, in characters.
 const SHORT_ID: usize = 12;
+const NO_TASK: &str = "There is no such task either. A task and its log are gone once it has left the history of its service, or its node has left the cluster.";
 
 /// Fetch the logs of a service or task, from all nodes
 #[derive(clap::Args, Debug)]
@@ -69,7 +70,11 @@ pub async fn run(flags: Logs, daemon: &Daemon) -> Result {
     {
         Err(failure) if failure.is_missing() => {
             let task = task(&flags.service, &engine).await;
-            ("tasks", task.map_err(|_| failure)?)
+            let explain = |other: Failure| match other.is_missing() {
+                true => Failure::Several(vec![failure, NO_TASK.into()]),
+                false => other,
+            };
+            ("tasks", task.map_err(explain)?)
         }
         service => ("services", service?),
     };

@@ -57,7 +57,7 @@ pub(crate) fn select(
                 let began = began.map_or(at, since_epoch);
                 all.push(failed_deployment(of_finding(finding), at.as_secs(), began));
             }
-            None if finding.severity() > Severity::Note => all.push(of_finding(finding)),
+            None if finding.severity() > Severity::Note => all.push(with_effects(state, finding)),
             None => {}
         }
     }
@@ -88,7 +88,7 @@ pub(crate) fn of_finding(finding: &Finding) -> Notice {
         },
         code: finding.code.clone(),
         subject,
-        text: bounded(&text_of(finding), TEXT_MAX),
+        text: bounded(without_output(&finding.text), TEXT_MAX),
         advice: bounded(&finding.advice, ADVICE_MAX),
         is_error: finding.severity() == Severity::Error,
         objects: (objects.take(OBJECTS_MAX).map(|(_, it)| it.id.clone())).collect(),
@@ -97,17 +97,26 @@ pub(crate) fn of_finding(finding: &Finding) -> Notice {
     }
 }
 
-/// Returns the finding's text; for a node that is down, with the services that this affects.
-fn text_of(finding: &Finding) -> String {
-    let text = without_output(&finding.text);
+/// Like [`of_finding`]. For a node that is down, it adds the services and sites that this affects.
+fn with_effects(state: &State, finding: &Finding) -> Notice {
+    let describe = |service: &Service| {
+        let routes = service.spec.iter().flat_map(|it| it.routes());
+        let hosts = BTreeSet::from_iter(routes.map(|it| it.host.as_str()));
+        match hosts.is_empty() {
+            true => service.name().to_owned(),
+            false => format!("{} ({})", service.name(), Vec::from_iter(hosts).join(", ")),
+        }
+    };
     let services = finding
         .affected
         .iter()
-        .filter(|it| it.kind() == ObjectKind::Service);
-    match Vec::from_iter(services.map(|it| it.name.as_str())).join(", ") {
-        names if names.is_empty() || Code::of(finding) != Some(Code::NodeDown) => text.to_owned(),
-        names => format!("{text}; it affects {names}"),
+        .filter_map(|it| state.service(&it.id));
+    let names = Vec::from_iter(services.map(|it| describe(it))).join(", ");
+    let mut notice = of_finding(finding);
+    if !names.is_empty() && Code::of(finding) == Some(Code::NodeDown) {
+        notice.text = bounded(&format!("{}; it affects {names}", notice.text), TEXT_MAX);
     }
+    notice
 }
 
 /// Cuts off the output of a health check, with which the error of an unhealthy task ends.
@@ -285,6 +294,45 @@ mod tests {
         assert_eq!(failed(&[Failed, Succeeded], 5), [1]);
         assert!(failed(&[Failed, Succeeded], 99).is_empty());
         assert!(failed(&[Failed], 99_999).is_empty());
+    }
+
+    #[test]
+    fn a_node_that_is_down_names_its_services_and_their_sites() {
+        use swarm_proto::v1::{AffectedObject, Annotations, Route, ServiceSpec};
+        let route = Route {
+            host: "a.example".into(),
+            ..Route::default()
+        };
+        let spec = Some(ServiceSpec {
+            annotations: Some(Annotations {
+                name: "web".into(),
+                ..Annotations::default()
+            }),
+            routes: Some(vec![route].into()),
+            ..ServiceSpec::default()
+        });
+        let service = Service {
+            id: "1".into(),
+            spec,
+            ..Service::default()
+        };
+        let state = State::default()
+            .apply(1, &transaction([create(service)]))
+            .unwrap()
+            .state;
+        let finding = Finding {
+            code: Code::NodeDown.as_str().to_owned(),
+            text: "is down".into(),
+            affected: vec![AffectedObject {
+                id: "1".into(),
+                ..AffectedObject::default()
+            }],
+            ..Finding::default()
+        };
+        assert_eq!(
+            with_effects(&state, &finding).text,
+            "is down; it affects web (a.example)"
+        );
     }
 
     #[test]

@@ -6,6 +6,7 @@ pub(crate) mod copies;
 mod history;
 pub(crate) mod mounts;
 pub(super) mod slot_nodes;
+pub(crate) mod vacancies;
 
 use std::sync::Arc;
 
@@ -123,34 +124,16 @@ pub fn mounts_volume(state: &State, task: &Task, volume: &ClusterVolume) -> bool
 pub fn returns_to(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
     let binding = (volume.bindings.iter())
         .find(|binding| binding.service_name == task.service_name() && binding.slot == task.slot);
-    let is_excluded = || {
-        let constraints = Needs::of(task).constraints;
-        (state.node(&volume.node_id))
-            .is_some_and(|node| constraints.iter().any(|rule| !rule.matches(node)))
-    };
-    binding.is_some_and(|binding| binding.service_id == task.service_id || !is_excluded())
-        && mounts_volume(state, task, volume)
+    binding.is_some_and(|binding| {
+        binding.service_id == task.service_id || !is_excluded(state, task, volume)
+    }) && mounts_volume(state, task, volume)
 }
 
-/// Returns the paths of the task's directories whose data awaits a slot, as after a rename. A job
-/// also joins the data of a service.
-pub(crate) fn vacant_directories(state: &State, task: &Task) -> Vec<String> {
-    let is_vacant = |volume: &Arc<ClusterVolume>| {
-        let is_used = volume.bindings.iter().any(|it| {
-            let service = state
-                .service_by_name(&it.service_name)
-                .filter(|it| !it.is_job());
-            service
-                .is_some_and(|service| mounts_volume(state, &next_task(service, it.slot), volume))
-        });
-        !volume.bindings.is_empty() && (task.run > 0 || !is_used)
-    };
-    let paths = task
-        .directories()
-        .filter_map(|it| mounts::fixed_name(task, it));
-    paths
-        .filter(|path| state.volumes_named(path).any(is_vacant))
-        .collect()
+/// Whether the task's constraints exclude the volume's node.
+fn is_excluded(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
+    let constraints = Needs::of(task).constraints;
+    (state.node(&volume.node_id))
+        .is_some_and(|node| constraints.iter().any(|rule| !rule.matches(node)))
 }
 
 /// An index of one service's volumes by slot, to look up the [`Affinity`] of many tasks.
@@ -208,6 +191,9 @@ impl<'a> Affinities<'a> {
         }
         let shared = mounts::undefined_shared(task, &bound);
         bound.retain(|volume| mounts::is_local_for(task, volume));
+        if bound.is_empty() && self.history.node_of(task.slot).is_none() {
+            bound = vacancies::taken_over_by(state, task);
+        }
         let affinity = match self.holder(task, bound) {
             Err(why) => return Affinity::Waits(why),
             Ok(Some(holder)) => Affinity::Node(holder),

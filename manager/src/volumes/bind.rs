@@ -21,6 +21,9 @@ use crate::scheduler::volume_affinity::{copies, returns_to};
 
 /// Reason code of a task whose slot has changed to another existing volume.
 const REBOUND: &str = "volume-rebound";
+/// The remedy for replicas that have separate volumes of one name.
+pub const SHARING_REMEDY: &str =
+    "if the replicas need the same files, use shared storage such as NFS, or run one replica";
 /// Maximum number of hostnames in `ClusterVolume::created_beside`.
 const BESIDE_MAX: usize = 10;
 
@@ -335,7 +338,7 @@ impl<'a> Mounting<'a> {
                 ),
                 false => format!(
                     "got a new, empty volume {name} on {here}: each node has its own, and data is \
-                     not shared with {others}"
+                     not shared with {others}; {SHARING_REMEDY}"
                 ),
             };
             let revivable = (self.state.volumes_named(name))

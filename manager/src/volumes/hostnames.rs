@@ -12,7 +12,7 @@ use super::bindings::BINDINGS_MAX;
 use super::copy::ReportedCopy;
 use super::rivals;
 use crate::orchestrator::view::created_at;
-use crate::scheduler::volume_affinity::{mounts_volume, next_task};
+use crate::scheduler::volume_affinity::{mounts_volume, vacancies};
 
 /// Maximum length of a key: the name of a service and the number of a slot.
 const KEY_MAX: usize = 100;
@@ -103,9 +103,7 @@ fn inherited<'a>(state: &State, task: &Task, volume: &'a ClusterVolume) -> Optio
         .iter()
         .filter_map(|(known, hostname)| {
             let name = known.strip_suffix(&key("", task.slot))?;
-            let service = state.service_by_name(name);
-            let has_left =
-                service.is_none_or(|it| !mounts_volume(state, &next_task(it, task.slot), volume));
+            let has_left = vacancies::user(state, name, task.slot, volume).is_none();
             has_left.then_some((name, hostname.as_str()))
         });
     // In a renamed stack, each service succeeds its namesake.
@@ -130,6 +128,7 @@ pub(super) fn complete(state: &State, volume: &mut ClusterVolume) {
     for slot in volume.bindings.clone() {
         let key = key(&slot.service_name, slot.slot);
         if !volume.slot_hostnames.contains_key(&key)
+            && state.service(&slot.service_id).is_some()
             && let Some(task) = last_run(state, &slot.service_id, slot.slot, &volume.node_id)
             && applies(task, volume)
             && !is_intruder(state, task, volume)

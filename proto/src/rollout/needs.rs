@@ -184,11 +184,13 @@ fn needed<'a>(objects: &'a dyn Objects, service: &Service) -> Vec<&'a Service> {
     let mut others = objects.all_services();
     others.retain(|other| {
         let is_server = || {
-            (objects.tasks_of(&other.id).iter()).any(|it| {
-                it.status
-                    .iter()
-                    .any(|it| matches!(it.listening(), Listening::Expected | Listening::AsExpected))
-            })
+            let check = other.container().and_then(|it| it.healthcheck.as_ref());
+            check.is_some_and(|it| it.test.first().is_none_or(|it| it != "NONE"))
+                || (objects.tasks_of(&other.id).iter()).any(|it| {
+                    it.status.iter().any(|it| {
+                        matches!(it.listening(), Listening::Expected | Listening::AsExpected)
+                    })
+                })
         };
         other.id != service.id
             && !other.is_job()

@@ -160,12 +160,25 @@ impl Subject<'_> {
         let unplaced = task
             .reason()
             .filter(|reason| reason.code == NO_SUITABLE_NODE && task.state() == TaskState::Pending);
-        if let Some(reason) = unplaced.filter(|_| task.is_one_off() || self.update().is_none()) {
+        // An update waits for a node, but it cannot end while no slot has one.
+        let runs_nowhere = || {
+            !task.diagnosis().cause().is_volume_affinity()
+                && self
+                    .tasks
+                    .iter()
+                    .all(|it| it.state() < TaskState::Assigned || is_terminal(it.state()))
+        };
+        if let Some(reason) =
+            unplaced.filter(|_| task.is_one_off() || self.update().is_none() || runs_nowhere())
+        {
+            // The last change may have removed the cause.
+            let changed = self.service.meta.and_then(|it| it.updated_at);
             let due = reason
                 .since
                 .as_ref()
                 .map_or(created_at(task), since_epoch)
                 .max(self.scope.since)
+                .max(changed.as_ref().map_or(Duration::ZERO, since_epoch))
                 + UNPLACED_MAX;
             return match due > self.now {
                 true => Assessment {

@@ -14,6 +14,7 @@ mod log;
 mod machine;
 mod net;
 mod nodes;
+mod pairs;
 mod plan;
 mod process;
 mod regions;
@@ -225,6 +226,7 @@ fn simulate(args: &Args, seed: u64) -> bool {
     );
     world::with(|world| eprintln!("  {:?}", world.fabric.regions));
     let failovers = failover::counts().without_quorum;
+    println!("pairs {}", pairs::covered());
     let failure = sim.failure();
     match failure {
         None => println!("verdict ok {hash:016x} {simulated} {failovers}"),

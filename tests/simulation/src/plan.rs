@@ -17,7 +17,7 @@ use crate::units::{HostId, MICRO, MILLI, SECOND};
 use crate::volumes::ledger;
 use crate::workload::{self, Client};
 use crate::world::{self, after};
-use crate::{certificates, check, failover, nodes, updates};
+use crate::{certificates, check, failover, nodes, pairs, updates};
 
 /// The size of a scenario.
 #[derive(Clone, Copy, Debug)]
@@ -81,6 +81,16 @@ const FAULTS: [(Fault, u64); 17] = [
     (Fault::RemoveWorker, 4),
     (Fault::LoseLog, 4),
 ];
+
+/// Returns the names of the operations and faults whose pairs are recorded.
+pub fn paired_kinds() -> Vec<String> {
+    let operations = workload::volumes::OPERATIONS
+        .iter()
+        .map(|it| format!("{:?}", it.0));
+    operations
+        .chain(FAULTS.iter().map(|it| format!("{:?}", it.0)))
+        .collect()
+}
 
 /// Creates the hosts and starts the scenario.
 pub fn make(sim: &mut Sim, seed: u64, size: Size) {
@@ -366,6 +376,7 @@ fn inject_fault(sim: &mut Sim, victim: Option<HostId>) {
         length = length / MILLI,
         "injecting a fault"
     );
+    pairs::begin(fault);
     match fault {
         Fault::Kill => stop(sim, host, false, length),
         Fault::PowerCut => stop(sim, host, true, length),

@@ -2,6 +2,7 @@
 
 #[cfg(feature = "museum")]
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::atomic::AtomicU64;
@@ -9,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::Args;
+use crate::{Args, pairs, plan};
 
 /// Number of seeds among which at least one must check a failover without a quorum.
 const FAILOVER_SEEDS: u64 = 5;
@@ -22,6 +23,8 @@ pub struct Verdict {
     pub simulated: Duration,
     /// Number of checks in which a backend had to be skipped without a quorum.
     pub failovers: u64,
+    /// The operations and faults that have overlapped.
+    pub pairs: Vec<String>,
     /// The reason for the failure, if the seed failed.
     pub failure: Option<String>,
 }
@@ -32,6 +35,7 @@ pub fn child(args: &Args, seed: u64) -> Verdict {
         trace: String::new(),
         simulated: Duration::ZERO,
         failovers: 0,
+        pairs: Vec::new(),
         failure: Some(reason),
     };
     let mut command = Command::new("/proc/self/exe");
@@ -57,8 +61,13 @@ pub fn child(args: &Args, seed: u64) -> Verdict {
     let mut word = || words.next().unwrap_or_default().trim().to_owned();
     let (outcome, trace, simulated) = (word(), word(), word());
     let (failovers, rest) = (word(), word());
+    let pairs = stdout.lines().filter_map(|it| it.strip_prefix("pairs "));
     Verdict {
         trace,
+        pairs: pairs
+            .flat_map(|it| it.split(','))
+            .map(str::to_owned)
+            .collect(),
         simulated: Duration::from_nanos(simulated.parse().unwrap_or(0)),
         failovers: failovers.parse().unwrap_or(0),
         failure: (outcome != "ok").then_some(rest),
@@ -86,7 +95,7 @@ pub fn many(args: &Args, first: u64, count: u64) -> ExitCode {
     let began = Instant::now();
     let next = AtomicU64::new(0);
     let failovers = AtomicU64::new(0);
-    let all = Mutex::new((0u64, Duration::ZERO, Vec::new()));
+    let all = Mutex::new((0u64, Duration::ZERO, Vec::new(), BTreeSet::new()));
     std::thread::scope(|scope| {
         for _ in 0..args.jobs.max(1) {
             scope.spawn(|| {
@@ -103,6 +112,7 @@ pub fn many(args: &Args, first: u64, count: u64) -> ExitCode {
                     failovers.fetch_add(verdict.failovers, Relaxed);
                     let mut all = all.lock().unwrap_or_else(PoisonError::into_inner);
                     all.0 += 1;
+                    all.3.extend(verdict.pairs);
                     all.1 += verdict.simulated;
                     if let Some(reason) = verdict.failure {
                         println!(
@@ -118,7 +128,9 @@ pub fn many(args: &Args, first: u64, count: u64) -> ExitCode {
             });
         }
     });
-    let (ran, simulated, failed) = all.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let (ran, simulated, failed, covered) =
+        all.into_inner().unwrap_or_else(PoisonError::into_inner);
+    println!("{}", pairs::summary(&plan::paired_kinds(), &covered));
     let took = began.elapsed().as_secs_f64().max(0.001);
     println!(
         "{ran} seeds in {took:.0} s: {:.0} seeds per hour, {:.0} simulated hours per hour",

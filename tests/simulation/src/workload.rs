@@ -12,7 +12,7 @@ mod sites;
 mod spec;
 mod stacks;
 mod updates;
-mod volumes;
+pub mod volumes;
 mod watch;
 
 use std::cell::RefCell;

@@ -17,7 +17,12 @@ pub(super) const FAILING_MAX: Duration = Duration::from_secs(10);
 /// Pause between two samples.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 /// Notes that a service has while it runs well, and that therefore explain no failure.
-const STANDING_NOTES: [&str; 3] = ["bind-left-behind", "killed-after-grace", "no-backup"];
+const STANDING_NOTES: [&str; 4] = [
+    "bind-left-behind",
+    "empty-volume-copy",
+    "killed-after-grace",
+    "no-backup",
+];
 
 /// A thread that takes samples. It stops on drop.
 pub(super) struct Sampling<T> {

@@ -72,7 +72,7 @@ fn a_database_in_a_bind_mount_waits_for_its_node_until_it_is_released() -> Resul
         "swarm backup --volumes /run/backups 2>&1 | grep '/run/data.* is not backed up'",
     )?;
     let release = "volume forget /run/data --node h2";
-    for flag in ["--wait", "--move-volumes"] {
+    for flag in ["--wait", "--detach=false", "--move-volumes"] {
         cluster.cli_fails("h1", &format!("node drain {flag} h2"), release)?;
     }
     cluster.script("h1", "[ ! -e /run/data/log ]")?;
@@ -166,4 +166,15 @@ fn a_rename_without_prune_is_reported_as_two_writers() -> Result<()> {
     let running = cluster.cli("h1", "ps")?;
     ensure!(!running.contains("app_db"), "{running}");
     Ok(())
+}
+
+#[test]
+fn status_notes_that_a_second_replica_has_its_own_volume() -> Result<()> {
+    let cluster = on_worker(|it| deploy(it, "web", "rows", ""))?;
+    let note =
+        "swarm status | grep 'note.*replicas on h2 and h1 with separate volumes called app_rows'";
+    cluster.script("h1", &format!("swarm service scale app_web=2; {note}"))?;
+    cluster
+        .script("h1", &format!("swarm service scale app_web=1; ! {note}"))
+        .map(drop)
 }

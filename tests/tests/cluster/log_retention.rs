@@ -88,6 +88,11 @@ fn logs_outlive_the_task_history_for_the_users_of_their_service() -> Result<()> 
     cluster.cli("h1", "service rm web")?;
     cluster.script("h1", &format!("{CREATE} -d --replicas 0 {PROGRAM}"))?;
     ensure!(cluster.cli("h1", "service logs web")?.is_empty());
+    cluster.cli_fails(
+        "h1",
+        &format!("service logs {first}"),
+        "no such task either",
+    )?;
     cluster.cli_fails("h1", &format!("service logs {first}"), &first)
 }
 

@@ -120,7 +120,11 @@ fn a_database_keeps_its_data_and_its_clients_over_a_restart_of_its_node() -> Res
     })?;
     ensure!(count == "1000\n", "{count}");
     let now = cluster.wait_running("h1", "db", 1)?;
-    ensure!(now[0].node == home && now[0].id != db[0].id, "{now:?}");
+    // A node that is slow to reconnect restarts the container itself, in the same task.
+    ensure!(
+        now[0].node == home && container_pid(&cluster, &home, &now[0].name)? != first,
+        "{now:?}"
+    );
     Ok(())
 }
 
@@ -129,5 +133,13 @@ fn a_random_operator_loses_no_acknowledged_record() -> Result<()> {
     // One step of each kind. `tests/fire volumes` runs longer.
     let summary = operator::volumes::run(&operator::Selection::new(1, &[]), 18)?;
     ensure!(summary.moves > 0 && summary.records > 0, "{summary}");
+    Ok(())
+}
+
+#[test]
+fn a_random_operator_renames_a_generated_stack_and_loses_no_record() -> Result<()> {
+    let script = "rename-service:102 rename-stack:912 update:162+900+move:81";
+    let summary = operator::stacks::run(&operator::stacks::Options::scripted(2, 2, script))?;
+    ensure!(summary.records > 0, "{summary}");
     Ok(())
 }

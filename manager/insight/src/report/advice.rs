@@ -12,7 +12,7 @@ pub(super) fn for_replicas(code: Code, service: &str, diagnosis: &Diagnosis) -> 
             "move the volumes to one node with `swarm volume move`".to_owned()
         }
         Code::NoSuitableNode if cause == Cause::VolumesOnNode => {
-            "remove the obstacle on that node, or move the volumes to another one with `swarm volume move`".to_owned()
+            "remove the obstacle on that node, or move the volumes to another one with `swarm volume move`; for a bind mount, copy the directory and run `swarm volume forget`".to_owned()
         }
         Code::NoSuitableNode if cause == Cause::PortInUse => format!(
             "stop the program that uses the port, or publish another one: `swarm service update --publish-add … --publish-rm … {service}`"

@@ -184,7 +184,10 @@ fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
     let remove = format!("remove the node with {demote}`swarm node rm {reference}`");
     let needed: Vec<_> = volumes::needed_on(state, &node.id).collect();
     // A superseded copy is the remedy that the user is least likely to know of.
-    let Some(example) = needed.iter().min_by_key(|one| one.superseded.is_empty()) else {
+    let Some(example) = needed
+        .iter()
+        .min_by_key(|one| (one.is_directory(), one.superseded.is_empty()))
+    else {
         return remove;
     };
     if needed.iter().all(|it| it.is_directory()) {
@@ -193,9 +196,23 @@ fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
             example.release_advice()
         );
     }
-    let names: Vec<String> = needed.iter().map(|one| one.name().to_owned()).collect();
+    let bound = needed.iter().find(|it| it.is_directory());
+    let bound = bound
+        .map(|it| {
+            format!(
+                "; no backup has the bind mount {}: {}",
+                it.name(),
+                it.release_advice()
+            )
+        })
+        .unwrap_or_default();
+    let names: Vec<String> = needed
+        .iter()
+        .filter(|it| !it.is_directory())
+        .map(|one| one.name().to_owned())
+        .collect();
     format!(
-        "take these steps: (1) replace its volumes ({}): run `swarm node restore {reference}`, or {}; (2) {remove}; adding `--force` gives up the data of the volumes not replaced, and their tasks start empty",
+        "take these steps: (1) replace its volumes ({}): run `swarm node restore {reference}`, or {}{bound}; (2) {remove}; adding `--force` gives up the data of the volumes not replaced, and their tasks start empty",
         display::short_list(&names, NAMES_SHOWN),
         volumes::replace_advice(state, example)
     )

@@ -335,3 +335,39 @@ fn an_imported_slot_starts_only_on_the_node_that_its_label_names() {
     world.settle_volumes();
     assert_eq!(world.nodes_of("db"), ["n2"]);
 }
+
+#[test]
+fn a_renamed_service_waits_for_the_node_with_its_data_unless_it_excludes_that() {
+    let mut world = with_db();
+    world.set_node_state("n1", NodeState::Down);
+    world.remove_service("db");
+    world.service("renamed", 1, mounts(&["data"]));
+    assert_waits(
+        &mut world,
+        "renamed",
+        &["its volumes are on n1", "swarm volume forget data"],
+    );
+    world.service("apart", 1, |service| {
+        mount(service, "data");
+        placement(service).constraints = vec!["node.id==n2".into()];
+    });
+    world.set_node_state("n1", NodeState::Ready);
+    world.settle();
+    assert_eq!(
+        [world.nodes_of("renamed"), world.nodes_of("apart")],
+        [["n1"], ["n2"]]
+    );
+}
+
+#[test]
+fn each_slot_of_a_renamed_service_gets_the_data_of_its_number() {
+    let mut world = TestCluster::with_volumes(3);
+    world.add_volume("data", "n2", VolumeScope::Local);
+    world.service("db", 4, mounts(&["data"]));
+    world.settle_volumes();
+    let before = world.nodes_of("db");
+    world.remove_service("db");
+    world.service("renamed", 4, mounts(&["data"]));
+    world.settle();
+    assert_eq!(world.nodes_of("renamed"), before);
+}

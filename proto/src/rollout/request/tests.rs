@@ -1,7 +1,7 @@
 use super::*;
 use crate::defaults::{NO_SUITABLE_NODE, STACK_LABEL};
 use crate::rollout::Listed;
-use crate::v1::{AssessedService, Dependency, Listening, Service, Task, TaskState};
+use crate::v1::{AssessedService, Dependency, Listening, Service, Task, TaskState, UpdateState};
 
 fn at(seconds: u64) -> Option<prost_types::Timestamp> {
     Some(timestamp(Duration::from_secs(seconds)))
@@ -175,4 +175,64 @@ fn a_move_is_judged_by_the_successors_in_its_slots() {
             expected
         );
     }
+}
+
+#[test]
+fn a_change_gives_a_task_without_a_node_new_time_but_no_more() {
+    for state in [UpdateState::Completed, UpdateState::Updating] {
+        let mut stack = chain(&["db"]);
+        let status = stack
+            .task("db", 100, TaskState::Pending)
+            .status
+            .as_mut()
+            .unwrap();
+        status.reason.get_or_insert_default().code = NO_SUITABLE_NODE.to_owned();
+        stack.services[0].meta.get_or_insert_default().updated_at = at(200);
+        stack.services[0]
+            .update_status
+            .get_or_insert_default()
+            .set_state(state);
+        let services = vec![AssessedService {
+            r#ref: "db".to_owned(),
+            ..AssessedService::default()
+        }];
+        let request = AssessServicesRequest {
+            services,
+            ..Default::default()
+        };
+        let verdict = |now| judge(&request, &stack, Duration::from_secs(now), |_| true).verdict();
+        assert_eq!(
+            [201, 230].map(verdict),
+            [RunVerdict::Undecided, RunVerdict::Fails]
+        );
+    }
+}
+
+#[test]
+fn a_starting_neighbour_with_a_health_check_excuses_a_crash() {
+    let mut stack = chain(&["web", "db"]);
+    for spec in stack.services.iter_mut().flat_map(|it| &mut it.spec) {
+        spec.depends_on.clear();
+        spec.task
+            .as_mut()
+            .unwrap()
+            .networks
+            .push(Default::default());
+    }
+    stack.crash("web", 115);
+    stack.task("db", 100, TaskState::Starting);
+    assert_eq!(stack.ask(0, 130).verdict(), RunVerdict::Fails);
+    let db = stack.services[1]
+        .spec
+        .as_mut()
+        .unwrap()
+        .task
+        .as_mut()
+        .unwrap();
+    db.container
+        .get_or_insert_default()
+        .healthcheck
+        .get_or_insert_default()
+        .test = vec!["CMD".into()];
+    assert_eq!(stack.ask(0, 130).verdict(), RunVerdict::Undecided);
 }

@@ -35,6 +35,7 @@ pub struct Counts {
 /// One volume of one slot.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Claim {
+    /// Without a final number, in which the names of a renamed service differ.
     service: String,
     slot: u64,
     /// Identifies the slot of a global service.
@@ -45,7 +46,7 @@ struct Claim {
 impl Claim {
     fn new(host: HostId, user: &User, volume: &str) -> Self {
         Self {
-            service: user.service.clone(),
+            service: user.service.trim_end_matches(char::is_numeric).to_owned(),
             slot: user.slot,
             host: (user.slot == 0).then_some(host),
             volume: volume.to_owned(),

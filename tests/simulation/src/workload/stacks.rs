@@ -55,7 +55,7 @@ impl Client {
         self.stacks.entry(name.to_owned()).or_default()
     }
 
-    async fn send(&mut self, parts: Vec<Part>) -> Outcome<()> {
+    pub(super) async fn send(&mut self, parts: Vec<Part>) -> Outcome<()> {
         let parts = parts.into_iter().map(|part| StackPart { part: Some(part) });
         let parts = futures::stream::iter(parts.collect::<Vec<_>>());
         let outcome = self

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use swarm_engine::copies::VolumeCopies as _;
 use swarm_proto::v1::service_mode::Mode;
+use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::volume_control_client::VolumeControlClient;
 use swarm_proto::v1::volume_moves_client::VolumeMovesClient;
 use swarm_proto::v1::{
     ClusterVolume, ContainerSpec, CreateServiceRequest, EvacuateVolumesRequest,
     ForgetVolumeRequest, GlobalMode, Mount, MountType, MoveRequest, MoveVolumeRequest,
-    RemoveServiceRequest, ReplicatedMode, RestartPolicy, ServiceMode, ServiceSpec, TaskSpec,
-    UpdateServiceRequest, VolumeRef,
+    NodeAvailability, RemoveServiceRequest, ReplicatedMode, RestartPolicy, ServiceMode,
+    ServiceSpec, StackHead, TaskSpec, UndoStackRequest, UpdateServiceRequest, VolumeRef,
 };
 use swarm_store::State;
 use tonic::transport::Channel;
@@ -20,7 +21,7 @@ use super::spec::duration;
 use super::{Client, DONE, REQUEST_TIMEOUT, marked};
 use crate::units::{HostId, MILLI, SECOND};
 use crate::volumes::ledger;
-use crate::{check, scenario, world};
+use crate::{check, pairs, scenario, world};
 
 /// A service's name, its maximum number of replicas (0 for a global service) and its volumes.
 type Template = (&'static str, u64, &'static [&'static str]);
@@ -39,6 +40,10 @@ const SERVICES: [Template; 5] = [
     ("web", 2, &[SHARED]),
     ("collector", 0, &[PER_NODE]),
 ];
+/// The stack whose only service is renamed.
+const STACK: &str = "mail";
+/// The names of that service. The ledger ignores their last digit.
+const NAMES: [&str; 3] = ["mail_queue1", "mail_queue2", "mail_queue3"];
 /// The service whose volume must move once the faults have ended.
 const LAST: Template = ("last", 1, &["last"]);
 /// Largest cluster that runs the global service.
@@ -46,12 +51,18 @@ const GLOBAL_MAX: u64 = 8;
 /// Mean delay between two requests, in nanoseconds.
 const PAUSE: u64 = 700 * MILLI;
 
+/// What the client does.
 #[derive(Clone, Copy, Debug)]
-enum Operation {
+pub enum Operation {
     Deploy,
     RemoveService,
     /// Removes a service and creates it again while its tasks stop.
     Recreate,
+    /// Deploys [`STACK`] with its service under any of its names.
+    Rename,
+    /// Rolls that stack back.
+    Undo,
+    Drain,
     Move,
     Cancel,
     Evacuate,
@@ -60,13 +71,17 @@ enum Operation {
 }
 
 /// Base weights of the operations, which each seed then randomizes.
-const OPERATIONS: [(Operation, u64); 7] = [
+pub const OPERATIONS: [(Operation, u64); 11] = [
+    (Operation::Recreate, 4),
+    (Operation::Rename, 12),
+    (Operation::Undo, 4),
+    (Operation::Drain, 3),
     (Operation::Deploy, 10),
     (Operation::RemoveService, 6),
     (Operation::Move, 20),
     (Operation::Cancel, 6),
     (Operation::Evacuate, 6),
-    (Operation::Forget, 1),
+    (Operation::Forget, 2),
     (Operation::RemoveVolume, 4),
 ];
 
@@ -78,13 +93,15 @@ impl Client {
         operations.extend([
             (Operation::Deploy, 8),
             (Operation::Move, 8),
-            (Operation::Recreate, 12),
+            (Operation::Recreate, 10),
         ]);
         while !scenario::healing() {
             world::sleep(self.rng.around(PAUSE)).await;
             if let Some(state) = check::newest() {
                 let operation = self.rng.weighted(&operations);
-                self.operate(operation, &state).await;
+                if self.operate(operation, &state).await.is_some() {
+                    pairs::begin(operation);
+                }
             }
         }
         loop {
@@ -113,6 +130,31 @@ impl Client {
                 if let Operation::Recreate = operation {
                     self.deploy(template, &*check::newest()?).await;
                 }
+            }
+            Operation::Rename => {
+                let head = StackHead {
+                    name: STACK.to_owned(),
+                    prune: true,
+                    ..StackHead::default()
+                };
+                let name = *self.rng.pick(&NAMES)?;
+                let service = self.draw((name, 2, &["queue-{{.Task.Slot}}"]));
+                self.send(vec![Part::Head(head), Part::Service(service)])
+                    .await;
+            }
+            Operation::Undo => {
+                let request = UndoStackRequest {
+                    name: STACK.to_owned(),
+                    ..Default::default()
+                };
+                self.write(|mut client| async move { client.undo_stack(request).await })
+                    .await;
+            }
+            Operation::Drain => {
+                let node = state.node(&self.some_volume(state)?.node_id)?;
+                let mut spec = node.spec.clone()?;
+                spec.set_availability(NodeAvailability::Drain);
+                self.update_node(node, spec).await;
             }
             Operation::Move => {
                 let volume = self.some_volume(state)?;
@@ -186,10 +228,8 @@ impl Client {
         }
     }
 
-    /// Creates the service, or scales it and possibly replaces its tasks.
-    async fn deploy(&mut self, (name, replicas_max, volumes): Template, state: &State) {
+    fn draw(&mut self, (name, replicas_max, volumes): Template) -> ServiceSpec {
         let mode = match replicas_max {
-            0 if scenario::machines() > GLOBAL_MAX => return,
             0 => Mode::Global(GlobalMode {}),
             _ => Mode::Replicated(ReplicatedMode {
                 replicas: Some(self.rng.between(1, replicas_max)),
@@ -208,13 +248,21 @@ impl Client {
             }),
             ..Default::default()
         };
-        let spec = Some(ServiceSpec {
+        ServiceSpec {
             annotations: marked(name, self.mark()),
             task: Some(task.into()),
             mode: Some(ServiceMode { mode: Some(mode) }),
             update: Some(self.update()),
             ..Default::default()
-        });
+        }
+    }
+
+    /// Creates the service, or scales it and possibly replaces its tasks.
+    async fn deploy(&mut self, template @ (name, replicas_max, _): Template, state: &State) {
+        if replicas_max == 0 && scenario::machines() > GLOBAL_MAX {
+            return;
+        }
+        let spec = Some(self.draw(template));
         if let Some(service) = state.service_by_name(name) {
             let request = UpdateServiceRequest {
                 replace_route_options: true,

@@ -64,7 +64,7 @@ pub(super) fn forget_binds(world: &World, text: &str) {
 /// Makes the choices for which `swarm status` says that a slot waits, or runs without its data.
 pub(super) fn choose_copies(world: &World) -> Result<()> {
     for finding in world.findings()? {
-        if finding["Code"] == "empty-volume-copy"
+        if (finding["Code"] == "empty-volume-copy" && finding["Severity"] != "note")
             || (finding["Code"] == "diverged" && finding["Severity"] == "error")
         {
             let mut advised = commands(finding["Advice"].as_str().unwrap_or_default());

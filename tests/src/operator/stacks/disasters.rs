@@ -18,6 +18,7 @@ use crate::operator::steps::pick;
 
 /// The directory with all backups of a run.
 const BACKUPS: &str = "backups";
+const NEEDS_NODE: &str = "no available node is without a volume of that name";
 const IS_WORKER: &str = "swarm node ls 2>&1 | grep -q 'Worker nodes'";
 
 /// Backs up all volumes, and usually the cluster's state.
@@ -150,7 +151,8 @@ fn note_destruction(world: &World) {
     }
 }
 
-/// Repeats a restore until it succeeds, and gives up the lost bind mounts that it names.
+/// Repeats a restore until it succeeds, and gives up the lost bind mounts that it names. Returns its
+/// output, or none if only the return of the lost node can help.
 fn restore(world: &World, command: &str) -> Result<String> {
     let command = format!("{command} --timeout 40s {}", world.path(BACKUPS).display());
     let attempt = || {
@@ -163,9 +165,19 @@ fn restore(world: &World, command: &str) -> Result<String> {
             advice::forget_binds(world, &format!("{error:#}\n{tasks}"));
         })
     };
-    wait_until(WAIT_TIMEOUT * 2, "the restore has succeeded", || {
-        attempt().map(Some)
-    })
+    wait_until(
+        WAIT_TIMEOUT * 2,
+        "the restore has succeeded",
+        || match attempt() {
+            Err(error)
+                if format!("{error:#}").contains(NEEDS_NODE)
+                    && command.contains("node restore") =>
+            {
+                Ok(Some(String::new()))
+            }
+            other => other.map(Some),
+        },
+    )
 }
 
 /// Loses a host and restores its volumes. The host then returns with its old copies, or is replaced.

@@ -291,6 +291,15 @@ fn account_for(
         );
         match holders.first() {
             None => (!is_unsaved).then(|| Rule::Lost.broken(text)),
+            // A backup reads the two volumes of a pair at different times.
+            Some(only)
+                if is_unsaved
+                    && holders.len() == 1
+                    && only.host == slot.host
+                    && only.name == "wal" =>
+            {
+                None
+            }
             Some(_) if holders.iter().any(|it| is_named(it)) => None,
             Some(Copy { host, name, .. }) => {
                 let is_superseded = listed.lines().any(|it| {

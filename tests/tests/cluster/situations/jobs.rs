@@ -10,7 +10,7 @@ fn a_failed_job_is_a_finding_until_a_run_succeeds() -> Result<()> {
     let cluster = cluster(1, 1)?;
     // The other situations use the wait for the first run, which ends only once the file exists.
     cluster.script("h1", "mkdir /run/job")?;
-    let flags = "--mode replicated-job --schedule '* * * * *' --mount type=bind,source=/run/job,target=/job";
+    let flags = "--mode replicated-job --schedule '* * * * *' --mount type=bind,source=/run/job,target=/job --label swarm.backup=false";
     let script =
         "until [ -s /job/code ]; do sleep 0.2; done; echo disk is gone; exit $(cat /job/code)";
     create(

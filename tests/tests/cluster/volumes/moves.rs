@@ -81,7 +81,7 @@ fn a_client_that_keeps_its_connection_does_not_hold_up_a_move() -> Result<()> {
     cluster.cli("h1", "network create -d overlay net")?;
     // With this grace period, a full drain would outlast the test.
     let line = "--network net --stop-grace-period 1h --mount source=data,target=/d --init \
-                busybox sh -c 'nc -l -p 80 >/d/received'";
+                busybox sh -c 'sleep 9999 | nc -l -p 80 >/d/received'";
     let host = cluster.create_service("h1", "db", 1, line)?.remove(0).node;
     let line = "--network net --init busybox sh -c 'while echo; do sleep 0.1; done | nc db 80'";
     cluster.create_service("h1", "client", 1, &format!("--restart-delay 100ms {line}"))?;

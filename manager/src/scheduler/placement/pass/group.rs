@@ -22,7 +22,7 @@ use crate::scheduler::explain::{self, Tally, Unplaced};
 use crate::scheduler::filter::{Needs, Obstacle};
 use crate::scheduler::placement::predecessors::Predecessors;
 use crate::scheduler::placement::{GroupKey, Scheduler, is_free, waits};
-use crate::scheduler::volume_affinity::{Affinities, Affinity, Holder, mounts, vacant_directories};
+use crate::scheduler::volume_affinity::{Affinities, Affinity, Holder, mounts, vacancies};
 
 type Tasks = Vec<Arc<Task>>;
 
@@ -243,7 +243,7 @@ impl Group<'_> {
         for task in tasks {
             let names = [
                 mounts::local_names(&task),
-                vacant_directories(self.state, &task),
+                vacancies::directories(self.state, &task),
             ]
             .concat();
             by_names.entry(names).or_default().push(task);
