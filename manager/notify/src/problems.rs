@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_insight::report::{Code, Hosts, certificate_host};
+use swarm_proto::rollout::Objects;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
     DeploymentOutcome, Finding, Notice, ObjectKind, Rollout, Service, Severity, StackRevision,
@@ -98,7 +99,7 @@ pub(crate) fn of_finding(finding: &Finding) -> Notice {
 }
 
 /// Like [`of_finding`]. For a node that is down, it adds the services and sites that this affects.
-fn with_effects(state: &State, finding: &Finding) -> Notice {
+fn with_effects(state: &dyn Objects, finding: &Finding) -> Notice {
     let describe = |service: &Service| {
         let routes = service.spec.iter().flat_map(|it| it.routes());
         let hosts = BTreeSet::from_iter(routes.map(|it| it.host.as_str()));
@@ -110,8 +111,8 @@ fn with_effects(state: &State, finding: &Finding) -> Notice {
     let services = finding
         .affected
         .iter()
-        .filter_map(|it| state.service(&it.id));
-    let names = Vec::from_iter(services.map(|it| describe(it))).join(", ");
+        .filter_map(|it| state.find_service(&it.id));
+    let names = Vec::from_iter(services.map(describe)).join(", ");
     let mut notice = of_finding(finding);
     if !names.is_empty() && Code::of(finding) == Some(Code::NodeDown) {
         notice.text = bounded(&format!("{}; it affects {names}", notice.text), TEXT_MAX);
@@ -316,10 +317,10 @@ mod tests {
             spec,
             ..Service::default()
         };
-        let state = State::default()
-            .apply(1, &transaction([create(service)]))
-            .unwrap()
-            .state;
+        let state = swarm_proto::rollout::Listed {
+            services: vec![service],
+            tasks: Vec::new(),
+        };
         let finding = Finding {
             code: Code::NodeDown.as_str().to_owned(),
             text: "is down".into(),

@@ -198,7 +198,8 @@ fn a_change_gives_a_task_without_a_node_new_time_but_no_more() {
         }];
         let request = AssessServicesRequest {
             services,
-            ..Default::default()
+            since: at(0),
+            any_version: false,
         };
         let verdict = |now| judge(&request, &stack, Duration::from_secs(now), |_| true).verdict();
         assert_eq!(
@@ -221,7 +222,9 @@ fn a_starting_neighbour_with_a_health_check_excuses_a_crash() {
     }
     stack.crash("web", 115);
     stack.task("db", 100, TaskState::Starting);
-    assert_eq!(stack.ask(0, 130).verdict(), RunVerdict::Fails);
+    let is_excused =
+        |it: &Listed| crate::rollout::excuse(it, &it.services[0], &it.tasks[0]).is_some();
+    assert!(!is_excused(&stack));
     let db = stack.services[1]
         .spec
         .as_mut()
@@ -234,5 +237,5 @@ fn a_starting_neighbour_with_a_health_check_excuses_a_crash() {
         .healthcheck
         .get_or_insert_default()
         .test = vec!["CMD".into()];
-    assert_eq!(stack.ask(0, 130).verdict(), RunVerdict::Undecided);
+    assert!(is_excused(&stack));
 }
