@@ -140,7 +140,8 @@ impl Site {
 
 /// Makes a script stop at the first error, and gives `swarm` the backup passphrase and a time limit.
 pub(super) fn with_prelude(script: &str) -> String {
-    let limit = WAIT_TIMEOUT.as_secs() * 2;
+    // The limit only ends a hang. A backup derives a key for each file, which is slow on a busy machine.
+    let limit = WAIT_TIMEOUT.as_secs() * 6;
     format!(
         "set -e; export SWARM_PASSPHRASE=sesame; swarm() {{ timeout -v {limit} swarm \"$@\"; }}\n{script}"
     )

@@ -155,7 +155,7 @@ fn attempt(options: &Options, steps: &[Step]) -> Result<Summary> {
         Duration::from_secs(it.saturating_mul(60))
     });
     let world = World::start(options.selection.seed, nodes)?;
-    let mut examiner = Examiner::start(&world)?;
+    let mut examiner = Examiner::start(&world, steps)?;
     let mut summary = Summary {
         records: 0,
         done: Vec::new(),

@@ -137,7 +137,7 @@ fn a_random_operator_loses_no_acknowledged_record() -> Result<()> {
 }
 
 #[test]
-fn a_random_operator_renames_a_generated_stack_and_loses_no_record() -> Result<()> {
+fn a_generated_stack_loses_no_record_in_renames_and_a_move() -> Result<()> {
     let script = "rename-service:102 rename-stack:912 update:162+900+move:81";
     let summary = operator::stacks::run(&operator::stacks::Options::scripted(2, 2, script))?;
     ensure!(summary.records > 0, "{summary}");

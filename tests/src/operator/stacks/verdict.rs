@@ -42,15 +42,17 @@ struct Copy {
 }
 
 impl<'a> Examiner<'a> {
-    /// Deploys the stack, and takes its first backup.
-    pub(super) fn start(world: &'a World) -> Result<Self> {
+    /// Deploys the stack, and takes a first backup if one of the `steps` may need it.
+    pub(super) fn start(world: &'a World, steps: &[Step]) -> Result<Self> {
         deploy_again(world)?;
         world.facts.lock().slots = settle(world)
             .with_context(|| world.diagnosis())?
             .into_iter()
             .map(|it| it.0)
             .collect();
-        disasters::back_up(world, &mut StdRng::seed_from_u64(0))?;
+        if steps.iter().any(|it| it.count(Trait::Membership) > 0) {
+            disasters::back_up(world, &mut StdRng::seed_from_u64(0))?;
+        }
         Ok(Self {
             world,
             status: status_check::start(&world.ledger.0)?,
