@@ -111,7 +111,10 @@ fn deploy_shop(cluster: &Cluster) -> Result<()> {
         &format!("{label} h3; docker stack deploy -c stack.yml shop"),
     )?;
     let fill = "create table t as select generate_series(1, 1000)";
-    wait(cluster, "h2", &sql("docker", fill))?;
+    // Docker pulls the images and initialises the database first.
+    wait_until(3 * WAIT_TIMEOUT, fill, || {
+        sh(cluster, "h2", &sql("docker", fill)).map(Some)
+    })?;
     sh(cluster, "h1", &format!("{label} h1; {label} h2")).map(drop)
 }
 
