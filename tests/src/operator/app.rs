@@ -3,7 +3,7 @@
 //! `clients` write through the route, `world` checks the application after each step, and `verdict`
 //! has the rules. To add an operation, write a function in `changes`, `outages` or `disks` that
 //! performs it, repairs its faults and returns the disruption that it may cause. Then list it in
-//! [`OPERATIONS`]. [`run_deployments`] draws from `releases` instead.
+//! [`OPERATIONS`]. The other steps are the good and broken `releases`.
 
 mod changes;
 mod clients;
@@ -26,6 +26,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use swarm_lab::LabConfig;
 
+use self::containers::Service;
 use self::releases::Release;
 use self::verdict::Allowed;
 use self::world::World;
@@ -69,39 +70,48 @@ const OPERATIONS: &[(&str, usize, Operation)] = &[
     ("lose-cluster", 1, disasters::lose_cluster),
 ];
 
-/// An operation, and the seed from which it draws its parameters.
 #[derive(Clone)]
-struct Step {
-    kind: &'static str,
-    operation: Operation,
-    seed: u64,
+enum Step {
+    /// With its kind, and the seed from which it draws its parameters.
+    Operation(&'static str, Operation, u64),
+    Release(Release),
 }
 
 impl Draw for Step {
     fn choices(rng: &mut StdRng) -> Vec<(usize, Self)> {
-        let step = |&(kind, weight, operation)| {
-            let seed = rng.random();
-            (
-                weight,
-                Self {
-                    kind,
-                    operation,
-                    seed,
-                },
-            )
-        };
-        OPERATIONS.iter().map(step).collect()
+        let step =
+            |&(kind, weight, operation)| (weight, Self::Operation(kind, operation, rng.random()));
+        let mut all = Vec::from_iter(OPERATIONS.iter().map(step));
+        all.extend(
+            Release::choices(rng)
+                .into_iter()
+                .map(|(weight, it)| (weight, Self::Release(it))),
+        );
+        all
     }
 
     fn kind(&self) -> &'static str {
-        self.kind
+        match self {
+            Self::Operation(kind, ..) => kind,
+            Self::Release(release) => release.kind(),
+        }
     }
 }
 
 impl fmt::Debug for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.kind)
+        match self {
+            Self::Operation(kind, ..) => f.write_str(kind),
+            Self::Release(release) => release.fmt(f),
+        }
     }
+}
+
+/// Returns the kinds of step that deploy a good or broken release.
+#[must_use]
+pub fn release_kinds() -> Vec<String> {
+    let all = Release::choices(&mut StdRng::seed_from_u64(0));
+    all.iter().map(|it| it.1.kind().to_owned()).collect()
 }
 
 /// The result of a run without a violation.
@@ -137,22 +147,7 @@ pub fn run(
         public: !round_trip.is_zero(),
         ..LabConfig::new(HOSTS.len(), managers)?.apart(round_trip)
     })?;
-    let perform = |world: &mut World, step: &Step| {
-        let allowed = (step.operation)(world, &mut StdRng::seed_from_u64(step.seed))?;
-        world.check(&allowed)
-    };
-    operate(&mut world, steps, count, perform).with_context(|| world.diagnosis())
-}
-
-/// Deploys the application on four hosts with three managers, and then `count` good and broken
-/// releases. The first releases are one of each kind.
-///
-/// # Errors
-/// Fails at the first violation; `docs/internals/fault-runs.md` lists the rules.
-pub fn run_deployments(selection: &Selection, count: usize) -> Result<Summary> {
-    let steps = Steps::<Release>::new(selection.seed, &selection.only)?;
-    let mut world = World::start(&LabConfig::new(HOSTS.len(), 3)?)?;
-    operate(&mut world, steps, count, deployments::perform).with_context(|| world.diagnosis())
+    operate(&mut world, steps, count).with_context(|| world.diagnosis())
 }
 
 /// Runs the application across regions and homes for at least `duration`, and returns a summary.
@@ -169,15 +164,26 @@ pub fn run_regions(duration: Duration) -> Result<String> {
     ))
 }
 
-fn operate<S: Draw>(
-    world: &mut World,
-    steps: Steps<S>,
-    count: usize,
-    perform: impl Fn(&mut World, &S) -> Result<()>,
-) -> Result<Summary> {
+fn operate(world: &mut World, steps: Steps<Step>, count: usize) -> Result<Summary> {
     notifications::subscribe(world)?;
     world.install().context("the first deployment")?;
-    let steps = steps.run(count, |step| perform(world, step))?;
+    let mut follows_release = false;
+    let steps = steps.run(count, |step| match step {
+        Step::Release(release) => {
+            follows_release = true;
+            deployments::perform(world, release)
+        }
+        Step::Operation(_, operation, seed) => {
+            // A release leaves its overrides, or the finding about its failure.
+            if std::mem::take(&mut follows_release) {
+                world.version.release += 1;
+                world.deploy()?;
+                world.check(&Allowed::replacing(&[Service::Web]))?;
+            }
+            let allowed = operation(world, &mut StdRng::seed_from_u64(*seed))?;
+            world.check(&allowed)
+        }
+    })?;
     let writes = world.finish().context("the final restart")?;
     Ok(Summary { steps, writes })
 }

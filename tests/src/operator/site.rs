@@ -74,14 +74,7 @@ impl Site {
         others.try_for_each(|other| self.cluster.cut(host, other))
     }
 
-    pub(super) fn wait_down(&self, host: &str) -> Result<()> {
-        let via = if host == CONSOLE { HOSTS[1] } else { CONSOLE };
-        wait_until(WAIT_TIMEOUT, &format!("{host} is down"), || {
-            Ok((self.cluster.status_of(via, host)? == "Down").then_some(()))
-        })
-    }
-
-    pub(super) fn demote(&self, host: &str) -> Result<()> {
+    fn demote(&self, host: &str) -> Result<()> {
         self.wait_sh(CONSOLE, &format!("swarm node demote {host}"))?;
         self.wait_sh(host, IS_WORKER).map(drop)
     }
@@ -102,20 +95,6 @@ impl Site {
         let file = file.display();
         let restore = format!("swarm leave --force; swarm restore --advertise-addr {addr} {file}");
         self.sh(CONSOLE, &restore)?;
-        self.promote_again()
-    }
-
-    /// Loses all managers but the console, recovers there, and promotes them again.
-    pub(super) fn recover(&mut self) -> Result<()> {
-        let others = &self.managers()[1..];
-        for host in others {
-            self.cluster.kill(host)?;
-        }
-        self.wait_sh(CONSOLE, "swarm recover --yes")?;
-        for host in others {
-            self.cluster.start(host)?;
-            self.wait_sh(host, IS_WORKER)?;
-        }
         self.promote_again()
     }
 

@@ -128,18 +128,36 @@ fn a_database_keeps_its_data_and_its_clients_over_a_restart_of_its_node() -> Res
     Ok(())
 }
 
-#[test]
-fn a_random_operator_loses_no_acknowledged_record() -> Result<()> {
-    // One step of each kind. `tests/fire volumes` runs longer.
-    let summary = operator::volumes::run(&operator::Selection::new(1, &[]), 18)?;
-    ensure!(summary.moves > 0 && summary.records > 0, "{summary}");
+/// Runs steps of `tests/fire stacks`.
+fn operate(seed: u64, nodes: u8, script: &str) -> Result<()> {
+    let summary = operator::stacks::run(&operator::stacks::Options::scripted(seed, nodes, script))?;
+    ensure!(summary.records > 0, "{summary}");
     Ok(())
 }
 
 #[test]
-fn a_generated_stack_loses_no_record_in_renames_and_a_move() -> Result<()> {
-    let script = "rename-service:102 rename-stack:912 update:162+900+move:81";
-    let summary = operator::stacks::run(&operator::stacks::Options::scripted(2, 2, script))?;
-    ensure!(summary.records > 0, "{summary}");
-    Ok(())
+fn a_random_operator_loses_no_acknowledged_record() -> Result<()> {
+    operate(
+        1,
+        4,
+        "deploy rollback scale redeploy drain rebalance move:1+300+kill prune restore-volume power-cut",
+    )
+}
+
+#[test]
+fn a_random_operator_loses_no_backed_up_record_with_nodes_and_managers() -> Result<()> {
+    operate(
+        1,
+        4,
+        "rejoin restore-cluster recover lose-node lose-cluster",
+    )
+}
+
+#[test]
+fn a_random_operator_loses_no_record_in_renames_and_a_move() -> Result<()> {
+    operate(
+        2,
+        2,
+        "rename-service:102 rename-stack:912 update:162+900+move:81",
+    )
 }

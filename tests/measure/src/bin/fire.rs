@@ -54,15 +54,8 @@ enum Part {
         #[arg(long, default_value_t = 30)]
         stalled: u64,
     },
-    /// Operate a cluster at random and check that no volume loses an acknowledged record
-    Volumes {
-        /// Number of operations
-        #[arg(long, default_value_t = 2000)]
-        steps: usize,
-        #[command(flatten)]
-        draw: operator::Selection,
-    },
     /// Operate a generated stack with overlapping steps and check its data
+    #[command(alias = "volumes")]
     Stacks(operator::stacks::Options),
     /// Operate the reference application at random and check what its users see
     App {
@@ -84,7 +77,7 @@ enum Part {
         #[arg(long, default_value_t = 20)]
         minutes: u64,
     },
-    /// Deploy good and broken releases of the reference application and check each reported outcome
+    /// Short for `app` with three managers and only its good and broken releases
     Deployments {
         /// Number of deployments
         #[arg(long, default_value_t = 50)]
@@ -142,9 +135,6 @@ fn fire(args: Args) -> Result<()> {
                 }
             }
         }
-        Some(Part::Volumes { steps, draw }) => {
-            println!("{}", operator::volumes::run(&draw, steps)?)
-        }
         Some(Part::Stacks(options)) => println!("{}", operator::stacks::run(&options)?),
         Some(Part::App {
             steps,
@@ -164,8 +154,11 @@ fn fire(args: Args) -> Result<()> {
                 operator::app::run_regions(Duration::from_secs(60 * minutes))?
             );
         }
-        Some(Part::Deployments { steps, draw }) => {
-            println!("{}", operator::app::run_deployments(&draw, steps)?);
+        Some(Part::Deployments { steps, mut draw }) => {
+            if draw.only.is_empty() {
+                draw.only = operator::app::release_kinds();
+            }
+            println!("{}", operator::app::run(&draw, steps, 3, Duration::ZERO)?);
         }
         Some(Part::Alarms { minutes, stalled }) => {
             let mut cluster = Cluster::up(5, 3)?;

@@ -27,16 +27,20 @@ pub(super) fn perform(world: &mut World, release: &Release) -> Result<()> {
 fn deploy(world: &mut World, release: &Release) -> Result<()> {
     // The CLI's own manager stays up, so the CLI can always learn the outcome.
     let leader = world.cluster.leader(CONSOLE)?;
-    let host = if leader == CONSOLE { HOSTS[1] } else { CONSOLE };
+    let follower = world.managers().iter().copied().find(|it| *it != leader);
+    let host = follower.unwrap_or(CONSOLE);
+    let kill = release
+        .kill
+        .filter(|it| it.0 == Victim::Cli || follower.is_some());
     let number = last_number(world, host)? + 1;
     let old = world.version;
     let new = Version {
         release: if release.is_config_only {
             old.release
         } else {
-            number
+            old.release + number
         },
-        banner: number,
+        banner: old.banner + number,
     };
     log(format_args!(
         "deployment {number} on {host}, from {old} to {new}"
@@ -48,7 +52,7 @@ fn deploy(world: &mut World, release: &Release) -> Result<()> {
     let began = SystemTime::now();
     let mut cli = start_cli(world, host, release.kind, new)?;
 
-    if let Some((victim, delay)) = release.kill {
+    if let Some((victim, delay)) = kill {
         wait_until(WAIT_TIMEOUT, "the deployment is recorded", || {
             outcome(world, host, number).map(Some)
         })?;
@@ -68,7 +72,7 @@ fn deploy(world: &mut World, release: &Release) -> Result<()> {
         None => (1, "rolled back", old),
     };
     let status = wait_until(END_TIMEOUT, "the CLI has ended", || Ok(cli.try_wait()?))?;
-    if status.code().is_none() && matches!(release.kill, Some((Victim::Cli, _))) {
+    if status.code().is_none() && matches!(kill, Some((Victim::Cli, _))) {
         wait_until(END_TIMEOUT, "the deployment has ended", || {
             let state = outcome(world, host, number)?;
             Ok((!matches!(state.as_str(), "running" | "rolling back")).then_some(()))

@@ -1,4 +1,4 @@
-//! Draws a stack of stores, from the kinds of service that people write, and a client of all of them.
+//! Draws a stack of stores, from the kinds of service that Compose files have, and a client of all of them.
 
 use std::path::Path;
 

@@ -80,7 +80,7 @@ pub(super) fn rollback(world: &World, rng: &mut StdRng) -> Result<()> {
     }
     next.stores[store].renames += 200;
     world.run(&format!(
-        "{}; swarm stack rollback -q --detach=false {}",
+        "{}; swarm stack undo -q --detach=false {}",
         world.deployment(&next, "--prune")?,
         next.stack()
     ))
@@ -107,14 +107,16 @@ pub(super) fn rename_stack(world: &World, _: &mut StdRng) -> Result<()> {
     apply(world, &world.edit(|it| it.renames += 1), "")
 }
 
-/// Renames a service. A user who forgets `--prune` is warned, and follows that advice.
+/// Renames a service. A user who forgets `--prune` is warned, and removes one of the two.
 pub(super) fn rename_service(world: &World, rng: &mut StdRng) -> Result<()> {
     let store = any_store(world, rng)?;
     let renamed = world.edit(|it| it.stores[store].renames += 1);
     if rng.random_ratio(1, 3) {
         world.facts.lock().doubled.insert(store);
         let output = world.sh(CONSOLE, &world.deployment(&renamed, "--detach=false")?)?;
-        world.run(&format!("swarm service rm {}", renamed.service(store)))?;
+        if rng.random() {
+            world.run(&format!("swarm service rm {}", renamed.service(store)))?;
+        }
         anyhow::ensure!(
             output.contains("both write to"),
             "no warning of two writers"

@@ -42,18 +42,14 @@ pub(super) fn read(path: &Path) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
 }
 
-/// Returns the records in a slot's data that a task wrote after another task had begun.
+/// Returns the records in a slot's data with which a task went on after another task had written.
 pub(super) fn late_records(data: &str) -> Vec<&str> {
-    let (mut ended, mut current) = (HashSet::new(), None);
-    let is_late = |record: &&str| match record.split_once(' ') {
-        Some((task, _)) if ended.contains(task) => true,
-        Some((task, _)) => {
-            ended.extend(current.replace(task.to_owned()).filter(|it| it != task));
-            false
-        }
-        None => false,
-    };
-    data.lines().filter(is_late).collect()
+    let (mut seen, mut current) = (HashSet::new(), None);
+    let late = data.lines().filter_map(|record| {
+        let task = record.split_once(' ')?.0;
+        (current.replace(task) != Some(task) && !seen.insert(task)).then_some(record)
+    });
+    late.collect()
 }
 
 /// Returns the task, if any, that had served and was not yet signalled while clients were refused.
@@ -78,7 +74,7 @@ mod tests {
     #[test]
     fn a_record_is_late_only_after_another_task_has_written() {
         assert!(late_records("\na 1\n\0\0\na 2\n\nb 1\nb 2").is_empty());
-        assert_eq!(late_records("a 1\nb 1\na 2\nb 2"), ["a 2"]);
+        assert_eq!(late_records("a 1\nb 1\na 2\nb 2\nb 3"), ["a 2", "b 2"]);
     }
 
     #[test]

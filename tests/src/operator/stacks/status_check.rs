@@ -4,13 +4,16 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use serde_json::Value;
 
 use super::application::store_of;
 use crate::operator::status::{Console, FAILING_MAX, Sampling, is_healthy};
+
+/// Twice the time of a slow start. Without a health check, nothing tells it from a task that serves.
+const START_MAX: Duration = Duration::from_secs(6);
 
 /// Starts sampling, and yields the violations. Tasks acknowledge their records in `ledger`.
 pub(super) fn start(ledger: &Path) -> Result<Sampling<String>> {
@@ -27,6 +30,8 @@ struct Progress {
     bytes: u64,
     /// When the size last changed, or the slot became desired.
     since: Instant,
+    /// Since when each status has been healthy.
+    healthy_since: Option<Instant>,
     /// A status that overlooked the slot. It counts once the next sample finds the slot still silent,
     /// because a task that has just started is running before its first record.
     overlooked_by: Option<Value>,
@@ -44,6 +49,9 @@ impl Sampler {
         let status = console.status();
         let listing = console.swarm(&["service", "ls", "--format", "{{.Name}} {{.Replicas}}"]);
         if listing.is_empty() && status.is_none() {
+            self.slots
+                .values_mut()
+                .for_each(|it| it.healthy_since = None);
             return None;
         }
         let mut known = std::mem::take(&mut self.slots);
@@ -56,11 +64,16 @@ impl Sampler {
             let mut progress = unchanged.unwrap_or_else(|| Progress {
                 bytes,
                 since: Instant::now(),
+                healthy_since: None,
                 overlooked_by: None,
             });
             let silence = begin.saturating_duration_since(progress.since);
-            let overlooks = |status: &Value| silence >= FAILING_MAX && is_healthy(status, service);
-            let now = status.clone().filter(overlooks);
+            let healthy = status.clone().filter(|it| is_healthy(it, service));
+            progress.healthy_since = healthy.as_ref().and(progress.healthy_since.or(Some(begin)));
+            let has_started = progress
+                .healthy_since
+                .is_some_and(|it| it + START_MAX <= begin);
+            let now = healthy.filter(|_| silence >= FAILING_MAX && has_started);
             if let Some(status) = std::mem::replace(&mut progress.overlooked_by, now) {
                 violation = Some(format!(
                     "{slot} was silent for {silence:.0?}, but the status was {status}"

@@ -146,6 +146,11 @@ impl<'a> Examiner<'a> {
         let (remaining, saved) = (facts.discarded.remove(&name), facts.destroyed.remove(&name));
         let is_doubled = facts.doubled.contains(&slot.store);
         drop(facts);
+        // Two deployments at once can have that result too, and then say so.
+        let warning = format!("_s{}-", slot.store);
+        let is_doubled = is_doubled
+            || (self.world.transcript().lines())
+                .any(|it| it.contains(&warning) && it.contains(": it and service "));
         // A node cannot see the writers of shared storage on other nodes.
         let is_shared = self.world.wanted().stores[slot.store].storage == Storage::Shared;
         let may_overlap = is_doubled || (is_shared && step.count(Trait::Fault) > 0);
@@ -278,9 +283,10 @@ fn account_for(
             || transcript
                 .lines()
                 .any(|it| it.contains("$ swarm volume adopt") && names(it))
-            || findings
-                .iter()
-                .any(|it| it["Severity"] != "note" && names(&it["Text"].to_string()))
+            || findings.iter().any(|it| {
+                (it["Severity"] != "note" || it["Code"] == "hostname-changed")
+                    && names(&it["Text"].to_string())
+            })
     };
     Ok(absent.iter().find_map(|(index, record)| {
         let holders = Vec::from_iter(copies.iter().filter(|it| it.records.contains(*record)));

@@ -1,6 +1,7 @@
 //! Upgrades a cluster to another build, node by node, under load. See `tests/upgrade`.
 
 mod backups;
+mod binds;
 mod routes;
 mod traffic;
 
@@ -67,6 +68,7 @@ fn main() -> Result<()> {
     create_services(&cluster)?;
     let has_volume = create_database(&cluster)?;
     let has_backup = has_volume && backups::write(&cluster)?;
+    let was_bound = has_volume.then(|| binds::create(&cluster)).transpose()?;
     extend_heartbeat(&cluster, &to)?;
     create_history(&cluster)?;
     let before = containers(&cluster)?;
@@ -108,6 +110,9 @@ fn main() -> Result<()> {
     match has_volume {
         true => check_adopted_volume(&cluster)?,
         false => println!("the old build has no volumes to adopt"),
+    }
+    if let Some(was_bound) = was_bound {
+        binds::check(&cluster, was_bound)?;
     }
     match has_backup {
         true => backups::restore(&cluster)?,
@@ -188,7 +193,7 @@ fn create_database(cluster: &Cluster) -> Result<bool> {
     Ok(true)
 }
 
-/// Checks that the old build's volume gets a record with its slot, and moves with its task.
+/// Checks that the old build's volume gets a record with its slot, and moves with its task and hostname.
 fn check_adopted_volume(cluster: &Cluster) -> Result<()> {
     wait_until(WAIT_TIMEOUT, "the volume is recorded for its slot", || {
         let listing = cluster.swarm("h1", &["volume", "ls", "--all-nodes"])?;
@@ -196,9 +201,13 @@ fn check_adopted_volume(cluster: &Cluster) -> Result<()> {
     })?;
     let source = cluster.wait_running("h1", "db", 1)?.remove(0).node;
     let target = if source == WORKER { "h2" } else { WORKER };
+    let hostname = cluster.sh(&source, "db.1", "hostname")?;
     cluster.swarm("h1", &["volume", "move", "data", target])?;
-    let found = cluster.sh(target, "db.1", "cat /data/file")?;
-    ensure!(found == "kept\n", "the moved volume has {found:?}");
+    let found = cluster.sh(target, "db.1", "cat /data/file; hostname")?;
+    ensure!(
+        found == format!("kept\n{hostname}"),
+        "after the move, {hostname:?} finds {found:?}"
+    );
     println!("a volume of the old build was adopted and moved");
     Ok(())
 }
