@@ -472,7 +472,7 @@ async fn unless_stopped<T>(
 ) -> Result<T> {
     tokio::select! {
         done = step => Ok(done?),
-        () = stop.cancelled() => bail!("this node is stopping"),
+        () = stop.cancelled() => bail!("this node is stopping, or has been demoted"),
     }
 }
 

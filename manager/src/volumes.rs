@@ -15,7 +15,7 @@ pub(crate) mod copy;
 mod cut_off;
 pub mod directories;
 mod history;
-mod hostnames;
+pub mod hostnames;
 pub(crate) mod lookup;
 pub(crate) mod options;
 pub mod overlap;

@@ -130,6 +130,8 @@ struct Driver {
     restarts: History,
     /// The last published state, or `None` if the container has exited, and when that began.
     since: (Option<i32>, prost_types::Timestamp),
+    /// The last reported state, health and number of restarts, and when they were first reported.
+    reported: Option<((i32, bool, u32), prost_types::Timestamp)>,
     dirty: bool,
     saving: bool,
     after_save: Vec<AfterSave>,
@@ -168,6 +170,7 @@ pub(crate) async fn drive(
         stop,
         sandbox: Arc::default(),
         mounted: Mounted::default(),
+        reported: None,
         since: (None, SystemTime::now().into()),
         dirty: false,
         saving: false,
@@ -309,8 +312,12 @@ impl Driver {
         self.deps.volumes.task_changed(before.as_ref(), Some(&now));
     }
 
-    fn report(&self, mut status: TaskStatus) {
-        status.timestamp = Some(SystemTime::now().into());
+    fn report(&mut self, mut status: TaskStatus) {
+        // Clients show the time as the age of the state, which a new detail does not change.
+        let stage = |it: &TaskStatus| (it.state, it.healthy, it.local_restarts());
+        let earlier = self.reported.filter(|it| it.0 == stage(&status));
+        self.reported = earlier.or(Some((stage(&status), SystemTime::now().into())));
+        status.timestamp = self.reported.map(|it| it.1);
         tracing::debug!(state = status.state, err = %status.err, "task status changed");
         self.deps.reporter.push(&self.id, status);
     }

@@ -68,6 +68,7 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
         }
         let mut errors = archive.unplaceable(daemon, &survey, scope).await;
         errors.extend(problems.into_iter().map(|step| describe(step).into()));
+        errors.extend(lost_directories(daemon, &id).await?);
         return output::list::finish(&errors);
     }
     if !flags.yes && others.iter().any(is_change) {
@@ -84,8 +85,8 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
         .restore_volumes(daemon, &survey, scope, None)
         .await?;
     errors.extend(restored.errors);
+    errors.extend(lost_directories(daemon, &id).await?);
     output::list::finish(&errors)?;
-    check_directories(daemon, &id).await?;
     (flags.running)
         .wait(daemon, |it| restored.services.contains(it.name()))
         .await?;
@@ -106,8 +107,8 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     ))
 }
 
-/// Fails if a replica waits for a bind mount on the lost node.
-async fn check_directories(daemon: &Daemon, node_id: &str) -> Result {
+/// Returns an error for each bind mount on the lost node that a replica waits for.
+async fn lost_directories(daemon: &Daemon, node_id: &str) -> Result<Vec<Failure>> {
     let tasks = daemon.tasks(Default::default()).await?;
     let mut lost = inventory::volumes(daemon, Default::default()).await?;
     lost.retain(|it| it.is_directory() && it.node_id == node_id);
@@ -119,18 +120,12 @@ async fn check_directories(daemon: &Daemon, node_id: &str) -> Result {
                 && it.directories().next().is_some()
         })
     };
-    let errors = lost
-        .iter()
-        .filter(|it| it.bindings.iter().any(waits))
-        .map(|it| {
-            format!(
-                "no backup includes the bind mount of {}: {}",
-                inventory::slot_names(&it.bindings),
-                it.release_advice()
-            )
-            .into()
-        });
-    output::list::finish(&Vec::<Failure>::from_iter(errors))
+    lost.iter_mut().for_each(|it| it.bindings.retain(waits));
+    let errors = lost.iter().filter(|it| !it.bindings.is_empty()).map(|it| {
+        let (slots, advice) = (inventory::slot_names(&it.bindings), it.release_advice());
+        format!("no backup includes the bind mount of {slots}: {advice}").into()
+    });
+    Ok(errors.collect())
 }
 
 fn as_json(step: &Step<'_>) -> Option<Value> {

@@ -1,6 +1,7 @@
 //! Builds a service spec from flags. The caller resolves network names beforehand.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use swarm_flag_values as flag_values;
 use swarm_flag_values::each;
@@ -179,8 +180,11 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
     );
     let mounts = each(&flags.mount_add, flag_values::mount)?;
     container.mounts.retain(|mount| {
-        !flags.mount_rm.contains(&mount.target)
-            && !mounts.iter().any(|new| new.target == mount.target)
+        let mut targets = flags
+            .mount_rm
+            .iter()
+            .chain(mounts.iter().map(|new| &new.target));
+        targets.all(|it| Path::new(it) != Path::new(&mount.target))
     });
     container.mounts.extend(mounts);
     files::change(&mut container.secrets, &flags.secret_add, &flags.secret_rm)?;

@@ -2,16 +2,22 @@
 
 use std::time::Duration;
 
-use swarm_proto::v1::{AdoptVolumeRequest, ClusterVolume, ForgetVolumeRequest, VolumeRef};
+use swarm_proto::v1::{
+    AdoptVolumeRequest, AssessedService, ClusterVolume, ForgetVolumeRequest, VolumeRef,
+};
 
-use super::inventory::{explained, node_reference, refers_to_node, slot_names};
+use super::inventory::{explained, node_reference, refers_to_node, slot_names, volumes};
 use super::locations::wait_for_record;
 use crate::daemon::Daemon;
 use crate::failure::Result;
+use crate::judge::{self, Judge};
 use crate::output;
+use crate::tasks::is_wanted;
 
 /// How long `adopt` waits for a node to report a new volume.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long it waits for the tasks.
+const START_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Make tasks use a node's volume instead of another one of the same name; deletes no data
 #[derive(clap::Args, Clone, Debug)]
@@ -38,7 +44,7 @@ pub struct Forget {
     volume: String,
 }
 
-/// Binds the slots of the replaced volume to the adopted one.
+/// Binds the slots of the replaced volume to the adopted one, and waits until they run there.
 pub async fn adopt(flags: Adopt, daemon: &Daemon) -> Result {
     let node = node_reference(daemon, Some(flags.node)).await?;
     // The volume may be so new that its node has not reported it yet. If it does not exist, the
@@ -60,7 +66,41 @@ pub async fn adopt(flags: Adopt, daemon: &Daemon) -> Result {
     output::line(&match slot_names(&adopted.bindings).as_str() {
         "" => format!("Adopted volume {name} on {host}."),
         slots => format!("Adopted volume {name} on {host} for {slots}."),
-    })
+    })?;
+    let services = affected(daemon, &adopted).await?;
+    let judge = Judge::of_restart(daemon);
+    judge
+        .wait(&services, "the volume is adopted", START_TIMEOUT, true)
+        .await
+}
+
+/// Returns the replicas that now start with the volume. One that still has another volume on another
+/// node needs a further `adopt` first.
+async fn affected(daemon: &Daemon, adopted: &ClusterVolume) -> Result<Vec<AssessedService>> {
+    let mut elsewhere = volumes(daemon, Default::default()).await?;
+    elsewhere.retain(|it| it.node_id != adopted.node_id);
+    let mut tasks = daemon.tasks(Default::default()).await?;
+    tasks.retain(|task| {
+        let holds = |it: &ClusterVolume| it.is_bound_to(task.service_name(), task.slot);
+        is_wanted(task)
+            && task.slot > 0
+            && task.run == 0
+            && holds(adopted)
+            && !elsewhere.iter().any(holds)
+    });
+    let mut services = judge::slots(
+        &tasks
+            .iter()
+            .map(|it| (it.service_id.clone(), it.slot))
+            .collect(),
+    );
+    tasks.retain(|it| !it.node_id.is_empty() && it.node_id != adopted.node_id);
+    for service in &mut services {
+        service
+            .replaced_task_ids
+            .extend(tasks.iter().map(|it| it.id.clone()));
+    }
+    Ok(services)
 }
 
 /// Releases the volume's slots, after confirmation.

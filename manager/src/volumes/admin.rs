@@ -15,6 +15,7 @@ use tonic::{Code, Status};
 use super::{bindings, lookup, record};
 use crate::orchestrator::view::desire;
 use crate::scheduler::volume_affinity::copies::with_revive_advice;
+use crate::scheduler::volume_affinity::vacancies;
 
 /// The changes that make slots use another volume.
 #[derive(Debug, Default)]
@@ -41,7 +42,8 @@ pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adopt
         let message = with_revive_advice(message, state, target);
         return Err(Status::failed_precondition(message));
     }
-    let slots = chosen_slots(state, request, target)?;
+    let mut slots = chosen_slots(state, request, target)?;
+    slots.extend(under_former_names(state, &slots, target));
     let mut adoption = Adoption {
         id: target.id.clone(),
         ..Adoption::default()
@@ -84,6 +86,29 @@ pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adopt
     }
     adoption.actions.extend(record::save(state, to));
     Ok(adoption)
+}
+
+/// Returns the bindings that these slots had before a rename. They go along, so that a rollback of the
+/// rename does not return to the replaced volume.
+fn under_former_names(
+    state: &State,
+    slots: &[VolumeBinding],
+    target: &ClusterVolume,
+) -> Vec<VolumeBinding> {
+    let replaced = state
+        .volumes_named(target.name())
+        .filter(|it| it.id != target.id);
+    let former = replaced.flat_map(|volume| {
+        volume.bindings.iter().filter(|old| {
+            slots.iter().all(|it| !bindings::is_same_slot(it, old))
+                && slots
+                    .iter()
+                    .any(|it| it.slot == old.slot && volume.is_bound_to(&it.service_name, it.slot))
+                && follows(state, volume, &old.claimed(), target)
+                && vacancies::user(state, &old.service_name, old.slot, volume).is_none()
+        })
+    });
+    former.cloned().collect()
 }
 
 /// Whether a slot can go from one volume to another. That of a global service stays on its host.

@@ -15,7 +15,7 @@ use tonic::Status;
 use super::{bindings, hostnames, uses};
 use crate::orchestrator::view::is_live;
 use crate::scheduler::volume_affinity::copies::is_inherited;
-use crate::scheduler::volume_affinity::{Affinity, affinity, next_task};
+use crate::scheduler::volume_affinity::{Affinity, affinity, next_task, vacancies};
 
 /// The remedy for [`left_behind`].
 pub const REMEDY: &str = "use a named volume, or add a constraint such as `node.hostname==NODE`; if all nodes have the same data there, add the mount option `consistency=shared`";
@@ -54,8 +54,14 @@ pub(super) fn record_for(
         return Ok(own);
     }
     let host = node.hostname();
+    let was_own = |old: &ClusterVolume| {
+        old.is_bound_to(task.service_name(), task.slot)
+            || vacancies::taken_over_by(state, task)
+                .iter()
+                .any(|it| it.id == old.id)
+    };
     let record = match find(&|it| is_inherited(state, it, &node.id)) {
-        Some(old) if is_empty && old.is_bound_to(task.service_name(), task.slot) => {
+        Some(old) if is_empty && was_own(&old) => {
             return Err(Status::failed_precondition(format!(
                 "the bound directory {path} is empty, but had the task's data on an earlier node called {host}: copy the data there, or start empty after `swarm volume forget {}`",
                 old.id

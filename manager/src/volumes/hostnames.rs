@@ -5,20 +5,27 @@
 use swarm_proto::actions::update;
 use swarm_proto::hostnames::is_default;
 use swarm_proto::level;
-use swarm_proto::v1::{ClusterVolume, StoreAction, Task, TaskState, VolumeScope};
+use swarm_proto::v1::{ClusterVolume, Service, StoreAction, Task, TaskState, VolumeScope};
 use swarm_store::State;
 
 use super::bindings::BINDINGS_MAX;
 use super::copy::ReportedCopy;
 use super::rivals;
-use crate::orchestrator::view::created_at;
+use crate::orchestrator::view::{created_at, is_live};
 use crate::scheduler::volume_affinity::{mounts_volume, vacancies};
 
 /// Maximum length of a key: the name of a service and the number of a slot.
 const KEY_MAX: usize = 100;
+/// Maximum number of slots that [`unused`] describes.
+const REPORTS_MAX: usize = 5;
 
 fn key(service: &str, slot: u64) -> String {
     format!("{service}.{slot}")
+}
+
+/// Returns the key of the hostname that [`unused`] reports.
+fn unused_key(task: &Task) -> String {
+    key(task.service_name(), task.slot) + ".unused"
 }
 
 /// Whether the task uses a default hostname that the next one needs. A job may rely on a new one,
@@ -134,11 +141,54 @@ pub(super) fn complete(state: &State, volume: &mut ClusterVolume) {
             && !is_intruder(state, task, volume)
             && mounts_volume(state, task, volume)
         {
-            volume
-                .slot_hostnames
-                .insert(key, task.default_hostname().to_owned());
+            let unused = unused_by(state, task, volume).map(str::to_owned);
+            let known = &mut volume.slot_hostnames;
+            known.retain(|_, it| Some(&*it) != unused.as_ref());
+            known.extend(unused.map(|it| (unused_key(task), it)));
+            known.insert(key, task.default_hostname().to_owned());
         }
     }
+}
+
+/// Returns the hostname of a service that has left the volume only after the task's slot had started.
+fn unused_by<'a>(state: &State, task: &Task, volume: &'a ClusterVolume) -> Option<&'a str> {
+    let known = &volume.slot_hostnames;
+    let found = match known.contains_key(&key(task.service_name(), task.slot)) {
+        true => known.get(&unused_key(task))?,
+        false => inherited(state, task, volume)?,
+    };
+    (applies(task, volume) && found != task.default_hostname()).then_some(found)
+}
+
+/// Describes the data that the service's tasks may not find because they have started beside their
+/// predecessors, each with a remedy. Only the user knows which hostname has the wanted data.
+#[must_use]
+pub fn unused(state: &State, service: &Service) -> Vec<(String, String)> {
+    let name = service.name();
+    let tasks = state.tasks_of_service(&service.id).filter(|it| {
+        is_live(it) && it.state() == TaskState::Running && it.written_mounts().next().is_some()
+    });
+    let describe = |task: &Task| {
+        let mut bound = state
+            .volumes_on_node(&task.node_id)
+            .filter(|it| it.is_bound_to(name, task.slot));
+        let (volume, hostname) = bound.find_map(|it| Some((it, unused_by(state, task, it)?)))?;
+        Some((
+            format!(
+                "{name}.{} has started beside the former service of {} on {}, so it has not got that one's hostname {hostname}",
+                task.slot,
+                volume.name(),
+                volume.hostname
+            ),
+            format!(
+                "if the program stores data under its hostname, as RabbitMQ does, `swarm service update --hostname {hostname} {name}` returns to the earlier data; set `hostname` in a Compose file too"
+            ),
+        ))
+    };
+    tasks
+        .filter_map(|it| describe(it))
+        .take(REPORTS_MAX)
+        .collect()
 }
 
 /// Takes over the hostnames that a node has stored with the data, if the record has none or the data was

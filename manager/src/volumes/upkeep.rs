@@ -1,16 +1,20 @@
 //! The leader loop that completes the records which no node reports: those of directories, and the
-//! hostnames of slots. Tasks from before an upgrade or a recovery have not asked for either.
+//! hostnames of slots. Tasks from before an upgrade or a recovery have not asked for either. It also binds
+//! the slots that wait for another service's volume.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use swarm_proto::level;
-use swarm_proto::v1::{ClusterVolume, Node, StoreAction, Task};
+use swarm_proto::v1::{
+    ClusterVolume, Node, StoreAction, Task, TaskState, VolumeBinding, VolumeScope,
+};
 use swarm_store::{Event, State};
 
-use super::{directories, hostnames, record};
+use super::{bindings, directories, hostnames, record};
 use crate::leader::{Feed, LoopContext};
-use crate::orchestrator::view::has_ended;
-use crate::scheduler::volume_affinity::mounts_volume;
+use crate::orchestrator::view::{has_ended, is_live};
+use crate::scheduler::volume_affinity::{mounts_volume, returns_to, vacancies};
 use crate::timing::{BATCH_DELAY, RETRY};
 
 /// Runs until the term ends.
@@ -48,15 +52,62 @@ fn is_relevant(event: &Event) -> bool {
             let has_facts =
                 |task: &Arc<Task>| task.binds_directories && task.mount_facts().is_some();
             old.iter().any(has_facts) != new.iter().any(has_facts)
+                || new.iter().any(|it| is_waiting(it))
         }
+        Event::Service {
+            old: Some(old),
+            new,
+        } => new.iter().all(|new| new.revision != old.revision),
         Event::ClusterVolume { new, .. } => new.iter().any(|it| it.is_directory()),
         _ => false,
     }
 }
 
+fn is_waiting(task: &Task) -> bool {
+    task.state() == TaskState::Pending
+        && is_live(task)
+        && task.recorded_mounts().next().is_some()
+        && task.diagnosis().cause().is_volume_affinity()
+}
+
+/// Binds each slot that cannot take its data over yet, so that restores, moves, `prune` and `status`
+/// know that the data is needed. Without a service ID, a constraint can still send the slot elsewhere.
+fn bind_waiting(state: &State) -> Vec<StoreAction> {
+    let mut changed = BTreeMap::new();
+    let tasks = state
+        .services()
+        .flat_map(|it| state.tasks_of_service(&it.id));
+    for task in tasks.filter(|it| is_waiting(it)) {
+        let slot = VolumeBinding {
+            service_id: String::new(),
+            ..bindings::of(task)
+        };
+        if state
+            .volumes_of_service(&slot.service_name)
+            .any(|it| returns_to(state, task, it) && it.scope() == VolumeScope::Local)
+        {
+            continue;
+        }
+        for volume in vacancies::taken_over_by(state, task) {
+            if bindings::bound(state, volume.name(), &slot, &volume.node_id).is_none() {
+                let record = changed.entry(&volume.id).or_insert_with(|| volume.clone());
+                bindings::add(state, record, slot.clone());
+            }
+        }
+    }
+    changed
+        .into_values()
+        .filter_map(|it| record::save(state, it))
+        .collect()
+}
+
 fn decide(state: &State) -> Vec<StoreAction> {
     if state.feature_level() < level::DATA {
         return Vec::new();
+    }
+    let awaited = bind_waiting(state);
+    if !awaited.is_empty() {
+        return awaited;
     }
     let known = state
         .volumes_after("")

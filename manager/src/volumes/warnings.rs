@@ -13,9 +13,9 @@ use swarm_proto::v1::{
 use swarm_proto::volume_record::is_built_in;
 use swarm_store::{State, is_older_than};
 
-use super::{assignments, bindings, options, record, uses};
+use super::{assignments, bindings, hostnames, options, record, uses};
 use crate::scheduler::volume_affinity::copies::is_lasting;
-use crate::scheduler::volume_affinity::{next_task, returns_to};
+use crate::scheduler::volume_affinity::{next_task, returns_to, vacancies};
 
 /// Maximum number of volume names and slots that are examined for one service.
 const SAMPLES_MAX: usize = 4096;
@@ -155,7 +155,9 @@ pub(crate) fn of_service(state: &State, service: &Service) -> Vec<String> {
             .or_else(|| copies.predicted(name, named));
         unused.into_iter().chain(empty)
     });
+    let hostnames = hostnames::unused(state, service).into_iter();
     (warnings.take(LINES_MAX))
+        .chain(hostnames.map(|(text, advice)| format!("{text}: {advice}")))
         .map(|warning| format!("service {}: {warning}", service.name()))
         .collect()
 }
@@ -223,6 +225,9 @@ impl Copies<'_> {
             .collect();
         let has_data = |task: &Task| {
             placed.contains(&task.slot)
+                || vacancies::taken_over_by(self.state, task)
+                    .iter()
+                    .any(|it| it.name() == name)
                 || bindings::bound(self.state, name, &bindings::of(task), "")
                     .is_some_and(|volume| returns_to(self.state, task, volume))
         };

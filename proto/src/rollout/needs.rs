@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::model::{created_at, has_failed, is_wanted};
 use super::objects::Objects;
-use crate::defaults::STACK_LABEL;
+use crate::defaults::{NO_SUITABLE_NODE, STACK_LABEL};
 use crate::time::since_epoch;
 use crate::v1::{Listening, Service, Task, TaskState};
 
@@ -66,18 +66,22 @@ pub(super) fn suspect<'a>(
 ) -> Option<(String, &'a Task)> {
     needed(objects, service).into_iter().find_map(|other| {
         let tasks = objects.tasks_of(&other.id);
-        let mut wanted = tasks.iter().filter(|it| is_wanted(it));
+        let wanted = || tasks.iter().copied().filter(|it| is_wanted(it));
+        let name = other.name();
+        if wanted().all(|it| it.state() == TaskState::Pending)
+            && let Some(task) = wanted().next()
+            && let Some(reason) = task.reason().filter(|it| it.code == NO_SUITABLE_NODE)
+        {
+            return Some((
+                format!("it needs {name}, which cannot start: {}", reason.message),
+                task,
+            ));
+        }
         let fails =
-            wanted.all(|it| ready_at(it).is_none() && (is_retry(it, &tasks) || has_failed(it)));
+            wanted().all(|it| ready_at(it).is_none() && (is_retry(it, &tasks) || has_failed(it)));
         let failed = last_ended(&tasks).filter(|it| fails && has_failed(it))?;
-        Some((
-            format!(
-                "it needs {}, which fails: {}",
-                other.name(),
-                failed.status.as_ref()?.err
-            ),
-            failed,
-        ))
+        let error = &failed.status.as_ref()?.err;
+        Some((format!("it needs {name}, which fails: {error}"), failed))
     })
 }
 

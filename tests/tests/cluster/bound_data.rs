@@ -50,12 +50,21 @@ fn expect_log(cluster: &Cluster, service: &str, tasks: usize) -> Result<()> {
 #[test]
 fn a_database_in_a_bind_mount_waits_for_its_node_until_it_is_released() -> Result<()> {
     let mut cluster = on_worker(|it| deploy(it, "db", "/run/data", ""))?;
+    cluster.script("h1", "swarm backup --volumes /run/backups")?;
     cluster.kill("h2")?;
     cluster.wait_output(
         "h1",
         "service ps --no-trunc app_db",
         "its volumes are on h2",
     )?;
+    for flag in ["--dry-run", "--yes"] {
+        let restore = format!("swarm node restore {flag} h2 /run/backups");
+        cluster.script_fails(
+            "h1",
+            &restore,
+            "no backup includes the bind mount of app_db.1:",
+        )?;
+    }
     cluster.start("h2")?;
     cluster.wait_ready_nodes("h1", 2)?;
     deploy(&cluster, "renamed", "/run/data/", "--prune")?;
@@ -160,11 +169,54 @@ fn a_rename_without_prune_is_reported_as_two_writers() -> Result<()> {
         );
     }
     cluster.wait_output("h1", "status", "two-writers")?;
-    deploy(&cluster, "renamed", "rows", "--prune")?;
+    let former = cluster.cli("h1", "exec app_db hostname")?;
+    let advice = format!("service update --hostname {former} app_renamed");
+    let text = deploy(&cluster, "renamed", "rows", "--prune")?;
+    ensure!(text.contains(&advice), "{text}");
+    cluster.cli("h1", "service update --force app_renamed")?;
+    cluster.wait_output("h1", "status", &advice)?;
+    cluster.cli("h1", &advice)?;
     let (_, status) = cluster.try_cli_merged("h1", "status")?;
-    ensure!(!status.contains("two-writers"), "{status}");
+    ensure!(
+        !status.contains("two-writers") && !status.contains(&advice),
+        "{status}"
+    );
     let running = cluster.cli("h1", "ps")?;
     ensure!(!running.contains("app_db"), "{running}");
+    Ok(())
+}
+
+#[test]
+fn a_restore_serves_each_name_of_a_service_and_a_second_user_of_its_volume() -> Result<()> {
+    let mut cluster = on_worker(|it| deploy(it, "first", "rows", ""))?;
+    expect_log(&cluster, "app_first", 1)?;
+    cluster.script("h1", "swarm backup --volumes /run/backups")?;
+    cluster.kill("h2")?;
+    cluster.wait_ready_nodes("h1", 1)?;
+    cluster.cli("h1", "service create -d --name reader --mount src=app_rows,dst=/data,readonly busybox sleep 9999")?;
+    cluster.wait_output(
+        "h1",
+        "service ps --no-trunc reader",
+        "its volumes are on h2",
+    )?;
+    ensure!(deploy(&cluster, "second", "rows", "--prune --timeout 1s").is_err());
+    cluster.wait_output("h1", "volume ls --all-nodes", "app_second.1")?;
+    cluster.script("h1", "swarm node restore -y h2 /run/backups")?;
+    expect_log(&cluster, "reader", 2)?;
+    deploy(&cluster, "first", "rows", "--prune")?;
+    expect_log(&cluster, "app_first", 3)
+}
+
+#[test]
+fn a_renamed_service_does_not_start_in_the_empty_directory_of_a_replaced_host() -> Result<()> {
+    let cluster = on_worker(|it| deploy(it, "db", "/run/data", ""))?;
+    cluster.cli("h1", "stack rm --detach=false app")?;
+    let join = cluster.script("h1", "swarm join-token worker | grep SWMTKN")?;
+    cluster.cli("h2", "leave")?;
+    cluster.wait_script("h1", "swarm node rm h2")?;
+    cluster.script("h2", &format!("rm -f /run/data/log; {join}"))?;
+    let result = format!("{:?}", deploy(&cluster, "renamed", "/run/data", ""));
+    ensure!(result.contains("/run/data is empty, but had"), "{result}");
     Ok(())
 }
 

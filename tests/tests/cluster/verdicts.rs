@@ -107,9 +107,31 @@ fn the_steps_for_adding_and_removing_a_manager_work_in_a_script() -> Result<()> 
 }
 
 #[test]
+fn a_demotion_ends_a_promotion_that_is_under_way() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    // h2 can ask to join, but gets no log.
+    cluster.script("h2", "nft 'add table ip closed; add chain ip closed input { type filter hook input priority 0; }; add rule ip closed input tcp dport 2377 drop'")?;
+    cluster.script("h1", "swarm node promote h2 >/dev/null 2>&1 &")?;
+    cluster.wait_script("h2", "[ -e /var/lib/swarm/raft/member ]")?;
+    cluster.cli("h1", "node demote h2")?;
+    cluster.wait_script("h2", "swarm node ls 2>&1 | grep 'Worker nodes'")?;
+    let log = std::fs::read_to_string(swarm_lab::host_dir("h2").join("swarmd.log"))?;
+    ensure!(!log.contains("no other manager has contacted"), "{log}");
+    cluster.script("h2", "nft delete table ip closed")?;
+    cluster.cli("h1", "node promote h2").map(drop)
+}
+
+#[test]
 fn killed_processes_are_reported() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     cluster.cli("h1", "service create --name app --limit-memory 32m --stop-grace-period 1s --update-monitor 1ms busybox sleep 9999")?;
+    let since = || {
+        cluster.script(
+            "h1",
+            "swarm inspect --type task -f '{{.Status.Timestamp}}' $(swarm service ps -q app)",
+        )
+    };
+    let before = since()?;
     cluster.try_cli(
         "h1",
         "exec app dd if=/dev/zero of=/dev/null bs=500M count=1",
@@ -122,6 +144,12 @@ fn killed_processes_are_reported() -> Result<()> {
     for command in reports {
         cluster.wait_output("h1", command, "the kernel has killed a process")?;
     }
+    let docker = "export DOCKER_HOST=unix:///run/swarm/docker.sock
+        echo $(docker inspect -f '{{.State.OOMKilled}}' $(docker ps -q)) $(docker events --since 1h --until 0s -f type=container -f event=oom --format '{{.Action}}')";
+    assert_eq!(
+        [cluster.script("h1", docker)?, since()?],
+        ["true oom".to_owned(), before]
+    );
     cluster.cli("h1", "service update --force app")?;
     for command in reports {
         cluster.wait_output("h1", command, "killed after its stop grace period of 1s")?;

@@ -48,6 +48,12 @@ pub(crate) fn phase(view: &TaskView) -> Option<ContainerPhase> {
     }
 }
 
+/// Returns how many of the container's processes the kernel has killed for lack of memory.
+pub(crate) fn oom_kills(view: &TaskView) -> u32 {
+    let has_died = view.status.container.iter().any(|it| it.oom_killed);
+    view.status.oom_kills.max(has_died.into())
+}
+
 /// Returns the Docker event actions for a transition between two phases.
 pub(crate) fn event_actions(
     before: Option<ContainerPhase>,
@@ -77,7 +83,7 @@ pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
     let mut progress = ContainerProgress {
         pid: status.map_or(0, |status| status.pid),
         exit_code: status.map_or(0, |status| status.exit_code),
-        oom_killed: status.is_some_and(|status| status.oom_killed),
+        oom_killed: oom_kills(view) > 0,
         // The status timestamp changes when the agent restarts, so prefer `running_since`.
         started_at: view.restarted_at.or(task.running_since).or(at),
         restarts: view.status.local_restarts(),

@@ -11,7 +11,7 @@ use swarm_sys::owner::Owner;
 
 use super::retention;
 use super::spec::volume_name;
-use super::view::{TaskView, event_actions, phase, view_of_task};
+use super::view::{TaskView, event_actions, oom_kills, phase, view_of_task};
 use super::volumes::TaskVolumes;
 use crate::copies::VolumeCopies;
 use crate::error::ContainerError;
@@ -128,6 +128,13 @@ impl TaskVolumes for Containers {
             _ => phase(view),
         };
         let actions = event_actions(before.and_then(known), now.and_then(known));
+        let mut actions = actions.to_vec();
+        if before
+            .zip(now)
+            .is_some_and(|(before, now)| oom_kills(now) > oom_kills(before))
+        {
+            actions.insert(actions.iter().take_while(|it| **it != "die").count(), "oom");
+        }
         if actions.is_empty() {
             return;
         }
@@ -138,7 +145,7 @@ impl TaskVolumes for Containers {
         let (shared, container) = (self.shared(), &view.container);
         let progress = container.progress.clone().unwrap_or_default();
         for action in actions {
-            match *action {
+            match action {
                 "start" => {
                     shared.emit_mount_events(container);
                     shared.emit(container, "start", &[]);

@@ -191,6 +191,16 @@ fn bad_flags_are_named() {
 }
 
 #[test]
+fn a_mount_is_found_by_any_spelling_of_its_target() {
+    let old = created("--mount src=a,dst=/a/ --mount src=b,dst=/b nginx").unwrap();
+    let new = updated(&old, "--mount-rm /a --mount-add src=c,dst=/b/").unwrap();
+    assert_eq!(
+        Vec::from_iter(container_of(&new).mounts.iter().map(|it| &it.source)),
+        ["c"]
+    );
+}
+
+#[test]
 fn an_update_changes_only_the_given_settings() {
     let old = created(
             "--name web -e A=1 -e B=2 --label k=v --container-label c=d --constraint node.role==worker --network n1 \

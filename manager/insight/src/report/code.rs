@@ -127,6 +127,8 @@ codes! {
     WritersOverlap = "writers-overlap", Warning;
     /// Two services write to the same data at a `VOLUME` of their images.
     TwoWriters = "two-writers", Warning;
+    /// A service has taken a volume over without the hostname under which its data was written.
+    HostnameChanged = "hostname-changed", Note;
     /// A task that moves would leave the data of a bind mount behind; a warning over a `VOLUME`.
     BindLeftBehind = "bind-left-behind", Note;
     /// The kernel has killed a process of a running container for lack of memory; a note after an hour.
@@ -239,6 +241,7 @@ impl Code {
                 | Self::RolledBack
                 | Self::WritersOverlap
                 | Self::TwoWriters
+                | Self::HostnameChanged
                 | Self::BindLeftBehind
                 | Self::OomKill
                 | Self::KilledAfterGrace

@@ -1,8 +1,8 @@
-//! Findings about mounts that endanger data: concurrent writers, and directories that stay behind.
+//! Findings about mounts that endanger data: concurrent writers, and data that stays behind.
 
 use std::collections::BTreeSet;
 
-use swarm_manager::volumes::{directories, overlap, rivals};
+use swarm_manager::volumes::{directories, hostnames, overlap, rivals};
 use swarm_proto::v1::{Service, Severity, Task};
 use swarm_store::State;
 
@@ -31,6 +31,14 @@ pub(super) fn check(state: &State, found: &mut Findings) {
                 rivals::REMEDY,
             );
             found[finding].affects(objects::service(rival.service));
+        }
+        for (text, advice) in hostnames::unused(state, service) {
+            found.add(
+                Code::HostnameChanged,
+                objects::service(service),
+                text,
+                advice,
+            );
         }
         left_behind(state, service, found);
     }

@@ -271,12 +271,22 @@ fn empty_copies(state: &State, service: &Service, found: &mut Findings) {
         };
         let text =
             format!("uses a further, empty copy of {name} on {host}; the data is on {there}");
-        let removal = match original.filter(|it| it.is_directory()) {
-            Some(directory) => format!("run `swarm volume forget {}`", directory.id),
+        let is_gone = original.is_some_and(|it| state.node(&it.node_id).is_none());
+        let removal = match original.filter(|it| is_gone || it.is_directory()) {
+            Some(record) => format!("run `swarm volume forget {}`", record.id),
             None => "remove it on that node".to_owned(),
         };
+        // A new node may have the hostname of the removed one, so that `adopt` would choose the empty copy.
+        let remedy = match is_gone {
+            true => format!(
+                "to use the data, join the former {there} again, or restore a backup with `swarm volume restore --replace`"
+            ),
+            false => {
+                format!("to use that data, run `swarm volume adopt {name} {there} --from {host}`")
+            }
+        };
         let advice = format!(
-            "to use that data, run `swarm volume adopt {name} {there} --from {host}`; if the empty start was intended and {there}'s volume is obsolete, {removal}"
+            "{remedy}; if the empty start was intended and {there}'s volume is obsolete, {removal}"
         );
         let finding = found.add(Code::EmptyCopy, objects::service(service), text, advice);
         found[finding].affects(objects::volume(volume));

@@ -5,6 +5,7 @@ use swarm_proto::v1::{ClusterVolume, Service, Task};
 use swarm_store::State;
 
 use super::{is_excluded, mounts, mounts_volume, next_task};
+use crate::orchestrator::view::is_lost;
 
 /// Returns the service of this name, unless it was removed or the slot no longer mounts the volume.
 pub(crate) fn user<'a>(
@@ -28,7 +29,7 @@ fn users<'a>(state: &'a State, volume: &ClusterVolume) -> impl Iterator<Item = &
 
 /// Returns the local data that the same slot of another service has left to a replica. The replica
 /// waits for it as for its own, since it would start empty on any other node.
-pub(super) fn taken_over_by<'a>(state: &'a State, task: &Task) -> Vec<&'a ClusterVolume> {
+pub(crate) fn taken_over_by<'a>(state: &'a State, task: &Task) -> Vec<&'a ClusterVolume> {
     if task.slot == 0 || task.run > 0 {
         return Vec::new();
     }
@@ -39,8 +40,8 @@ pub(super) fn taken_over_by<'a>(state: &'a State, task: &Task) -> Vec<&'a Cluste
             && !is_excluded(state, task, volume)
     };
     let is_used = |volume| users(state, volume).any(|it| it.id != task.service_id);
-    let choose = |name: String| {
-        let named = || state.volumes_named(&name).map(|it| &**it);
+    let choose = |name: &str| {
+        let named = || state.volumes_named(name).map(|it| &**it);
         let best = named().filter(|it| is_left(it)).max_by_key(|it| {
             let last_used = it.details.as_ref().and_then(|it| it.last_used_at.as_ref());
             (
@@ -60,7 +61,22 @@ pub(super) fn taken_over_by<'a>(state: &'a State, task: &Task) -> Vec<&'a Cluste
     let names = task
         .recorded_mounts()
         .filter_map(|it| mounts::fixed_name(task, it));
-    names.filter_map(choose).collect()
+    names
+        .filter_map(|name| choose(&name).or_else(|| out_of_reach(state, task, &name)))
+        .collect()
+}
+
+/// Returns the volume of another service's slot, if no node that is up has one of its name. An empty
+/// copy would hide that data, and stand in the way of its restore.
+fn out_of_reach<'a>(state: &'a State, task: &Task, name: &str) -> Option<&'a ClusterVolume> {
+    let named = || state.volumes_named(name).map(|it| &**it);
+    let found = named().find(|volume| {
+        volume.bindings.iter().any(|it| it.slot == task.slot)
+            && !volume.is_directory()
+            && mounts::is_local_for(task, volume)
+            && !is_excluded(state, task, volume)
+    });
+    found.filter(|_| named().all(|it| state.node(&it.node_id).is_none_or(|node| is_lost(node))))
 }
 
 /// Returns the paths of the task's directories whose data awaits any slot. A job also joins the data

@@ -138,6 +138,19 @@ fn a_crashing_dependency_is_named_before_it_has_used_its_attempts() {
 }
 
 #[test]
+fn a_dependency_without_a_node_is_named() {
+    let mut stack = chain(&["worker", "db"]);
+    stack.crash("worker", 115);
+    let status = stack.task("db", 100, TaskState::Pending).status.as_mut();
+    let reason = status.unwrap().reason.get_or_insert_default();
+    (reason.code, reason.message) = (NO_SUITABLE_NODE.to_owned(), "no node".to_owned());
+    assert_eq!(
+        stack.ask(0, 120).failure,
+        "worker: 0/1 worker crashed; it needs db, which cannot start: no node"
+    );
+}
+
+#[test]
 fn what_went_wrong_before_a_wait_does_not_end_it() {
     let mut stack = chain(&["db"]);
     stack.crash("db", 100);

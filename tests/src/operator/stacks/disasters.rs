@@ -180,6 +180,21 @@ fn restore(world: &World, command: &str) -> Result<String> {
     )
 }
 
+/// Follows the advice of a deployment that lacks data, because a restore found its service removed.
+pub(super) fn restore_skipped(world: &World, error: &str) {
+    if world.facts.lock().destroyed.is_empty() {
+        return;
+    }
+    advice::forget_binds(world, error);
+    if error.contains("`swarm volume restore`") {
+        // The next deployment shows whether it has worked.
+        let _ = world.run(&format!(
+            "swarm volume restore --all {}",
+            world.path(BACKUPS).display()
+        ));
+    }
+}
+
 /// Loses a host and restores its volumes. The host then returns with its old copies, or is replaced.
 pub(super) fn lose_node(world: &World, rng: &mut StdRng) -> Result<()> {
     let (host, returns) = (any_other(world, rng), rng.random::<bool>());

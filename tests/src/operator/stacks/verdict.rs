@@ -209,6 +209,7 @@ fn deploy_again(world: &World) -> Result<()> {
     wait_until(WAIT_TIMEOUT * 2, "the stack is deployed", || {
         advice::choose_copies(world)
             .and(world.run(&script))
+            .inspect_err(|error| disasters::restore_skipped(world, &format!("{error:#}")))
             .map(Some)
     })
 }

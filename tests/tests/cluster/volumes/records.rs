@@ -89,7 +89,8 @@ fn a_volume_follows_its_identity_and_not_its_name() -> Result<()> {
     cluster.wait_output("h1", "service ps --no-trunc db", "missing")?;
     cluster.cli_fails("h1", "status", "db")?;
     cluster.cli("h1", &format!("volume adopt data {other}"))?;
-    assert_eq!(cluster.wait_running("h1", "db", 1)?[0].node, other);
+    let task = cluster.tasks("h1", "db")?.remove(0);
+    assert_eq!([&*task.node, &*task.state], [other, "Running"]);
     Ok(())
 }
 

@@ -66,7 +66,7 @@ impl Planner<'_> {
         for new in &wanted.services {
             if let Some(source) = common_data(new, kept) {
                 self.planned.warnings.push(format!(
-                    "service {}: {} is not in the file but keeps running, and both write to {source}, which can corrupt a database: to rename a service, deploy with --prune",
+                    "service {}: {} is not in the file but keeps running, and both write to {source}, which can corrupt a database: to rename a service, remove the new one if it runs, and deploy with --prune",
                     new.name(),
                     kept.name()
                 ));
