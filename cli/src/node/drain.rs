@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use swarm_proto::names::is_attachment;
+use swarm_proto::names::{is_attachment, task_short_name};
 use swarm_proto::task_state::is_terminal;
-use swarm_proto::v1::{ListTasksRequest, Node, NodeAvailability, NodeSpec, Task};
+use swarm_proto::v1::{ListTasksRequest, Node, NodeAvailability, NodeSpec, Task, VolumeScope};
 
 use super::departures::{Drained, wait_until_gone};
 use super::{change, get};
@@ -12,6 +12,7 @@ use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::judge::{self, Judge, Slots};
 use crate::output::human::{parse_duration, show_duration};
+use crate::tasks::is_wanted;
 use crate::volume::{inventory, moves};
 use crate::{output, retry};
 
@@ -57,10 +58,10 @@ pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
             ..Default::default()
         })
         .await?;
-    let past: Vec<String> = own
-        .into_iter()
+    let past: Vec<&String> = own
+        .iter()
         .filter(|task| is_terminal(task.state()))
-        .map(|task| task.id)
+        .map(|task| &task.id)
         .collect();
     change(daemon, &node.id, |old| {
         Ok(Some(NodeSpec {
@@ -72,7 +73,7 @@ pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
     .await?;
     if needs_wait || flags.detach == Some(false) {
         let leaves = |task: &Task| {
-            task.node_id == node.id && !is_attachment(task) && !past.contains(&task.id)
+            task.node_id == node.id && !is_attachment(task) && !past.contains(&&task.id)
         };
         let (limit, began) = (flags.timeout.unwrap_or(Duration::MAX), Instant::now());
         let wait = async {
@@ -110,8 +111,38 @@ pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
             true => moves::until_interrupted(running, "NAME").await?,
             false => running.await?,
         }
+    } else if !flags.force {
+        warn_of_bound_tasks(daemon, &node, &own).await;
     }
     output::line(&flags.node)
+}
+
+/// Names the tasks that stay because of their data. The drain has begun, so an error fails nothing.
+async fn warn_of_bound_tasks(daemon: &Daemon, node: &Node, tasks: &[Task]) {
+    let records = inventory::volumes(daemon, inventory::on_node(&node.id)).await;
+    let (mut records, host) = (records.unwrap_or_default(), node.hostname());
+    records.retain(|it| it.scope() == VolumeScope::Local);
+    for task in tasks
+        .iter()
+        .filter(|it| is_wanted(it) && it.slot > 0 && !it.is_one_off())
+    {
+        let holders = records.iter().filter(|it| task.is_held_by(it, node));
+        let Some(volume) = holders.max_by_key(|it| it.is_directory()) else {
+            continue;
+        };
+        let (kind, advice) = match volume.is_directory() {
+            true => ("the bind mount", volume.release_advice()),
+            false => (
+                "volume",
+                format!("`swarm node drain --move-volumes {host}` moves both"),
+            ),
+        };
+        output::warn(&format!(
+            "{} keeps running because {kind} {} is on {host}: {advice}",
+            task_short_name(task),
+            volume.name()
+        ));
+    }
 }
 
 /// Moves the node's volumes and waits for its tasks to leave. Fails if a volume cannot move.

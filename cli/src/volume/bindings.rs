@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use swarm_proto::v1::{
-    AdoptVolumeRequest, AssessedService, ClusterVolume, ForgetVolumeRequest, VolumeRef,
+    AdoptVolumeRequest, AssessedService, ClusterVolume, ForgetVolumeRequest, VolumeRef, VolumeScope,
 };
 
-use super::inventory::{explained, node_reference, refers_to_node, slot_names, volumes};
+use super::inventory::{explained, node_reference, nodes, refers_to_node, slot_names, volumes};
 use super::locations::wait_for_record;
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -70,23 +70,32 @@ pub async fn adopt(flags: Adopt, daemon: &Daemon) -> Result {
     let services = affected(daemon, &adopted).await?;
     let judge = Judge::of_restart(daemon);
     judge
-        .wait(&services, "the volume is adopted", START_TIMEOUT, true)
+        .wait(&services, "the volume is adopted", START_TIMEOUT, false)
         .await
 }
 
-/// Returns the replicas that now start with the volume. One that still has another volume on another
-/// node needs a further `adopt` first.
+/// Returns the replicas that now start with the volume. One whose other volume is elsewhere, missing or
+/// disputed needs a further `adopt` first.
 async fn affected(daemon: &Daemon, adopted: &ClusterVolume) -> Result<Vec<AssessedService>> {
-    let mut elsewhere = volumes(daemon, Default::default()).await?;
-    elsewhere.retain(|it| it.node_id != adopted.node_id);
+    let mut obstacles = volumes(daemon, Default::default()).await?;
+    obstacles.retain(|it| {
+        it.scope() == VolumeScope::Local
+            && (it.node_id != adopted.node_id
+                || it.missing
+                || it.bindings.iter().any(|it| it.disputed))
+    });
+    let node = nodes(daemon)
+        .await?
+        .remove(&adopted.node_id)
+        .unwrap_or_default();
     let mut tasks = daemon.tasks(Default::default()).await?;
     tasks.retain(|task| {
-        let holds = |it: &ClusterVolume| it.is_bound_to(task.service_name(), task.slot);
+        let holds = |it: &ClusterVolume| task.is_held_by(it, &node);
         is_wanted(task)
             && task.slot > 0
             && task.run == 0
             && holds(adopted)
-            && !elsewhere.iter().any(holds)
+            && !obstacles.iter().any(holds)
     });
     let mut services = judge::slots(
         &tasks

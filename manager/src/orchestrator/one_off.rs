@@ -110,7 +110,7 @@ pub(super) fn contested<'a>(one_off: &'a Task, other: &Task) -> Option<&'a Mount
         own.excludes_one_offs()
             && other
                 .written_mounts()
-                .any(|mount| mount.source == own.source)
+                .any(|mount| mount.has_source(&own.source))
     })
 }
 

@@ -21,7 +21,7 @@ fn bound<'a>(state: &'a State, service: &'a Service) -> Vec<(u64, &'a ClusterVol
     let mut task = next_task(service, 0);
     let mut found = Vec::new();
     for volume in state.volumes_of_service(service.name()) {
-        let is_mounted = (task.recorded_mounts()).any(|mount| mount.source == volume.name());
+        let is_mounted = (task.recorded_mounts()).any(|mount| mount.has_source(volume.name()));
         if !is_mounted || !is_local_for(&task, volume) {
             continue;
         }

@@ -217,6 +217,19 @@ impl<'a> Affinities<'a> {
         })
     }
 
+    /// Returns the volumes of other services that alone decide where the task runs.
+    pub(crate) fn taken_over(&self, task: &Task) -> Vec<&'a ClusterVolume> {
+        let mut bound = self.bound.get(&task.slot).into_iter().flatten();
+        let has_place = bound
+            .any(|it| returns_to(self.state, task, it) && mounts::is_local_for(task, it))
+            || self.imported.contains_key(&task.slot)
+            || self.history.node_of(task.slot).is_some();
+        match has_place {
+            true => Vec::new(),
+            false => vacancies::taken_over_by(self.state, task),
+        }
+    }
+
     /// Explains why a global slot waits for a volume of its host's earlier node. `own` are its
     /// volumes on the present node.
     fn awaits_inherited(&self, task: &Task, own: &[&ClusterVolume]) -> Option<Unplaced> {

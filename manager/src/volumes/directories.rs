@@ -18,7 +18,7 @@ use crate::scheduler::volume_affinity::copies::is_inherited;
 use crate::scheduler::volume_affinity::{Affinity, affinity, next_task, vacancies};
 
 /// The remedy for [`left_behind`].
-pub const REMEDY: &str = "use a named volume, or add a constraint such as `node.hostname==NODE`; if all nodes have the same data there, add the mount option `consistency=shared`";
+pub const REMEDY: &str = "use a named volume, or add a constraint such as `node.hostname==NODE`; if all nodes have the same data there, add the mount option `consistency=shared` (in Compose, `consistency: shared` in the long syntax)";
 
 /// Returns `Service::binds_directories` for a service that gets `spec`. One that had a bind mount in
 /// an earlier release may rely on failing over.

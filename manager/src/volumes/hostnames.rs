@@ -10,12 +10,14 @@ use swarm_store::State;
 
 use super::bindings::BINDINGS_MAX;
 use super::copy::ReportedCopy;
-use super::rivals;
+use super::{rivals, uses};
 use crate::orchestrator::view::{created_at, is_live};
 use crate::scheduler::volume_affinity::{mounts_volume, vacancies};
 
 /// Maximum length of a key: the name of a service and the number of a slot.
 const KEY_MAX: usize = 100;
+/// The suffix of an [`unused_key`].
+const UNUSED: &str = ".unused";
 /// Maximum number of slots that [`unused`] describes.
 const REPORTS_MAX: usize = 5;
 
@@ -25,7 +27,7 @@ fn key(service: &str, slot: u64) -> String {
 
 /// Returns the key of the hostname that [`unused`] reports.
 fn unused_key(task: &Task) -> String {
-    key(task.service_name(), task.slot) + ".unused"
+    key(task.service_name(), task.slot) + UNUSED
 }
 
 /// Whether the task uses a default hostname that the next one needs. A job may rely on a new one,
@@ -111,7 +113,10 @@ fn inherited<'a>(state: &State, task: &Task, volume: &'a ClusterVolume) -> Optio
         .filter_map(|(known, hostname)| {
             let name = known.strip_suffix(&key("", task.slot))?;
             let has_left = vacancies::user(state, name, task.slot, volume).is_none();
-            has_left.then_some((name, hostname.as_str()))
+            let is_unused = || {
+                (volume.slot_hostnames.iter()).any(|it| it.0.ends_with(UNUSED) && it.1 == hostname)
+            };
+            (has_left && !is_unused()).then_some((name, hostname.as_str()))
         });
     // In a renamed stack, each service succeeds its namesake.
     let common_end = |name: &str| {
@@ -130,6 +135,15 @@ fn last_run<'a>(state: &'a State, service_id: &str, slot: u64, node_id: &str) ->
         .max_by_key(|it| (it.state() == TaskState::Running, created_at(it)))
 }
 
+/// Whether [`complete`] may have work.
+pub(super) fn is_incomplete(volume: &ClusterVolume) -> bool {
+    let mut keys = volume
+        .bindings
+        .iter()
+        .map(|it| key(&it.service_name, it.slot));
+    keys.any(|it| !volume.slot_hostnames.contains_key(&it))
+}
+
 /// Records the hostnames of the slots that were bound without one, as by an earlier release.
 pub(super) fn complete(state: &State, volume: &mut ClusterVolume) {
     for slot in volume.bindings.clone() {
@@ -143,7 +157,6 @@ pub(super) fn complete(state: &State, volume: &mut ClusterVolume) {
         {
             let unused = unused_by(state, task, volume).map(str::to_owned);
             let known = &mut volume.slot_hostnames;
-            known.retain(|_, it| Some(&*it) != unused.as_ref());
             known.extend(unused.map(|it| (unused_key(task), it)));
             known.insert(key, task.default_hostname().to_owned());
         }
@@ -173,6 +186,12 @@ pub fn unused(state: &State, service: &Service) -> Vec<(String, String)> {
             .volumes_on_node(&task.node_id)
             .filter(|it| it.is_bound_to(name, task.slot));
         let (volume, hostname) = bound.find_map(|it| Some((it, unused_by(state, task, it)?)))?;
+        let remedy = match uses::slot_count(service) {
+            Some(1) => format!(
+                "`swarm service update --hostname {hostname} {name}` returns to the earlier data; set `hostname` in a Compose file too"
+            ),
+            _ => "a service of the former name finds the earlier data again".to_owned(),
+        };
         Some((
             format!(
                 "{name}.{} has started beside the former service of {} on {}, so it has not got that one's hostname {hostname}",
@@ -180,9 +199,7 @@ pub fn unused(state: &State, service: &Service) -> Vec<(String, String)> {
                 volume.name(),
                 volume.hostname
             ),
-            format!(
-                "if the program stores data under its hostname, as RabbitMQ does, `swarm service update --hostname {hostname} {name}` returns to the earlier data; set `hostname` in a Compose file too"
-            ),
+            format!("if the program stores data under its hostname, as RabbitMQ does, {remedy}"),
         ))
     };
     tasks

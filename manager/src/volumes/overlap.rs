@@ -38,7 +38,7 @@ fn mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
 /// Returns a volume or directory that both services write to, without having allowed an overlap.
 pub(crate) fn common_data<'a>(one: &'a ServiceSpec, other: &ServiceSpec) -> Option<&'a str> {
     let is_written =
-        |source: &str| mounts(other).any(|it| it.excludes_one_offs() && it.source == source);
+        |source: &str| mounts(other).any(|it| it.excludes_one_offs() && it.has_source(source));
     let found = mounts(one).find(|it| {
         it.excludes_one_offs() && !it.depends_on(Input::Service) && is_written(&it.source)
     });

@@ -90,7 +90,7 @@ fn written(service: &Service) -> impl Iterator<Item = &Mount> {
 }
 
 fn is_same_data(one: &Mount, other: &Mount) -> bool {
-    Path::new(&one.source) == Path::new(&other.source)
+    one.has_source(&other.source)
         && are_nested(Path::new(&one.sub_path), Path::new(&other.sub_path))
         && one.excludes_one_offs()
         && other.excludes_one_offs()

@@ -16,7 +16,7 @@ pub(crate) fn sources(spec: Option<&TaskSpec>) -> impl Iterator<Item = &str> {
 
 /// Whether `source` is among the [`sources`].
 pub(crate) fn writes(spec: Option<&TaskSpec>, source: &str) -> bool {
-    mounts(spec).any(|it| it.source == source && is_data(it))
+    mounts(spec).any(|it| it.has_source(source) && is_data(it))
 }
 
 /// Whether `service` has got `source` since `former` lost it, and it had one writer until then.
@@ -24,10 +24,10 @@ pub(crate) fn takes_over(service: &Service, former: &Service, source: &str) -> b
     let had_one_writer = || {
         let last = (former.history.iter()).rfind(|it| writes(task_of(it), source));
         let spec = last.and_then(|it| it.spec.as_deref());
-        spec.is_some_and(|spec| shared_by_replicas(spec).all(|it| it.source != source))
+        spec.is_some_and(|spec| shared_by_replicas(spec).all(|it| !it.has_source(source)))
     };
     writes(service.task_spec(), source)
-        && !mounts(former.task_spec()).any(|it| it.source == source && it.is_written())
+        && !mounts(former.task_spec()).any(|it| it.has_source(source) && it.is_written())
         && had_one_writer()
         && changed_at(service, source) >= changed_at(former, source)
 }

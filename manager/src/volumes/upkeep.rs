@@ -6,15 +6,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use swarm_proto::level;
-use swarm_proto::v1::{
-    ClusterVolume, Node, StoreAction, Task, TaskState, VolumeBinding, VolumeScope,
-};
+use swarm_proto::v1::{ClusterVolume, Node, StoreAction, Task, TaskState, VolumeBinding};
 use swarm_store::{Event, State};
 
 use super::{bindings, directories, hostnames, record};
 use crate::leader::{Feed, LoopContext};
 use crate::orchestrator::view::{has_ended, is_live};
-use crate::scheduler::volume_affinity::{mounts_volume, returns_to, vacancies};
+use crate::scheduler::volume_affinity::{Affinities, mounts_volume};
 use crate::timing::{BATCH_DELAY, RETRY};
 
 /// Runs until the term ends.
@@ -57,7 +55,10 @@ fn is_relevant(event: &Event) -> bool {
         Event::Service {
             old: Some(old),
             new,
-        } => new.iter().all(|new| new.revision != old.revision),
+        } => {
+            new.iter().all(|new| new.revision != old.revision)
+                && old.container().is_some_and(|it| !it.mounts.is_empty())
+        }
         Event::ClusterVolume { new, .. } => new.iter().any(|it| it.is_directory()),
         _ => false,
     }
@@ -73,7 +74,7 @@ fn is_waiting(task: &Task) -> bool {
 /// Binds each slot that cannot take its data over yet, so that restores, moves, `prune` and `status`
 /// know that the data is needed. Without a service ID, a constraint can still send the slot elsewhere.
 fn bind_waiting(state: &State) -> Vec<StoreAction> {
-    let mut changed = BTreeMap::new();
+    let (mut changed, mut indexes) = (BTreeMap::new(), BTreeMap::new());
     let tasks = state
         .services()
         .flat_map(|it| state.tasks_of_service(&it.id));
@@ -82,13 +83,10 @@ fn bind_waiting(state: &State) -> Vec<StoreAction> {
             service_id: String::new(),
             ..bindings::of(task)
         };
-        if state
-            .volumes_of_service(&slot.service_name)
-            .any(|it| returns_to(state, task, it) && it.scope() == VolumeScope::Local)
-        {
-            continue;
-        }
-        for volume in vacancies::taken_over_by(state, task) {
+        let affinities = indexes
+            .entry(&task.service_id)
+            .or_insert_with(|| Affinities::of(state, task));
+        for volume in affinities.taken_over(task) {
             if bindings::bound(state, volume.name(), &slot, &volume.node_id).is_none() {
                 let record = changed.entry(&volume.id).or_insert_with(|| volume.clone());
                 bindings::add(state, record, slot.clone());
@@ -111,7 +109,7 @@ fn decide(state: &State) -> Vec<StoreAction> {
     }
     let known = state
         .volumes_after("")
-        .filter(|it| it.is_directory() || it.slot_hostnames.len() < it.bindings.len());
+        .filter(|it| it.is_directory() || hostnames::is_incomplete(it));
     let services = state.services().filter(|it| it.binds_directories);
     let tasks = services
         .flat_map(|it| state.tasks_of_service(&it.id))

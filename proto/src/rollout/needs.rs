@@ -201,7 +201,10 @@ fn needed<'a>(objects: &'a dyn Objects, service: &Service) -> Vec<&'a Service> {
             && other.labels().get(STACK_LABEL) == Some(stack)
             && !depends_on(other, service)
             && (depends_on(service, other)
-                || names(other, service).any(|name| mentions(service, name) || is_server()))
+                || calls(service, other)
+                || (names(other, service).next().is_some()
+                    && !calls(other, service)
+                    && is_server()))
     });
     others
 }
@@ -212,6 +215,11 @@ fn depends_on(service: &Service, other: &Service) -> bool {
         .iter()
         .flat_map(|it| &it.depends_on)
         .any(|it| it.service == other.name())
+}
+
+fn calls(client: &Service, service: &Service) -> bool {
+    names(service, client)
+        .any(|it| mentions(client, it) || mentions(client, &format!("tasks.{it}")))
 }
 
 /// Returns the names under which `client` resolves `service`.

@@ -21,6 +21,12 @@ pub fn record_name(source: String) -> String {
 }
 
 impl Mount {
+    /// Whether `source` names its volume or its path, in any spelling.
+    #[must_use]
+    pub fn has_source(&self, source: &str) -> bool {
+        Path::new(&self.source) == Path::new(source)
+    }
+
     /// Whether it is a writable bind mount that the user has not declared as shared.
     #[must_use]
     pub fn may_be_local_directory(&self) -> bool {

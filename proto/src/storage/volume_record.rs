@@ -256,6 +256,15 @@ impl Task {
             .map(record_name)
     }
 
+    /// Whether the task's slot is bound to the volume, and would mount it on `node`.
+    #[must_use]
+    pub fn is_held_by(&self, volume: &ClusterVolume, node: &Node) -> bool {
+        let mut names = self
+            .recorded_mounts()
+            .filter_map(|it| self.volume_name_on(it, node));
+        volume.is_bound_to(self.service_name(), self.slot) && names.any(|it| it == volume.name())
+    }
+
     /// Returns the name of the task's service; empty for an attachment.
     #[must_use]
     pub fn service_name(&self) -> &str {

@@ -10,6 +10,10 @@ use crate::support::Commands as _;
 const PROGRAM: &str = "hostname >>/data/log; trap exit TERM; sleep 9999 & wait";
 
 fn deploy(cluster: &Cluster, service: &str, source: &str, flags: &str) -> Result<String> {
+    cluster.script("h1", &deployment(service, source, flags))
+}
+
+fn deployment(service: &str, source: &str, flags: &str) -> String {
     let file = json!({
         "services": {service: {
             "image": "redis",
@@ -19,10 +23,7 @@ fn deploy(cluster: &Cluster, service: &str, source: &str, flags: &str) -> Result
         }},
         "volumes": {"rows": {}},
     });
-    cluster.script(
-        "h1",
-        &format!("swarm stack deploy --detach=false {flags} -c - app 2>&1 <<'END'\n{file}\nEND"),
-    )
+    format!("swarm stack deploy --detach=false {flags} -c - app 2>&1 <<'END'\n{file}\nEND\n")
 }
 
 /// Returns two nodes that both have `/run/data`, after `create` has placed its tasks on the worker.
@@ -81,6 +82,13 @@ fn a_database_in_a_bind_mount_waits_for_its_node_until_it_is_released() -> Resul
         "swarm backup --volumes /run/backups 2>&1 | grep '/run/data.* is not backed up'",
     )?;
     let release = "volume forget /run/data --node h2";
+    let (code, warning) = cluster.try_cli("h1", "node drain h2")?;
+    ensure!(
+        code == Some(0)
+            && warning.contains("app_renamed.1 keeps running")
+            && warning.contains(release),
+        "{warning}"
+    );
     for flag in ["--wait", "--detach=false", "--move-volumes"] {
         cluster.cli_fails("h1", &format!("node drain {flag} h2"), release)?;
     }
@@ -169,7 +177,7 @@ fn a_rename_without_prune_is_reported_as_two_writers() -> Result<()> {
         );
     }
     cluster.wait_output("h1", "status", "two-writers")?;
-    let former = cluster.cli("h1", "exec app_db hostname")?;
+    let former = cluster.script("h1", "swarm exec app_db hostname")?;
     let advice = format!("service update --hostname {former} app_renamed");
     let text = deploy(&cluster, "renamed", "rows", "--prune")?;
     ensure!(text.contains(&advice), "{text}");
@@ -183,6 +191,8 @@ fn a_rename_without_prune_is_reported_as_two_writers() -> Result<()> {
     );
     let running = cluster.cli("h1", "ps")?;
     ensure!(!running.contains("app_db"), "{running}");
+    deploy(&cluster, "db", "rows", "--prune")?;
+    assert_eq!(cluster.script("h1", "swarm exec app_db hostname")?, former);
     Ok(())
 }
 
@@ -215,9 +225,8 @@ fn a_renamed_service_does_not_start_in_the_empty_directory_of_a_replaced_host() 
     cluster.cli("h2", "leave")?;
     cluster.wait_script("h1", "swarm node rm h2")?;
     cluster.script("h2", &format!("rm -f /run/data/log; {join}"))?;
-    let result = format!("{:?}", deploy(&cluster, "renamed", "/run/data", ""));
-    ensure!(result.contains("/run/data is empty, but had"), "{result}");
-    Ok(())
+    let renamed = deployment("renamed", "/run/data", "");
+    cluster.script_fails("h1", &renamed, "/run/data is empty, but had")
 }
 
 #[test]
@@ -229,4 +238,37 @@ fn status_notes_that_a_second_replica_has_its_own_volume() -> Result<()> {
     cluster
         .script("h1", &format!("swarm service scale app_web=1; ! {note}"))
         .map(drop)
+}
+
+#[test]
+fn a_rename_without_prune_leaves_no_slot_in_an_empty_directory() -> Result<()> {
+    let cluster = on_worker(|it| deploy(it, "db", "/run/data", ""))?;
+    let text = deploy(&cluster, "renamed", "/run/data/", "")?;
+    ensure!(text.contains("both write to /run/data"), "{text}");
+    cluster.cli("h1", "service rm app_renamed")?;
+    deploy(&cluster, "renamed", "/run/data/", "--prune")?;
+    cluster.wait_script("h2", "[ $(wc -l </run/data/log) = 3 ]")?;
+    cluster.script("h1", "[ ! -e /run/data/log ]").map(drop)
+}
+
+#[test]
+fn a_node_that_lacks_another_bind_source_gets_no_slot_bound_to_it() -> Result<()> {
+    let cluster = on_worker(|cluster| {
+        for (name, data) in [("bound", "type=bind,src=/run/data"), ("named", "src=rows")] {
+            let mounts =
+                format!("--mount {data},dst=/data --mount type=bind,src=/run/conf,dst=/conf,ro");
+            cluster.script(
+                "h1",
+                &format!("touch /run/conf; swarm service create -d --name {name} {mounts} redis"),
+            )?;
+            cluster.wait_output(
+                "h1",
+                &format!("service ps --no-trunc {name}"),
+                "bind source path does not exist: /run/conf",
+            )?;
+        }
+        Ok(String::new())
+    })?;
+    cluster.wait_running("h1", "bound", 1)?;
+    cluster.wait_running("h1", "named", 1).map(drop)
 }

@@ -3,9 +3,12 @@
 //! It may wait without limit for a manager, a move, a plugin or a file system. It therefore holds no
 //! lock that other tasks need, and may be cancelled at any point.
 
+use std::path::Path;
+
 use swarm_engine::ContainerError;
 use swarm_engine::tasks::spec::{container_spec, image_volume_mount};
 use swarm_engine::tasks::volumes::make_source;
+use swarm_proto::docker_paths::is_socket;
 use swarm_proto::image_volumes;
 use swarm_proto::v1::{BindVolumeResponse, Mount, MountType, Reason, Task, Volume};
 use swarm_runtime::Fill;
@@ -59,6 +62,9 @@ pub(super) async fn mount_all(
             paths.len()
         )));
     }
+    if task.recorded_mounts().next().is_some() {
+        check_sources(deps, &spec.mounts, waiting).await?;
+    }
     let mut mounts = spec.mounts.clone();
     mounts.extend(paths.iter().map(|path| image_volume_mount(path)));
     let mut mounted = Mounted {
@@ -76,6 +82,33 @@ pub(super) async fn mount_all(
         })?;
     }
     Ok(mounted)
+}
+
+/// Fails for a missing bind source, before the slot is bound to a node where it cannot start. The runtime
+/// checks the sources that the node itself provides.
+async fn check_sources(
+    deps: &Deps,
+    mounts: &[Mount],
+    waiting: &Waiting,
+) -> Result<(), StepFailure> {
+    for mount in mounts
+        .iter()
+        .filter(|it| it.r#type() == MountType::Bind && !it.create_source)
+    {
+        let source = &mount.source;
+        if is_socket(source) || Path::new(source).starts_with(deps.data_dir.join("volumes")) {
+            continue;
+        }
+        let found = waiting.on(
+            format!("the mount source {source}"),
+            tokio::fs::try_exists(source),
+        );
+        if let Ok(false) = found.await {
+            let text = format!("bind source path does not exist: {source}");
+            return Err(StepFailure::new("create-failed", text));
+        }
+    }
+    Ok(())
 }
 
 impl Mounted {

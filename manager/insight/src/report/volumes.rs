@@ -278,8 +278,11 @@ fn empty_copies(state: &State, service: &Service, found: &mut Findings) {
         };
         // A new node may have the hostname of the removed one, so that `adopt` would choose the empty copy.
         let remedy = match is_gone {
+            true if volume.is_directory() => {
+                "to use that data, stop the service and copy the directory".to_owned()
+            }
             true => format!(
-                "to use the data, join the former {there} again, or restore a backup with `swarm volume restore --replace`"
+                "to use that data, restore a backup with `swarm volume restore --replace`, or join the former {there} again and adopt its volume"
             ),
             false => {
                 format!("to use that data, run `swarm volume adopt {name} {there} --from {host}`")

@@ -1,11 +1,13 @@
 //! Finds the data that a service has left to another, as in a rename.
 
+use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{ClusterVolume, Service, Task};
 use swarm_store::State;
 
 use super::{is_excluded, mounts, mounts_volume, next_task};
 use crate::orchestrator::view::is_lost;
+use crate::scheduler::filter::Needs;
 
 /// Returns the service of this name, unless it was removed or the slot no longer mounts the volume.
 pub(crate) fn user<'a>(
@@ -23,8 +25,19 @@ fn users<'a>(state: &'a State, volume: &ClusterVolume) -> impl Iterator<Item = &
     let all = volume
         .bindings
         .iter()
+        // A slot that still waits for a directory does not take it from the others.
+        .filter(|it| !volume.is_directory() || !it.service_id.is_empty())
         .filter_map(move |it| user(state, &it.service_name, it.slot, volume));
     all.filter(|it| !it.is_job())
+}
+
+/// Whether another service of the task's stack uses the directory. Within a stack, as in Compose, one
+/// path means the same data; unrelated services merely use equal paths.
+fn is_of_stack(state: &State, task: &Task, directory: &ClusterVolume) -> bool {
+    let stack = (task.service_annotations.as_ref()).and_then(|it| it.labels.get(STACK_LABEL));
+    stack.is_some()
+        && users(state, directory)
+            .any(|it| it.id != task.service_id && it.labels().get(STACK_LABEL) == stack)
 }
 
 /// Returns the local data that the same slot of another service has left to a replica. The replica
@@ -51,9 +64,9 @@ pub(crate) fn taken_over_by<'a>(state: &'a State, task: &Task) -> Vec<&'a Cluste
                 last_used.map(since_epoch),
             )
         })?;
-        // A new service joins the volume of a running one. Unrelated services use equal paths, though.
+        // A new service joins the volume of a running one.
         let is_meant = match best.is_directory() {
-            true => !is_used(best),
+            true => !is_used(best) || is_of_stack(state, task, best),
             false => is_used(best) || !named().any(is_used),
         };
         is_meant.then_some(best)
@@ -69,26 +82,39 @@ pub(crate) fn taken_over_by<'a>(state: &'a State, task: &Task) -> Vec<&'a Cluste
 /// Returns the volume of another service's slot, if no node that is up has one of its name. An empty
 /// copy would hide that data, and stand in the way of its restore.
 fn out_of_reach<'a>(state: &'a State, task: &Task, name: &str) -> Option<&'a ClusterVolume> {
-    let named = || state.volumes_named(name).map(|it| &**it);
-    let found = named().find(|volume| {
+    let named = || {
+        state
+            .volumes_named(name)
+            .map(|it| &**it)
+            .filter(|it| !it.missing)
+    };
+    let is_away = |it: &ClusterVolume| state.node(&it.node_id).is_none_or(|node| is_lost(node));
+    let found = named().filter(|volume| {
         volume.bindings.iter().any(|it| it.slot == task.slot)
-            && !volume.is_directory()
+            && (!volume.is_directory() || is_of_stack(state, task, volume))
             && mounts::is_local_for(task, volume)
             && !is_excluded(state, task, volume)
+            // Nothing tells whether constraints would have excluded a removed node.
+            && (state.node(&volume.node_id).is_some() || Needs::of(task).constraints.is_empty())
     });
-    found.filter(|_| named().all(|it| state.node(&it.node_id).is_none_or(|node| is_lost(node))))
+    found
+        .max_by_key(|it| it.created_beside.is_empty())
+        .filter(|_| named().all(is_away))
 }
 
-/// Returns the paths of the task's directories whose data awaits any slot. A job also joins the data
-/// of a service.
+/// Returns the paths of the task's directories whose data awaits any slot, or is its stack's. A job joins
+/// the data of any service.
 pub(crate) fn directories(state: &State, task: &Task) -> Vec<String> {
-    let is_vacant = |volume: &ClusterVolume| {
-        !volume.bindings.is_empty() && (task.run > 0 || users(state, volume).next().is_none())
+    let is_meant = |volume: &ClusterVolume| {
+        !volume.bindings.is_empty()
+            && (task.run > 0
+                || users(state, volume).next().is_none()
+                || is_of_stack(state, task, volume))
     };
     let paths = task
         .directories()
         .filter_map(|it| mounts::fixed_name(task, it));
     paths
-        .filter(|path| state.volumes_named(path).any(|it| is_vacant(it)))
+        .filter(|path| state.volumes_named(path).any(|it| is_meant(it)))
         .collect()
 }

@@ -252,3 +252,22 @@ fn a_starting_neighbour_with_a_health_check_excuses_a_crash() {
         .test = vec!["CMD".into()];
     assert!(is_excused(&stack));
 }
+
+#[test]
+fn a_broken_database_is_not_blamed_on_a_client_that_has_a_health_check() {
+    for host in ["db", "tasks.db"] {
+        let mut stack = chain(&["web", "db"]);
+        for spec in stack.services.iter_mut().flat_map(|it| &mut it.spec) {
+            spec.depends_on.clear();
+            let task = spec.task.as_mut().unwrap();
+            task.networks.push(Default::default());
+        }
+        let web = stack.services[0].spec.as_mut().unwrap().task.as_mut();
+        let web = web.unwrap().container.get_or_insert_default();
+        web.env.push(format!("DB_HOST={host}"));
+        web.healthcheck.get_or_insert_default().test = vec!["CMD".into()];
+        stack.crash("web", 115);
+        stack.crash("db", 115);
+        assert_eq!(stack.ask(0, 120).failure, "db: 0/1 db crashed");
+    }
+}
