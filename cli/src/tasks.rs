@@ -222,10 +222,8 @@ pub fn task_error(task: &Task) -> String {
         return status.err.clone();
     }
     let waiting = status.state() < TaskState::Running || task_state::is_terminal(status.state());
-    match &status.reason {
-        Some(reason) if waiting => reason.message.clone(),
-        _ => task.oom_report().unwrap_or_default(),
-    }
+    let reason = status.reason.as_ref().filter(|_| waiting);
+    (task.oom_report().or_else(|| Some(reason?.message.clone()))).unwrap_or_default()
 }
 
 /// Describes the remaining restart back-off of a task; empty if there is none.

@@ -1,7 +1,7 @@
 //! `swarm node restore`
 
 use serde_json::{Value, json};
-use swarm_proto::v1::{NodeRole, VolumeBinding};
+use swarm_proto::v1::{NodeRole, TaskState, VolumeBinding};
 
 use crate::backup::location::{self, Access};
 use crate::daemon::Daemon;
@@ -142,7 +142,8 @@ fn as_json(step: &Step<'_>) -> Option<Value> {
     }))
 }
 
-/// Returns the ID of the node that is meant. Its hostname may also be that of a new node.
+/// Returns the ID of the node that is meant. Its hostname may also be that of a new node, and of
+/// earlier ones that no task needs.
 async fn lost_node(daemon: &Daemon, name: &str) -> Result<String> {
     let nodes = inventory::nodes(daemon).await?;
     let volumes = inventory::volumes(daemon, Default::default()).await?;
@@ -152,9 +153,21 @@ async fn lost_node(daemon: &Daemon, name: &str) -> Result<String> {
         .map(|it| (&it.node_id, &*it.hostname));
     let mut named = Vec::from_iter(holders.chain(nodes.values().map(|it| (&it.id, it.hostname()))));
     named.retain(|(id, hostname)| inventory::refers_to_node(name, id, hostname));
+    let tasks = daemon.tasks(Default::default()).await?;
+    let is_needed = |id: &str| {
+        let mut waiting = tasks
+            .iter()
+            .filter(|it| is_wanted(it) && it.state() < TaskState::Running);
+        waiting.any(|task| {
+            volumes
+                .iter()
+                .any(|it| it.node_id == id && it.is_bound_to(task.service_name(), task.slot))
+        })
+    };
     let lost = named
         .iter()
-        .find(|(id, _)| nodes.get(*id).is_none_or(|it| !it.is_ready()));
+        .filter(|(id, _)| nodes.get(*id).is_none_or(|it| !it.is_ready()))
+        .min_by_key(|(id, _)| (!is_needed(id), !nodes.contains_key(*id)));
     match lost {
         Some((id, _)) => Ok((*id).clone()),
         None if named.is_empty() => Err(format!("node {name} not found").into()),

@@ -114,7 +114,7 @@ impl Control {
     }
 }
 
-/// Returns the warnings about concurrent writers, and about data that a move would leave behind.
+/// Returns the warnings about concurrent writers, and about data that a change or a move leaves behind.
 fn data_warnings(state: &State, service: &Service, images: &[ImageVolumes]) -> Vec<String> {
     let declared = |service: &Service| {
         let image = &service.container()?.image;
@@ -126,12 +126,9 @@ fn data_warnings(state: &State, service: &Service, images: &[ImageVolumes]) -> V
     };
     let (name, own) = (service.name(), declared(service));
     let mut all = overlap::warnings(state, service, own);
+    all.extend(warnings::replaced_volumes(state, service));
     if let Some(rival) = rivals::find(state, service, declared) {
-        all.push(format!(
-            "service {name}: {}: {}",
-            rival.text,
-            rivals::REMEDY
-        ));
+        all.push(format!("service {name}: {}: {}", rival.text, rival.remedy));
     }
     if let Some(text) = directories::left_behind(state, service, own.unwrap_or_default()) {
         let doubt = match own.is_none() && service.binds_directories {

@@ -86,9 +86,12 @@ fn earlier<'a>(state: &'a State, task: &Task, volume: &'a ClusterVolume) -> Opti
         slot != 0
             && (it.scope() == VolumeScope::Shared || (it.is_directory() && it.bindings.is_empty()))
     });
-    let here = state
-        .volumes_on_node(&task.node_id)
-        .filter(|it| mounts_volume(state, task, it));
+    let here = state.volumes_on_node(&task.node_id).filter(|it| {
+        mounts_volume(state, task, it)
+            || it
+                .host_path()
+                .is_some_and(|it| volume.host_path() == Some(it))
+    });
     let data = Vec::from_iter(
         [volume]
             .into_iter()
@@ -235,6 +238,34 @@ pub(super) fn learn(state: &State, volume: &mut ClusterVolume, copy: &ReportedCo
 /// gets no entry, so that it can still inherit the other's.
 fn is_intruder(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
     let has_entry = |service: &str| volume.slot_hostnames.contains_key(&key(service, task.slot));
-    let rival = || rivals::find(state, state.service(&task.service_id)?, |_| None);
-    !has_entry(task.service_name()) && rival().is_some_and(|it| has_entry(it.service.name()))
+    let service = state.service(&task.service_id);
+    !has_entry(task.service_name())
+        && (service.and_then(|it| rivals::suspect(state, it)))
+            .is_some_and(|it| has_entry(it.name()))
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::ObjectKind;
+    use swarm_store::testing::{create, remove};
+
+    use super::*;
+    use crate::volumes::testing::{World, advertise, copy, service, task};
+
+    #[test]
+    fn a_service_that_starts_at_the_same_time_as_the_former_one_can_inherit_its_hostname() {
+        let mut world = World::new();
+        world.write(["n1", "n2", "n3"].map(|it| advertise(it, level::DATA)));
+        for name in ["old", "new"] {
+            let service = service(name, "data");
+            let first = task(&format!("{name}1"), &service, 1, "n1");
+            world.write([create(service), create(first)]);
+            let bound = world.bind(&format!("{name}1"), Some(copy("a", "data")), false);
+            bound.unwrap();
+        }
+        let old = world.state.service_by_name("old").unwrap().id.clone();
+        world.write([remove(ObjectKind::Service, &old)]);
+        let (first, volume) = (world.state.task("new1").unwrap(), world.volume("a"));
+        assert_eq!(unused_by(&world.state, first, &volume), Some("old1"));
+    }
 }

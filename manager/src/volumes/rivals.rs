@@ -1,9 +1,12 @@
 //! Finds two services that both write to the same data at a `VOLUME` of their images, as after a
 //! rename that has not removed the former service.
 
+use std::cmp::max_by_key;
 use std::path::Path;
+use std::time::Duration;
 
 use swarm_proto::template::Input;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{Mount, Service, Task, TaskState, VolumeScope};
 use swarm_proto::writers::are_nested;
 use swarm_store::State;
@@ -12,9 +15,6 @@ use super::uses;
 use crate::orchestrator::view::is_live;
 use crate::scheduler::volume_affinity::next_task;
 
-/// The remedy for a [`Rival`].
-pub const REMEDY: &str = "remove the newer service; to rename one, then deploy with --prune; if both may write there at once, add the mount option `consistency=overlap`";
-
 /// Another service that writes to a service's data.
 #[derive(Debug)]
 pub struct Rival<'a> {
@@ -22,6 +22,8 @@ pub struct Rival<'a> {
     pub service: &'a Service,
     /// Describes the danger.
     pub text: String,
+    /// Says how to end it.
+    pub remedy: String,
 }
 
 /// Returns the first rival of `service`. `declared` gives the `VOLUME` paths of a service's image, if
@@ -52,12 +54,28 @@ pub fn find<'a, 'b>(
         }
     })?;
     let (name, Mount { source, target, .. }) = (other.name(), own);
+    let created_at = |it: &Service| {
+        it.meta
+            .and_then(|it| it.created_at)
+            .map_or(Duration::MAX, |at| since_epoch(&at))
+    };
+    let newer = max_by_key(other, service, |it| created_at(it)).name();
     Some(Rival {
+        remedy: format!(
+            "remove the newer service with `swarm service rm {newer}`; to rename one, then deploy with --prune; if both may write there at once, add the mount option `consistency=overlap`"
+        ),
         service: other,
         text: format!(
             "it and service {name} both write to {source} at the image's VOLUME {target}, which can corrupt a database"
         ),
     })
+}
+
+/// Returns a service that is a rival, or may turn out to be one once a task of `service` is ready.
+pub(super) fn suspect<'a>(state: &'a State, service: &'a Service) -> Option<&'a Service> {
+    let is_unknown = service.mount_facts(tasks(state, service)).is_none();
+    let alike = || sharing(state, service).find(|it| is_unknown && it.0.target == it.2.target);
+    (find(state, service, |_| None).map(|it| it.service)).or_else(|| Some(alike()?.1))
 }
 
 /// Returns each mount of `service` that another service can write to at the same time, with that

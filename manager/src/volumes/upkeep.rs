@@ -47,8 +47,9 @@ fn is_relevant(event: &Event) -> bool {
             old.as_ref().map(seen) != new.as_ref().map(seen)
         }
         Event::Task { old, new } => {
-            let has_facts =
-                |task: &Arc<Task>| task.binds_directories && task.mount_facts().is_some();
+            let has_facts = |task: &Arc<Task>| {
+                task.mount_facts().is_some() && task.recorded_mounts().next().is_some()
+            };
             old.iter().any(has_facts) != new.iter().any(has_facts)
                 || new.iter().any(|it| is_waiting(it))
         }

@@ -15,7 +15,7 @@ use swarm_store::{State, is_older_than};
 
 use super::{assignments, bindings, hostnames, options, record, uses};
 use crate::scheduler::volume_affinity::copies::is_lasting;
-use crate::scheduler::volume_affinity::{next_task, returns_to, vacancies};
+use crate::scheduler::volume_affinity::{mounts_volume, next_task, returns_to, vacancies};
 
 /// Maximum number of volume names and slots that are examined for one service.
 const SAMPLES_MAX: usize = 4096;
@@ -159,6 +159,39 @@ pub(crate) fn of_service(state: &State, service: &Service) -> Vec<String> {
     (warnings.take(LINES_MAX))
         .chain(hostnames.map(|(text, advice)| format!("{text}: {advice}")))
         .map(|warning| format!("service {}: {warning}", service.name()))
+        .collect()
+}
+
+/// Names each volume with data that the service's last task had where the next one gets other data, as
+/// after the volume was renamed.
+pub(crate) fn replaced_volumes(state: &State, service: &Service) -> Vec<String> {
+    let tasks = state.tasks_of_service(&service.id);
+    let Some(last) = tasks.max_by_key(|it| it.running_since.as_ref().map(since_epoch)) else {
+        return Vec::new();
+    };
+    let next = next_task(service, last.slot);
+    let describe = |old: &Mount| {
+        let name = last.volume_name_on(old, state.node(&last.node_id)?)?;
+        let volume = bindings::bound(state, &name, &bindings::of(last), &last.node_id)?;
+        let new = next.written_mounts().find(|it| it.target == old.target)?;
+        let is_kept = mounts_volume(state, &next, volume)
+            || new
+                .host_path()
+                .is_some_and(|it| volume.host_path() == Some(it));
+        (!is_kept).then(|| {
+            format!(
+                "service {}: {} gets {} at {}, and the data so far stays in volume {name} on {}: to keep using it, mount it again; in Compose, a volume's `name` selects it under any key",
+                service.name(),
+                bindings::of(last).slot_name(),
+                new.source,
+                new.target,
+                volume.hostname
+            )
+        })
+    };
+    last.named_volumes()
+        .filter_map(describe)
+        .take(LINES_MAX)
         .collect()
 }
 

@@ -58,7 +58,9 @@ impl Assessment {
 
     pub(super) fn of_task(phase: Phase, task: &Task) -> Self {
         let error = task.status.as_ref().map(|status| status.err.as_str());
-        let reason = task.reason().filter(|_| task.state() < TaskState::Running);
+        let reason = task
+            .reason()
+            .filter(|_| task.state() < TaskState::Running && task.bound_volume().is_none());
         let text = (error.filter(|error| !error.is_empty()))
             .or(reason.map(|reason| reason.message.as_str()))
             .unwrap_or(task_state::name(task.state()));

@@ -18,6 +18,10 @@ impl Listening {
     }
 }
 
+/// How long a service without a health check may still refuse requests after it has opened its ports,
+/// as PostgreSQL does while it recovers.
+const WARM_UP: Duration = Duration::from_secs(10);
+
 /// A needed service that did not accept connections when a task began.
 #[derive(Clone, Copy, Debug)]
 pub struct Excuse<'a> {
@@ -43,7 +47,7 @@ pub fn excuse<'a>(
     service: &'a Service,
     ended: &Task,
 ) -> Option<Excuse<'a>> {
-    Search::of(objects, service).excuse(service, began(ended)?, &|_| true)
+    Search::of(objects, service, WARM_UP).excuse(service, began(ended)?, &|_| true)
 }
 
 /// Like [`excuse`], for a hook. Its failure is final unless the other service was starting at that time,
@@ -54,7 +58,7 @@ pub fn excuse_of_hook<'a>(
     failed: &Task,
 ) -> Option<Excuse<'a>> {
     let was_there = |it: &&Task| is_wanted(it) && Some(created_at(it)) <= began(failed);
-    Search::of(objects, service).excuse(service, began(failed)?, &|tasks| {
+    Search::of(objects, service, Duration::ZERO).excuse(service, began(failed)?, &|tasks| {
         tasks.iter().any(was_there)
     })
 }
@@ -88,15 +92,18 @@ pub(super) fn suspect<'a>(
 /// Follows the needs of services.
 struct Search<'a> {
     objects: &'a dyn Objects,
+    /// As in [`WARM_UP`].
+    warm_up: Duration,
     /// Whether each service is starting. That is false while the search is within it, so that two cannot
     /// excuse each other.
     starting: BTreeMap<&'a str, bool>,
 }
 
 impl<'a> Search<'a> {
-    fn of(objects: &'a dyn Objects, service: &'a Service) -> Self {
+    fn of(objects: &'a dyn Objects, service: &'a Service, warm_up: Duration) -> Self {
         Self {
             objects,
+            warm_up,
             starting: BTreeMap::from([(service.id.as_str(), false)]),
         }
     }
@@ -112,7 +119,12 @@ impl<'a> Search<'a> {
             .into_iter()
             .filter_map(|other| {
                 let tasks = Some(self.objects.tasks_of(&other.id)).filter(|it| counts(it))?;
-                let lasts = match tasks.iter().filter_map(|it| ready_at(it)).min() {
+                let serves_at = |it: &&Task| {
+                    Some(
+                        ready_at(it)? + it.listening_since.map_or(Duration::ZERO, |_| self.warm_up),
+                    )
+                };
+                let lasts = match tasks.iter().filter_map(serves_at).min() {
                     Some(at) if at > began => false,
                     None if self.is_starting(other, &tasks) => true,
                     _ => return None,

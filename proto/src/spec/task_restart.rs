@@ -52,10 +52,13 @@ impl TaskStatus {
 }
 
 impl Task {
-    /// Describes the processes that the container has lost for lack of memory, while it runs on.
+    /// Describes the processes that the container has lost for lack of memory, unless that has failed the task.
     #[must_use]
     pub fn oom_report(&self) -> Option<String> {
-        match self.status.as_ref()?.oom_kills {
+        let status = self.status.as_ref()?;
+        let has_survived = status.state() == TaskState::Complete
+            && status.container.iter().any(|it| it.oom_killed);
+        match status.oom_kills.max(has_survived.into()) {
             0 => None,
             1 => Some("out of memory: the kernel has killed a process in the container".to_owned()),
             count => Some(format!(

@@ -2,9 +2,11 @@
 //!
 //! A local directory over a `VOLUME` of the image gets a volume record, whose name is its path.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::v1::{ClusterVolume, Mount, MountFacts, MountType, Service, Task};
+use crate::volume_record::is_built_in;
 
 /// Directories that unrelated services bind, often without `:ro`.
 const OF_HOST: [&str; 6] = ["/dev", "/etc", "/proc", "/sys", "/usr/share", "/var/log"];
@@ -20,7 +22,22 @@ pub fn record_name(source: String) -> String {
     }
 }
 
+/// Returns the directory that a volume with these options binds.
+fn device<'a>(driver: &str, options: &'a BTreeMap<String, String>) -> Option<&'a Path> {
+    let binds = (options.get("o")?.split(',')).any(|it| ["bind", "rbind"].contains(&it));
+    (binds && is_built_in(driver)).then_some(Path::new(options.get("device")?))
+}
+
 impl Mount {
+    /// Returns the path of a bind mount, or the one that the options of its volume bind.
+    #[must_use]
+    pub fn host_path(&self) -> Option<&Path> {
+        match self.r#type() {
+            MountType::Bind => Some(Path::new(&self.source)),
+            _ => device(&self.volume_driver, &self.volume_options),
+        }
+    }
+
     /// Whether `source` names its volume or its path, in any spelling.
     #[must_use]
     pub fn has_source(&self, source: &str) -> bool {
@@ -118,6 +135,16 @@ impl ClusterVolume {
     #[must_use]
     pub fn is_directory(&self) -> bool {
         self.name().starts_with('/')
+    }
+
+    /// Like [`Mount::host_path`].
+    #[must_use]
+    pub fn host_path(&self) -> Option<&Path> {
+        let details = self.details.as_ref()?;
+        match self.is_directory() {
+            true => Some(Path::new(&details.name)),
+            false => device(&details.driver, &details.options),
+        }
     }
 
     /// Says how the slots of a directory get to another node.

@@ -14,6 +14,7 @@ fn deploy(cluster: &Cluster, service: &str, source: &str, flags: &str) -> Result
 }
 
 fn deployment(service: &str, source: &str, flags: &str) -> String {
+    let at_path = json!({"driver_opts": {"type": "none", "o": "bind", "device": "/run/data"}});
     let file = json!({
         "services": {service: {
             "image": "redis",
@@ -21,7 +22,7 @@ fn deployment(service: &str, source: &str, flags: &str) -> String {
             "volumes": [format!("{source}:/data")],
             "deploy": {"update_config": {"monitor": "100ms"}},
         }},
-        "volumes": {"rows": {}},
+        "volumes": {"rows": {}, "other": {}, "first": at_path, "second": at_path},
     });
     format!("swarm stack deploy --detach=false {flags} -c - app 2>&1 <<'END'\n{file}\nEND\n")
 }
@@ -176,7 +177,7 @@ fn a_rename_without_prune_is_reported_as_two_writers() -> Result<()> {
             "{flags}: {text}"
         );
     }
-    cluster.wait_output("h1", "status", "two-writers")?;
+    cluster.wait_output("h1", "status", "`swarm service rm app_renamed`")?;
     let former = cluster.script("h1", "swarm exec app_db hostname")?;
     let advice = format!("service update --hostname {former} app_renamed");
     let text = deploy(&cluster, "renamed", "rows", "--prune")?;
@@ -271,4 +272,62 @@ fn a_node_that_lacks_another_bind_source_gets_no_slot_bound_to_it() -> Result<()
     })?;
     cluster.wait_running("h1", "bound", 1)?;
     cluster.wait_running("h1", "named", 1).map(drop)
+}
+
+#[test]
+fn a_slot_stays_with_a_directory_under_any_volume_name() -> Result<()> {
+    let cluster = on_worker(|it| deploy(it, "db", "first", ""))?;
+    for (tasks, source) in [(2, "second"), (3, "/run/data")] {
+        // Nothing else sends the task to the worker.
+        cluster.cli("h1", &format!("service create -d --name load{tasks} --constraint node.role==worker busybox sleep 9999"))?;
+        cluster.cli("h1", "stack rm --detach=false app")?;
+        deploy(&cluster, "db", source, "")?;
+        expect_log(&cluster, "app_db", tasks)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_renamed_volume_is_named_with_the_data_that_it_keeps() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    deploy(&cluster, "db", "rows", "")?;
+    for (flags, warns) in [("--dry-run", true), ("", true), ("", false)] {
+        let text = deploy(&cluster, "db", "other", flags)?;
+        ensure!(
+            text.contains("stays in volume app_rows on h1") == warns,
+            "{flags}: {text}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn advice_is_about_the_directory_that_a_task_needs() -> Result<()> {
+    let mut cluster = on_worker(|cluster| {
+        for name in ["a", "b", "c", "d"] {
+            cluster.script("h1", &format!("swarm service create --name {name} --update-monitor 1ms --init \
+                --mount type=bind,bind-create-src,src=/run/{name},dst=/data redis; [ {name} = c ] || swarm service rm {name}"))?;
+        }
+        cluster.script("h1", "swarm backup --volumes /run/backups")
+    })?;
+    let release = "`swarm volume forget /run/c --node h2`";
+    cluster.cli("h1", "node update --availability drain h2")?;
+    cluster.wait_output(
+        "h1",
+        "volume ls --all-nodes --format '{{.Name}} {{.State}}'",
+        "/run/c unused",
+    )?;
+    cluster.wait_output("h1", "status", "to keep the tasks there; to run its service on another node, scale it to 0, copy the bound directory /run/c ")?;
+
+    // The former node of the same hostname has only the directories of removed services.
+    let join = cluster.script("h1", "swarm join-token worker | grep SWMTKN")?;
+    cluster.script("h2", "touch /run/c/rows; swarm leave")?;
+    cluster.wait_script("h1", "swarm node rm h2")?;
+    cluster.script("h2", &join)?;
+    cluster.wait_running("h1", "c", 1)?;
+    cluster.kill("h2")?;
+    cluster.wait_ready_nodes("h1", 1)?;
+    cluster.wait_output("h1", "service ps --no-trunc c", "its volumes are on h2")?;
+    cluster.wait_output("h1", "status", release)?;
+    cluster.script_fails("h1", "swarm node restore -y h2 /run/backups", release)
 }

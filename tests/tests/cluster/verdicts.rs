@@ -158,6 +158,21 @@ fn killed_processes_are_reported() -> Result<()> {
 }
 
 #[test]
+fn a_kill_for_memory_is_reported_for_a_job_that_succeeds() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let create = "service create --name job --mode replicated-job --limit-memory 32m busybox sh -c 'tail /dev/zero | cat'";
+    cluster.cli("h1", create)?;
+    for command in [
+        "status",
+        "service ps --no-trunc job",
+        "events --since 1h --until 0s",
+    ] {
+        cluster.wait_output("h1", command, "the kernel has killed a process")?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_forced_run_of_a_scheduled_job_is_awaited() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     cluster.cli("h1", "service create --name job --mode replicated-job --schedule '0 0 29 2 *' --restart-condition none busybox sh -c 'sleep 2; exit 4'")?;

@@ -245,7 +245,9 @@ fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
     if old.state() != new.state() {
         let word = task_state::name(new.state()).to_owned();
         let detail = match task_state::is_terminal(new.state()) {
-            true if new.state() != swarm_proto::v1::TaskState::Shutdown => ending(new).1,
+            true if new.state() != swarm_proto::v1::TaskState::Shutdown => {
+                new.oom_report().unwrap_or_else(|| ending(new).1)
+            }
             true => (new.reason().filter(|it| it.code == KILLED_AFTER_GRACE))
                 .map(|it| it.message.clone())
                 .unwrap_or_default(),

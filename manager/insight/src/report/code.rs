@@ -131,7 +131,7 @@ codes! {
     HostnameChanged = "hostname-changed", Note;
     /// A task that moves would leave the data of a bind mount behind; a warning over a `VOLUME`.
     BindLeftBehind = "bind-left-behind", Note;
-    /// The kernel has killed a process of a running container for lack of memory; a note after an hour.
+    /// The kernel has killed a process of a running or completed task for lack of memory; a note after an hour.
     OomKill = "oom-kill", Warning;
     /// The service's last task to stop was killed after its grace period, within the past day.
     KilledAfterGrace = "killed-after-grace", Note;

@@ -36,8 +36,13 @@ fn latest<'a>(
 }
 
 fn for_memory(view: &View<'_>, service: &Service, found: &mut Findings) -> Option<()> {
+    let run = service.current_run().map_or(0, |it| it.number);
     let task = latest(view, service, |it| {
-        it.desired_state() == TaskState::Running && it.oom_report().is_some()
+        let is_current = it.desired_state() == TaskState::Running
+            || (it.state() == TaskState::Complete
+                && it.run == run
+                && it.spec_version == service.spec_version);
+        is_current && it.oom_report().is_some()
     })?;
     let text = format!(
         "{}: {}",

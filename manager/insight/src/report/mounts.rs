@@ -28,7 +28,7 @@ pub(super) fn check(state: &State, found: &mut Findings) {
                 Code::TwoWriters,
                 objects::service(service),
                 rival.text,
-                rivals::REMEDY,
+                rival.remedy,
             );
             found[finding].affects(objects::service(rival.service));
         }

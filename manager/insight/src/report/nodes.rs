@@ -182,7 +182,19 @@ fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
         false => String::new(),
     };
     let remove = format!("remove the node with {demote}`swarm node rm {reference}`");
-    let needed: Vec<_> = volumes::needed_on(state, &node.id).collect();
+    let mut needed: Vec<_> = volumes::needed_on(state, &node.id).collect();
+    needed.retain(|it| !it.is_directory() || volumes::has_user(state, it));
+    needed.sort_by_key(|it| !volumes::has_user(state, it));
+    let directories = needed.iter().filter(|it| it.is_directory());
+    let paths = Vec::from_iter(directories.skip(1).map(|it| it.name().to_owned()));
+    let release = |first: &ClusterVolume| match paths.is_empty() {
+        true => first.release_advice(),
+        false => format!(
+            "{}; likewise for {}",
+            first.release_advice(),
+            display::short_list(&paths, NAMES_SHOWN)
+        ),
+    };
     // A superseded copy is the remedy that the user is least likely to know of.
     let Some(example) = needed
         .iter()
@@ -191,10 +203,7 @@ fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
         return remove;
     };
     if needed.iter().all(|it| it.is_directory()) {
-        return format!(
-            "take these steps: (1) {}; (2) {remove}",
-            example.release_advice()
-        );
+        return format!("take these steps: (1) {}; (2) {remove}", release(example));
     }
     let bound = needed.iter().find(|it| it.is_directory());
     let bound = bound
@@ -202,7 +211,7 @@ fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
             format!(
                 "; no backup has the bind mount {}: {}",
                 it.name(),
-                it.release_advice()
+                release(it)
             )
         })
         .unwrap_or_default();
@@ -305,7 +314,7 @@ pub(super) fn move_advice(state: &State, node: &Node) -> String {
             .to_owned();
     }
     let name = node.hostname();
-    let is_used = |it: &&ClusterVolume| it.is_directory() && it.details.iter().any(|it| it.in_use);
+    let is_used = |it: &&ClusterVolume| it.is_directory() && volumes::has_user(state, it);
     if let Some(directory) = volumes::needed_on(state, &node.id).find(is_used) {
         return format!(
             "run `swarm node update --availability active {name}` to keep the tasks there; {}",

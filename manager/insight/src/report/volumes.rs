@@ -29,6 +29,14 @@ pub(super) fn needed_on<'a>(
     volumes.filter(|volume| volume.scope() == VolumeScope::Local && !volume.bindings.is_empty())
 }
 
+/// Whether a slot of an existing service returns to the volume.
+pub(super) fn has_user(state: &State, volume: &ClusterVolume) -> bool {
+    volume.bindings.iter().any(|slot| {
+        let service = state.service_by_name(&slot.service_name);
+        service.is_some_and(|it| returns_to(state, &next_task(it, slot.slot), volume))
+    })
+}
+
 /// Lists the ways to replace a volume whose data is out of reach, without starting empty.
 pub(super) fn replace_advice(state: &State, volume: &ClusterVolume) -> String {
     if volume.is_directory() {
@@ -221,13 +229,16 @@ fn diverged_copies(state: &State, service: &Service, found: &mut Findings) {
 }
 
 /// Whether `idle` is available and without slots, while its former slots use another volume, or
-/// slots use a restored or revived copy of it.
+/// slots use a restored or revived copy of it or of its origin.
 fn has_diverged(state: &State, idle: &ClusterVolume, used: &ClusterVolume) -> bool {
     let (Some(old), Some(new)) = (&idle.details, &used.details) else {
         return false;
     };
     // Moving and reviving a volume keep its time of creation.
-    let is_related = used.ancestry().includes(&idle.id, 0)
+    let ancestry = used.ancestry();
+    let is_related = ancestry.includes(&idle.id, 0)
+        || (old.last_used_at.is_some()
+            && (idle.ancestry().ancestors.iter()).any(|it| ancestry.includes(&it.volume_id, 0)))
         || (idle.former_slots.iter()).any(|slot| used.binding(slot).is_some())
         || (old.created_at.is_some() && old.created_at == new.created_at);
     is_related

@@ -162,7 +162,11 @@ mod tests {
         let (mut restored, mut revived) = (unrelated.clone(), unrelated.clone());
         restored.details.get_or_insert_default().restored_from = returned.id.clone();
         revived.details.clone_from(&returned.details);
-        for copy in [restored, revived] {
+        let details = returned.details.get_or_insert_default();
+        (details.restored_from, details.last_used_at) = ("origin".to_owned(), details.created_at);
+        let mut sibling = unrelated.clone();
+        sibling.details.get_or_insert_default().restored_from = "origin".to_owned();
+        for copy in [restored, revived, sibling] {
             let state = state_with([returned.clone(), copy]);
             assert!(findings(&state, Severity::Warning).contains("h1 has a diverged copy"));
             assert!(!why(&state, ObjectKind::Service, "db").well);

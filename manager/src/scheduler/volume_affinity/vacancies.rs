@@ -2,7 +2,7 @@
 
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{ClusterVolume, Service, Task};
+use swarm_proto::v1::{ClusterVolume, Mount, Service, Task};
 use swarm_store::State;
 
 use super::{is_excluded, mounts, mounts_volume, next_task};
@@ -53,8 +53,8 @@ pub(crate) fn taken_over_by<'a>(state: &'a State, task: &Task) -> Vec<&'a Cluste
             && !is_excluded(state, task, volume)
     };
     let is_used = |volume| users(state, volume).any(|it| it.id != task.service_id);
-    let choose = |name: &str| {
-        let named = || state.volumes_named(name).map(|it| &**it);
+    let choose = |candidates: &[&'a ClusterVolume]| {
+        let named = || candidates.iter().copied();
         let best = named().filter(|it| is_left(it)).max_by_key(|it| {
             let last_used = it.details.as_ref().and_then(|it| it.last_used_at.as_ref());
             (
@@ -71,12 +71,23 @@ pub(crate) fn taken_over_by<'a>(state: &'a State, task: &Task) -> Vec<&'a Cluste
         };
         is_meant.then_some(best)
     };
-    let names = task
-        .recorded_mounts()
-        .filter_map(|it| mounts::fixed_name(task, it));
-    names
-        .filter_map(|name| choose(&name).or_else(|| out_of_reach(state, task, &name)))
-        .collect()
+    let find = |mount| {
+        let name = mounts::fixed_name(task, mount)?;
+        choose(&copies_of(state, mount, &name)).or_else(|| out_of_reach(state, task, &name))
+    };
+    task.recorded_mounts().filter_map(find).collect()
+}
+
+/// Returns the volumes called `name`, or else those that bind the mount's directory under another name.
+fn copies_of<'a>(state: &'a State, mount: &Mount, name: &str) -> Vec<&'a ClusterVolume> {
+    let named = Vec::from_iter(state.volumes_named(name).map(|it| &**it));
+    match mount.host_path() {
+        Some(path) if named.is_empty() && mounts::may_be_local(mount) => {
+            let all = state.volumes_after("").map(|it| &**it);
+            all.filter(|it| it.host_path() == Some(path)).collect()
+        }
+        _ => named,
+    }
 }
 
 /// Returns the volume of another service's slot, if no node that is up has one of its name. An empty

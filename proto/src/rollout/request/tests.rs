@@ -118,6 +118,9 @@ fn only_an_attempt_that_began_after_its_dependency_listened_fails_a_stack() {
     }
     stack.crash("worker", 128);
     assert_eq!(stack.ask(0, 130).verdict(), RunVerdict::Undecided);
+    // A database may recover with its port open.
+    stack.crash("api", 133);
+    assert_eq!(stack.ask(0, 135).verdict(), RunVerdict::Undecided);
     stack.crash("api", 135);
     assert_eq!(stack.ask(0, 140).failure, "api: 0/1 api crashed");
     stack.crash("api", 115);

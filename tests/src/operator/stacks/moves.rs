@@ -73,7 +73,7 @@ pub(super) fn drain(world: &World, rng: &mut StdRng) -> Result<()> {
                 }
             }),
     };
-    let activated = world.insist(CONSOLE, &format!("for id in $(swarm node ls -q -f name={host}); do swarm node update --availability active $id; done"));
+    let activated = world.insist(CONSOLE, &format!("ids=$(swarm node ls -q -f name={host}); for id in $ids; do swarm node update --availability active $id; done"));
     unless_immovable(drained).and(activated).map(drop)
 }
 

@@ -202,7 +202,7 @@ fn deploy_again(world: &World) -> Result<()> {
     let wanted = world.wanted();
     let script = format!(
         "stacks=$(swarm stack ls --format '{{{{.Name}}}}'); for stack in $stacks; do [ $stack = {} ] || swarm stack rm $stack; done
-        for id in $(swarm node ls -q); do swarm node update --availability active $id >/dev/null; done; {}",
+        ids=$(swarm node ls -q); for id in $ids; do swarm node update --availability active $id >/dev/null; done; {}",
         wanted.stack(),
         world.deployment(&wanted, "--prune --detach=false --timeout 40s")?
     );
@@ -289,6 +289,11 @@ fn account_for(
                     && names(&it["Text"].to_string())
             })
     };
+    let is_superseded = |copy: &Copy| {
+        let parts = [&copy.name, copy.host, "superseded"];
+        copy.name.contains("superseded")
+            || (listed.lines()).any(|it| parts.iter().all(|part| it.contains(part)))
+    };
     Ok(absent.iter().find_map(|(index, record)| {
         let holders = Vec::from_iter(copies.iter().filter(|it| it.records.contains(*record)));
         let is_unsaved = saved.is_some_and(|it| *index >= it);
@@ -311,12 +316,7 @@ fn account_for(
             }
             Some(_) if holders.iter().any(|it| is_named(it)) => None,
             Some(Copy { host, name, .. }) => {
-                let is_superseded = listed.lines().any(|it| {
-                    [name, *host, "superseded"]
-                        .iter()
-                        .all(|part| it.contains(part))
-                }) || name.contains("superseded");
-                let rule = if is_unsaved && is_superseded {
+                let rule = if is_unsaved && holders.iter().all(|it| is_superseded(it)) {
                     Rule::PassedOver
                 } else {
                     Rule::Unnamed
