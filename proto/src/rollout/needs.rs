@@ -22,6 +22,9 @@ impl Listening {
 /// as PostgreSQL does while it recovers.
 const WARM_UP: Duration = Duration::from_secs(10);
 
+/// The same for any other. A start is recorded late, and other nodes learn of a new backend late.
+const LAG: Duration = Duration::from_secs(2);
+
 /// A needed service that did not accept connections when a task began.
 #[derive(Clone, Copy, Debug)]
 pub struct Excuse<'a> {
@@ -121,7 +124,9 @@ impl<'a> Search<'a> {
                 let tasks = Some(self.objects.tasks_of(&other.id)).filter(|it| counts(it))?;
                 let serves_at = |it: &&Task| {
                     Some(
-                        ready_at(it)? + it.listening_since.map_or(Duration::ZERO, |_| self.warm_up),
+                        ready_at(it)?
+                            + it.listening_since
+                                .map_or(LAG.min(self.warm_up), |_| self.warm_up),
                     )
                 };
                 let lasts = match tasks.iter().filter_map(serves_at).min() {

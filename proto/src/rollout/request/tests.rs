@@ -126,6 +126,9 @@ fn only_an_attempt_that_began_after_its_dependency_listened_fails_a_stack() {
     stack.crash("api", 115);
     stack.listen(Listening::Unknown, 0);
     assert_eq!(stack.ask(0, 300).verdict(), RunVerdict::Fails);
+    // This attempt may have begun just before the database was ready.
+    stack.crash("api", 101);
+    assert_eq!(stack.ask(0, 300).verdict(), RunVerdict::Undecided);
 }
 
 #[test]

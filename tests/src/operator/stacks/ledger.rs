@@ -42,12 +42,14 @@ pub(super) fn read(path: &Path) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
 }
 
-/// Returns the records in a slot's data with which a task went on after another task had written.
+/// Returns the records in a slot's data with which a task went on after another task had written. A
+/// first record begins a new run: a restored state may start a task again.
 pub(super) fn late_records(data: &str) -> Vec<&str> {
     let (mut seen, mut current) = (HashSet::new(), None);
     let late = data.lines().filter_map(|record| {
-        let task = record.split_once(' ')?.0;
-        (current.replace(task) != Some(task) && !seen.insert(task)).then_some(record)
+        let (task, number) = record.split_once(' ')?;
+        (current.replace(task) != Some(task) && !seen.insert(task) && number != "1")
+            .then_some(record)
     });
     late.collect()
 }
@@ -75,6 +77,7 @@ mod tests {
     fn a_record_is_late_only_after_another_task_has_written() {
         assert!(late_records("\na 1\n\0\0\na 2\n\nb 1\nb 2").is_empty());
         assert_eq!(late_records("a 1\nb 1\na 2\nb 2\nb 3"), ["a 2", "b 2"]);
+        assert_eq!(late_records("a 1\nb 1\na 1\na 2\nb 2"), ["b 2"]);
     }
 
     #[test]

@@ -14,6 +14,7 @@ use swarm_lab::{Lab, LabConfig, wait_until};
 
 use super::application::{Application, store_of};
 use super::ledger::{Ledger, Marks};
+use super::violation::Rule;
 use crate::cluster::WAIT_TIMEOUT;
 use crate::operator::site::{CONSOLE, DIAGNOSIS, Site, with_prelude};
 
@@ -147,7 +148,9 @@ impl World {
         change: fn(&mut Lab, &str) -> Result<()>,
     ) -> Result<()> {
         let _ = writeln!(self.transcript.lock(), "# {what} {host}");
-        change(&mut Lab::open()?, host)
+        let changed = change(&mut Lab::open()?, host);
+        // No other operation excuses that, as it does the failure of a command.
+        Ok(changed.map_err(|error| Rule::Stuck.broken(format!("{what} {host}: {error:#}")))?)
     }
 
     /// Runs a script on a host, and returns its output. Both streams are in the transcript and in an error.
