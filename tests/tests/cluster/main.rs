@@ -18,6 +18,7 @@ mod cp;
 mod dashboard;
 mod data_compatibility;
 mod data_directory;
+mod databases;
 mod deletion;
 mod deployments;
 mod diagnostics;
