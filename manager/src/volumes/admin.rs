@@ -43,7 +43,7 @@ pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adopt
         return Err(Status::failed_precondition(message));
     }
     let mut slots = chosen_slots(state, request, target)?;
-    slots.extend(under_former_names(state, &slots, target));
+    slots.extend(followers(state, &slots, target));
     let mut adoption = Adoption {
         id: target.id.clone(),
         ..Adoption::default()
@@ -88,13 +88,9 @@ pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adopt
     Ok(adoption)
 }
 
-/// Returns the bindings that these slots had before a rename. They go along, so that a rollback of the
-/// rename does not return to the replaced volume.
-fn under_former_names(
-    state: &State,
-    slots: &[VolumeBinding],
-    target: &ClusterVolume,
-) -> Vec<VolumeBinding> {
+/// Returns the bindings that go along with these slots: theirs from before a rename, so that its rollback
+/// does not return to the replaced volume, and those of slots that have only waited for that volume.
+fn followers(state: &State, slots: &[VolumeBinding], target: &ClusterVolume) -> Vec<VolumeBinding> {
     let replaced = state
         .volumes_named(target.name())
         .filter(|it| it.id != target.id);
@@ -105,7 +101,8 @@ fn under_former_names(
                     .iter()
                     .any(|it| it.slot == old.slot && volume.is_bound_to(&it.service_name, it.slot))
                 && follows(state, volume, &old.claimed(), target)
-                && vacancies::user(state, &old.service_name, old.slot, volume).is_none()
+                && (old.service_id.is_empty()
+                    || vacancies::user(state, &old.service_name, old.slot, volume).is_none())
         })
     });
     former.cloned().collect()
@@ -247,7 +244,7 @@ fn check_not_moving(state: &State, volume: &ClusterVolume) -> Result<(), Status>
 #[cfg(test)]
 mod tests {
     use swarm_proto::v1::{NodeState, ObjectKind};
-    use swarm_store::testing::{create, observe, remove};
+    use swarm_store::testing::{create, observe, remove, update};
 
     use super::*;
     use crate::volumes::testing::{World, copy, host, service, task, with};
@@ -285,6 +282,27 @@ mod tests {
         assert!(world.volume("b").is_bound_to("db", 1));
         assert_eq!(world.volume("a").bindings, []);
         assert_eq!(adopt_on(&world, "n2").unwrap().actions, []);
+    }
+
+    #[test]
+    fn a_slot_that_has_begun_to_wait_during_a_restore_gets_the_restored_volume() {
+        let mut world = World::with_database();
+        let mut lost = world.volume("a");
+        let restored_slots = Vec::from_iter(lost.bindings.iter().map(VolumeBinding::claimed));
+        lost.bindings.push(VolumeBinding {
+            service_name: "reader".to_owned(),
+            slot: 1,
+            ..VolumeBinding::default()
+        });
+        world.write([create(service("reader", "data")), update(lost)]);
+        world.report("n2", [copy("b", "data")]);
+        let request = AdoptVolumeRequest {
+            volume: Some(data_on("n2")),
+            slots: restored_slots,
+            ..AdoptVolumeRequest::default()
+        };
+        world.write(adopt(&world.state, &request).unwrap().actions);
+        assert!(world.volume("b").is_bound_to("reader", 1));
     }
 
     #[test]
