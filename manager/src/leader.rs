@@ -366,24 +366,27 @@ async fn watch_leadership(
     cancel: CancellationToken,
 ) {
     let mut leadership = consensus.leadership();
-    let mut going_on = Vec::new();
+    let (mut going_on, mut last_led) = (Vec::new(), None);
     while !cancel.is_cancelled() {
         let (term, leads) = {
             let now = leadership.borrow_and_update();
             (now.term, now.is_leader)
         };
-        let running = leads.then(|| {
-            start_term(
-                LoopContext {
-                    consensus: consensus.clone(),
-                    term,
-                    node_id: node_id.clone(),
-                    clock: clock.clone(),
-                    cancel: cancel.child_token(),
-                },
-                &loops,
-            )
-        });
+        let context = LoopContext {
+            consensus: consensus.clone(),
+            term,
+            node_id: node_id.clone(),
+            clock: clock.clone(),
+            cancel: cancel.child_token(),
+        };
+        // The quorum has returned within one term. The loops must see what they proposed before they
+        // stopped, or they would propose it again.
+        if leads && last_led.replace(term) == Some(term) {
+            let _ = cancel
+                .run_until_cancelled(context.propose(Vec::new()))
+                .await;
+        }
+        let running = leads.then(|| start_term(context, &loops));
         let changed = leadership.wait_for(|now| (now.term, now.is_leader) != (term, leads));
         let closed = tokio::select! {
             () = cancel.cancelled() => false,

@@ -120,6 +120,32 @@ async fn loops_run_in_each_term_that_is_led_and_are_joined_after_it() {
     assert_eq!(alive.load(Ordering::SeqCst), 0);
 }
 
+#[tokio::test(start_paused = true)]
+async fn loops_that_resume_within_a_term_start_behind_a_new_entry() {
+    let consensus = LocalConsensus::new();
+    let (starts, mut seen) = watch::channel(None);
+    let report = LeaderLoop::new("report", move |context: LoopContext| {
+        let starts = starts.clone();
+        async move {
+            starts.send_replace(Some(context.consensus.store().state().index()));
+            context.cancel.cancelled().await;
+            starts.send_replace(None);
+        }
+    });
+    let leader = Leader::start(
+        consensus.clone(),
+        "local".into(),
+        test_clock(),
+        vec![report],
+    );
+    let first = *seen.wait_for(Option::is_some).await.unwrap();
+    lead(&consensus, 1, false);
+    seen.wait_for(Option::is_none).await.unwrap();
+    lead(&consensus, 1, true);
+    assert!(*seen.wait_for(Option::is_some).await.unwrap() > first);
+    leader.stop().await;
+}
+
 #[tokio::test]
 async fn a_lagging_feed_returns_the_state_difference() {
     let consensus = LocalConsensus::new();

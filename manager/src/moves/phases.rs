@@ -223,7 +223,7 @@ fn is_in_use(state: &State, moving: &VolumeMove) -> bool {
     tasks.any(|task| is_user(state, moving, task))
 }
 
-/// Whether a task on the source mounts one of the move's volumes.
+/// Whether a task mounts one of the move's volumes.
 pub(super) fn is_user(state: &State, moving: &VolumeMove, task: &Task) -> bool {
     volumes(state, moving).any(|volume| mounts_volume(state, task, volume))
 }

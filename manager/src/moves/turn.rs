@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_proto::actions::update;
-use swarm_proto::v1::{Task, VolumeMove};
+use swarm_proto::v1::{Task, TaskState, VolumeMove};
 use swarm_store::State;
 
 use super::phases;
@@ -43,9 +43,17 @@ impl<'a> Turns<'a> {
         if serving.keys().any(|id| self.admitted.contains(id)) {
             return None;
         }
+        let awaits_move = |task: &Task| {
+            task.node_id == moving.target
+                && task.state() < TaskState::Running
+                && phases::is_user(state, moving, task)
+        };
         let refusal = serving.iter().find_map(|(id, tasks)| {
             let service = state.service(id)?;
-            Some((service, may_stop(state, service, tasks, self.now).err()?))
+            Some((
+                service,
+                may_stop(state, service, tasks, awaits_move, self.now).err()?,
+            ))
         });
         let Some((service, wait)) = refusal else {
             self.admitted.extend(serving.into_keys());

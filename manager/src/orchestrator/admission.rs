@@ -23,11 +23,13 @@ pub(crate) struct Wait {
 }
 
 /// Checks that the service's parallelism, delay and failure action allow `tasks` to stop. Tasks that must
-/// stop together may exceed the parallelism if no other slot is being replaced.
+/// stop together may exceed the parallelism if no other slot is being replaced. A task that
+/// `awaits_move` cannot become healthy first, so its slot does not count.
 pub(crate) fn may_stop(
     state: &State,
     service: &Arc<Service>,
     tasks: &[&Task],
+    awaits_move: impl Fn(&Task) -> bool,
     now: Duration,
 ) -> Result<(), Wait> {
     // The pass only classifies the slots. Its actions are discarded.
@@ -53,7 +55,14 @@ pub(crate) fn may_stop(
         // A drained task serves on while its successor waits for the volumes.
         let serves =
             slot.dirty.is_some_and(|task| is_good(task)) && slot.without_node(state).is_some();
-        !serves && (slot.is_in_progress() || slot.dirty.is_some_and(|task| !is_good(task)))
+        let waits = slot
+            .clean
+            .iter()
+            .chain(&slot.dirty)
+            .any(|task| awaits_move(task));
+        !serves
+            && !waits
+            && (slot.is_in_progress() || slot.dirty.is_some_and(|task| !is_good(task)))
     });
     let name = service.name();
     let message = if obstacles.is_paused {

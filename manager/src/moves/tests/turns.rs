@@ -121,3 +121,15 @@ fn slots_without_running_tasks_move_at_once_and_spread() {
         assert_eq!(targets, ["n1", "n2", "n3"]);
     }
 }
+
+#[test]
+fn a_replica_that_waits_for_the_volume_on_the_target_does_not_hold_its_move() {
+    let mut world = TestCluster::gathered(2, 1, &["data"]);
+    world.scale("kv", 2);
+    world.managers();
+    assert_eq!(world.state.tasks_on_node("n1").count(), 1);
+    let id = start(&mut world, "n1").unwrap();
+    send(&mut world, &id, &Update::CaughtUp(true)).unwrap();
+    world.managers();
+    assert!(get(&world, &id).stops_tasks(), "{:?}", get(&world, &id));
+}
