@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::io;
+use std::mem::take;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -74,6 +75,35 @@ struct State {
     next_file: u64,
     databases: BTreeMap<PathBuf, Trees>,
     synced: u64,
+}
+
+impl State {
+    /// Renames a directory. Like its creation and removal, that is durable at once.
+    fn move_dir(&mut self, from: &Path, to: &Path) {
+        fn rekey<T>(all: &mut BTreeMap<PathBuf, T>, moved: impl Fn(PathBuf) -> PathBuf) {
+            *all = take(all)
+                .into_iter()
+                .map(|it| (moved(it.0), it.1))
+                .collect();
+        }
+        let moved = |path: PathBuf| match path.strip_prefix(from) {
+            Ok(rest) => to.join(rest),
+            Err(_) => path,
+        };
+        self.dirs = take(&mut self.dirs).into_iter().map(moved).collect();
+        rekey(&mut self.names, moved);
+        rekey(&mut self.durable_names, moved);
+        rekey(&mut self.databases, moved);
+        for change in &mut self.dir_changes {
+            *change = match change.clone() {
+                DirChange::Link(path, file) => DirChange::Link(moved(path), file),
+                DirChange::Unlink(path) => DirChange::Unlink(moved(path)),
+                DirChange::Rename(old, new, file) => {
+                    DirChange::Rename(moved(old), moved(new), file)
+                }
+            };
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -332,6 +362,10 @@ impl Disk for MemoryDisk {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.faults.write(to)?;
         let mut state = self.state.lock();
+        if state.dirs.contains(from) {
+            state.move_dir(from, to);
+            return Ok(());
+        }
         let file = state.names.remove(from).ok_or_else(|| not_found(from))?;
         state.names.insert(to.to_owned(), file);
         let change = DirChange::Rename(from.to_owned(), to.to_owned(), file);

@@ -301,6 +301,11 @@ fn expected_watch(event: &Event) -> Option<(i32, String, u64)> {
     (!is_hidden).then(|| (action as i32, event.id().to_owned(), object.version()))
 }
 
+/// Returns the index of the last entry that the checker has seen.
+pub fn last_entry() -> u64 {
+    with(|checker| checker.reference_log.last_key_value().map_or(0, |it| *it.0))
+}
+
 /// Checks that a watch at index `from` received the next entry, `index`, and all of its events.
 /// Returns `None` if `index` is not an entry with visible events.
 pub fn watched(from: u64, index: u64, events: &[(i32, Object)]) -> Option<Result<(), String>> {

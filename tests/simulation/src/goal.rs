@@ -75,13 +75,14 @@ fn service_missing(state: &State, service: &Service, nodes: usize) -> Option<Str
     for task in live(state.tasks_of_service(&service.id)) {
         if task.state() != TaskState::Running || task.desired_state != TaskState::Running as i32 {
             return Some(format!(
-                "task {} of {name} is {:?}, desired state {}: {:?}",
+                "task {} of {name} is {:?}, desired state {}: {:?}; {mode:?}, {:?}",
                 task.id,
                 task.state(),
                 task.desired_state,
                 task.status
                     .as_ref()
                     .and_then(|status| status.reason.clone()),
+                service.update_status,
             ));
         }
         if task.spec_version != service.spec_version && of_older_spec(task, spec) {

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
+use crate::rng::Rng;
 use crate::units::SECOND;
 use crate::world;
 
@@ -19,6 +20,15 @@ struct Log {
 
 thread_local! {
     static LOG: RefCell<Log> = RefCell::default();
+}
+
+/// Returns the weights of operations or faults in a seed. Every third seed draws them evenly, so
+/// that rare kinds meet.
+pub fn weights<T: Copy>(seed: u64, rng: &mut Rng, base: &[(T, u64)]) -> Vec<(T, u64)> {
+    match seed % 3 {
+        0 => base.iter().map(|it| (it.0, 10)).collect(),
+        _ => rng.stress(base),
+    }
 }
 
 /// Records that an operation or a fault begins.

@@ -14,7 +14,7 @@ use crate::units::{HostId, MILLI, SECOND};
 use crate::volumes::ledger;
 use crate::workload::{self, Client};
 use crate::world::{self, after};
-use crate::{certificates, check, failover};
+use crate::{certificates, check, failover, pairs};
 
 /// The size of a scenario.
 #[derive(Clone, Copy, Debug)]
@@ -57,7 +57,7 @@ pub fn make(sim: &mut Sim, seed: u64, size: Size) {
         .collect();
     let clients: Vec<_> = (0..2).map(|_| sim.add_host()).collect();
     let client_pause = rng.between(200, 2500) * MILLI;
-    let weights = rng.stress(&FAULTS);
+    let weights = pairs::weights(seed, &mut rng, &FAULTS);
     scenario::set(Scenario {
         first_managers: managers,
         clients: clients.clone(),
@@ -107,7 +107,7 @@ fn form(sim: &mut Sim) {
                 admin.administer().await;
             }
             if let Some(volumes) = volumes {
-                volumes.use_volumes().await;
+                volumes.use_volumes(seed).await;
             }
         });
     }

@@ -75,11 +75,18 @@ fn may_lose(sim: &Sim, host: HostId) -> bool {
     serve.is_some() && serve == voters
 }
 
+/// Returns whether the host can suffer the fault now, in a way that the cluster must survive.
+fn is_possible(sim: &Sim, fault: Fault, host: HostId) -> bool {
+    match fault {
+        Fault::Replace | Fault::Leave => may_lose(sim, host),
+        Fault::LoseLog => managers().contains(&host) && may_lose(sim, host),
+        Fault::RemoveWorker => !managers().contains(&host),
+        _ => true,
+    }
+}
+
 /// Replaces a machine with an empty one at the same address.
 fn replace(sim: &mut Sim, host: HostId, pause: u64) {
-    if !may_lose(sim, host) {
-        return;
-    }
     sim.crash(host, true);
     check::gone(host);
     machine_of(host).wipe();
@@ -88,9 +95,6 @@ fn replace(sim: &mut Sim, host: HostId, pause: u64) {
 
 /// Deletes a manager's Raft directory and restarts it shortly after.
 fn lose_log(sim: &mut Sim, host: HostId, pause: u64) {
-    if !managers().contains(&host) || !may_lose(sim, host) {
-        return;
-    }
     sim.crash(host, false);
     check::gone(host);
     if let Err(error) = machine_of(host).lose_log() {
@@ -101,9 +105,6 @@ fn lose_log(sim: &mut Sim, host: HostId, pause: u64) {
 
 /// Makes the node leave the cluster. It later rejoins under a new ID.
 fn leave(sim: &mut Sim, host: HostId) {
-    if !may_lose(sim, host) {
-        return;
-    }
     let Some(node) = nodes::node(host) else {
         return;
     };
@@ -116,9 +117,6 @@ fn leave(sim: &mut Sim, host: HostId) {
 
 /// Asks the administrator client to remove this running worker.
 fn remove_worker(host: HostId) {
-    if managers().contains(&host) {
-        return;
-    }
     let id = nodes::node(host)
         .and_then(|node| node.with_membership(|member| member.identity.node_id().to_string()));
     if let Some(id) = id {
@@ -225,6 +223,9 @@ fn inject_fault(sim: &mut Sim, victim: Option<HostId>) {
         host = leader;
     }
     let host = victim.unwrap_or(host);
+    if !is_possible(sim, fault, host) {
+        return;
+    }
     let machine = machine_of(host);
     tracing::info!(
         ?fault,

@@ -60,7 +60,9 @@ impl Client {
     /// Generates a schedulable spec that uses the client's own networks and secrets.
     pub(super) fn spec(&mut self, name: &str, mark: u64, shape: ServiceKind) -> ServiceSpec {
         let (networks, tasks_max) = self.place(shape);
-        let port = (shape == ServiceKind::Replicated && self.rng.once_in(5)).then(|| PortConfig {
+        // The name decides, because a rollback to a version with the port keeps the number of replicas.
+        let may_have_port = shape == ServiceKind::Replicated && port_of(name).is_multiple_of(3);
+        let port = (may_have_port && self.rng.once_in(2)).then(|| PortConfig {
             target_port: 80,
             // Use a distinct port per service, so that port conflicts never prevent scheduling.
             published_port: port_of(name),
@@ -77,7 +79,7 @@ impl Client {
             ..Default::default()
         });
         // With a host port, one replica fits even during a start-first update with a node excluded.
-        let replicas_max = if port.is_some() { 1 } else { tasks_max };
+        let replicas_max = if may_have_port { 1 } else { tasks_max };
         let mode = match shape {
             ServiceKind::Global => Mode::Global(GlobalMode {}),
             ServiceKind::GlobalJob => Mode::GlobalJob(GlobalJob {}),

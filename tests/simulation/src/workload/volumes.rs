@@ -88,8 +88,8 @@ pub const OPERATIONS: [(Operation, u64); 11] = [
 impl Client {
     /// Issues random requests about volumes until faults end. Then moves one more volume, and keeps
     /// doing what the cluster leaves to its user.
-    pub async fn use_volumes(mut self) {
-        let mut operations = self.rng.stress(&OPERATIONS);
+    pub async fn use_volumes(mut self, seed: u64) {
+        let mut operations = pairs::weights(seed, &mut self.rng, &OPERATIONS);
         operations.extend([
             (Operation::Deploy, 8),
             (Operation::Move, 8),
@@ -108,6 +108,10 @@ impl Client {
             world::sleep(SECOND / 2).await;
             if let Some(state) = check::newest() {
                 discard_abandoned(&state);
+                // A node may have left before it could report the removal of its volume.
+                for volume in state.volumes_after("").filter(|it| it.missing) {
+                    self.forget(volume).await;
+                }
                 self.reunite(&state).await;
                 self.move_last(&state).await;
             }
@@ -123,7 +127,8 @@ impl Client {
             }
             Operation::RemoveService | Operation::Recreate => {
                 let template = *self.rng.pick(&SERVICES)?;
-                let r#ref = template.0.to_owned();
+                // The name of a missing service may be the prefix of another one's ID.
+                let r#ref = state.service_by_name(template.0)?.id.clone();
                 let request = RemoveServiceRequest { r#ref };
                 self.write(|mut client| async move { client.remove_service(request).await })
                     .await;

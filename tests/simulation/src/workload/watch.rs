@@ -60,6 +60,10 @@ impl Client {
                 if message.index == from {
                     continue;
                 }
+                // A new manager may serve an entry before the checker follows it.
+                while check::last_entry() < message.index {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
                 // A partial message carries the index below its entry's, so more events follow.
                 if let Some(whole) = check::watched(from, message.index, &part) {
                     from = message.index;

@@ -201,7 +201,7 @@ const END: &str = "END\n";
 fn deploy_again(world: &World) -> Result<()> {
     let wanted = world.wanted();
     let script = format!(
-        "stacks=$(swarm stack ls --format '{{{{.Name}}}}'); for stack in $stacks; do [ $stack = {} ] || swarm stack rm $stack; done
+        "stacks=$(swarm stack ls --format '{{{{.Name}}}}'); for stack in $stacks; do [ $stack = {} ] || swarm stack rm --detach=false $stack; done
         ids=$(swarm node ls -q); for id in $ids; do swarm node update --availability active $id >/dev/null; done; {}",
         wanted.stack(),
         world.deployment(&wanted, "--prune --detach=false --timeout 40s")?
