@@ -145,7 +145,7 @@ fn killed_processes_are_reported() -> Result<()> {
         cluster.wait_output("h1", command, "the kernel has killed a process")?;
     }
     let docker = "export DOCKER_HOST=unix:///run/swarm/docker.sock
-        echo $(docker inspect -f '{{.State.OOMKilled}}' $(docker ps -q)) $(docker events --since 1h --until 0s -f type=container -f event=oom --format '{{.Action}}')";
+        echo $(docker inspect -f '{{.State.OOMKilled}}' $(docker ps -q)) $(docker events --since 1h --until $(date +%s.%N) -f type=container -f event=oom --format '{{.Action}}')";
     assert_eq!(
         [cluster.script("h1", docker)?, since()?],
         ["true oom".to_owned(), before]
