@@ -11,7 +11,7 @@ use swarm_agent::description::{DescriptionConfig, DescriptionError, HostDescript
 use swarm_agent::relay::Relay;
 use swarm_agent::volumes::MoveConfig;
 use swarm_daemon::address::LocalAddress;
-use swarm_daemon::{Environment, Host, ManagerSlot, Node, Tune, docker, local_services};
+use swarm_daemon::{Environment, Host, ManagerSlot, Node, Tune, docker, local_services, router};
 use swarm_disk::Threads;
 use swarm_docker::{Api, Client};
 use swarm_network::Dataplane;
@@ -240,6 +240,11 @@ impl Machine {
             if let Err(status) = entered {
                 tracing::info!(%status, "init or join failed; retrying");
                 tokio::time::sleep(JOIN_RETRY).await;
+                // A user restarts swarmd as advised, as after a `leave` that a full disk has interrupted.
+                if status.message() == router::REPLACED {
+                    let host = self.host;
+                    return after(0, move |sim| stop(sim, host, false, SECOND));
+                }
             }
         }
         // Also reached if `init` created the cluster, but its process died before it returned.
