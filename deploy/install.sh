@@ -138,6 +138,9 @@ install_archive() {
     # The units name this prefix.
     if [ "$prefix" = /usr/local ] && [ -d /run/systemd/system ] && [ "$(id -u)" -eq 0 ]; then
         systemctl daemon-reload
+        exemption=/etc/needrestart/conf.d/swarmd.conf
+        [ -e "$exemption" ] || [ ! -e "$prefix/share/swarm/needrestart.conf" ] ||
+            install -D -m 644 "$prefix/share/swarm/needrestart.conf" "$exemption"
         [ -z "$is_daemon_new" ] || [ -z "$restart" ] || systemctl try-restart swarmd
     fi
     echo "Installed $("$prefix/bin/swarm" --version) in $prefix."

@@ -47,6 +47,7 @@ use crate::shutdown::Shutdown;
 use crate::tasks::driver::Deps;
 use crate::tasks::failures::report_failures;
 use crate::tasks::fair_lock::FairLock;
+use crate::tasks::fence::Fences;
 use crate::tasks::lookup::find;
 use crate::tasks::spec::{ingress_sandbox_spec, sandbox_spec};
 use crate::tasks::status_cache::StatusCache;
@@ -169,7 +170,7 @@ impl Agent {
         begun.starts(starts);
         local.commit(begun).await?;
         let containers = config.runtime.list().await?;
-        let adopted = adopt(&stored, containers.clone());
+        let adopted = adopt(&stored, containers.clone(), &*config.runtime);
         let reporter = Arc::new(Reporter::new(starts));
         adopt_volumes(&config, &adopted, &containers, &reporter).await;
         // `reconcile` removes every task sandbox that is not in `sandboxes`.
@@ -229,7 +230,8 @@ impl Agent {
                 // The loop publishes an exit that happened meanwhile, and so emits its event.
                 status: task.machine.status().clone(),
                 running: task.machine.is_running(),
-                restarted_at: task.machine.restarted_at(),
+                started_at: task.machine.restarted_at(),
+                replace: None,
             };
             status_cache.set(&TaskId::from(&task.task.id), view);
         }
@@ -251,7 +253,12 @@ impl Agent {
         };
         let volume_link =
             (config.volumes.copies()).map(|copies| Arc::new(VolumeLink::new(link.clone(), copies)));
+        let (runtime, description) = (config.runtime.clone(), config.description.clone());
+        let fences = Arc::new(Fences::new(runtime, session.clone(), description));
+        adopted.iter().for_each(|adopted| fences.add(&adopted.task));
+        let renewer = Arc::clone(&fences).run(cancel.clone());
         let deps = Arc::new(Deps {
+            fences,
             files_lock: FairLock::default(),
             node: config.node_id.clone(),
             data_dir: config.data_dir.clone(),
@@ -268,6 +275,7 @@ impl Agent {
             writers: Writers::default(),
             volume_link,
             task_removed: Notify::new(),
+            history_changed: Notify::new(),
         });
         config.attachments.begin(Arc::new(attaching.clone()));
         let releaser = {
@@ -348,6 +356,7 @@ impl Agent {
                 ("failed endpoints", tokio::spawn(failures)),
                 ("image collector", tokio::spawn(collector)),
                 ("volume records", tokio::spawn(volumes)),
+                ("fences", tokio::spawn(renewer)),
                 ("assets", tokio::spawn(assets)),
                 ("attachments", tokio::spawn(releaser)),
             ],
@@ -460,7 +469,7 @@ impl Agent {
     /// Fails as [`Self::exec`] does, and for a task with host networking.
     pub fn sandbox_owner(&self, reference: &str) -> Result<Owner, AgentError> {
         let view = self.running_task(reference)?;
-        if crate::tasks::spec::in_host_network(&view.task) {
+        if view.task.in_host_network() {
             return Err(AgentError::HostNetwork(task_short_name(&view.task)));
         }
         Ok(Owner::from(&*view.task))
@@ -518,14 +527,7 @@ impl Agent {
             .flat_map(RetainedLogs::pinned);
         tasks.extend(
             kept.filter(|task| !known.contains(&task.id))
-                .map(|task| TaskView {
-                    status: task.status.clone().unwrap_or_default(),
-                    task: Arc::new(task),
-                    env_template: None,
-                    image_volumes: Vec::new(),
-                    running: false,
-                    restarted_at: None,
-                }),
+                .map(TaskView::ended),
         );
         tasks
     }

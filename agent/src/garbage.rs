@@ -22,7 +22,6 @@ pub(crate) async fn collect_garbage(
     wanted: Arc<Notify>,
     cancel: CancellationToken,
 ) {
-    let check_logs = Notify::new();
     let collect = async {
         // The first pass collects what a previous run left behind.
         let mut next = Some(GARBAGE_RETRY);
@@ -31,7 +30,7 @@ pub(crate) async fn collect_garbage(
                 () = wanted.notified() => {}
                 () = tokio::time::sleep(next.unwrap_or_default()), if next.is_some() => {}
             }
-            check_logs.notify_one();
+            deps.history_changed.notify_one();
             let guard = loop {
                 match deps.images.lock.try_write() {
                     Ok(guard) => break guard,
@@ -58,7 +57,7 @@ pub(crate) async fn collect_garbage(
     };
     let logs = async {
         if let Some(logs) = deps.runtime.retained_logs() {
-            retained_logs::collect(logs, &deps.link, &check_logs).await;
+            retained_logs::collect(logs, &deps.link, &deps.history_changed).await;
         }
     };
     cancel.run_until_cancelled(join(collect, logs)).await;

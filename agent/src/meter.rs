@@ -15,7 +15,6 @@ use swarm_runtime::standalone::{ContainerStats, MemoryStats};
 
 use self::counters::{Counters, per_second};
 use self::history::{Load, TaskLoad};
-use crate::tasks::spec::in_host_network;
 
 /// One reading of a container.
 #[derive(Clone, Copy, Debug)]
@@ -113,7 +112,7 @@ impl Meter {
 
 fn counters_of(view: &ContainerView, stats: &ContainerStats) -> Counters {
     // With host networking, the interfaces carry the traffic of the whole host.
-    let has_own_links = !view.task.as_deref().is_some_and(in_host_network);
+    let has_own_links = !view.task.as_deref().is_some_and(|it| it.in_host_network());
     let links = stats.links.values().filter(|_| has_own_links);
     Counters {
         at: Instant::now(),

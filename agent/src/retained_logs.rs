@@ -36,7 +36,7 @@ pub(crate) fn log_owner(task: &Task, status: &TaskStatus) -> Task {
 
 /// Enforces the limits on `logs`, also without a manager, and follows the removal of their tasks and
 /// services from the cluster state. Never returns.
-pub(crate) async fn collect(logs: &RetainedLogs, link: &ManagerLink, tasks_removed: &Notify) {
+pub(crate) async fn collect(logs: &RetainedLogs, link: &ManagerLink, history_changed: &Notify) {
     let expire = async {
         loop {
             warn_if_failed(logs.expire().await);
@@ -45,7 +45,7 @@ pub(crate) async fn collect(logs: &RetainedLogs, link: &ManagerLink, tasks_remov
     };
     let follow = async {
         loop {
-            // Managers send no notification about an ended task, or a service without tasks here.
+            // Managers send no notification about a service without tasks here, and older ones none at all.
             let pause = match release_forgotten(logs, link).await {
                 Ok(()) => GARBAGE_RETRY,
                 Err(status) => {
@@ -53,7 +53,7 @@ pub(crate) async fn collect(logs: &RetainedLogs, link: &ManagerLink, tasks_remov
                     HISTORY_INTERVAL
                 }
             };
-            let _ = timeout(pause, tasks_removed.notified()).await;
+            let _ = timeout(pause, history_changed.notified()).await;
         }
     };
     tokio::select! {
@@ -62,7 +62,8 @@ pub(crate) async fn collect(logs: &RetainedLogs, link: &ManagerLink, tasks_remov
     }
 }
 
-/// Deletes the logs of removed services, and lets those of tasks beyond the history expire.
+/// Deletes the logs of removed services. Removes the containers of tasks beyond the history, and lets
+/// their logs expire.
 async fn release_forgotten(logs: &RetainedLogs, link: &ManagerLink) -> Result<(), tonic::Status> {
     let services = logs.services();
     if services.is_empty() {
@@ -70,6 +71,7 @@ async fn release_forgotten(logs: &RetainedLogs, link: &ManagerLink) -> Result<()
     }
     let tasks = logs.pinned().into_iter().map(|task| task.id).collect();
     let forgotten = link.forgotten(tasks, services).await?;
+    warn_if_failed(logs.remove_containers(forgotten.task_ids.clone()).await);
     logs.unpin(forgotten.task_ids);
     warn_if_failed(logs.remove_services(forgotten.service_ids).await);
     warn_if_failed(logs.expire().await);

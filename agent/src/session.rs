@@ -288,6 +288,7 @@ impl SessionLoop {
             // Registering renews no lease: this manager may not reach the leader either.
             let lease_end = state.timing.lease_end.unwrap_or(now).min(longest);
             state.timing.lease_end = registered.acknowledges_heartbeats.then_some(lease_end);
+            state.timing.granted_until = state.timing.granted_until.min(state.timing.lease_end);
             state.timing.round_trip = Duration::ZERO;
             state.manager = Some(addr.to_owned());
             state.session_id = Some(SessionId::from(registered.session_id));

@@ -4,6 +4,7 @@ pub(crate) mod binding;
 pub(crate) mod driver;
 pub(crate) mod failures;
 pub(crate) mod fair_lock;
+pub(crate) mod fence;
 pub(crate) mod health;
 pub(crate) mod lookup;
 pub mod machine;

@@ -59,7 +59,7 @@ pub(crate) const VOLUME_REPORT_DELAY: Duration = Duration::from_millis(100);
 /// last manager's upgrade until the node's volumes are recorded.
 pub(crate) const OLD_MANAGER_RETRY: Duration = Duration::from_secs(10);
 /// Longest interval for asking whether the ended tasks that have anonymous volumes on this node are
-/// still in the task history. Managers send no notification about an ended task.
+/// still in the task history.
 pub(crate) const HISTORY_INTERVAL: Duration = Duration::from_secs(15);
 
 // Containers and images.

@@ -1,13 +1,13 @@
 //! `swarm backup`, and the places that hold backups.
 
+pub mod claim;
 mod create;
 mod images;
-pub mod inventory;
 pub mod location;
 mod ls;
 pub mod record;
 mod schedule;
-mod verify;
+pub mod verify;
 
 use swarm_text::spelling;
 

@@ -29,6 +29,7 @@ mod image;
 mod import;
 mod insight;
 mod judge;
+mod keys;
 mod locate;
 mod login;
 mod logs;

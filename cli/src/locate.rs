@@ -104,7 +104,8 @@ impl Location {
             Self::Standalone(_) | Self::Unknown(_) => (Engine::of(target), None),
         };
         if let Some(Candidate { id, name, .. }) = task.as_ref().filter(|task| !task.is_running)
-            && (engine.container(id).await).is_err_and(|failure| failure.is_missing())
+            && (engine.container(id).await)
+                .map_or_else(|it| it.is_missing(), |it| it.state.status == "exited")
         {
             let why = format!("task {name} is not running: `swarm logs {name}` shows its output");
             return Err(Status::failed_precondition(why).into());
@@ -248,12 +249,18 @@ async fn search_node(reference: &str, target: &Target, scope: Scope) -> Result<L
     if !target.has_docker_api() {
         return Ok(local);
     }
-    let engine = Engine::of(target);
+    let (engine, mut is_hostname) = (Engine::of(target), false);
     match engine.container(reference).await {
         Ok(container) => {
-            local.is_final = reference.len() >= SHORT_ID
-                || !container.id.starts_with(reference)
-                || container.name.trim_start_matches('/') == reference;
+            // A slot's hostname may be the short ID of its earlier task, which is the better match.
+            is_hostname = container.config.hostname == reference
+                && !container.id.starts_with(reference)
+                && (container.config.label(TASK_ID_LABEL))
+                    .is_some_and(|id| !id.starts_with(reference));
+            local.is_final = !is_hostname
+                && (reference.len() >= SHORT_ID
+                    || !container.id.starts_with(reference)
+                    || container.name.trim_start_matches('/') == reference);
             let location = match container.config.label(TASK_ID_LABEL) {
                 Some(task) => Location::Local(Candidate {
                     id: task.to_owned(),
@@ -280,14 +287,17 @@ async fn search_node(reference: &str, target: &Target, scope: Scope) -> Result<L
     }
     let list = ApiRequest::get(&["containers", "json"]).flag("all", true);
     let containers: Vec<ContainerSummary> = engine.fetch(list).await?;
-    let tasks: Vec<_> = (containers.iter().filter_map(Candidate::of_container)).collect();
+    let mut tasks: Vec<_> = (containers.iter().filter_map(Candidate::of_container)).collect();
+    // A task that has ended here must not hide its successor on another node.
+    tasks.retain(|it| it.is_running || !it.has_run || it.id.starts_with(reference));
+    let is_task_id = is_hostname && tasks.iter().any(|it| it.id.starts_with(reference));
     let mut matching = select::by_name(&tasks, reference);
     match matching.first() {
         Some(best) => {
             let is_enough = scope == Scope::Nearest || best.service != reference;
             local.is_final = best.is_running && is_enough;
         }
-        None if local.found.is_empty() => {
+        None if local.found.is_empty() || is_task_id => {
             matching = select::by_name_or_id(&tasks, reference).unwrap_or_default();
         }
         None => return Ok(local),

@@ -26,8 +26,8 @@ use crate::output::human::{now, parse_time};
 use crate::output::{self, JsonFlag};
 use crate::terminal::{Chunk, write};
 
-/// Length in bytes at which an unfinished line of a terminal becomes an entry.
-const ENTRY_MAX: usize = 1 << 20;
+/// Length in bytes at which an unfinished line of a terminal becomes an entry, with its prefixes.
+const ENTRY_MAX: usize = swarm_proto::defaults::LOG_LINE_MAX + 4096;
 
 /// Fetch the logs of a container, or of a task on any node, including stopped tasks
 #[derive(clap::Args, Debug)]

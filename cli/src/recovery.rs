@@ -2,6 +2,7 @@
 
 mod hosts;
 pub mod recover;
+mod rehearsal;
 pub mod restore;
 pub mod running;
 mod states;

@@ -1,10 +1,11 @@
 //! The CLI's terminal and standard streams, while they are attached to a process in a container.
 
-use std::io::{IsTerminal as _, Read as _, Write as _};
+use std::io::{BufRead, IsTerminal as _, Read as _, Write as _};
 use std::os::fd::AsFd as _;
 
 use bytes::Bytes;
 use nix::sys::termios::{self, SetArg, Termios};
+use swarm_text::Decoded;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::failure::{Failure, Result};
@@ -153,16 +154,30 @@ pub fn write(bytes: &[u8]) -> Result {
     })
 }
 
+/// The bytes that are read for a line of input.
+const LINE_MAX: u64 = 1 << 20;
+
 /// Prompts for a line without echoing it, or reads a line from stdin if that is not a terminal.
 pub fn prompt_secret(prompt: &str) -> Result<String> {
     activity::erase();
     let read = match std::io::stdin().is_terminal() {
         true => rpassword::prompt_password(prompt),
-        false => std::io::stdin()
-            .lines()
-            .next()
-            .transpose()
-            .map(Option::unwrap_or_default),
+        false => read_line(std::io::stdin().lock()),
     };
     read.map_err(|error| format!("cannot read the input: {error}").into())
+}
+
+/// Reads a line in any encoding that [`Decoded`] knows, and leaves the rest of the input.
+fn read_line(mut input: impl BufRead) -> std::io::Result<String> {
+    let mut line = Vec::new();
+    (&mut input).take(LINE_MAX).read_until(b'\n', &mut line)?;
+    // In UTF-16, that byte is half a character, and not always of the line feed.
+    if line.contains(&0) || line.starts_with(&[0xff, 0xfe]) || line.starts_with(&[0xfe, 0xff]) {
+        input.take(LINE_MAX).read_to_end(&mut line)?;
+    }
+    let decoded = Decoded::new(&line);
+    match decoded.invalid_line {
+        Some(1) => Err(std::io::Error::other("it is not valid text: use UTF-8")),
+        _ => Ok(decoded.text.lines().next().unwrap_or_default().to_owned()),
+    }
 }

@@ -19,6 +19,7 @@ pub struct Version {
 /// Prints both versions. If swarmd does not respond, prints the client's and then fails.
 pub async fn run(flags: Version, engine: &Engine) -> Result {
     let server: Result<system::Version> = engine.fetch(ApiRequest::get(&["version"])).await;
+    let server = server.map(with_own_version);
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -37,6 +38,16 @@ pub async fn run(flags: Version, engine: &Engine) -> Result {
         },
     };
     server.and(printed)
+}
+
+/// Replaces the release of Docker that the engine reports with that of swarmd.
+fn with_own_version(mut server: system::Version) -> system::Version {
+    let own = server.components.pop_if(|it| it.name == "swarm");
+    if let Some(own) = own {
+        (server.components.iter_mut()).for_each(|it| it.version.clone_from(&own.version));
+        server.version = own.version;
+    }
+    server
 }
 
 fn text(versions: &Value) -> Text {

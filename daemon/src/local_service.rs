@@ -80,8 +80,10 @@ impl NodeLocal for LocalService {
         // Both may name the volumes and containers of any user.
         if principal_of(&request).has(Permission::ReadAll) {
             self.node.add_disk_consumers(&mut info).await;
+            info.pressure = self.node.pressure().await;
         } else {
             info.backup_error.clear();
+            info.backup_audit = None;
         }
         Ok(Response::new(info))
     }
@@ -269,7 +271,7 @@ impl NodeLocal for LocalService {
                     Err(error) => failed = Some(Err(error.into())),
                 }
             }
-            futures::stream::iter([Ok(LogsResponse { lines })].into_iter().chain(failed))
+            futures::stream::iter(log_messages(lines).into_iter().map(Ok).chain(failed))
         });
         Ok(Response::new(Box::pin(messages)))
     }
@@ -363,6 +365,23 @@ fn terminal_size(rows: u32, columns: u32) -> (u16, u16) {
 /// Converts a timestamp to nanoseconds since the Unix epoch.
 fn nanos(time: &prost_types::Timestamp) -> i128 {
     i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanos)
+}
+
+/// Puts the lines into messages that hold no more than the longest line would.
+fn log_messages(lines: Vec<v1::LogLine>) -> Vec<LogsResponse> {
+    let (mut messages, mut room) = (Vec::<LogsResponse>::new(), 0);
+    for line in lines {
+        let size = line.data.len();
+        match messages.last_mut().filter(|_| size <= room) {
+            Some(last) => last.lines.push(line),
+            None => {
+                messages.push(LogsResponse { lines: vec![line] });
+                room = swarm_proto::defaults::LOG_LINE_MAX;
+            }
+        }
+        room = room.saturating_sub(size);
+    }
+    messages
 }
 
 fn log_line(line: LogLine) -> v1::LogLine {

@@ -181,8 +181,7 @@ pub struct RunningManager {
     /// Tasks for autolock, Docker's events, scheduled backups, notifications, and detecting that the
     /// cluster was recovered without this manager.
     background: JoinSet<()>,
-    /// The failures of the scheduled backups of the cluster's state, its volumes and its images.
-    backup_errors: [watch::Receiver<String>; 3],
+    backup_reports: Arc<swarm_backup_schedule::Reports>,
 }
 
 impl RunningManager {
@@ -281,8 +280,7 @@ impl RunningManager {
                 }
             })
         };
-        let errors: swarm_backup_schedule::Errors = Default::default();
-        let backup_errors = errors.each_ref().map(watch::Sender::subscribe);
+        let backup_reports = Arc::<swarm_backup_schedule::Reports>::default();
         let mut background = JoinSet::new();
         background.spawn(autolock::follow(raft.clone(), context.key_store.clone()));
         background.spawn(docker_events::follow(raft.clone(), context.slot.events()));
@@ -292,7 +290,7 @@ impl RunningManager {
             relay: manager.relay().clone(),
             own: context.identity.node_id(),
         };
-        background.spawn(swarm_backup_schedule::run(backups, errors));
+        background.spawn(swarm_backup_schedule::run(backups, backup_reports.clone()));
         let nodes = Arc::new(manager.relay().clone());
         background.spawn(swarm_notify::run(swarm_notify::Context {
             consensus: raft.clone(),
@@ -311,7 +309,7 @@ impl RunningManager {
         ));
         let running = Self {
             background,
-            backup_errors,
+            backup_reports,
             raft,
             manager,
             cancel,
@@ -360,12 +358,10 @@ impl RunningManager {
         self.manager.ca()
     }
 
-    /// Returns the errors of the last scheduled backups, or an empty string if they succeeded.
+    /// Returns what is wrong with the scheduled backups.
     #[must_use]
-    pub fn backup_error(&self) -> String {
-        let errors = self.backup_errors.iter().map(|one| one.borrow().clone());
-        let errors: Vec<String> = errors.filter(|one| !one.is_empty()).collect();
-        errors.join("; ")
+    pub fn backup_reports(&self) -> Arc<swarm_backup_schedule::Reports> {
+        Arc::clone(&self.backup_reports)
     }
 
     /// Returns the relay that connects to the Docker API of other nodes.

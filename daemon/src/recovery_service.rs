@@ -6,13 +6,14 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use swarm_manager::ca::GATHERING;
+use swarm_proto::defaults::REHEARSAL;
 use swarm_proto::metadata::with_warnings;
 use swarm_proto::v1::recovery_server::{Recovery, RecoveryServer};
 use swarm_proto::v1::{
     self, AcceptRequest, AdoptRequest, Adopted, BackupChunk, BackupRequest, NodeAddresses, Nothing,
     RecoverRequest, Recovered, RestoreRequest, SurveyResponse, UnlockRequest,
 };
-use swarm_seal::backup::{self, BackupKey};
+use swarm_seal::backup::BackupKey;
 use swarm_store::{Consensus as _, State};
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status, Streaming};
@@ -76,6 +77,9 @@ impl Recovery for Service {
         if state.is_gathering() {
             return Err(Status::failed_precondition(GATHERING));
         }
+        if state.is_rehearsal() {
+            return Err(Status::failed_precondition(REHEARSAL));
+        }
         let sealed = spawn_blocking(move || {
             BackupKey::new(&request.passphrase).map(|key| key.seal(&state.encode()))
         });
@@ -107,8 +111,10 @@ impl Recovery for Service {
                 return Err(invalid("the backup exceeds the limit of 2 GiB"));
             }
         }
+        let key = BackupKey::from_bytes(&first.key);
         let opened = spawn_blocking(move || {
-            State::decode(&backup::open(&file, &passphrase).map_err(invalid)?).map_err(invalid)
+            let key = key.map_or_else(|| BackupKey::of_file(&file, &passphrase), Ok);
+            State::decode(&key.and_then(|it| it.open(&file)).map_err(invalid)?).map_err(invalid)
         });
         let state = opened.await.map_err(failed)??;
         if first.dry_run {
@@ -120,6 +126,7 @@ impl Recovery for Service {
                 objects: counts(&state),
                 nodes,
                 point: state.cluster().map(|cluster| cluster.point(state.index())),
+                rehearsal: first.rehearse,
                 former_nodes: state.nodes().map(|node| described(node)).collect(),
                 ..Recovered::default()
             };

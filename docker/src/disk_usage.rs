@@ -42,7 +42,7 @@ pub async fn disk_usage(req: ApiRequest) -> ApiResult {
     let Some(handle) = req.api.containers() else {
         return ok(&usage);
     };
-    let views = tasks::list(handle).await;
+    let views = tasks::completed(handle, handle.list()).await;
     if let Some(all) = &mut usage.images {
         let (bytes, items) = images::disk_usage(handle, req.version).await?;
         usage.layers_size = bytes;
@@ -58,7 +58,7 @@ pub async fn disk_usage(req: ApiRequest) -> ApiResult {
     if let Some(all) = &mut usage.volumes {
         for view in handle.volumes() {
             let size = handle.volume_size(&view.volume.name).await.ok();
-            let mut volume = node::volumes::convert(&view);
+            let mut volume = node::volumes::convert(&view, &req);
             volume.usage_data = Some(VolumeUsage {
                 size: size.and_then(|bytes| bytes.try_into().ok()).unwrap_or(-1),
                 ref_count: view.used_by.len(),

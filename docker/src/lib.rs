@@ -6,6 +6,7 @@
 //! per connection.
 
 mod api;
+mod builder;
 mod cache;
 pub mod cluster;
 mod declared_volumes;

@@ -15,6 +15,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use percent_encoding::percent_decode_str;
+use swarm_https::with_escaped_targets;
 use swarm_identity::Principal;
 use swarm_identity::principal::Permission;
 use swarm_proto::v1::Cause;
@@ -141,7 +142,7 @@ async fn serve_client(client: Client, api: Arc<Api>, routes: Arc<[Route]>) {
         .header_read_timeout(HEADERS_TIMEOUT)
         .max_buf_size(HEADERS_MAX)
         .half_close(client.gone.is_some())
-        .serve_connection(TokioIo::new(client.stream), service)
+        .serve_connection(TokioIo::new(with_escaped_targets(client.stream)), service)
         .with_upgrades();
     // Cancel the request in progress when the client disconnects.
     let gone = client

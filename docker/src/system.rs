@@ -69,13 +69,19 @@ fn kernel() -> String {
     )
 }
 
+/// Returns the release of Docker that has [`NEWEST`], from which clients infer features, and ours as its
+/// build metadata. That has no dots, because some clients refuse a text with two versions.
+fn docker_version(own: &str) -> String {
+    format!("28.2.0+swarm-{}", own.replace(['.', '+'], "-"))
+}
+
 /// `docker version`
 pub async fn version(req: ApiRequest) -> ApiResult {
     let mut version = Version {
         platform: Product {
             name: "swarm".to_owned(),
         },
-        version: req.api.version().to_owned(),
+        version: docker_version(req.api.version()),
         api_version: NEWEST.to_string(),
         min_api_version: OLDEST.to_string(),
         os: "linux".to_owned(),
@@ -96,6 +102,11 @@ pub async fn version(req: ApiRequest) -> ApiResult {
         name: "Engine".to_owned(),
         version: version.version.clone(),
         details: details.into(),
+    });
+    version.components.push(Component {
+        name: version.platform.name.clone(),
+        version: req.api.version().to_owned(),
+        details: Default::default(),
     });
     ok(&version)
 }
@@ -177,7 +188,7 @@ pub async fn described(api: &Api, version: ApiVersion) -> Result<Info, ApiError>
         mem_total: memory,
         docker_root_dir: api.data_dir().to_string_lossy().into_owned(),
         name: info.hostname,
-        server_version: api.version().to_owned(),
+        server_version: docker_version(api.version()),
         swarm,
         ..fixed
     };

@@ -50,6 +50,9 @@ pub(crate) fn leader_loop(changes: AssetChanges, web: Arc<dyn Web>) -> LeaderLoo
 }
 
 async fn run(context: LoopContext, mut changed: watch::Receiver<()>, web: Arc<dyn Web>) {
+    if context.consensus.store().state().is_rehearsal() {
+        return std::future::pending().await;
+    }
     let accounts = &Accounts::new(Records(context.clone()), web);
     let (mut running, mut ordering) = (FuturesUnordered::new(), BTreeSet::new());
     let (mut asking, mut inquiries) = (FuturesUnordered::new(), Inquiries::default());

@@ -9,14 +9,14 @@ use swarm_proto::v1::{
 use swarm_store::{Change, Event, State, Store, WatchError};
 use tokio::sync::watch;
 
-use crate::images::{digests_in_cluster, upkeep};
+use crate::images::{digests_in_cluster, kept, upkeep};
 use crate::routing::served;
 use crate::{certificates, htpasswd};
 
 /// Returns the assets of a node.
 #[must_use]
 pub fn of(state: &State, node_id: &str, wants_certificates: bool) -> Assets {
-    let images = state.images().filter_map(|image| {
+    let images = state.all_images().filter_map(|image| {
         Some(KeptImage {
             copy: Some(image.copies.get(node_id)?.clone()),
             id: image.id.clone(),
@@ -92,11 +92,11 @@ fn is_relevant(change: &Change) -> bool {
             node.description.as_ref().map(|it| it.feature_level),
         )
     };
-    let has_images = || change.state.images().next().is_some();
+    let has_images = || change.state.all_images().next().is_some();
     let has_assets = |service: &Arc<Service>| {
         let has_any =
             |spec: &ServiceSpec| spec.routes.is_some() || digests_in_cluster(spec).next().is_some();
-        service.specs().any(has_any)
+        service.specs().any(has_any) || kept::has_login(service)
     };
     change.events.iter().any(|event| match event {
         Event::Cluster { .. } | Event::Certificate { .. } | Event::ClusterImage { .. } => true,
@@ -110,6 +110,10 @@ fn is_relevant(change: &Change) -> bool {
         }
         Event::Service { old, new } => old.iter().chain(new).any(has_assets),
         Event::StackRevision { .. } => has_images(),
+        Event::Task {
+            old: Some(old),
+            new: Some(new),
+        } => !kept::has_pulled(old) && kept::lacks_record(&change.state, new),
         // What is served depends on the managers' feature level.
         Event::Node {
             old: Some(old),

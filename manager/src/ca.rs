@@ -17,18 +17,20 @@ use swarm_identity::admission::Ticket;
 use swarm_identity::caller::ticket_of;
 use swarm_identity::{Caller, Check, PeerIdentity, expired, remote_addr, role_of};
 use swarm_proto::actions::create;
+use swarm_proto::defaults::AWAITED;
 use swarm_proto::v1::ca_server::Ca;
 use swarm_proto::v1::{
     GetRootCaRequest, GetRootCaResponse, IssueCertificateRequest, IssueCertificateResponse,
-    IssueServerCertificateRequest, IssueServerCertificateResponse, Node, NodeDescription, NodeRole,
-    NodeSpec, NodeStatus, Transaction,
+    IssueServerCertificateRequest, IssueServerCertificateResponse, Node, NodeDescription,
+    NodeObservation, NodeRole, NodeSpec, NodeState, NodeStatus, StoreAction, Transaction,
+    store_action,
 };
 use swarm_proto::{ClusterId, NodeId};
 use swarm_store::{Consensus, ProposeError, ReadError, State, Store};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-pub use init::{Bootstrap, InitParams, first_node, initial_transaction};
+pub use init::{Bootstrap, InitParams, first_node, initial_transaction, new_root};
 pub(crate) use roots::root_of;
 use roots::{cert_life, issuer_of, root_pem};
 pub use roots::{certify_self, new_tokens};
@@ -194,11 +196,35 @@ impl CaService {
             role: role.into(),
             ..Node::default()
         };
+        let actions = replaced_by(state, &request.hostname).chain([create(node)]);
         let transaction =
-            Transaction::new(vec![create(node)], self.node_id.as_str(), (self.clock)());
+            Transaction::new(actions.collect(), self.node_id.as_str(), (self.clock)());
         let index = self.consensus.propose(transaction).await;
         Ok((id, role, index.map_err(propose_status)?))
     }
+}
+
+/// Ends the wait for the nodes of a restored backup whose hostname a new node has.
+fn replaced_by<'a>(state: &'a State, hostname: &'a str) -> impl Iterator<Item = StoreAction> + 'a {
+    let is_awaited = |node: &Node| {
+        node.state() == NodeState::Unknown && node.status.iter().any(|it| it.message == AWAITED)
+    };
+    let replaced = (state.nodes()).filter(move |it| {
+        it.hostname() == hostname && it.role() == NodeRole::Worker && is_awaited(it)
+    });
+    replaced.map(|node| {
+        let status = NodeStatus {
+            state: NodeState::Down.into(),
+            message: "a new node has its hostname".to_owned(),
+            ..NodeStatus::default()
+        };
+        let seen = NodeObservation {
+            node_id: node.id.clone(),
+            status: Some(status),
+            description: None,
+        };
+        store_action::Action::NodeObservation(seen).into()
+    })
 }
 
 /// Returns the check that [`swarm_identity::AuthorizeLayer`] runs on each request of a peer.

@@ -43,6 +43,7 @@ mod routes;
 mod run;
 mod service;
 mod stack;
+mod successor;
 mod task;
 mod transfers;
 mod unconfirmed;

@@ -2,8 +2,11 @@
 //!
 //! The managers store only a record of each image. [`upkeep`] chooses the nodes that keep its
 //! content, and [`sources`] those from which another node gets it through the [`blob_relay`].
+//! The same holds for the images from registries that are [`kept`] for services.
 
 pub mod blob_relay;
+pub mod kept;
+pub mod reach;
 pub(crate) mod reported;
 pub mod sources;
 pub mod tags;

@@ -27,7 +27,7 @@ pub(crate) mod convergence;
 mod dependencies;
 mod dirty;
 mod dormant;
-mod enforcer;
+pub(crate) mod enforcer;
 mod global;
 mod handover;
 mod hold;
@@ -39,6 +39,7 @@ pub(crate) mod one_off;
 mod reaper;
 mod replicated;
 mod restart;
+pub(crate) mod restored;
 pub mod roles;
 pub(crate) mod run;
 mod slot;
@@ -94,7 +95,9 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
             }
             replicated::remove_all(state, service_id, &mut decision);
         }
-        Some(service) if service.is_dormant() => dormant::decide(state, service, &mut decision),
+        Some(service) if service.is_dormant() || is_skipped(state, service) => {
+            dormant::decide(state, service, &mut decision);
+        }
         Some(service) => reconcile(state, service, now, ids, &mut decision),
     }
     one_off::decide(state, service_id, now, &mut decision);
@@ -107,6 +110,11 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
     let touched: HashSet<String> = touched.collect();
     reaper::decide(state, service_id, now, &touched, &mut decision);
     decision
+}
+
+/// Whether the cluster is a rehearsal that does not run the service.
+fn is_skipped(state: &State, service: &Service) -> bool {
+    (state.rehearsal()).is_some_and(|it| it.skipped().contains_key(service.name()))
 }
 
 /// Whether the orchestrator has caught up with a service. Until then, a new global service or one
@@ -132,6 +140,7 @@ fn held_by_others(
 ) -> Option<hold::Hold> {
     dependencies::unmet(state, service, decision)
         .or_else(|| handover::awaited(state, service, now, decision))
+        .or_else(|| restored::awaited(state, service, decision))
 }
 
 /// Returns a task of the serving version if the current one is held back, or may still be.

@@ -54,6 +54,17 @@ impl TestCluster {
         world
     }
 
+    /// Like [`Self::new`], with nodes that report this release's feature level.
+    pub(crate) fn upgraded(nodes: usize) -> Self {
+        let mut world = Self::new(nodes);
+        for at in 0..nodes {
+            world.change_node(&format!("n{at}"), |node| {
+                node.description.get_or_insert_default().feature_level = swarm_proto::level::LEVEL;
+            });
+        }
+        world
+    }
+
     pub(crate) fn write(&mut self, actions: impl IntoIterator<Item = StoreAction>) {
         self.dry_run.write(actions).expect(NO_CONFLICT);
     }

@@ -87,9 +87,15 @@ pub(crate) const PERIOD_CHANGE_MAX: Duration = Duration::from_secs(15);
 pub(crate) const AWAITED_MAX: Duration = Duration::from_secs(30);
 /// How long a manager accepts requests to renew expired certificates after an operator allows it.
 pub(crate) const EXPIRED_RENEWAL_WINDOW: Duration = Duration::from_secs(3600);
-/// Time for which a node keeps its tasks after it has announced a restart of swarmd. A longer time
-/// delays their replacement if swarmd stays stopped.
-pub(crate) const RESTART_MAX: Duration = Duration::from_secs(30);
+/// Time for which a stand-in goes on after its original's node has returned, which may yet report
+/// that the original has ended.
+pub(crate) const RETURN_SETTLE: Duration = Duration::from_secs(3);
+/// Time from a node's loss for which a replaced task can keep its traffic, because its stand-in is
+/// not known to work. A longer time suits longer outages, but helps a host whose programs hang later.
+pub(crate) const DEFERRAL_MAX: Duration = Duration::from_secs(120);
+/// Time from a node's loss until the connections of a task without a stand-in are reset, if other
+/// tasks serve. A shorter time breaks connections that would have survived the outage.
+pub(crate) const ABANDON_AFTER: Duration = Duration::from_secs(15);
 /// Time for which a job's run waits for a task that is on a down node and must not be repeated. A
 /// longer time skips more scheduled runs; a shorter one reports a run as failed that may complete.
 pub(crate) const JOB_OUTAGE_MAX: Duration = Duration::from_secs(60);

@@ -162,6 +162,10 @@ bugs! {
         "a node starts a slot's task while its predecessor still writes to the same volume",
         "an outage of a few seconds under PostgreSQL",
         "a slot has one writer on each volume";
+    GivenUpEarly, "given-up-early",
+        "a silent node's task is shut down as soon as its stand-in is assigned",
+        "moby/moby#36311",
+        "a healthy task is given up only once its successor has served";
 }
 
 /// The enabled bug's index in [`ALL`] plus one; 0 = none.

@@ -94,6 +94,9 @@ pub const VNI_MIN: u32 = 4096;
 pub const VNI_MAX: u32 = (1 << 24) - 1;
 /// Maximum size of a gRPC message in either direction, in bytes.
 pub const MESSAGE_MAX: usize = 4 << 20;
+
+/// Maximum length in bytes of a log line that readers get in one piece.
+pub const LOG_LINE_MAX: usize = 2 << 20;
 /// Maximum encoded size of a transaction: a 1 MiB object plus overhead.
 pub const TRANSACTION_MAX: usize = 3 << 19;
 /// Downtime after which a node's tasks become ORPHANED and their addresses are released.
@@ -129,3 +132,6 @@ pub const LEFT: &str = "left";
 
 /// Magic bytes at the start of a backup file.
 pub const BACKUP_MAGIC: &[u8] = b"swarm backup 1\n";
+
+/// The error for a backup of a rehearsal.
+pub const REHEARSAL: &str = "this swarm is a rehearsal, whose data must not get among the real backups; end it with `swarm leave --force`";

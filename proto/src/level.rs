@@ -38,12 +38,24 @@ pub use self::specs::has_volumes;
 /// - 13: one writer per slot; stranded tasks; restarts without a manager; announced restarts and
 ///   shutdowns; copies of nodes; typed causes; everything under [`DEPLOYMENTS`], [`REGIONS`],
 ///   [`BACKUPS`] and [`SITES`].
-/// - 14: everything under [`DATA`].
+/// - 14: everything under [`DATA`], [`FAILOVER`] and [`RESTORES`].
 pub const LEVEL: u32 = 14;
 
 /// First feature level that supports slots that are bound to directories, kept hostnames, last
 /// resorts, and a task's report of its mounts, its ports and its processes killed for memory.
 pub const DATA: u32 = 14;
+
+/// First feature level that supports stand-ins that defer to their originals, fences in shims, and
+/// images that are kept for services.
+pub const FAILOVER: u32 = 14;
+
+/// First feature level that supports rehearsals, daily and weekly retention, the sizes of backups, and
+/// the ages of superseded copies.
+pub const RESTORES: u32 = 14;
+
+/// First feature level that supports hostnames from the container's ID, the log driver `gelf`, and
+/// `Route::allow_preflight`.
+pub const TOOLS: u32 = 14;
 
 /// First feature level that supports the lineage of volumes, records of backups, and backups in S3.
 pub const BACKUPS: u32 = 13;

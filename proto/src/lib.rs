@@ -50,8 +50,8 @@ pub use id::{
 pub use kinds::KINDS;
 pub use spec::{
     capability, cron, difference, docker_paths, extra_host, host, keyword, log_driver, mount,
-    one_off, policy, port_check, ports, privileges, replace, routes, secret_env, settings, signal,
-    task_restart, template, validate,
+    one_off, policy, port_check, ports, privileges, rehearsal, replace, routes, secret_env,
+    settings, signal, task_restart, template, validate,
 };
 pub use storage::{
     directories, hostnames, image_volumes, lineage, succession, volume_record, volume_state,

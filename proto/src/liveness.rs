@@ -15,6 +15,10 @@
 //! 4. From then the orchestrator waits for the task's delay, its stop grace periods and
 //!    [`STOP_MARGIN`], which exceeds [`LEASE_MARGIN`].
 //!
+//! The container's shim enforces the same limit if `swarmd` is dead or hangs. An announced restart
+//! moves both ends by [`RESTART_MAX`]: the node's only once it has seen the announcement committed,
+//! and the next `swarmd` takes the extension back before it withdraws the announcement.
+//!
 //! No measurement enters this argument, so the two sides need not agree on one. The difference of
 //! the margins covers a deposed leader that has yet to step down, and differences between clocks.
 
@@ -30,6 +34,12 @@ pub const LEASE_MARGIN: Duration = Duration::from_secs(6);
 /// Extra wait, after the stop grace period, before replacing a task that its disconnected node
 /// stops by itself (`--on-silence stop`).
 pub const STOP_MARGIN: Duration = Duration::from_secs(10);
+/// Time for which a node keeps its tasks after it has announced a restart of swarmd. A longer time
+/// delays their replacement if swarmd stays stopped.
+pub const RESTART_MAX: Duration = Duration::from_secs(30);
+/// Time for which a replaced task on a returning node goes on serving the nodes that are still
+/// down, and so do not know its successor. It exceeds an agent's longest pause between connections.
+pub const REJOIN_MAX: Duration = Duration::from_secs(15);
 /// Round trips in an allowance: two to notice a broken path, five for a new session, one for its
 /// report, and four for lost packets.
 const ROUND_TRIPS: u32 = 12;

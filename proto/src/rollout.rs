@@ -14,7 +14,8 @@ mod slots;
 use std::time::Duration;
 
 pub use self::assessment::{Assessment, Phase, failure, worst};
-pub use self::needs::{Excuse, excuse, excuse_of_hook};
+pub use self::model::is_scheduled;
+pub use self::needs::{Excuse, excuse, excuse_of_hook, reached};
 pub use self::objects::{Listed, Objects, is_being_removed};
 pub use self::request::judge;
 use crate::v1::DeploymentOutcome;

@@ -14,6 +14,7 @@ pub mod policy;
 pub mod port_check;
 pub mod ports;
 pub mod privileges;
+pub mod rehearsal;
 pub mod replace;
 pub mod routes;
 pub mod secret_env;

@@ -36,12 +36,18 @@ impl SteadyLoad {
     /// Starts sending requests from the network namespace `netns`. Each has `timeout` to finish.
     #[must_use]
     pub fn start(netns: File, server: SocketAddr, timeout: Duration) -> Self {
+        Self::every(netns, server, timeout, INTERVAL)
+    }
+
+    /// Like [`Self::start`], with `interval` between two connections.
+    #[must_use]
+    pub fn every(netns: File, server: SocketAddr, timeout: Duration, interval: Duration) -> Self {
         let (stop, stopped) = oneshot::channel();
         let thread = std::thread::spawn(move || {
             setns(netns, CloneFlags::CLONE_NEWNET)?;
             let mut runtime = tokio::runtime::Builder::new_current_thread();
             let runtime = runtime.enable_all().build()?;
-            Ok(runtime.block_on(send(server, timeout, stopped)))
+            Ok(runtime.block_on(send(interval, server, timeout, stopped)))
         });
         Self { stop, thread }
     }
@@ -58,11 +64,12 @@ impl SteadyLoad {
 }
 
 async fn send(
+    interval: Duration,
     server: SocketAddr,
     timeout: Duration,
     mut stopped: oneshot::Receiver<()>,
 ) -> Vec<Request> {
-    let (mut ticks, mut requests) = (tokio::time::interval(INTERVAL), JoinSet::new());
+    let (mut ticks, mut requests) = (tokio::time::interval(interval), JoinSet::new());
     loop {
         tokio::select! {
             _ = &mut stopped => break,
@@ -83,9 +90,12 @@ async fn fetch(server: SocketAddr) -> io::Result<String> {
     stream.write_all(b"GET /host HTTP/1.0\r\n\r\n").await?;
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;
-    let (_, body) = response
+    let (head, body) = response
         .split_once("\r\n\r\n")
         .ok_or(io::ErrorKind::UnexpectedEof)?;
+    if head.split(' ').nth(1) != Some("200") {
+        return Err(io::Error::other(head));
+    }
     Ok(body.trim().to_owned())
 }
 

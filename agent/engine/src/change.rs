@@ -105,8 +105,10 @@ pub(crate) async fn change(
                 None if force && shared.networks.get(&network).is_none() => {}
                 None => {
                     let network = shared.networks.get(&network).unwrap_or_default().name;
+                    // Clients match both of Docker's texts.
+                    let the = if runs { "" } else { "the " };
                     return Err(ContainerError::forbidden(format!(
-                        "container {} is not connected to network {network}",
+                        "container {} is not connected to {the}network {network}",
                         swarm_proto::id::docker_id(&id)
                     )));
                 }

@@ -21,6 +21,7 @@ use crate::request::NewContainer;
 use crate::sandbox::{Mode, config_without_network, mode, owner};
 use crate::shared::Shared;
 use crate::steps::runtime_error;
+use crate::tasks::volumes::redirect_docker_volumes;
 use crate::view::ContainerView;
 use crate::volumes::usage::Wanted;
 use crate::{namespaces, volume_removal};
@@ -207,6 +208,7 @@ fn add_mounts(
     let mut inherited_unnamed = Vec::new();
     let own = mounts.len();
     for mount in mounts.iter_mut() {
+        redirect_docker_volumes(mount, &shared.data_dir);
         (mount.follow_data_dir(&shared.data_dir)).map_err(ContainerError::invalid)?;
         let bind = mount.r#type() == MountType::Bind && !mount.create_source;
         if bind && std::fs::symlink_metadata(&mount.source).is_err() {
@@ -230,6 +232,11 @@ fn add_mounts(
         // Not `NotFound`, which would make clients pull the image.
         let other = shared.registry.find(reference);
         let other = other.map_err(|error| ContainerError::invalid(error.message))?;
+        if shared.registry.has_ended(&other) {
+            return Err(ContainerError::conflict(format!(
+                "cannot use the volumes of container {reference}: its task has ended, and keeps no mounts; name the volumes with --volume"
+            )));
+        }
         inherited_unnamed.extend(volume_removal::unnamed_volumes(&other.container));
         let theirs = other.container.spec.iter().flat_map(|spec| &spec.mounts);
         for mount in theirs.filter(|mount| mount.r#type() != MountType::Tmpfs) {

@@ -5,6 +5,7 @@ mod copies;
 mod imports;
 mod resources;
 mod runtime_ops;
+mod tasks;
 mod volume_owners;
 mod volumes;
 
@@ -20,7 +21,6 @@ use swarm_proto::ContainerId;
 use swarm_proto::v1::{Cause, Container, ContainerPhase, ContainerProgress};
 use swarm_runtime::image_service::Images;
 use swarm_runtime::standalone::StandaloneRuntime;
-use swarm_runtime::supervise::watch_exit;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -36,9 +36,7 @@ use crate::networks::Networks;
 use crate::pending_request::PendingRequest;
 use crate::registry::{Registry, Snapshot};
 use crate::request::{Change, NewContainer, Remove, StopOptions, UpdateContainer, WaitUntil};
-use crate::sandbox::stop_grace;
 use crate::shared::Shared;
-use crate::steps::runtime_error;
 use crate::store::RecordStore;
 use crate::tasks::view::TaskView;
 use crate::view::{ContainerView, Ended, Pruned};
@@ -93,8 +91,8 @@ impl ContainersConfig {
 /// All containers of this node. Clones share state.
 ///
 /// A `reference` is a container's name (optionally with a leading slash), its `docker_id`, a unique
-/// prefix of the `docker_id`, or its internal ID. A reference can also match the container of a
-/// service's task, but operations such as start, pause and rename are rejected for those.
+/// prefix of the `docker_id`, its default hostname or its internal ID. A reference can also match the
+/// container of a service's task.
 #[derive(Clone)]
 pub struct Containers(Arc<Shared>);
 
@@ -126,13 +124,14 @@ impl Containers {
         let shared = Arc::new(Shared {
             volumes: Volumes::open(data_dir.join("volumes"), plugin_dir, index, removed).await?,
             networks: Networks::new(dataplane.clone(), network_store, networks),
+            registry: Registry::new(runtime.retained_logs().cloned()),
+            task_released: tokio::sync::Notify::new(),
             data_dir,
             runtime,
             images,
             dataplane,
             attachments,
             store,
-            registry: Registry::default(),
             execs: Execs::default(),
             events: EventLog::default(),
             mounted_by_runtime: Default::default(),
@@ -141,6 +140,7 @@ impl Containers {
             loops: TaskTracker::new(),
         });
         adopt(&shared, containers).await?;
+        tasks::announce_removals(&shared);
         let attaching = Self(shared.clone()).keep_attached();
         let cancel = shared.cancel.clone();
         shared
@@ -160,7 +160,7 @@ impl Containers {
     /// Lists all containers, including those of tasks, newest first.
     #[must_use]
     pub fn list(&self) -> Vec<ContainerView> {
-        let mut all = self.0.registry.all();
+        let mut all = self.0.registry.with_ended();
         let age = |view: &ContainerView| {
             let created = view.container.created_at.unwrap_or_default();
             std::cmp::Reverse((created.seconds, created.nanos))
@@ -192,7 +192,7 @@ impl Containers {
     /// # Errors
     /// Fails with Docker's messages, from which clients derive exit codes 125 to 127.
     pub async fn start(&self, reference: &str) -> Result<bool> {
-        let view = self.standalone(reference, "start")?;
+        let view = self.find(reference)?;
         self.send_request(reference, &view, Request::Start, None)
             .await
     }
@@ -204,14 +204,6 @@ impl Containers {
     pub async fn stop(&self, reference: &str, how: StopOptions) -> Result<bool> {
         let view = self.find(reference)?;
         let how = ending(how)?;
-        if view.task.is_some() {
-            if !view.is_running() {
-                return Ok(false);
-            }
-            let grace = how.grace.unwrap_or_else(|| stop_grace(&view.container));
-            let stopped = self.0.runtime.stop(&view.owner, grace).await;
-            return stopped.map(|_| true).map_err(runtime_error);
-        }
         self.send_request(reference, &view, Request::Stop(how), None)
             .await
     }
@@ -221,7 +213,7 @@ impl Containers {
     /// # Errors
     /// Fails like [`Self::stop`] and [`Self::start`].
     pub async fn restart(&self, reference: &str, how: StopOptions) -> Result<()> {
-        let view = self.standalone(reference, "restart")?;
+        let view = self.find(reference)?;
         let how = ending(how)?;
         self.send_request(reference, &view, Request::Restart(how), None)
             .await
@@ -240,18 +232,8 @@ impl Containers {
             "" => libc::SIGKILL,
             signal => number_of(signal)?,
         };
-        let killed = match view.task {
-            Some(_) => self
-                .0
-                .runtime
-                .kill(&view.owner, signal)
-                .await
-                .map_err(runtime_error),
-            None => self
-                .send_request(reference, &view, Request::Kill(signal), None)
-                .await
-                .map(drop),
-        };
+        let killed = self.send_request(reference, &view, Request::Kill(signal), None);
+        let killed = killed.await.map(drop);
         killed.map_err(|error| with_context("cannot kill container:", reference, ": ", error))
     }
 
@@ -260,7 +242,7 @@ impl Containers {
     /// # Errors
     /// Fails if the container is not running or is already paused.
     pub async fn pause(&self, reference: &str) -> Result<()> {
-        let view = self.standalone(reference, "pause")?;
+        let view = self.find(reference)?;
         self.send_request(reference, &view, Request::Pause, None)
             .await
             .map(drop)
@@ -271,7 +253,7 @@ impl Containers {
     /// # Errors
     /// Fails if the container is not paused.
     pub async fn unpause(&self, reference: &str) -> Result<()> {
-        let view = self.standalone(reference, "unpause")?;
+        let view = self.find(reference)?;
         self.send_request(reference, &view, Request::Unpause, None)
             .await
             .map(drop)
@@ -319,22 +301,8 @@ impl Containers {
     /// Fails if the container is running and `force` is not set.
     pub async fn remove(&self, reference: &str, how: Remove) -> Result<()> {
         let view = self.find(reference)?;
-        let removed = match &view.task {
-            Some(_) if !how.force => Err(ContainerError::conflict(
-                "the container belongs to a service: remove or scale down the service, or use --force to replace the task",
-            )),
-            // The manager replaces the killed task, and the agent removes its container.
-            Some(_) => self
-                .0
-                .runtime
-                .kill(&view.owner, libc::SIGKILL)
-                .await
-                .map_err(runtime_error),
-            None => self
-                .send_request(reference, &view, Request::Remove(how), None)
-                .await
-                .map(drop),
-        };
+        let removed = self.send_request(reference, &view, Request::Remove(how), None);
+        let removed = removed.await.map(drop);
         removed.map_err(|error| match error.kind {
             ErrorKind::Conflict if error.cause != Cause::RemovalInProgress => with_context(
                 "cannot remove container",
@@ -354,30 +322,19 @@ impl Containers {
     /// # Errors
     /// Fails if the container does not exist.
     pub fn wait(&self, reference: &str, until: WaitUntil) -> Result<BoxFuture<'static, Ended>> {
+        let events = self.events().next;
         let view = self.find(reference)?;
+        if view.task.is_some() {
+            return Ok(Box::pin(self.clone().wait_for_task(view, until, events)));
+        }
         let code = |container: &Container| {
             container
                 .progress
                 .as_ref()
                 .map_or(0, |progress| progress.exit_code)
         };
-        let Some(entry) = self
-            .0
-            .registry
-            .entry(&ContainerId::from(&view.container.id))
-        else {
-            if view.task.is_none() {
-                return Err(missing(reference));
-            }
-            let (runtime, owner) = (self.0.runtime.clone(), view.owner.clone());
-            return Ok(Box::pin(async move {
-                let exit = watch_exit(&*runtime, &owner).await;
-                Ended {
-                    code: exit.code,
-                    error: String::new(),
-                }
-            }));
-        };
+        let entry = (self.0.registry).entry(&ContainerId::from(&view.container.id));
+        let entry = entry.ok_or_else(|| missing(reference))?;
         let mut snapshot = entry.snapshot;
         let ends = snapshot.borrow().ends;
         Ok(Box::pin(async move {
@@ -410,7 +367,7 @@ impl Containers {
         }))
     }
 
-    /// Removes the stopped standalone containers for which `chosen` returns true.
+    /// Removes the stopped containers for which `chosen` returns true.
     ///
     /// # Errors
     /// Fails if a container cannot be removed.
@@ -424,7 +381,8 @@ impl Containers {
                 view.phase(),
                 ContainerPhase::Created | ContainerPhase::Exited | ContainerPhase::Dead
             );
-            if view.task.is_some() || !idle || !chosen(&view) {
+            if !idle || !chosen(&view) || (view.task.is_some() && !self.0.registry.has_ended(&view))
+            {
                 continue;
             }
             let size = self
@@ -496,9 +454,7 @@ impl Containers {
         let view = self.find(reference)?;
         match view.task {
             None => Ok(view),
-            Some(_) => Err(ContainerError::conflict(format!(
-                "cannot {verb} container {reference}: it belongs to a service; update the service instead"
-            ))),
+            Some(_) => Err(tasks::refusal(verb, reference)),
         }
     }
 
@@ -526,7 +482,7 @@ impl Containers {
             .map(drop)
     }
 
-    /// Sends a request to the container's loop. Once queued, it runs even if the caller is
+    /// Sends a request to the container's loop or task. Once queued, it runs even if the caller is
     /// cancelled.
     async fn send_request(
         &self,
@@ -535,6 +491,11 @@ impl Containers {
         request: Request,
         change: Option<Change>,
     ) -> Result<bool> {
+        if view.task.is_some() {
+            let (handle, view, reference) = (self.clone(), view.clone(), reference.to_owned());
+            return uncancellable(async move { handle.ask_task(&reference, view, request).await })
+                .await;
+        }
         let entry = self
             .0
             .registry

@@ -1,6 +1,6 @@
 //! In-memory registry of this node's containers and their names.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -9,6 +9,7 @@ use swarm_proto::ContainerId;
 use swarm_proto::id::docker_id;
 use swarm_proto::names::is_container_name;
 use swarm_proto::v1::Container;
+use swarm_runtime::RetainedLogs;
 use swarm_sys::owner::Owner;
 use tokio::sync::{mpsc, watch};
 
@@ -42,6 +43,8 @@ pub(crate) struct Entry {
 pub(crate) struct Registry {
     inner: Mutex<Inner>,
     tasks: Mutex<Option<TaskSource>>,
+    /// Has the containers of ended tasks.
+    pub logs: Option<RetainedLogs>,
 }
 
 #[derive(Default)]
@@ -52,6 +55,13 @@ struct Inner {
 }
 
 impl Registry {
+    pub fn new(logs: Option<RetainedLogs>) -> Self {
+        Self {
+            logs,
+            ..Self::default()
+        }
+    }
+
     /// Reserves a name for a container and returns it. Generates a name if `name` is empty.
     pub fn reserve(&self, name: &str, id: &ContainerId) -> Result<String, ContainerError> {
         let mut inner = self.inner.lock();
@@ -119,7 +129,31 @@ impl Registry {
         tasks.map_or_else(Vec::new, |tasks| tasks())
     }
 
-    /// Returns all standalone containers and task containers.
+    /// Whether the agent still has the task with this ID.
+    pub fn has_task(&self, id: &str) -> bool {
+        self.tasks().iter().any(|view| view.task.id == id)
+    }
+
+    /// Whether only the record of the container is left, because its task has ended.
+    pub fn has_ended(&self, view: &ContainerView) -> bool {
+        view.task.is_some() && !self.has_task(&view.container.id)
+    }
+
+    /// Returns [`Self::all`], and the containers of the ended tasks in the history.
+    pub fn with_ended(&self) -> Vec<ContainerView> {
+        self.add_ended(self.all())
+    }
+
+    /// A container is retained before the agent lets go of its task, so `all` must be read first.
+    fn add_ended(&self, mut all: Vec<ContainerView>) -> Vec<ContainerView> {
+        let known = BTreeSet::from_iter(all.iter().map(|view| view.container.id.clone()));
+        let ended = self.logs.iter().flat_map(RetainedLogs::containers);
+        let ended = ended.filter(|it| !known.contains(&it.task.id));
+        all.extend(ended.filter_map(|it| view_of_task(&TaskView::ended(it.task.clone()))));
+        all
+    }
+
+    /// Returns the standalone containers, and those of the tasks that the agent has.
     pub fn all(&self) -> Vec<ContainerView> {
         let tasks = self.tasks();
         let tasks = tasks.iter().filter_map(view_of_task);
@@ -130,8 +164,8 @@ impl Registry {
             .collect()
     }
 
-    /// Finds a container by name, ID, a unique prefix of its `docker_id`, or the name of a link to
-    /// it, such as "web/db".
+    /// Finds a container by name, ID, a unique prefix of its `docker_id`, its default hostname, or the
+    /// name of a link to it, such as "web/db".
     pub fn find(&self, reference: &str) -> Result<ContainerView, ContainerError> {
         let missing = || ContainerError::not_found(format!("No such container: {reference}"));
         let wanted = reference.strip_prefix('/').unwrap_or(reference);
@@ -139,6 +173,10 @@ impl Registry {
             return Err(missing());
         }
         let all = self.all();
+        if let Some(found) = all.iter().find(|view| view.docker_id == wanted) {
+            return Ok(found.clone());
+        }
+        let all = self.add_ended(all);
         if let Some((parent, alias)) = wanted.split_once('/') {
             let parent = all.iter().find(|view| view.container.name == parent);
             let mut links =
@@ -155,12 +193,17 @@ impl Registry {
         if let Some(found) = exact.max_by_key(|view| view.docker_id == wanted) {
             return Ok(found.clone());
         }
-        let mut begin = all
-            .into_iter()
-            .filter(|view| view.docker_id.starts_with(wanted));
+        let mut begin = all.iter().filter(|view| view.docker_id.starts_with(wanted));
         match (begin.next(), begin.next()) {
-            (Some(found), None) => Ok(found),
-            (None, _) => Err(missing()),
+            (Some(found), None) => Ok(found.clone()),
+            // The tasks of a slot can share a hostname. One that is only prepared asks for nothing yet.
+            (None, _) => (all.iter().filter(|view| view.has_default_hostname(wanted)))
+                .max_by_key(|view| {
+                    let created = view.container.created_at.unwrap_or_default();
+                    (view.is_running(), created.seconds, created.nanos)
+                })
+                .cloned()
+                .ok_or_else(missing),
             (Some(_), Some(_)) => Err(ContainerError::invalid(format!(
                 "multiple IDs found with provided prefix: {wanted}"
             ))),

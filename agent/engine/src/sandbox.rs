@@ -133,6 +133,7 @@ pub(crate) fn sandbox_spec(container: &Container) -> Result<Option<SandboxSpec>,
         host_ports: host_ports.collect(),
         nameservers,
         search: spec.dns_search,
+        isolated: false,
     }))
 }
 

@@ -38,6 +38,8 @@ pub(crate) struct Shared {
     pub events: EventLog,
     /// Notified when a container that may query the host's DNS servers starts or is adopted.
     pub host_resolver_used: tokio::sync::Notify,
+    /// Notified when the agent has let go of a task.
+    pub task_released: tokio::sync::Notify,
     /// Stops all loops. Containers keep running.
     pub cancel: CancellationToken,
     pub loops: TaskTracker,

@@ -193,15 +193,24 @@ async fn sandbox_of_other(
     let found = shared.registry.find(other).map_err(|error| {
         ContainerError::failed(format!("joining network namespace of container: {error}"))
     })?;
+    let not_running = || {
+        let id = &found.docker_id;
+        let text = format!("cannot join network of a non running container: {id}");
+        ContainerError::conflict(text).temporary()
+    };
     if !found.is_running() {
-        return Err(ContainerError::conflict(format!(
-            "cannot join network of a non running container: {}",
-            found.docker_id
-        ))
-        .temporary());
+        return Err(not_running());
     }
-    let other = (*found.container).clone();
+    let mut other = (*found.container).clone();
+    if let Some(spec) = other.spec.as_mut().filter(|it| it.hostname.is_empty()) {
+        spec.hostname = found.default_hostname().into_owned();
+    }
     let sandbox = match mode(other.networking.as_ref()) {
+        // A task's sandbox is the agent's: setting it up as a container's would cut it off.
+        Mode::Own if found.task.is_some() => {
+            let sandbox = shared.dataplane.sandbox(&found.owner).await;
+            Some(sandbox.ok_or_else(not_running)?)
+        }
         Mode::Own => Some(sandbox_of(shared, &other).await?),
         Mode::Host => None,
         Mode::Of(_) => {

@@ -1,5 +1,6 @@
 //! Read-only views of containers, exec instances, volumes and networks, for API responses.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -36,6 +37,22 @@ impl ContainerView {
         let expanded = self.env_template.as_ref().and_then(|env| env.expand().ok());
         let stored = || self.container.spec.as_ref().map(|spec| spec.env.clone());
         expanded.or_else(stored).unwrap_or_default()
+    }
+
+    /// Returns the hostname that the container has unless its spec sets one.
+    #[must_use]
+    pub fn default_hostname(&self) -> Cow<'_, str> {
+        match &self.task {
+            Some(task) => task.default_hostname(),
+            None => self.docker_id.get(..12).unwrap_or_default().into(),
+        }
+    }
+
+    /// Whether the container runs, or has run, under this default hostname.
+    #[must_use]
+    pub fn has_default_hostname(&self, hostname: &str) -> bool {
+        self.container.spec.iter().all(|it| it.hostname.is_empty())
+            && self.default_hostname() == hostname
     }
 
     /// Returns the lifecycle phase.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use http::header::HeaderValue;
 use http::request::Parts;
-use http::{HeaderMap, Response, StatusCode};
+use http::{HeaderMap, Method, Response, StatusCode};
 
 use crate::access_log::Entry;
 use crate::answer::Refusal;
@@ -73,11 +73,29 @@ pub fn guards(host: &Host, route: &Route, path: &str) -> Option<Vec<Arc<Route>>>
     Some(guards)
 }
 
+/// Whether the request, which has no body, is a CORS preflight as a browser sends it. Other requests
+/// with its method could make a task act, or believe credentials that nobody has checked.
+pub fn is_preflight(head: &Parts) -> bool {
+    let has = |name: &str| head.headers.contains_key(name);
+    let foreign = [
+        "authorization",
+        "upgrade",
+        "x-http-method",
+        "x-http-method-override",
+        "x-method-override",
+    ];
+    head.method == Method::OPTIONS
+        && has("origin")
+        && has("access-control-request-method")
+        && !foreign.into_iter().any(has)
+}
+
 /// Applies every rule of `guards`, the cheapest first.
 pub async fn check(
     client: &Client,
     guards: &[Arc<Route>],
     head: &Parts,
+    is_preflight: bool,
     entry: &mut Entry,
 ) -> Result<Verdict, Refusal> {
     let mut grant = Grant::default();
@@ -85,6 +103,9 @@ pub async fn check(
         let is_listed = route.allow.iter().any(|it| it.contains(&entry.client));
         if !route.spec.allow.is_empty() && !is_listed {
             return Err(NOT_ALLOWED);
+        }
+        if is_preflight && route.spec.allow_preflight {
+            continue;
         }
         if !route.spec.basic_auth.is_empty() {
             let user = log_in(client, entry.client, &route.spec.basic_auth, &head.headers).await?;

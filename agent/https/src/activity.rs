@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use crate::limits::{FIRST_REQUEST_TIMEOUT, IDLE_TIMEOUT, STREAM_TIMEOUT};
+use crate::limits::{FIRST_REQUEST_TIMEOUT, IDLE_TIMEOUT, PROXY_IDLE_TIMEOUT, STREAM_TIMEOUT};
 
 pub struct Activity {
     opened: Instant,
+    idle_timeout: Duration,
     /// Microseconds from `opened` to the last progress of a request; 0 before the first request.
     progress: AtomicU64,
     requests: AtomicUsize,
@@ -20,8 +21,13 @@ pub struct Activity {
 pub struct Busy(pub Arc<Activity>);
 
 impl Activity {
-    pub fn new() -> Arc<Self> {
+    pub fn new(is_of_proxy: bool) -> Arc<Self> {
         Arc::new(Self {
+            idle_timeout: if is_of_proxy {
+                PROXY_IDLE_TIMEOUT
+            } else {
+                IDLE_TIMEOUT
+            },
             opened: Instant::now(),
             progress: AtomicU64::new(0),
             requests: AtomicUsize::new(0),
@@ -56,7 +62,7 @@ impl Activity {
             let limit = match (progress.is_zero(), self.is_busy()) {
                 (true, _) => FIRST_REQUEST_TIMEOUT,
                 (_, true) => STREAM_TIMEOUT,
-                (_, false) => IDLE_TIMEOUT,
+                (_, false) => self.idle_timeout,
             };
             let (deadline, now) = (self.opened + progress + limit, Instant::now());
             if deadline <= now {
@@ -86,11 +92,14 @@ mod tests {
             activity.expired().await;
             start.elapsed().as_secs()
         };
-        let activity = Activity::new();
+        let activity = Activity::new(false);
         assert_eq!(expiry(&activity).await, FIRST_REQUEST_TIMEOUT.as_secs());
         let request = activity.begin();
         assert_eq!(expiry(&activity).await, STREAM_TIMEOUT.as_secs());
         drop(request);
         assert_eq!(expiry(&activity).await, IDLE_TIMEOUT.as_secs());
+        let of_proxy = Activity::new(true);
+        drop(of_proxy.begin());
+        assert!((601..700).contains(&expiry(&of_proxy).await));
     }
 }

@@ -53,7 +53,7 @@ async fn serve(
 ) -> io::Result<()> {
     configure(&stream)?;
     let is_trusted = |addr| shared.settings.load().trust.includes(addr);
-    let (mut sender, activity) = (peer, Activity::new());
+    let (mut sender, activity) = (peer, Activity::new(is_trusted(peer)));
     if is_trusted(peer) {
         let header = timeout(FIRST_REQUEST_TIMEOUT, proxy_protocol::read(&mut stream));
         sender = Box::pin(header).await??.unwrap_or(peer);

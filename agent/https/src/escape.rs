@@ -14,11 +14,11 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BytesMut};
 use percent_encoding::percent_encode_byte;
-use tokio::io::{AsyncRead, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 pub use self::http1::Http1;
 pub use self::http2::Http2;
-use crate::filtered::Filter;
+use crate::filtered::{Filter, Filtered};
 
 /// What to do with the first bytes of the input.
 pub enum Step {
@@ -34,6 +34,17 @@ pub enum Step {
 pub trait Scanner: Unpin {
     /// `input` is not empty, and begins after the bytes of the last step.
     fn step(&mut self, input: &[u8]) -> Step;
+}
+
+/// Wraps a client's HTTP/1.1 connection to a server other than the proxy.
+pub fn with_escaped_targets(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send,
+) -> impl AsyncRead + AsyncWrite + Unpin + Send {
+    let filter = Escaping {
+        scanner: Http1::lenient(),
+        ..Escaping::default()
+    };
+    Filtered::new(stream, filter)
 }
 
 /// Returns the encoded target, unless it needs no change.

@@ -116,7 +116,7 @@ impl Site {
             } else {
                 Scheme::Https
             },
-            activity: Activity::new(),
+            activity: Activity::new(false),
             admission: self.proxy.0.quotas.admit(CLIENT),
             _connection: None,
         });

@@ -52,6 +52,7 @@ use std::sync::Arc;
 use swarm_proto::v1::{HostCertificates, ProxyMetrics, ProxyRoutes};
 use tokio::net::TcpListener;
 
+pub use self::escape::with_escaped_targets;
 pub use self::headers::Scheme;
 use self::limits::{CLOSE_TIMEOUT, CONNECTIONS_MAX};
 use self::shared::Shared;

@@ -47,6 +47,8 @@ pub const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time from the end of a response until the headers of the next request must be complete. It
 /// exceeds the 60 s after which common load balancers close an idle connection themselves.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// The same for a trusted proxy. Google's load balancers reuse a connection for 600 s.
+pub const PROXY_IDLE_TIMEOUT: Duration = Duration::from_secs(620);
 /// Maximum pause in the body of a request, except for gRPC.
 pub const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which a body that is no longer wanted is read, so that its sender gets to the response.

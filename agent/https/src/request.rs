@@ -109,7 +109,8 @@ async fn respond(
     .ok_or(MALFORMED)?;
     let mut grant = access::Grant::default();
     if !guards.is_empty() {
-        match Box::pin(access::check(client, &guards, &head, entry)).await? {
+        let is_preflight = body.has_ended() && access::is_preflight(&head);
+        match Box::pin(access::check(client, &guards, &head, is_preflight, entry)).await? {
             Verdict::Granted(granted) => grant = granted,
             Verdict::Denied(response) => return Ok(passed_on(response)),
         }

@@ -174,6 +174,8 @@ pub struct ImagesInUse {
     pub configs: BTreeSet<String>,
     /// Digests of unpacked layers.
     pub layers: BTreeSet<String>,
+    /// Digests of the configurations of ended tasks' images, which expire only if the disk is nearly full.
+    pub in_history: BTreeSet<String>,
 }
 
 #[cfg(test)]

@@ -220,11 +220,12 @@ impl Puller {
     {
         let work = &work;
         let attempt = |repository: Repository<'a>| async move {
-            let remote = Remote::new(self, pull, repository);
+            let mut remote = Remote::new(self, pull, repository);
             let (body, digest) = remote.root().await.map_err(|error| Failure {
                 verdict: verdict_of(&error),
                 error: remote.error(error),
             })?;
+            remote.repository.has_responded();
             let verdict = Verdict::Granted;
             (work(remote, body, digest).await).map_err(|error| Failure { error, verdict })
         };

@@ -41,7 +41,7 @@ use self::tokens::Tokens;
 use self::transport::{Body, Request, Transport};
 use crate::digest::parse_digest;
 use crate::settings::{ImageLimits, ImageSettings};
-use crate::timing::FALLBACK_TIMEOUT;
+use crate::timing::{BRIEF_PAUSES_MAX, FALLBACK_TIMEOUT, REFUSALS_MAX};
 
 /// Maximum size of a manifest or configuration in bytes, as in containerd.
 pub(crate) const MANIFEST_MAX: usize = 4 << 20;
@@ -202,6 +202,13 @@ impl Repository<'_> {
         self.patience
     }
 
+    /// Records that the endpoint has served the image's manifest.
+    pub fn has_responded(&mut self) {
+        if self.patience == Patience::Later {
+            self.patience = self.mirror.map_or(Patience::Outage, |_| Patience::Brief);
+        }
+    }
+
     /// Returns whether the registry has asked for the credentials and received them.
     pub fn used_credentials(&self) -> bool {
         self.used_credentials.load(Ordering::Relaxed)
@@ -218,7 +225,7 @@ impl Repository<'_> {
         let request = Request::new(Method::HEAD, self.url("manifests", which)?);
         let request = request.header(ACCEPT, MANIFEST_TYPES);
         let mut timeout = self.registries.limits.registry_timeout;
-        if self.patience == Patience::None {
+        if self.patience <= Patience::Later {
             timeout = timeout.min(FALLBACK_TIMEOUT);
         }
         let response = self.retrying(timeout, || self.send(&request)).await?;
@@ -342,7 +349,7 @@ impl Repository<'_> {
         self.retrying(timeout, || self.send(request)).await
     }
 
-    /// Repeats `attempt` while the registry is busy. Each attempt may take `timeout`.
+    /// Repeats `attempt` while the registry is busy, or away for a moment. Each attempt may take `timeout`.
     async fn retrying<T, F>(
         &self,
         timeout: Duration,
@@ -351,10 +358,20 @@ impl Repository<'_> {
     where
         F: Future<Output = Result<T, RegistryError>>,
     {
-        let mut retries = self.retries();
+        let (mut retries, mut refusals) = (self.retries(), 0);
         loop {
+            let began = tokio::time::Instant::now();
             let error = match within(timeout, attempt()).await {
                 Err(error @ RegistryError::Busy { .. }) => error,
+                // An attempt that has timed out has outlasted a short outage already.
+                Err(error @ RegistryError::Unreachable(_))
+                    if self.patience == Patience::Outage
+                        && refusals < REFUSALS_MAX
+                        && began.elapsed() < timeout.min(BRIEF_PAUSES_MAX) =>
+                {
+                    refusals += 1;
+                    error
+                }
                 done => return done,
             };
             let Some(pause) = retries.after(&error) else {

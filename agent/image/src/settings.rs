@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::proxy::Proxies;
 use crate::timing::{REGISTRY_READ_TIMEOUT, RETRY_PAUSE, UNUSED_IMAGE_TTL};
+use swarm_http_client::Proxies;
 
 /// The settings of an image service.
 #[derive(Clone, Debug, Default)]

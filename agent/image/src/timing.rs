@@ -31,3 +31,6 @@ pub(crate) const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(900);
 pub(crate) const PEER_PULL_START: Duration = Duration::from_secs(2);
 /// How long it then waits for that pull to end, before the other node asks the registry itself.
 pub(crate) const PEER_PULL_TIMEOUT: Duration = Duration::from_secs(600);
+/// Refused connections that a task's pull waits out. The task repeats its pull, and the sum delays both
+/// the error for a wrong host name and the attempt on another node.
+pub(crate) const REFUSALS_MAX: u32 = 2;

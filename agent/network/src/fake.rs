@@ -331,6 +331,14 @@ impl Dataplane for FakeDataplane {
         })
     }
 
+    async fn sandbox(&self, owner: &Owner) -> Option<Sandbox> {
+        let exists = self.look(|state| state.sandboxes.contains_key(&owner.to_string()));
+        exists.then(|| Sandbox {
+            netns: PathBuf::from(format!("/run/fake/{owner}")),
+            ..Sandbox::default()
+        })
+    }
+
     async fn connect(&self, _: &Owner, port: u16, _: Families) -> io::Result<Box<dyn Connection>> {
         if self.look(|state| state.closed_ports.contains(&port)) {
             return Err(io::ErrorKind::ConnectionRefused.into());

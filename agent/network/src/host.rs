@@ -10,6 +10,7 @@ pub(crate) mod netns;
 pub(crate) mod nft;
 pub(crate) mod ping;
 pub mod ports;
+pub(crate) mod reset;
 pub(crate) mod route;
 pub(crate) mod settings;
 pub(crate) mod sockets;

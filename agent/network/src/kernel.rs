@@ -429,6 +429,14 @@ impl Dataplane for KernelDataplane {
         Ok(ensured.sandbox)
     }
 
+    async fn sandbox(&self, owner: &Owner) -> Option<Sandbox> {
+        let owner = owner.clone();
+        let described = blocking(&self.sandboxes, move |sandboxes| {
+            Ok(sandboxes.with(&owner, |live| sandboxes.describe(live)))
+        });
+        described.await.ok().flatten()
+    }
+
     async fn connect(
         &self,
         owner: &Owner,

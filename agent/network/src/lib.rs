@@ -143,6 +143,9 @@ pub trait Dataplane: Send + Sync + 'static {
     /// are not interrupted.
     async fn ensure_sandbox(&self, spec: &SandboxSpec) -> Result<Sandbox, NetworkError>;
 
+    /// Returns an existing sandbox, and changes nothing.
+    async fn sandbox(&self, owner: &Owner) -> Option<Sandbox>;
+
     /// Connects to a TCP port at one of the sandbox's own addresses. Tries loopback only if it has
     /// no other, or if `families` says so. Fails if `owner` has no sandbox.
     /// The caller sets the time limit.

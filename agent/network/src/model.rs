@@ -110,6 +110,8 @@ pub struct SandboxSpec {
     pub nameservers: Vec<IpAddr>,
     /// DNS search domains. If empty, the host's domains are used.
     pub search: Vec<String>,
+    /// Whether the sandbox stays off the gateway bridge, whatever its networks are.
+    pub isolated: bool,
 }
 
 /// A sandbox's requested attachment to one network.

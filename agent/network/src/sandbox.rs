@@ -131,14 +131,8 @@ impl Sandboxes {
             }
             None => slot.insert(self.create(plan)?),
         };
-        let resolver = ResolvConfCache::new(self.resolv_conf.clone())
-            .get()
-            .as_ref()
-            .clone();
         Ok(Ensured {
-            sandbox: self
-                .gateway
-                .read(|state| describe::for_runtime(live, state, resolver)),
+            sandbox: self.describe(live),
             dns: self.dns_config(live),
             bridges,
             existed,
@@ -298,6 +292,13 @@ impl Sandboxes {
             }
         });
         result.map(|()| deferred)
+    }
+
+    /// Returns what the runtime needs to know of a sandbox.
+    pub fn describe(&self, live: &LiveSandbox) -> Sandbox {
+        let resolver = ResolvConfCache::new(self.resolv_conf.clone()).get();
+        self.gateway
+            .read(|state| describe::for_runtime(live, state, resolver.as_ref().clone()))
     }
 
     /// Runs `read` on one sandbox; `None` if it does not exist.

@@ -13,7 +13,9 @@ use swarm_proto::{NetworkId, NodeId, TaskId};
 use tokio::sync::{Notify, watch};
 
 use crate::error::NetworkError;
-use crate::failover::{EndpointStates, Transitions, skip_backends, with_last_resorts};
+use crate::failover::{
+    EndpointStates, Lost, Removed, Transitions, skip_backends, with_last_resorts, without_fallbacks,
+};
 use crate::model::NetworkView;
 
 /// A snapshot of the endpoint tables of some networks, by network ID.
@@ -33,14 +35,18 @@ struct Failures {
 }
 
 impl Failures {
+    /// Returns the nodes that are unreachable on the network's path. The probes test only overlays.
+    fn unreachable_for(&self, table: &NetworkView) -> &BTreeSet<NodeId> {
+        static NONE: BTreeSet<NodeId> = BTreeSet::new();
+        match table.network.kind() {
+            Driver::Overlay => &self.unreachable[usize::from(table.is_encrypted())],
+            _ => &NONE,
+        }
+    }
+
     /// Returns `table` without the backends to skip.
     fn apply(&self, table: Arc<NetworkView>) -> Arc<NetworkView> {
-        let (is_encrypted, none) = (table.is_encrypted(), BTreeSet::new());
-        // Other drivers do not use the paths that the probes test.
-        let unreachable = match table.network.kind() {
-            Driver::Overlay => &self.unreachable[usize::from(is_encrypted)],
-            _ => &none,
-        };
+        let (is_encrypted, unreachable) = (table.is_encrypted(), self.unreachable_for(&table));
         let awaits_handshake = is_encrypted && !self.without_handshake.is_empty();
         let states = self.local.iter().chain(&self.remote);
         let mut failed = states
@@ -69,6 +75,7 @@ struct Reachability {
     failures: Arc<Failures>,
     /// The lowest path MTU of each network; `u32::MAX` if no path restricts it.
     mtus: HashMap<NetworkId, u32>,
+    removed: HashMap<NetworkId, Removed>,
     /// Networks to reprogram, because a handshake or a path MTU changed or an update failed.
     stale: BTreeSet<NetworkId>,
     /// Networks in which only the backends to skip have changed.
@@ -90,7 +97,14 @@ pub struct Tables {
 impl Tables {
     /// Stores a network's table and returns the previous one.
     pub fn insert(&self, view: Arc<NetworkView>) -> Option<Arc<NetworkView>> {
-        let old = self.views.lock().insert((&view.network.id).into(), view);
+        let (id, mut reach) = (NetworkId::from(&view.network.id), self.reach.lock());
+        let old = self.views.lock().insert(id.clone(), Arc::clone(&view));
+        if let Some(old) = &old {
+            let failures = Arc::clone(&reach.failures);
+            let removed = reach.removed.entry(id).or_default();
+            removed.update(old, &view, failures.unreachable_for(old));
+        }
+        drop(reach);
         self.review_failures();
         old
     }
@@ -98,11 +112,13 @@ impl Tables {
     pub fn remove(&self, network: &NetworkId) {
         self.views.lock().remove(network);
         self.reach.lock().mtus.remove(network);
+        self.reach.lock().removed.remove(network);
         self.review_failures();
     }
 
     pub fn clear(&self) {
         self.views.lock().clear();
+        self.reach.lock().removed.clear();
         self.review_failures();
     }
 
@@ -133,14 +149,12 @@ impl Tables {
     /// network, a task counts as ready only after a WireGuard handshake with its node.
     pub fn view(&self, network: &NetworkId) -> Option<Arc<NetworkView>> {
         let table = self.assigned(network)?;
-        Some(with_last_resorts(
-            &table,
-            self.failures().apply(table.clone()),
-        ))
+        let view = without_fallbacks(self.failures().apply(table.clone()));
+        Some(with_last_resorts(&table, view))
     }
 
-    /// Returns the addresses of the endpoints that are ready for the managers, but not in
-    /// [`Self::view`].
+    /// Returns the addresses of the endpoints that are ready for the managers, but have failed or
+    /// are unreachable.
     pub fn skipped(&self, network: &NetworkId) -> BTreeSet<IpAddr> {
         let Some(table) = self.assigned(network) else {
             return BTreeSet::new();
@@ -150,6 +164,18 @@ impl Tables {
             .filter(|(id, row)| row.ready && !is_ready(&view, id))
             .flat_map(|(_, row)| row.addrs())
             .collect()
+    }
+
+    /// Returns the lost tasks of these networks.
+    pub fn lost<'a>(&self, networks: impl IntoIterator<Item = &'a NetworkId>) -> Lost {
+        let mut lost = Lost::default();
+        for table in networks.into_iter().filter_map(|id| self.assigned(id)) {
+            let removed = self.reach.lock().removed.get(&*table.network.id).cloned();
+            let failures = self.failures();
+            let unreachable = failures.unreachable_for(&table);
+            lost.add(&table, &removed.unwrap_or_default(), unreachable);
+        }
+        lost
     }
 
     fn failures(&self) -> Arc<Failures> {
@@ -219,7 +245,7 @@ impl Tables {
         let changed = &*known ^ &nodes;
         *known = nodes;
         self.reroute_where(&mut reach, |table| {
-            let mut backends = table.endpoints.values().filter(|row| row.ready);
+            let mut backends = (table.endpoints.values()).filter(|row| row.ready || row.expendable);
             table.is_encrypted() == encrypted
                 && backends.any(|row| changed.contains(row.node_id.as_str()))
         });

@@ -63,5 +63,6 @@ pub fn sandbox(owner: Owner, attachments: &[(&str, &str)]) -> SandboxSpec {
         host_ports: Vec::new(),
         nameservers: Vec::new(),
         search: Vec::new(),
+        isolated: false,
     }
 }

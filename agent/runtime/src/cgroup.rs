@@ -53,6 +53,15 @@ fn directories(group: &str) -> io::Result<Vec<PathBuf>> {
     Ok(all.filter(|dir| dir.is_dir()).collect())
 }
 
+/// Returns the names of the cgroup's children.
+pub(super) fn children(group: &str) -> BTreeSet<String> {
+    let dirs = directories(group).into_iter().flatten();
+    (dirs.flat_map(fs::read_dir).flatten().flatten())
+        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .collect()
+}
+
 /// Returns the cgroup's directory if the host uses only cgroup v2.
 pub(super) fn unified(group: &str) -> Option<PathBuf> {
     use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};

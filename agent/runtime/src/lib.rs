@@ -20,9 +20,11 @@ mod error;
 mod exec;
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
+mod fence;
 mod files;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
+mod headroom;
 pub mod health;
 pub mod image_service;
 mod limits;
@@ -46,8 +48,9 @@ use std::time::Duration;
 
 pub use container::{Container, ContainerConfig, ContainerFile, ContainerState, Exit, Fill};
 pub use error::RuntimeError;
+pub use fence::{Deadline, Fence};
 pub use logs::file::LogLimits;
-pub use logs::retained::{LogRetention, RetainedLogs};
+pub use logs::retained::{EndedContainer, LogRetention, RetainedLogs};
 pub use memory_controller::missing_memory_controller;
 pub use oci::{Hold, OciEngine, OciRuntime, RuntimeConfig};
 pub use shim::program as shim_program;
@@ -55,7 +58,7 @@ pub use shim::reexec::{reexec, shim_main};
 pub use spec::options::SystemPaths;
 pub use streams::{ExecConfig, ExecInput, ExecOutput, ExecSession, LogLine, LogOptions, LogStream};
 pub use swarm_image::{ImageLimits, PullRules, ResolvedImage};
-use swarm_proto::v1::{HealthConfig, RegistryAuth, Task};
+use swarm_proto::v1::{HealthConfig, Pressure, RegistryAuth, Task};
 use swarm_sys::owner::Owner;
 
 /// A container runtime: pulls images, and creates and runs containers.
@@ -132,6 +135,30 @@ pub trait Runtime: Send + Sync + 'static {
         false
     }
 
+    /// Sets or removes the deadline of a container that may not exist yet. Its shim enforces that
+    /// if it was set before the start.
+    fn set_deadline(&self, _owner: &Owner, _deadline: Option<Deadline>) -> std::io::Result<()> {
+        Ok(())
+    }
+
+    /// Returns the time until the container's deadline, if it has one.
+    fn time_left(&self, _owner: &Owner) -> Option<Duration> {
+        None
+    }
+
+    /// Returns the state of the container's fence.
+    fn fence(&self, _owner: &Owner) -> Fence {
+        Fence::Absent
+    }
+
+    /// Limits all containers together to the memory and processes that the host can spare now.
+    async fn keep_headroom(&self) {}
+
+    /// Returns the resources of which the containers have nearly used their common limit.
+    async fn pressure(&self) -> Vec<Pressure> {
+        Vec::new()
+    }
+
     /// Records that the host is about to stop all containers; see [`Container::interrupted`].
     async fn note_shutdown(&self, owner: &Owner) -> Result<(), RuntimeError>;
 
@@ -167,9 +194,9 @@ pub trait Runtime: Send + Sync + 'static {
     async fn logs(&self, owner: &Owner, options: LogOptions) -> Result<LogStream, RuntimeError>;
 
     /// Keeps the log of a task's exited container available after the container is removed. The
-    /// age and total size of retained logs are limited.
-    async fn retain_log(&self, task: &Task) -> Result<(), RuntimeError> {
-        let _ = task;
+    /// age and total size of retained logs are limited. `shown` is the task for its [`EndedContainer`].
+    async fn retain_log(&self, task: &Task, shown: Option<Task>) -> Result<(), RuntimeError> {
+        let _ = (task, shown);
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 
 pub(crate) mod file;
 pub(crate) mod follow;
+mod join;
 pub(crate) mod metadata;
 pub(crate) mod retained;
 pub(crate) mod send;

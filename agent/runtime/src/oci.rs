@@ -30,6 +30,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use swarm_image::{ImageLimits, ImageService, ImageSettings, Proxies, PullRules, ResolvedImage};
 use swarm_proto::defaults::STOP_GRACE;
+use swarm_proto::v1::Pressure;
 use swarm_proto::v1::{HealthConfig, RegistryAuth, Task};
 use swarm_sys::locks::Locks;
 use swarm_sys::owner::Owner;
@@ -42,7 +43,7 @@ use self::restart::{KeptFiles, read_kept};
 use super::attach::Attachment;
 use super::logs::file::LogLimits;
 use super::logs::follow;
-use super::logs::retained::{LogRetention, RetainedLogs};
+use super::logs::retained::{EndedContainer, LogRetention, RetainedLogs};
 use super::logs::send::Senders;
 use super::shim::program::Shims;
 use super::shim::record::{self, names, read_exit};
@@ -54,7 +55,9 @@ use super::{
     LogStream, Runtime, RuntimeError, exec,
 };
 use crate::error::blocking;
+use crate::image_service::Images;
 use crate::timing::CREATE_TIMEOUT;
+use crate::{Deadline, Fence, fence, headroom};
 
 /// The directories with the certificates for registries. Error messages recommend the first.
 const CERTIFICATE_DIRS: [&str; 2] = ["/etc/swarm/certs.d", "/etc/docker/certs.d"];
@@ -192,10 +195,15 @@ impl OciRuntime {
             limits: config.images,
         };
         let containers = config.root.join("containers");
-        let in_use = move || Ok(InUse::read(&containers)?.images);
-        let images = ImageService::open(&config.root, settings, in_use)?;
         let logs = RetainedLogs::open(&config.root, config.log_retention)
             .map_err(|err| failed(&config.root, &err))?;
+        let ended = logs.clone();
+        let in_use = move || {
+            let mut images = InUse::read(&containers)?.images;
+            (images.in_history).extend(ended.containers().iter().map(|it| it.image_id.clone()));
+            Ok(images)
+        };
+        let images = ImageService::open(&config.root, settings, in_use)?;
         // Hide the environment, files and setuid programs of containers from the host's users.
         for dir in [
             config.root.join("containers"),
@@ -398,6 +406,44 @@ impl Runtime for OciRuntime {
             .is_ok_and(|dir| self.was_interrupted(owner, &dir))
     }
 
+    fn set_deadline(&self, owner: &Owner, deadline: Option<Deadline>) -> std::io::Result<()> {
+        let path = fence::path(&self.run_dir(owner));
+        match deadline {
+            Some(deadline) => fence::write(&path, deadline),
+            None => fence::remove(&path),
+        }
+    }
+
+    fn time_left(&self, owner: &Owner) -> Option<Duration> {
+        let file = fs::File::open(fence::path(&self.run_dir(owner))).ok()?;
+        Some(fence::read(&file).ok()?[0].saturating_sub(fence::now()))
+    }
+
+    fn fence(&self, owner: &Owner) -> Fence {
+        let has = |marker| self.run_dir(owner).join(marker).exists();
+        match (has(names::FENCE_ARMED), has(names::FENCE_TRIPPED)) {
+            (_, true) => Fence::Tripped,
+            (true, false) if self.process(owner, names::SHIM).is_some() => Fence::Armed,
+            (_, false) => Fence::Absent,
+        }
+    }
+
+    async fn keep_headroom(&self) {
+        let (group, run) = (self.config.cgroup_parent.clone(), self.config.run.clone());
+        let kept = blocking("limit the containers", move || headroom::keep(&group, &run)).await;
+        if let Err(error) = kept {
+            tracing::debug!(%error, "cannot keep memory and processes free for the host");
+        }
+    }
+
+    async fn pressure(&self) -> Vec<Pressure> {
+        let group = self.config.cgroup_parent.clone();
+        let read = blocking("read the containers' usage", move || {
+            Ok(headroom::pressure(&group))
+        });
+        read.await.unwrap_or_default()
+    }
+
     async fn note_shutdown(&self, owner: &Owner) -> Result<(), RuntimeError> {
         self.mark_for_shutdown(owner, &self.existing(owner)?)
     }
@@ -560,11 +606,13 @@ impl Runtime for OciRuntime {
         }
     }
 
-    async fn retain_log(&self, task: &Task) -> Result<(), RuntimeError> {
+    async fn retain_log(&self, task: &Task, shown: Option<Task>) -> Result<(), RuntimeError> {
         let Ok(dir) = self.existing(&task.into()) else {
             return Ok(());
         };
-        self.logs.retain(&dir, task).await
+        let image_id = Images::id_of(self, &task.into()).await.unwrap_or_default();
+        let ended = shown.map(|task| EndedContainer { task, image_id });
+        self.logs.retain(&dir, task, ended).await
     }
 
     fn retained_logs(&self) -> Option<&RetainedLogs> {

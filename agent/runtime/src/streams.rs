@@ -14,7 +14,7 @@ pub struct LogLine {
     pub stderr: bool,
     /// The time the line was read from the container, in nanoseconds since the Unix epoch.
     pub time_nanos: i128,
-    /// A line with its newline, or a fragment of a longer line (at most 16 KiB).
+    /// A line with its newline, or a piece of a line that is unfinished or too long.
     pub data: Bytes,
 }
 

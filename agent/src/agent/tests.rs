@@ -522,7 +522,8 @@ fn a_crash_looping_service_resolves_to_the_last_task_that_ran() {
             image_volumes: Vec::new(),
             status,
             running: state == TaskState::Running,
-            restarted_at: None,
+            started_at: None,
+            replace: None,
         }
     };
     let mut tasks = vec![

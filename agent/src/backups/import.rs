@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use futures::stream;
 use swarm_archive::{Reader, RestoreError};
 use swarm_engine::copies::VolumeCopies as _;
+use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_proto::v1::{RestoreVolumeRequest, RestoredVolume, VolumeRole};
 use swarm_space::Room;
 use swarm_sys::byte_stream::{ByteStream, Source, feed};
@@ -25,11 +26,15 @@ pub async fn restore(
     first: RestoreVolumeRequest,
     rest: Streaming<RestoreVolumeRequest>,
 ) -> Result<RestoredVolume, Status> {
-    let (name, may_replace) = (first.name.clone(), first.replace);
-    let (sender, source) = Source::new();
-    let mut feeding = JoinSet::new();
-    feeding.spawn(feed(archive_bytes(first, rest), sender));
-    let restored = receive(local, &name, may_replace, source).await;
+    let name = first.name.clone();
+    let restored = if first.revive.is_empty() {
+        let ((sender, source), options) = (Source::new(), first.clone());
+        let mut feeding = JoinSet::new();
+        feeding.spawn(feed(archive_bytes(first, rest), sender));
+        receive(local, &options, source).await
+    } else {
+        revive(local, &name, &first.revive).await
+    };
     restored.map_err(|cause| {
         let (hostname, why) = (&local.hostname, cause.message());
         let text = format!("cannot restore volume {name} on {hostname}: {why}");
@@ -37,19 +42,35 @@ pub async fn restore(
     })
 }
 
+/// Makes the superseded copy of the volume with this ID a volume of its own.
+async fn revive(local: &LocalVolumes, name: &str, id: &str) -> Result<RestoredVolume, Status> {
+    let volumes = &local.containers;
+    let current = || TaskVolumes::find(volumes, name).map(|it| it.id());
+    if current().is_none_or(|it| it != id) {
+        return Err(Status::not_found(
+            "the superseded copy is gone; run the command again",
+        ));
+    }
+    volumes.revive_volume(name).await.map_err(status)?;
+    Ok(RestoredVolume {
+        id: current().unwrap_or_default(),
+        replaced: false,
+        hostname: local.hostname.clone(),
+    })
+}
+
 async fn receive(
     local: &LocalVolumes,
-    name: &str,
-    may_replace: bool,
+    options: &RestoreVolumeRequest,
     source: Source,
 ) -> Result<RestoredVolume, Status> {
-    let volumes = &local.containers;
+    let (volumes, name) = (&local.containers, options.name.as_str());
     let mut present = volumes
         .volume(name)
         .into_iter()
         .filter(|view| !view.missing);
     let replaces = present.any(|view| view.volume.role() != VolumeRole::Superseded);
-    if replaces && !may_replace {
+    if replaces && !options.replace {
         return Err(Status::already_exists(
             "the volume already exists; restore under another name, or use --replace",
         ));
@@ -63,7 +84,8 @@ async fn receive(
     }
     let reader = spawn_blocking(move || Reader::open(source)).await;
     let reader = reader.map_err(internal)?.map_err(refused)?;
-    let volume = manifest::restored(reader.manifest().clone(), name);
+    let mut volume = manifest::restored(reader.manifest().clone(), name);
+    volume.rehearsal = options.rehearsal;
     let staged = match replaces {
         true => volumes.stage_replacement(volume).await.map_err(status)?,
         false => (volumes.stage(volume).await).map_err(Status::failed_precondition)?,

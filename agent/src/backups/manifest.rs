@@ -10,12 +10,19 @@ use swarm_proto::volume_record::SCOPE_LABEL;
 
 /// The label by which `volume prune` recognises an anonymous volume.
 const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
+/// The cluster ID in the backup of a rehearsal's volume.
+const REHEARSAL_ID: &str = "rehearsal";
 
 pub(super) fn describe(volume: Volume, hostname: &str, size: u64) -> Manifest {
     let owner = |VolumeOwner { service_id, labels }| Owner { service_id, labels };
     let id = volume.id();
     // The restored volume has no options or plugin from which a restriction could follow.
     let ownership = volume.restriction().or(volume.ownership);
+    let mut claim = volume.claim.unwrap_or_default();
+    if volume.rehearsal {
+        // Restores then take the test data for another cluster's.
+        REHEARSAL_ID.clone_into(&mut claim.as_of.get_or_insert_default().cluster_id);
+    }
     Manifest {
         format: FORMAT,
         id,
@@ -27,7 +34,7 @@ pub(super) fn describe(volume: Volume, hostname: &str, size: u64) -> Manifest {
         lineage: Some(Lineage::new(
             volume.serial,
             volume.ancestry.unwrap_or_default(),
-            volume.claim.unwrap_or_default(),
+            claim,
         )),
         ownership: ownership.map(|known| Ownership {
             access: known.access().as_str_name().to_owned(),

@@ -2,8 +2,10 @@
 
 use bytes::Bytes;
 use swarm_proto::v1::tasks_client::TasksClient;
-use swarm_proto::v1::{ForgottenRequest, ForgottenResponse, GetTaskFileRequest};
-use tonic::Status;
+use swarm_proto::v1::{
+    AwaitSuccessorRequest, ForgottenRequest, ForgottenResponse, GetTaskFileRequest, Task,
+};
+use tonic::{Code, Status};
 
 use super::ManagerLink;
 
@@ -12,6 +14,28 @@ impl ManagerLink {
     pub(crate) async fn file(&self, request: GetTaskFileRequest) -> Result<Bytes, Status> {
         let get = |channel| async { TasksClient::new(channel).get_file(request.clone()).await };
         Ok(self.request(get).await?.data)
+    }
+
+    /// Waits until the task that replaces `stopped` serves.
+    pub(crate) async fn await_successor(&self, stopped: &Task) -> Result<(), Status> {
+        let request = AwaitSuccessorRequest {
+            service_id: stopped.service_id.clone(),
+            slot: stopped.slot,
+            created_at: stopped.meta.and_then(|it| it.created_at),
+        };
+        let ask = |channel| async {
+            TasksClient::new(channel)
+                .await_successor(request.clone())
+                .await
+        };
+        loop {
+            match self.request(ask).await {
+                Ok(response) if response.starting => {}
+                // An older manager does not tell.
+                Err(status) if status.code() == Code::Unimplemented => return Ok(()),
+                done => return done.map(drop),
+            }
+        }
     }
 
     /// Returns those of the tasks and services that are no longer in the cluster state.

@@ -241,6 +241,7 @@ impl Live {
                 round_trip: self.heartbeats.round_trip(),
                 allowance: allowance_of(ack.cluster_allowance_ms),
                 lease_end: state.timing.lease_end.max(granted),
+                granted_until: state.timing.granted_until.max(granted),
                 patience: self.heartbeats.patience(),
             };
             was_expired && !state.timing.is_expired(now)

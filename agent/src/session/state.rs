@@ -36,6 +36,8 @@ pub struct SessionTiming {
     pub allowance: Duration,
     /// The end of the node's lease; `None` if the manager is too old to grant one.
     pub lease_end: Option<Instant>,
+    /// Like `lease_end`, but `None` until this process has been granted a lease.
+    pub granted_until: Option<Instant>,
     /// How long a manager may take to respond before others are tried.
     pub patience: Option<Duration>,
 }

@@ -7,6 +7,7 @@ mod drain;
 mod images;
 mod mount;
 mod prepare;
+mod replace;
 mod restart;
 mod stop;
 
@@ -24,11 +25,12 @@ use swarm_engine::tasks::view::TaskView;
 use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_network::failover::Transitions;
 use swarm_network::{Dataplane, Sandbox};
-use swarm_proto::v1::{NodeDescription, PortConfig, Task, TaskState, TaskStatus};
+use swarm_proto::liveness::REJOIN_MAX;
+use swarm_proto::v1::{NodeDescription, PortConfig, Relief, Task, TaskState, TaskStatus};
 use swarm_proto::{NodeId, TaskId};
 use swarm_runtime::supervise::watch_exit;
 use swarm_runtime::timing::SHUTDOWN_TIMEOUT;
-use swarm_runtime::{Runtime, RuntimeError};
+use swarm_runtime::{Fence, Runtime, RuntimeError};
 use swarm_sys::owner::Owner;
 use swarm_sys::retry::pause;
 use tokio::sync::{Notify, mpsc, watch};
@@ -39,7 +41,9 @@ use self::drain::drain;
 pub(crate) use self::images::{Images, Pulling};
 use self::mount::{Mounted, Start, mount_all};
 use self::prepare::{create, pull, sandbox};
+use self::replace::Replacer;
 use super::fair_lock::FairLock;
+use super::fence::Fences;
 use super::health;
 use super::machine::{Action, DesiredState, Event, Machine, Prepare, StepFailure};
 use super::restart::History;
@@ -76,10 +80,13 @@ pub(crate) struct Deps {
     pub link: ManagerLink,
     pub volumes: Arc<dyn TaskVolumes>,
     pub writers: Writers,
+    pub fences: Arc<Fences>,
     /// `None` if the node cannot have volumes.
     pub volume_link: Option<Arc<VolumeLink>>,
     /// Notified when a task has been removed from this node.
     pub task_removed: Notify,
+    /// Notified when an ended task may have left the cluster's history.
+    pub history_changed: Notify,
 }
 
 /// A task as last assigned, and whether it has since been unassigned.
@@ -127,6 +134,13 @@ struct Driver {
     sandbox: Arc<Mutex<Option<Sandbox>>>,
     /// The mounts for the container that is about to be created.
     mounted: Mounted,
+    /// The hostname that the managers have given for the slot, before the assignment has it.
+    kept_hostname: String,
+    /// Whether the container ran before this loop, so that only the managers know since when.
+    is_adopted: bool,
+    /// When the container last started.
+    started_at: Option<prost_types::Timestamp>,
+    replace: Arc<Replacer>,
     restarts: History,
     /// The last published state, or `None` if the container has exited, and when that began.
     since: (Option<i32>, prost_types::Timestamp),
@@ -157,6 +171,11 @@ pub(crate) async fn drive(
         .restarts
         .saturating_add(machine.status().local_restarts());
     let mut driver = Driver {
+        replace: Arc::new(Replacer {
+            requested: CancellationToken::new(),
+            link: deps.link.clone(),
+        }),
+        is_adopted: machine.is_running(),
         restarts: History::new(earlier, Instant::now()),
         id,
         expanded,
@@ -170,6 +189,8 @@ pub(crate) async fn drive(
         stop,
         sandbox: Arc::default(),
         mounted: Mounted::default(),
+        kept_hostname: String::new(),
+        started_at: None,
         reported: None,
         since: (None, SystemTime::now().into()),
         dirty: false,
@@ -179,6 +200,7 @@ pub(crate) async fn drive(
     driver.show();
     let actions = driver.machine.steps();
     driver.perform_all(actions);
+    let mut replace = std::pin::pin!(driver.replace.requested.clone().cancelled_owned().fuse());
     loop {
         if driver.machine.is_forgotten() {
             return true;
@@ -191,6 +213,11 @@ pub(crate) async fn drive(
                     break;
                 }
                 driver.update_desired();
+            }
+            () = &mut replace => {
+                // No manager withdraws the task, so tell the other nodes directly.
+                (driver.deps.status_cache).set_transitions(&driver.id, Transitions::ENDED);
+                driver.take(Done::Event(Event::Replace));
             }
             () = cancel.cancelled() => break,
         }
@@ -241,7 +268,10 @@ impl Driver {
         match done {
             Done::Nothing => {}
             Done::Event(event) => {
-                if matches!(event, Event::Exited(_) | Event::Interrupted(_)) {
+                if matches!(
+                    event,
+                    Event::Exited(_) | Event::Interrupted(_) | Event::Fenced(_)
+                ) {
                     self.running.cancel();
                 }
                 let actions = self.machine.on(event);
@@ -252,6 +282,7 @@ impl Driver {
                     warnings: mounted.warnings.clone(),
                     image_volumes: mounted.image_volumes.clone(),
                 });
+                self.kept_hostname.clone_from(&mounted.kept_hostname);
                 self.mounted = mounted;
                 self.perform_all(actions);
             }
@@ -294,13 +325,22 @@ impl Driver {
         }
         status.timestamp = Some(self.since.1);
         let expanded = self.expanded.as_ref().ok();
+        let mut task = self.task();
+        if task.kept_hostname.is_empty() && !self.kept_hostname.is_empty() {
+            (Arc::make_mut(&mut task).kept_hostname).clone_from(&self.kept_hostname);
+        }
+        if self.machine.is_running() {
+            let known = self.machine.restarted_at().or(self.started_at);
+            self.started_at = known.or((!self.is_adopted).then_some(self.since.1));
+        }
         let now = TaskView {
-            task: self.task(),
+            task,
             env_template: expanded.and_then(|expanded| expanded.env.clone()),
             image_volumes: self.machine.image_volumes().to_vec(),
             status,
             running: self.machine.is_running(),
-            restarted_at: self.machine.restarted_at(),
+            started_at: self.started_at,
+            replace: Some(self.replace.clone()),
         };
         self.deps
             .status_cache
@@ -383,6 +423,9 @@ impl Driver {
             Action::ConsiderRestart(state) => self.consider_restart(state),
             Action::Start => self.step("start", async move {
                 Done::Event(match deps.runtime.start(&owner).await {
+                    Ok(pid) if deps.runtime.fence(&owner) != Fence::Absent => {
+                        Event::StartedFenced(pid)
+                    }
                     Ok(pid) => Event::Started(pid),
                     Err(error) => Event::StartFailed(runtime_failure("start-failed", &error)),
                 })
@@ -394,6 +437,7 @@ impl Driver {
                     tokio::select! {
                         () = stop.cancelled() => Done::Nothing,
                         exit = watch_exit(&*deps.runtime, &owner) => match deps.runtime.is_interrupted(&owner) {
+                            _ if deps.runtime.fence(&owner) == Fence::Tripped => Done::Event(Event::Fenced(exit)),
                             true => Done::Event(Event::Interrupted(exit)),
                             false => Done::Event(Event::Exited(exit)),
                         },
@@ -425,7 +469,10 @@ impl Driver {
             }
             Action::AwaitWithdrawal => {
                 let stop = self.stop.clone();
-                let limit = deps.link.state.borrow().withdrawal_timeout();
+                let mut limit = deps.link.state.borrow().withdrawal_timeout();
+                if task.relief() != Relief::Unspecified {
+                    limit += REJOIN_MAX;
+                }
                 self.step("withdrawal", async move {
                     tokio::select! {
                         () = stop.cancelled() => Done::Nothing,
@@ -490,8 +537,9 @@ impl Driver {
             Action::RemoveContainer => {
                 let stop = self.stop.clone();
                 let ended = log_owner(&task, self.machine.status());
+                let shown = deps.status_cache.view(&self.id).and_then(|it| it.remains());
                 self.step("remove container", async move {
-                    if let Err(error) = deps.runtime.retain_log(&ended).await {
+                    if let Err(error) = deps.runtime.retain_log(&ended, shown).await {
                         tracing::warn!(%error, "cannot retain the log of a stopped task");
                     }
                     for attempt in 0.. {

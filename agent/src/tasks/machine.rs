@@ -19,14 +19,14 @@ mod status;
 
 use swarm_proto::TaskId;
 use swarm_proto::bug_injection::Bug;
-use swarm_proto::task_restart::{CONTAINER_LOST, HOST_RESTARTED};
+use swarm_proto::task_restart::{CONTAINER_LOST, HOST_RESTARTED, RESTART_REQUESTED};
 use swarm_proto::v1::{PortConfig, Reason, TaskState, TaskStatus};
 use swarm_proto::volume_state::WAITS_FOR_VOLUME;
 use swarm_proto::writers::WAITS_FOR_WRITER;
-use swarm_runtime::{ContainerState, Exit};
+use swarm_runtime::{ContainerState, Exit, Fence};
 
 pub use self::messages::{Action, DesiredState, Event, Prepare, StepFailure};
-use self::status::{describe_last_check, reason, terminal};
+use self::status::{describe_last_check, fenced, reason, terminal};
 use crate::assignments::store::TaskRecord;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -197,6 +197,17 @@ impl Machine {
         }
     }
 
+    /// Records the state of the fence of the container that has just been found.
+    pub fn found_fence(&mut self, fence: Fence) {
+        if terminal(&self.status) {
+            return;
+        }
+        self.status.fenced = fence != Fence::Absent;
+        if fence == Fence::Tripped {
+            self.ending = Some(fenced());
+        }
+    }
+
     /// The newest status.
     #[must_use]
     pub fn status(&self) -> &TaskStatus {
@@ -278,6 +289,17 @@ impl Machine {
                     ..target
                 };
             }
+            Event::Replace if self.is_unwanted() || terminal(&self.status) => {}
+            Event::Replace => {
+                let text = "its container was restarted, which replaces the task";
+                self.target.desired = TaskState::Shutdown.into();
+                self.ending.get_or_insert(TaskStatus {
+                    state: TaskState::Shutdown.into(),
+                    message: "shutdown".to_owned(),
+                    reason: Some(reason(RESTART_REQUESTED, &self.id, text)),
+                    ..Default::default()
+                });
+            }
             Event::WithdrawalTimedOut => self.target.withdrawn = true,
             Event::StillServing(count) => {
                 let connections = if count == 1 {
@@ -300,7 +322,8 @@ impl Machine {
                 };
                 self.ports = ports;
             }
-            Event::SandboxAbandoned => self.net = SandboxStep::Absent,
+            // The sandbox of an adopted task existed before the attempt.
+            Event::SandboxAbandoned => self.net = SandboxStep::Unknown,
             Event::WaitingForVolume(text) if self.container == ContainerStep::Mounting => {
                 return self.report_waiting(WAITS_FOR_VOLUME, &text);
             }
@@ -345,6 +368,14 @@ impl Machine {
             Event::Started(pid) => {
                 self.pid = pid;
                 self.container = ContainerStep::Running;
+            }
+            Event::StartedFenced(pid) => {
+                self.status.fenced = true;
+                return self.on(Event::Started(pid));
+            }
+            Event::Fenced(exit) => {
+                self.ending.get_or_insert_with(fenced);
+                return self.on(Event::Exited(exit));
             }
             Event::StartFailed(failure) => {
                 self.container = ContainerStep::Broken;

@@ -59,8 +59,10 @@ pub(crate) async fn of(task: &Task, declared: &[String]) -> Option<MountFacts> {
         if source != Some(Source::Other) && mount.covers_any(declared) {
             facts.over_volume.push(mount.target.clone());
         }
-        if matches!(source, Some(Source::Directory { .. })) {
-            facts.local_directories.push(mount.target.clone());
+        match source {
+            Some(Source::Directory { .. }) => facts.local_directories.push(mount.target.clone()),
+            Some(Source::Shared) => facts.shared.push(mount.target.clone()),
+            Some(Source::Other) | None => {}
         }
     }
     facts

@@ -10,19 +10,15 @@ use swarm_engine::etc_files::{etc_hosts, resolv_conf};
 use swarm_engine::tasks::spec::{container_spec, labels};
 use swarm_network::{Sandbox, SandboxAttachment, SandboxSpec};
 use swarm_proto::defaults::STOP_GRACE;
+use swarm_proto::extra_host::{self, Address};
+use swarm_proto::log_driver::Destination;
 use swarm_proto::names::task_name;
 use swarm_proto::v1::{PortConfig, PublishMode, Task};
-use swarm_proto::{NetworkId, NodeId};
+use swarm_proto::{NetworkId, NodeId, rehearsal};
 use swarm_runtime::ContainerConfig;
 use swarm_sys::owner::Owner;
 
 use crate::assignments::state::AssignmentState;
-
-/// Whether the task uses host networking.
-pub(crate) fn in_host_network(task: &Task) -> bool {
-    let host = task.spec.as_ref().and_then(|spec| spec.host.as_ref());
-    host.is_some_and(|host| host.network_mode == "host")
-}
 
 /// The sandbox that the task needs.
 ///
@@ -30,6 +26,7 @@ pub(crate) fn in_host_network(task: &Task) -> bool {
 /// Fails if a network has no address or a DNS server is not an IP address.
 pub fn sandbox_spec(task: &Task) -> Result<SandboxSpec, String> {
     let spec = container_spec(task)?;
+    check_isolation(task)?;
     let mut attachments = Vec::new();
     let mut ingress = None;
     for attachment in &task.networks {
@@ -64,6 +61,16 @@ pub fn sandbox_spec(task: &Task) -> Result<SandboxSpec, String> {
         host_ports: host_ports(task),
         nameservers,
         search: spec.dns_search.clone(),
+        isolated: task.isolated,
+    })
+}
+
+/// Refuses what would reach out of a rehearsal. The managers start no such service, but a one-off
+/// task or an earlier version may ask for it.
+fn check_isolation(task: &Task) -> Result<(), String> {
+    let spec = task.spec.as_deref().filter(|_| task.isolated);
+    (spec.and_then(rehearsal::obstacle)).map_or(Ok(()), |why| {
+        Err(format!("a rehearsal runs no task that {why}"))
     })
 }
 
@@ -84,12 +91,14 @@ pub fn ingress_sandbox_spec(held: &AssignmentState, node: &NodeId) -> Option<San
             host_ports: Vec::new(),
             nameservers: Vec::new(),
             search: Vec::new(),
+            isolated: false,
         })
     })
 }
 
 fn host_ports(task: &Task) -> Vec<PortConfig> {
-    let Some(endpoint) = &task.endpoint else {
+    // Such ports lead through the gateway bridge.
+    let Some(endpoint) = task.endpoint.as_ref().filter(|_| !task.isolated) else {
         return Vec::new();
     };
     let asked = endpoint.spec.as_ref().map_or(&[][..], |spec| &spec.ports);
@@ -111,6 +120,11 @@ fn host_ports(task: &Task) -> Vec<PortConfig> {
 /// Fails if the task has no container spec or an invalid host entry.
 pub fn container_config(task: &Task, sandbox: &Sandbox) -> Result<ContainerConfig, String> {
     let mut spec = container_spec(task)?.clone();
+    check_isolation(task)?;
+    if task.isolated {
+        spec.hosts
+            .retain(|it| !matches!(extra_host::parse(it), Some((_, Address::HostGateway))));
+    }
     // Expose generic resources in the same environment variables as Docker.
     for (kind, what) in task.reserved_resources() {
         let kind = kind.to_ascii_uppercase();
@@ -118,7 +132,7 @@ pub fn container_config(task: &Task, sandbox: &Sandbox) -> Result<ContainerConfi
     }
     spec.labels.extend(labels(task));
     let hostname: String = if spec.hostname.is_empty() {
-        task.default_hostname().to_owned()
+        task.default_hostname().into_owned()
     } else {
         spec.hostname.clone()
     };
@@ -133,7 +147,8 @@ pub fn container_config(task: &Task, sandbox: &Sandbox) -> Result<ContainerConfi
         host: wanted
             .and_then(|spec| spec.host.clone())
             .unwrap_or_default(),
-        log: wanted.and_then(|spec| spec.log_driver.clone()),
+        log: (wanted.and_then(|spec| spec.log_driver.clone()))
+            .filter(|it| !task.isolated || matches!(it.destination(), Ok(Destination::Files))),
         hostname,
         netns: PathBuf::from(&sandbox.netns),
         files: Vec::new(),

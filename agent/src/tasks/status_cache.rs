@@ -64,6 +64,10 @@ impl StatusCache {
         self.views.lock().get(id).map(|view| view.status.clone())
     }
 
+    pub fn view(&self, id: &TaskId) -> Option<TaskView> {
+        self.views.lock().get(id).cloned()
+    }
+
     pub fn all(&self) -> Vec<TaskView> {
         self.views.lock().values().cloned().collect()
     }

@@ -14,8 +14,9 @@ use swarm_network::failover::Transitions;
 use swarm_proto::TaskId;
 use swarm_proto::defaults::DATA_PATH_PORT;
 use swarm_proto::names::is_attachment;
+use swarm_proto::v1::assignment_change::Change;
 use swarm_proto::v1::{SessionInfo, Task, TaskState};
-use swarm_runtime::Container;
+use swarm_runtime::{Container, Runtime};
 use swarm_sys::owner::Owner;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -40,7 +41,11 @@ pub(crate) struct Adopted {
 }
 
 /// Matches each stored task with its container in the runtime.
-pub(crate) fn adopt(stored: &LocalState, containers: Vec<Container>) -> Vec<Adopted> {
+pub(crate) fn adopt(
+    stored: &LocalState,
+    containers: Vec<Container>,
+    runtime: &dyn Runtime,
+) -> Vec<Adopted> {
     let mut containers: BTreeMap<_, _> = containers
         .into_iter()
         .map(|container| (container.owner.clone(), container))
@@ -60,6 +65,7 @@ pub(crate) fn adopt(stored: &LocalState, containers: Vec<Container>) -> Vec<Adop
             if container.is_some_and(|found| found.interrupted) {
                 machine.interrupted();
             }
+            machine.found_fence(runtime.fence(&Owner::Task(id.clone())));
             Adopted {
                 task: stored.task.clone(),
                 removed: stored.removed,
@@ -201,6 +207,7 @@ impl Runner {
                 return since.checked_add(after);
             }
             tracing::warn!(task = %id, ?after, "no contact with the leader: stopping the task (--on-silence stop)");
+            self.deps.fences.allow_drain(&task);
             let stopped = Task {
                 desired_state: TaskState::Shutdown.into(),
                 withdrawn: true,
@@ -234,6 +241,10 @@ impl Runner {
             return Ok(());
         }
         let next = apply(&self.held, set, &self.deps.node)?;
+        let mut changes = set.messages.iter().flat_map(|it| &it.changes);
+        if set.complete || changes.any(|it| matches!(it.change, Some(Change::RemoveTask(_)))) {
+            self.deps.history_changed.notify_one();
+        }
         // Set the VXLAN port before the first sandbox is created.
         self.save_session().await;
         self.switch_to(next).await
@@ -284,6 +295,7 @@ impl Runner {
             self.deferred.insert(id, task);
             return;
         }
+        self.deps.fences.add(&task);
         let record = known_record(&task);
         let machine = Machine::new(id.clone(), DesiredState::of(&task, false), &record, None);
         self.spawn(id, task, false, machine);
@@ -320,6 +332,7 @@ impl Runner {
     /// Finishes the bookkeeping for a task that has been removed completely.
     async fn gone(&mut self, id: &TaskId) {
         self.actors.remove(id);
+        self.deps.fences.remove(id);
         let before = self.deps.status_cache.remove(id);
         self.deps.volumes.task_changed(before.as_ref(), None);
         self.deps.task_removed.notify_one();

@@ -7,7 +7,7 @@ use swarm_proto::v1::{
     AssignedVolume, MovePhase, MovedVolume, SlotClaim, TransferReceipt, Volume, VolumeAssignments,
     VolumeMove, VolumeRole,
 };
-use swarm_proto::volume_record::is_built_in;
+use swarm_proto::volume_record::{RECOVERY, is_built_in};
 
 /// Number of moves that a node starts at once, as source or target.
 const MOVES_MAX: usize = 4;
@@ -25,8 +25,10 @@ pub(super) fn reassignments(
         .map(|record| (record.id.as_str(), record))
         .collect();
     let reassign = |copy: &Volume| {
-        let record = records.get(copy.id().as_str())?;
-        let wanted = assignment(node_id, copy, record, &assignments.moves)?;
+        let wanted = match records.get(copy.id().as_str()) {
+            Some(record) => assignment(node_id, copy, record, &assignments.moves)?,
+            None => unrecorded(copy)?,
+        };
         (wanted != present(copy) || copy.thawed).then(|| (copy.name.clone(), wanted))
     };
     copies.iter().filter_map(reassign).collect()
@@ -41,6 +43,16 @@ fn present(copy: &Volume) -> Assignment {
         claim: None,
         subject: Some((copy.id(), copy.generation)),
     }
+}
+
+/// Reserves a superseded copy whose successor the managers do not know.
+fn unrecorded(copy: &Volume) -> Option<Assignment> {
+    let is_unprotected =
+        copy.role() == VolumeRole::Superseded && !copy.outdated && copy.reserved_for.is_empty();
+    is_unprotected.then(|| Assignment {
+        reserved_for: RECOVERY.to_owned(),
+        ..present(copy)
+    })
 }
 
 fn assignment(
@@ -177,6 +189,7 @@ pub(super) fn staged_record(
         restored_from: offered.restored_from.clone(),
         ancestry: offered.ancestry.clone(),
         serial: offered.serial,
+        rehearsal: offered.rehearsal,
         claim: offered.claim.clone(),
         imported_from: offered.imported_from.clone(),
         imported_at: offered.imported_at,

@@ -135,9 +135,9 @@ async fn pull_images(attempt: &Attempt) {
     let images = attempt.state.borrow().images.clone();
     // The assignment does not say who chose an image, so grant nothing that its task might lack.
     let rules = PullRules {
-        in_cluster: false,
         policy: PullPolicy::Missing,
         restricted: true,
+        ..PullRules::default()
     };
     for wanted in images {
         let _pulling = Pulling::begin(attempt.node.images.clone()).await;

@@ -6,7 +6,20 @@ use swarm_proto::v1::{OneOffSpec, ServiceMode};
 use swarm_proto::validate::container as validate;
 
 use super::fields::{Field, Fields};
-use super::{command, environment};
+use super::{command, environment, keys};
+
+/// The keys in which a hook can differ from its service.
+const SUPPORTED: [&str; 9] = [
+    "command",
+    "entrypoint",
+    "env_file",
+    "environment",
+    "image",
+    "per_replica",
+    "privileged",
+    "user",
+    "working_dir",
+];
 
 /// Returns the hooks in the order in which they run.
 pub fn pre_start(service: &Fields<'_>, mode: ServiceMode) -> Vec<OneOffSpec> {
@@ -16,17 +29,14 @@ pub fn pre_start(service: &Fields<'_>, mode: ServiceMode) -> Vec<OneOffSpec> {
 }
 
 fn hook(field: &Field<'_>, is_single: bool) -> OneOffSpec {
-    let fields = field.map(&[
-        "command",
-        "entrypoint",
-        "env_file",
-        "environment",
-        "image",
-        "per_replica",
-        "privileged",
-        "user",
-        "working_dir",
-    ]);
+    let mut others = keys::service_keys();
+    others.retain(|key| !SUPPORTED.contains(key));
+    let fields = field.map(&[&SUPPORTED[..], &others].concat());
+    for other in others.into_iter().filter_map(|key| fields.get(key)) {
+        other.problem(
+            "is not supported in a hook, which has the mounts, secrets, networks and settings of its service: set it on the service, or make the step a service with `deploy.mode: replicated-job`, and wait for it with `depends_on`",
+        );
+    }
     if fields.boolean("per_replica") {
         if is_single {
             field.warn(

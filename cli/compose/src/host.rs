@@ -206,7 +206,14 @@ pub fn log_driver(service: &Fields<'_>) -> Option<LogDriver> {
         .get("logging")
         .filter(|field| !field.is_empty_or_false())?;
     let fields = logging.map(&["driver", "options"]);
-    let name = fields.keyword("driver", &log_driver::DRIVERS.map(|word| (word, word)));
+    let name = fields.non_empty("driver").and_then(|field| {
+        let given = field.text()?;
+        let known = log_driver::DRIVERS.into_iter().find(|it| *it == given);
+        if known.is_none() {
+            field.problem(LogError::Driver(given.to_owned()).to_string());
+        }
+        known
+    });
     let mut driver = LogDriver {
         name: name.unwrap_or(log_driver::DRIVERS[0]).to_owned(),
         options: BTreeMap::new(),

@@ -181,10 +181,16 @@ pub fn merged(input: &Input<'_>) -> Result<Merged, Vec<Problem>> {
 
 fn stack(model: &Field<'_>) -> Stack {
     let model = model.map(&[
-        "configs", "models", "name", "networks", "secrets", "services", "version", "volumes",
+        "configs", "jobs", "models", "name", "networks", "secrets", "services", "version",
+        "volumes",
     ]);
     if let Some(version) = model.get("version") {
         version.warn("has no effect: the `version` key is obsolete and can be removed");
+    }
+    if let Some(jobs) = model.get("jobs").filter(|it| !it.is_empty_or_false()) {
+        jobs.problem(
+            "is not supported: move each job to `services`, with `deploy.mode: replicated-job`, and the time of its `triggers.schedule` in `deploy.schedule`; for a manual job, set `deploy.replicas: 0` and use `swarm service run SERVICE COMMAND`",
+        );
     }
     let objects = Objects::read(&model);
     let mut places = objects.places(&model);

@@ -16,8 +16,8 @@ use super::yaml::{self, Map, Node, Value};
 /// Maximum nesting depth of `extends` and of `include`.
 const DEPTH_MAX: usize = 30;
 /// The top-level sections that are imported from an included file.
-const SECTIONS: [&str; 6] = [
-    "services", "networks", "volumes", "secrets", "configs", "models",
+const SECTIONS: [&str; 7] = [
+    "services", "networks", "volumes", "secrets", "configs", "models", "jobs",
 ];
 
 /// Loads the `-c` files and all files that they refer to. Returns `None` if one is unreadable.

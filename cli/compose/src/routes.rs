@@ -22,9 +22,10 @@ const OPTIONS: [&str; 7] = [
     "redirect",
     "timeout",
 ];
-const OTHER_KEYS: [&str; 7] = [
+const OTHER_KEYS: [&str; 8] = [
     "host",
     "affinity",
+    "allow_preflight",
     "max_body",
     "path",
     "port",
@@ -54,7 +55,7 @@ pub fn secret_names(item: &Node) -> Vec<String> {
 
 fn route(field: &Field<'_>, secrets: &Secrets<'_>, services: &[&str]) -> Option<Route> {
     let route = match field.is_map() {
-        true => long(&field.map(&[OTHER_KEYS, OPTIONS].concat())),
+        true => long(&field.map(&[&OTHER_KEYS[..], &OPTIONS].concat())),
         false => flag_values::route(field.text()?),
     };
     let mut route = route.map_err(|message| field.problem(message)).ok()?;
@@ -85,6 +86,7 @@ fn long(fields: &Fields<'_>) -> Result<Route, String> {
         tls_secret: fields.text("tls_secret"),
         max_body: (size.unwrap_or(0).try_into()).map_err(|_| "max_body must not be negative")?,
         strip_prefix: fields.boolean("strip_prefix"),
+        allow_preflight: fields.boolean("allow_preflight"),
         affinity: fields.boolean("affinity"),
         ..Route::at(&fields.text("host"))
     };

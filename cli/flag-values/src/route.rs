@@ -7,7 +7,7 @@ use super::keyword::one_of;
 use super::units::{parse_duration, parse_size};
 
 /// The fields that need no value.
-const SWITCHES: [&str; 2] = ["affinity", "strip-prefix"];
+const SWITCHES: [&str; 3] = ["affinity", "allow-preflight", "strip-prefix"];
 
 /// Parses "shop.example/api:8080" or "host=shop.example,path=/api,port=8080". Further fields may
 /// follow either, such as ",tls-secret=pem,affinity".
@@ -110,13 +110,14 @@ pub fn route_field(route: &mut Route, key: &str, value: &str) -> Result<(), Stri
             }
         }
         "strip-prefix" => route.strip_prefix = switch()?,
+        "allow-preflight" => route.allow_preflight = switch()?,
         "affinity" => route.affinity = switch()?,
         "timeout" => {
             let span = parse_duration(value).ok().and_then(|it| it.try_into().ok());
             route.timeout = Some(span.ok_or("expected a duration, e.g. 30s")?);
         }
         _ => {
-            return Err("valid fields are host, path, port, tls-secret, max-body, redirect, basic-auth, forward-auth, forward-auth-header, allow, header, strip-prefix, affinity and timeout".to_owned());
+            return Err("valid fields are host, path, port, tls-secret, max-body, redirect, basic-auth, forward-auth, forward-auth-header, allow, allow-preflight, header, strip-prefix, affinity and timeout".to_owned());
         }
     }
     Ok(())

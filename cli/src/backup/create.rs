@@ -11,8 +11,9 @@ use swarm_backup::encryption::Encryption;
 use swarm_backup::file::NewFile;
 use swarm_backup::layout::{CLUSTER_FILE, MANUAL, StateFile};
 use swarm_proto::defaults::BACKUP_MAGIC;
-use swarm_proto::v1::BackupRequest;
+use swarm_proto::v1::{BackupRecord, BackupRequest};
 
+use super::claim::{claim, keep_state};
 use super::images;
 use super::location::{self, Access};
 use super::record::record;
@@ -61,7 +62,9 @@ impl Options {
 
 pub async fn run(Create { options, path }: Create, daemon: &Daemon) -> Result {
     match options.names() {
-        None if !is_place(&path) => write_state(&path, options.passphrase.get(true)?, daemon).await,
+        None if !is_place(&path) => {
+            write_state(&path, options.passphrase.for_writing()?, daemon).await
+        }
         names => write_all(&path, names, &options, daemon).await,
     }
 }
@@ -84,7 +87,7 @@ async fn write_all(
         return Err("a backup with volumes is a directory, and cannot be written to STDOUT".into());
     }
     let destination = location::open(place, &flags.access, Some(daemon)).await?;
-    let passphrase = flags.passphrase.get(true)?;
+    let passphrase = flags.passphrase.for_writing()?;
     let volumes = match &names {
         Some(names) => Some(Volumes::plan(names, daemon).await?),
         None => None,
@@ -99,9 +102,20 @@ async fn write_all(
     };
     let (began, shown) = (SystemTime::now(), destination.show(&path));
     let state = fetch_state(passphrase.clone(), daemon).await?;
-    let stored = destination.put(&path, BACKUP_MAGIC, "", state).await;
-    stored.map_err(|error| format!("cannot write {shown}: {error}"))?;
-    record(daemon, "", (&destination, &path), began, String::new()).await;
+    let failed = |error| format!("cannot write {shown}: {error}");
+    if let (true, Destination::Directory(dir)) = (claim(&destination, daemon).await?, &destination)
+    {
+        keep_state(dir).map_err(failed)?;
+    }
+    (destination.put(&path, BACKUP_MAGIC, "", state).await).map_err(failed)?;
+    record(
+        daemon,
+        "",
+        (&destination, &path),
+        began,
+        BackupRecord::default(),
+    )
+    .await;
     let omitted = names.map_or(" Volume data is not included.", |_| "");
     output::line(&format!("Swarm state saved to {shown}.{omitted}"))?;
     let encryption = Arc::new(Encryption::passphrase(&passphrase));
@@ -125,7 +139,7 @@ async fn write_state(path: &Path, passphrase: String, daemon: &Daemon) -> Result
     replace(path, &state).map_err(|error| format!("cannot write {shown}: {error}"))?;
     if path.is_file() {
         let here = Destination::Directory(PathBuf::new());
-        record(daemon, "", (&here, &shown), began, String::new()).await;
+        record(daemon, "", (&here, &shown), began, BackupRecord::default()).await;
     }
     output::line(&format!(
         "Swarm state saved to {shown}. Volume data is not included."

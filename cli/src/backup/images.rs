@@ -1,12 +1,13 @@
 //! Backs up the pushed images that are in use.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use swarm_backup::destination::Destination;
 use swarm_backup::encryption::{Encryption, MAGIC};
-use swarm_backup::layout::ImageFile;
-use swarm_backup::writer::{Content, Writer};
+use swarm_backup::layout::{IMAGES, ImageFile};
+use swarm_backup::receive::{self, Error};
 use swarm_proto::v1::{ClusterImage, ExportImageRequest, ListImagesRequest};
 use tonic::Code;
 
@@ -63,16 +64,25 @@ async fn save(
         .image_transfer()
         .export(ExportImageRequest { id })
         .await;
-    let mut chunks = response?.into_inner();
+    let chunks = response?.into_inner();
     let sink = destination.create(&path, MAGIC, "").await.map_err(failed)?;
-    let writer = Writer::start(sink, encryption.clone(), Content::Image).await;
-    let mut writer = writer.map_err(failed)?;
-    while let Some(chunk) = chunks.message().await? {
-        (writer.write(chunk.data, image.size_bytes).await).map_err(failed)?;
-        if chunk.last {
-            writer.finish().await.map_err(failed)?;
-            return output::line(&format!("Image {} saved to {shown}.", image.short_name()));
+    match receive::image(chunks, (sink, encryption.clone()), image.size_bytes).await {
+        Ok(()) => output::line(&format!("Image {} saved to {shown}.", image.short_name())),
+        // The bucket does not allow replacing an object.
+        Err(Error::Sink(error))
+            if error.kind() == ErrorKind::PermissionDenied && exists(destination, &path).await =>
+        {
+            output::line(&format!(
+                "Image {} is already in {shown}, with the passphrase of that backup.",
+                image.short_name()
+            ))
         }
+        Err(Error::Sink(error)) => Err(failed(error).into()),
+        Err(Error::Source(status)) => Err(status.into()),
     }
-    Err("the manager has aborted the export".into())
+}
+
+async fn exists(destination: &Destination, path: &str) -> bool {
+    let listed = destination.list(IMAGES, false).await;
+    listed.is_ok_and(|entries| entries.iter().any(|entry| entry.name == path))
 }

@@ -11,6 +11,7 @@ use swarm_s3::{Address, Bucket, SCHEME, check_credentials};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 
+pub const NO_SCHEDULE: &str = "no backups are scheduled: name a directory or an s3:// URL";
 const NO_CREDENTIALS: &str = "no credentials for S3: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use --credentials-file";
 
 /// The options for an `s3://` URL.
@@ -70,8 +71,7 @@ pub async fn open(
 /// Opens the location of the backup schedule. A directory is looked for on this host.
 pub async fn open_scheduled(access: &Access, daemon: &Daemon) -> Result<Destination> {
     let schedule = daemon.cluster().await?.backup_schedule;
-    let none = "no backups are scheduled: name a directory or an s3:// URL";
-    let location = schedule.ok_or(none)?.dir;
+    let location = schedule.ok_or(NO_SCHEDULE)?.dir;
     if !is_url(&location) {
         return directory(&location);
     }
@@ -127,6 +127,17 @@ pub async fn resolve(
         true => Ok((address, of_schedule(daemon).await?)),
         false => Err(NO_CREDENTIALS.into()),
     }
+}
+
+/// Returns the error for a location without `what`.
+pub fn lacks_backups(destination: &Destination, what: &str) -> Failure {
+    let hint = match destination {
+        Destination::Directory(_) => "",
+        Destination::S3(_) => {
+            "; if they were deleted from a versioned bucket, see \"Deleted backups\" in docs/recovery.md"
+        }
+    };
+    format!("{} has no {what}{hint}", destination.show("")).into()
 }
 
 fn directory(path: &str) -> Result<Destination> {

@@ -3,14 +3,14 @@
 use jiff::Timestamp;
 use serde_json::json;
 use swarm_backup::destination::Destination;
+use swarm_backup::inventory::{self, Inventory};
 
-use super::inventory::{self, Inventory};
 use super::location::{self, Access};
 use crate::daemon::Daemon;
 use crate::engine::Target;
 use crate::failure::Result;
-use crate::output::human;
 use crate::output::list::{self, Columns, Format, Row};
+use crate::output::{self, human};
 
 const COLUMNS: Columns = &[
     ("Kind", "KIND"),
@@ -64,6 +64,11 @@ pub async fn run(flags: Ls, target: &Target) -> Result {
         return Err(format!("cannot list {} on this host: {error}", dir.display()).into());
     }
     let all = inventory::read(&destination).await?;
+    for path in all.archived() {
+        output::warn(&format!(
+            "WARNING: {path} is archived, and cannot be restored until it is retrieved"
+        ));
+    }
     list::show(&flags.format, COLUMNS, &rows(&destination, &all))
 }
 
@@ -109,7 +114,7 @@ fn rows(destination: &Destination, all: &Inventory) -> Vec<Row> {
         rows.push(row(texts, Some(it.file.time), it.size).with("VolumeID", json!(it.file.id)));
     }
     for it in &all.images {
-        let short = crate::output::short(it.file.digest.trim_start_matches("sha256:"));
+        let short = output::short(it.file.digest.trim_start_matches("sha256:"));
         let image = row(["image", &it.file.digest, "", &it.path], None, it.size);
         rows.push(image.displayed_as("Name", short.to_owned()));
     }

@@ -11,7 +11,7 @@ use crate::engine::Target;
 use crate::volume::inventory;
 
 /// How long to wait for the managers. A backup is often taken because they have no quorum.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Records the backup at `path` of a volume; of the state if `volume_id` is empty. The backup is
 /// good even if that fails, as on a worker or among older managers.
@@ -20,14 +20,14 @@ pub async fn record(
     volume_id: &str,
     (destination, path): (&Destination, &str),
     began: SystemTime,
-    warning: String,
+    details: BackupRecord,
 ) {
     let request = RecordBackupRequest {
         volume_id: volume_id.to_owned(),
         backup: Some(BackupRecord {
             time: Some(began.into()),
             location: location(destination, path),
-            warning,
+            ..details
         }),
     };
     let _ = tokio::time::timeout(TIMEOUT, daemon.volume_control().record_backup(request)).await;

@@ -28,6 +28,12 @@ pub struct Schedule {
     /// Number of scheduled backups to keep on each manager
     #[arg(long, default_value_t = 14, requires = "every")]
     keep: u32,
+    /// Also keep the last backup of each of this many days
+    #[arg(long, value_name = "N", default_value_t = 0, requires = "every")]
+    keep_daily: u32,
+    /// Also keep the last backup of each of this many weeks
+    #[arg(long, value_name = "N", default_value_t = 0, requires = "every")]
+    keep_weekly: u32,
     /// Disable scheduled backups; existing files are kept
     #[arg(long, conflicts_with = "path")]
     off: bool,
@@ -56,6 +62,8 @@ pub async fn run(flags: Schedule, daemon: &Daemon) -> Result {
                 dir: dir.display().to_string(),
                 every: every.try_into().ok(),
                 keep: flags.keep,
+                keep_daily: flags.keep_daily,
+                keep_weekly: flags.keep_weekly,
                 ..BackupSchedule::default()
             };
             if is_url(&schedule.dir) {
@@ -63,7 +71,7 @@ pub async fn run(flags: Schedule, daemon: &Daemon) -> Result {
                 let (address, credentials) = found.await?;
                 (schedule.dir, schedule.credentials) = (address.to_string(), Some(credentials));
             }
-            let passphrase = options.passphrase.get(true)?;
+            let passphrase = options.passphrase.for_writing()?;
             add_key(&mut schedule, options.names(), &passphrase, daemon).await?;
             ScheduleBackupsRequest {
                 schedule: Some(schedule),
@@ -78,7 +86,15 @@ pub async fn run(flags: Schedule, daemon: &Daemon) -> Result {
         None => return show(daemon.cluster().await?.backup_schedule),
     };
     let cluster = daemon.control().schedule_backups(request).await?;
-    show(output::warned(cluster).backup_schedule)
+    let stored = output::warned(cluster).backup_schedule;
+    let periods = stored
+        .as_ref()
+        .map_or((0, 0), |it| (it.keep_daily, it.keep_weekly));
+    show(stored)?;
+    match periods == (flags.keep_daily, flags.keep_weekly) {
+        true => Ok(()),
+        false => Err("the managers are too old for --keep-daily and --keep-weekly: upgrade them, and set the schedule again".into()),
+    }
 }
 
 /// Gives the schedule a key for the images, and for the volumes with these `names`.
@@ -114,6 +130,8 @@ fn as_json(schedule: BackupSchedule) -> Value {
         "Directory": schedule.dir,
         "EverySeconds": schedule.every.map(|every| every.seconds),
         "Keep": schedule.keep,
+        "KeepDaily": schedule.keep_daily,
+        "KeepWeekly": schedule.keep_weekly,
         "Volumes": schedule.volumes.map(|volumes| json!({"Names": volumes.names})),
     })
 }
@@ -123,6 +141,8 @@ fn show(schedule: Option<BackupSchedule>) -> Result {
         dir,
         every,
         keep,
+        keep_daily,
+        keep_weekly,
         volumes,
         ..
     }) = schedule
@@ -139,6 +159,13 @@ fn show(schedule: Option<BackupSchedule>) -> Result {
     output::line(&format!(
         "Each manager writes a backup into {dir} every {every}, and keeps the newest {keep}. `swarm status` reports failed backups."
     ))?;
+    for (count, periods) in [(keep_daily, "days"), (keep_weekly, "weeks")] {
+        if count > 0 {
+            output::line(&format!(
+                "It also keeps the last backup of each of {count} {periods}."
+            ))?;
+        }
+    }
     let which = match volumes {
         None => return Ok(()),
         Some(volumes) if volumes.names.is_empty() => "All local volumes".to_owned(),

@@ -5,19 +5,18 @@ use std::sync::Arc;
 
 use serde_json::json;
 use swarm_backup::destination::Destination;
-use swarm_backup::encryption::{Keyring, OpenError};
+use swarm_backup::encryption::OpenError;
+use swarm_backup::inventory::{self, Inventory};
 use swarm_backup::manifest::{Manifest, ManifestError, decompressed};
 
-use super::inventory::{self, Inventory};
+use super::location::lacks_backups;
 use super::ls::Place;
 use super::record::recorded_in;
 use crate::engine::Target;
 use crate::failure::Result;
+use crate::keys::Keys;
 use crate::output::{self, JsonFlag, list};
 use crate::passphrase::Passphrase;
-
-/// Size limit of the state's backup in bytes, as in a restore.
-const STATE_MAX: u64 = 2 << 30;
 
 /// Decrypt and read every backup in a directory or an S3 bucket; exit with 1 if one is damaged
 /// or missing
@@ -32,15 +31,10 @@ pub struct Verify {
 }
 
 #[derive(Clone, Copy)]
-enum Kind {
+pub enum Kind {
     State,
     Volume,
     Image,
-}
-
-struct Keys {
-    passphrase: String,
-    keyring: Keyring,
 }
 
 pub async fn run(flags: Verify, target: &Target) -> Result {
@@ -56,13 +50,9 @@ pub async fn run(flags: Verify, target: &Target) -> Result {
         (files(all), missing)
     };
     if files.is_empty() {
-        return Err(format!("{} has no backups", destination.show("")).into());
+        return Err(lacks_backups(&destination, "backups"));
     }
-    let passphrase = flags.passphrase.get(false)?;
-    let keys = Arc::new(Keys {
-        keyring: Keyring::new(&passphrase),
-        passphrase,
-    });
+    let keys = flags.passphrase.for_reading()?;
     let (mut errors, mut results) = (Vec::new(), Vec::new());
     let mut report = |path: String, error: Option<String>| -> Result {
         let shown = destination.show(&path);
@@ -116,7 +106,8 @@ async fn is_gone(destination: &Destination, path: &str) -> bool {
     listed.is_ok_and(|entries| entries.iter().all(|entry| entry.name != path))
 }
 
-async fn check(
+/// Reads a whole backup, and returns why a restore would fail.
+pub async fn check(
     destination: &Destination,
     path: &str,
     kind: Kind,
@@ -131,12 +122,12 @@ async fn check(
 fn read(file: impl Read, kind: Kind, keys: &Keys) -> std::result::Result<(), String> {
     let explain = |error: io::Error| OpenError::from(error).to_string();
     if let Kind::State = kind {
-        let mut sealed = Vec::new();
-        (file.take(STATE_MAX).read_to_end(&mut sealed)).map_err(explain)?;
-        let opened = swarm_seal::backup::open(&sealed, &keys.passphrase);
-        return opened.map(drop).map_err(|error| error.to_string());
+        return keys.unlock(file).map(drop).map_err(|it| it.to_string());
     }
-    let mut plain = keys.keyring.open(file).map_err(|error| error.to_string())?;
+    let mut plain = keys
+        .archives
+        .open(file)
+        .map_err(|error| error.to_string())?;
     if let Kind::Volume = kind {
         let (_, mut entries) = Manifest::read(&mut plain).map_err(|error| match error {
             ManifestError::Damaged(error) => explain(error),

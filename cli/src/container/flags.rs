@@ -33,7 +33,7 @@ pub struct Create {
     /// "unless-stopped")
     #[arg(long, default_value = "no")]
     pub restart: String,
-    /// Logging driver for the container ("json-file", "local", "none", "journald", "syslog",
+    /// Logging driver for the container ("json-file", "local", "none", "journald", "syslog", "gelf",
     /// "otlp")
     #[arg(long)]
     pub log_driver: Option<String>,

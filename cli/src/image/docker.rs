@@ -3,6 +3,7 @@
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use swarm_proto::docker_paths::CREATE_BUILDER;
 
 use swarm_compose::Build;
 use swarm_image_format::Bundle;
@@ -33,8 +34,11 @@ pub fn check() -> Result<(), String> {
         return Err(format!("docker failed: {}", text.trim()));
     }
     let server: serde_json::Value = serde_json::from_slice(&version.stdout).unwrap_or_default();
-    match server["Platform"]["Name"] == "swarm" {
-        true => Err("docker is connected to swarmd, which cannot build images".to_owned()),
+    let has_builder = std::env::var_os("BUILDX_BUILDER").is_some_and(|it| !it.is_empty());
+    match server["Platform"]["Name"] == "swarm" && !has_builder {
+        true => Err(format!(
+            "docker is connected to swarmd, which cannot build images without a builder ({CREATE_BUILDER})"
+        )),
         false => Ok(()),
     }
 }

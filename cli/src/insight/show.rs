@@ -89,6 +89,8 @@ fn cluster(cluster: &Cluster) -> Value {
             "Dir": schedule.dir,
             "Every": nanos(schedule.every),
             "Keep": schedule.keep,
+            "KeepDaily": schedule.keep_daily,
+            "KeepWeekly": schedule.keep_weekly,
             "Volumes": schedule.volumes.as_ref().map(|volumes| &volumes.names),
         })
     });

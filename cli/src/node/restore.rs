@@ -1,6 +1,7 @@
 //! `swarm node restore`
 
 use serde_json::{Value, json};
+use swarm_backup::destination::Destination;
 use swarm_proto::v1::{NodeRole, TaskState, VolumeBinding};
 
 use crate::backup::location::{self, Access};
@@ -14,6 +15,9 @@ use crate::volume::inventory;
 use crate::volume::restore::{Archive, Scope, Step, explain};
 
 /// Restore the volumes of a lost node onto other nodes, and start their tasks
+///
+/// Use this if a node with volumes is lost for good, and a manager still works. Each volume gets its
+/// newest data: a backup, or a copy that a move has left on another node.
 #[derive(clap::Args, Debug)]
 pub struct Restore {
     /// Do not prompt for confirmation
@@ -39,16 +43,27 @@ pub struct Restore {
 
 pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     let (name, id) = (&flags.node, lost_node(daemon, &flags.node).await?);
+    let has_backups = flags.location.is_some() || daemon.cluster().await?.backup_schedule.is_some();
     let destination = match &flags.location {
         Some(location) => location::open(location, &flags.access, Some(daemon)).await?,
-        None => location::open_scheduled(&flags.access, daemon).await?,
+        None if has_backups => location::open_scheduled(&flags.access, daemon).await?,
+        None => Destination::Directory("any known location".into()),
     };
-    let archive = Archive::open(destination, &flags.passphrase.get(false)?).await?;
+    let archive = match has_backups {
+        true => Archive::open(destination, flags.passphrase.for_reading()?).await?,
+        false => Archive::empty(destination),
+    };
     let scope = Scope::Node(&id);
     let survey = archive.survey(daemon, scope).await?;
     let steps = survey.plan(scope);
     let describe = |step| explain(step, &archive.destination);
-    let is_change = |step: &&Step<'_>| matches!(step, Step::Restore(_) | Step::Adopt(..));
+    let is_change = |step: &&Step<'_>| step.is_change();
+    if !has_backups
+        && !steps.iter().any(Step::is_change)
+        && !steps.iter().any(|it| matches!(it, Step::Diverged(..)))
+    {
+        return Err(location::NO_SCHEDULE.into());
+    }
     let (problems, others): (Vec<_>, Vec<_>) = steps.iter().partition(|it| it.is_problem());
     if let Some(newer) = steps
         .iter()
@@ -74,7 +89,7 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     if !flags.yes && others.iter().any(is_change) {
         output::lines(steps.iter().map(describe))?;
         let warning = format!(
-            "WARNING! The tasks continue without the changes since these backups. If {name} returns, its volumes are kept and not used."
+            "WARNING! The tasks continue without the changes since these backups and copies. If {name} returns, its volumes are kept and not used."
         );
         if !output::confirmed(&warning)? {
             return Err("nothing was restored: answer y, or add --yes".into());
@@ -88,7 +103,12 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     errors.extend(lost_directories(daemon, &id).await?);
     output::list::finish(&errors)?;
     (flags.running)
-        .wait(daemon, |it| restored.services.contains(it.name()))
+        .wait(daemon, |it| {
+            restored
+                .served
+                .iter()
+                .any(|slot| slot.service_name == it.name())
+        })
         .await?;
     if !others.iter().any(is_change) {
         output::line("No volume was restored.")?;
@@ -129,17 +149,24 @@ async fn lost_directories(daemon: &Daemon, node_id: &str) -> Result<Vec<Failure>
 }
 
 fn as_json(step: &Step<'_>) -> Option<Value> {
-    let Step::Restore(it) = step else { return None };
-    let slots = it
-        .slots
-        .iter()
-        .map(|slot| VolumeBinding::from(slot.clone()).slot_name());
-    Some(json!({
-        "Volume": it.backup.file.name,
-        "Backup": it.backup.path,
-        "CreatedAt": it.backup.file.time.to_string(),
-        "Slots": Vec::from_iter(slots),
-    }))
+    let slots = step.slots().iter();
+    let slots = Vec::from_iter(slots.map(|slot| VolumeBinding::from(slot.clone()).slot_name()));
+    match step {
+        Step::Restore(it) => Some(json!({
+            "Volume": it.backup.file.name,
+            "Backup": it.backup.path,
+            "CreatedAt": it.backup.file.time.to_string(),
+            "Slots": slots,
+        })),
+        Step::Revive(it) => Some(json!({
+            "Volume": it.lost.name(),
+            "Backup": "",
+            "CopyOn": it.copy.hostname,
+            "CreatedAt": output::human::rfc3339(it.copy.last_used_at.as_ref()),
+            "Slots": slots,
+        })),
+        _ => None,
+    }
 }
 
 /// Returns the ID of the node that is meant. Its hostname may also be that of a new node, and of

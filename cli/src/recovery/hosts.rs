@@ -1,6 +1,7 @@
-//! Waits for the new hosts of a restored cluster, and gives them the settings of their namesakes.
+//! Waits for the hosts of a restored cluster, and lets the new ones take the places of their namesakes.
 
-use swarm_proto::v1::{Node, NodeRole, NodeSpec, ObjectKind};
+use swarm_proto::level::RESTORES;
+use swarm_proto::v1::{Node, NodeRole, NodeSpec, NodeState, ObjectKind, RemoveNodeRequest};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -28,6 +29,49 @@ pub(super) async fn wait(daemon: &Daemon, count: usize) -> Result {
     retry::across_failover(async || daemon.follow(&[ObjectKind::Node], false, &pending).await).await
 }
 
+/// Waits until each node of the backup has reconnected or is down, which takes at most 30 s.
+pub(super) async fn settle(daemon: &Daemon, former: &[Node]) -> Result {
+    let pending = async || {
+        let nodes = inventory::nodes(daemon).await?;
+        let awaited = former.iter().filter_map(|it| nodes.get(&it.id));
+        let awaited = awaited.filter(|it| it.state() == NodeState::Unknown);
+        Ok(Vec::from_iter(awaited.map(|it| {
+            format!(
+                "Waiting up to 30 seconds for {} to reconnect.",
+                it.hostname()
+            )
+        })))
+    };
+    retry::across_failover(async || daemon.follow(&[ObjectKind::Node], false, &pending).await).await
+}
+
+/// Removes the nodes of the backup that are down: `all`, or those whose hostname a Ready node has. Slots
+/// still wait for their volumes.
+pub(super) async fn forget(daemon: &Daemon, former: &[Node], all: bool) -> Result {
+    let nodes = retry::across_failover(async || inventory::nodes(daemon).await).await?;
+    let lost = former.iter().filter_map(|it| nodes.get(&it.id));
+    for node in lost.filter(|it| it.state() == NodeState::Down) {
+        let is_replaced =
+            (nodes.values()).any(|it| it.is_ready() && it.hostname() == node.hostname());
+        if !all && !is_replaced {
+            continue;
+        }
+        let request = RemoveNodeRequest {
+            r#ref: node.id.clone(),
+            force: false,
+        };
+        let remove = async || Ok(daemon.control().remove_node(request.clone()).await?);
+        // It fails if the node has just returned.
+        if retry::across_failover(remove).await.is_ok() && !is_replaced {
+            output::line(&format!(
+                "Node {} has not returned, and is removed.",
+                node.hostname()
+            ))?;
+        }
+    }
+    Ok(())
+}
+
 /// Returns the node in the backup that had this node's hostname; one that was Ready, if several had.
 fn namesake<'a>(former: &'a [Node], node: &Node) -> Option<&'a NodeSpec> {
     let named = former.iter().filter(|it| it.hostname() == node.hostname());
@@ -52,13 +96,12 @@ pub(super) async fn label(daemon: &Daemon, former: &[Node]) -> Result {
         node::change(daemon, &node.id, labelled).await?;
     }
     for old in former.iter().filter(|it| it.is_ready()) {
-        let labels = old
-            .spec
-            .iter()
-            .flat_map(|it| &it.annotations)
-            .flat_map(|it| &it.labels);
-        let labels = Vec::from_iter(labels.map(|(key, value)| format!("{key}={value}")));
-        if !labels.is_empty() && nodes.values().all(|it| it.hostname() != old.hostname()) {
+        let labels = Vec::from_iter(labels_of(old).map(|(key, value)| format!("{key}={value}")));
+        let stands_in = |node: &Node| {
+            node.hostname() == old.hostname()
+                || labels_of(old).all(|label| labels_of(node).any(|own| own == label))
+        };
+        if !labels.is_empty() && !nodes.values().any(|it| it.is_ready() && stands_in(it)) {
             output::warn(&format!(
                 "WARNING: no node is called {}; add its labels ({}) to another with `swarm node update --label-add`",
                 old.hostname(),
@@ -69,6 +112,10 @@ pub(super) async fn label(daemon: &Daemon, former: &[Node]) -> Result {
     Ok(())
 }
 
+fn labels_of(node: &Node) -> impl Iterator<Item = (&String, &String)> {
+    (node.spec.iter().flat_map(|it| &it.annotations)).flat_map(|it| &it.labels)
+}
+
 /// Promotes the Ready nodes whose namesakes were managers.
 pub(super) async fn promote(daemon: &Daemon, former: &[Node]) -> Result {
     let is_manager = |spec: &NodeSpec| spec.desired_role() == NodeRole::Manager;
@@ -77,6 +124,13 @@ pub(super) async fn promote(daemon: &Daemon, former: &[Node]) -> Result {
         .values()
         .filter(|it| it.is_ready() && namesake(former, it).is_some_and(is_manager))
     {
+        if node.feature_level() < RESTORES {
+            let name = node.hostname();
+            output::warn(&format!(
+                "WARNING: the swarmd on {name} is too old to manage the restored swarm: upgrade it, and run `swarm node promote {name}`"
+            ));
+            continue;
+        }
         let promoted = |spec: &NodeSpec| {
             let mut new = spec.clone();
             new.set_desired_role(NodeRole::Manager);

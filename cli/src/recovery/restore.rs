@@ -1,43 +1,57 @@
 //! `swarm restore`
 
 use std::path::Path;
+use std::time::Instant;
 
+use swarm_backup::destination::Destination;
+use swarm_backup::inventory::Inventory;
 use swarm_backup::layout::{CLUSTER_FILE, StateFile};
-use swarm_proto::v1::{HistoryPoint, Node, Recovered, RestoreRequest};
+use swarm_proto::rollout::is_scheduled;
+use swarm_proto::v1::{
+    HistoryPoint, Node, Recovered, RestoreRequest, RunState, Service, UpdateState, UpdateStatus,
+};
 
 use super::running::Running;
 use super::states::{self, Inspected};
-use super::{Addresses, contents_as_json, counted, hosts};
-use crate::backup::inventory::Inventory;
+use super::{Addresses, contents_as_json, counted, hosts, rehearsal};
 use crate::backup::location::{self, Access};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output::{self, DryRunFormat};
 use crate::passphrase::Passphrase;
+use crate::retry;
 use crate::volume::restore::{Archive, Scope};
 
 /// Restore a swarm from a backup, with this node as its manager; the node must not be in a swarm
 ///
-/// A file restores the state. A directory or an s3:// prefix restores the whole swarm on new hosts:
-/// its state, its pushed images and its volumes. If that is interrupted, run it again.
+/// Use this if all managers are lost, also if that was the only one. Surviving workers keep their
+/// containers. A directory or an s3:// prefix restores the state, the pushed images and the lost
+/// volumes; a file restores only the state. If the command is interrupted, run it again.
+///
+/// If a manager survives, use `swarm recover` or `swarm node restore`. To test a backup, add --rehearse.
 #[derive(clap::Args, Debug)]
 pub struct Restore {
     #[command(flatten)]
     addresses: Addresses,
-    /// Treat the nodes in the backup as lost; services still wait for their volumes (default for a
-    /// directory or a prefix)
+    /// Treat the nodes in the backup as lost; the containers of a surviving one are stopped, and
+    /// services still wait for their volumes
     #[arg(long)]
     forget_nodes: bool,
-    /// With a directory or a prefix: let the surviving nodes reconnect
+    /// With a directory or a prefix: do not remove the nodes that are still down at the end
     #[arg(long, conflicts_with = "forget_nodes")]
     keep_nodes: bool,
     /// With a directory or a prefix: the number of Ready nodes to wait for before volumes are
     /// restored (default: as many as were Ready in the backup)
     #[arg(long = "nodes", value_name = "N")]
     node_count: Option<usize>,
-    /// With a directory or a prefix: the name of the state's backup (default: the newest)
+    /// With a directory or a prefix: the name of the state's backup (default: the one whose history
+    /// includes the others); the volumes still get their newest data
     #[arg(long, value_name = "NAME")]
     state: Option<String>,
+    /// Test the backup on a spare host: the copy has no egress, and affects neither the original swarm
+    /// nor its backups
+    #[arg(long, conflicts_with_all = ["keep_nodes", "dry_run"])]
+    rehearse: bool,
     /// Only verify the backup and show its contents; works on any node
     #[arg(long)]
     dry_run: bool,
@@ -57,20 +71,26 @@ pub struct Restore {
     file: String,
 }
 
+impl Restore {
+    fn options(&self) -> RestoreRequest {
+        RestoreRequest {
+            addresses: Some(self.addresses.clone().into()),
+            forget_nodes: self.forget_nodes,
+            dry_run: self.dry_run,
+            force: self.force,
+            rehearse: self.rehearse,
+            ..RestoreRequest::default()
+        }
+    }
+}
+
 pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     let file = if flags.file == "-" {
         "/dev/stdin"
     } else {
         &flags.file
     };
-    let first = RestoreRequest {
-        passphrase: flags.passphrase.get(false)?,
-        addresses: Some(flags.addresses.clone().into()),
-        forget_nodes: flags.forget_nodes,
-        dry_run: flags.dry_run,
-        force: flags.force,
-        ..RestoreRequest::default()
-    };
+    let keys = flags.passphrase.for_reading()?;
     let (parent, name) = location::open_parent(file, &flags.access, Some(daemon)).await?;
     let is_file = match location::is_url(file) {
         true => {
@@ -80,8 +100,12 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     };
     if !is_file {
         let destination = location::open(file, &flags.access, Some(daemon)).await?;
-        let archive = Archive::open(destination, &first.passphrase).await?;
-        return everything(&flags, &archive, first, daemon).await;
+        let archive = Archive::open(destination, keys).await?;
+        let paths = match &flags.state {
+            Some(name) => vec![name.clone()],
+            None => states::candidates(&archive.destination, &archive.inventory),
+        };
+        return everything(&flags, &archive, paths, daemon).await;
     }
     if flags.node_count.is_some() || flags.state.is_some() {
         return Err(format!(
@@ -89,7 +113,15 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
         )
         .into());
     }
-    let done = output::warned(states::send(daemon, &parent, &name, first).await?);
+    if flags.rehearse {
+        let archive = Archive {
+            keys,
+            ..Archive::empty(parent)
+        };
+        return everything(&flags, &archive, vec![name], daemon).await;
+    }
+    let done =
+        output::warned(states::send(daemon, (&parent, &name), &keys, flags.options()).await?);
     if flags.dry_run || flags.format.is_json(flags.dry_run) {
         return show_contents(&flags, &done);
     }
@@ -134,67 +166,87 @@ fn show_join(done: &Recovered) -> Result {
     ])
 }
 
-/// Restores the state unless an earlier run has, and then the images, the nodes and the volumes.
+/// Restores the newest of the states at `paths` unless an earlier run has, and then the images, the nodes
+/// and the volumes.
 async fn everything(
     flags: &Restore,
     archive: &Archive,
-    mut first: RestoreRequest,
+    paths: Vec<String>,
     daemon: &Daemon,
 ) -> Result {
-    let destination = &archive.destination;
-    let paths = match &flags.state {
-        Some(name) => vec![name.clone()],
-        None => states::candidates(&archive.inventory),
-    };
-    let mut inspected = states::inspect(daemon, destination, paths, &first.passphrase).await?;
+    let (began, destination, keys) = (Instant::now(), &archive.destination, &archive.keys);
+    let mut inspected = states::inspect(daemon, (destination, paths), keys, flags.rehearse).await?;
     let earlier = nodes_before_restore(&inspected);
     let resumed = match flags.dry_run {
         true => None,
-        false => origin(daemon, &mut inspected).await?,
+        false => origin(daemon, &mut inspected, flags.rehearse).await?,
     };
-    let former = match resumed {
-        Some(state) => {
-            output::line(
-                "The state is already restored. `swarm join-token worker` shows how to add nodes.",
-            )?;
-            state.found.into_inner().former_nodes
-        }
-        None => {
-            let state = choose(inspected, &destination.show(""))?;
-            let path = state.path;
-            if flags.dry_run {
-                let Inventory {
-                    volumes, images, ..
-                } = &archive.inventory;
-                output::warn(&format!(
-                    "The newest state is {path}. `swarm backup verify` checks the {} backups of volumes and images.",
-                    volumes.len() + images.len()
-                ));
-                return show_contents(flags, &output::warned(state.found));
-            }
-            output::line(&format!("Restoring {}.", destination.show(&path)))?;
-            first.forget_nodes = !flags.keep_nodes;
-            show_join(&output::warned(
-                states::send(daemon, destination, &path, first).await?,
-            ))?;
-            state.found.into_inner().former_nodes
-        }
-    };
-    // An attempt that was abandoned has written a state with only its own node.
-    let former = if former.len() > 1 {
-        former
+    let state = if let Some(state) = resumed {
+        output::line(
+            "The state is already restored. `swarm join-token worker` shows how to add nodes.",
+        )?;
+        state
     } else {
-        earlier.unwrap_or(former)
+        let state = choose(inspected, destination)?;
+        let path = &state.path;
+        if flags.dry_run {
+            let Inventory {
+                volumes, images, ..
+            } = &archive.inventory;
+            output::warn(&format!(
+                "The newest state is {path}. `swarm backup verify` checks the {} backups of volumes and images.",
+                volumes.len() + images.len()
+            ));
+            return show_contents(flags, &output::warned(state.found));
+        }
+        output::line(&format!("Restoring {}.", destination.show(path)))?;
+        let done =
+            output::warned(states::send(daemon, (destination, path), keys, flags.options()).await?);
+        match flags.rehearse {
+            true => rehearsal::show_start(&done, flags.node_count)?,
+            false => show_join(&done)?,
+        }
+        state
     };
     hosts::wait(daemon, 1).await?;
-    let mut errors = archive.restore_images(daemon).await?;
-    let count = flags
-        .node_count
-        .unwrap_or(former.iter().filter(|it| it.is_ready()).count());
-    hosts::wait(daemon, count).await?;
+    let errors = archive.restore_images(daemon).await?;
+    if flags.rehearse {
+        hosts::wait(daemon, flags.node_count.unwrap_or(1)).await?;
+        return rehearsal::run(
+            daemon,
+            (archive, &state.path),
+            &flags.running,
+            began,
+            errors,
+        )
+        .await;
+    }
+    let own = state.found.into_inner().former_nodes;
+    // An attempt that was abandoned has written a state with only its own node.
+    let mut former = earlier.filter(|_| !has_several(&own)).unwrap_or_default();
+    let is_other = |node: &Node| former.iter().all(|it| it.id != node.id);
+    let others = Vec::from_iter(own.into_iter().filter(is_other));
+    let count = if former.is_empty() { &others } else { &former };
+    let count = count.iter().filter(|it| it.is_ready()).count();
+    former.extend(others);
+    hosts::wait(daemon, flags.node_count.unwrap_or(count)).await?;
+    complete(flags, archive, &former, errors, daemon).await
+}
+
+/// Brings the hosts and the volumes of the `former` nodes back, and waits for the services.
+async fn complete(
+    flags: &Restore,
+    archive: &Archive,
+    former: &[Node],
+    mut errors: Vec<Failure>,
+    daemon: &Daemon,
+) -> Result {
+    hosts::settle(daemon, former).await?;
+    let removable = if flags.keep_nodes { &[] } else { former };
     loop {
         let ready = hosts::ready(daemon).await?;
-        hosts::label(daemon, &former).await?;
+        hosts::forget(daemon, removable, false).await?;
+        hosts::label(daemon, former).await?;
         let survey = archive.survey(daemon, Scope::Cluster).await?;
         let restored = archive
             .restore_volumes(daemon, &survey, Scope::Cluster, None)
@@ -205,10 +257,42 @@ async fn everything(
             break;
         }
     }
-    errors.extend(hosts::promote(daemon, &former).await.err());
+    errors.extend(hosts::promote(daemon, former).await.err());
     output::list::finish(&errors)?;
     flags.running.wait(daemon, |_| true).await?;
+    // Only now is it certain that no service depends on the containers of a late survivor.
+    hosts::forget(daemon, removable, true).await?;
+    let services =
+        retry::across_failover(async || daemon.services(Default::default()).await).await?;
+    for name in services
+        .iter()
+        .filter(|it| is_unfinished(it))
+        .map(Service::name)
+    {
+        output::warn(&format!(
+            "WARNING: the update or the run of {name} was in progress in the backup, and has not ended yet; follow it with `swarm service ps {name}`"
+        ));
+    }
     output::line("All services run. Run `swarm rebalance` to spread their tasks.")
+}
+
+fn is_unfinished(service: &Service) -> bool {
+    let is_open = |it: &UpdateStatus| {
+        matches!(
+            it.state(),
+            UpdateState::Updating | UpdateState::RollbackStarted
+        )
+    };
+    service.pending_hook.is_some()
+        || service.update_status.iter().any(is_open)
+        || (!is_scheduled(service)
+            && service
+                .current_run()
+                .is_some_and(|it| it.state() == RunState::Running))
+}
+
+fn has_several(nodes: &[Node]) -> bool {
+    nodes.iter().filter(|it| it.is_ready()).count() > 1
 }
 
 /// Returns the nodes of the last state that has several, if a later epoch has continued from it.
@@ -219,17 +303,30 @@ fn nodes_before_restore(inspected: &[Inspected]) -> Option<Vec<Node>> {
     };
     let several = inspected
         .iter()
-        .filter(|it| it.found.get_ref().former_nodes.len() > 1);
+        .filter(|it| has_several(&it.found.get_ref().former_nodes));
     let last = several.max_by_key(|it| (it.point().epoch, it.point().index))?;
     is_continued(last.point()).then(|| last.found.get_ref().former_nodes.clone())
 }
 
 /// Takes the backup from which this node's cluster was restored, if it is a manager of such a one.
-async fn origin(daemon: &Daemon, inspected: &mut Vec<Inspected>) -> Result<Option<Inspected>> {
+async fn origin(
+    daemon: &Daemon,
+    inspected: &mut Vec<Inspected>,
+    is_rehearsal: bool,
+) -> Result<Option<Inspected>> {
     if !daemon.info().await?.control_available {
         return Ok(None);
     }
     let cluster = daemon.cluster().await?;
+    if cluster.rehearsal != is_rehearsal {
+        return Err(match is_rehearsal {
+            true => "this node is a manager of a real swarm: rehearse on a host that is in none",
+            false => {
+                "this node runs a rehearsal: end it with `swarm leave --force`, and then restore"
+            }
+        }
+        .into());
+    }
     let origins = inspected.iter().enumerate().filter(|(_, it)| {
         let point = it.point();
         point.epoch != cluster.epoch && cluster.has_seen(&point)
@@ -238,12 +335,13 @@ async fn origin(daemon: &Daemon, inspected: &mut Vec<Inspected>) -> Result<Optio
     Ok(last.map(|(at, _)| at).map(|at| inspected.remove(at)))
 }
 
-fn choose(mut inspected: Vec<Inspected>, location: &str) -> Result<Inspected> {
+fn choose(mut inspected: Vec<Inspected>, destination: &Destination) -> Result<Inspected> {
+    let location = destination.show("");
     match states::newest(&Vec::from_iter(inspected.iter().map(Inspected::point)))[..] {
-        [] => Err(format!(
-            "{location} has no backup of a swarm's state; `swarm backup ls` shows its contents"
-        )
-        .into()),
+        [] => Err(location::lacks_backups(
+            destination,
+            "backup of a swarm's state; `swarm backup ls` shows its contents",
+        )),
         [only] => Ok(inspected.swap_remove(only)),
         ref several => {
             let problem = format!(

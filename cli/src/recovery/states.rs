@@ -1,20 +1,25 @@
 //! Reads and restores backups of the state, and chooses the newest one in a destination.
 
-use std::collections::BTreeSet;
-use std::io::Read as _;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
 
 use swarm_backup::destination::Destination;
+use swarm_backup::inventory::Inventory;
+use swarm_backup::layout::{MANUAL, StateFile, is_from_the_future, newest_first};
 use swarm_proto::v1::{HistoryPoint, Recovered, RestoreRequest};
 
-use crate::backup::inventory::Inventory;
 use crate::daemon::{Daemon, chunks};
 use crate::failure::Result;
+use crate::keys::{Keys, Unlocked};
 use crate::output;
 
 /// Maximum number of backups that are compared.
-const CANDIDATES_MAX: usize = 16;
-/// Maximum size of a backup of the state, in bytes. The daemon refuses a larger one.
-const SIZE_MAX: u64 = 2 << 30;
+const CANDIDATES_MAX: usize = 256;
+/// Maximum number of those from one manager. Their dates may be wrong, so the last does not suffice.
+const OF_MANAGER_MAX: usize = 32;
+/// The same for those from commands, each of which has a key that takes time to derive.
+const OF_COMMANDS_MAX: usize = 8;
 
 /// A backup of the state, and what a dry run says about it.
 pub(super) struct Inspected {
@@ -28,20 +33,39 @@ impl Inspected {
     }
 }
 
-/// Sends the file at `path` to the daemon. `first` has the options.
+async fn read((destination, path): (&Destination, &str), keys: &Arc<Keys>) -> io::Result<Unlocked> {
+    let (file, keys) = (destination.open(path).await, Arc::clone(keys));
+    let unlocked = tokio::task::spawn_blocking(move || keys.unlock(file?)).await?;
+    unlocked.map_err(|error| {
+        io::Error::new(
+            error.kind(),
+            format!("cannot read {}: {error}", destination.show(path)),
+        )
+    })
+}
+
+/// Sends a backup to the daemon. `options` lack the passphrase.
 pub(super) async fn send(
     daemon: &Daemon,
-    destination: &Destination,
-    path: &str,
-    first: RestoreRequest,
+    file: (&Destination, &str),
+    keys: &Arc<Keys>,
+    options: RestoreRequest,
 ) -> Result<tonic::Response<Recovered>> {
-    let read = async {
-        let (file, mut data) = (destination.open(path).await?, Vec::new());
-        let read = move || file.take(SIZE_MAX + 1).read_to_end(&mut data).map(|_| data);
-        tokio::task::spawn_blocking(read).await?
+    let unlocked = read(file, keys).await.map_err(|error| error.to_string())?;
+    send_unlocked(daemon, unlocked, options).await
+}
+
+async fn send_unlocked(
+    daemon: &Daemon,
+    unlocked: Unlocked,
+    options: RestoreRequest,
+) -> Result<tonic::Response<Recovered>> {
+    let first = RestoreRequest {
+        passphrase: unlocked.passphrase,
+        key: unlocked.key.to_bytes().into(),
+        ..options
     };
-    let failed = |error: std::io::Error| format!("cannot read {}: {error}", destination.show(path));
-    let rest = chunks(&read.await.map_err(failed)?.into()).map(|data| RestoreRequest {
+    let rest = chunks(&unlocked.file.into()).map(|data| RestoreRequest {
         data,
         ..RestoreRequest::default()
     });
@@ -49,50 +73,89 @@ pub(super) async fn send(
     Ok(daemon.recovery().restore(messages).await?)
 }
 
-/// Returns the paths of the backups that may be the newest, newest first by date: the last of each
-/// manager, and the one without a date. A manager's clock may have been ahead, or set back.
-pub(super) fn candidates(inventory: &Inventory) -> Vec<String> {
-    let (mut seen, now) = (BTreeSet::new(), jiff::Timestamp::now());
+/// Returns the paths of the backups that may be the newest, newest first by date.
+pub(super) fn candidates(destination: &Destination, inventory: &Inventory) -> Vec<String> {
+    let (mut counts, now) = (BTreeMap::new(), jiff::Timestamp::now());
     let last = inventory.states.iter().filter(|it| {
-        seen.insert((
-            &it.file.writer,
-            swarm_backup::layout::is_from_the_future(it.file.time, now),
-        ))
+        let series = (&it.file.writer, is_from_the_future(it.file.time, now));
+        let count: &mut usize = counts.entry(series).or_default();
+        *count += 1;
+        match it.file.writer == MANUAL {
+            true => *count <= OF_COMMANDS_MAX,
+            false => *count <= OF_MANAGER_MAX,
+        }
     });
     let dated = last.map(|it| it.path.clone()).take(CANDIDATES_MAX);
-    dated.chain(inventory.cluster_file.clone()).collect()
+    let mut all = Vec::from_iter(dated.chain(inventory.cluster_file.clone()));
+    all.sort_by_cached_key(|path| {
+        newest_first(time_of(destination, path).unwrap_or_default(), now)
+    });
+    all
 }
 
-/// Inspects the backups at `paths`. Fails if the first cannot be read; the others may be from
-/// managers of long ago, with another passphrase.
+/// Returns when a backup of the state was written, if that is known.
+pub(super) fn time_of(destination: &Destination, path: &str) -> Option<jiff::Timestamp> {
+    match (StateFile::parse(path), destination) {
+        (Some(file), _) => Some(file.time),
+        (None, Destination::Directory(dir)) => dir
+            .join(path)
+            .metadata()
+            .ok()?
+            .modified()
+            .ok()?
+            .try_into()
+            .ok(),
+        (None, Destination::S3(_)) => None,
+    }
+}
+
+/// Inspects the backups at `paths`. Fails if the first cannot be read; the others may be archived, or
+/// have a former passphrase.
 pub(super) async fn inspect(
     daemon: &Daemon,
-    destination: &Destination,
-    paths: Vec<String>,
-    passphrase: &str,
+    (destination, paths): (&Destination, Vec<String>),
+    keys: &Arc<Keys>,
+    rehearse: bool,
 ) -> Result<Vec<Inspected>> {
-    let (mut all, has_others) = (Vec::new(), paths.len() > 1);
+    let (mut all, mut failures, mut lacks_first) = (Vec::new(), Vec::new(), false);
     for path in paths {
-        let first = RestoreRequest {
-            passphrase: passphrase.to_owned(),
+        let options = RestoreRequest {
             dry_run: true,
+            rehearse,
             ..RestoreRequest::default()
         };
-        let shown = destination.show(&path);
-        match send(daemon, destination, &path, first).await {
-            Ok(found) => all.push(Inspected { path, found }),
-            Err(why) if !all.is_empty() => {
-                output::warn(&format!("WARNING: ignoring {shown}: {}", why.reason()))
+        let found = match read((destination, &path), keys).await {
+            Ok(unlocked) => send_unlocked(daemon, unlocked, options).await,
+            // That says nothing about the file, which may be the one to restore.
+            Err(error) if error.kind() == io::ErrorKind::HostUnreachable => {
+                return Err(error.to_string().into());
             }
+            Err(error) => Err(error.to_string().into()),
+        };
+        match found {
+            Ok(found) if rehearse && !found.get_ref().rehearsal => {
+                return Err("this swarmd is too old for --rehearse: upgrade it".into());
+            }
+            Ok(found) => all.push(Inspected { path, found }),
             Err(why) => {
-                let others = if has_others {
-                    "; --state chooses another"
-                } else {
-                    ""
-                };
-                return Err(format!("cannot restore {shown}: {}{others}", why.reason()).into());
+                lacks_first |= all.is_empty();
+                failures.push(why.reason());
             }
         }
+        if lacks_first && (!all.is_empty() || failures.len() >= OF_COMMANDS_MAX) {
+            break;
+        }
+    }
+    match (failures.first(), all.first()) {
+        (Some(why), None) => return Err(why.clone().into()),
+        (Some(why), Some(Inspected { path, .. })) if lacks_first => {
+            return Err(format!("{why}; to restore an older state, add --state {path}").into());
+        }
+        (Some(why), _) => output::warn(&format!(
+            "WARNING: ignoring {} of the older states: {why}",
+            failures.len()
+        )),
+        (None, _) => {}
     }
     Ok(all)
 }

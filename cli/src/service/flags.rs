@@ -169,7 +169,7 @@ pub struct Create {
     pub publish: Vec<String>,
     /// Serve a host name by HTTPS from a port of the tasks (HOST[/PATH]:PORT, or
     /// host=HOST,port=PORT,path=/PATH; further fields: tls-secret, max-body, redirect, basic-auth,
-    /// forward-auth, forward-auth-header, allow, header, strip-prefix, affinity, timeout)
+    /// forward-auth, forward-auth-header, allow, allow-preflight, header, strip-prefix, affinity, timeout)
     #[arg(long)]
     pub route: Vec<String>,
     /// Placement constraints

@@ -19,7 +19,7 @@ pub struct Host {
     /// Action when a run is due while the previous run is still active ("skip", "replace", "allow")
     #[arg(long)]
     pub schedule_overlap: Option<String>,
-    /// Logging driver for service ("json-file", "local", "none", "journald", "syslog", "otlp")
+    /// Logging driver for service ("json-file", "local", "none", "journald", "syslog", "gelf", "otlp")
     #[arg(long)]
     pub log_driver: Option<String>,
     /// Logging driver options ("max-size=10m", "max-file=3", "syslog-address=udp://10.0.0.9:514")

@@ -352,6 +352,10 @@ fn route_lines(route: &Route) -> Vec<String> {
             false => put("Header", &format!("{name}: {value}")),
         }
     }
+    put(
+        "AllowPreflight",
+        if route.allow_preflight { "true" } else { "" },
+    );
     put("StripPrefix", if route.strip_prefix { "true" } else { "" });
     put("Affinity", if route.affinity { "true" } else { "" });
     if let Some(timeout) = route.timeout.and_then(|it| Duration::try_from(it).ok()) {

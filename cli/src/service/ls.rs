@@ -244,6 +244,7 @@ fn show_route(route: &swarm_proto::v1::Route) -> String {
         ("allow", !route.allow.is_empty()),
         ("basic-auth", !route.basic_auth.is_empty()),
         ("forward-auth", route.forward_auth.is_some()),
+        ("allow-preflight", route.allow_preflight),
         ("header", !route.response_headers.is_empty()),
         ("strip-prefix", route.strip_prefix),
         ("affinity", route.affinity),

@@ -12,19 +12,20 @@ use swarm_backup::destination::{Destination, Sink, Stream};
 use swarm_backup::encryption::{Encryption, MAGIC};
 use swarm_backup::file::NewFile;
 use swarm_backup::layout::VolumeFile;
+use swarm_backup::receive::{self, Error};
 use swarm_backup::selection::{omitted_binds, select, unreported};
 use swarm_backup::terms::Terms;
 use swarm_backup::turns::{Turn, Turns};
-use swarm_backup::writer::{Content, Writer};
 use swarm_proto::v1::{
-    BackupConsistency, BackupVolumeRequest, ClusterVolume, ListServicesRequest, ListVolumesRequest,
-    VolumeScope,
+    BackupConsistency, BackupRecord, BackupVolumeRequest, ClusterVolume, ListServicesRequest,
+    ListVolumesRequest, VolumeScope,
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tonic::Request;
 
 use super::inventory;
 use super::locations::{Locations, hostnames};
+use crate::backup::claim::claim;
 use crate::backup::location::{self, Access};
 use crate::backup::record::record;
 use crate::daemon::Daemon;
@@ -85,7 +86,7 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
         consistency: (asked != BackupConsistency::default()).then_some(asked),
         ..BackupVolumeRequest::default()
     });
-    let encryption = Arc::new(Encryption::passphrase(&flags.passphrase.get(true)?));
+    let encryption = Arc::new(Encryption::passphrase(&flags.passphrase.for_writing()?));
     let Some(path) = path else {
         let out = (Box::new(Stream(io::stdout())) as _, "the output");
         let written = download(daemon, request, &encryption, out, Turn::default());
@@ -113,6 +114,7 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
         let (volume, message) = (volume.ok_or(unknown)?, request.into_inner());
         request = filed_under(volume, message)?;
         let destination = location::open(&given, &flags.access, Some(daemon)).await?;
+        claim(&destination, daemon).await?;
         (destination, filed.insert(file_for(volume)?).path())
     };
     let (shown, began) = (destination.show(&file), SystemTime::now());
@@ -129,9 +131,9 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
             (sink, &shown),
             Turn::default(),
         );
-        let warning = written.await?;
+        let details = written.await?;
         if let Some(volume) = volume {
-            record(daemon, &volume.id, (&destination, &file), began, warning).await;
+            record(daemon, &volume.id, (&destination, &file), began, details).await;
         }
         output::line(&format!("Volume {name} saved to {shown}."))
     })
@@ -222,8 +224,8 @@ impl Volumes {
             let (shown, began) = (destination.show(&path), SystemTime::now());
             let sink = destination.create_kept(&file).await;
             let sink = sink.map_err(|error| cannot_write(&shown, &error))?;
-            let warning = download(daemon, request, encryption, (sink, &shown), turn).await?;
-            record(daemon, &volume.id, (destination, &path), began, warning).await;
+            let details = download(daemon, request, encryption, (sink, &shown), turn).await?;
+            record(daemon, &volume.id, (destination, &path), began, details).await;
             output::line(&format!("Volume {name} on {host} saved to {shown}."))
         };
         let backups = (self.volumes.iter()).map(async |(volume, problem)| match problem {
@@ -253,44 +255,40 @@ pub async fn warn_of_omissions(daemon: &Daemon) -> Result {
     Ok(())
 }
 
-/// Encrypts the volume's archive to `sink`, which errors call `shown`. Prints and returns the node's
-/// warning. After a failure, a stream lacks its final block, so no tool accepts it.
+/// Encrypts the volume's archive to `sink`, which errors call `shown`. Prints the node's warning, and
+/// returns the details for the backup's record.
 async fn download(
     daemon: &Daemon,
     request: Request<BackupVolumeRequest>,
     encryption: &Arc<Encryption>,
     (sink, shown): (Box<dyn Sink>, &str),
-    mut turn: Turn<'_>,
-) -> Result<String> {
-    let failed = |error| cannot_write(shown, &error);
-    let writer = Writer::start(sink, encryption.clone(), Content::Volume).await;
-    let mut writer = writer.map_err(failed)?;
-    let name = request.get_ref().name.clone();
-    let response = daemon.volume_backups().backup_volume(request).await?;
-    let (mut chunks, mut meter) = (response.into_inner(), Meter::new("Read"));
-    let interrupted = |status: tonic::Status| match status.code() {
-        tonic::Code::Unknown | tonic::Code::Internal
-            if std::error::Error::source(&status).is_some() =>
-        {
-            format!("cannot back up volume {name}: the connection to swarmd was lost; try again")
+    turn: Turn<'_>,
+) -> Result<BackupRecord> {
+    let (name, mut meter) = (request.get_ref().name.clone(), Meter::new("Read"));
+    let chunks = async { Ok((daemon.volume_backups().backup_volume(request).await?).into_inner()) };
+    let progress = move |read, total| meter.show(read, total);
+    let received = receive::volume(chunks, (sink, encryption.clone()), turn, progress).await;
+    let details = received.map_err(|error| match error {
+        Error::Sink(error) => cannot_write(shown, &error),
+        Error::Source(status) => match status.code() {
+            tonic::Code::Unknown | tonic::Code::Internal
+                if std::error::Error::source(&status).is_some() =>
+            {
+                format!(
+                    "cannot back up volume {name}: the connection to swarmd was lost; try again"
+                )
                 .into()
-        }
-        _ => Failure::from(status),
-    };
-    while let Some(chunk) = chunks.message().await.map_err(interrupted)? {
-        turn.observe(&chunk);
-        (writer.write(chunk.data, chunk.total_bytes).await).map_err(failed)?;
-        meter.show(chunk.read_bytes, chunk.total_bytes);
-        if chunk.complete {
-            writer.finish().await.map_err(failed)?;
-            drop(meter);
-            if !chunk.warning.is_empty() {
-                output::warn(&format!("WARNING: volume {name}: {}", chunk.warning));
             }
-            return Ok(chunk.warning);
-        }
+            tonic::Code::Aborted => {
+                format!("cannot back up volume {name}: {}", status.message()).into()
+            }
+            _ => Failure::from(status),
+        },
+    })?;
+    if !details.warning.is_empty() {
+        output::warn(&format!("WARNING: volume {name}: {}", details.warning));
     }
-    Err(format!("cannot back up volume {name}: its node has aborted the backup").into())
+    Ok(details)
 }
 
 /// Drops `work` on SIGINT or SIGTERM, so that its unfinished file is deleted.

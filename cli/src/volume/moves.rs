@@ -83,6 +83,26 @@ pub async fn run(flags: Move, daemon: &Daemon) -> Result {
     until_interrupted(wait, name).await
 }
 
+/// Moves the volume with this ID to a node, unless it is there or has gone along with another.
+pub async fn move_to(daemon: &Daemon, id: &str, target: &str) -> Result {
+    let records = inventory::volumes(daemon, inventory::named(id)).await?;
+    if records
+        .iter()
+        .any(|it| it.generation > 0 || it.node_id == target)
+    {
+        return Ok(());
+    }
+    let flags = Move {
+        from: None,
+        detach: false,
+        quiet: false,
+        cancel: false,
+        volume: id.to_owned(),
+        node: Some(target.to_owned()),
+    };
+    run(flags, daemon).await
+}
+
 /// Moves all volumes that tie tasks to the node. Returns their slots, and the
 /// reasons why the remaining ones cannot move.
 pub async fn evacuate(daemon: &Daemon, node_id: &str) -> Result<(Slots, Vec<String>)> {

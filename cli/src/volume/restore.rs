@@ -8,20 +8,22 @@ mod order;
 mod place;
 mod plan;
 mod reports;
+mod reruns;
 mod selection;
 mod slots;
+mod steps;
 mod upload;
 
 use std::io::{self, Read};
-use std::sync::Arc;
 
 use swarm_backup::destination::Destination;
-use swarm_backup::encryption::Keyring;
 use swarm_proto::v1::{ClaimedSlot, ClusterVolume, RestoreVolumeRequest, VolumeBinding};
 
-pub use self::archive::Archive;
-pub use self::explain::step as explain;
-pub use self::selection::{Scope, Step};
+pub use self::archive::{Archive, Outcome};
+pub use self::explain::{ago, step as explain};
+use self::reruns::Restored;
+pub use self::selection::Scope;
+pub use self::steps::Step;
 use super::inventory::hostname;
 use super::locations::Locations;
 use crate::backup::location::{self, Access};
@@ -31,6 +33,9 @@ use crate::output;
 use crate::passphrase::Passphrase;
 
 /// Restore a volume from a backup; slots that wait for a lost volume of that name then use it
+///
+/// Use this if a volume's data is lost or damaged. If its whole node is lost, `swarm node restore`
+/// finds the newest data of all its volumes.
 #[derive(clap::Args, Debug)]
 pub struct Restore {
     /// Restore the newest backup of each lost volume and pushed image in a directory or an s3:// URL
@@ -44,7 +49,7 @@ pub struct Restore {
     /// The node whose volume the restored one stands in for; required if several are lost
     #[arg(long, value_name = "NODE")]
     from: Option<String>,
-    /// Replace the data of an existing, unused volume; the old data is kept until it is pruned
+    /// Replace the data of an existing, unused volume; the old data is kept until you remove it
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
@@ -73,9 +78,12 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
 
 async fn all(flags: &Restore, location: &str, node: Option<&str>, daemon: &Daemon) -> Result {
     let destination = location::open(location, &flags.access, Some(daemon)).await?;
-    let archive = Archive::open(destination, &flags.passphrase.get(false)?).await?;
+    let archive = Archive::open(destination, flags.passphrase.for_reading()?).await?;
     if archive.inventory.volumes.is_empty() && archive.inventory.images.is_empty() {
-        return Err(format!("{} has no backups of volumes", archive.destination.show("")).into());
+        return Err(location::lacks_backups(
+            &archive.destination,
+            "backups of volumes",
+        ));
     }
     let scope = match flags.replace {
         true => Scope::Replacing,
@@ -117,7 +125,7 @@ async fn one(flags: &Restore, mut known: Locations, node: Option<&str>, daemon: 
     if shown == "-" && flags.passphrase.needs_stdin() {
         return Err("the backup is read from STDIN, so the passphrase cannot be: use --passphrase-file, or set SWARM_PASSPHRASE".into());
     }
-    let keys = Arc::new(Keyring::new(&flags.passphrase.get(false)?));
+    let keys = flags.passphrase.for_reading()?;
     let file = if shown == "-" { "/dev/stdin" } else { shown };
     let (destination, path) = location::open_parent(file, &flags.access, Some(daemon)).await?;
     let source = Source { destination, path };
@@ -125,10 +133,11 @@ async fn one(flags: &Restore, mut known: Locations, node: Option<&str>, daemon: 
     if source.is_repeatable() {
         // The upload reports an error.
         let found = catalog::manifest(&source.destination, &source.path, &keys).await;
-        manifest = found.ok().flatten().filter(|it| it.name == name);
+        manifest = found.ok().filter(|it| it.name == name);
     }
     let manifest = manifest.unwrap_or_default();
-    let claimed = manifest.lineage.unwrap_or_default().claim().slots;
+    let claim = manifest.lineage.unwrap_or_default().claim();
+    let claimed = claim.slots;
     if known.own.control_available {
         known.find_removed_services(daemon, &claimed).await?;
     }
@@ -163,7 +172,14 @@ async fn one(flags: &Restore, mut known: Locations, node: Option<&str>, daemon: 
         &slots,
         target.stands_in_for,
     )
-    .await
+    .await?;
+    let data = manifest.time.parse().ok().map(|time| Restored {
+        name: name.to_owned(),
+        slots,
+        time,
+        index: claim.as_of.map_or(0, |at| at.index),
+    });
+    reruns::warn(daemon, data.as_slice()).await
 }
 
 /// Returns the slots of `former` that can use a volume on `host`.

@@ -104,13 +104,42 @@ impl Node {
     }
 
     /// Joins a swarm. If this node is already in that swarm but has lost contact with its managers,
-    /// only updates the stored manager addresses.
+    /// only updates the stored manager addresses. If a restore has removed it, it joins as a new node.
     ///
     /// # Errors
     /// Fails without changes if the node is already in a swarm, a value is invalid, or the
     /// managers reject the request. Also fails if the node's agent does not connect in time; the
     /// node is then a member, and its agent keeps trying.
     pub async fn join(&self, request: JoinClusterRequest) -> Result<JoinClusterResponse, Status> {
+        let joined = self.join_as_it_is(request.clone()).await;
+        match joined.is_err() && self.leave_if_forgotten(&request.token).await? {
+            true => self.join_as_it_is(request).await,
+            false => joined,
+        }
+    }
+
+    /// Leaves the swarm of `token` if that was restored without this node, whose tasks have stopped
+    /// for that reason. Returns whether it has.
+    async fn leave_if_forgotten(&self, token: &str) -> Result<bool, Status> {
+        let mut slot = self.member.write().await;
+        let is_forgotten = slot.iter().any(|member| {
+            let (session, root) = (member.agent.session(), member.identity.root_digest());
+            let session = session.borrow();
+            session.is_removed
+                && (session.info.as_ref()).map_or(0, |it| it.epoch) < member.stored.approved_epoch
+                && (token.parse::<JoinToken>()).is_ok_and(|it| it.matches_root(&root))
+                && member.identity.role() == NodeRole::Worker
+        });
+        if is_forgotten {
+            self.depart(&mut slot).await?;
+        }
+        Ok(is_forgotten)
+    }
+
+    async fn join_as_it_is(
+        &self,
+        request: JoinClusterRequest,
+    ) -> Result<JoinClusterResponse, Status> {
         let NodeGuard(mut member) = self.lock_checked().await?;
         let token: JoinToken = request
             .token

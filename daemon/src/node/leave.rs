@@ -182,6 +182,11 @@ impl Node {
                 "removing containers timed out after {CLEANUP_TIMEOUT:?}"
             )),
         }
+        if let Some(own) = &self.env.containers
+            && let Err(error) = own.remove_rehearsed_volumes().await
+        {
+            errors.push(error.to_string());
+        }
         match tokio::time::timeout(CLEANUP_TIMEOUT, self.env.dataplane.teardown()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => errors.push(error.to_string()),

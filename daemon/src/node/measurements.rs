@@ -7,6 +7,7 @@ use std::time::Duration;
 use swarm_agent::meter::{Measurement, report};
 use swarm_engine::Containers;
 use swarm_manager::clock::system_clock;
+use swarm_proto::defaults::USAGE_INTERVAL;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
     GetRouteTrafficResponse, GetUsageHistoryRequest, ListCallsResponse, TaskCalls, UsageSample,
@@ -24,7 +25,14 @@ impl Node {
             let mut history = self.usage_history.lock();
             history.record(system_clock()(), measured.host, &measured.tasks);
         };
-        report::run(&containers, link, record).await;
+        // The kernel has no event for the growth of the host's own programs.
+        let keep_headroom = async {
+            loop {
+                self.env.runtime.keep_headroom().await;
+                tokio::time::sleep(USAGE_INTERVAL).await;
+            }
+        };
+        tokio::join!(report::run(&containers, link, record), keep_headroom);
     }
 
     /// Returns the requested samples from the last hour.

@@ -7,6 +7,7 @@ use sha2::{Digest as _, Sha256};
 use swarm_agent::{Agent, AgentError};
 use swarm_manager::images::{self, tags::Tag};
 use swarm_proto::defaults::GATEWAY_BRIDGE;
+use swarm_proto::v1::Pressure;
 use swarm_proto::v1::{
     InfoResponse, ListRetainedLogsRequest, ListRetainedLogsResponse, LocalNetwork, LocalState,
     ResolveImageRequest,
@@ -40,6 +41,19 @@ impl Node {
         if let (Some(disk), Some(containers)) = (info.disks.first_mut(), &self.env.containers) {
             disk.consumers = self.disk_consumers.of(disk, containers).await;
         }
+    }
+
+    /// Returns the resources that the node's containers are running out of.
+    pub async fn pressure(&self) -> Vec<Pressure> {
+        let mut all = self.env.runtime.pressure().await;
+        for pressure in &mut all {
+            let mut views = self.env.containers.iter().flat_map(|it| it.list());
+            let view = views.find(|it| it.task.is_none() && it.owner.as_str() == pressure.largest);
+            if let Some(view) = view {
+                pressure.largest = view.container.name.clone();
+            }
+        }
+        all
     }
 
     /// Returns the time to add to timeouts for the cluster's distances.
@@ -113,9 +127,9 @@ impl Node {
         info.copies = copies.unwrap_or_default();
         let level = member.with_manager(RunningManager::feature_level);
         info.feature_level = level.unwrap_or_default();
-        info.backup_error = member
-            .with_manager(RunningManager::backup_error)
-            .unwrap_or_default();
+        if let Some(reports) = member.with_manager(RunningManager::backup_reports) {
+            (info.backup_error, info.backup_audit) = (reports.error(), reports.audit());
+        }
         info
     }
 

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use swarm_identity::{DataKey, Identity, PeerIdentity, Stored, UnlockKey};
-use swarm_manager::ca::{certify_self, first_node};
+use swarm_manager::ca::{certify_self, first_node, new_root};
+use swarm_manager::clock::system_clock;
 use swarm_proto::v1::{self, NodeRole, NodeState, Recovered, RestoreRequest};
 use swarm_store::State;
 use tonic::Status;
@@ -41,10 +42,16 @@ impl Node {
                 && (is_down(node) || replaced.is_some_and(|replaced| replaced.id == node.id))
         };
         let mut founder = first_node(&params);
-        founder.spec = replaced.and_then(|node| node.spec.clone()).or(founder.spec);
-        let state = begin_epoch(&before, &founder, &params.advertise_addr, |node| {
-            request.forget_nodes || is_replaced(node)
-        })?;
+        let inherited = replaced.filter(|_| !request.rehearse);
+        founder.spec = inherited.and_then(|it| it.spec.clone()).or(founder.spec);
+        let mut state = begin_epoch(&before, &founder, &params.advertise_addr, |node| {
+            request.forget_nodes || request.rehearse || is_replaced(node)
+        })?
+        .restored_from(&before);
+        if request.rehearse {
+            self.check_is_spare(&before)?;
+            state = state.as_rehearsal(new_root(system_clock()()).map_err(failed)?);
+        }
         let cluster = cluster_of(&state)?;
         let subject = PeerIdentity {
             node_id: params.node_id,
@@ -56,12 +63,13 @@ impl Node {
         let identity = Identity::on(material.clone(), Arc::clone(&self.env.net)).map_err(failed)?;
         let managers = before
             .nodes()
-            .filter(|_| !request.force)
+            .filter(|_| !request.force && !request.rehearse)
             .filter_map(|node| Some(node.manager_status.as_ref()?.addr.clone()));
         if let Some(alive) = quorum_recovery::any_manager(&self.env.net, managers.collect()).await {
             return Err(Status::failed_precondition(format!(
                 "a manager is still running at {alive} and may have newer state than the backup: \
-                 join it, or run `swarm recover` there (use --force to restore anyway)",
+                 join it, or run `swarm recover` there (use --rehearse to test the backup, or --force \
+                 to restore anyway)",
             )));
         }
         let unlock_key = UnlockKey::parse(&cluster.unlock_key);
@@ -70,6 +78,7 @@ impl Node {
         let (response, stored) = (
             Recovered {
                 warnings,
+                rehearsal: request.rehearse,
                 ..recovered(&before, &state)
             },
             Stored {
@@ -91,5 +100,19 @@ impl Node {
         drop(member);
         self.confirm_connection().await?;
         Ok(response)
+    }
+
+    /// Checks that a rehearsal of `backup` would find none of its volumes on this host.
+    fn check_is_spare(&self, backup: &State) -> Result<(), Status> {
+        let own = self.env.containers.iter().flat_map(|it| it.volumes());
+        let names = own.map(|view| view.volume.name);
+        let known = Vec::from_iter(names.filter(|it| backup.volumes_named(it).next().is_some()));
+        match known.is_empty() {
+            true => Ok(()),
+            false => Err(Status::failed_precondition(format!(
+                "this host has volumes with the names of the backup's ({}), and a rehearsal must not change them: use a spare host, or remove them with `swarm volume rm`",
+                known.join(", ")
+            ))),
+        }
     }
 }

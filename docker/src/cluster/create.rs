@@ -335,6 +335,10 @@ impl Creation<'_> {
             && (needs.volumes.is_empty() || volumes.is_some())
             && (needs.networks.is_empty() || networks.is_some());
         candidate.containers = containers.unwrap_or_default();
+        // An ended task is no load, and no reason for an affinity.
+        (candidate.containers).retain(|it| {
+            it.state != "exited" || !it.labels.contains_key("com.docker.swarm.task.id")
+        });
         candidate.has_image = image.is_some();
         candidate.images = images.unwrap_or_default();
         let volumes = volumes.iter().flat_map(|list| &list.volumes);

@@ -17,6 +17,7 @@ use swarm_docker_api::engine::container::{
 };
 use swarm_docker_api::engine::host_config::HostConfig;
 use swarm_docker_api::engine::prune::{ContainerPruneReport, PruneReport as _};
+use swarm_docker_api::engine::stored::overlay;
 use swarm_docker_api::serialize::{non_default, to_json};
 use swarm_engine::{
     ContainerView, Containers, EventKind, Remove, StopOptions, UpdateContainer, WaitUntil,
@@ -64,12 +65,11 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
         true => Some(handle.sizes(&view.docker_id).await?),
         false => None,
     };
-    ok(&show::inspect(
-        &view,
-        &context,
-        &handle.exec_ids(&view),
-        sizes,
-    ))
+    let shown = show::inspect(&view, &context, &handle.exec_ids(&view), sizes);
+    match tasks::namesake(&req.api, &view, reference).await {
+        Some(task) => ok(&overlay(task, &to_json(&shown))),
+        None => ok(&shown),
+    }
 }
 
 /// Responds with 204, or with 304 if nothing changed.

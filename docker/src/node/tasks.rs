@@ -5,15 +5,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::Value;
 use swarm_docker_api::engine::config::{Config, key_set};
 use swarm_docker_api::engine::host_config::{HostConfig, LogConfig};
 use swarm_docker_api::engine::port::PortBinding;
 use swarm_docker_api::engine::stored::StoredRequest;
 use swarm_docker_api::serialize::{non_default, non_default_fields, to_json};
 use swarm_docker_api::swarm::service::Service;
-use swarm_docker_api::swarm::shown;
+use swarm_docker_api::swarm::{shown, task};
 use swarm_engine::{ContainerView, Containers};
-use swarm_proto::v1::{Container, ContainerSpec, GetServiceRequest, PublishedBinding, Task};
+use swarm_proto::v1::{
+    Container, ContainerSpec, GetServiceRequest, GetTaskRequest, PublishedBinding, Task,
+};
 use swarm_runtime::image_service::Image;
 
 use crate::api::Api;
@@ -24,10 +27,9 @@ pub const TASK_ID_PARAMETER: &str = "task";
 /// How long `inspect` waits for the service's spec.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Lists all containers, with those of tasks completed except for their environment.
-pub async fn list(handle: &Containers) -> Vec<ContainerView> {
+/// Returns `views`, with those of tasks completed except for their environment.
+pub async fn completed(handle: &Containers, mut views: Vec<ContainerView>) -> Vec<ContainerView> {
     let mut images = BTreeMap::new();
-    let mut views = handle.list();
     for view in views.iter_mut().filter(|view| view.task.is_some()) {
         let reference = image_reference(handle, view).await;
         if !images.contains_key(&reference) {
@@ -49,6 +51,23 @@ pub async fn inspect(api: &Api, handle: &Containers, view: &mut ContainerView) {
     let init = has_init_disabled(api, &task).await.then_some(false);
     let env = view.env();
     complete(view, &image.unwrap_or_default(), env, init);
+}
+
+/// Returns the fields of the task whose short ID is `reference`, if that has found the container as its
+/// hostname. Releases up to 0.4.0 made such hostnames, and `docker inspect` may have meant either.
+pub async fn namesake(api: &Api, view: &ContainerView, reference: &str) -> Option<Value> {
+    if view.docker_id.starts_with(reference) || !view.has_default_hostname(reference) {
+        return None;
+    }
+    let (mut control, r#ref) = (api.control(), reference.to_owned());
+    let task = tokio::time::timeout(SERVICE_TIMEOUT, control.get_task(GetTaskRequest { r#ref }));
+    let mut fields = to_json(&task::Task::new(
+        task.await.ok()?.ok()?.get_ref(),
+        &BTreeMap::new(),
+    ));
+    // Go's clients ignore the case of keys, and would take it for the container's `Id`.
+    fields.as_object_mut()?.shift_remove("ID");
+    Some(fields)
 }
 
 /// Returns the ID of the container's image, because its tag may have moved, or else its name.
@@ -176,7 +195,7 @@ mod tests {
 
     use super::*;
 
-    fn completed(command: &[&str], args: &[&str]) -> Arc<Container> {
+    fn of(command: &[&str], args: &[&str]) -> Arc<Container> {
         let words = |words: &[&str]| words.iter().copied().map(str::to_owned).collect();
         let container = Container {
             spec: Some(ContainerSpec {
@@ -210,11 +229,11 @@ mod tests {
 
     #[test]
     fn the_image_supplies_the_command_and_the_health_check() {
-        let command = |command, args| completed(command, args).spec.clone().unwrap().command;
+        let command = |command, args| of(command, args).spec.clone().unwrap().command;
         assert_eq!(command(&[], &[]), ["/entry", "serve"]);
         assert_eq!(command(&[], &["x"]), ["/entry", "x"]);
         assert_eq!(command(&["sh"], &[]), ["sh"]);
-        let progress = completed(&[], &[]).progress.clone().unwrap();
+        let progress = of(&[], &[]).progress.clone().unwrap();
         assert_eq!(progress.health, "healthy");
     }
 }

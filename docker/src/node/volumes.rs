@@ -1,5 +1,7 @@
 //! `docker volume` for this node's volumes.
 
+use http::Method;
+use http::header::{CONTENT_TYPE, USER_AGENT};
 use swarm_docker_api::common::reject_if_set;
 use swarm_docker_api::engine::prune::{PruneReport as _, VolumePruneReport};
 use swarm_docker_api::engine::volume::{Volume, VolumeCreateRequest, VolumeList};
@@ -15,12 +17,21 @@ fn handle(req: &ApiRequest) -> Result<&Containers, ApiError> {
     req.api.require_containers()
 }
 
-/// Converts a volume to Docker's type.
-pub fn convert(view: &VolumeView) -> Volume {
+/// Converts a volume to Docker's type, for the client of `req`.
+pub fn convert(view: &VolumeView, req: &ApiRequest) -> Volume {
+    let is_shown = !view.status.is_empty() && !is_from_bollard(req);
     Volume {
-        status: Some(view.status.clone()).filter(|status| !status.is_empty()),
+        status: is_shown.then(|| view.status.clone()),
         ..Volume::new(&view.volume, &view.path)
     }
+}
+
+/// Whether the client is the Rust library bollard, which refuses a whole response if a volume's
+/// `Status` holds text. It sends no `User-Agent`, and a `Content-Type` even without a body.
+fn is_from_bollard(req: &ApiRequest) -> bool {
+    req.method == Method::GET
+        && req.headers.contains_key(CONTENT_TYPE)
+        && !req.headers.contains_key(USER_AGENT)
 }
 
 /// `docker volume ls`
@@ -36,7 +47,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
             && filters.labels(&view.volume.labels)
     });
     ok(&VolumeList {
-        volumes: chosen.map(|view| convert(view).into()).collect(),
+        volumes: chosen.map(|view| convert(view, &req).into()).collect(),
         warnings: Some(warnings).filter(|warnings| !warnings.is_empty()),
     })
 }
@@ -44,7 +55,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
 /// `docker volume inspect`
 pub async fn inspect(req: ApiRequest) -> ApiResult {
     let view = handle(&req)?.inspect_volume(req.variable("name")).await?;
-    ok(&convert(&view))
+    ok(&convert(&view, &req))
 }
 
 /// `docker volume create`
@@ -60,7 +71,7 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
         ..v1::Volume::default()
     };
     let made = handle(&req)?.create_volume(volume).await?;
-    response::created(&convert(&made))
+    response::created(&convert(&made, &req))
 }
 
 /// `docker volume rm`

@@ -1,7 +1,7 @@
 //! Log driver validation, and warnings about accepted options that have no effect. Pure.
 
 use swarm_docker_api::engine::host_config::{HostConfig, LogConfig};
-use swarm_proto::log_driver::LogError;
+use swarm_proto::log_driver::{LogError, way_out};
 use swarm_proto::v1::LogDriver;
 
 use crate::response::ApiError;
@@ -21,7 +21,8 @@ pub fn log_driver(log: &LogConfig) -> Result<Option<LogDriver>, ApiError> {
             Ok((driver != LogDriver::default()).then_some(driver))
         }
         Err(LogError::Driver(name)) => Err(ApiError::bad_request(format!(
-            "logger: no log driver named '{name}' is registered"
+            "logger: no log driver named '{name}' is registered: {}",
+            way_out(&name)
         ))),
         Err(LogError::Option { driver, option }) => Err(ApiError::bad_request(format!(
             "unknown log opt '{option}' for {driver} log driver"
@@ -95,7 +96,7 @@ mod tests {
         );
         assert_eq!(
             log("fluentd", "tag").unwrap_err(),
-            "logger: no log driver named 'fluentd' is registered"
+            "logger: no log driver named 'fluentd' is registered: use the driver syslog or otlp, with the input of that protocol in Fluentd or Fluent Bit"
         );
     }
 

@@ -146,6 +146,9 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
         let service = service.into_inner();
         let version = expected_version(&service, seen);
         let is_current = version == service.version();
+        if is_rollback && service.updated_unchanged && service.previous_spec.is_none() {
+            return ok(&ServiceUpdated::default());
+        }
         let written = if is_rollback {
             let request = RollbackServiceRequest {
                 r#ref: service.id,
@@ -195,8 +198,18 @@ fn merged(old: &Service, mut new: ServiceSpec) -> ServiceSpec {
     keep_policies(old, &mut new);
     if let Some(old) = &old.spec {
         shown::keep_unchanged(old, &mut new);
+        rerun_relabelled_job(old, &mut new);
     }
     new
+}
+
+/// Docker's schedulers run a job again by changing one of its labels.
+fn rerun_relabelled_job(old: &ServiceSpec, new: &mut ServiceSpec) {
+    let is_relabelled = old.annotations != new.annotations && old.task == new.task;
+    if is_relabelled && new.is_job() && old.schedule.is_none() && new.schedule.is_none() {
+        let task = new.task.get_or_insert_default();
+        task.force_update = task.force_update.wrapping_add(1);
+    }
 }
 
 /// Copies the bind address of each unchanged published port from `old` to `new`. Docker's API has

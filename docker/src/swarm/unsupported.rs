@@ -39,18 +39,6 @@ pub async fn checkpoint(_: ApiRequest) -> ApiResult {
     ))
 }
 
-/// `build`
-pub async fn build(_: ApiRequest) -> ApiResult {
-    Err(ApiError::unsupported(
-        "building images is not supported by this engine: build elsewhere, and push or load the image",
-    ))
-}
-
-/// `builder prune`
-pub async fn no_build_cache(_: ApiRequest) -> ApiResult {
-    ok(&json!({"CachesDeleted": null, "SpaceReclaimed": 0}))
-}
-
 /// `commit`
 pub async fn commit(_: ApiRequest) -> ApiResult {
     Err(ApiError::unsupported(

@@ -197,8 +197,8 @@ impl Destination {
         spawn_blocking(move || file.write_all(&data).and_then(|()| file.commit())).await?
     }
 
-    /// Deletes files. Returns false if the credentials of a bucket may not delete, which is no error,
-    /// because it protects the backups from an intruder.
+    /// Deletes files in their order. Returns false at the first that a bucket's permissions or locks
+    /// keep, which is no error, because they protect the backups from an intruder.
     ///
     /// # Errors
     /// Fails at the first file that cannot be deleted for another reason.
@@ -209,7 +209,7 @@ impl Destination {
                     Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                         return Ok(false);
                     }
-                    removed => removed?,
+                    removed => _ = removed?,
                 },
                 Self::Directory(dir) => match tokio::fs::remove_file(dir.join(path)).await {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -237,7 +237,11 @@ fn list(root: &Path, prefix: &str, depth: usize) -> io::Result<Vec<Entry>> {
         };
         let (name, size) = (format!("{prefix}{name}"), metadata.len());
         if metadata.is_file() {
-            found.push(Entry { name, size });
+            found.push(Entry {
+                name,
+                size,
+                is_archived: false,
+            });
         } else if metadata.is_dir() && depth > 0 {
             found.extend(list(root, &format!("{name}/"), depth - 1)?);
         }

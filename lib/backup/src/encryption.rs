@@ -150,7 +150,7 @@ impl Recipient for WithKeyFile {
 /// Opens both kinds of backup with a passphrase. Remembers the keys that it has derived, because
 /// each takes about a second.
 pub struct Keyring {
-    passphrase: scrypt::Identity,
+    passphrases: Vec<scrypt::Identity>,
     /// By the body of the header's stanza; `None` if the passphrase does not open it.
     known: Mutex<HashMap<Vec<u8>, Option<Known>>>,
 }
@@ -162,13 +162,18 @@ enum Known {
 }
 
 impl Keyring {
-    /// Derives nothing yet.
+    /// Derives nothing yet. The forms of the passphrase are tried in their order.
     #[must_use]
-    pub fn new(passphrase: &str) -> Self {
-        let mut passphrase = scrypt::Identity::new(passphrase.to_owned().into());
-        passphrase.set_max_work_factor(WORK_FACTOR_MAX);
-        let known = Mutex::default();
-        Self { passphrase, known }
+    pub fn new(forms: &[String]) -> Self {
+        let identity = |form: &String| {
+            let mut identity = scrypt::Identity::new(form.clone().into());
+            identity.set_max_work_factor(WORK_FACTOR_MAX);
+            identity
+        };
+        Self {
+            passphrases: forms.iter().map(identity).collect(),
+            known: Mutex::default(),
+        }
     }
 
     /// Returns how many keys have been derived.
@@ -197,12 +202,12 @@ impl Keyring {
         Ok(Decryptor::new_buffered(file)?.decrypt([identity].into_iter())?)
     }
 
-    fn derive(&self, stanza: &Stanza) -> Option<Known> {
+    fn derive(passphrase: &scrypt::Identity, stanza: &Stanza) -> Option<Known> {
         if stanza.tag != KEY_STANZA {
-            let key = self.passphrase.unwrap_stanza(stanza)?.ok()?;
+            let key = passphrase.unwrap_stanza(stanza)?.ok()?;
             return Some(Known::File(*key.expose_secret()));
         }
-        let (identity, mut text): (&dyn Identity, _) = (&self.passphrase, String::new());
+        let (identity, mut text): (&dyn Identity, _) = (passphrase, String::new());
         let key_file = Decryptor::new_buffered(&stanza.body[..]).ok()?;
         let mut key_file = key_file.decrypt([identity].into_iter()).ok()?;
         key_file.read_to_string(&mut text).ok()?;
@@ -220,7 +225,8 @@ impl Identity for Keyring {
         let stanza = key_file.or(stanzas.first())?;
         let mut known = self.known.lock();
         let key = known.entry(stanza.body.clone());
-        match key.or_insert_with(|| self.derive(stanza)).clone()? {
+        let derive = || (self.passphrases.iter()).find_map(|it| Self::derive(it, stanza));
+        match key.or_insert_with(derive).clone()? {
             Known::Schedule(identity) => identity.unwrap_stanzas(stanzas),
             Known::File(key) => Some(Ok(FileKey::new(Box::new(key)))),
         }
@@ -233,7 +239,7 @@ mod tests {
 
     fn read(file: &[u8], passphrase: &str) -> Result<Vec<u8>, OpenError> {
         let mut data = Vec::new();
-        Keyring::new(passphrase)
+        Keyring::new(&[passphrase.to_owned()])
             .open(file)?
             .read_to_end(&mut data)?;
         Ok(data)

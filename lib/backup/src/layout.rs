@@ -6,6 +6,7 @@
 //! volumes/NAME/.keep-TIME_ID                     from the CLI: no schedule counts or deletes that backup
 //! volumes/NAME/key-KEY.age
 //! images/DIGEST.tar.zst.age                      on a schedule: DIGEST_KEY_MANAGER.tar.zst.age
+//! .owner-…, .intruder-…                          see [`crate::ownership`]
 //! ```
 //!
 //! The backups with one volume ID form a series, which continues when the volume moves. Retention

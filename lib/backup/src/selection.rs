@@ -78,16 +78,16 @@ pub fn select<'a>(
     node: impl Fn(&str) -> Option<&'a Node>,
 ) -> Selection<'a> {
     let excludes = |labels: &Labels| is_false(labels, INCLUDE_LABEL);
-    let excluded: BTreeSet<&str> = (services.into_iter())
-        .filter(|service| excludes(service.labels()))
-        .map(Service::name)
+    let is_excluded: BTreeMap<&str, bool> = (services.into_iter())
+        .map(|service| (service.name(), excludes(service.labels())))
         .collect();
     let is_default = |volume: &ClusterVolume| {
         // One service cannot exclude a volume that another service needs.
         let mut users = volume.bindings.iter().map(|slot| &*slot.service_name);
         volume.scope() == VolumeScope::Local
             && !volume.details.iter().any(|known| excludes(&known.labels))
-            && (volume.bindings.is_empty() || users.any(|name| !excluded.contains(name)))
+            && (volume.bindings.is_empty()
+                || users.any(|name| is_excluded.get(name) != Some(&true)))
     };
     let mut chosen = Vec::new();
     for volume in volumes.into_iter().filter(|it| !it.is_directory()) {
@@ -98,7 +98,9 @@ pub fn select<'a>(
         let node = node(&volume.node_id);
         // A lost volume that no slot waits for is not a failure of every later backup. A global
         // service has no slot on a removed node.
-        let is_unused = (volume.bindings.iter()).all(|it| it.slot == 0 && node.is_none());
+        let is_unused = (volume.bindings.iter()).all(|it| {
+            !is_excluded.contains_key(&*it.service_name) || (it.slot == 0 && node.is_none())
+        });
         let is_abandoned = (node.is_none() || volume.missing) && is_unused;
         if is_wanted && !is_abandoned {
             chosen.push((volume, unavailable(volume, node)));
@@ -156,18 +158,19 @@ mod tests {
             volume("nfs", "up", Shared, &[]),
             volume("nfs", "up", Shared, &[]),
             volume("old", "gone", Local, &[]),
+            volume("of-removed", "gone", Local, &["removed"]),
             volume("unused", "up", Local, &[]),
         ];
-        let cache = Service {
+        let services = [("cache", "false"), ("db", "true")].map(|(name, is_included)| Service {
             spec: Some(ServiceSpec {
                 annotations: Some(Annotations {
-                    name: "cache".to_owned(),
-                    labels: [(INCLUDE_LABEL.to_owned(), "false".to_owned())].into(),
+                    name: name.to_owned(),
+                    labels: [(INCLUDE_LABEL.to_owned(), is_included.to_owned())].into(),
                 }),
                 ..ServiceSpec::default()
             }),
             ..Service::default()
-        };
+        });
         let up = Node {
             status: Some(NodeStatus {
                 state: NodeState::Ready.into(),
@@ -177,10 +180,10 @@ mod tests {
         };
         let names = ["cached", "nfs", "typo"].map(str::to_owned);
         let node = |id: &str| (id == "up").then_some(&up);
-        let all = select(&[], &volumes, [&cache], node).volumes;
+        let all = select(&[], &volumes, &services, node).volumes;
         let all = all.iter().map(|(one, why)| (one.name(), why.is_some()));
         assert!(all.eq([("both", false), ("lost", true), ("unused", false)]));
-        let named = select(&names, &volumes, [&cache], node);
+        let named = select(&names, &volumes, &services, node);
         let found = named.volumes.iter().map(|(one, _)| one.name());
         assert!(found.eq(["cached", "nfs"]));
         assert_eq!(named.unknown, ["typo"]);

@@ -58,6 +58,7 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.NodeAssets/WatchAssets", Allowed::Node),
     ("/swarm.v1.NodeAssets/ReportImage", Allowed::Node),
     ("/swarm.v1.BlobRelay/GetBlob", Allowed::Node),
+    ("/swarm.v1.Tasks/AwaitSuccessor", Allowed::Node),
     ("/swarm.v1.Tasks/Forgotten", Allowed::Node),
     ("/swarm.v1.Tasks/GetFile", Allowed::Node),
     ("/swarm.v1.Tasks/ReportUsage", Allowed::Node),

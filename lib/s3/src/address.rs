@@ -84,6 +84,15 @@ impl Address {
         is_same
     }
 
+    /// Returns this address with another region, if that is a valid name.
+    pub(crate) fn in_region(&self, region: &str) -> Option<Self> {
+        let mut other = Self {
+            region: None,
+            ..self.clone()
+        };
+        other.set_default("region", region).ok().map(|()| other)
+    }
+
     pub(crate) fn key(&self, name: &str) -> String {
         match self.path.is_empty() {
             true => name.to_owned(),

@@ -1,6 +1,7 @@
 //! Sends signed requests, and repeats those that may succeed later.
 
 use std::io;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use reqwest::{Method, RequestBuilder, Response};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rusty_s3::{Credentials, S3Action};
+use swarm_http_client::Proxies;
 use swarm_proto::backoff::Backoff;
 use swarm_proto::v1::S3Credentials;
 use swarm_tls::Trust;
@@ -79,7 +81,9 @@ fn certificates(pem: &str) -> Vec<CertificateDer<'static>> {
 pub(crate) struct Client {
     http: reqwest::Client,
     pub address: Address,
-    pub bucket: rusty_s3::Bucket,
+    bucket: rusty_s3::Bucket,
+    /// The same in the region that the server has named.
+    redirected: OnceLock<rusty_s3::Bucket>,
     pub credentials: Credentials,
     has_responded: AtomicBool,
 }
@@ -94,23 +98,38 @@ impl Client {
             _ => Trust::only(Vec::new()),
         };
         let tls = swarm_tls::client(Some(trust)).map_err(io::Error::other)?;
-        let http = reqwest::Client::builder()
+        // It follows no redirect, because a signature holds for one host only.
+        let http = swarm_http_client::to(bucket.base_url(), &Proxies::from_env());
+        let http = (http.map_err(io::Error::other)?)
             .tls_backend_preconfigured(tls.with_no_client_auth())
-            .user_agent(concat!("swarm/", env!("CARGO_PKG_VERSION")))
-            // A signature holds for one host only.
-            .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT);
         let (key, secret) = (&given.access_key_id, &given.secret_access_key);
         Ok(Self {
             http: http.build().map_err(io::Error::other)?,
             address,
             bucket,
+            redirected: OnceLock::new(),
             credentials: match given.session_token.as_str() {
                 "" => Credentials::new(key, secret),
                 token => Credentials::new_with_token(key, secret, token),
             },
             has_responded: AtomicBool::new(false),
         })
+    }
+
+    pub fn bucket(&self) -> &rusty_s3::Bucket {
+        self.redirected.get().unwrap_or(&self.bucket)
+    }
+
+    /// Signs later requests for the region that `failure` names. Returns whether there is one.
+    fn follow_region(&self, failure: &Failure) -> bool {
+        let other = failure
+            .other_region()
+            .filter(|it| *it != self.bucket.region());
+        let bucket = other.and_then(|region| self.address.in_region(region)?.to_bucket().ok());
+        bucket
+            .map(|it| self.redirected.get_or_init(|| it))
+            .is_some()
     }
 
     /// Signs a request without a body.
@@ -203,6 +222,9 @@ impl Attempts {
     /// Waits until the next attempt is due, or returns `failure` if there is to be none.
     pub async fn pause(&mut self, client: &Client, failure: Failure) -> io::Result<()> {
         self.refusals += u32::from(matches!(failure, Failure::Refused { .. }));
+        if self.refusals == 1 && client.follow_region(&failure) {
+            return Ok(());
+        }
         let is_known = client.has_responded.load(Ordering::Relaxed);
         let failing = self
             .first_failure

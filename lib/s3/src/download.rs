@@ -58,7 +58,8 @@ async fn receive(client: &Client, key: &str, to: &Sender) -> io::Result<()> {
     let (mut attempts, mut offset, mut version) = (Attempts::new(), 0_u64, None::<String>);
     loop {
         let start = offset;
-        let mut request = client.request(&client.bucket.get_object(Some(&client.credentials), key));
+        let mut request =
+            client.request(&client.bucket().get_object(Some(&client.credentials), key));
         if start > 0 {
             request = request.header(RANGE, format!("bytes={start}-"));
         }
@@ -67,14 +68,20 @@ async fn receive(client: &Client, key: &str, to: &Sender) -> io::Result<()> {
         }
         let attempt = async {
             let mut response = client.send(request).await?;
-            if start > 0 && response.status() != StatusCode::PARTIAL_CONTENT {
-                return Err(Failure::Invalid(
-                    "it ignores the requested range".to_owned(),
-                ));
+            // A server may ignore the range, and start again.
+            let mut repeated = match response.status() {
+                StatusCode::PARTIAL_CONTENT => 0,
+                _ => start,
+            };
+            let tag = header(response.headers(), "etag");
+            if tag.is_some() && start > 0 && tag != version {
+                return Err(Failure::of_response(412, None, ""));
             }
-            version = header(response.headers(), "etag");
-            while let Some(bytes) = chunk(&mut response).await? {
-                offset += bytes.len() as u64;
+            version = tag;
+            while let Some(mut bytes) = chunk(&mut response).await? {
+                let skipped = repeated.min(bytes.len() as u64);
+                bytes.advance(skipped as usize);
+                (repeated, offset) = (repeated - skipped, offset + bytes.len() as u64);
                 if !bytes.is_empty() {
                     let _ = to.send(Ok(bytes)).await;
                 }

@@ -2,14 +2,14 @@
 
 use std::io;
 
-use instant_xml::FromXml;
 use swarm_proto::errors::chain;
+
+use crate::xml::{self, text};
 
 /// Maximum number of characters that are kept of a server's message.
 const MESSAGE_MAX: usize = 300;
 
-#[derive(Default, FromXml)]
-#[xml(rename = "Error", rename_all = "PascalCase")]
+#[derive(Default)]
 struct Body {
     code: String,
     message: Option<String>,
@@ -78,6 +78,28 @@ impl Failure {
         }
     }
 
+    /// Returns the bucket's region, if the request has failed because it was signed for another.
+    pub fn other_region(&self) -> Option<&str> {
+        match self {
+            Self::Refused {
+                status: 301 | 307 | 400,
+                region,
+                ..
+            } => region.as_deref(),
+            _ => None,
+        }
+    }
+
+    /// Whether a retention rule of the bucket forbids deleting or replacing the object.
+    fn is_locked(&self) -> bool {
+        let Self::Refused { code, message, .. } = self else {
+            return false;
+        };
+        let words = format!("{code} {message}").to_lowercase().replace(' ', "");
+        let signs = ["objectlocked", "worm", "immutable", "retentionpolicy"];
+        signs.iter().any(|it| words.contains(it))
+    }
+
     fn kind(&self) -> io::ErrorKind {
         let Self::Refused {
             status,
@@ -86,7 +108,10 @@ impl Failure {
             ..
         } = self
         else {
-            return io::ErrorKind::Other;
+            return match self {
+                Self::Transport(_) => io::ErrorKind::HostUnreachable,
+                _ => io::ErrorKind::Other,
+            };
         };
         // Amazon's buckets have no size limit, so each other provider has its own code.
         let words = format!("{code} {message}").to_lowercase().replace(' ', "");
@@ -95,7 +120,8 @@ impl Failure {
             .any(|it| words.contains(it));
         match status {
             _ if is_full || *status == 507 => io::ErrorKind::QuotaExceeded,
-            401 | 403 => io::ErrorKind::PermissionDenied,
+            _ if self.is_locked() => io::ErrorKind::PermissionDenied,
+            401 | 403 | 405 => io::ErrorKind::PermissionDenied,
             404 => io::ErrorKind::NotFound,
             _ => io::ErrorKind::Other,
         }
@@ -122,6 +148,7 @@ impl Failure {
             _ if self.kind() == io::ErrorKind::QuotaExceeded => {
                 "the bucket is full: raise its quota, or keep fewer backups"
             }
+            _ if self.is_locked() => "a retention rule of the bucket protects the object",
             ("InvalidAccessKeyId" | "SignatureDoesNotMatch", ..) => {
                 "check the access key and its secret"
             }
@@ -145,9 +172,20 @@ impl Failure {
 }
 
 fn parse(body: &str) -> Option<Body> {
-    // Servers differ in what precedes the element, and in whether it has a namespace.
-    let (_, rest) = body.split_once("<Error")?;
-    instant_xml::from_str(&format!("<Error>{}", rest.split_once('>')?.1.trim())).ok()
+    // Most bodies are listings, which need not be parsed twice.
+    let body = Some(body).filter(|it| it.contains("Error"))?;
+    let read = xml::read(body, |root| {
+        let error = root
+            .descendants()
+            .find(|it| it.tag_name().name() == "Error")?;
+        let field = |name| text(error, name).map(str::to_owned);
+        Some(Body {
+            code: field("Code")?,
+            message: field("Message"),
+            region: field("Region"),
+        })
+    });
+    read.ok().flatten()
 }
 
 impl From<Failure> for io::Error {

@@ -9,12 +9,16 @@ mod bucket;
 mod client;
 mod download;
 mod error;
+mod probe;
+mod responses;
 #[cfg(test)]
 mod tests;
 mod upload;
+mod xml;
 
 pub use self::address::{Address, SCHEME};
-pub use self::bucket::{Bucket, Object};
+pub use self::bucket::Bucket;
 pub use self::client::check_credentials;
 pub use self::download::Download;
+pub use self::responses::Object;
 pub use self::upload::Upload;

@@ -41,7 +41,7 @@ fn tag(data: &[u8]) -> String {
 }
 
 fn error(status: u16, code: &str) -> (u16, String, Vec<u8>) {
-    let body = format!("<Error><Code>{code}</Code></Error>");
+    let body = format!("<Error><Code>{code}</Code><Region>there</Region></Error>");
     (status, String::new(), body.into())
 }
 
@@ -83,6 +83,10 @@ impl Server {
             }
             ("abort", upload) => {
                 *upload = None;
+                ok(String::new())
+            }
+            ("delete", _) => {
+                self.objects.remove(&key);
                 ok(String::new())
             }
             ("put", _) => {
@@ -131,6 +135,7 @@ async fn respond(
         "PUT" if has("partNumber") => "part",
         "PUT" => "put",
         "DELETE" if has("uploadId") => "abort",
+        "DELETE" => "delete",
         "GET" if has("list-type") => "list",
         _ => "get",
     };
@@ -270,4 +275,38 @@ async fn a_listing_follows_all_pages() {
     }
     let names = bucket.list("a/", true).await.unwrap().into_iter();
     assert!(names.map(|object| object.name).eq(["a/1", "a/2", "a/3"]));
+}
+
+#[tokio::test]
+async fn the_test_of_a_bucket_sends_what_backups_and_restores_do() {
+    let checked = async |kind, status, code| {
+        let (bucket, server) = start(&[(kind, Fault::Refuse(status, code))]).await;
+        let result = bucket.check().await.map_err(|error| error.to_string());
+        (result, server.lock().objects.len())
+    };
+    for kind in ["list", "put", "create", "part", "complete", "get"] {
+        let (result, left) = checked(kind, 501, "NotImplemented").await;
+        assert!(result.is_err() && left == 0, "{kind}");
+    }
+    assert_eq!(
+        checked("get", 403, "AccessDenied").await.0.unwrap().len(),
+        1
+    );
+    let locked = checked("delete", 409, "ObjectLockedByBucketPolicy").await;
+    assert_eq!(locked, (Ok(Vec::new()), 1));
+    let doubled = checked("list", 404, "NoSuchKey").await.0.unwrap_err();
+    assert!(doubled.contains("remove the bucket's name"), "{doubled}");
+}
+
+#[tokio::test]
+async fn a_lock_forbids_a_deletion_and_a_redirect_changes_the_region() {
+    let (bucket, _) = start(&[
+        ("put", Fault::Refuse(400, "AuthorizationHeaderMalformed")),
+        ("delete", Fault::Refuse(409, "ObjectLockedByBucketPolicy")),
+    ])
+    .await;
+    put(&bucket, "x", Vec::new()).await.unwrap();
+    assert_eq!(bucket.0.bucket().region(), "there");
+    let refused = bucket.remove("x").await.unwrap_err();
+    assert_eq!(refused.kind(), io::ErrorKind::PermissionDenied);
 }

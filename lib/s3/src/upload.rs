@@ -6,11 +6,11 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
 use reqwest::header::CONTENT_LENGTH;
-use rusty_s3::actions::{CompleteMultipartUploadResponse, CreateMultipartUpload};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::client::{Body, Client, header};
 use crate::error::Failure;
+use crate::responses;
 
 /// S3's lowest size of any part but the last, in bytes.
 const PART_MIN: u64 = 5 << 20;
@@ -20,6 +20,10 @@ const PART_MAX: u64 = 5 << 30;
 const PARTS_MAX: u16 = 10_000;
 /// The number of parts that the expected size may take. The rest is for an object that grows.
 const PARTS_PLANNED: u64 = 8000;
+/// The same for the providers that allow only 1,000 parts.
+const PARTS_PREFERRED: u64 = 900;
+/// The largest part that is held in memory for the sake of those providers, in bytes.
+const PART_PREFERRED_MAX: u64 = 64 << 20;
 /// Parts that are sent at the same time.
 const IN_FLIGHT: usize = 3;
 
@@ -56,7 +60,7 @@ impl Upload {
     /// no effect after the first part, because some servers need parts of one size.
     pub fn expect(&mut self, size: u64) {
         if self.sent_parts == 0 {
-            self.part_size = (size / PARTS_PLANNED).clamp(self.part_size, PART_MAX);
+            self.part_size = self.part_size.max(part_size(size));
         }
     }
 
@@ -105,24 +109,47 @@ impl Write for Upload {
     }
 }
 
+fn part_size(object_size: u64) -> u64 {
+    let preferred = (object_size / PARTS_PREFERRED).clamp(PART_MIN, PART_PREFERRED_MAX);
+    (object_size / PARTS_PLANNED).clamp(preferred, PART_MAX)
+}
+
 fn aborted() -> io::Error {
     io::Error::other("the upload was aborted")
 }
 
 async fn store(client: &Client, key: &str, parts: &mut mpsc::Receiver<Part>) -> io::Result<()> {
-    let (bucket, credentials) = (&client.bucket, Some(&client.credentials));
     let first = parts.recv().await.ok_or_else(aborted)?;
-    if first.is_last {
-        let put = || client.request_with(bucket.put_object(credentials, key), &first.body);
-        return client.call(put).await.map(drop);
+    match first.is_last {
+        true => put(client, key, &first.body).await,
+        false => in_parts(client, key, first, parts).await,
     }
+}
+
+/// Stores an object with one request.
+pub(crate) async fn put(client: &Client, key: &str, body: &Body) -> io::Result<()> {
+    let action = || client.bucket().put_object(Some(&client.credentials), key);
+    (client.call(|| client.request_with(action(), body)).await).map(drop)
+}
+
+/// Stores a small object with the requests of a large one.
+pub(crate) async fn in_one_part(client: &Client, key: &str, body: Body) -> io::Result<()> {
+    let (is_last, (_, mut none)) = (true, mpsc::channel(1));
+    in_parts(client, key, Part { body, is_last }, &mut none).await
+}
+
+async fn in_parts(
+    client: &Client,
+    key: &str,
+    first: Part,
+    parts: &mut mpsc::Receiver<Part>,
+) -> io::Result<()> {
+    let credentials = Some(&client.credentials);
     let create = || {
-        let request = client.request(&bucket.create_multipart_upload(credentials, key));
+        let request = client.request(&client.bucket().create_multipart_upload(credentials, key));
         request.header(CONTENT_LENGTH, 0)
     };
-    let created = CreateMultipartUpload::parse_response(&client.call(create).await?.1);
-    let created = created.map_err(|error| Failure::Invalid(error.to_string()))?;
-    let id = created.upload_id();
+    let id = &responses::upload_id(&client.call(create).await?.1)?;
     let stored = async {
         let tags = send_parts(client, key, id, first, parts).await?;
         complete(client, key, id, &tags).await
@@ -130,7 +157,7 @@ async fn store(client: &Client, key: &str, parts: &mut mpsc::Receiver<Part>) -> 
     let stored = stored.await;
     if stored.is_err() {
         // One attempt only: a lifecycle rule of the bucket can remove what remains.
-        let abort = client.request(&bucket.abort_multipart_upload(credentials, key, id));
+        let abort = client.request(&client.bucket().abort_multipart_upload(credentials, key, id));
         let _ = client.send(abort).await;
     }
     stored
@@ -145,13 +172,17 @@ async fn send_parts(
     parts: &mut mpsc::Receiver<Part>,
 ) -> io::Result<Vec<String>> {
     let send = |number: u16, body: Body| async move {
-        let part = || (client.bucket).upload_part(Some(&client.credentials), key, number, id);
+        let part = || {
+            client
+                .bucket()
+                .upload_part(Some(&client.credentials), key, number, id)
+        };
         let (headers, _) = client.call(|| client.request_with(part(), &body)).await?;
         let tag = header(&headers, "etag");
         tag.ok_or_else(|| io::Error::from(Failure::Invalid("a part has no ETag".to_owned())))
     };
     let (mut sending, mut tags) = (FuturesOrdered::new(), Vec::new());
-    let (mut count, mut has_all) = (1, false);
+    let (mut count, mut has_all) = (1, first.is_last);
     sending.push_back(send(count, first.body));
     while !has_all || !sending.is_empty() {
         tokio::select! {
@@ -170,28 +201,26 @@ async fn send_parts(
 }
 
 async fn complete(client: &Client, key: &str, id: &str, tags: &[String]) -> io::Result<()> {
-    let (bucket, credentials) = (&client.bucket, Some(&client.credentials));
+    let (bucket, credentials) = (client.bucket(), Some(&client.credentials));
     let build = || {
         let tags = tags.iter().map(String::as_str);
         let action = bucket.complete_multipart_upload(credentials, key, id, tags);
         client.request(&action).body(action.body())
     };
     let error = match client.call(build).await {
-        Ok((_, body)) if CompleteMultipartUploadResponse::parse(body.trim()).is_ok() => {
-            return Ok(());
-        }
+        Ok((_, body)) if responses::is_completion(&body) => return Ok(()),
         Ok(_) => Failure::Invalid("it does not confirm the upload".to_owned()).into(),
         Err(error) => error,
     };
     // An attempt may have succeeded although its response was lost.
     let head = || client.request(&bucket.head_object(credentials, key));
     let is_ours = |tag: String| Some(tag.trim_matches('"')) == tag_of_whole(tags).as_deref();
-    match error.kind() == io::ErrorKind::NotFound {
-        true => match client.call(head).await {
-            Ok((headers, _)) if header(&headers, "etag").is_some_and(is_ours) => Ok(()),
-            _ => Err(error),
-        },
-        false => Err(error),
+    if error.kind() == io::ErrorKind::HostUnreachable {
+        return Err(error);
+    }
+    match client.call(head).await {
+        Ok((headers, _)) if header(&headers, "etag").is_some_and(is_ours) => Ok(()),
+        _ => Err(error),
     }
 }
 
@@ -208,4 +237,16 @@ fn tag_of_whole(tags: &[String]) -> Option<String> {
     }
     let whole = u128::from_be_bytes(digest.finalize().into());
     Some(format!("{whole:032x}-{}", tags.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_object_has_at_most_1000_parts_while_those_fit_into_memory() {
+        let parts = |gib: u64| (gib << 30).div_ceil(part_size(gib << 30));
+        assert!([1, 5, 39, 56].map(parts).iter().all(|it| *it <= 901));
+        assert!(parts(4000) <= 8001 && part_size(400 << 30) == PART_PREFERRED_MAX);
+    }
 }

@@ -67,6 +67,29 @@ impl BackupKey {
         open(&self.seal(&[]), passphrase).is_ok()
     }
 
+    /// Derives the key that `file` has if it was written with `passphrase`.
+    ///
+    /// # Errors
+    /// Fails if the file is not a backup, or the passphrase is empty or too long.
+    pub fn of_file(file: &[u8], passphrase: &str) -> Result<Self, BackupError> {
+        Self::derive(passphrase, *split(file)?.0)
+    }
+
+    /// Whether `file` has this key's salt, as all backups of one schedule do.
+    #[must_use]
+    pub fn has_salt_of(&self, file: &[u8]) -> bool {
+        split(file).is_ok_and(|(salt, _)| *salt == self.salt)
+    }
+
+    /// Decrypts a backup file and returns the encoded state.
+    ///
+    /// # Errors
+    /// Fails if the file is not a backup, is damaged, or has another key.
+    pub fn open(&self, file: &[u8]) -> Result<Vec<u8>, BackupError> {
+        let opened = Sealer::new(&self.key).open(BACKUP_MAGIC, split(file)?.1);
+        opened.map_err(|_| BackupError::Sealed)
+    }
+
     /// Encodes the salt and key for storage in a backup schedule. The result is secret.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
@@ -97,14 +120,13 @@ impl BackupKey {
 /// # Errors
 /// Fails if the file is not a backup or is damaged, or if the passphrase is wrong.
 pub fn open(file: &[u8], passphrase: &str) -> Result<Vec<u8>, BackupError> {
-    let rest = file
-        .strip_prefix(BACKUP_MAGIC)
-        .ok_or(BackupError::Foreign)?;
-    let (salt, sealed) = rest.split_first_chunk().ok_or(BackupError::Sealed)?;
-    let key = BackupKey::derive(passphrase, *salt)?.key;
-    Sealer::new(&key)
-        .open(BACKUP_MAGIC, sealed)
-        .map_err(|_| BackupError::Sealed)
+    BackupKey::of_file(file, passphrase)?.open(file)
+}
+
+/// Returns the salt and the encrypted state.
+fn split(file: &[u8]) -> Result<(&[u8; SALT], &[u8]), BackupError> {
+    let rest = (file.strip_prefix(BACKUP_MAGIC)).ok_or(BackupError::Foreign)?;
+    rest.split_first_chunk().ok_or(BackupError::Sealed)
 }
 
 #[cfg(test)]

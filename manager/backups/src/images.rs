@@ -6,11 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
-use futures::StreamExt as _;
 use jiff::Timestamp;
 use swarm_backup::encryption::{MAGIC, ScheduleKey};
 use swarm_backup::layout::{IMAGES, ImageFile, MANUAL, StateFile};
-use swarm_backup::writer::{Content, Writer};
+use swarm_backup::receive;
 use swarm_proto::backoff::Backoff;
 use swarm_proto::v1::ClusterImage;
 use swarm_store::State;
@@ -121,24 +120,14 @@ async fn save(schedule: &Schedule<'_>, key: &ScheduleKey, image: &ClusterImage) 
         scheduled: Some((key.id(), own.clone())),
     };
     let sink = schedule.destination.create(&file.path(), MAGIC, &own).await;
-    let encryption = Arc::new(key.encryption()?);
-    let writer = Writer::start(sink.with_context(place)?, encryption, Content::Image).await;
-    let mut writer = writer.with_context(place)?;
-    let refused = |status: tonic::Status| anyhow::anyhow!("{:.500}", status.message());
-    let chunks = swarm_push::export(
-        &context.consensus.store().state(),
-        &context.relay,
-        &image.id,
-    );
-    let mut chunks = chunks.map_err(refused)?;
-    while let Some(chunk) = chunks.next().await {
-        let chunk = chunk.map_err(refused)?;
-        (writer.write(chunk.data, image.size_bytes).await).with_context(place)?;
-        if chunk.last {
-            return writer.finish().await.with_context(place);
-        }
-    }
-    bail!("the export was aborted")
+    let to = (sink.with_context(place)?, Arc::new(key.encryption()?));
+    let saved = async {
+        let state = context.consensus.store().state();
+        let chunks = swarm_push::export(&state, &context.relay, &image.id)?;
+        drop(state);
+        receive::image(chunks, to, image.size_bytes).await
+    };
+    saved.await.map_err(|error| schedule.explain(error))
 }
 
 async fn prune(schedule: &Schedule<'_>, unneeded: &Unneeded) -> Result<()> {

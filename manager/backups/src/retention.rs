@@ -1,9 +1,21 @@
 //! Decides which backups are deleted. Pure.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use swarm_backup::layout::{is_from_the_future, newest_first};
+
+/// Which backups of a series stay. One may count for several of these.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Policy {
+    /// The number of the newest ones.
+    pub last: usize,
+    /// The number of days with backups whose last one stays.
+    pub daily: usize,
+    /// The same for weeks.
+    pub weekly: usize,
+}
 
 /// The backups of one thing by one writer, newest first: each with its time and its path.
 pub(crate) struct Series(Vec<(Timestamp, String)>);
@@ -20,14 +32,26 @@ impl Series {
         self.0.iter().find(|(time, _)| *time <= now)
     }
 
-    /// Returns the paths to delete once the backup at `new` is stored, so that `kept` others stay.
+    /// Takes out the newest backup from before `time`, so that it does not expire.
+    pub fn spare_before(&mut self, time: Timestamp) {
+        if let Some(at) = self
+            .0
+            .iter()
+            .position(|(it, _)| it.as_second() < time.as_second())
+        {
+            self.0.remove(at);
+        }
+    }
+
+    /// Returns the paths to delete, oldest first, once the backup at `new` is stored. A lock of the
+    /// bucket ends for those first.
     ///
     /// `epoch_began` is zero unless the cluster was restored or recovered. Such a cluster leaves
     /// the backups that may be its origin's, and does not count them.
     pub fn expired(
         self,
         new: &str,
-        kept: usize,
+        policy: Policy,
         epoch_began: Duration,
         now: Timestamp,
     ) -> Vec<String> {
@@ -36,8 +60,31 @@ impl Series {
             epoch_began.is_zero() || (is_later && !is_from_the_future(time, now))
         };
         let own = (self.0.into_iter()).filter(|(time, path)| is_own(*time) && path != new);
-        own.skip(kept).map(|(_, path)| path).collect()
+        let (mut days, mut weeks) = (BTreeSet::from([day(now)]), BTreeSet::from([week(now)]));
+        let mut expired = Vec::new();
+        for (newer, (time, path)) in (1..).zip(own) {
+            let is_last_of = |seen: &mut BTreeSet<i64>, period, most| {
+                !is_from_the_future(time, now) && seen.insert(period) && seen.len() <= most
+            };
+            let is_daily = is_last_of(&mut days, day(time), policy.daily);
+            let is_weekly = is_last_of(&mut weeks, week(time), policy.weekly);
+            if newer >= policy.last && !is_daily && !is_weekly {
+                expired.push(path);
+            }
+        }
+        expired.reverse();
+        expired
     }
+}
+
+/// Numbers the days in UTC.
+fn day(time: Timestamp) -> i64 {
+    time.as_second().div_euclid(24 * 3600)
+}
+
+/// Numbers the weeks, which begin on Monday. Day 0 was a Thursday.
+fn week(time: Timestamp) -> i64 {
+    (day(time) + 3).div_euclid(7)
 }
 
 #[cfg(test)]
@@ -49,10 +96,45 @@ mod tests {
         let at = |second| Timestamp::from_second(second).unwrap();
         let expired = |epoch_began| {
             let files = [10, 9000, 20, 30, 40, 50].map(|second| (at(second), second.to_string()));
-            Series::new(files, at(50)).expired("50", 1, Duration::from_secs(epoch_began), at(50))
+            let (last, began) = (2, Duration::from_secs(epoch_began));
+            let policy = Policy {
+                last,
+                ..Policy::default()
+            };
+            Series::new(files, at(50)).expired("50", policy, began, at(50))
         };
-        assert_eq!(expired(0), ["30", "20", "10", "9000"]);
+        assert_eq!(expired(0), ["9000", "10", "20", "30"]);
         assert_eq!(expired(20), ["30"]);
         assert!(expired(30).is_empty());
+    }
+
+    #[test]
+    fn a_month_of_backups_leaves_the_last_of_each_day_and_week() {
+        let policy = Policy {
+            last: 2,
+            daily: 3,
+            weekly: 3,
+        };
+        let (mut files, mut now) = (
+            Vec::new(),
+            "2027-01-01T00:00Z".parse::<Timestamp>().unwrap(),
+        );
+        for _ in 0..4 * 27 + 1 {
+            now += jiff::SignedDuration::from_hours(6);
+            let path = now.strftime("%a %d %H").to_string();
+            let expired =
+                Series::new(files.clone(), now).expired(&path, policy, Duration::ZERO, now);
+            files.retain(|(_, path)| !expired.contains(path));
+            files.push((now, path));
+        }
+        let kept = [
+            "Sun 17 18",
+            "Sun 24 18",
+            "Tue 26 18",
+            "Wed 27 18",
+            "Thu 28 00",
+            "Thu 28 06",
+        ];
+        assert_eq!(Vec::from_iter(files.iter().map(|(_, path)| path)), kept);
     }
 }

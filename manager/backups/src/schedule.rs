@@ -7,6 +7,7 @@ use anyhow::Result;
 use jiff::Timestamp;
 use swarm_backup::destination::Destination;
 use swarm_backup::encryption::ScheduleKey;
+use swarm_backup::receive;
 use swarm_manager::Relay;
 use swarm_manager::control::Control;
 use swarm_proto::NodeId;
@@ -14,7 +15,9 @@ use swarm_proto::time::span;
 use swarm_proto::v1::{BackupRecord, BackupSchedule, Node, NodeRole, RecordBackupRequest};
 use swarm_s3::{Bucket, SCHEME};
 use swarm_store::{Consensus, State};
+use tokio::sync::Notify;
 
+use crate::retention::Policy;
 use crate::timing::BACKUP_RETRY;
 
 /// The manager that takes backups.
@@ -35,6 +38,8 @@ pub(crate) struct Schedule<'a> {
     pub settings: &'a BackupSchedule,
     pub destination: Destination,
     pub every: Duration,
+    /// Notified after each backup.
+    pub written: Notify,
 }
 
 impl<'a> Schedule<'a> {
@@ -51,6 +56,7 @@ impl<'a> Schedule<'a> {
             settings,
             destination,
             every: span(settings.every.as_ref(), BACKUP_RETRY),
+            written: Notify::new(),
         })
     }
 
@@ -70,9 +76,32 @@ impl<'a> Schedule<'a> {
         })
     }
 
-    /// Returns how many earlier backups stay beside a new one.
-    pub fn older_kept(&self) -> usize {
-        self.settings.keep.saturating_sub(1) as usize
+    /// Returns what tells this schedule from an earlier one in the location's marks.
+    pub fn claim(&self) -> String {
+        self.key().map_or_else(|| "0".to_owned(), |key| key.id())
+    }
+
+    pub fn policy(&self) -> Policy {
+        Policy {
+            last: self.settings.keep as usize,
+            daily: self.settings.keep_daily as usize,
+            weekly: self.settings.keep_weekly as usize,
+        }
+    }
+
+    /// Whether a backup from this time has the schedule's passphrase.
+    pub fn has_passphrase(&self, time: Timestamp) -> bool {
+        (self.settings.passphrase_since).is_none_or(|since| time.as_second() >= since.seconds)
+    }
+
+    /// Names the location in the errors that concern it.
+    pub fn explain(&self, error: receive::Error) -> anyhow::Error {
+        match error {
+            receive::Error::Sink(error) => {
+                anyhow::Error::new(error).context(self.settings.dir.clone())
+            }
+            other @ receive::Error::Source(_) => anyhow::Error::msg(other.to_string()),
+        }
     }
 
     /// Whether this manager keeps the backups of the data on the node `holder`.
@@ -83,7 +112,13 @@ impl<'a> Schedule<'a> {
 
     /// Records a backup of a volume; of the state if `volume_id` is empty. The backup is good even if
     /// that fails, as among older managers.
-    pub async fn record(&self, volume_id: &str, path: &str, time: Timestamp, warning: String) {
+    pub async fn record(
+        &self,
+        volume_id: &str,
+        path: &str,
+        time: Timestamp,
+        details: BackupRecord,
+    ) {
         let mut location = self.destination.show(path);
         if !self.is_bucket() {
             let state = self.context.consensus.store().state();
@@ -94,12 +129,13 @@ impl<'a> Schedule<'a> {
             backup: Some(BackupRecord {
                 time: Some(SystemTime::from(time).into()),
                 location,
-                warning,
+                ..details
             }),
         };
         if let Err(status) = self.context.control.note_backup(&request).await {
             tracing::debug!(error = status.message(), "cannot record a backup");
         }
+        self.written.notify_one();
     }
 }
 

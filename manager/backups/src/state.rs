@@ -2,8 +2,9 @@
 //!
 //! The time of the last backup is read from the file names, so a manager catches up after downtime.
 //! A restore finds a volume or an image only through a state that names it, so a change to those
-//! prompts an early backup. So does a changed schedule, or a restore would bring back its former
-//! credentials and passphrase. An early backup lasts until the next one, and displaces no regular one.
+//! prompts an early backup. So does the end of a deployment or an update, and a changed schedule, or a
+//! restore would bring back its former credentials and passphrase.
+//! An early backup lasts until the next one, and displaces no regular one.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
@@ -12,19 +13,20 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use jiff::Timestamp;
 use swarm_backup::layout::{StateFile, until_due};
+use swarm_backup::ownership::Marks;
 use swarm_proto::defaults::BACKUP_MAGIC;
-use swarm_proto::v1::ClusterVolume;
+use swarm_proto::v1::{BackupRecord, ClusterVolume};
 use swarm_seal::backup::BackupKey;
 use swarm_store::State;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::retention::Series;
+use crate::retention::{Policy, Series};
 use crate::schedule::Schedule;
 use crate::timing::{BACKUP_RETRY, SETTLE};
 
 /// The warning in the record of a backup after which older ones could not be deleted.
-const UNDELETABLE: &str = "the credentials may not delete objects";
+const UNDELETABLE: &str = "the credentials or the bucket's locks do not allow it";
 
 /// What a manager knows about its backups.
 #[derive(Default)]
@@ -82,7 +84,7 @@ pub(crate) async fn follow(
     }
 }
 
-/// Digests which data the slots use, and which pushed images are in use.
+/// Digests which data the slots use, which pushed images are in use, and what has been deployed.
 fn fingerprint(state: &State) -> u64 {
     let mut hasher = DefaultHasher::new();
     for volume in state.volumes_after("") {
@@ -90,6 +92,13 @@ fn fingerprint(state: &State) -> u64 {
     }
     for image in state.images().filter(|it| it.unused_since.is_none()) {
         image.digest.hash(&mut hasher);
+    }
+    for service in state.services() {
+        let update = service.update_status.as_ref().map(|it| it.state);
+        (&service.id, service.revision, update).hash(&mut hasher);
+    }
+    for part in state.stack_revisions() {
+        (&part.id, part.rollout.as_ref().map(|it| it.outcome)).hash(&mut hasher);
     }
     hasher.finish()
 }
@@ -128,31 +137,37 @@ async fn attempt(schedule: &Schedule<'_>, progress: &mut Progress) -> Result<Dur
         // An earlier release has not recorded its backups.
         let is_recorded = state.cluster().is_some_and(|it| it.last_backup.is_some());
         if let Some((time, path)) = regular.newest(now).filter(|_| !is_recorded) {
-            schedule.record("", path, *time, String::new()).await;
+            schedule
+                .record("", path, *time, BackupRecord::default())
+                .await;
         }
         return Ok(wait);
     }
     let writer = writers[usize::from(wait.is_none())].clone();
     let (path, epoch_began) = (StateFile { time: now, writer }.path(), state.epoch_began());
+    if let Some(cluster) = state.cluster() {
+        let (marks, claim) = (Marks::of(&entries), schedule.claim());
+        (marks.announce(&schedule.destination, cluster, Some(&claim))).await;
+    }
     let sealed = seal(state, &schedule.settings.key).await?;
     (schedule.destination.put(&path, BACKUP_MAGIC, &own, sealed)).await?;
     (progress.saved, progress.has_former_schedule) = (Some(current), false);
-    let mut expired = early.expired(&path, 0, epoch_began, now);
+    let mut expired = Vec::new();
     if wait.is_none() {
         progress.newest = Some(now);
-        expired.extend(regular.expired(&path, schedule.older_kept(), epoch_began, now));
+        expired.extend(regular.expired(&path, schedule.policy(), epoch_began, now));
     }
+    expired.extend(early.expired(&path, Policy::default(), epoch_began, now));
     let is_tried = !expired.is_empty();
     let removed = schedule.destination.remove(expired).await;
     if is_tried {
         progress.is_undeletable = matches!(removed, Ok(false));
     }
-    let warning = if progress.is_undeletable {
-        UNDELETABLE
-    } else {
-        ""
+    let details = BackupRecord {
+        warning: String::from_iter(progress.is_undeletable.then_some(UNDELETABLE)),
+        ..BackupRecord::default()
     };
-    schedule.record("", &path, now, warning.to_owned()).await;
+    schedule.record("", &path, now, details).await;
     removed.context("cannot delete an old backup")?;
     Ok(wait.unwrap_or(schedule.every))
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use jiff::Timestamp;
@@ -17,22 +17,21 @@ use parking_lot::Mutex;
 use swarm_backup::destination::{Destination, Sink};
 use swarm_backup::encryption::{MAGIC, ScheduleKey};
 use swarm_backup::layout::{VolumeFile, until_due};
+use swarm_backup::receive;
 use swarm_backup::selection::select;
 use swarm_backup::terms::Terms;
 use swarm_backup::turns::{Turn, Turns};
-use swarm_backup::writer::{Content, Writer};
-use swarm_proto::v1::{BackupVolumeRequest, ClusterVolume};
+use swarm_proto::v1::{BackupRecord, BackupVolumeRequest, ClusterVolume};
 use swarm_space::{Room, Shortfalls, is_full};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, timeout};
-use tonic::Status;
+use tokio::time::Instant;
 
 use self::agenda::Agenda;
 use crate::remote;
 use crate::retention::Series;
 use crate::schedule::Schedule;
-use crate::timing::BACKUP_SILENCE_MAX;
+use crate::timing::SETTLE;
 
 struct Scheduler<'a> {
     schedule: &'a Schedule<'a>,
@@ -67,13 +66,18 @@ impl Scheduler<'_> {
     /// Takes the backups as they become due. Never returns.
     async fn follow(&self, errors: &watch::Sender<String>) {
         let mut agenda = Agenda::new(self.schedule.every);
+        let store = self.schedule.context.consensus.store();
+        // The index of the state in which a volume could not be attempted.
+        let mut seen = None;
         let (mut attempts, mut next_pass) = (FuturesUnordered::new(), Instant::now());
         loop {
             if next_pass <= Instant::now() {
+                let index = store.state().index();
                 for volume in self.pass(&mut agenda).await {
                     attempts.push(self.attempt(volume));
                 }
                 next_pass = Instant::now() + agenda.until_due(Instant::now());
+                seen = agenda.has_obstacles().then_some(index);
             }
             errors.send_replace(agenda.problems(Instant::now()));
             tokio::select! {
@@ -84,6 +88,10 @@ impl Scheduler<'_> {
                     next_pass = next_pass.min(now + agenda.until_due(now));
                 }
                 () = tokio::time::sleep_until(next_pass) => {}
+                // A restore, or the return of a node, may have removed the obstacle.
+                _ = store.wait_for(seen.unwrap_or(0) + 1), if seen.is_some() => {
+                    (next_pass, seen) = (next_pass.min(Instant::now() + SETTLE), None);
+                }
                 () = tokio::time::sleep(agenda.until_overdue(Instant::now())) => {}
             }
         }
@@ -157,24 +165,33 @@ impl Scheduler<'_> {
         let older = older
             .filter(|it| it.id == *id && !names.contains(&it.keep_path()))
             .map(|it| (it.time, it.path()));
-        let older = Series::new(older, now);
+        let mut older = Series::new(older, now);
         if let Some((time, path)) = older.newest(now)
+            && schedule.has_passphrase(*time)
             && let Some(wait) = until_due([*time], now, schedule.every)
         {
             self.newest.lock().insert(id.clone(), *time);
             // An earlier release has not recorded its backups.
             if volume.last_backup.is_none() {
-                schedule.record(id, path, *time, String::new()).await;
+                schedule
+                    .record(id, path, *time, BackupRecord::default())
+                    .await;
             }
             return Ok(wait);
         }
         let key_path = file.key_path(&self.key.id());
         let lacks_key = entries.iter().all(|entry| entry.name != key_path);
-        let warning = self.store(volume, &file, lacks_key, turn).await?;
+        let details = self.store(volume, &file, lacks_key, turn).await?;
         self.newest.lock().insert(id.clone(), now);
-        schedule.record(id, &file.path(), now, warning).await;
-        let epoch_began = schedule.context.consensus.store().state().epoch_began();
-        let expired = older.expired(&file.path(), schedule.older_kept(), epoch_began, now);
+        schedule.record(id, &file.path(), now, details).await;
+        let state = schedule.context.consensus.store().state();
+        let last = state.volume(id).and_then(|it| it.last_backup.as_ref());
+        if let Some(time) =
+            last.and_then(|it| Timestamp::from_second(it.shrinkage?.time?.seconds).ok())
+        {
+            older.spare_before(time);
+        }
+        let expired = older.expired(&file.path(), schedule.policy(), state.epoch_began(), now);
         let removed = schedule.destination.remove(expired).await;
         removed.with_context(|| format!("cannot delete an old backup in {}", self.place()))?;
         Ok(schedule.every)
@@ -184,14 +201,14 @@ impl Scheduler<'_> {
         self.schedule.settings.dir.clone()
     }
 
-    /// Stores a backup, unless the disk is known to be too full. Returns the node's warning.
+    /// Stores a backup, unless the disk is known to be too full. Returns the details for its record.
     async fn store(
         &self,
         volume: &ClusterVolume,
         file: &VolumeFile,
         lacks_key: bool,
         turn: Turn<'_>,
-    ) -> Result<String> {
+    ) -> Result<BackupRecord> {
         let (destination, place) = (&self.schedule.destination, || self.place());
         let owner = format!("{}-{}", volume.id, self.schedule.context.own);
         if lacks_key {
@@ -220,47 +237,31 @@ impl Scheduler<'_> {
         taken
     }
 
-    /// Encrypts the archive from the volume's node to `sink`, and returns the node's warning.
+    /// Encrypts the archive from the volume's node to `sink`.
     async fn fetch(
         &self,
         volume: &ClusterVolume,
         sink: Box<dyn Sink>,
-        mut turn: Turn<'_>,
-    ) -> Result<String> {
-        let (context, place) = (self.schedule.context, || self.place());
-        let writer = Writer::start(sink, Arc::new(self.key.encryption()?), Content::Volume);
-        let mut writer = writer.await.with_context(place)?;
+        turn: Turn<'_>,
+    ) -> Result<BackupRecord> {
+        let context = self.schedule.context;
         let terms = Terms {
             volume_id: Some(volume.id.clone()),
             interval: Some(self.schedule.every),
         };
-        let mut request = BackupVolumeRequest {
-            name: volume.name().to_owned(),
-            ..BackupVolumeRequest::default()
+        let request = async {
+            let mut request = BackupVolumeRequest {
+                name: volume.name().to_owned(),
+                ..BackupVolumeRequest::default()
+            };
+            let state = context.consensus.store().state();
+            remote::complete(&mut request, &terms, &state, &volume.node_id);
+            let mut holder = remote::connect(&context.relay, &volume.node_id).await?;
+            let response = holder.backup_volume(terms.request(request)?).await;
+            Ok(response.map_err(remote::explained)?.into_inner())
         };
-        let store = context.consensus.store();
-        remote::complete(&mut request, &terms, &store.state(), &volume.node_id);
-        let request = terms.request(request)?;
-        let mut holder = responding(remote::connect(&context.relay, &volume.node_id)).await?;
-        let mut chunks = responding(holder.backup_volume(request))
-            .await?
-            .into_inner();
-        loop {
-            let chunk = responding(chunks.message()).await?;
-            let chunk = chunk.context("the node has aborted the backup")?;
-            turn.observe(&chunk);
-            (writer.write(chunk.data, chunk.total_bytes).await).with_context(place)?;
-            if chunk.complete {
-                writer.finish().await.with_context(place)?;
-                return Ok(chunk.warning);
-            }
-        }
+        let to = (sink, Arc::new(self.key.encryption()?));
+        let received = receive::volume(request, to, turn, |_, _| {}).await;
+        received.map_err(|error| self.schedule.explain(error))
     }
-}
-
-/// Awaits a response from a volume's node, which sends heartbeats while it is at work.
-async fn responding<T>(response: impl Future<Output = Result<T, Status>>) -> Result<T> {
-    let response = timeout(BACKUP_SILENCE_MAX, response).await;
-    let response = response.map_err(|_| anyhow!("the node does not respond"))?;
-    response.map_err(|status| anyhow!("{:.500}", remote::explained(status).message()))
 }

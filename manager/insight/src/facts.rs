@@ -7,7 +7,8 @@ use std::time::Duration;
 use swarm_proto::NodeId;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
-    DiskUse, GetRouteTrafficResponse, Hop, InfoResponse, NodeCopy, Task, WorkerRoundTrip,
+    BackupAudit, DiskUse, GetRouteTrafficResponse, Hop, InfoResponse, NodeCopy, Pressure, Task,
+    WorkerRoundTrip,
 };
 use swarm_store::{Member, State};
 
@@ -89,10 +90,14 @@ pub struct HostFacts {
     pub certificate_expiry: Option<Duration>,
     /// Usage of the disks that the node writes to.
     pub disks: Vec<DiskUse>,
+    /// The resources that the node's containers are running out of.
+    pub pressure: Vec<Pressure>,
     /// Faults found by the node's network checks.
     pub network_faults: Vec<Hop>,
     /// The error of the last scheduled backup; empty if there was none.
     pub backup_error: String,
+    /// What a manager has found in the location of the scheduled backups.
+    pub backup_audit: Option<BackupAudit>,
     /// The features that the host lacks, each with its remedy.
     pub warnings: Vec<String>,
     /// When the host was started, by the local clock, as a duration since the Unix epoch.
@@ -122,6 +127,7 @@ impl HostFacts {
         info.network_faults.truncate(FAULTS_MAX);
         info.disks.truncate(DISKS_MAX);
         info.warnings.truncate(WARNINGS_MAX);
+        info.pressure.truncate(WARNINGS_MAX);
         Self {
             booted_at: booted_at
                 .map(|(now, booted)| sent.saturating_sub(now.saturating_sub(booted))),
@@ -134,8 +140,10 @@ impl HostFacts {
             copies: info.copies,
             certificate_expiry: info.certificate_expires.as_ref().map(since_epoch),
             disks: info.disks,
+            pressure: info.pressure,
             network_faults: info.network_faults,
             backup_error: info.backup_error,
+            backup_audit: info.backup_audit,
             warnings: info.warnings,
         }
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_manager::dry_run::{DryRun, healthy_agent};
+use swarm_manager::images::kept;
 use swarm_manager::orchestrator::view::{is_lost, is_wanted};
 use swarm_proto::actions::{create, update};
 use swarm_proto::defaults::NO_SUITABLE_NODE;
@@ -32,6 +33,8 @@ const SURVIVAL_CHECK_MAX: usize = 100_000;
 const NAMES_SHOWN: usize = 3;
 /// Why a task waits that stays on its lost node.
 const KEPT: &str = "its node is down";
+/// Why a task may not start whose image no other node can supply.
+const NEEDS_LOGIN: &str = "it can start only if the registry still accepts the stored login, because no other node can supply its image";
 
 /// A hypothetical change to the cluster.
 #[derive(Clone, Debug, PartialEq)]
@@ -174,15 +177,30 @@ impl Baseline {
             let action = action(dry_run.state(), change, at)?;
             dry_run.write([action])?;
         }
+        let before = dry_run.state().clone();
         if quorum.is_none() {
             dry_run.settle_for(SPAN, &instant_agent)?;
         }
-        let after = dry_run.state();
+        let (after, mut placed) = (dry_run.state(), slots(dry_run.state()));
+        for slot in placed.values_mut().flat_map(BTreeMap::values_mut) {
+            if slot.runs && lacks_image(&before, after, &slot.task) == Some(true) {
+                (slot.runs, slot.cause) = (false, Cause::RegistryDenied);
+                NEEDS_LOGIN.clone_into(&mut slot.waits);
+            }
+        }
         Ok(ForecastResponse {
-            services: compare(after, &self.slots, &slots(after)),
+            services: compare(after, &self.slots, &placed),
             quorum: quorum.unwrap_or_default(),
         })
     }
+}
+
+/// Whether the task is new in `after`, and the cluster cannot supply an image that it has run before.
+fn lacks_image(before: &State, after: &State, id: &str) -> Option<bool> {
+    let task = after.task(id).filter(|_| before.task(id).is_none())?;
+    let (image, node) = (&task.container()?.image, after.node(&task.node_id)?);
+    let mut earlier = (before.tasks_of_service(&task.service_id)).filter_map(|it| it.container());
+    Some(kept::depends_on_login(before, task, node) && earlier.any(|it| it.image == *image))
 }
 
 /// A [`healthy_agent`] that skips the intermediate states of a start, because each report costs a

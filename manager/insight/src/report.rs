@@ -17,6 +17,7 @@ mod copies;
 mod disks;
 mod distance;
 mod encryption;
+mod failover;
 mod findings;
 mod hosts;
 mod jobs;
@@ -28,6 +29,8 @@ mod nodes;
 mod notifications;
 mod objects;
 mod paths;
+mod pressure;
+mod restores;
 mod routes;
 mod services;
 #[cfg(test)]
@@ -68,9 +71,11 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     volumes::check(state, &mut found);
     let running = services::check(view, facts, &mut found);
     mounts::check(state, &mut found);
+    failover::check(state, &mut found);
     kills::check(view, &mut found);
     routes::check(view, facts, &mut found);
     backups::check(state, &mut found);
+    restores::check(state, facts, &mut found);
     notifications::check(state, &mut found);
     let [last_backup, oldest_volume_backup] = last_backups(state);
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use reqwest::RequestBuilder;
 use reqwest::header::RETRY_AFTER;
+use swarm_http_client::Proxies;
 use swarm_tls::Trust;
 
 use crate::message::Body;
@@ -38,6 +39,7 @@ impl From<String> for Failure {
 pub(crate) struct Client {
     http: reqwest::Client,
     url: reqwest::Url,
+    is_proxied: bool,
 }
 
 impl Client {
@@ -55,18 +57,22 @@ impl Client {
             return Err(swarm_tls::NO_ROOTS.to_owned());
         }
         let tls = swarm_tls::client(Some(trust)).map_err(|error| unavailable(&error))?;
-        let http = reqwest::Client::builder()
+        let proxies = Proxies::from_env();
+        let http = swarm_http_client::to(&url, &proxies)?
             .tls_backend_preconfigured(tls.with_no_client_auth())
-            .user_agent(concat!("swarm/", env!("CARGO_PKG_VERSION")))
-            .redirect(reqwest::redirect::Policy::none())
             .timeout(TIMEOUT)
             .build()
             .map_err(|error| unavailable(&error))?;
-        Ok(Self { http, url })
+        let is_proxied = proxies.for_url(&url).is_some();
+        Ok(Self {
+            http,
+            url,
+            is_proxied,
+        })
     }
 
     pub async fn get(&self) -> Result<(), String> {
-        send(self.http.get(self.url.clone()))
+        self.send(self.http.get(self.url.clone()))
             .await
             .map_err(|it| it.cause)
     }
@@ -76,7 +82,15 @@ impl Client {
         for (name, value) in body.headers {
             request = request.header(name, value);
         }
-        send(request.body(body.content)).await
+        self.send(request.body(body.content)).await
+    }
+
+    async fn send(&self, request: RequestBuilder) -> Result<(), Failure> {
+        let mut sent = send(request).await;
+        if let (Err(failure), true) = (&mut sent, self.is_proxied) {
+            failure.cause += " (through the proxy of swarmd's environment; NO_PROXY bypasses it)";
+        }
+        sent
     }
 }
 

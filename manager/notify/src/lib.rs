@@ -5,6 +5,7 @@
 //! leader continues where the last one stopped. Only `quorum` keeps notices on one manager, while
 //! nothing can be written. A URL is a secret: no error and no log line may contain a part of it.
 
+mod chat;
 mod heartbeat;
 mod http;
 mod message;
@@ -58,6 +59,7 @@ impl Context {
         let mut state = store.state();
         loop {
             if let Some(cluster) = state.cluster()
+                && !cluster.rehearsal
                 && cluster.notifications.as_ref().is_some_and(wanted)
             {
                 return Arc::clone(cluster);

@@ -2,8 +2,9 @@
 
 use jiff::Timestamp;
 use serde_json::json;
-use swarm_proto::v1::{Cluster, Notice, WebhookPayload};
+use swarm_proto::v1::{Cluster, Notice, Webhook, WebhookPayload};
 
+use crate::chat::Chat;
 use crate::notices::Status;
 use crate::problems::bounded;
 
@@ -17,7 +18,7 @@ pub(crate) struct Body {
 
 pub(crate) fn of_notice(
     cluster: &Cluster,
-    payload: WebhookPayload,
+    webhook: &Webhook,
     notice: &Notice,
     status: Status,
 ) -> Body {
@@ -25,10 +26,10 @@ pub(crate) fn of_notice(
         Status::Firing => "firing",
         Status::Resolved => "resolved",
     };
-    body(cluster, payload, notice, status)
+    body(cluster, webhook, notice, status)
 }
 
-pub(crate) fn test(cluster: &Cluster, payload: WebhookPayload) -> Body {
+pub(crate) fn test(cluster: &Cluster, webhook: &Webhook) -> Body {
     let notice = Notice {
         key: "test".to_owned(),
         code: "test".to_owned(),
@@ -36,10 +37,10 @@ pub(crate) fn test(cluster: &Cluster, payload: WebhookPayload) -> Body {
         text: "this webhook receives the cluster's notifications".to_owned(),
         ..Notice::default()
     };
-    body(cluster, payload, &notice, "test")
+    body(cluster, webhook, &notice, "test")
 }
 
-fn body(cluster: &Cluster, payload: WebhookPayload, notice: &Notice, status: &str) -> Body {
+fn body(cluster: &Cluster, webhook: &Webhook, notice: &Notice, status: &str) -> Body {
     let name = bounded(cluster.name(), CLUSTER_NAME_MAX);
     let severity = if notice.is_error { "error" } else { "warning" };
     let Notice {
@@ -55,8 +56,9 @@ fn body(cluster: &Cluster, payload: WebhookPayload, notice: &Notice, status: &st
     };
     let plain = format!("[{name}] {}: {lines}", title.to_uppercase());
     let mut headers = vec![("swarm-key", notice.key.clone())];
-    let (content_type, content) = match payload {
-        WebhookPayload::Json => {
+    let (content_type, content) = match (Chat::of(webhook), webhook.payload()) {
+        (Some(chat), _) => ("application/json", chat.message(&plain).to_string()),
+        (None, WebhookPayload::Json) => {
             let ended = if status == "resolved" {
                 notice.gone_since_millis
             } else {
@@ -77,17 +79,7 @@ fn body(cluster: &Cluster, payload: WebhookPayload, notice: &Notice, status: &st
             });
             ("application/json", content.to_string())
         }
-        WebhookPayload::Slack => {
-            let content = json!({
-                "text": for_chat(&plain),
-                "mrkdwn": false,
-                "parse": "none",
-                "unfurl_links": false,
-                "unfurl_media": false,
-            });
-            ("application/json", content.to_string())
-        }
-        WebhookPayload::Text => {
+        (None, _) => {
             let priority = if title == "error" { "high" } else { "default" };
             headers.push(("title", format!("swarm: {title}")));
             headers.push(("x-priority", priority.to_owned()));
@@ -102,16 +94,6 @@ fn body(cluster: &Cluster, payload: WebhookPayload, notice: &Notice, status: &st
 fn time(millis: u64) -> Option<String> {
     let seconds = i64::try_from(millis / 1000).ok().filter(|_| millis != 0)?;
     Some(Timestamp::from_second(seconds).ok()?.to_string())
-}
-
-/// Escapes Slack's markup. Mattermost and Discord take the same payload, but also act on `@name`
-/// and `[text](url)`, which a zero-width space breaks.
-fn for_chat(text: &str) -> String {
-    text.replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
-        .replace('@', "@\u{200b}")
-        .replace("](", "]\u{200b}(")
 }
 
 #[cfg(test)]
@@ -130,8 +112,13 @@ mod tests {
             text: text.into(),
             ..Finding::default()
         });
-        let sent = |payload| {
-            let body = of_notice(&Cluster::default(), payload, &notice, Status::Firing);
+        let sent = |payload: WebhookPayload| {
+            let webhook = Webhook {
+                url: "https://a.example".into(),
+                payload: payload.into(),
+                ..Webhook::default()
+            };
+            let body = of_notice(&Cluster::default(), &webhook, &notice, Status::Firing);
             assert!(!format!("{:?}", body.headers).contains("hunter2"));
             body.content
         };

@@ -65,7 +65,7 @@ impl Notifier for Service {
         }
         let cluster = &self.store.state().cluster().cloned().unwrap_or_default();
         let tests = stored.webhooks.iter().map(|webhook| async move {
-            let body = message::test(cluster, webhook.payload());
+            let body = message::test(cluster, webhook);
             let sent = match Client::new(&webhook.url, &webhook.trusted_pem).await {
                 Ok(client) => client.post(body).await.map_err(|it| it.cause),
                 Err(failure) => Err(failure),

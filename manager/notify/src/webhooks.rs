@@ -182,7 +182,7 @@ async fn send_due(
         if refused == Some(&notice.key) {
             continue;
         }
-        let body = message::of_notice(cluster, webhook.payload(), notice, status);
+        let body = message::of_notice(cluster, webhook, notice, status);
         match client.post(body).await {
             Ok(()) => accepted.push((notice.key.clone(), status)),
             Err(failure) if failure.may_be_content => {

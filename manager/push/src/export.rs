@@ -38,7 +38,8 @@ pub type Export = BoxStream<'static, Result<BlobChunk, Status>>;
 /// Fails if there is no such record. Every other error is an item of the stream.
 pub fn export(state: &State, relay: &Relay, id: &str) -> Result<Export, Status> {
     let unknown = || Status::not_found("the cluster stores no such image: see `swarm image ls`");
-    let image = ClusterImage::clone(state.image(id).ok_or_else(unknown)?);
+    let image =
+        ClusterImage::clone((state.image(id).filter(|it| it.is_pushed())).ok_or_else(unknown)?);
     let nodes = sources::holding(state, &image).into_iter().map(|source| {
         let hostname = state.hostname_of(&source.node_id).to_owned();
         let relay = relay.clone();

@@ -14,6 +14,7 @@ use swarm_identity::Principal;
 use swarm_image::{BlobSource, SharedImages};
 use swarm_image_format::digest::digest_of;
 use swarm_manager::control::Control;
+use swarm_manager::images::reach;
 use swarm_manager::images::sources::Source;
 use swarm_manager::images::upkeep::{self, COPIES};
 use swarm_manager::{Manager, Relay};
@@ -163,7 +164,7 @@ impl Push {
         for image in images {
             let nodes = image.holders().filter(|id| **id != *self.node_id);
             let mut nodes = nodes.filter_map(|id| state.node(id));
-            if let Some(node) = nodes.find(|node| upkeep::is_reachable(node)) {
+            if let Some(node) = nodes.find(|node| reach::is_reachable(node)) {
                 let source = Source {
                     node_id: node.id.clone(),
                     image: image.reference(),
@@ -192,7 +193,7 @@ impl Push {
             upkeep::place(&state, &mut image);
             let pending = (image.copies.iter()).filter(|(_, it)| !it.stored && it.error.is_empty());
             let pending = pending.filter_map(|(id, _)| state.node(id));
-            let pending: Vec<_> = pending.filter(|node| upkeep::is_reachable(node)).collect();
+            let pending: Vec<_> = pending.filter(|node| reach::is_reachable(node)).collect();
             let is_safe = upkeep::reachable_copies(&state, &image) >= COPIES;
             if is_safe || pending.is_empty() || deadline <= Instant::now() {
                 return outcome(&state, &image);

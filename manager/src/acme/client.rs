@@ -9,8 +9,10 @@ use http::header::{HOST, RETRY_AFTER};
 use http_body_util::{BodyExt as _, Full, Limited};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
 use parking_lot::Mutex;
+use reqwest::ClientBuilder;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+use swarm_http_client::Proxies;
 use swarm_proto::routes::{CHALLENGE_PATH, PORTS};
 use swarm_tls::Trust;
 
@@ -21,10 +23,9 @@ use crate::timing::{ACME_REQUEST_TIMEOUT, RENEWAL_INFO_INTERVAL};
 /// Maximum size of a response, in bytes.
 const RESPONSE_MAX: usize = 256 << 10;
 
-fn builder(trust: Trust) -> Result<reqwest::ClientBuilder, Error> {
+fn trusting(builder: ClientBuilder, trust: Trust) -> Result<ClientBuilder, Error> {
     let tls = (swarm_tls::client(Some(trust)).map_err(other)?).with_no_client_auth();
-    let builder = reqwest::Client::builder().tls_backend_preconfigured(tls);
-    Ok(builder.redirect(reqwest::redirect::Policy::none()))
+    Ok(builder.tls_backend_preconfigured(tls))
 }
 
 /// The HTTP requests that an order needs.
@@ -46,13 +47,16 @@ impl Web for Internet {
         let trusted = CertificateDer::pem_slice_iter(trusted_pem.as_bytes());
         let trusted = Vec::from_iter(trusted.flatten());
         let trust = tokio::task::spawn_blocking(|| Trust::system_and(trusted));
-        let builder = builder(trust.await.map_err(other)?)?.https_only(true);
+        let builder = swarm_http_client::to_any(Proxies::from_env()).map_err(other)?;
+        let builder = trusting(builder, trust.await.map_err(other)?)?.https_only(true);
         let client = builder.timeout(ACME_REQUEST_TIMEOUT).build();
         Ok(Box::new(Client(client.map_err(other)?)))
     }
 
     async fn challenge(&self, addr: IpAddr, host: &str, token: &str) -> Option<Bytes> {
-        let client = builder(Trust::only(Vec::new())).ok()?.no_proxy().build();
+        let client = trusting(swarm_http_client::direct(), Trust::only(Vec::new()))
+            .ok()?
+            .build();
         let addr = SocketAddr::new(addr, PORTS[0]);
         let url = format!("http://{addr}{CHALLENGE_PATH}{token}");
         let request = client.ok()?.get(url).header(HOST, host);

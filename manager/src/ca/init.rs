@@ -110,6 +110,25 @@ pub fn initial_transaction(params: &InitParams, now: Duration) -> Result<Bootstr
     })
 }
 
+/// Creates a root CA and its join tokens. `now` is the time since the Unix epoch.
+///
+/// # Errors
+/// Fails if a key or certificate cannot be generated.
+pub fn new_root(now: Duration) -> Result<swarm_proto::v1::RootCa, CaError> {
+    let root = RootCa::create(SystemTime::UNIX_EPOCH + now)?;
+    Ok(stored_root(&root, new_tokens(&root.digest())))
+}
+
+fn stored_root(root: &RootCa, tokens: JoinTokens) -> swarm_proto::v1::RootCa {
+    swarm_proto::v1::RootCa {
+        cert_pem: root.cert_pem().to_owned().into(),
+        key_pem: root.key_pem().to_owned().into(),
+        digest: root.digest().to_string(),
+        join_tokens: Some(tokens),
+        ..Default::default()
+    }
+}
+
 fn cluster(params: &InitParams, root: &RootCa, tokens: &JoinTokens) -> Cluster {
     let span = |given: Option<Duration>| given.and_then(|span| span.try_into().ok());
     Cluster {
@@ -125,13 +144,7 @@ fn cluster(params: &InitParams, root: &RootCa, tokens: &JoinTokens) -> Cluster {
             encrypt_overlays: params.encrypt_overlays,
             ..ClusterSpec::default()
         }),
-        root_ca: Some(swarm_proto::v1::RootCa {
-            cert_pem: root.cert_pem().to_owned().into(),
-            key_pem: root.key_pem().to_owned().into(),
-            digest: root.digest().to_string(),
-            join_tokens: Some(tokens.clone()),
-            ..Default::default()
-        }),
+        root_ca: Some(stored_root(root, tokens.clone())),
         default_addr_pool: params.default_addr_pool.clone(),
         subnet_size: params.subnet_size,
         data_path_port: params.data_path_port,

@@ -7,8 +7,9 @@ use swarm_proto::task_state::is_terminal;
 use swarm_proto::template::{self, Placeholders};
 use swarm_proto::v1::tasks_server::Tasks;
 use swarm_proto::v1::{
-    ForgottenRequest, ForgottenResponse, GetTaskFileRequest, GetTaskFileResponse, ObjectKind,
-    ReportUsageResponse, Task, TaskState, UsageReport,
+    AwaitSuccessorRequest, AwaitSuccessorResponse, ForgottenRequest, ForgottenResponse,
+    GetTaskFileRequest, GetTaskFileResponse, ObjectKind, ReportUsageResponse, Task, TaskState,
+    UsageReport,
 };
 use swarm_store::{State, files_of};
 use tonic::{Request, Response, Status};
@@ -90,6 +91,14 @@ impl Tasks for Control {
         })
         .await
         .map(Response::new)
+    }
+
+    async fn await_successor(
+        &self,
+        request: Request<AwaitSuccessorRequest>,
+    ) -> Result<Response<AwaitSuccessorResponse>, Status> {
+        let found = self.successor(&node_of(&request)?, request.get_ref()).await;
+        found.map(Response::new)
     }
 
     async fn forgotten(

@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
+use swarm_backup::destination::Destination;
+use swarm_backup::ownership::Marks;
 use swarm_proto::actions::update;
-use swarm_proto::level::BACKUPS;
+use swarm_proto::defaults::REHEARSAL;
+use swarm_proto::level::{BACKUPS, RESTORES};
 use swarm_proto::metadata::with_warnings;
 use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{
-    BackupRecord, BackupSchedule, Cluster, PersonRole, RecordBackupRequest, S3Credentials,
-    ScheduleBackupsRequest, StoreAction, object,
+    BackupRecord, BackupSchedule, Cluster, ClusterVolume, PersonRole, RecordBackupRequest,
+    S3Credentials, ScheduleBackupsRequest, Shrinkage, StoreAction, object,
 };
 use swarm_s3::{Address, Bucket, SCHEME};
 use swarm_seal::backup::BackupKey;
@@ -25,6 +28,12 @@ const TEXT_MAX: usize = 1024;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(50);
 /// The warning about what may be a typing error, which a user would otherwise find in a disaster.
 const PASSPHRASE_CHANGED: &str = "the passphrase differs from that of the former schedule; the existing backups still need the former one";
+/// The warning that follows a location with another cluster's marks.
+const OF_ANOTHER: &str = "has the backups of another swarm, and this one takes it over; if the other still writes there, give each its own path";
+/// For how long a volume that has lost half its data is reported, and its last large backup is kept.
+const SHRINKAGE_SECONDS: i64 = 7 * 24 * 3600;
+/// The least loss that is reported, in bytes, unless the volume is empty.
+const SHRINKAGE_MIN: u64 = 256 << 10;
 
 impl Control {
     /// Whether the caller may see where backups are.
@@ -41,25 +50,47 @@ impl Control {
         if let Some(schedule) = &mut schedule {
             validate::backup_schedule(schedule).map_err(error::invalid)?;
             let state = self.state().await?;
-            let former = cluster::of(&state)?.backup_schedule.as_ref();
-            let former = former.and_then(|it| BackupKey::from_bytes(&it.key));
+            let cluster = cluster::of(&state)?;
+            if cluster.rehearsal {
+                return Err(Status::failed_precondition(REHEARSAL));
+            }
+            let former = cluster.backup_schedule.as_ref();
+            let former_key = former.and_then(|it| BackupKey::from_bytes(&it.key));
             let derived = tokio::task::spawn_blocking(move || {
-                let is_changed = former.is_some_and(|it| !it.is_from(&request.passphrase));
-                (BackupKey::new(&request.passphrase), is_changed)
+                let is_same = former_key.map(|it| it.is_from(&request.passphrase));
+                (BackupKey::new(&request.passphrase), is_same)
             });
-            let (key, is_changed) =
+            let (key, is_same) =
                 (derived.await).map_err(|error| Status::internal(error.to_string()))?;
             let key = key.map_err(|error| Status::invalid_argument(error.to_string()))?;
             schedule.key = key.to_bytes().into();
+            let is_changed = is_same == Some(false);
             warnings.extend(is_changed.then(|| PASSPHRASE_CHANGED.to_owned()));
-            if let Some(address) = complete(schedule, &state)? {
-                probe(address, schedule.credentials.clone().unwrap_or_default()).await?;
+            (schedule.passphrase_since, schedule.passphrase_changed) = match former {
+                _ if state.allows(RESTORES).is_err() => (None, false),
+                Some(former) if !is_changed => (former.passphrase_since, former.passphrase_changed),
+                _ => (Some(timestamp((self.clock)())), is_changed),
+            };
+            if schedule.keep_daily.max(schedule.keep_weekly) > 0 {
+                state
+                    .allows(RESTORES)
+                    .map_err(Status::failed_precondition)?;
             }
+            let address = complete(schedule, &state)?;
+            warnings.extend(probe(schedule, address, cluster).await?);
         }
         let decide = |state: &State| {
             let mut new = Cluster::clone(cluster::of(state)?);
             new.backup_schedule.clone_from(&schedule);
-            Ok((vec![vec![update(new)]], ()))
+            // Setting the schedule again accepts the sizes of the volumes.
+            let volumes = state.volumes_after("").filter(|_| schedule.is_some());
+            let accepted = volumes.filter_map(|volume| {
+                volume.last_backup.as_ref()?.shrinkage?;
+                let mut volume = ClusterVolume::clone(volume);
+                volume.last_backup.get_or_insert_default().shrinkage = None;
+                Some(vec![update(volume)])
+            });
+            Ok((accepted.chain([vec![update(new)]]).collect(), ()))
         };
         self.write_decided(|| async {}, decide).await?;
         let state = self.consensus.store().state();
@@ -115,21 +146,58 @@ fn complete(schedule: &mut BackupSchedule, state: &State) -> Result<Option<Addre
     Ok(Some(address))
 }
 
-async fn probe(address: Address, credentials: S3Credentials) -> Result<(), Status> {
+/// Tests the bucket of a schedule, if it has one. Returns warnings about its location.
+async fn probe(
+    schedule: &BackupSchedule,
+    address: Option<Address>,
+    cluster: &Cluster,
+) -> Result<Vec<String>, Status> {
     let check = async {
-        Bucket::new(address.clone(), credentials)
-            .await?
-            .check()
-            .await
+        let (destination, mut warnings) = match address {
+            Some(address) => {
+                let credentials = schedule.credentials.clone().unwrap_or_default();
+                let bucket = Bucket::new(address, credentials).await?;
+                let warnings = bucket.check().await?;
+                (Destination::S3(bucket), warnings)
+            }
+            None => (Destination::Directory((&schedule.dir).into()), Vec::new()),
+        };
+        let entries = destination.list("", false).await.unwrap_or_default();
+        if Marks::of(&entries).is_foreign(cluster) {
+            warnings.push(format!("{} {OF_ANOTHER}", schedule.dir));
+        }
+        std::io::Result::Ok(warnings)
     };
     let why = match tokio::time::timeout(PROBE_TIMEOUT, check).await {
-        Ok(Ok(())) => return Ok(()),
+        Ok(Ok(warnings)) => return Ok(warnings),
         Ok(Err(error)) => error.to_string(),
-        Err(_) => "the S3 server does not respond; check the endpoint and the network".to_owned(),
+        Err(_) => "the server does not respond; check the endpoint and the network".to_owned(),
     };
     Err(Status::failed_precondition(format!(
-        "cannot write to {address}: {why}"
+        "cannot write to {}: {why}",
+        schedule.dir
     )))
+}
+
+/// Returns the loss of data that `new` shows, or that `old` has shown and that still stands.
+fn shrinkage(old: &BackupRecord, new: &BackupRecord) -> Option<Shrinkage> {
+    let age = |it: &Shrinkage| {
+        new.time
+            .zip(it.time)
+            .map(|(new, it)| new.seconds - it.seconds)
+    };
+    let recent = (old.shrinkage).filter(|it| age(it).is_some_and(|age| age < SHRINKAGE_SECONDS));
+    let sudden = old.size_bytes.map(|former_bytes| Shrinkage {
+        time: new.time,
+        former_bytes,
+    });
+    let stands = |it: &Shrinkage| {
+        new.size_bytes.is_none_or(|size| {
+            size < it.former_bytes.div_ceil(2)
+                && (size == 0 || it.former_bytes - size >= SHRINKAGE_MIN)
+        })
+    };
+    (recent.filter(stands)).or(sudden.filter(|it| new.size_bytes.is_some() && stands(it)))
 }
 
 /// Returns the action that records a backup, if one is needed.
@@ -151,15 +219,23 @@ fn recording(
             .collect()
     };
     let replace = |record: &mut Option<BackupRecord>| {
-        let old = record
-            .as_ref()
-            .and_then(|old| old.time.as_ref().map(since_epoch));
-        *record = Some(BackupRecord {
+        let old = record.take().unwrap_or_default();
+        let new = record.insert(BackupRecord {
             time: Some(timestamp(time)),
             location: line(&given.location),
             warning: line(&given.warning),
+            size_bytes: given.size_bytes.filter(|_| state.allows(RESTORES).is_ok()),
+            shrinkage: None,
         });
-        old.is_none_or(|old| old + RECORD_INTERVAL <= time || now + RECORD_INTERVAL < old)
+        new.shrinkage = shrinkage(&old, new);
+        let schedule = state.cluster().and_then(|it| it.backup_schedule.as_ref());
+        let since = schedule.and_then(|it| it.passphrase_since.as_ref().map(since_epoch));
+        old.time.as_ref().map(since_epoch).is_none_or(|at| {
+            let is_news = new.shrinkage != old.shrinkage
+                || since.is_some_and(|since| at < since)
+                || new.size_bytes.map(|it| it / 2) > old.size_bytes;
+            at + RECORD_INTERVAL <= time || now + RECORD_INTERVAL < at || (is_news && at <= time)
+        })
     };
     let id = &request.volume_id;
     if id.is_empty() {
@@ -188,7 +264,7 @@ mod tests {
                 backup: Some(BackupRecord {
                     time: before(age),
                     location: "h1:/a\nb".to_owned(),
-                    warning: String::new(),
+                    ..BackupRecord::default()
                 }),
             };
             fixture.control.note_backup(&request).await.unwrap();
@@ -209,6 +285,34 @@ mod tests {
         };
         let seen = deployer.get_cluster().await.unwrap().last_backup.unwrap();
         assert!(seen.time.is_some() && seen.location.is_empty());
+    }
+
+    #[test]
+    fn a_shrinkage_stands_until_the_data_returns_or_a_week_has_passed() {
+        let shown = |backups: &[(u64, u64)]| {
+            let mut last = BackupRecord::default();
+            for &(day, kib) in backups {
+                let mut new = BackupRecord {
+                    time: Some(timestamp(Duration::from_secs(day * 24 * 3600))),
+                    size_bytes: Some(kib << 10),
+                    ..BackupRecord::default()
+                };
+                new.shrinkage = shrinkage(&last, &new);
+                last = new;
+            }
+            last.shrinkage.map(|it| it.former_bytes >> 10)
+        };
+        assert_eq!(shown(&[(0, 3000), (1, 1), (2, 9), (3, 0)]), Some(3000));
+        assert_eq!(shown(&[(0, 8), (1, 0)]), Some(8));
+        for harmless in [
+            &[(0, 3000), (1, 1600), (2, 900)][..],
+            &[(0, 3000), (1, 1), (2, 2000)],
+            &[(0, 3000), (1, 1), (8, 1)],
+            &[(0, 100), (1, 1)],
+            &[(0, 0), (1, 0)],
+        ] {
+            assert_eq!(shown(harmless), None, "{harmless:?}");
+        }
     }
 
     #[tokio::test]

@@ -151,7 +151,7 @@ impl ClusterImages for Control {
         image.labels.extend(user.rights.labels.clone());
         let state = self.admit_image(&image).await?;
         let node = state.node(&node_id);
-        if !node.is_some_and(|node| upkeep::is_reachable(node)) {
+        if !node.is_some_and(|node| crate::images::reach::is_reachable(node)) {
             return Err(Status::failed_precondition(format!(
                 "cannot adopt {}: its node is not a ready member of the cluster; see `swarm node ls`",
                 image.short_name()

@@ -9,7 +9,7 @@ mod option_tests;
 mod warnings;
 
 use swarm_identity::host_certificate;
-use swarm_proto::level::{ROUTES, SITES};
+use swarm_proto::level::{ROUTES, SITES, TOOLS};
 use swarm_proto::replace::same_container;
 use swarm_proto::v1::{Route, Service, ServiceSpec, TaskState, TrustedProxies};
 use swarm_store::State;
@@ -39,6 +39,9 @@ pub(super) fn resolve(
     state.allows(ROUTES).map_err(Status::failed_precondition)?;
     if spec.routes().iter().any(Route::has_site_options) {
         state.allows(SITES).map_err(Status::failed_precondition)?;
+    }
+    if spec.routes().iter().any(|it| it.allow_preflight) {
+        state.allows(TOOLS).map_err(Status::failed_precondition)?;
     }
     for route in spec.routes().iter().filter(|it| !it.basic_auth.is_empty()) {
         let secret = secret_named(state, &route.basic_auth).and_then(|it| it.spec.as_ref());

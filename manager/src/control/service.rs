@@ -30,7 +30,7 @@ use super::{
     references, revisions, routes, stale_read_after, validate, written,
 };
 use crate::orchestrator::convergence::history_mark;
-use crate::orchestrator::view::is_lost;
+use crate::orchestrator::view::{is_good, is_lost, on_lost_node};
 use crate::volumes::{directories, overlap};
 
 /// The valid values of the `mode` filter.
@@ -159,7 +159,8 @@ impl Control {
         keep_hooks(&old, &mut spec);
         let image = pull_rules::assign(&state, &self.rights(), Some(&old), &mut spec)?;
         dual_stack::assign(&state, Some(&old), &mut spec);
-        let (new, network) = change(
+        let before = old.spec.clone();
+        let (mut new, network) = change(
             &state,
             old,
             spec,
@@ -167,6 +168,8 @@ impl Control {
             (self.clock)(),
             &mut Budget::default(),
         )?;
+        new.updated_unchanged =
+            new.spec == before && state.allows(swarm_proto::level::TOOLS).is_ok();
         image.check(&state, &new)?;
         warnings.extend(image.warnings);
         warnings.extend(routes::review(&state, new.name(), new.spec.as_ref())?);
@@ -405,10 +408,13 @@ fn status(state: &State, service: &Arc<Service>) -> ServiceStatus {
         let observed = task.status.as_ref().map(TaskStatus::state);
         // The last status of a task on a down node says nothing about the present.
         let is_down = state.node(&task.node_id).is_some_and(|node| is_lost(node));
+        let is_spare = (state.task(&task.stands_in_for))
+            .is_some_and(|original| is_good(original) && !on_lost_node(state, original));
         running += u64::from(
             task.desired_state() == TaskState::Running
                 && observed == Some(TaskState::Running)
-                && !is_down,
+                && !is_down
+                && !is_spare,
         );
         completed += u64::from(run > 0 && observed == Some(TaskState::Complete));
         nodes.insert(&task.node_id);

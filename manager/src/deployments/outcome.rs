@@ -6,12 +6,13 @@ use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::rollout::{Assessment, Phase, failure, is_being_removed, worst};
 use swarm_proto::time::span;
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{DeployedService, DeploymentOutcome, StackRevision};
+use swarm_proto::v1::{DeployedService, DeploymentOutcome, StackRevision, TaskState};
 use swarm_store::State;
 
 use super::records::{self, Verdict};
 use super::services::{deployed, unrestored_files};
 use crate::orchestrator::is_reconciled;
+use crate::orchestrator::restored::awaits_node;
 
 /// Time that a rollback gets, unless the deployment's timeout is longer.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(600);
@@ -27,10 +28,15 @@ pub(crate) enum Next {
 
 /// Decides about the deployment `head`, which has had its current outcome for `age`.
 pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Duration) -> Next {
-    let rollout = head.rollout.clone().unwrap_or_default();
+    let mut rollout = head.rollout.clone().unwrap_or_default();
     let mut timeout = rollout.timeout.map(|it| span(Some(&it), Duration::ZERO));
     if rollout.reverted {
         timeout = timeout.max(Some(ROLLBACK_TIMEOUT));
+    }
+    // It may have succeeded after the backup.
+    let is_restored = state.was_restored(head.version());
+    if is_restored {
+        (timeout, rollout.rollback_on_failure) = (None, false);
     }
     let services = awaited(state, head, rollout.reverted);
     let all: Vec<Assessment> = services.iter().map(|one| one.assess(state, now)).collect();
@@ -44,6 +50,7 @@ pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Du
     };
     let failed =
         failure(&all).filter(|_| rollout.rollback_on_failure || !services.iter().any(is_deciding));
+    let failed = failed.filter(|it| !is_restored || is_own_failure(state, it, &services));
     let (why, task_id) = if let Some(failed) = failed {
         (failed.text.clone(), failed.task_id.clone())
     } else if last.phase <= Phase::Superseded
@@ -95,6 +102,16 @@ pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Du
         notes,
         task_id,
     })
+}
+
+/// Whether a failure cannot be due to a node, a volume or an image that a restore has yet to bring back.
+fn is_own_failure(state: &State, failed: &Assessment, services: &[DeployedService]) -> bool {
+    let mut tasks = services
+        .iter()
+        .flat_map(|it| state.tasks_of_service(&it.id));
+    failed.phase == Phase::Failed
+        || ((state.task(&failed.task_id)).is_some_and(|it| it.state() != TaskState::Rejected)
+            && !tasks.any(|it| awaits_node(state, it)))
 }
 
 /// Returns the services of the deployment or, once it is reverted, those that it had changed.

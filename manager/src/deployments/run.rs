@@ -57,7 +57,9 @@ impl Driver {
         let mut waits = Vec::new();
         for head in open {
             let key = (head.id.clone(), head.version());
-            let first = (Instant::now(), now.saturating_sub(records::since(head)));
+            // The time without a quorum before a recovery does not count.
+            let since = records::since(head).max(state.epoch_began());
+            let first = (Instant::now(), now.saturating_sub(since));
             let (seen, age) = known.get(&key).copied().unwrap_or(first);
             self.first_seen.insert(key, (seen, age));
             match decide(state, head, age + seen.elapsed(), now) {

@@ -7,13 +7,15 @@
 //! The leader marks a node DOWN after a grace period without a heartbeat, and READY at its next
 //! heartbeat. If the node's manager has also stopped reporting, the node may be alive, so it gets
 //! extra time to reconnect elsewhere. When many nodes time out at once, only a few per second are
-//! marked DOWN (`DownLimiter`). [`Tracker`] makes the decisions, using a monotonic time that is
+//! marked DOWN (`DownLimiter`). The time for which a manager was starved does not count.
+//! [`Tracker`] makes the decisions, using a monotonic time that is
 //! passed in; the loops here only send messages and proposals. This module never changes sessions,
 //! tasks or network tables. [`swarm_proto::liveness`] defines allowances and leases.
 
 mod allowances;
 mod leader_contact;
 mod reporter;
+mod stalls;
 mod time;
 mod tracker;
 
@@ -37,6 +39,7 @@ use tonic::{Request, Response, Status};
 
 use self::leader_contact::ContactTracker;
 pub use self::leader_contact::LeaderContact;
+use self::stalls::Stalls;
 pub use self::time::heartbeat_period;
 use self::time::now;
 pub use self::tracker::{Tracker, Verdict};
@@ -70,6 +73,7 @@ struct LivenessInner {
     /// The heartbeat tracker; present only while this manager is the leader.
     tracker: Mutex<Option<Tracker>>,
     contact: Mutex<ContactTracker>,
+    stalls: Mutex<Stalls>,
     leader_contact: watch::Sender<LeaderContact>,
     /// The cluster's heartbeat period, so that sessions need not watch the whole state.
     period: watch::Sender<Duration>,
@@ -105,6 +109,7 @@ impl Liveness {
                 urgent: Notify::new(),
                 tracker: Mutex::new(None),
                 contact: Mutex::new(ContactTracker::new(now())),
+                stalls: Mutex::default(),
                 leader_contact: watch::Sender::new(LeaderContact::Connected),
                 allowance: watch::Sender::new(Duration::ZERO),
                 state_changed: Notify::new(),
@@ -197,6 +202,10 @@ impl Liveness {
                 return false;
             };
             tracker.reported(by.clone(), now);
+            // The leader's own stalls count for all nodes, and at once.
+            if *by != self.shared.node_id {
+                tracker.stalled(Some(by), allowance_of(report.stalled_ms));
+            }
             let allowances = &mut tracker.allowances;
             state_changed |=
                 allowances.set_manager(by.clone(), allowance_of(report.allowance_ms), now);
@@ -254,13 +263,19 @@ impl Liveness {
     async fn evaluate_until_cancelled(&self, context: &LoopContext) {
         let mut feed = Feed::new(context);
         let mut deferring = false;
+        let mut counted = self.shared.stalls.lock().total(now());
         loop {
             // Read the newest state from the store. The change feed may not include this loop's own
             // writes yet, and the loop would then repeat them.
             let state = context.consensus.store().state();
             let begun = now();
+            let total = self.shared.stalls.lock().total(begun);
+            let stalled = total.saturating_sub(std::mem::replace(&mut counted, total));
             let verdict = match self.shared.tracker.lock().as_mut() {
-                Some(tracker) => tracker.evaluate(&state, begun),
+                Some(tracker) => {
+                    tracker.stalled(None, stalled);
+                    tracker.evaluate(&state, begun)
+                }
                 None => return,
             };
             let cost = now().saturating_duration_since(begun);

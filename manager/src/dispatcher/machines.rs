@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use swarm_identity::Caller;
 use swarm_proto::NodeId;
 use swarm_proto::actions::update;
+use swarm_proto::liveness::RESTART_MAX;
 use swarm_proto::v1::machines_server::{self, MachinesServer};
 use swarm_proto::v1::{
     ClaimRequest, ClaimResponse, Departure, Node, NodeCopy, ReportCopyResponse, Transaction,
@@ -30,7 +31,6 @@ use super::relay::Relay;
 use crate::clock::Clock;
 use crate::orchestrator::node_down::down_since;
 use crate::orchestrator::view::is_lost;
-use crate::timing::RESTART_MAX;
 
 /// Timeout of a probe if the node has probably just changed its address. Its tasks are running, and
 /// wait for their session.

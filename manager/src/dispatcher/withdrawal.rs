@@ -6,12 +6,16 @@
 //! flag, and the agent stops the task. Scaling down, updating and draining all work this way. The
 //! wait is limited to [`WITHDRAWAL_MAX`] plus half the cluster's allowance, and
 //! excludes nodes that are Down.
+//!
+//! A task that was replaced while its node was down is the exception. Its wait begins when that node
+//! returns, and gives other down nodes [`REJOIN_MAX`], since they know no other task of its slot.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use swarm_proto::actions::update;
-use swarm_proto::v1::{NodeState, NodeStatus, Reason, Task, TaskState};
+use swarm_proto::liveness::REJOIN_MAX;
+use swarm_proto::v1::{NodeState, NodeStatus, Reason, Relief, Task, TaskState};
 use swarm_proto::{NetworkId, NodeId, TaskId};
 use swarm_store::{Change, Event, State};
 use tokio::time::Instant;
@@ -20,6 +24,7 @@ use super::PAUSE_FACTOR;
 use super::assignments::{is_assigned, networks_of};
 use super::liveness::Liveness;
 use crate::leader::{ActionGroup, Feed, LeaderLoop, LoopContext, sleep_until};
+use crate::orchestrator::view::on_lost_node;
 use crate::timing::{BATCH_DELAY, WITHDRAWAL_EXPLAINED, WITHDRAWAL_MAX};
 
 /// Maximum number of nodes listed in the warning about missing acknowledgements.
@@ -79,7 +84,8 @@ struct Withdrawals(BTreeMap<TaskId, Withdrawal>);
 
 #[derive(Debug)]
 struct Withdrawal {
-    since: Instant,
+    /// `None` while the wait is put off.
+    since: Option<Instant>,
     revision: u64,
     explained: bool,
     /// The version of the task for which a write was proposed.
@@ -125,7 +131,7 @@ impl Withdrawals {
     fn add(&mut self, task: &Task, revision: u64, now: Instant) {
         if is_waiting(task) {
             self.0.entry(TaskId::from(&task.id)).or_insert(Withdrawal {
-                since: now,
+                since: Some(now),
                 revision,
                 explained: false,
                 proposed: 0,
@@ -141,7 +147,7 @@ impl Withdrawals {
         now: Instant,
     ) -> Writes {
         let mut verdict = Writes::default();
-        let mut holders: HashMap<NetworkId, BTreeMap<NodeId, u64>> = HashMap::new();
+        let mut holders: HashMap<(NetworkId, bool), BTreeMap<NodeId, u64>> = HashMap::new();
         self.0.retain(|id, entry| {
             let Some(task) = state.task(id).filter(|task| is_waiting(task)) else {
                 return false;
@@ -151,15 +157,22 @@ impl Withdrawals {
             if task.state() != TaskState::Running || entry.proposed == task.version() {
                 return true;
             }
+            let is_relieved = task.relief() == Relief::Complete;
+            if is_relieved && on_lost_node(state, task) {
+                entry.since = None;
+                return true;
+            }
             let mut missing = BTreeSet::new();
             for network in networks_of(task) {
                 let nodes = holders
-                    .entry(network)
-                    .or_insert_with_key(|network| holders_of(state, network, &acknowledged));
+                    .entry((network, is_relieved))
+                    .or_insert_with_key(|it| holders_of(state, &it.0, it.1, &acknowledged));
                 let late = nodes.iter().filter(|(_, seen)| **seen < entry.revision);
                 missing.extend(late.map(|(node, _)| node.clone()));
             }
-            let (explain_at, end) = (entry.since + WITHDRAWAL_EXPLAINED, entry.since + limit);
+            let since = *entry.since.get_or_insert(now);
+            let extra = if is_relieved { REJOIN_MAX } else { Duration::ZERO };
+            let (explain_at, end) = (since + WITHDRAWAL_EXPLAINED, since + limit + extra);
             if missing.is_empty() || end <= now {
                 if !missing.is_empty() {
                     let first: Vec<&NodeId> = missing.iter().take(MISSING_LOGGED).collect();
@@ -190,15 +203,17 @@ impl Withdrawals {
 fn is_waiting(task: &Task) -> bool {
     task.desired_state > TaskState::Running as i32
         && !task.withdrawn
+        && task.relief() != Relief::Pending
         && !task.networks.is_empty()
         && is_assigned(task)
 }
 
-/// Returns the ready nodes that load-balance on a network, each with the newest assignment revision
-/// that it has acknowledged.
+/// Returns the nodes that load-balance on a network, each with the newest assignment revision that
+/// it has acknowledged.
 fn holders_of(
     state: &State,
     network: &NetworkId,
+    includes_down: bool,
     acknowledged: &impl Fn(&str) -> u64,
 ) -> BTreeMap<NodeId, u64> {
     let mut holders = BTreeMap::new();
@@ -212,7 +227,7 @@ fn holders_of(
     let nodes = nodes.map(|node| node.id.as_str());
     for id in tasks.map(|task| task.node_id.as_str()).chain(nodes) {
         let status = state.node(id).and_then(|node| node.status.as_ref());
-        if status.map(NodeStatus::state) == Some(NodeState::Ready) {
+        if includes_down || status.map(NodeStatus::state) == Some(NodeState::Ready) {
             holders
                 .entry(NodeId::from(id))
                 .or_insert_with_key(|node| acknowledged(node));

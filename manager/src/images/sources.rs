@@ -10,7 +10,7 @@ use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{ClusterImage, TaskState};
 use swarm_store::State;
 
-use super::upkeep::is_reachable;
+use super::reach::is_reachable;
 
 /// Maximum number of nodes that are asked because of their tasks.
 const TASK_NODES_MAX: usize = 3;
@@ -65,15 +65,19 @@ pub fn holding(state: &State, image: &ClusterImage) -> Vec<Source> {
 #[must_use]
 pub fn of(state: &State, node_id: &str, image: &str) -> Option<Vec<Source>> {
     let live = (state.tasks_on_node(node_id)).filter(|task| !is_terminal(task.state()));
-    let own = live
-        .filter_map(|task| task.container())
-        .filter(|it| it.image == image);
-    let keeps =
-        (state.images()).any(|it| it.copies.contains_key(node_id) && it.reference() == image);
-    let in_cluster = own
+    let own =
+        Vec::from_iter(live.filter(|task| task.container().is_some_and(|it| it.image == image)));
+    let keeps = (state.all_images())
+        .filter(|it| it.copies.contains_key(node_id) && it.reference() == image);
+    let keeps = Vec::from_iter(keeps);
+    let in_cluster = (own.iter().filter_map(|task| task.container()))
         .map(|it| it.image_in_cluster)
-        .chain(keeps.then_some(true))
+        .chain(keeps.iter().map(|it| it.is_pushed()))
         .max()?;
+    let mut kept = Vec::from_iter(own.iter().flat_map(|task| state.images_kept_for(task)));
+    kept.extend(keeps.into_iter().filter(|it| !it.is_pushed()));
+    // A node that keeps the image spells it in full.
+    let is_same = |other: &str| other == image || kept.iter().any(|it| it.has_reference(other));
 
     let architecture = |id: &str| {
         let platform = state.node(id)?.description.as_ref()?.platform.as_ref();
@@ -85,7 +89,7 @@ pub fn of(state: &State, node_id: &str, image: &str) -> Option<Vec<Source>> {
         let other = task.node_id.as_str();
         if task
             .container()
-            .is_none_or(|it| it.image != image || it.image_in_cluster != in_cluster)
+            .is_none_or(|it| !is_same(&it.image) || it.image_in_cluster != in_cluster)
             || !is_usable(other)
             || architecture(other) != architecture(node_id)
         {
@@ -115,6 +119,11 @@ pub fn of(state: &State, node_id: &str, image: &str) -> Option<Vec<Source>> {
             sources.extend(keepers.map(|id| source(id, &record.reference(), false)));
         }
     } else {
+        for record in kept {
+            let keepers = (record.holders())
+                .filter(|id| is_usable(id) && architecture(id) == architecture(node_id));
+            sources.extend(keepers.map(|id| source(id, &record.reference(), false)));
+        }
         // One node downloads for all. The order must not depend on the image: two nodes would wait
         // for each other while they pull two images with a common layer.
         let first = pulling.first().filter(|id| **id < node_id);

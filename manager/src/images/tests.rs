@@ -214,3 +214,77 @@ fn a_node_describes_only_the_content_of_an_image() {
     given.digest = "sha256:../x".to_owned();
     assert!(reported::record("app:1", &given).is_err());
 }
+
+/// Applies the upkeep's changes, and lets every node store its copies.
+fn kept_up(state: &State) -> State {
+    let state = after(state, upkeep::plan(state, HOUR).0);
+    let stored = state.all_images().map(|image| {
+        let mut image = ClusterImage::clone(image);
+        image
+            .copies
+            .values_mut()
+            .for_each(|copy| copy.stored = true);
+        update(image)
+    });
+    after(&state, Vec::from_iter(stored))
+}
+
+#[test]
+fn an_image_with_a_stored_login_is_kept_for_the_service_that_has_pulled_it() {
+    let name = format!("shop/app:1@sha256:{:064}", 1);
+    let mut private = spec(&name, false);
+    let login = private
+        .container
+        .as_mut()
+        .unwrap()
+        .pull_auth
+        .insert(Default::default());
+    login.username = "ci".to_owned();
+    let state = kept_up(&with_tasks(&cluster(), &private, &["n3"]));
+    assert_eq!(state.all_images().count(), 0, "nothing proves a right yet");
+    let state = kept_up(&after(&state, [report("n3", TaskState::Running, 1)]));
+    let record = Arc::clone(state.all_images().next().unwrap());
+    assert_eq!(Vec::from_iter(record.holders()), ["n1", "n3"]);
+    assert_eq!(
+        sources::of(&state, "n1", &record.reference()).unwrap()[0].node_id,
+        "n3"
+    );
+    assert!(sources::of(&state, "n2", &record.reference()).is_none());
+    let admin = rights(PersonRole::Admin, "");
+    assert!(resolve(&state, &admin, &ImageRef::parse(&name).unwrap()).is_none());
+
+    let on = |node: &str, service: &str| {
+        create(Task {
+            node_id: node.to_owned(),
+            spec: Some(private.clone().into()),
+            ..task(node, service, &[])
+        })
+    };
+    let thief = create(service("thief", "thief", &[]));
+    let state = after(
+        &state,
+        [
+            observe("n3", NodeState::Down),
+            thief,
+            on("n2", "web"),
+            on("n4", "thief"),
+        ],
+    );
+    let [own, other] = ["n2", "n4"].map(|id| state.task(id).unwrap());
+    assert!(own.image_kept && !other.image_kept);
+    assert_eq!(sources::of(&state, "n2", &name).unwrap()[0].node_id, "n1");
+    assert!(!kept::depends_on_login(
+        &state,
+        own,
+        state.node("n2").unwrap()
+    ));
+    let alone = after(&state, [observe("n1", NodeState::Down)]);
+    assert!(kept::depends_on_login(
+        &alone,
+        own,
+        alone.node("n2").unwrap()
+    ));
+
+    let state = kept_up(&after(&state, [remove(ObjectKind::Service, "web")]));
+    assert_eq!(state.all_images().count(), 0);
+}

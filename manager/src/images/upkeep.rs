@@ -3,14 +3,16 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use swarm_proto::actions::update;
-use swarm_proto::level::IMAGES;
+use swarm_proto::actions::{create, update};
+use swarm_proto::id::random_id;
 use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{ClusterImage, ImageCopy, Node, NodeAvailability, StoreAction};
 use swarm_store::State;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::kept;
+use super::reach::is_reachable;
 use crate::leader::{LoopContext, sleep_until};
 
 /// Number of nodes that keep each image.
@@ -24,12 +26,6 @@ const SUPERSEDED_TTL: Duration = Duration::from_secs(3600);
 #[must_use]
 pub fn can_keep(node: &Node) -> bool {
     is_reachable(node) && node.availability() != NodeAvailability::Drain
-}
-
-/// Whether the node can send and receive images now.
-#[must_use]
-pub fn is_reachable(node: &Node) -> bool {
-    node.is_ready() && node.feature_level() >= IMAGES
 }
 
 /// Returns the number of reachable nodes that have reported a copy of the image.
@@ -51,26 +47,29 @@ pub fn place(state: &State, image: &mut ClusterImage) {
     }
     let copies = image.copies.iter();
     let expected = (copies.filter(|(id, copy)| counts(id) && copy.error.is_empty())).count();
-    let free =
-        (state.nodes()).filter(|node| can_keep(node) && !image.copies.contains_key(&node.id));
-    let mut free: Vec<&str> = free.map(|node| node.id.as_str()).collect();
+    let free = (state.nodes()).filter(|node| {
+        can_keep(node) && kept::fits(image, node) && !image.copies.contains_key(&node.id)
+    });
+    let mut free = Vec::from_iter(free);
     if expected >= COPIES {
         return;
     }
     // Prefer a node that has most of the layers, and then one that keeps few images.
-    free.sort_by_cached_key(|id| {
-        let kept = || state.images().filter(|it| it.copies.contains_key(*id));
+    free.sort_by_cached_key(|node| {
+        let usefulness = kept::usefulness(state, image, node);
+        let kept = || (state.all_images()).filter(|it| it.copies.contains_key(&node.id));
         let shared = |other: &ClusterImage| {
             let same = other.blobs.iter().zip(&image.blobs);
             same.take_while(|(one, other)| one == other).count()
         };
         (
+            Reverse(usefulness),
             Reverse(kept().map(|it| shared(it)).max().unwrap_or(0)),
             kept().count(),
         )
     });
     let chosen = free.into_iter().take(COPIES - expected);
-    (image.copies).extend(chosen.map(|id| (id.to_owned(), ImageCopy::default())));
+    (image.copies).extend(chosen.map(|node| (node.id.clone(), ImageCopy::default())));
 }
 
 /// Adds the node that has just received the image's content to its copies.
@@ -83,7 +82,7 @@ pub(crate) fn add_copy(state: &State, image: &mut ClusterImage, node_id: &str) {
 
 /// Returns the changes that are due, and the time since the Unix epoch at which the next one is.
 pub(super) fn plan(state: &State, now: Duration) -> (Vec<StoreAction>, Option<Duration>) {
-    let (mut actions, mut next) = (Vec::new(), None::<Duration>);
+    let (mut actions, mut next) = (plan_kept(state), None::<Duration>);
     if state.images().next().is_none() {
         return (actions, next);
     }
@@ -108,6 +107,24 @@ pub(super) fn plan(state: &State, now: Duration) -> (Vec<StoreAction>, Option<Du
         }
     }
     (actions, next)
+}
+
+fn plan_kept(state: &State) -> Vec<StoreAction> {
+    let wanted = kept::wanted(state);
+    let unused = (state.all_images())
+        .filter(|old| !old.is_pushed() && wanted.iter().all(|it| it.id != old.id));
+    let mut actions = Vec::from_iter(unused.map(|old| old.removal()));
+    for mut image in wanted {
+        place(state, &mut image);
+        match state.image(&image.id) {
+            Some(old) => actions.extend((**old != image).then(|| update(image))),
+            None => actions.push(create(ClusterImage {
+                id: random_id(),
+                ..image
+            })),
+        }
+    }
+    actions
 }
 
 fn time_to_live(state: &State, image: &ClusterImage) -> Duration {

@@ -281,6 +281,8 @@ fn switch(state: &State, moving: &VolumeMove) -> Vec<StoreAction> {
             hostname: volume.hostname.clone(),
             generation: volume.generation,
             size_bytes: volume.details.as_ref().and_then(|one| one.size_bytes),
+            // The node reports the rest.
+            ..SupersededCopy::default()
         });
         // A global service's slot is its node, so it cannot follow.
         let mut bindings = volume.bindings.clone();

@@ -70,7 +70,9 @@ pub(super) fn obstacles<'a: 'b, 'b>(
 /// Whether the slot's latest attempt ended within the monitor period, and none has outlived it since.
 fn is_failing(pass: &mut Pass<'_>, slot: &Slot<'_>, monitor: Duration) -> bool {
     let latest = slot.tasks.iter().rfind(|task| {
-        slot.clean.is_none_or(|clean| clean.id != task.id) && task.state() >= TaskState::Assigned
+        slot.clean.is_none_or(|clean| clean.id != task.id)
+            && task.state() >= TaskState::Assigned
+            && !slot.has_outlived(task)
     });
     let ended_early = latest.is_some_and(|task| {
         ended_by_program(task)

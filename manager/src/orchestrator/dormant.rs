@@ -1,4 +1,5 @@
-//! Winds down a job or one-shot service whose spec a stack's rollback has restored.
+//! Winds down a job or one-shot service whose spec a stack's rollback has restored, or a service that
+//! a rehearsal skips.
 
 use swarm_proto::v1::{Service, TaskState};
 use swarm_store::State;

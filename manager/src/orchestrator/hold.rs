@@ -42,7 +42,7 @@ impl Hold {
 }
 
 /// Whether the task was created during a hold and has not been allowed to start.
-fn is_held(task: &Task) -> bool {
+pub(super) fn is_held(task: &Task) -> bool {
     task.desired_state() != TaskState::Running
         && task.state() <= TaskState::Pending
         && task.reason().is_some_and(|it| it.code == WAITS_FOR_SERVICE)

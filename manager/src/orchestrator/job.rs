@@ -81,6 +81,8 @@ fn begin_due(pass: &mut Pass<'_>) -> Option<Service> {
     let known = service.runs.iter().map(|run| run.due_at.as_ref());
     let known = known.chain([service.revised_at.as_ref()]).flatten();
     let since = known.map(since_epoch).max().unwrap_or(pass.now);
+    // The runs that were due between a backup and its restore may have taken place.
+    let since = since.max(pass.state.restored_at());
     let next = timer.after(since)?;
     if next > pass.now {
         pass.decision.wake(next);

@@ -5,13 +5,15 @@
 //! parallelism and failure action.
 
 use swarm_proto::actions::update;
-use swarm_proto::v1::Task;
+use swarm_proto::level;
+use swarm_proto::v1::{Relief, Task};
 
 use super::budget;
 use super::dirty::config;
 use super::node_down::excused_until;
 use super::slot::{Pass, Slot};
 use super::view::{has_no_place, is_good, is_lost, on_departing_node};
+use crate::timing::ABANDON_AFTER;
 
 /// Starts as many moves as the service's parallelism allows.
 pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
@@ -72,22 +74,22 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
 /// node may have lost contact only with the managers and still be serving.
 pub(crate) fn sideline(pass: &mut Pass<'_>, slots: &[Slot<'_>]) {
     let (state, now) = (pass.state, pass.now);
-    let excuse = |task: &Task| {
-        state
-            .node(&task.node_id)
-            .filter(|node| is_lost(node))
-            .map(|node| excused_until(node, task))
-    };
+    let down_node = |task: &Task| state.node(&task.node_id).filter(|node| is_lost(node));
     let others_serve = slots
         .iter()
         .flat_map(|slot| slot.clean.into_iter().chain(slot.dirty))
-        .any(|task| is_good(task) && excuse(task).is_none());
+        .any(|task| is_good(task) && !task.defers && down_node(task).is_none());
+    // A task whose stand-in gets a node stays in service for published ports.
+    let is_being_scheduled = |slot: &Slot<'_>| {
+        (slot.clean).is_some_and(|it| it.defers && it.node_id.is_empty() && !has_no_place(it))
+    };
     for task in slots
         .iter()
-        .filter(|slot| !slot.touched)
+        .filter(|slot| !slot.touched && !is_being_scheduled(slot))
         .filter_map(|slot| slot.stranded.or(slot.clean).or(slot.dirty))
     {
-        let sidelined = match excuse(task) {
+        let node = down_node(task);
+        let sidelined = match node.map(|node| excused_until(node, task)) {
             None => false,
             Some(until) if until > now => {
                 pass.decision.wake(until);
@@ -98,9 +100,18 @@ pub(crate) fn sideline(pass: &mut Pass<'_>, slots: &[Slot<'_>]) {
                 others_serve
             }
         };
-        if task.sidelined != sidelined {
+        let is_abandoned = sidelined
+            && task.stranded
+            && task.relief() == Relief::Unspecified
+            && state.feature_level() >= level::FAILOVER
+            && node.is_some_and(|node| pass.has_waited(node, ABANDON_AFTER));
+        if task.sidelined != sidelined || is_abandoned {
             pass.decision.push(vec![update(Task {
                 sidelined,
+                relief: match is_abandoned {
+                    true => Relief::ByPeers.into(),
+                    false => task.relief,
+                },
                 spec: None,
                 ..Task::clone(task)
             })]);

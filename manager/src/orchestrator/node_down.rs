@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_proto::defaults::STOP_GRACE;
-use swarm_proto::liveness::STOP_MARGIN;
+use swarm_proto::liveness::{RESTART_MAX, STOP_MARGIN};
 use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::{Departure, Node, NodeAvailability, SilenceAction, Task, TaskState};
 use swarm_store::State;
 
 use super::view::{created_at, has_ended, is_live, is_lost, is_shutting_down};
-use crate::timing::RESTART_MAX;
 
 /// Returns the Unix time until which the node is expected to be down for a planned restart.
 pub(crate) fn excused_until(node: &Node, task: &Task) -> Duration {
@@ -52,7 +51,11 @@ pub(crate) fn runs_until(state: &State, task: &Task) -> Option<Duration> {
     let after = own
         .stops_after()
         .filter(|_| task.state() >= TaskState::Assigned && !has_ended(task))?;
-    let since = down_since(state.node(&task.node_id).filter(|node| is_lost(node))?)?;
+    let node = state.node(&task.node_id).filter(|node| is_lost(node))?;
+    let since = match node.departure() {
+        Departure::Restart => down_since(node)? + RESTART_MAX,
+        _ => down_since(node)?,
+    };
     let grace = own
         .container
         .as_ref()

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use swarm_proto::backoff::Backoff;
 use swarm_proto::defaults::RESTART_DELAY;
-use swarm_proto::task_restart::{STABLE_AFTER, default_delay};
+use swarm_proto::task_restart::{RESTART_REQUESTED, STABLE_AFTER, default_delay};
 use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::{Cause, RestartCondition, RestartPolicy, Service, Task, TaskState};
 
@@ -63,7 +63,8 @@ pub(crate) fn next(
     slot: &[&Arc<Task>],
     same_spec: bool,
 ) -> Next {
-    if policy.condition() == RestartCondition::None {
+    let is_requested = last.reason().is_some_and(|it| it.code == RESTART_REQUESTED);
+    if policy.condition() == RestartCondition::None && !is_requested {
         return Next::Never;
     }
     if !ended_by_program(last) {

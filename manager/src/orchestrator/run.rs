@@ -308,7 +308,9 @@ fn task_differs(old: Option<&Task>, new: Option<&Task>) -> bool {
         (
             task.desired_state,
             task.moving,
-            (task.stranded, task.restart_policy),
+            (task.stranded, task.relief, task.restart_policy),
+            task.defers
+                .then(|| task.status.as_ref().map(|it| it.listening)),
             milestone,
             waits,
             [NO_SUITABLE_NODE, WAITS_FOR_ROOM].map(|code| is_pending_with(task, code)),
@@ -330,7 +332,7 @@ fn is_normal_progress(state: &State, old: Option<&Task>, new: Option<&Task>) -> 
     };
     let progresses = old.desired_state == new.desired_state
         && (old.stranded, old.restart_policy) == (new.stranded, new.restart_policy)
-        && !new.moving
+        && !(new.moving || new.stranded || old.defers)
         && new.desired_state() == TaskState::Running
         && !is_terminal(new.state())
         && (is_good(new) || !is_good(old));

@@ -1,5 +1,6 @@
 //! Reconciles one slot: which of its tasks to keep, which to stop, and which to create.
 
+mod deferral;
 mod order;
 mod outcome;
 mod stranded;
@@ -315,6 +316,7 @@ impl<'a> Pass<'a> {
         (task.stranded || has_old_policy).then(|| {
             update(Task {
                 stranded: false,
+                relief: 0,
                 restart_policy: has_old_policy
                     .then_some(self.policy)
                     .or(task.restart_policy),
@@ -365,8 +367,11 @@ impl<'a> Pass<'a> {
         let is_later =
             |task: &&Arc<Task>| !slot.moves || slot.dirty.is_none_or(|old| old.id != task.id);
         let mut newest_first = slot.tasks.iter().rev().copied().take_while(is_later);
-        newest_first
-            .find(|task| ended_by_itself(task) && task.spec_version == self.service.spec_version)
+        newest_first.find(|task| {
+            ended_by_itself(task)
+                && task.spec_version == self.service.spec_version
+                && !slot.has_outlived(task)
+        })
     }
 
     /// Whether replacement tasks have failed as often as the restart policy allows. If so, the old

@@ -1,5 +1,6 @@
 //! Tests that span the files of this module.
 
+mod deferral;
 mod dependencies;
 mod handover;
 mod job;
@@ -7,6 +8,7 @@ mod moves;
 mod one_off;
 mod outages;
 mod paused;
+mod restored;
 mod rollback;
 mod rules;
 mod updater;

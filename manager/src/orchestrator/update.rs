@@ -26,6 +26,7 @@ use super::budget;
 use super::dirty::config;
 use super::enforcer::has_new_constraints;
 use super::global::Retiring;
+use super::restored::is_restored;
 use super::slot::{Pass, Slot};
 use super::view::{
     current_update, desire, ended_by_itself, has_ended, is_good, is_wanted, on_departing_node,
@@ -98,7 +99,8 @@ fn advance<'a>(
     let (config, started) = (config(pass.service), started_at(status));
     let monitor = span(config.monitor.as_ref(), UPDATE_MONITOR);
     let (mut failed, is_undecided) = failures::ended_early(pass, slots, started, monitor);
-    if config.failure_action() != FailureAction::Continue {
+    if config.failure_action() != FailureAction::Continue && !is_restored(pass.state, pass.service)
+    {
         failed.extend(failures::unplaced(pass, slots, started, monitor));
     }
     if budget::is_exceeded(&config, failed.len(), slots.len()) {

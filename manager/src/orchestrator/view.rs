@@ -8,8 +8,8 @@ use swarm_proto::network::Driver;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
-    Departure, Node, NodeAvailability, NodeState, Service, StoreAction, Task, TaskSpec, TaskState,
-    TaskStatus, TaskStatusUpdate, UpdateStatus, store_action,
+    Departure, Node, NodeAvailability, NodeState, Relief, Service, StoreAction, Task, TaskSpec,
+    TaskState, TaskStatus, TaskStatusUpdate, UpdateStatus, store_action,
 };
 use swarm_store::State;
 
@@ -152,8 +152,13 @@ fn keeps_address(state: &State, task: &Task) -> bool {
 /// Sets the task's desired state. The action omits the spec; the state machine keeps the stored
 /// one.
 pub(crate) fn desire(task: &Task, wanted: TaskState) -> StoreAction {
+    let ends_service = wanted > TaskState::Running && task.relief() == Relief::Pending;
     update(Task {
         desired_state: wanted.into(),
+        relief: match ends_service {
+            true => Relief::Complete.into(),
+            false => task.relief,
+        },
         spec: None,
         ..task.clone()
     })

@@ -15,7 +15,7 @@ use swarm_proto::v1::{
 };
 use swarm_store::State;
 
-pub use self::copies::{explain_dispute, has_departed, is_inherited, rivals};
+pub use self::copies::{explain_dispute, has_departed, is_inherited, revive_advice, rivals};
 pub(crate) use self::history::History;
 use super::HashMap;
 use super::explain::Unplaced;
@@ -284,22 +284,37 @@ impl<'a> Affinities<'a> {
             }
         }
         if let Some(other) = volumes.iter().find(|one| home(one) != home(first)) {
-            // A directory cannot move.
-            let (first, other) = if other.is_directory() {
-                (other, first)
-            } else {
-                (first, other)
-            };
-            let (here, name, there) = (&first.hostname, other.name(), &other.hostname);
-            let list = format!("{} on {here}, {name} on {there}", first.name());
-            let message = format!(
-                "its volumes are on different nodes ({list}): run `swarm volume move {name} {here} --from {there}`, or abandon one with `swarm volume forget {name} --node {there}`"
-            );
-            return Err(Unplaced::new(Cause::VolumesSplit, &list, &message, ""));
+            return Err(explain_split(self.state, first, other));
         }
         let node = self.state.node(home(first));
         Ok(node.map(|node| Holder { node, volumes }))
     }
+}
+
+/// Explains that two volumes of one slot are on different nodes, with a move that can succeed.
+fn explain_split(state: &State, one: &ClusterVolume, other: &ClusterVolume) -> Unplaced {
+    // A directory cannot move.
+    let (stays, moves) = match other.is_directory() {
+        true => (other, one),
+        false => (one, other),
+    };
+    let (here, name, there) = (&stays.hostname, moves.name(), &moves.hostname);
+    let list = format!("{} on {here}, {name} on {there}", stays.name());
+    // A move takes all volumes of the task along, and overwrites none.
+    let namesakes = [(moves, stays), (stays, moves)]
+        .into_iter()
+        .filter_map(|(volume, beside)| {
+            let mut named = state.volumes_named(volume.name());
+            named.find(|it| it.node_id == beside.node_id && !it.is_directory())
+        });
+    let first = String::from_iter(namesakes.map(|it| {
+        let (name, host) = (it.name(), &it.hostname);
+        format!("save what you need from the other volume {name} on {host}, and run `swarm volume rm {name}` there; then ")
+    }));
+    let message = format!(
+        "its volumes are on different nodes ({list}): {first}run `swarm volume move {name} {here} --from {there}`, or abandon one with `swarm volume forget {name} --node {there}`"
+    );
+    Unplaced::new(Cause::VolumesSplit, &list, &message, "")
 }
 
 impl Holder<'_> {

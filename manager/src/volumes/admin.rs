@@ -55,6 +55,7 @@ pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adopt
     let chosen_in = state.allows(level::BACKUPS).is_ok().then(|| state.epoch());
     let mut to = target.clone();
     to.created_beside.clear();
+    to.displaced = false;
     let is_chosen = |slot: &ClaimedSlot| slots.iter().any(|chosen| chosen.is(slot));
     for known in state.volumes_named(name).filter(|it| it.id != target.id) {
         let is_given_up =
@@ -72,6 +73,9 @@ pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adopt
             }
         }
         let is_left = from.bindings.is_empty() && !known.bindings.is_empty();
+        from.displaced |= (is_left || from.former_slots != known.former_slots)
+            && !known.is_directory()
+            && state.allows(level::RESTORES).is_ok();
         match is_left && is_lost(state, known) {
             true => adoption.actions.push(known.removal()),
             false => adoption.actions.extend(record::save(state, from)),

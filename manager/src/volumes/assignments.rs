@@ -6,13 +6,11 @@ use swarm_proto::v1::{
     AssignedImage, AssignedVolume, ClusterVolume, PullPolicy, Service, VolumeAssignments,
     VolumeMove, VolumeScope,
 };
+use swarm_proto::volume_record::RECOVERY;
 use swarm_store::{Event, State};
 
 use super::{claims, record, uses};
 use crate::scheduler::volume_affinity::{mounts_volume, next_task};
-
-/// The reservation of a superseded copy of a volume that no service uses.
-const RECOVERY: &str = "recovery";
 
 /// Returns the node's assignments. They include the records of the volumes in `staged_ids`.
 pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeAssignments {
@@ -68,7 +66,7 @@ fn unconfirmed(volume: &ClusterVolume, assigned: AssignedVolume) -> Option<Assig
 }
 
 /// Returns what the node's copy of the volume is protected from pruning for; empty for nothing. A
-/// superseded copy is protected only while it may be the last one.
+/// copy that no slot uses is protected while it may hold the only record of a write.
 fn reservation<'a>(state: &'a State, volume: &'a ClusterVolume, node_id: &str) -> &'a str {
     let former =
         (volume.former_slots.iter()).filter_map(|it| state.service_by_name(&it.service_name));
@@ -81,8 +79,18 @@ fn reservation<'a>(state: &'a State, volume: &'a ClusterVolume, node_id: &str) -
     } else if is_superseded && !is_arriving {
         ""
     } else {
-        user.unwrap_or_default()
+        let unique = is_displaced(state, volume).then_some(RECOVERY);
+        user.or(unique).unwrap_or_default()
     }
+}
+
+/// Whether the volume's slots have gone on with other data.
+fn is_displaced(state: &State, volume: &ClusterVolume) -> bool {
+    let mut others = state.volumes_named(volume.name());
+    volume.bindings.is_empty()
+        && (volume.displaced
+            || !volume.former_slots.is_empty()
+            || others.any(|used| volume.has_diverged_from(used)))
 }
 
 /// Returns the images of the services whose tasks follow these moves.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use prost::Message as _;
 use prost_types::Timestamp;
 use swarm_proto::id::is_id;
+use swarm_proto::level::RESTORES;
 use swarm_proto::lineage::{ANCESTORS_MAX, EPOCHS_MAX};
 use swarm_proto::names::is_container_name;
 use swarm_proto::v1::{
@@ -40,6 +41,8 @@ pub(crate) struct ReportedCopy {
     pub(super) generation: u64,
     superseded: bool,
     frozen: bool,
+    /// As in `VolumeCopy`.
+    serial: Option<u64>,
     pub(super) details: VolumeDetails,
     pub(super) claim: Option<SlotClaim>,
     /// The hostnames in the backup from which it was last restored.
@@ -129,6 +132,7 @@ impl ReportedCopy {
             generation: copy.generation,
             superseded: copy.superseded,
             frozen: copy.frozen,
+            serial: copy.serial,
             details,
             claim: copy.claim.filter(is_valid_claim),
         })
@@ -164,7 +168,7 @@ impl ReportedCopy {
                 node_id: known.node_id.clone(),
                 hostname: known.hostname.clone(),
                 generation: known.generation,
-                size_bytes: None,
+                ..SupersededCopy::default()
             };
             if !known.missing {
                 list_superseded(state, &mut volume, replaced);
@@ -243,7 +247,10 @@ impl ReportedCopy {
     ) {
         let listed = volume.superseded.iter().find(|old| old.node_id == node.id);
         let stored = listed.and_then(|old| old.size_bytes);
+        let serial = self.serial.filter(|_| state.allows(RESTORES).is_ok());
         let copy = SupersededCopy {
+            serial,
+            last_used_at: serial.and(self.details.last_used_at),
             node_id: node.id.clone(),
             hostname: node.hostname().to_owned(),
             generation: self.generation,

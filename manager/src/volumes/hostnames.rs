@@ -2,6 +2,8 @@
 //!
 //! The hostname is recorded with the data, so it also outlasts the service, a move and a restore.
 
+use std::borrow::Cow;
+
 use swarm_proto::actions::update;
 use swarm_proto::hostnames::is_default;
 use swarm_proto::level;
@@ -51,8 +53,11 @@ pub(super) fn keep(
         return None;
     }
     let own = task.default_hostname();
-    let chosen = (takes_one && task.kept_hostname.is_empty()).then(|| earlier(state, task, volume));
-    let hostname = chosen.flatten().unwrap_or(own).to_owned();
+    let hostname = match takes_one && task.kept_hostname.is_empty() {
+        true => (earlier(state, task, volume).or_else(|| task.keepable_hostname()))
+            .map_or_else(|| task.new_hostname(), Cow::into_owned),
+        false => own.to_string(),
+    };
     if !is_intruder(state, task, volume) {
         record(volume, task, &hostname);
     }
@@ -79,7 +84,7 @@ fn record(volume: &mut ClusterVolume, task: &Task, hostname: &str) {
 }
 
 /// Returns the hostname under which the task's data was written, or else the one that its slot has.
-fn earlier<'a>(state: &'a State, task: &Task, volume: &'a ClusterVolume) -> Option<&'a str> {
+fn earlier<'a>(state: &'a State, task: &Task, volume: &'a ClusterVolume) -> Option<Cow<'a, str>> {
     let (service, slot) = (task.service_name(), task.slot);
     // Shared storage has a record on each node that has used it, and a user may have copied a directory.
     let shared = state.volumes_named(volume.name()).filter(|it| {
@@ -102,9 +107,8 @@ fn earlier<'a>(state: &'a State, task: &Task, volume: &'a ClusterVolume) -> Opti
         .find_map(|it| it.slot_hostnames.get(&key(service, slot)));
     own.map(String::as_str)
         .or_else(|| data.iter().find_map(|it| inherited(state, task, it)))
-        .or_else(|| {
-            Some(last_run(state, &task.service_id, slot, &task.node_id)?.default_hostname())
-        })
+        .map(Cow::from)
+        .or_else(|| last_run(state, &task.service_id, slot, &task.node_id)?.keepable_hostname())
 }
 
 /// Returns the hostname that the same slot had in a service from which the task takes the volume over.
@@ -161,7 +165,7 @@ pub(super) fn complete(state: &State, volume: &mut ClusterVolume) {
             let unused = unused_by(state, task, volume).map(str::to_owned);
             let known = &mut volume.slot_hostnames;
             known.extend(unused.map(|it| (unused_key(task), it)));
-            known.insert(key, task.default_hostname().to_owned());
+            known.insert(key, task.default_hostname().into_owned());
         }
     }
 }

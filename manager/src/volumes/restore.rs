@@ -32,11 +32,15 @@ pub(crate) fn place(
         .map(|one| &*one.node_id)
         .collect();
     let mut reservations = Reservations::new(state);
-    let suitable = (state.nodes())
+    let suitable: BTreeSet<String> = (state.nodes())
         .filter(|node| node.feature_level() >= level::VOLUMES && !taken.contains(node.id.as_str()))
         .filter(|node| reservations.check(&followers, &node.id).is_ok())
         .map(|node| node.id.clone())
         .collect();
+    // A superseded copy is used where it is.
+    if suitable.contains(preferred) && lost.superseded.iter().any(|it| it.node_id == preferred) {
+        return Some(preferred.to_owned());
+    }
     let moves: Vec<VolumeMove> = (state.volume_moves())
         .filter(|moving| moving.is_active())
         .map(|moving| VolumeMove::clone(moving))

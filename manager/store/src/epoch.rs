@@ -14,7 +14,8 @@ use swarm_proto::defaults::AWAITED;
 use swarm_proto::level;
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
-    Cluster, ManagerStatus, Node, NodeRole, NodeState, Object, Rejection, Task, Transaction,
+    Cluster, ManagerStatus, Node, NodeRole, NodeState, Object, Rejection, Task, TaskState,
+    Transaction,
 };
 
 use crate::draft::{Draft, Kind as _};
@@ -38,6 +39,41 @@ impl State {
     #[must_use]
     pub fn epoch_began(&self) -> Duration {
         Duration::from_secs(self.epoch().div_ceil(ENTRIES_PER_SECOND))
+    }
+
+    /// Returns when the cluster was last restored from a backup; zero if it never was.
+    #[must_use]
+    pub fn restored_at(&self) -> Duration {
+        let epoch = self.cluster().map_or(0, |cluster| cluster.restored_in);
+        Duration::from_secs(epoch.div_ceil(ENTRIES_PER_SECOND))
+    }
+
+    /// Whether what was written at the log index `version` has come with a restored backup.
+    #[must_use]
+    pub fn was_restored(&self, version: u64) -> bool {
+        self.cluster().is_some_and(|it| it.was_restored(version))
+    }
+
+    /// Returns this result of [`Self::begin_epoch`], marked as the restore of `backup`.
+    #[must_use]
+    pub fn restored_from(&self, backup: &Self) -> Self {
+        let mut draft = Draft::new(self.clone(), self.index, None);
+        if let (Some(cluster), Some(former)) = (self.cluster(), backup.cluster()) {
+            draft.put(Cluster {
+                restored_in: cluster.epoch,
+                earlier_epochs: former.epochs_until(backup.index),
+                ..Cluster::clone(cluster)
+            });
+        }
+        // The scheduler would start such a task at once. Its successor waits for what the job needs.
+        let unplaced = |task: &Task| task.run > 0 && task.node_id.is_empty();
+        for task in self.tasks().filter(|task| unplaced(task)) {
+            if task.desired_state() == TaskState::Running {
+                draft.delete::<Task>(&task.id);
+            }
+        }
+        draft.state.level = self.level.max(level::RESTORES);
+        draft.finish().state
     }
 
     /// Returns whether `recover --from-agents` is still collecting the state stored on the nodes.

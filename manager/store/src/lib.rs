@@ -18,6 +18,7 @@ mod index;
 mod kinds;
 mod objects;
 mod ports;
+mod rehearsal;
 mod rejection;
 mod revocation;
 mod snapshot;

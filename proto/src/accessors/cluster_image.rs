@@ -11,6 +11,19 @@ impl ClusterImage {
         format!("{}@{}", self.name, self.digest)
     }
 
+    /// Whether a user has pushed it. Otherwise it is from a registry; see `kept_for`.
+    #[must_use]
+    pub fn is_pushed(&self) -> bool {
+        self.kept_for.is_empty()
+    }
+
+    /// Whether `image` is a spelling of [`Self::reference`].
+    #[must_use]
+    pub fn has_reference(&self, image: &str) -> bool {
+        image.ends_with(&self.digest)
+            && ImageRef::parse(image).is_ok_and(|it| it.whole() == self.reference())
+    }
+
     /// Returns the name as users write it: "shop:1" for "docker.io/library/shop:1".
     #[must_use]
     pub fn short_name(&self) -> &str {

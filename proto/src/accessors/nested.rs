@@ -1,12 +1,12 @@
 //! Fields inside optional messages, each with the one meaning of its absence.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::defaults::STOP_GRACE;
 use crate::v1::{
-    ContainerSpec, Node, NodeAvailability, NodeRole, NodeState, Placement, PortConfig, Reason,
-    Service, ServiceSpec, Task, TaskSpec, VirtualIp, service_mode,
+    ContainerSpec, Node, NodeAvailability, NodeRole, NodeState, Placement, PortConfig,
+    PortProtocol, Reason, Service, ServiceSpec, Task, TaskSpec, VirtualIp, service_mode,
 };
 
 impl Node {
@@ -96,6 +96,21 @@ impl Task {
     /// The task's container; `None` for a network attachment.
     pub fn container(&self) -> Option<&ContainerSpec> {
         self.spec.as_ref()?.container.as_ref()
+    }
+
+    /// Whether the container uses its host's network.
+    #[must_use]
+    pub fn in_host_network(&self) -> bool {
+        let host = self.spec.as_ref().and_then(|spec| spec.host.as_ref());
+        host.is_some_and(|host| host.network_mode == "host")
+    }
+
+    /// The container's TCP ports that are published, in either mode.
+    pub fn published_tcp_ports(&self) -> BTreeSet<u16> {
+        (self.endpoint.iter().flat_map(|endpoint| &endpoint.ports))
+            .filter(|port| port.protocol() == PortProtocol::Tcp && !self.in_host_network())
+            .filter_map(|port| port.target_port.try_into().ok())
+            .collect()
     }
 }
 

@@ -2,10 +2,11 @@
 
 use super::specs::{
     has_cluster_image, has_start_interval, has_tmpfs_options, is_at_ipv6, needs_deployments,
-    needs_level_4, needs_level_5, needs_proxy, port_needs_level_2, port_needs_level_3,
+    needs_level_4, needs_level_5, needs_proxy, port_needs_level_2, port_needs_level_3, sends_gelf,
 };
 use super::{
     DEPLOYMENTS, DUAL_STACK, IMAGES, NETWORKS, OPERATIONS, OWNERSHIP, PULL_POLICY, REGIONS,
+    RESTORES, TOOLS,
 };
 use crate::names::is_attachment;
 use crate::network::Driver;
@@ -14,6 +15,12 @@ use crate::v1::{Network, Task};
 /// Returns the feature level that a node must have to run this task.
 #[must_use]
 pub fn to_run(task: &Task) -> u32 {
+    if task.isolated {
+        return RESTORES;
+    }
+    if task.spec.as_deref().is_some_and(sends_gelf) {
+        return TOOLS;
+    }
     if task.networks.iter().any(|network| network.level >= REGIONS) {
         return REGIONS;
     }

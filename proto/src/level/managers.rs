@@ -4,11 +4,11 @@ use super::agents::{to_join, to_run};
 use super::specs::{
     has_address_families, has_cluster_image, has_consistency, has_shared_bind, has_slot_addresses,
     has_start_interval, needs_deployments, needs_level_4, needs_level_5, needs_level_11,
-    port_needs_level_2, service_needs_level_5,
+    port_needs_level_2, sends_gelf, service_needs_level_5,
 };
 use super::{
-    BACKUPS, CAUSES, DATA, DEPLOYMENTS, DUAL_STACK, IMAGES, NETWORKS, OPERATIONS, OUTAGES,
-    OWNERSHIP, PULL_POLICY, REGIONS, ROUTES, SITES, VOLUMES,
+    BACKUPS, CAUSES, DATA, DEPLOYMENTS, DUAL_STACK, FAILOVER, IMAGES, NETWORKS, OPERATIONS,
+    OUTAGES, OWNERSHIP, PULL_POLICY, REGIONS, RESTORES, ROUTES, SITES, TOOLS, VOLUMES,
 };
 use crate::names::is_attachment;
 use crate::v1::{Object, ServiceSpec, StoreAction, TaskStatus, Transaction, object, store_action};
@@ -192,8 +192,56 @@ fn uses_data(object: &object::Object) -> bool {
     }
 }
 
+/// Whether the object uses a field that was introduced at feature level [`FAILOVER`].
+fn uses_failover(object: &object::Object) -> bool {
+    match object {
+        object::Object::Task(task) => task.defers || task.relief != 0 || task.image_kept,
+        object::Object::ClusterImage(image) => !image.kept_for.is_empty(),
+        _ => false,
+    }
+}
+
+/// Whether the object uses a field that was introduced at feature level [`RESTORES`].
+fn uses_restores(object: &object::Object) -> bool {
+    match object {
+        object::Object::Cluster(cluster) => {
+            cluster.restored_in != 0
+                || (cluster.backup_schedule.iter()).any(|it| {
+                    it.keep_daily.max(it.keep_weekly) > 0 || it.passphrase_since.is_some()
+                })
+        }
+        object::Object::ClusterVolume(volume) => {
+            volume.displaced
+                || volume.last_backup.iter().any(|it| it.size_bytes.is_some())
+                || volume.superseded.iter().any(|it| it.serial.is_some())
+        }
+        _ => false,
+    }
+}
+
+/// Whether the object uses a field or value that was introduced at feature level [`TOOLS`].
+fn uses_tools(object: &object::Object) -> bool {
+    any_spec(object, |spec| {
+        spec.routes().iter().any(|it| it.allow_preflight)
+            || spec.task.as_deref().is_some_and(sends_gelf)
+    }) || match object {
+        object::Object::Service(service) => service.updated_unchanged,
+        object::Object::Task(task) => task.named_like_container,
+        _ => false,
+    }
+}
+
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
+    if object.object.iter().any(uses_tools) {
+        return TOOLS;
+    }
+    if object.object.iter().any(uses_restores) {
+        return RESTORES;
+    }
+    if object.object.iter().any(uses_failover) {
+        return FAILOVER;
+    }
     if object.object.iter().any(uses_data) {
         return DATA;
     }
@@ -331,7 +379,7 @@ impl TaskStatus {
     /// Whether it has a field that was introduced at feature level [`DATA`].
     #[must_use]
     pub fn has_observations(&self) -> bool {
-        self.mounts.is_some() || self.listening != 0 || self.oom_kills > 0
+        self.mounts.is_some() || self.listening != 0 || self.oom_kills > 0 || self.fenced
     }
 }
 
@@ -363,6 +411,7 @@ pub fn omit_unsupported_details(transaction: &mut Transaction, level: impl FnOnc
         let Some(status) = status else { continue };
         if status.has_observations() && *level < DATA {
             (status.mounts, status.listening, status.oom_kills) = (None, 0, 0);
+            status.fenced = false;
         }
         if let Some(reason) = &mut status.reason {
             reason.diagnosis.take_if(|_| *level < CAUSES);
@@ -400,6 +449,7 @@ fn of_action(action: &StoreAction) -> u32 {
         {
             DATA
         }
+        Some(Action::AssignTasks(decided)) if decided.named_like_containers => TOOLS,
         Some(
             Action::TaskStatus(_)
             | Action::NodeObservation(_)

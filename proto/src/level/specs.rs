@@ -118,3 +118,8 @@ pub(super) fn needs_deployments(spec: &TaskSpec) -> bool {
 pub(super) fn has_shared_bind(spec: &TaskSpec) -> bool {
     spec.mounts().iter().any(|mount| mount.shared)
 }
+
+/// Whether the task has the log driver `gelf`.
+pub(super) fn sends_gelf(task: &TaskSpec) -> bool {
+    task.log_driver.iter().any(|driver| driver.name == "gelf")
+}

@@ -37,7 +37,9 @@ pub(super) fn policy(service: &Service) -> RestartPolicy {
         .unwrap_or_default()
 }
 
-pub(super) fn is_scheduled(service: &Service) -> bool {
+/// Whether the service is a job with a schedule.
+#[must_use]
+pub fn is_scheduled(service: &Service) -> bool {
     service
         .spec
         .as_ref()

@@ -8,7 +8,7 @@ use super::model::{created_at, has_failed, is_wanted};
 use super::objects::Objects;
 use crate::defaults::{NO_SUITABLE_NODE, STACK_LABEL};
 use crate::time::since_epoch;
-use crate::v1::{Listening, Service, Task, TaskState};
+use crate::v1::{Listening, MountType, Service, Task, TaskState};
 
 impl Listening {
     /// Whether the node still waits for the task's ports.
@@ -204,26 +204,50 @@ fn needed<'a>(objects: &'a dyn Objects, service: &Service) -> Vec<&'a Service> {
     };
     let mut others = objects.all_services();
     others.retain(|other| {
-        let is_server = || {
-            let check = other.container().and_then(|it| it.healthcheck.as_ref());
-            check.is_some_and(|it| it.test.first().is_none_or(|it| it != "NONE"))
-                || (objects.tasks_of(&other.id).iter()).any(|it| {
-                    it.status.iter().any(|it| {
-                        matches!(it.listening(), Listening::Expected | Listening::AsExpected)
-                    })
-                })
-        };
-        other.id != service.id
-            && !other.is_job()
-            && other.labels().get(STACK_LABEL) == Some(stack)
+        other.labels().get(STACK_LABEL) == Some(stack)
             && !depends_on(other, service)
-            && (depends_on(service, other)
-                || calls(service, other)
-                || (names(other, service).next().is_some()
-                    && !calls(other, service)
-                    && is_server()))
+            && may_call(service, other, || is_server(objects, other))
     });
     others
+}
+
+/// Returns the services that `service` may connect to, directly or through others, in any stack.
+#[must_use]
+pub fn reached<'a>(objects: &'a dyn Objects, service: &'a Service) -> Vec<&'a Service> {
+    let has_volume = |it: &Service| {
+        let mut mounts = it.container().into_iter().flat_map(|it| &it.mounts);
+        mounts.any(|it| it.r#type() == MountType::Volume)
+    };
+    let (mut found, mut unread) = (BTreeMap::new(), vec![service]);
+    while let Some(client) = unread.pop() {
+        for other in objects.all_services() {
+            let serves =
+                || !depends_on(other, client) && (has_volume(other) || is_server(objects, other));
+            let is_reached = other.id != service.id && may_call(client, other, serves);
+            if is_reached && found.insert(&other.id, other).is_none() {
+                unread.push(other);
+            }
+        }
+    }
+    found.into_values().collect()
+}
+
+fn may_call(client: &Service, other: &Service, is_server: impl FnOnce() -> bool) -> bool {
+    other.id != client.id
+        && !other.is_job()
+        && (depends_on(client, other)
+            || calls(client, other)
+            || (names(other, client).next().is_some() && !calls(other, client) && is_server()))
+}
+
+fn is_server(objects: &dyn Objects, service: &Service) -> bool {
+    let check = service.container().and_then(|it| it.healthcheck.as_ref());
+    check.is_some_and(|it| it.test.first().is_none_or(|it| it != "NONE"))
+        || (objects
+            .tasks_of(&service.id)
+            .iter()
+            .flat_map(|it| &it.status))
+        .any(|it| matches!(it.listening(), Listening::Expected | Listening::AsExpected))
 }
 
 fn depends_on(service: &Service, other: &Service) -> bool {

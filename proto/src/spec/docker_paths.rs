@@ -7,6 +7,11 @@ pub const SOCKET: &str = "/var/run/docker.sock";
 /// Docker's data directory.
 const DATA_DIR: &str = "/var/lib/docker";
 
+/// How to get a builder whose images arrive on the node.
+pub const CREATE_BUILDER: &str = "run `docker buildx create --name swarm --driver-opt default-load=true --use` once, and set BUILDX_BUILDER=swarm";
+/// The directory of Docker's volumes, which has the same layout as ours.
+pub const VOLUMES: &str = "/var/lib/docker/volumes";
+
 /// Whether `path` is [`SOCKET`], also in its form below `/run`.
 #[must_use]
 pub fn is_socket(path: &str) -> bool {
@@ -20,9 +25,11 @@ pub fn is_socket(path: &str) -> bool {
 pub fn data_dir_warning(source: &str) -> Option<String> {
     let inside = Path::new(source).strip_prefix(DATA_DIR).ok()?;
     let instead = if inside.starts_with("volumes") {
-        "mount the volume by its name, or bind /var/lib/swarm/volumes, which has the same layout"
+        return Some(format!(
+            "the bind source {source:.200} leads to swarm's volumes only on a node that has no {VOLUMES}: where Docker has left one, bind /var/lib/swarm/volumes"
+        ));
     } else if inside.starts_with("containers") {
-        "read the logs through /var/run/docker.sock, or use the log driver journald, syslog or otlp"
+        "read the logs through /var/run/docker.sock, or use the log driver journald, syslog, gelf or otlp"
     } else {
         "use the API at /var/run/docker.sock for logs and metrics, and /var/lib/swarm/volumes for volumes"
     };
@@ -41,7 +48,10 @@ mod tests {
         assert!(!is_socket("/run/swarm/docker.sock") && !is_socket("/var/run"));
         for (source, instead) in [
             ("/var/lib/docker/", "logs and metrics"),
-            ("/var/lib/docker/volumes/db/_data", "by its name"),
+            (
+                "/var/lib/docker/volumes/db/_data",
+                "bind /var/lib/swarm/volumes",
+            ),
             ("/var/lib/docker/containers", "log driver"),
         ] {
             assert!(data_dir_warning(source).unwrap().contains(instead));

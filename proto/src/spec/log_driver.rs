@@ -9,12 +9,22 @@ use crate::size;
 use crate::v1::LogDriver;
 
 /// All log drivers. The first is the default.
-pub const DRIVERS: [&str; 6] = ["json-file", "local", "none", "journald", "syslog", "otlp"];
+pub const DRIVERS: [&str; 7] = [
+    "json-file",
+    "local",
+    "none",
+    "journald",
+    "syslog",
+    "gelf",
+    "otlp",
+];
 
 /// Options for log file rotation.
 const FILE_OPTIONS: &[&str] = &["max-size", "max-file"];
 /// Docker options that tune a driver without changing its output. Accepted and ignored.
 const NO_EFFECT: &[&str] = &["compress", "max-buffer-size", "mode"];
+/// The same for `gelf`, which reconnects without a limit.
+const GELF_NO_EFFECT: &[&str] = &["gelf-tcp-max-reconnect", "gelf-tcp-reconnect-delay"];
 /// Docker options that add metadata to each line. Local files ignore them: each task has its own.
 const METADATA_OPTIONS: &[&str] = &["env", "env-regex", "labels", "labels-regex", "tag"];
 /// Options for the local files of a forwarding driver.
@@ -31,6 +41,11 @@ const SYSLOG_OPTIONS: &[&str] = &[
     "syslog-tls-ca-cert",
     "syslog-tls-cert",
     "syslog-tls-key",
+];
+const GELF_OPTIONS: &[&str] = &[
+    "gelf-address",
+    "gelf-compression-level",
+    "gelf-compression-type",
 ];
 const OTLP_OPTIONS: &[&str] = &["otlp-endpoint", "otlp-headers"];
 
@@ -50,6 +65,8 @@ pub enum Destination {
     Journald,
     /// A local or remote syslog server.
     Syslog(Syslog),
+    /// Graylog, Logstash or another receiver of GELF.
+    Gelf(Gelf),
     /// An OpenTelemetry collector.
     Otlp(Otlp),
 }
@@ -62,9 +79,9 @@ impl Destination {
             return false;
         };
         match &syslog.address {
-            SyslogAddress::Unix(_) => true,
-            SyslogAddress::Tls { ca, own, .. } => ca.is_some() || own.is_some(),
-            SyslogAddress::Local | SyslogAddress::Udp(_) | SyslogAddress::Tcp(_) => false,
+            LogAddress::Unix(_) => true,
+            LogAddress::Tls { ca, own, .. } => ca.is_some() || own.is_some(),
+            LogAddress::Local | LogAddress::Udp(_) | LogAddress::Tcp(_) => false,
         }
     }
 
@@ -74,11 +91,10 @@ impl Destination {
     pub fn is_on_the_network(&self) -> bool {
         match self {
             Self::Files | Self::Journald => false,
-            Self::Syslog(syslog) => !matches!(
-                syslog.address,
-                SyslogAddress::Local | SyslogAddress::Unix(_)
-            ),
-            Self::Otlp(_) => true,
+            Self::Syslog(syslog) => {
+                !matches!(syslog.address, LogAddress::Local | LogAddress::Unix(_))
+            }
+            Self::Gelf(_) | Self::Otlp(_) => true,
         }
     }
 }
@@ -87,16 +103,34 @@ impl Destination {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Syslog {
     /// The server's address.
-    pub address: SyslogAddress,
+    pub address: LogAddress,
     /// Syslog facility, 0 to 23.
     pub facility: u8,
     /// Message format.
     pub format: SyslogFormat,
 }
 
-/// Where a syslog server listens.
+/// Settings of the GELF driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SyslogAddress {
+pub struct Gelf {
+    /// The server's address, for UDP or TCP.
+    pub address: LogAddress,
+    /// The compression of datagrams, with its level from 0 to 9.
+    pub compression: Option<(Compression, u32)>,
+}
+
+/// The format of compressed messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compression {
+    /// RFC 1952
+    Gzip,
+    /// RFC 1950
+    Zlib,
+}
+
+/// Where a log server listens.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LogAddress {
     /// The node's default syslog socket.
     Local,
     /// Path of a stream or datagram socket on the node.
@@ -142,9 +176,7 @@ pub struct Otlp {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
     /// The driver is unknown.
-    #[error(
-        "log driver {0:?} is not available: use json-file, local, none, journald, syslog or otlp; `swarm service logs` works across all nodes with each of these drivers"
-    )]
+    #[error("log driver {:?} is not available: {}", .0, way_out(.0))]
     Driver(String),
     /// The driver has no such option.
     #[error(
@@ -169,17 +201,37 @@ pub enum LogError {
     },
 }
 
+/// Says how to reach the destination of a driver that is not available.
+#[must_use]
+pub fn way_out(driver: &str) -> &'static str {
+    match driver {
+        "fluentd" => {
+            "use the driver syslog or otlp, with the input of that protocol in Fluentd or Fluent Bit"
+        }
+        "awslogs" | "gcplogs" | "logentries" | "splunk" => {
+            "use the driver otlp, with an OpenTelemetry Collector that exports to this service"
+        }
+        _ if driver.contains("loki") => {
+            "use the driver otlp, with the option otlp-endpoint=http://LOKI:3100/otlp"
+        }
+        _ => {
+            "use json-file, local, none, journald, syslog, gelf or otlp; an OpenTelemetry Collector behind otlp reaches most other destinations"
+        }
+    }
+}
+
 /// Lists a driver's options for an error message, such as "are max-size and max-file".
 fn known(driver: &str) -> String {
     let own: &[&str] = match driver {
         "none" => return "is none".to_owned(),
         "journald" => &["tag", "labels", "env"],
         "syslog" => &["tag"],
-        "otlp" => &["tag", "labels", "env"],
+        "gelf" | "otlp" => &["tag", "labels", "env"],
         _ => FILE_OPTIONS,
     };
     let more: &[&str] = match driver {
         "syslog" => SYSLOG_OPTIONS,
+        "gelf" => GELF_OPTIONS,
         "otlp" => OTLP_OPTIONS,
         _ => &[],
     };
@@ -243,6 +295,7 @@ impl LogDriver {
         Ok(match driver {
             "journald" => Destination::Journald,
             "syslog" => Destination::Syslog(self.syslog()?),
+            "gelf" => Destination::Gelf(self.gelf()?),
             "otlp" => Destination::Otlp(self.otlp()?),
             _ => Destination::Files,
         })
@@ -268,14 +321,14 @@ impl LogDriver {
         let given = self.option("syslog-address");
         let wrong = || self.invalid("syslog-address", ADDRESS);
         let address = match given.map(|address| address.split_once("://").ok_or_else(wrong)) {
-            None => SyslogAddress::Local,
+            None => LogAddress::Local,
             Some(parts) => match parts? {
                 ("unix" | "unixgram", path) if path.starts_with('/') => {
-                    SyslogAddress::Unix(path.to_owned())
+                    LogAddress::Unix(path.to_owned())
                 }
-                ("udp", at) => SyslogAddress::Udp(host_port(at, 514).ok_or_else(wrong)?),
-                ("tcp", at) => SyslogAddress::Tcp(host_port(at, 514).ok_or_else(wrong)?),
-                ("tcp+tls", at) => SyslogAddress::Tls {
+                ("udp", at) => LogAddress::Udp(host_port(at, 514).ok_or_else(wrong)?),
+                ("tcp", at) => LogAddress::Tcp(host_port(at, 514).ok_or_else(wrong)?),
+                ("tcp+tls", at) => LogAddress::Tls {
                     address: host_port(at, 6514).ok_or_else(wrong)?,
                     ca: self.option("syslog-tls-ca-cert").map(str::to_owned),
                     own: match (
@@ -322,6 +375,34 @@ impl LogDriver {
             address,
             facility,
             format,
+        })
+    }
+
+    fn gelf(&self) -> Result<Gelf, LogError> {
+        let given = self.option("gelf-address").unwrap_or_default();
+        let address = match given.split_once("://") {
+            Some(("udp", at)) => host_port(at, 12201).map(LogAddress::Udp),
+            Some(("tcp", at)) => host_port(at, 12201).map(LogAddress::Tcp),
+            _ => None,
+        };
+        let must = "as in udp://host:12201 or tcp://host:12201";
+        let address = address.ok_or_else(|| self.invalid("gelf-address", must))?;
+        let format = match self.option("gelf-compression-type") {
+            None | Some("gzip") => Some(Compression::Gzip),
+            Some("zlib") => Some(Compression::Zlib),
+            Some("none") => None,
+            Some(_) => return Err(self.invalid("gelf-compression-type", "gzip, zlib or none")),
+        };
+        let level = match self.option("gelf-compression-level").unwrap_or("1") {
+            "-1" => Some(6),
+            level => level.parse().ok().filter(|level| *level <= 9),
+        };
+        let level = level.ok_or_else(|| self.invalid("gelf-compression-level", "from -1 to 9"))?;
+        // Over TCP, a null byte ends each message.
+        let format = format.filter(|_| matches!(address, LogAddress::Udp(_)));
+        Ok(Gelf {
+            address,
+            compression: format.map(|format| (format, level)),
         })
     }
 
@@ -392,6 +473,7 @@ fn check(driver: &str, option: &str, value: &str) -> Result<(), LogError> {
         || matches!(driver, "json-file" | "local") && FILE_OPTIONS.contains(&option)
         || is_sent && CACHE_OPTIONS.contains(&option)
         || driver == "syslog" && SYSLOG_OPTIONS.contains(&option)
+        || driver == "gelf" && (GELF_OPTIONS.contains(&option) || GELF_NO_EFFECT.contains(&option))
         || driver == "otlp" && OTLP_OPTIONS.contains(&option);
     if !is_known {
         return Err(LogError::Option {
@@ -440,18 +522,18 @@ mod tests {
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err(error.to_string()),
         };
-        assert_eq!(syslog(""), Ok(SyslogAddress::Local));
+        assert_eq!(syslog(""), Ok(LogAddress::Local));
         assert_eq!(
             syslog("udp://10.0.0.1"),
-            Ok(SyslogAddress::Udp("10.0.0.1:514".into()))
+            Ok(LogAddress::Udp("10.0.0.1:514".into()))
         );
         assert_eq!(
             syslog("tcp://[::1]:601"),
-            Ok(SyslogAddress::Tcp("[::1]:601".into()))
+            Ok(LogAddress::Tcp("[::1]:601".into()))
         );
         assert_eq!(
             syslog("unixgram:///dev/log"),
-            Ok(SyslogAddress::Unix("/dev/log".into()))
+            Ok(LogAddress::Unix("/dev/log".into()))
         );
         for wrong in [
             "10.0.0.1",
@@ -483,12 +565,11 @@ mod tests {
     #[test]
     fn errors_name_invalid_drivers_options_and_values() {
         for (name, option, value, says) in [
-            (
-                "fluentd",
-                "",
-                "",
-                "use json-file, local, none, journald, syslog or otlp",
-            ),
+            ("fluentd", "", "", "use the driver syslog or otlp"),
+            ("grafana/loki:latest", "", "", "LOKI:3100/otlp"),
+            ("other", "", "", "journald, syslog, gelf or otlp"),
+            ("gelf", "", "", "udp://host:12201"),
+            ("gelf", "gelf-address", "tls://a:1", "udp://host:12201"),
             (
                 "none",
                 "max-size",

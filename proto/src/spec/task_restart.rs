@@ -10,6 +10,8 @@ use crate::v1::{RestartCondition, RestartPolicy, Task, TaskState, TaskStatus};
 pub const HOST_RESTARTED: &str = "host-restarted";
 /// Reason code of a task whose container has disappeared, as it can in a power cut.
 pub const CONTAINER_LOST: &str = "container-lost";
+/// Reason code of a task whose container a user has restarted. It is replaced whatever its policy.
+pub const RESTART_REQUESTED: &str = "restart-requested";
 /// Reason code of a task whose program did not exit on its stop signal.
 pub const KILLED_AFTER_GRACE: &str = "killed-after-grace";
 

@@ -5,7 +5,7 @@
 
 use crate::v1::{
     ClaimedSlot, Cluster, ClusterVolume, EarlierEpoch, HistoryPoint, SlotClaim, VolumeAncestor,
-    VolumeAncestry, VolumeBinding,
+    VolumeAncestry, VolumeBinding, VolumeScope,
 };
 
 /// Maximum number of earlier epochs that a cluster remembers.
@@ -40,6 +40,12 @@ impl Cluster {
     #[must_use]
     pub fn has_seen(&self, point: &HistoryPoint) -> bool {
         self.point(u64::MAX).has_seen(point)
+    }
+
+    /// Whether what was written at the log index `version` has come with a restored backup.
+    #[must_use]
+    pub fn was_restored(&self, version: u64) -> bool {
+        version < self.restored_in
     }
 
     /// Returns the last point at which the volume's bindings are known to have been current. Until
@@ -108,6 +114,26 @@ impl ClusterVolume {
                 first_serial: 0,
             }
         })
+    }
+
+    /// Whether this volume has no slots, while those that it or its origin had use `used` now.
+    #[must_use]
+    pub fn has_diverged_from(&self, used: &Self) -> bool {
+        let (Some(old), Some(new)) = (&self.details, &used.details) else {
+            return false;
+        };
+        // Moving and reviving a volume keep its time of creation.
+        let ancestry = used.ancestry();
+        let is_related = ancestry.includes(&self.id, 0)
+            || (old.last_used_at.is_some()
+                && (self.ancestry().ancestors.iter())
+                    .any(|it| ancestry.includes(&it.volume_id, 0)))
+            || (self.former_slots.iter()).any(|slot| used.binding(slot).is_some())
+            || (old.created_at.is_some() && old.created_at == new.created_at);
+        is_related
+            && self.bindings.is_empty()
+            && used.bindings.iter().any(|binding| !binding.disputed)
+            && self.scope() == VolumeScope::Local
     }
 
     /// Returns the slot's binding to this volume, if it has one.

@@ -38,6 +38,13 @@ pub enum Source {
         /// Its rank by date, higher for later ones. Only orders backups without a serial number.
         date: i64,
     },
+    /// In a copy that a move has left on a Ready node.
+    Superseded {
+        /// It is newer than the volume's backups up to this number, and older than the others.
+        serial: u64,
+        /// As for a backup.
+        date: i64,
+    },
 }
 
 /// Whether an admin has chosen a volume for a slot.
@@ -57,7 +64,7 @@ pub enum Choice {
 pub enum Verdict {
     /// Nothing shows that the slot had a volume.
     Unused,
-    /// The available copy or the backup with the newest data.
+    /// The copy or the backup with the newest data.
     Use(usize),
     /// The volume with the newest data is lost, and has no backup.
     Lost(usize),
@@ -195,8 +202,8 @@ fn standing(all: &[Evidence], among: &[usize]) -> Vec<usize> {
     (found.filter(|at| all[*at].has_slot && !is_superseded(&all[*at]))).collect()
 }
 
-/// Returns the evidence with the newest data of a volume: its available copy, its last backup, or
-/// the backup that it was restored from.
+/// Returns the evidence with the newest data of a volume: its available copy, its last backup or
+/// superseded copy, or the backup that it was restored from.
 ///
 /// # Errors
 /// If there is no data, returns the first evidence of the volume.
@@ -222,21 +229,20 @@ pub fn data_of(all: &[Evidence], volume_id: &str) -> Result<usize, usize> {
     found.ok_or_else(|| own().next().map_or(0, |(at, _)| at))
 }
 
-/// Returns the last of the volume's backups whose serial number `fits`.
+/// Returns the last of the volume's backups and superseded copies whose serial number `fits`.
 fn last_backup(all: &[Evidence], volume_id: &str, fits: impl Fn(u64) -> bool) -> Option<usize> {
-    let backups = all
-        .iter()
-        .enumerate()
-        .filter_map(|(at, it)| match it.source {
-            Source::Backup { serial, date } if it.volume_id == volume_id && fits(serial) => {
-                Some((serial, date, at))
-            }
-            _ => None,
-        });
-    let (numbered, unnumbered): (Vec<_>, Vec<_>) = backups.partition(|(serial, ..)| *serial > 0);
+    let own = (all.iter().enumerate()).filter(|(_, it)| it.volume_id == volume_id);
+    let ranked = own.filter_map(|(at, it)| match it.source {
+        Source::Backup { serial, date } => Some((serial, false, date, at)),
+        Source::Superseded { serial, date } => Some((serial, true, date, at)),
+        Source::Lost | Source::Available => None,
+    });
+    let (numbered, unnumbered): (Vec<_>, Vec<_>) = ranked
+        .filter(|(serial, ..)| fits(*serial))
+        .partition(|(serial, is_copy, ..)| *serial > 0 || *is_copy);
     // A node may have been rolled back to a release without serial numbers.
     let last = [unnumbered, numbered].map(|some| some.into_iter().max());
-    let last = last.into_iter().flatten().max_by_key(|(_, date, _)| *date);
+    let last = last.into_iter().flatten().max_by_key(|(.., date, _)| *date);
     last.map(|(.., at)| at)
 }
 

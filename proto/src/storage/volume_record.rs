@@ -21,6 +21,9 @@ pub const EMPTY_COPY: &str = "empty-volume-copy";
 /// Reason code of a task whose mount has other options than the existing volume.
 pub const OPTIONS_DIFFER: &str = "volume-options-differ";
 
+/// The reservation of a copy that may hold the only record of a write, and that no service uses.
+pub const RECOVERY: &str = "recovery";
+
 /// Network and cluster file systems, whose data other hosts reach too.
 const NETWORK_FILE_SYSTEMS: [&str; 8] = [
     "nfs",
@@ -179,6 +182,7 @@ impl Volume {
                 }),
             }),
             claim: self.claim.clone(),
+            serial: (self.role() == VolumeRole::Superseded).then_some(self.serial),
         }
     }
 }

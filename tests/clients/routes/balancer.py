@@ -40,13 +40,15 @@ PORTS = {name: 8001 + index for index, name in enumerate(SET_UPS)}
 CONFIG = """global
  stats socket unix@stats.sock
  maxconn 100
+ max-spread-checks 200ms
 defaults
  mode http
  timeout connect 20s
  timeout client 20s
  timeout server 20s
  timeout check 20s
- default-server inter 200ms rise 1
+ # "inter" also limits the connection and the TLS handshake of a check.
+ default-server inter 10s fastinter 200ms downinter 200ms rise 1
 """ + "".join(f"listen {name}\n {text.format(port=PORTS[name])}\n" for name, text in SET_UPS.items())
 FORGED = ["-H", "X-Forwarded-For: 192.0.2.6"]
 

@@ -28,5 +28,7 @@ class Handler(BaseHTTPRequestHandler):
             headers = {name.lower(): ", ".join(self.headers.get_all(name)) for name in self.headers}
             self.reply(200, {"Content-Type": "text/plain"}, json.dumps({"target": target, **headers}))
 
+    do_OPTIONS = do_GET
+
 
 ThreadingHTTPServer(("", 8000), Handler).serve_forever()

@@ -26,6 +26,7 @@ pub mod report;
 mod runc;
 mod services;
 mod streams;
+mod takeover;
 mod updates;
 mod volumes;
 mod wireguard_go;
@@ -60,7 +61,7 @@ pub struct Bench {
     pub database_megabytes: u64,
     /// Whether to also measure Docker Swarm, if it is installed.
     pub with_docker: bool,
-    /// The directory with the programs of another build, which `updates` also measures.
+    /// The directory with the programs of another build, which `updates` and `takeover` also measure.
     pub against: Option<PathBuf>,
 }
 
@@ -86,6 +87,11 @@ pub const PARTS: &[Part] = &[
         name: "updates",
         about: "rolling updates with and without a route, against another build with --against",
         run: updates::run,
+    },
+    Part {
+        name: "takeover",
+        about: "a worker dies under a connection pool, against another build with --against",
+        run: takeover::run,
     },
     Part {
         name: "engines",

@@ -12,6 +12,7 @@ pub mod kernel;
 pub mod normalizer;
 pub mod shell_script;
 pub mod tally;
+pub mod task_calls;
 pub mod updates;
 
 use std::collections::{BTreeMap, VecDeque};

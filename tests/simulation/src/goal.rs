@@ -41,7 +41,7 @@ pub fn missing(state: &State, machines: &[Arc<Machine>]) -> Option<String> {
     }
     for service in state.services() {
         if let Some(reason) = service_missing(state, service, machines.len()) {
-            return Some(reason);
+            return Some(format!("{reason}; its tasks: {}", tasks_of(state, service)));
         }
     }
     if let Some(task) = live(state.tasks()).find(|task| state.service(&task.service_id).is_none()) {
@@ -53,6 +53,36 @@ pub fn missing(state: &State, machines: &[Arc<Machine>]) -> Option<String> {
     ledger::unsettled(state)
         .or_else(|| images::ledger::unsettled(state))
         .or_else(|| certificates::ledger::unsettled(state))
+}
+
+/// Returns the number of live tasks that a rolling update has yet to replace.
+pub fn outdated_tasks(state: &State) -> usize {
+    let is_outdated = |task: &&Arc<Task>| {
+        let service = state.service(&task.service_id);
+        let spec = service.and_then(|service| service.spec.as_ref());
+        spec.is_some_and(|spec| of_older_spec(task, spec))
+    };
+    live(state.tasks()).filter(is_outdated).count()
+}
+
+/// Lists a service's tasks on one line, to explain why it has not converged.
+fn tasks_of(state: &State, service: &Service) -> String {
+    let describe = |task: &Arc<Task>| {
+        let created = task.meta.as_ref().and_then(|meta| meta.created_at);
+        format!(
+            "[{} slot {} on {:?} version {} {:?}/{:?} created {} ran {} {:?}]",
+            task.id,
+            task.slot,
+            state.node(&task.node_id).map_or("", |node| node.hostname()),
+            task.spec_version.unwrap_or_default().index,
+            task.state(),
+            task.desired_state(),
+            created.unwrap_or_default(),
+            task.running_since.unwrap_or_default(),
+            task.status.as_ref().map_or("", |status| &status.err),
+        )
+    };
+    state.tasks_of_service(&service.id).map(describe).collect()
 }
 
 fn service_missing(state: &State, service: &Service, nodes: usize) -> Option<String> {

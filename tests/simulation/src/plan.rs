@@ -65,6 +65,7 @@ pub fn make(sim: &mut Sim, seed: u64, size: Size) {
         rng,
         healing: false,
         heal_until: 0,
+        fewest_outdated: usize::MAX,
         next: FinalCheck::Updates,
         node_to_remove: None,
         fault_duration: size.fault_duration,

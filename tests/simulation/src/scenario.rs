@@ -60,6 +60,8 @@ pub(crate) struct Scenario {
     pub(crate) rng: Rng,
     pub(crate) healing: bool,
     pub(crate) heal_until: u64,
+    /// The lowest number of outdated tasks that the current convergence check has seen.
+    pub(crate) fewest_outdated: usize,
     pub(crate) next: FinalCheck,
     /// The running node that the administrator client should remove.
     pub(crate) node_to_remove: Option<String>,

@@ -7,6 +7,7 @@
 mod advice;
 mod application;
 mod changes;
+mod containers;
 #[cfg(test)]
 mod coverage;
 mod disasters;
@@ -16,6 +17,7 @@ mod ledger;
 mod moves;
 mod plan;
 mod reduce;
+mod silence;
 mod status_check;
 mod verdict;
 mod violation;
@@ -88,11 +90,8 @@ pub struct Summary {
 }
 
 impl Summary {
-    fn first_unknown(&self) -> Option<Rule> {
-        self.violations
-            .iter()
-            .map(|it| it.1.rule)
-            .find(|it| !it.is_known())
+    fn first_broken(&self) -> Option<Rule> {
+        self.violations.first().map(|it| it.1.rule)
     }
 }
 
@@ -132,13 +131,13 @@ pub fn run(options: &Options) -> Result<Summary> {
         None => plan::draw(&options.selection, options.nodes(), options.steps)?,
     };
     let summary = attempt(options, &steps)?;
-    let Some(rule) = summary.first_unknown() else {
+    let Some(rule) = summary.first_broken() else {
         return Ok(summary);
     };
     let script = match options.keep_going {
         true => summary.done.clone(),
         false => reduce::shortest(summary.done.clone(), |steps| {
-            attempt(options, steps).is_ok_and(|it| it.first_unknown() == Some(rule))
+            attempt(options, steps).is_ok_and(|it| it.first_broken() == Some(rule))
         }),
     };
     let script = Vec::from_iter(script.iter().map(Step::to_string)).join(" ");
@@ -169,7 +168,7 @@ fn attempt(options: &Options, steps: &[Step]) -> Result<Summary> {
         eprintln!("{number:5} {:5.1?} {step}", begin.elapsed());
         summary.done.push(*step);
         let transcript = world.take_transcript();
-        if violations.iter().any(|it| !it.rule.is_known()) {
+        if !violations.is_empty() {
             eprintln!("{transcript}\n{}", world.diagnosis());
         }
         violations.iter().for_each(|it| eprintln!("{it}"));
@@ -177,7 +176,7 @@ fn attempt(options: &Options, steps: &[Step]) -> Result<Summary> {
         summary
             .violations
             .extend(violations.into_iter().map(|it| (number, it)));
-        if is_stuck || (!options.keep_going && summary.first_unknown().is_some()) {
+        if is_stuck || (!options.keep_going && summary.first_broken().is_some()) {
             break;
         }
     }

@@ -6,24 +6,24 @@ use swarm_tests::cluster::{Cluster, busybox};
 use crate::support::Commands as _;
 
 /// Creates a service with one task, which mounts the volume of the service's name.
-fn create(cluster: &Cluster, name: &str, flags: &str) -> Result<()> {
+pub(crate) fn create(cluster: &Cluster, name: &str, flags: &str) -> Result<()> {
     let image = busybox();
     let line = format!("{flags} --mount src={name},dst=/data --init {image} sleep 1000000");
     cluster.create_service("h1", name, 1, &line).map(drop)
 }
 
 /// Runs a script in the service's task. Returns its node and the output.
-fn in_task(cluster: &Cluster, name: &str, script: &str) -> Result<(String, String)> {
+pub(crate) fn in_task(cluster: &Cluster, name: &str, script: &str) -> Result<(String, String)> {
     let task = cluster.wait_running("h1", name, 1)?.remove(0);
     let output = cluster.sh(&task.node, &task.name, script)?;
     Ok((task.node, output))
 }
 
-fn add_row(cluster: &Cluster, name: &str, row: &str) -> Result<()> {
+pub(crate) fn add_row(cluster: &Cluster, name: &str, row: &str) -> Result<()> {
     in_task(cluster, name, &format!("echo {row} >>/data/rows; sync")).map(drop)
 }
 
-fn ensure_rows(cluster: &Cluster, name: &str, host: &str, expected: &str) -> Result<()> {
+pub(crate) fn ensure_rows(cluster: &Cluster, name: &str, host: &str, expected: &str) -> Result<()> {
     let (node, rows) = in_task(cluster, name, "cat /data/rows | xargs")?;
     ensure!(
         node == host && rows.trim() == expected,

@@ -12,7 +12,7 @@ use crate::support::{Commands as _, quote};
 fn logs_of_ended_tasks_are_kept_until_their_service_is_removed() -> Result<()> {
     let mut cluster = Cluster::up(1, 1)?;
     let busybox = busybox();
-    // The container's hostname is a prefix of the task ID.
+    // The container's hostname is a prefix of its ID.
     let script = "hostname; echo why it crashed >&2; exit 1";
     let create = ["service", "create", "--detach", "--name", "bad"];
     let crashing = ["--restart-delay", "100ms", &busybox, "sh", "-c", script];
@@ -39,7 +39,7 @@ fn logs_of_ended_tasks_are_kept_until_their_service_is_removed() -> Result<()> {
             String::from_utf8_lossy(&log.stderr),
         );
         ensure!(
-            out.trim() == &task[..12] && err == "why it crashed\n",
+            out.trim() == &swarm_proto::id::docker_id(task)[..12] && err == "why it crashed\n",
             "{task}: {out}{err}"
         );
     }

@@ -39,6 +39,7 @@ fn a_task_that_was_not_replaced_outlives_the_outage_of_its_node() -> Result<()> 
 
     cluster.cut("h1", "h2")?;
     cluster.wait_script("h1", "docker ps | grep unbound")?;
+    cluster.wait_output("h1", "service ps -f desired-state=shutdown unbound", "h2")?;
     cluster.wait_output("h1", "service ps stored", "its node is down")?;
     cluster.heal()?;
     cluster.wait_script("h2", "[ -z \"$(docker ps -qf name=unbound)\" ]")?;

@@ -13,7 +13,7 @@ use crate::support::Commands as _;
 
 const SWITCH: &str = "172.30.99.254";
 
-/// Starts a registry with tokens on the switch. Its self-signed certificate is in h1's `certs.d`.
+/// Starts a registry with tokens on the switch. Its self-signed certificate is in each host's `certs.d`.
 fn public_registry(cluster: &Cluster) -> Result<Registry> {
     let netns = cluster.switch_netns()?;
     let bind = std::thread::spawn(move || -> Result<TcpListener> {
@@ -24,9 +24,11 @@ fn public_registry(cluster: &Cluster) -> Result<Registry> {
     let registry = Registry::serve(bind.join().unwrap()?, Some(Tls::new(&server, None)));
     registry.lock().tokens = true;
     registry.lock().login = Some("ann:secret".into());
-    let dir = host_dir("h1").join("etc/certs.d").join(&registry.address);
-    fs::create_dir_all(&dir)?;
-    fs::write(dir.join("ca.crt"), server.certificate)?;
+    for host in cluster.hosts() {
+        let dir = host_dir(&host).join("etc/certs.d").join(&registry.address);
+        fs::create_dir_all(&dir)?;
+        fs::write(dir.join("ca.crt"), &server.certificate)?;
+    }
     Ok(registry)
 }
 
@@ -148,4 +150,71 @@ fn twelve_replicas_make_one_pull() -> Result<()> {
         "{found}"
     );
     Ok(())
+}
+
+#[test]
+fn a_failover_needs_neither_the_registry_nor_an_expired_login() -> Result<()> {
+    let mut cluster = Cluster::up(4, 1)?;
+    let registry = public_registry(&cluster)?;
+    let (source, address) = (busybox(), &registry.address);
+    let create = "swarm service create --with-registry-auth --update-monitor 1ms --constraint node.hostname==h4";
+    cluster.script("h1", &format!(
+        "export DOCKER_CONFIG=$(mktemp -d); trap 'rm -r $DOCKER_CONFIG' EXIT
+        echo secret | swarm login -u ann --password-stdin {address}
+        docker pull {source}; docker tag {source} {address}/api:1; docker push {address}/api:1; docker rmi {source} {address}/api:1
+        {create} --name api {address}/api:1 sleep 9999
+        {create} --name eager --pull always {address}/api:1 sleep 9999
+        for it in api eager; do swarm service update --constraint-rm node.hostname==h4 $it; done"
+    ))?;
+    registry.lock().login = Some("ann:rotated".into());
+    cluster.wait_output("h1", "whatif --down h4", "api.1 would move from h4")?;
+    cluster.wait_output(
+        "h1",
+        "whatif --down h4",
+        "eager.1 could not be scheduled: it can start only if",
+    )?;
+    cluster.wait_output(
+        "h1",
+        "status",
+        "service eager: its tasks could not start on another node",
+    )?;
+    ensure!(!cluster.cli("h1", "image ls")?.contains("api"));
+    cluster.cli("h1", "service rm eager")?;
+    cluster.power_off("h4")?;
+    // Some of these start on nodes that have no copy.
+    cluster.script("h1", "timeout 60 swarm service scale api=3")?;
+    cluster.wait_running("h1", "api", 3).map(drop)
+}
+
+#[test]
+fn an_update_outlasts_a_restart_of_the_registry() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    let (host, port) = swarm_lab::REGISTRY.split_once(':').unwrap_or_default();
+    let flags = "--update-monitor 1ms --constraint node.hostname==h2";
+    cluster.create_service("h1", "app", 1, &format!("{flags} {} sleep 9999", busybox()))?;
+    cluster.script(
+        "h2",
+        &format!(
+        "nft 'add table ip away; add chain ip away out {{ type filter hook output priority 0; }}
+        add rule ip away out ip daddr {host} tcp dport {port} reject with tcp reset'"
+    ),
+    )?;
+    cluster.cli(
+        "h1",
+        &format!("service update -d --image {host}:{port}/redis app"),
+    )?;
+    swarm_lab::wait_until(
+        swarm_tests::cluster::WAIT_TIMEOUT,
+        "the pull has failed once",
+        || {
+            Ok(cluster
+                .log("h2")?
+                .contains("a registry request failed; retrying")
+                .then_some(()))
+        },
+    )?;
+    cluster.script("h2", "nft delete table ip away")?;
+    cluster
+        .wait_output("h1", "service inspect app", "update completed")
+        .map(drop)
 }

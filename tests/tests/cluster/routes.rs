@@ -65,3 +65,8 @@ fn an_admin_path_is_protected_in_chromium_and_in_every_spelling() -> Result<()> 
 fn keepalived_moves_the_address_to_a_node_that_serves() -> Result<()> {
     run(3, "floating_address.py")
 }
+
+#[test]
+fn oauth2_proxy_returns_a_visitor_to_the_site_after_the_login() -> Result<()> {
+    run(2, "single_sign_on.py")
+}

@@ -136,6 +136,10 @@ impl Containers {
     pub async fn attach(&self, reference: &str, stdin: bool) -> Result<ExecSession> {
         let view = self.find(reference)?;
         match view.phase() {
+            ContainerPhase::Exited if view.task.is_some() => {
+                let text = format!("container {} is not running", view.docker_id);
+                return Err(ContainerError::conflict(text));
+            }
             ContainerPhase::Paused => {
                 let text =
                     format!("container {reference} is paused, unpause the container before attach");
@@ -215,7 +219,7 @@ impl Containers {
     /// # Errors
     /// Fails if the container does not exist.
     pub async fn changes(&self, reference: &str) -> Result<Vec<Change>> {
-        let owner = self.find(reference)?.owner;
+        let owner = self.with_files(reference)?.owner;
         self.0.runtime.changes(&owner).await.map_err(runtime_error)
     }
 
@@ -224,8 +228,11 @@ impl Containers {
     /// # Errors
     /// Fails if the container does not exist.
     pub async fn sizes(&self, reference: &str) -> Result<(u64, u64)> {
-        let owner = self.find(reference)?.owner;
-        self.0.runtime.sizes(&owner).await.map_err(runtime_error)
+        let view = self.find(reference)?;
+        match self.0.runtime.sizes(&view.owner).await {
+            Err(RuntimeError::NotFound(_)) if view.task.is_some() => Ok((0, 0)),
+            sizes => sizes.map_err(runtime_error),
+        }
     }
 
     /// Returns the metadata of a path in a container.
@@ -233,7 +240,7 @@ impl Containers {
     /// # Errors
     /// Fails if the container or the path does not exist.
     pub async fn stat(&self, reference: &str, path: &str) -> Result<PathStat> {
-        let view = self.find(reference)?;
+        let view = self.with_files(reference)?;
         let _lease = self.lease_volumes(&view, false).await?;
         let found = self.0.runtime.stat(&view.owner, path).await;
         if matches!(found, Err(RuntimeError::NoSuchPath(_))) {
@@ -251,7 +258,7 @@ impl Containers {
         reference: &str,
         path: &str,
     ) -> Result<(PathStat, ByteStream)> {
-        let view = self.find(reference)?;
+        let view = self.with_files(reference)?;
         let lease = self.lease_volumes(&view, false).await?;
         let archive = self.0.runtime.read_archive(&view.owner, path).await;
         if matches!(archive, Err(RuntimeError::NoSuchPath(_))) {
@@ -278,7 +285,7 @@ impl Containers {
         options: UnpackOptions,
         archive: ByteStream,
     ) -> Result<()> {
-        let view = self.find(reference)?;
+        let view = self.with_files(reference)?;
         let _lease = self.lease_volumes(&view, true).await?;
         let written = self
             .0
@@ -359,7 +366,7 @@ impl Containers {
     /// # Errors
     /// Fails if the container does not exist.
     pub async fn export(&self, reference: &str) -> Result<ByteStream> {
-        let view = self.find(reference)?;
+        let view = self.with_files(reference)?;
         let archive = self
             .0
             .runtime

@@ -127,6 +127,18 @@ impl Containers {
         self.0.volumes.revive(name).await
     }
 
+    /// Removes the volumes that a rehearsal has created.
+    ///
+    /// # Errors
+    /// Returns the first error. The other volumes are still removed.
+    pub async fn remove_rehearsed_volumes(&self) -> Result<()> {
+        let mut result = Ok(());
+        for view in self.volumes().iter().filter(|it| it.volume.rehearsal) {
+            result = result.and(self.remove_volume(&view.volume.name, false).await);
+        }
+        result
+    }
+
     /// Releases the volumes of a task whose container was removed while no agent was running.
     pub async fn release_volumes(&self, owner: &swarm_sys::owner::Owner) {
         volume_removal::release(&self.0, &owner.as_str().into()).await;

@@ -6,12 +6,15 @@ use swarm_proto::id::docker_id;
 use swarm_proto::names::task_name;
 use swarm_proto::v1::{
     Container, ContainerEndpoint, ContainerNetworking, ContainerPhase, ContainerProgress,
-    MountType, PublishMode, PublishedBinding, Task, TaskState, TaskStatus,
+    MountType, PublishMode, PublishedBinding, Task, TaskSpec, TaskState, TaskStatus,
 };
 
 use super::expanded::EnvTemplate;
 use super::spec::{image_volume_mount, labels, volume_name};
 use crate::view::ContainerView;
+
+/// Maximum size in bytes of the environment that is kept for an ended task.
+const KEPT_ENV_MAX: usize = 64 << 10;
 
 /// A snapshot of a task.
 #[derive(Clone, Debug)]
@@ -26,8 +29,76 @@ pub struct TaskView {
     pub status: TaskStatus,
     /// Whether its container's main process is running.
     pub running: bool,
-    /// When the node last restarted its container.
-    pub restarted_at: Option<prost_types::Timestamp>,
+    /// When its container last started, if the node knows.
+    pub started_at: Option<prost_types::Timestamp>,
+    /// `None` if no loop runs the task.
+    pub replace: Option<Arc<dyn Replace>>,
+}
+
+/// Replaces a task with another in its slot.
+#[async_trait::async_trait]
+pub trait Replace: Send + Sync {
+    /// Begins to drain and stop the task.
+    fn stop(&self);
+
+    /// Waits until the successor of the stopped task serves.
+    async fn await_successor(&self, stopped: &Task) -> Result<(), tonic::Status>;
+}
+
+impl std::fmt::Debug for dyn Replace {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Replace")
+    }
+}
+
+impl TaskView {
+    /// Returns the view of a task that the agent no longer has.
+    #[must_use]
+    pub fn ended(task: Task) -> Self {
+        Self {
+            status: task.status.clone().unwrap_or_default(),
+            task: Arc::new(task),
+            env_template: None,
+            image_volumes: Vec::new(),
+            running: false,
+            started_at: None,
+            replace: None,
+        }
+    }
+
+    /// Returns what is kept to show the task's container after its removal. Returns `None` if the
+    /// container has never started, or the task does not stay in the history.
+    #[must_use]
+    pub fn remains(&self) -> Option<Task> {
+        let has_run = phase(self) == Some(ContainerPhase::Exited);
+        if !has_run || self.task.desired_state() == TaskState::Remove {
+            return None;
+        }
+        let mut spec = TaskSpec::clone(self.task.spec.as_deref()?);
+        (spec.networks, spec.pre_start) = Default::default();
+        let container = spec.container.as_mut()?;
+        (container.secrets, container.configs, container.mounts) = Default::default();
+        container.pull_auth = None;
+        if let Some(template) = &self.env_template {
+            container.env = template.expand().unwrap_or_default();
+        }
+        if container.env.iter().map(String::len).sum::<usize>() > KEPT_ENV_MAX {
+            container.env = Vec::new();
+        }
+        let mut task = Task {
+            spec: Some(spec.into()),
+            status: Some(TaskStatus {
+                ports: Vec::new(),
+                ..self.status.clone()
+            }),
+            running_since: self.started_at.or(self.task.running_since),
+            endpoint: None,
+            volume_claims: Vec::new(),
+            ..Task::clone(&self.task)
+        };
+        task.networks.iter_mut().for_each(|it| it.addresses.clear());
+        Some(task)
+    }
 }
 
 /// Returns the phase of the task's container, or `None` if it has no container.
@@ -85,7 +156,7 @@ pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
         exit_code: status.map_or(0, |status| status.exit_code),
         oom_killed: oom_kills(view) > 0,
         // The status timestamp changes when the agent restarts, so prefer `running_since`.
-        started_at: view.restarted_at.or(task.running_since).or(at),
+        started_at: view.started_at.or(task.running_since).or(at),
         restarts: view.status.local_restarts(),
         ..ContainerProgress::default()
     };
@@ -199,7 +270,8 @@ mod tests {
                 image_volumes: Vec::new(),
                 status,
                 running: true,
-                restarted_at: at(5).filter(|_| restarts > 0),
+                started_at: at(5).filter(|_| restarts > 0),
+                replace: None,
             });
             let progress = view.unwrap().container.progress.clone().unwrap();
             assert_eq!(
@@ -226,7 +298,8 @@ mod tests {
             image_volumes: Vec::new(),
             status: TaskStatus::default(),
             running: true,
-            restarted_at: None,
+            started_at: None,
+            replace: None,
         });
         let view = view.unwrap();
         assert_eq!(view.container.spec.as_ref().unwrap().env, env);

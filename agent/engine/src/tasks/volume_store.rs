@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use swarm_proto::ContainerId;
+use swarm_proto::rehearsal;
 use swarm_proto::v1::{ContainerPhase, Mount, Task, TaskState, Volume};
 use swarm_runtime::RuntimeError;
 use swarm_sys::owner::Owner;
@@ -34,8 +35,12 @@ async fn find_or_create(
         anonymous: !is_named,
         ownership: (Volume::default().ownership_with(&[task])).filter(|_| is_named),
         created_for: task.id.clone(),
+        rehearsal: task.isolated,
         ..Volume::default()
     };
+    if task.isolated {
+        check_rehearsed(shared, &wanted)?;
+    }
     shared.volumes.set_aside(&wanted.name).await?;
     let (volume, new) = shared.volumes.ensure(wanted).await?;
     if !new {
@@ -46,6 +51,19 @@ async fn find_or_create(
     match volume.created_for == task.id {
         true => Ok(volume),
         false => shared.volumes.set_created_for(&volume.name, &task.id).await,
+    }
+}
+
+/// Checks that a rehearsal's task would mount none of the host's own data.
+fn check_rehearsed(shared: &Shared, wanted: &Volume) -> Result<(), ContainerError> {
+    let existing = shared.volumes.get(&wanted.name);
+    let volume = existing.as_ref().unwrap_or(wanted);
+    match volume.rehearsal && !rehearsal::is_external(&volume.driver, &volume.options) {
+        true => Ok(()),
+        false => Err(ContainerError::invalid(format!(
+            "cannot mount volume {}: a rehearsal uses only the local volumes that it has restored or created",
+            wanted.name
+        ))),
     }
 }
 
@@ -129,6 +147,13 @@ impl TaskVolumes for Containers {
         };
         let actions = event_actions(before.and_then(known), now.and_then(known));
         let mut actions = actions.to_vec();
+        if let (Some(before), None) = (before, now) {
+            let logs = self.shared().registry.logs.as_ref();
+            if logs.is_some_and(|logs| logs.container(&before.task.id).is_some()) {
+                actions.retain(|action| *action != "destroy");
+            }
+            self.shared().task_released.notify_waiters();
+        }
         if before
             .zip(now)
             .is_some_and(|(before, now)| oom_kills(now) > oom_kills(before))

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use swarm_proto::v1::{Mount, Task, Volume};
+use swarm_proto::docker_paths;
+use swarm_proto::v1::{Mount, MountType, Task, Volume};
 use swarm_runtime::RuntimeError;
 use swarm_sys::owner::Owner;
 
@@ -92,11 +93,22 @@ impl TaskVolumes for NoVolumes {
     async fn release(&self, _: &Task) {}
 }
 
+/// Points a bind mount of Docker's volumes to this node's, unless Docker's directory exists. Blocks.
+pub fn redirect_docker_volumes(mount: &mut Mount, data_dir: &Path) {
+    if mount.r#type() == MountType::Bind
+        && let Ok(rest) = Path::new(&mount.source).strip_prefix(docker_paths::VOLUMES)
+        && !Path::new(docker_paths::VOLUMES).exists()
+    {
+        let source = PathBuf::from_iter(data_dir.join("volumes").iter().chain(rest));
+        mount.source = source.to_string_lossy().into_owned();
+    }
+}
+
 /// Creates a missing bind mount source as a directory, if the mount has `create_source` set.
 pub async fn make_source(mount: &Mount) -> Result<(), String> {
     let path = Path::new(&mount.source);
     // A directory at the socket's path would keep Docker and swarmd from listening there.
-    let may_create = mount.create_source && !swarm_proto::docker_paths::is_socket(&mount.source);
+    let may_create = mount.create_source && !docker_paths::is_socket(&mount.source);
     if !may_create || tokio::fs::symlink_metadata(path).await.is_ok() {
         return Ok(());
     }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use swarm_proto::ContainerId;
 use swarm_proto::id::docker_id;
-use swarm_proto::v1::{Volume, VolumeRole};
+use swarm_proto::v1::{Volume, VolumeAncestor, VolumeRole};
+use swarm_proto::volume_record::RECOVERY;
 
 use super::{Result, Volumes, rules};
 use crate::copies::Assignment;
@@ -33,8 +34,16 @@ impl Volumes {
                 )));
             }
             volumes.check_not_staged("revive", &name)?;
+            let origin = VolumeAncestor {
+                volume_id: volume.id(),
+                serial: volume.serial,
+            };
+            let ancestry = volume.ancestry.clone().unwrap_or_default().through(origin);
             volumes.record(&Volume {
                 created_for: String::new(),
+                outdated: false,
+                serial: ancestry.first_serial,
+                ancestry: Some(ancestry),
                 ..rules::renewed(volume)
             })
         })
@@ -94,7 +103,8 @@ impl Volumes {
         }
     }
 
-    /// Ends the reservations and moves of a swarm that the node has left. Deletes nothing.
+    /// Ends the reservations and moves of a swarm that the node has left. Deletes nothing, and
+    /// still protects the superseded copies that may be the last ones.
     ///
     /// A frozen copy becomes usable, because it may be the only complete one. It is marked as thawed,
     /// so that it cannot replace a newer copy when the node joins again. A staged copy may be
@@ -106,6 +116,9 @@ impl Volumes {
                 if volume.role() == VolumeRole::Superseded {
                     assignment.role = VolumeRole::Superseded;
                     assignment.moved_to.clone_from(&volume.moved_to);
+                    if !volume.reserved_for.is_empty() {
+                        RECOVERY.clone_into(&mut assignment.reserved_for);
+                    }
                 }
                 let thawed = volume.thawed || volume.role() == VolumeRole::Frozen;
                 volumes.apply(&volume, assignment, thawed)?;

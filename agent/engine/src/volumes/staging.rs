@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use swarm_proto::v1::{Volume, VolumeRole};
+use swarm_proto::volume_record::RECOVERY;
 use swarm_sys::deletion;
 
 use super::directory::{self, VolumeDir, existing};
@@ -84,7 +85,7 @@ impl Volumes {
             let volume = from.read().map_err(failed)?;
             let volume = volume.ok_or_else(|| rules::no_such_volume(&name))?;
             volumes.check_vacant(&name)?;
-            volumes.rename_superseded(&name)?;
+            volumes.rename_superseded(&name, Some(&volume))?;
             from.rename(to.path()).map_err(failed)?;
             volumes.receiving.lock().remove(&name);
             volumes.tombstones.remove(&volume.id());
@@ -121,7 +122,9 @@ impl Volumes {
                 &mut volume,
                 staged.read().map_err(failed)?.unwrap_or_default(),
             );
-            let former = volumes.kept_aside(&before);
+            // A repeated import replaces data that nothing has used.
+            let is_outdated = !before.imported_from.is_empty() && before.last_used_at.is_none();
+            let former = volumes.kept_aside(&before, is_outdated);
             let (kept, own) = (volumes.directory(&former.name), volumes.directory(&name));
             let exchanged = (staged.write(&former))
                 .and_then(|()| staged.rename(kept.path()))
@@ -186,16 +189,18 @@ impl Volumes {
     /// nothing if the node has no superseded copy of that name.
     pub async fn set_aside(self: &Arc<Self>, name: &str) -> Result<()> {
         let name = name.to_owned();
-        self.change(move |volumes| volumes.rename_superseded(&name))
+        self.change(move |volumes| volumes.rename_superseded(&name, None))
             .await
     }
 
-    fn rename_superseded(&self, name: &str) -> Result<()> {
+    /// `next` is the volume that is about to get the name.
+    fn rename_superseded(&self, name: &str, next: Option<&Volume>) -> Result<()> {
         let found = self.read(name)?;
         let Some(old) = found.filter(|one| one.role() == VolumeRole::Superseded) else {
             return Ok(());
         };
-        let volume = self.kept_aside(&old);
+        let is_outdated = next.is_some_and(|it| it.identity == old.identity);
+        let volume = self.kept_aside(&old, is_outdated);
         // The identity changes first, so that no crash leaves it under two names.
         self.record(&Volume {
             name: old.name,
@@ -216,8 +221,8 @@ impl Volumes {
     }
 
     /// Returns the record under which a volume's data is kept once its name is needed: superseded,
-    /// with a free name and an identity of its own.
-    fn kept_aside(&self, volume: &Volume) -> Volume {
+    /// with a free name and an identity of its own. Pruning keeps it unless it is `outdated`.
+    fn kept_aside(&self, volume: &Volume, outdated: bool) -> Volume {
         let is_free = |name: &String| {
             self.last_known(name).is_none()
                 && !self.directory(name).path().exists()
@@ -227,6 +232,8 @@ impl Volumes {
             name: (rules::superseded_names(volume).find(is_free)).unwrap_or_default(),
             role: VolumeRole::Superseded.into(),
             moved_to: volume.moved_to.clone(),
+            reserved_for: if outdated { "" } else { RECOVERY }.to_owned(),
+            outdated,
             ..rules::renewed(volume.clone())
         }
     }

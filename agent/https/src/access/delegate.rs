@@ -12,7 +12,7 @@ use crate::body::RequestBody;
 use crate::client::Client;
 use crate::exchange::Content;
 use crate::forward::Forwarding;
-use crate::headers::{self, FORWARDED_HOST, Kind};
+use crate::headers::{self, Kind};
 use crate::limits::AUTH_TIMEOUT;
 use crate::route::Route;
 
@@ -70,7 +70,11 @@ fn question(guarded: &Route, auth: &ForwardAuth, head: &Parts) -> Option<Request
     identity.retain(|name| ![AUTHORIZATION, COOKIE].contains(name));
     headers::remove_alike(&mut headers, &identity);
     headers::join_cookies(&mut headers);
-    headers.insert(HOST, head.headers.get(FORWARDED_HOST)?.clone());
+    // oauth2-proxy believes `X-Forwarded-Host` only if it differs from `Host`.
+    headers.insert(
+        HOST,
+        format!("{}:{}", auth.service, auth.port).parse().ok()?,
+    );
     headers.insert("x-forwarded-method", head.method.as_str().parse().ok()?);
     let target = head.uri.path_and_query()?.as_str();
     headers.insert("x-forwarded-uri", target.parse().ok()?);

@@ -14,6 +14,17 @@ pub struct Http1 {
     next: Line,
     /// Whether the current request may end HTTP on this connection.
     upgrades: bool,
+    /// Whether the server accepts upgrades to `h2c`, and requests with two lengths, as Go's does.
+    is_lenient: bool,
+}
+
+impl Http1 {
+    pub(super) fn lenient() -> Self {
+        Self {
+            is_lenient: true,
+            ..Self::default()
+        }
+    }
 }
 
 #[derive(Clone, Copy, Default)]
@@ -61,11 +72,15 @@ impl Scanner for Http1 {
             matches!(self.next, Line::Header(After::Both)),
         );
         (self.skipped, self.next) = follow(self.next, text);
+        if self.is_lenient && matches!(self.next, Line::Header(After::Both)) {
+            self.next = Line::Header(After::Chunks);
+        }
         if is_ambiguous && text.is_empty() {
             return Step::Replace(line.len(), REFUSAL.to_vec());
         }
         let is_header = matches!(self.next, Line::Header(_));
-        self.upgrades |= is_header && value(text, "upgrade:").is_some_and(|it| it != b"h2c");
+        self.upgrades |=
+            is_header && value(text, "upgrade:").is_some_and(|it| self.is_lenient || it != b"h2c");
         if self.upgrades && !is_header {
             self.next = Line::Unknown;
         }

@@ -136,6 +136,7 @@ async fn an_authentication_service_decides_and_alone_names_the_user() {
             "GET /verify?a ",
             "-method: PUT",
             "-uri: /in/b?c",
+            "yes:80\r\n",
             "a=1",
             "!evil",
         ];
@@ -181,6 +182,55 @@ async fn a_renewed_session_survives_an_error_and_yields_to_the_task() {
         assert_eq!(
             Vec::from_iter(response.headers().get_all("set-cookie")),
             expected
+        );
+    }
+}
+
+#[tokio::test]
+async fn only_a_browsers_preflight_skips_the_login_and_only_by_the_option() {
+    let web = &[echo("web").await][..];
+    let guarded = |path, allow_preflight, allow: &[&str]| {
+        let route = route(path, |it| {
+            (it.basic_auth, it.allow_preflight) = ("users".to_owned(), allow_preflight);
+            it.allow = allow.iter().copied().map(str::to_owned).collect();
+        });
+        ("web", route, web)
+    };
+    let site = Site::of(vec![
+        guarded("", false, &[]),
+        guarded("/api", true, &[]),
+        guarded("/api/admin", false, &[]),
+        guarded("/office", true, &["192.0.2.1"]),
+    ])
+    .await;
+    let cors = "Origin: https://a.example\r\nAccess-Control-Request-Method: PUT\r\n";
+    for (method, path, more, status) in [
+        ("OPTIONS", "/api/a", "X-Forwarded-User: evil\r\n", " 200 "),
+        ("OPTIONS", "/", "", " 503 "),
+        ("OPTIONS", "/api/ADMIN", "", " 503 "),
+        ("OPTIONS", "/office", "", " 403 "),
+        ("GET", "/api", "", " 503 "),
+        (
+            "OPTIONS",
+            "/api",
+            "X-HTTP-Method-Override: DELETE\r\n",
+            " 503 ",
+        ),
+        (
+            "OPTIONS",
+            "/api",
+            "Authorization: Basic ZXZpbDo=\r\n",
+            " 503 ",
+        ),
+    ] {
+        let request = get(path, &format!("{cors}{more}")).replace("GET", method);
+        assert_has(&site.ask(&request).await, &[status, "!evil"]);
+    }
+    let with_body = get("/api", &format!("{cors}Content-Length: 1\r\n")) + "a";
+    for request in [get("/api", ""), with_body] {
+        assert_has(
+            &site.ask(&request.replace("GET", "OPTIONS")).await,
+            &[" 503 "],
         );
     }
 }

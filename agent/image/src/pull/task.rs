@@ -31,6 +31,8 @@ pub struct PullRules {
     pub restricted: bool,
     /// Whether the image was pushed to the cluster. The other rules then do not apply.
     pub in_cluster: bool,
+    /// Whether the cluster keeps the image for the task's service, which has proven its right to it.
+    pub kept: bool,
 }
 
 impl From<&ContainerSpec> for PullRules {
@@ -39,6 +41,7 @@ impl From<&ContainerSpec> for PullRules {
             policy: spec.pull_policy(),
             restricted: spec.image_restricted,
             in_cluster: spec.image_in_cluster,
+            kept: false,
         }
     }
 }
@@ -72,6 +75,17 @@ impl Puller {
                 None => Box::pin(self.receive(image, peers, None)).await,
             };
         }
+        if rules.kept && rules.policy != PullPolicy::Always {
+            if let Some(record) = &local {
+                return self.adopt(&reference, record).await;
+            }
+            match Box::pin(self.receive(image, peers.clone(), None)).await {
+                Ok(record) => return Ok(record),
+                Err(error) => {
+                    tracing::info!(image, %error, "no node has the image; asking its registry")
+                }
+            }
+        }
         // The rights of a restricted task can come from any record of the same image.
         let restricted_to = match rules.restricted {
             true => Some(self.local_images(&reference).await?),
@@ -98,47 +112,57 @@ impl Puller {
             }));
         }
         let may_fall_back = rules.policy != PullPolicy::Always;
-        let patience = match may_fall_back && usable(Some(Verdict::Undecided)).is_some() {
-            true => Patience::None,
-            false => Patience::Full,
-        };
-        let shared = SharedPull {
-            reference: reference.whole(),
-            credentials: auth.map(|auth| fingerprint("", auth)),
-            restricted: rules.restricted,
-            patience,
-        };
         let reusable = match &restricted_to {
             Some(images) => Reusable::of(&self.store, images.visible(auth)).await?,
             None => Reusable::All,
         };
-        let pull = async {
-            let pull = Pull {
-                image,
-                reference: &reference,
-                credentials: &self.credentials(&reference, auth).await,
-                progress: &ProgressSender::default(),
-                machine: Platforms::this(),
+        let pull = async |patience| {
+            let shared = SharedPull {
+                reference: reference.whole(),
+                credentials: auth.map(|auth| fingerprint("", auth)),
+                restricted: rules.restricted,
                 patience,
-                peers: &Peers::new(peers.clone(), false),
-                reusable: &reusable,
             };
-            self.pull(pull).await
+            let pull = async {
+                let pull = Pull {
+                    image,
+                    reference: &reference,
+                    credentials: &self.credentials(&reference, auth).await,
+                    progress: &ProgressSender::default(),
+                    machine: Platforms::this(),
+                    patience,
+                    peers: &Peers::new(peers.clone(), false),
+                    reusable: &reusable,
+                };
+                self.pull(pull).await
+            };
+            self.pulls.share(shared, Box::pin(pull)).await
         };
-        let Failure { error, verdict } = match self.pulls.share(shared, Box::pin(pull)).await {
+        // While the registry is down, a pinned image can still come from a node that runs it.
+        let has_peers =
+            may_fall_back && local.is_none() && !rules.restricted && reference.digest().is_some();
+        let has_own = may_fall_back && usable(Some(Verdict::Undecided)).is_some();
+        let patience = match (has_own, has_peers) {
+            (true, _) => Patience::None,
+            (false, true) => Patience::Later,
+            (false, false) => Patience::Outage,
+        };
+        let mut result = pull(patience).await;
+        if has_peers
+            && result
+                .as_ref()
+                .is_err_and(|it| it.verdict == Verdict::Undecided)
+        {
+            if let Ok(record) = Box::pin(self.receive(image, peers.clone(), None)).await {
+                return Ok(record);
+            }
+            result = pull(Patience::Outage).await;
+        }
+        let Failure { error, verdict } = match result {
             Ok(record) => return Ok(record),
             Err(failure) => failure,
         };
-        if !may_fall_back {
-            return Err(error);
-        }
-        if local.is_none() {
-            // While the registry is down, a pinned image can still come from a node that runs it.
-            if verdict == Verdict::Undecided && !rules.restricted && reference.digest().is_some() {
-                return Box::pin(self.receive(image, peers, None))
-                    .await
-                    .or(Err(error));
-            }
+        if !may_fall_back || local.is_none() {
             return Err(error);
         }
         let Some(record) = usable(Some(verdict)) else {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use reqwest::Url;
 
-use crate::proxy::{address_of, is_loopback};
+use swarm_http_client::{address_of, is_loopback};
 
 /// The insecure registries. As in Docker, those on a loopback address need no entry.
 #[derive(Debug)]

@@ -15,10 +15,14 @@ const RETRIES: u32 = 4;
 pub(crate) enum Patience {
     /// The caller has a local image to use instead.
     None,
+    /// `None` while other nodes could supply the image, and `Outage` once the registry has responded.
+    Later,
     /// A user is waiting, or there is another endpoint to try.
     Brief,
     /// The caller has no alternative.
     Full,
+    /// Like `Full`, also while the registry refuses connections. A task's failure could stop an update.
+    Outage,
 }
 
 /// The pauses between the attempts of one request.
@@ -56,9 +60,9 @@ impl Retries {
         let pause = asked.max(self.backoff.next_delay());
         self.waited = self.waited.saturating_add(pause);
         let is_acceptable = match self.patience {
-            Patience::None => false,
+            Patience::None | Patience::Later => false,
             Patience::Brief => self.waited <= BRIEF_PAUSES_MAX,
-            Patience::Full => pause <= RETRY_PAUSE_MAX,
+            Patience::Full | Patience::Outage => pause <= RETRY_PAUSE_MAX,
         };
         (is_acceptable && self.backoff.failures() <= RETRIES).then_some(pause)
     }

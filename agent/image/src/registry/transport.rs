@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use reqwest::header::{AUTHORIZATION, CONTENT_LENGTH, HeaderName, HeaderValue};
-use reqwest::{Client, Method, Proxy, Response, Url, redirect};
+use reqwest::{Client, ClientBuilder, Method, Response, Url};
 use rustls::{AlertDescription, CertificateError};
 use swarm_proto::errors::chain;
 
@@ -16,8 +16,8 @@ use super::certificates::Certificates;
 use super::error::RegistryError;
 use super::insecure::{InsecureRegistries, names_of};
 use super::tls;
-use crate::proxy::Proxies;
 use crate::timing::REGISTRY_CONNECT_TIMEOUT;
+use swarm_http_client::Proxies;
 
 /// Maximum number of origins whose connections are kept.
 const CLIENTS_MAX: usize = 64;
@@ -127,7 +127,7 @@ impl Transport {
     async fn client(&self, url: &Url) -> Result<Client, String> {
         let is_tls = url.scheme() == "https";
         let verify = is_tls && !self.insecure.contains(url).await;
-        let proxy = self.proxies.for_url(url).map(str::to_owned);
+        let builder = swarm_http_client::to(url, &self.proxies);
         let (dirs, clients) = (self.certificate_dirs.clone(), self.clients.clone());
         let url = url.clone();
         let found = tokio::task::spawn_blocking(move || {
@@ -143,7 +143,7 @@ impl Transport {
             if let Some((_, client)) = clients.lock().get(&origin).filter(|it| it.0 == security) {
                 return Ok(client.clone());
             }
-            let client = build(&security, proxy)?;
+            let client = build(&security, builder?)?;
             let mut clients = clients.lock();
             if clients.len() >= CLIENTS_MAX {
                 clients.clear();
@@ -204,19 +204,10 @@ impl Transport {
     }
 }
 
-fn build(security: &Security, proxy: Option<String>) -> Result<Client, String> {
-    let builder = Client::builder()
-        .user_agent(concat!("swarm/", env!("CARGO_PKG_VERSION")))
+fn build(security: &Security, builder: ClientBuilder) -> Result<Client, String> {
+    let builder = builder
         .connect_timeout(REGISTRY_CONNECT_TIMEOUT)
-        .redirect(redirect::Policy::none())
         .tls_backend_preconfigured(tls::config(&security.certificates, security.verify)?);
-    let builder = match proxy {
-        None => builder.no_proxy(),
-        // The parser's message may quote the URL, which may contain a password.
-        Some(proxy) => builder.proxy(Proxy::all(proxy).map_err(
-            |_| "invalid proxy in the environment of swarmd: expected a URL such as http://host:3128",
-        )?),
-    };
     builder.build().map_err(|err| chain(&err))
 }
 

@@ -121,14 +121,17 @@ impl ImageService {
         let (store, in_use) = (self.store.clone(), self.in_use.clone());
         let unused_for = self.limits.unused_for;
         let swept = blocking(move || {
-            let used_now = in_use()?;
+            let mut used_now = in_use()?;
             let disk = nix::sys::statvfs::statvfs(&store.layers_dir())?;
             // Like `df`, exclude the file system's reserved blocks.
             let left = disk.blocks_available() as f64;
             let used = disk.blocks().saturating_sub(disk.blocks_free()) as f64;
             let unused_for = match left < FREE_DISK_MIN * (used + left) {
                 true => Duration::ZERO,
-                false => unused_for,
+                false => {
+                    used_now.configs.append(&mut used_now.in_history);
+                    unused_for
+                }
             };
             store.sweep(&references, &used_now.configs, &used_now.layers, unused_for)
         })

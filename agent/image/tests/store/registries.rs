@@ -84,7 +84,7 @@ impl Node {
             PullRules {
                 policy,
                 restricted,
-                in_cluster: false,
+                ..PullRules::default()
             },
         ))
         .await

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use swarm_proto::id::docker_id;
 
 use super::wire::{NetworkRecords, Subnet, TaskRecord};
 use crate::naming::short;
@@ -104,7 +105,8 @@ impl Table {
                 let name = format!("{service}.{}.{}", task.slot, task.id);
                 self.add(Rank::Name, &name, false, &own);
                 self.add_reverse(task.addr, &name);
-                // The container's default hostname.
+                // Either is the container's default hostname.
+                self.add(Rank::Name, short(&docker_id(&task.id)), false, &own);
                 self.add(Rank::Name, short(&task.id), false, &own);
             } else if let Some(name) = task.aliases.first() {
                 self.add_reverse(task.addr, name);

@@ -12,7 +12,7 @@ use crate::model::NetworkView;
 /// Returns `table` as load balancing and DNS should use it.
 ///
 /// An endpoint for which `has_failed` is true is not ready. Neither is a task on an `unreachable`
-/// node, unless its service has no other backend. A standalone container on such a node stays ready,
+/// node, unless it is not expendable and its service has no other backend. A standalone container on such a node stays ready,
 /// but loses the aliases under which other containers can be reached.
 #[must_use]
 pub fn skip_backends(
@@ -31,7 +31,8 @@ pub fn skip_backends(
     }
     let mut view = table.clone();
     for (id, row) in ready() {
-        if has_failed(row) || (!is_reachable(row) && served_services.contains(&row.service_id)) {
+        let is_needed = !row.expendable && !served_services.contains(&row.service_id);
+        if has_failed(row) || !(is_reachable(row) || is_needed) {
             Arc::make_mut(&mut view.endpoints[id]).ready = false;
         } else if !is_reachable(row) && row.service_id.is_empty() {
             let aliases = &mut Arc::make_mut(&mut view.endpoints[id]).aliases;
@@ -39,6 +40,29 @@ pub fn skip_backends(
         }
     }
     view
+}
+
+/// Removes the fallbacks from `view` whose services have another backend in it.
+#[must_use]
+pub fn without_fallbacks(view: Arc<NetworkView>) -> Arc<NetworkView> {
+    let ready = || view.endpoints.iter().filter(|(_, row)| row.ready);
+    let mut result = Arc::clone(&view);
+    if ready().any(|(_, row)| row.fallback) {
+        let regular = ready().filter(|(_, row)| !row.fallback);
+        let served = BTreeSet::from_iter(regular.map(|(_, row)| &row.service_id));
+        for (id, row) in ready().filter(|(_, row)| row.fallback && served.contains(&row.service_id))
+        {
+            let endpoints = &mut Arc::make_mut(&mut result).endpoints;
+            Arc::make_mut(&mut endpoints[id]).ready = false;
+            // A hostname of which no holder is ready would resolve to all of them.
+            let originals = (view.endpoints.iter())
+                .filter(|(_, it)| it.expendable && !it.ready && it.hostname == row.hostname);
+            for (id, _) in originals {
+                Arc::make_mut(&mut endpoints[id]).hostname.clear();
+            }
+        }
+    }
+    result
 }
 
 /// Makes the stopping tasks ready in `view` whose service has no backend in the managers' `table`.
@@ -103,6 +127,29 @@ mod tests {
         assert_eq!(ready(&table, "a", &["n2"]), "bc");
         Arc::make_mut(&mut table.endpoints["a"]).draining = true;
         assert_eq!(ready(&table, "", &["n2"]), "abc");
+    }
+
+    #[test]
+    fn a_fallback_serves_only_without_another_backend_but_has_the_hostname_of_a_lost_task() {
+        let mut table = table(&[("a", "mq", "n1"), ("b", "mq", "n2"), ("c", "mq", "n3")]);
+        for (id, is_original) in [("a", true), ("b", false)] {
+            let row = Arc::make_mut(&mut table.endpoints[id]);
+            (row.expendable, row.fallback) = (is_original, !is_original);
+            row.hostname = "mq1".to_owned();
+        }
+        let rows = |unreachable: &[&str]| {
+            let unreachable = unreachable.iter().map(|&node| node.into()).collect();
+            let view = without_fallbacks(skip_backends(&table, |_| false, &unreachable).into());
+            ["a", "b"].map(|id| {
+                (
+                    view.endpoints[id].ready,
+                    view.endpoints[id].hostname == "mq1",
+                )
+            })
+        };
+        assert_eq!(rows(&[]), [(true, true), (false, true)]);
+        assert_eq!(rows(&["n1"]), [(false, false), (false, true)]);
+        assert_eq!(rows(&["n1", "n3"]), [(false, true), (true, true)]);
     }
 
     #[test]

@@ -105,6 +105,7 @@ pub fn table(family: Family) -> Batch {
             });
         }
     }
+    batch.add_chain("clamp", hook("filter", 2, -150));
     batch.add_chain("separate", hook("filter", 2, 0));
     batch.add_chain("leave", hook("nat", 4, 100));
     batch.add_chain("translated", hook("filter", 4, 200));
@@ -136,9 +137,21 @@ pub fn of_bridge(batch: &mut Batch, bridge: &BridgePlan, net: IpNet, vxlan_port:
                 .drop();
         });
     }
+    clamp(batch, bridge);
     guard(batch, bridge, net);
     separate(batch, bridge);
     leave(batch, bridge, net);
+}
+
+/// Limits the segments of each TCP connection to the MTU of its route out of the host. A bridge's own
+/// MTU cannot do that: routes differ and change, and the ICMP errors of a remote link often get lost.
+fn clamp(batch: &mut Batch, bridge: &BridgePlan) {
+    for leaves in [true, false] {
+        batch.add_rule("clamp", |rule| {
+            let rule = rule.is_syn().arrives_by(&bridge.link, leaves);
+            rule.leaves_by(&bridge.link, !leaves).clamp_mss_to_route();
+        });
+    }
 }
 
 fn guard(batch: &mut Batch, bridge: &BridgePlan, net: IpNet) {

@@ -17,6 +17,7 @@ use crate::error::{NetworkError, failed_to};
 use crate::host::family::Family;
 use crate::host::firewall::{Chain, Rule};
 use crate::host::nft::{Batch, INGRESS_TABLE};
+use crate::host::reset;
 use crate::host::route::RoutingRule;
 use crate::host::{Host, marks, netns};
 use crate::naming::mac_of;
@@ -296,11 +297,16 @@ fn routing_rules(family: Family) -> [RoutingRule<'static>; 2] {
 fn delete_stale_flows(host: &Host, stale: &StaleFlows) -> io::Result<()> {
     host.nft.delete_udp_flows(&stale.opened)?;
     if stale.has_tasks() {
+        let mut survivors = Vec::new();
         host.nft.delete_flows(|flow| {
             let task = flow.reply_source;
+            let hangs =
+                stale.lost.contains(&task) || (stale.gone.contains(&task) && flow.is_established());
+            survivors.extend(flow.survivor(&stale.gone).filter(|_| hangs));
             stale.contains(flow.protocol, task)
                 || (flow.is_unanswered() && stale.skipped.contains(&task))
         })?;
+        reset::prompt(host.fd(), &survivors);
     }
     Ok(())
 }

@@ -75,6 +75,7 @@ impl Ingress {
             return self.leave(network);
         };
         plan.skipped = self.tables.skipped(network);
+        plan.lost = self.tables.lost([network]);
         if let Some(earlier) = self.network().filter(|earlier| earlier != network) {
             self.leave(&earlier)?;
         }

@@ -10,6 +10,7 @@ use swarm_proto::network::{INGRESS_IPV6, embed};
 use swarm_proto::v1::{EndpointEntry, PortConfig, PortProtocol};
 
 use super::overlaps::Overlaps;
+use crate::failover::Lost;
 use crate::failover::nearby::{distance, nearest};
 use crate::host::family::Family;
 use crate::model::NetworkView;
@@ -35,6 +36,7 @@ pub struct Plan {
     pub ports: BTreeMap<Port, Vec<(IpAddr, u16)>>,
     /// The addresses of the tasks that have failed or are unreachable.
     pub skipped: BTreeSet<IpAddr>,
+    pub lost: Lost,
     /// The IPv6 side of each port that has one.
     pub proxied: BTreeMap<Port, ProxyPort>,
     /// The service name of each port, for messages.
@@ -88,17 +90,22 @@ pub struct StaleFlows {
     pub skipped: BTreeSet<IpAddr>,
     /// The tasks that no longer receive new connections.
     withdrawn: BTreeSet<IpAddr>,
-    /// The tasks that were removed.
-    gone: BTreeSet<IpAddr>,
+    /// The tasks that were removed or lost.
+    pub gone: BTreeSet<IpAddr>,
+    pub lost: BTreeSet<IpAddr>,
 }
 
 impl StaleFlows {
     pub fn between(old: Option<&Plan>, new: &Plan) -> Self {
+        let gone = old.map(|old| &old.tasks - &new.tasks).unwrap_or_default();
+        let none = Lost::default();
+        let lost = BTreeSet::from_iter(new.lost.since(old.map_or(&none, |old| &old.lost)));
         Self {
             opened: &new.served() - &old.map(Plan::served).unwrap_or_default(),
             skipped: new.skipped.clone(),
             withdrawn: &old.map(Plan::backends).unwrap_or_default() - &new.backends(),
-            gone: old.map(|old| &old.tasks - &new.tasks).unwrap_or_default(),
+            gone: &gone | &lost,
+            lost,
         }
     }
 
@@ -138,6 +145,7 @@ pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
         own: own.addr.parse().ok()?,
         ports: BTreeMap::new(),
         skipped: BTreeSet::new(),
+        lost: Lost::default(),
         proxied: BTreeMap::new(),
         names: BTreeMap::new(),
         tasks: BTreeSet::new(),

@@ -35,6 +35,7 @@ pub fn table(family: Family, plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool
     let has_closed = add_ports(&mut batch, family, plan, open);
     add_forwarding(&mut batch, family, plan, mtu);
     add_masquerading(&mut batch, family, plan);
+    add_lost(&mut batch, family, plan);
     // These rules cost every packet to the host four lookups.
     if has_closed {
         add_rejects(&mut batch);
@@ -195,6 +196,21 @@ fn add_masquerading(batch: &mut Batch, family: Family, plan: &Plan) {
         rule.leaves_by(LINK, true)
             .source_among(clients)
             .masquerade();
+    });
+}
+
+/// Adds the chain that resets the host's own connections to lost tasks: those of the HTTPS proxy.
+fn add_lost(batch: &mut Batch, family: Family, plan: &Plan) {
+    if !(plan.lost.refused.iter()).any(|addr| Family::of(*addr) == family) {
+        return;
+    }
+    batch.add_chain("lost", hook("filter", OUTPUT, 0));
+    let tasks = batch.add_addresses(&plan.lost.refused);
+    batch.add_rule("lost", |rule| {
+        rule.leaves_by(LINK, true)
+            .destination_among(tasks)
+            .protocol(libc::IPPROTO_TCP as u8)
+            .reset();
     });
 }
 

@@ -45,7 +45,8 @@ pub struct Peers {
 fn named(view: &NetworkView, port: u16) -> NetworkPeers {
     let mut nodes = HashMap::new();
     for row in view.endpoints.values() {
-        nodes.entry(&row.node_id).or_insert((row, false)).1 |= row.ready || row.is_node();
+        let is_built = row.ready || row.expendable || row.is_node();
+        nodes.entry(&row.node_id).or_insert((row, false)).1 |= is_built;
     }
     let endpoint = |text: &String| {
         text.parse()

@@ -12,14 +12,14 @@ use crate::naming::is_standalone;
 use crate::tables::Views;
 
 /// Returns the sandbox's request for the gateway bridge. Returns `None` if a bridge network or a
-/// macvlan router provides egress, if all its networks are internal, or if it is a standalone
-/// container without networks.
+/// macvlan router provides egress, if all its networks are internal, if it is isolated, or if
+/// it is a standalone container without networks.
 pub fn plan(
     sandbox: &SandboxPlan,
     views: &Views,
     has_egress_bridge: bool,
 ) -> Option<EgressRequest> {
-    if has_egress_bridge || router(sandbox, views).is_some() {
+    if sandbox.spec.isolated || has_egress_bridge || router(sandbox, views).is_some() {
         return None;
     }
     let is_needed = match sandbox.attachments.is_empty() {

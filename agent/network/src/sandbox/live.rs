@@ -17,10 +17,12 @@ use super::policy::{self, Filters};
 use super::routes::Routed;
 use super::snapshot::Snapshot;
 use crate::error::{NetworkError, failed_to};
+use crate::failover::Lost;
 use crate::gateway::Granted;
 use crate::host::family::Family;
 use crate::host::netns::{self, Netns};
 use crate::host::nft::{Batch, INGRESS_TABLE, POLICY_TABLE};
+use crate::host::reset;
 use crate::ingress;
 use crate::interfaces::InterfaceNames;
 use crate::model::NetworkView;
@@ -37,6 +39,8 @@ struct StaleFlows {
     withdrawn: BTreeSet<(IpAddr, IpAddr)>,
     /// The addresses of removed tasks.
     gone: BTreeSet<IpAddr>,
+    /// The addresses of the tasks that have just been lost.
+    lost: BTreeSet<IpAddr>,
 }
 
 /// A sandbox in the kernel.
@@ -52,6 +56,8 @@ pub struct LiveSandbox {
     pub granted: Granted,
     /// The installed backends of each virtual IP; `None` until this process has written them.
     pub balance: Option<Balance>,
+    /// The lost tasks that `balance` takes into account.
+    lost: Lost,
     /// The conntrack entries that are yet to be deleted.
     stale: Option<StaleFlows>,
     /// The ports and address in the installed ingress rules; `None` until this process writes them.
@@ -85,6 +91,7 @@ impl LiveSandbox {
             links: InterfaceNames::default(),
             granted: Granted::default(),
             balance: None,
+            lost: Lost::default(),
             stale: None,
             open: None,
             listeners: None,
@@ -311,16 +318,24 @@ impl LiveSandbox {
             "configure load balancing for {}",
             self.plan.spec.owner.describe()
         );
-        self.set_balance(&views, gone).map_err(failed_to(step))
+        let lost = tables.lost(self.plan.networks());
+        (self.set_balance(&views, gone, lost)).map_err(failed_to(step))
     }
 
-    fn set_balance(&mut self, views: &[Arc<NetworkView>], gone: &[IpAddr]) -> io::Result<()> {
+    fn set_balance(
+        &mut self,
+        views: &[Arc<NetworkView>],
+        gone: &[IpAddr],
+        lost: Lost,
+    ) -> io::Result<()> {
         let owner = &self.plan.spec.owner;
-        let wanted = lb::plan(
+        let mut wanted = lb::plan(
             owner,
             &self.plan.spec.attachments,
             views.iter().map(AsRef::as_ref),
         );
+        // A lost task's address is refused like a virtual IP without backends.
+        wanted.extend(lost.refused.iter().map(|addr| (*addr, Vec::new())));
         let families = self.plan.families();
         let nft = &self.netns.nft;
         let write = |rules: &dyn Fn(Family) -> Batch| {
@@ -351,12 +366,15 @@ impl LiveSandbox {
                 self.netns.route.remove_neighbour(link, *addr)?;
             }
         }
-        if is_first || !withdrawn.is_empty() || !gone.is_empty() {
+        let known = Lost::default();
+        let newly_lost = Vec::from_iter(lost.since(if is_first { &known } else { &self.lost }));
+        if is_first || !(withdrawn.is_empty() && gone.is_empty() && newly_lost.is_empty()) {
             let stale = self.stale.get_or_insert_default();
             stale.withdrawn.extend(withdrawn);
             stale.gone.extend(gone);
+            stale.lost.extend(newly_lost);
         }
-        self.balance = Some(wanted);
+        (self.balance, self.lost) = (Some(wanted), lost);
         Ok(())
     }
 
@@ -366,13 +384,12 @@ impl LiveSandbox {
     }
 
     /// The second step of [`Self::sync_load_balancer`]: deletes the conntrack entries of the flows
-    /// that must move to another backend.
+    /// that must move to another backend, and resets the connections of lost tasks.
     pub fn delete_stale_flows(&mut self, tables: &Tables) -> Result<(), NetworkError> {
-        let (Some(StaleFlows { withdrawn, gone }), Some(balance)) =
-            (self.stale.take(), &self.balance)
-        else {
+        let (Some(stale), Some(balance)) = (self.stale.take(), &self.balance) else {
             return Ok(());
         };
+        let (withdrawn, gone) = (stale.withdrawn, &stale.gone | &stale.lost);
         let networks = self.plan.networks();
         let skipped: BTreeSet<_> = networks.flat_map(|id| tables.skipped(id)).collect();
         let is_withdrawn = |vip, backend| {
@@ -381,15 +398,26 @@ impl LiveSandbox {
         };
         // Keep TCP connections to a draining task, and established ones to a skipped task. Delete
         // other flows, which would otherwise never switch to another backend.
+        let own = self.plan.networks().flat_map(|id| self.plan.addrs(id));
+        let (own, mut survivors) = (Vec::from_iter(own.map(|it| it.addr())), Vec::new());
         let deleted = self.netns.nft.delete_flows(|flow| {
             let backend = flow.reply_source;
+            // An external client of a published port may have the same address as a task.
+            let is_from_lost = stale.lost.contains(&flow.source) && own.contains(&flow.destination);
+            let has_ended = gone.contains(&backend) || is_from_lost;
+            // A task that has ended has closed its connections, and a reset could discard its last response.
+            let hangs = is_from_lost
+                || stale.lost.contains(&backend)
+                || (has_ended && flow.is_established());
+            survivors.extend(flow.survivor(&gone).filter(|_| hangs));
             // The entry of a health check would make each later change scan the table again.
             flow.is_closed_loop()
-                || gone.contains(&backend)
+                || has_ended
                 || (flow.is_unanswered() && skipped.contains(&backend))
                 || (i32::from(flow.protocol) != libc::IPPROTO_TCP
                     && is_withdrawn(flow.destination, backend))
         });
+        reset::prompt(Some(self.netns.fd()), &survivors);
         if deleted.is_err() {
             // Make the next sync start over.
             self.balance = None;

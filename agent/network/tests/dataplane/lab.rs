@@ -262,6 +262,7 @@ pub fn add_task(view: &mut NetworkView, n: u8, host: u8) {
 
 pub fn spec(views: &[&NetworkView], n: u8) -> SandboxSpec {
     SandboxSpec {
+        isolated: false,
         owner: owner(n),
         name: format!("web.{n}.{}", task_id(n)),
         attachments: views

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use swarm_proto::defaults::LOG_LINE_MAX;
 
 use crate::LogLine;
 
@@ -145,6 +146,7 @@ pub(crate) struct LogWriter {
     limits: LogLimits,
     file: Option<File>,
     size: u64,
+    lines: Lines,
 }
 
 impl LogWriter {
@@ -160,6 +162,7 @@ impl LogWriter {
             limits,
             file: Some(file),
             size,
+            lines: Lines::default(),
         })
     }
 
@@ -168,8 +171,17 @@ impl LogWriter {
         if records.is_empty() || self.limits.max_files == 0 {
             return;
         }
-        if self.file.is_none() || self.size >= self.limits.max_bytes {
+        // Rotate between lines if possible, so that no file begins with the end of one.
+        let slack = match self.lines.within.contains(&true) {
+            true => self.limits.max_bytes.min(LOG_LINE_MAX as u64),
+            false => 0,
+        };
+        if self.file.is_none() || self.size >= self.limits.max_bytes.saturating_add(slack) {
             self.rotate();
+        }
+        let last = memchr::memrchr(b'\n', &records[..records.len() - 1]).map_or(0, |at| at + 1);
+        if let Some(head) = Head::read(&records[last..]) {
+            self.lines.begins(head);
         }
         if let Some(file) = &mut self.file {
             match file.write_all(records) {

@@ -10,15 +10,17 @@ use std::path::{Path, PathBuf};
 use futures::{StreamExt, TryStreamExt, stream};
 use nix::errno::Errno;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use swarm_proto::defaults::LOG_LINE_MAX;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::file::{LogReader, Position};
+use super::join::Joiner;
 use crate::shim::record::{names, read_exit};
 use crate::timing::LOG_POLL_INTERVAL;
 use crate::{LogLine, LogOptions, LogStream, RuntimeError};
 
-/// Maximum number of lines read per call to the blocking thread pool.
+/// Maximum number of records read per call to the blocking thread pool.
 const BATCH: usize = 1024;
 
 struct Watch(Inotify);
@@ -52,6 +54,7 @@ pub(crate) struct Follower {
     dir: PathBuf,
     reader: Option<LogReader>,
     at_end: AtEnd,
+    joiner: Joiner,
 }
 
 fn failed(err: impl std::fmt::Display) -> RuntimeError {
@@ -87,7 +90,7 @@ pub(crate) async fn stream(dir: PathBuf, options: LogOptions) -> Result<LogStrea
         Some(until) if options.tail_from_until => Start::TailBefore(options.tail, until),
         _ => Start::Tail(options.tail),
     };
-    let follower = Follower::open(dir, options.follow, start).await?;
+    let follower = Follower::open(dir, options.follow, start, LOG_LINE_MAX).await?;
     let batches = stream::try_unfold(follower, |mut follower| async move {
         let lines = follower.next().await?;
         Ok::<_, RuntimeError>(lines.map(|lines| (lines, follower)))
@@ -109,7 +112,13 @@ pub(crate) async fn stream(dir: PathBuf, options: LogOptions) -> Result<LogStrea
 }
 
 impl Follower {
-    pub async fn open(dir: PathBuf, follow: bool, start: Start) -> Result<Self, RuntimeError> {
+    /// Opens a log. A line of more than `line_max` bytes is returned in pieces.
+    pub async fn open(
+        dir: PathBuf,
+        follow: bool,
+        start: Start,
+        line_max: usize,
+    ) -> Result<Self, RuntimeError> {
         // Set up the watch before the first read, so that no write is missed.
         let at_end = match follow {
             true => watch(&dir).map_err(failed)?,
@@ -130,12 +139,14 @@ impl Follower {
             dir,
             reader: Some(reader),
             at_end,
+            joiner: Joiner::new(line_max, follow),
         })
     }
 
-    /// Returns the position after the last returned line.
+    /// Returns the position after the last returned line, unless that is within another.
     pub fn position(&mut self) -> Option<Position> {
-        self.reader.as_mut()?.position().ok()
+        let position = self.reader.as_mut()?.position().ok();
+        position.filter(|_| self.joiner.is_empty())
     }
 
     /// Returns the next non-empty batch of lines, or `None` at the end.
@@ -148,25 +159,31 @@ impl Follower {
                 .reader
                 .take()
                 .ok_or_else(|| failed("an earlier read of the log failed"))?;
-            let (reader, lines) = tokio::task::spawn_blocking(move || {
-                let mut lines = Vec::new();
-                while lines.len() < BATCH
-                    && let Some(line) = reader.next()?
+            let (reader, records) = tokio::task::spawn_blocking(move || {
+                let mut records = Vec::new();
+                while records.len() < BATCH
+                    && let Some(record) = reader.next()?
                 {
-                    lines.push(line);
+                    records.push(record);
                 }
-                std::io::Result::Ok((reader, lines))
+                std::io::Result::Ok((reader, records))
             })
             .await
             .expect("the log reader task should not panic")
             .map_err(failed)?;
             self.reader = Some(reader);
+            let (is_at_end, mut lines) = (records.is_empty(), Vec::new());
+            for record in records {
+                self.joiner.push(record, &mut lines);
+            }
             if !lines.is_empty() {
                 return Ok(Some(lines));
             }
+            let mut rest = || Some(self.joiner.finish()).filter(|it| !it.is_empty());
             match &mut self.at_end {
-                _ if ended => return Ok(None),
-                AtEnd::Stop => return Ok(None),
+                _ if !is_at_end => {}
+                _ if ended => return Ok(rest()),
+                AtEnd::Stop => return Ok(rest()),
                 AtEnd::Poll => tokio::time::sleep(LOG_POLL_INTERVAL).await,
                 AtEnd::Watch(watch) => {
                     let mut guard = watch.readable_mut().await.map_err(failed)?;

@@ -31,6 +31,15 @@ pub(crate) struct LogMetadata {
     pub name: String,
     /// The image reference as the user wrote it.
     pub image: String,
+    /// The image's ID, with "sha256:".
+    #[serde(default)]
+    pub image_id: String,
+    /// The program and its arguments.
+    #[serde(default)]
+    pub command: String,
+    /// When the container was created, in RFC 3339.
+    #[serde(default)]
+    pub created: String,
     /// The service name; `None` for a standalone container.
     pub service: Option<String>,
     /// The expanded `tag` option, which identifies the container's lines.
@@ -47,6 +56,7 @@ impl LogMetadata {
     pub fn new(
         config: &ContainerConfig,
         image_id: &str,
+        command: &[String],
         env: &[&str],
     ) -> Result<Option<Self>, RuntimeError> {
         let Some(driver) = &config.log else {
@@ -68,6 +78,9 @@ impl LogMetadata {
             id: docker_id(config.owner.as_str()),
             name: config.name.clone(),
             image: config.spec.image.clone(),
+            image_id: image_id.to_owned(),
+            command: command.join(" "),
+            created: jiff::Timestamp::now().to_string(),
             service: config.spec.labels.get(SERVICE).cloned(),
             ..Self::default()
         };

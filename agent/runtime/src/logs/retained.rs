@@ -3,12 +3,14 @@
 //! Each log is a directory `logs/NUMBER-TASK` that holds the log files and the encoded task.
 //! `NUMBER` increases with each retained log, and the task's file has the time at which it ended.
 //! A log outlives its task's entry in the cluster state, so this is the only index of such logs.
+//! Until then the directory also has the record of the task's [exited container](EndedContainer).
 
+mod ended;
 mod policy;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
@@ -21,8 +23,9 @@ use swarm_proto::v1::{ListRetainedLogsRequest, ListRetainedLogsResponse, Retaine
 use swarm_space::Room;
 use swarm_sys::tree::remove_tree;
 
+pub use self::ended::EndedContainer;
 pub use self::policy::LogRetention;
-use self::policy::{Entry, limit_pins, surplus};
+use self::policy::{Entry, Pinned, limit_pins, surplus};
 use super::file::first_time;
 use crate::error::{RuntimeError, blocking};
 use crate::shim::record::names;
@@ -39,6 +42,16 @@ pub struct RetainedLogs {
     limits: LogRetention,
     /// The logs, oldest first.
     index: Arc<Mutex<Vec<Entry>>>,
+    listener: Arc<OnceLock<Listener>>,
+}
+
+/// Learns of each exited container that goes.
+struct Listener(Box<dyn Fn(&EndedContainer) + Send + Sync>);
+
+impl std::fmt::Debug for Listener {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Listener")
+    }
 }
 
 impl RetainedLogs {
@@ -64,6 +77,7 @@ impl RetainedLogs {
             root,
             limits,
             index,
+            listener: Arc::default(),
         })
     }
 
@@ -72,13 +86,18 @@ impl RetainedLogs {
     }
 
     /// Moves the log out of an exited container's directory. Idempotent.
-    pub(crate) async fn retain(&self, container: &Path, task: &Task) -> Result<(), RuntimeError> {
+    pub(crate) async fn retain(
+        &self,
+        container: &Path,
+        task: &Task,
+        ended: Option<EndedContainer>,
+    ) -> Result<(), RuntimeError> {
         let (logs, log, task) = (self.clone(), container.join(names::LOG), task.clone());
-        blocking("retain log", move || logs.insert(&log, &task)).await?;
+        blocking("retain log", move || logs.insert(&log, &task, ended)).await?;
         self.expire().await
     }
 
-    fn insert(&self, log: &Path, task: &Task) -> io::Result<()> {
+    fn insert(&self, log: &Path, task: &Task, ended: Option<EndedContainer>) -> io::Result<()> {
         let mut index = self.index.lock();
         if index.iter().any(|known| *known.task_id == task.id) || !log.exists() {
             return Ok(());
@@ -95,6 +114,7 @@ impl RetainedLogs {
         remove_tree(&path)?;
         fs::create_dir(&path)?;
         fs::write(path.join(TASK), task.encode_to_vec())?;
+        ended.map_or(Ok(()), |ended| ended.write(&path))?;
         fs::rename(log, path.join(names::LOG))?;
         index.push(read_entry(&path).ok_or_else(|| io::Error::other("the log is unreadable"))?);
         limit_pins(&mut index);
@@ -116,6 +136,7 @@ impl RetainedLogs {
             drop(index);
             let mut result = Ok(());
             for log in gone {
+                log.container().into_iter().for_each(|it| logs.announce(it));
                 result = result.and(remove_tree(&logs.path(log.number, &log.task_id)));
             }
             result
@@ -159,7 +180,7 @@ impl RetainedLogs {
         let index = self.index.lock();
         index
             .iter()
-            .filter_map(|log| log.pinned.as_deref().cloned())
+            .filter_map(|log| Some(log.pinned.as_ref()?.task.clone()))
             .collect()
     }
 
@@ -171,6 +192,51 @@ impl RetainedLogs {
                 log.pinned = None;
             }
         }
+    }
+
+    /// Returns the exited containers, oldest first.
+    #[must_use]
+    pub fn containers(&self) -> Vec<Arc<EndedContainer>> {
+        let index = self.index.lock();
+        (index.iter().filter_map(|log| log.container().cloned())).collect()
+    }
+
+    /// Returns the exited container of a task.
+    #[must_use]
+    pub fn container(&self, task: &str) -> Option<Arc<EndedContainer>> {
+        let index = self.index.lock();
+        let found = index.iter().rfind(|log| *log.task_id == *task)?;
+        found.container().cloned()
+    }
+
+    /// Removes the exited containers of the tasks with these IDs. Their logs stay.
+    pub async fn remove_containers(&self, tasks: Vec<String>) -> Result<(), RuntimeError> {
+        let (logs, tasks) = (self.clone(), BTreeSet::from_iter(tasks));
+        blocking("remove containers", move || {
+            let mut index = logs.index.lock();
+            let chosen = index.iter_mut().filter(|log| tasks.contains(&*log.task_id));
+            let (mut gone, mut result) = (Vec::new(), Ok(()));
+            for log in chosen.filter(|log| log.container().is_some()) {
+                match EndedContainer::delete(&logs.path(log.number, &log.task_id)) {
+                    Ok(()) => gone.extend(log.pinned.as_mut().and_then(|it| it.container.take())),
+                    Err(error) => result = Err(error),
+                }
+            }
+            drop(index);
+            gone.iter().for_each(|it| logs.announce(it));
+            result
+        })
+        .await
+    }
+
+    /// Calls `listener` for each exited container that is removed, for whatever reason. Only the
+    /// first listener counts.
+    pub fn on_removal(&self, listener: impl Fn(&EndedContainer) + Send + Sync + 'static) {
+        self.listener.get_or_init(|| Listener(Box::new(listener)));
+    }
+
+    fn announce(&self, removed: &EndedContainer) {
+        self.listener.get().into_iter().for_each(|it| it.0(removed));
     }
 
     /// Returns the directory that holds a task's log.
@@ -250,7 +316,10 @@ fn read_entry(path: &Path) -> Option<Entry> {
         task_bytes: task.encoded_len() as u64,
         first_line: first_time(&log).unwrap_or_default(),
         ended: unix_time(fs::metadata(path.join(TASK)).ok()?.modified().ok()?),
-        pinned: Some(Box::new(task)),
+        pinned: Some(Box::new(Pinned {
+            container: EndedContainer::read(path, &task.id).map(Arc::new),
+            task,
+        })),
     })
 }
 
@@ -283,9 +352,9 @@ mod tests {
                 service_id: service.to_owned(),
                 ..Task::default()
             };
-            logs.retain(&container, &task).await.unwrap();
+            logs.retain(&container, &task, None).await.unwrap();
             // Repeat, as after a crash between two steps.
-            logs.retain(&container, &task).await.unwrap();
+            logs.retain(&container, &task, None).await.unwrap();
         }
         logs
     }

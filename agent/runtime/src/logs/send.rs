@@ -5,9 +5,11 @@
 //! the container: lines stay in the files, and are lost only if rotation deletes them before they
 //! are sent. After a crash, some lines may be sent twice.
 
+mod gelf;
 mod http_client;
 mod journald;
 mod otlp;
+mod socket;
 mod syslog;
 
 use std::collections::HashMap;
@@ -16,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use swarm_proto::defaults::LOG_LINE_MAX;
 use swarm_proto::log_driver::Destination;
 use swarm_sys::owner::Owner;
 use swarm_sys::panics::caught;
@@ -23,6 +26,7 @@ use swarm_sys::retry::BACKOFF;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::socket::Socket;
 use super::file::Position;
 use super::follow::{Follower, Start};
 use super::metadata::LogMetadata;
@@ -55,18 +59,36 @@ impl From<std::io::Error> for SendError {
 /// A client for one log driver's destination.
 enum Receiver {
     Journald(journald::Journal),
-    Syslog(Box<syslog::Server>),
+    Syslog(Box<Socket>, syslog::Format),
+    Gelf(Box<Socket>, gelf::Format),
     Otlp(otlp::Collector),
 }
 
 impl Receiver {
     fn new(to: Destination, metadata: &LogMetadata) -> Option<Self> {
+        let hostname = nix::unistd::gethostname().unwrap_or_default();
+        let hostname = hostname.to_string_lossy().into_owned();
         Some(match to {
             Destination::Files => return None,
             Destination::Journald => Self::Journald(journald::Journal::default()),
-            Destination::Syslog(to) => Self::Syslog(Box::new(syslog::Server::new(to))),
-            Destination::Otlp(to) => Self::Otlp(otlp::Collector::new(to, metadata)),
+            Destination::Syslog(to) => Self::Syslog(
+                Socket::new(to.address.clone()).into(),
+                syslog::Format::new(to, hostname),
+            ),
+            Destination::Gelf(to) => Self::Gelf(
+                Socket::new(to.address.clone()).into(),
+                gelf::Format::new(to, metadata, &hostname),
+            ),
+            Destination::Otlp(to) => Self::Otlp(otlp::Collector::new(to, metadata, &hostname)),
         })
+    }
+
+    /// Returns the length of the longest line that it takes in one piece.
+    fn line_max(&self) -> usize {
+        match self {
+            Self::Syslog(_, format) => format.line_max(),
+            _ => LOG_LINE_MAX,
+        }
     }
 
     /// Sends `lines`, skipping the first `done`, which were sent earlier. May increase `done` as it
@@ -79,7 +101,11 @@ impl Receiver {
     ) -> Result<(), SendError> {
         match self {
             Self::Journald(journal) => journal.send(metadata, lines, done).await,
-            Self::Syslog(server) => server.send(metadata, lines, done).await,
+            Self::Syslog(socket, format) => {
+                let encode = |line: &LogLine| vec![format.message(metadata, line)];
+                socket.send(lines, done, encode).await
+            }
+            Self::Gelf(socket, format) => socket.send(lines, done, |it| format.messages(it)).await,
             Self::Otlp(collector) => collector.send(&lines[*done..]).await,
         }
     }
@@ -158,7 +184,7 @@ async fn follow_and_send(
 ) -> Result<(), String> {
     let text = |err: RuntimeError| err.to_string();
     let start = Start::At(read_position(dir));
-    let log = Follower::open(dir.to_owned(), true, start).await;
+    let log = Follower::open(dir.to_owned(), true, start, receiver.line_max()).await;
     let mut log = log.map_err(text)?;
     while let Some(lines) = log.next().await.map_err(text)? {
         send_all(dir, metadata, receiver, &lines).await?;

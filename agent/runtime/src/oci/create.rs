@@ -81,9 +81,11 @@ impl OciRuntime {
         let config = &*config;
         binds.retain(|source| !parts.iter().any(|part| part.0 == *source));
         let mut bundle = self.base_bundle(config, image)?;
-        let env = bundle.spec.edit_process().env().iter().flatten();
+        let process = bundle.spec.edit_process();
+        let command = process.args().as_deref().unwrap_or_default();
+        let env = process.env().iter().flatten();
         let env: Vec<&str> = env.map(String::as_str).collect();
-        let sent = LogMetadata::new(config, &record.config, &env)?;
+        let sent = LogMetadata::new(config, &record.config, command, &env)?;
         let side = self.host_resources(config).await?;
         self.complete_bundle(&mut bundle, config, &side).await?;
         memory_controller::check(bundle.spec.edit_resources())?;
@@ -166,6 +168,7 @@ impl OciRuntime {
             shim,
             filter: filter.flatten(),
             hostname,
+            hostname_file: crate::spec::mounts::hostname_file(&config.owner),
             hosts: config.etc_hosts.clone(),
             resolv_conf: config.resolv_conf.clone(),
         })

@@ -1,7 +1,7 @@
 //! Writes the directories and files that a container's shim reads at start-up. All functions block.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use oci_spec::runtime::{LinuxSeccomp, Spec};
@@ -20,6 +20,8 @@ pub(super) struct Contents {
     /// calls. An external OCI runtime ignores this field and uses the filter in `spec`.
     pub filter: Option<LinuxSeccomp>,
     pub hostname: String,
+    /// The file for the hostname, relative to the directory.
+    pub hostname_file: PathBuf,
     pub hosts: String,
     pub resolv_conf: String,
 }
@@ -28,9 +30,11 @@ impl Contents {
     /// Creates or updates the container's directory `dir`, and creates its run directory.
     pub fn write(&self, dir: &Path, filters: &Compiled) -> Result<(), String> {
         let parts = ["work", names::ROOTFS, names::LOG].map(|part| dir.join(part));
-        for dir in [dir.to_owned(), self.shim.run_dir.clone()]
-            .iter()
-            .chain(&parts)
+        let hostname_file = dir.join(&self.hostname_file);
+        for dir in [dir, &self.shim.run_dir]
+            .into_iter()
+            .chain(parts.iter().map(PathBuf::as_path))
+            .chain(hostname_file.parent())
         {
             private_dir(dir).map_err(|err| named(dir, &err))?;
         }
@@ -49,12 +53,19 @@ impl Contents {
             let written = etc::write(dir, name, text).and_then(|()| set_mode(&path, 0o644));
             written.map_err(|err| named(&path, &err))?;
         }
-        for (name, mode, text) in [
-            (parts::FILE, 0o600, serde_json::to_string(&self.spec)),
-            ("hostname", 0o644, Ok(format!("{}\n", self.hostname))),
-            (names::CONFIG, 0o600, serde_json::to_string(&self.shim)),
+        for (path, mode, text) in [
+            (
+                dir.join(parts::FILE),
+                0o600,
+                serde_json::to_string(&self.spec),
+            ),
+            (hostname_file, 0o644, Ok(format!("{}\n", self.hostname))),
+            (
+                dir.join(names::CONFIG),
+                0o600,
+                serde_json::to_string(&self.shim),
+            ),
         ] {
-            let path = dir.join(name);
             let written = text
                 .map_err(io::Error::other)
                 .and_then(|text| overwrite(&path, text));

@@ -43,6 +43,11 @@ impl OciRuntime {
                     .push(ImageUser { id, running });
             }
         }
+        for ended in self.logs.containers() {
+            let (id, running) = (docker_id(&ended.task.id), false);
+            let known = users.entry(ended.image_id.clone()).or_default();
+            known.push(ImageUser { id, running });
+        }
         Ok(users)
     }
 }
@@ -87,6 +92,9 @@ impl Images for OciRuntime {
     }
 
     async fn id_of(&self, container: &Owner) -> Option<String> {
+        if let Some(ended) = self.logs.container(container.as_str()) {
+            return Some(ended.image_id.clone());
+        }
         let dir = self.existing(container).ok()?;
         let load = move || record::load(&dir).map_err(io::Error::other);
         let shim = blocking("read container record", load).await.ok()?;

@@ -10,7 +10,7 @@ use super::OciRuntime;
 use super::staging::binds;
 use crate::error::failed_to_create;
 use crate::shim::{container, files};
-use crate::{ContainerConfig, ContainerFile, RuntimeError};
+use crate::{ContainerConfig, ContainerFile, Runtime as _, RuntimeError};
 
 impl OciRuntime {
     /// Starts a shim and waits, with a timeout, until it has created the container.
@@ -21,6 +21,8 @@ impl OciRuntime {
     ) -> Result<(), RuntimeError> {
         let creating = self.spawn_shim_and_wait(dir, &config.files);
         if let Ok(made) = tokio::time::timeout(self.config.create_timeout, creating).await {
+            // The first container creates the parent cgroup.
+            self.keep_headroom().await;
             return made;
         }
         let seconds = self.config.create_timeout.as_secs_f32();

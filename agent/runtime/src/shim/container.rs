@@ -1,6 +1,6 @@
 //! The container shim: the process that supervises one container.
 //!
-//! The shim is a small, single-threaded process. It mounts the root file system in a private mount
+//! The shim is a small process with one thread, and another for a fence. It mounts the root file system in a private mount
 //! namespace (so nothing needs unmounting when it exits), creates the container, starts it on
 //! command, and writes its output and exit status to files. It outlives the agent and does not
 //! depend on it. The shim never uses the network.
@@ -13,6 +13,7 @@
 mod commands;
 mod create;
 mod event_loop;
+mod fence;
 mod streams;
 
 use std::fs::File;

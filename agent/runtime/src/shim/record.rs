@@ -133,6 +133,9 @@ pub(crate) mod names {
     pub const STARTED: &str = "started";
     /// In the run directory: marks a container that a shutdown of the host stops.
     pub const INTERRUPTED: &str = "interrupted";
+    /// In the run directory: mark the states of the container's [fence](crate::Fence).
+    pub const FENCE_ARMED: &str = "fence-armed";
+    pub const FENCE_TRIPPED: &str = "fence-tripped";
     /// Marks a container that had exited before the host began to shut down.
     pub const FINISHED: &str = "finished";
 }

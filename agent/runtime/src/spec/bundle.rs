@@ -132,7 +132,8 @@ pub(crate) fn build(
             hard,
         )]))
         .set_oom_score_adj(Some(node.host.oom_score_adj));
-    oci.set_mounts(Some(mounts::build(&spec.mounts, node.dir, spec.read_only)?));
+    let files = (node.dir, &*mounts::hostname_file(&config.owner));
+    oci.set_mounts(Some(mounts::build(&spec.mounts, files, spec.read_only)?));
     let mut resources = resources::limits(&config.resources)?;
     resources.set_devices(Some(resources::default_device_rules()));
     let masked = MASKED_PATHS.into_iter().map(str::to_owned);

@@ -3,9 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use oci_spec::runtime::Mount as OciMount;
+use swarm_proto::id::docker_id;
 use swarm_proto::mount::{self, PROPAGATIONS};
 use swarm_proto::v1::{Mount, MountType};
 use swarm_proto::validate;
+use swarm_sys::owner::Owner;
 
 use super::parts;
 use crate::RuntimeError;
@@ -74,11 +76,19 @@ pub(crate) fn file(source: &Path, target: &str) -> OciMount {
     )
 }
 
-/// Returns the container's mounts in mount order. `dir` holds `hosts`, `resolv.conf` and
+/// Returns the source of `/etc/hostname`, relative to the container's directory. Programs find their
+/// container's ID by looking for this part of Docker's path in `/proc/self/mountinfo`.
+pub(crate) fn hostname_file(owner: &Owner) -> PathBuf {
+    ["containers", &docker_id(owner.as_str()), "hostname"]
+        .iter()
+        .collect()
+}
+
+/// Returns the container's mounts in mount order. `dir` holds `hosts`, `resolv.conf` and the file
 /// `hostname`, which are mounted read-only if the container's root is read-only.
 pub(crate) fn build(
     wanted: &[Mount],
-    dir: &Path,
+    (dir, hostname): (&Path, &Path),
     read_only: bool,
 ) -> Result<Vec<OciMount>, RuntimeError> {
     let mut mounts: Vec<OciMount> = Vec::new();
@@ -87,17 +97,23 @@ pub(crate) fn build(
         mounts.retain(|other| other.destination() != target);
         mounts.push(parts::mount(target, kind, source, options));
     };
-    // If the user bind-mounts a host directory at /dev, omit the default mounts under /dev, so that
-    // no mount points are created in that directory.
-    let is_dev = |mount: &Mount| Path::new(&mount.target) == Path::new("/dev");
-    let binds_dev = (wanted.iter()).any(|mount| mount.r#type() == MountType::Bind && is_dev(mount));
+    // A bind of /dev or /sys shows the host's. Default mounts below it would hide parts of that, and
+    // need mount points in it.
+    let is_covered = |target: &str| {
+        let mut binds = wanted.iter().filter(|it| it.r#type() == MountType::Bind);
+        binds.any(|it| Path::new(target).starts_with(&it.target))
+    };
     for (target, kind, source, options) in DEFAULT {
-        if !(binds_dev && target.starts_with("/dev")) {
+        if !is_covered(target) {
             add(Path::new(target), kind, source, options);
         }
     }
     for name in ["resolv.conf", "hostname", "hosts"] {
-        let source = dir.join(name).to_string_lossy().into_owned();
+        let source = match name {
+            "hostname" => dir.join(hostname),
+            _ => dir.join(name),
+        };
+        let source = source.to_string_lossy();
         add(
             &Path::new("/etc").join(name),
             "bind",
@@ -193,7 +209,7 @@ mod tests {
     }
 
     fn targets(wanted: &[Mount]) -> Vec<String> {
-        let mounts = build(wanted, Path::new("/c"), false).unwrap();
+        let mounts = build(wanted, files(), false).unwrap();
         let target = |mount: &OciMount| mount.destination().to_str().unwrap().to_owned();
         mounts.iter().map(target).collect()
     }
@@ -229,23 +245,25 @@ mod tests {
         assert!(in_dev(MountType::Tmpfs).contains(&"/dev/pts".to_owned()));
     }
 
+    fn files() -> (&'static Path, &'static Path) {
+        (Path::new("/c"), Path::new("hostname"))
+    }
+
     #[test]
     fn invalid_mount_targets_are_refused() {
         for bad in ["", "relative", "/", "//", "/a/../b", "/a\0"] {
-            let refused = build(&[mount(MountType::Tmpfs, bad)], Path::new("/c"), false);
+            let refused = build(&[mount(MountType::Tmpfs, bad)], files(), false);
             assert!(refused.unwrap_err().is_fatal(), "{bad}");
         }
         let twice = ["/a", "/a/"].map(|target| mount(MountType::Tmpfs, target));
-        let refused = build(&twice, Path::new("/c"), false)
-            .unwrap_err()
-            .to_string();
+        let refused = build(&twice, files(), false).unwrap_err().to_string();
         assert!(refused.contains("/a"), "{refused}");
     }
 
     #[test]
     fn etc_hosts_is_read_only_if_the_root_is() {
         for (read_only, option) in [(false, "rw"), (true, "ro")] {
-            let mounts = build(&[], Path::new("/c"), read_only).unwrap();
+            let mounts = build(&[], files(), read_only).unwrap();
             let hosts = mounts
                 .iter()
                 .find(|m| m.destination() == Path::new("/etc/hosts"));
@@ -255,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_read_only_bind_is_recursively_read_only() {
-        let mounts = build(&[mount(MountType::Bind, "/data")], Path::new("/c"), false).unwrap();
+        let mounts = build(&[mount(MountType::Bind, "/data")], files(), false).unwrap();
         let data = mounts
             .iter()
             .find(|mount| mount.destination() == Path::new("/data"));

@@ -274,7 +274,7 @@ async fn a_pinned_image_on_disk_needs_no_registry() {
     let always = PullRules {
         in_cluster: false,
         policy: PullPolicy::Always,
-        restricted: false,
+        ..PullRules::default()
     };
     assert!(matches!(
         again.pull_with(&image, None, always).await,
@@ -451,7 +451,7 @@ async fn an_index_leads_to_the_best_image_whatever_it_leaves_out() {
         let always = PullRules {
             in_cluster: false,
             policy: PullPolicy::Always,
-            restricted: false,
+            ..PullRules::default()
         };
         let image = format!("{}/many:1", registry.address);
         let found = runtime.pull_with(&image, None, always).await;

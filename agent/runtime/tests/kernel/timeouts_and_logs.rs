@@ -60,7 +60,7 @@ async fn the_log_of_a_removed_container_is_retained_until_it_is_dropped() {
         slot: 1,
         ..Default::default()
     };
-    runtime.retain_log(&task).await.unwrap();
+    runtime.retain_log(&task, None).await.unwrap();
     // Check after retaining the log, after removing the container, and after a restart.
     assert_eq!(lines(&runtime, &config).await, ["err\n", "out\n"]);
     runtime.remove(&config.owner).await.unwrap();

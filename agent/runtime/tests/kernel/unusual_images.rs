@@ -45,7 +45,7 @@ async fn run_script_in(
     let always = PullRules {
         in_cluster: false,
         policy: PullPolicy::Always,
-        restricted: false,
+        ..PullRules::default()
     };
     runtime.pull_with(&image, None, always).await?;
     let mut config = host.container(&image, &["sh", "-c", script]);

@@ -90,6 +90,13 @@ impl Tasks for Records {
         }))
     }
 
+    async fn await_successor(
+        &self,
+        _: Call<swarm_proto::v1::AwaitSuccessorRequest>,
+    ) -> Result<Response<swarm_proto::v1::AwaitSuccessorResponse>, Status> {
+        Err(Status::unimplemented("no task is restarted here"))
+    }
+
     async fn report_usage(
         &self,
         _: Call<UsageReport>,

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use swarm_engine::ContainerError;
 use swarm_engine::tasks::spec::{container_spec, image_volume_mount};
-use swarm_engine::tasks::volumes::make_source;
+use swarm_engine::tasks::volumes::{make_source, redirect_docker_volumes};
 use swarm_proto::docker_paths::is_socket;
 use swarm_proto::image_volumes;
 use swarm_proto::v1::{BindVolumeResponse, Mount, MountType, Reason, Task, Volume};
@@ -95,6 +95,8 @@ async fn check_sources(
         .iter()
         .filter(|it| it.r#type() == MountType::Bind && !it.create_source)
     {
+        let mut mount = mount.clone();
+        redirect_docker_volumes(&mut mount, &deps.data_dir);
         let source = &mount.source;
         if is_socket(source) || Path::new(source).starts_with(deps.data_dir.join("volumes")) {
             continue;
@@ -135,6 +137,9 @@ impl Mounted {
                 self.filled.push(Fill::new(&mount, &volume.name, path));
             }
         } else {
+            // The managers know the directory by the path in the spec.
+            let specified = mount.clone();
+            redirect_docker_volumes(&mut mount, &deps.data_dir);
             // Keep an explicit propagation mode, so that existing services still start.
             if mount.bind_propagation.is_empty() {
                 mount.follow_data_dir(&deps.data_dir)?;
@@ -158,9 +163,9 @@ impl Mounted {
                     volumes: &*deps.volumes,
                     waiting,
                     task,
-                    mount: &mount,
+                    mount: &specified,
                 };
-                self.take(&mount.source, binding.directory(is_empty).await?);
+                self.take(&specified.source, binding.directory(is_empty).await?);
             }
         }
         self.mounts.push(mount);

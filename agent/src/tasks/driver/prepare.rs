@@ -20,7 +20,7 @@ use super::mount::{Mounted, Start};
 use super::{Deps, invalid, runtime_failure};
 use crate::assignments::state::networks_of;
 use crate::tasks::machine::StepFailure;
-use crate::tasks::spec::{container_config, in_host_network, sandbox_spec};
+use crate::tasks::spec::{container_config, sandbox_spec};
 use crate::tasks::warnings;
 
 /// Number of attempts at a step that fails with a transient error.
@@ -31,7 +31,10 @@ const SMALL_FILES_MAX: usize = 256 << 10;
 
 pub(super) async fn pull(deps: &Deps, task: &Task) -> Result<(), StepFailure> {
     let spec = container_spec(task).map_err(invalid)?;
-    let rules = PullRules::from(spec);
+    let rules = PullRules {
+        kept: task.image_kept,
+        ..PullRules::from(spec)
+    };
     let never = CancellationToken::new();
     let mut attempt = 0;
     loop {
@@ -58,7 +61,7 @@ pub(super) async fn sandbox(
     retry_forever: bool,
     cancel: &CancellationToken,
 ) -> Option<Result<Sandbox, StepFailure>> {
-    if in_host_network(task) {
+    if task.in_host_network() {
         let own = Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
         return Some(Ok(Sandbox {
             gateway_addr: own,
@@ -162,7 +165,7 @@ pub(super) async fn create(
         Arc::make_mut(&mut task).kept_hostname = mounted.kept_hostname;
     }
     let mut config = container_config(&task, &sandbox).map_err(invalid)?;
-    if in_host_network(&task) {
+    if task.in_host_network() {
         let host = HostFiles::read().await.of(&config.spec).map_err(invalid)?;
         config.hostname = host.hostname;
         config.etc_hosts = host.etc_hosts;

@@ -1,5 +1,5 @@
-//! Finds out when a stack's task without a health check begins to accept connections. The task does not
-//! wait for that; see [`swarm_proto::rollout::excuse`].
+//! Finds out when a task without a health check begins to accept connections. The task does not wait
+//! for that. The managers need to know in a stack ([`swarm_proto::rollout::excuse`]), and for a stand-in.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,7 +30,9 @@ pub(super) async fn begin(prober: Prober<'_>, task: &Task) -> Event {
         .service_annotations
         .iter()
         .any(|it| it.labels.contains_key(STACK_LABEL));
-    if !is_in_stack || task.run > 0 || task.is_one_off() || task.networks.is_empty() {
+    let may_have_clients =
+        is_in_stack && task.run == 0 && !task.is_one_off() && !task.networks.is_empty();
+    if !may_have_clients && !task.defers {
         return Event::Healthy;
     }
     // Workers often run the image of their web server with another command.
@@ -52,20 +54,32 @@ pub(crate) async fn wait(
     task: &Task,
     so_far: Listening,
 ) -> Listening {
-    let exposed = exposed(runtime, task).await;
-    let mut end = Instant::now()
-        + if so_far == Listening::Expected {
-            SERVER_PATIENCE
-        } else {
-            PATIENCE
+    // A stand-in takes over only once a published port is open, however long that takes.
+    let published = Some(task.published_tcp_ports()).filter(|it| task.defers && !it.is_empty());
+    let expected = match &published {
+        Some(ports) => ports.clone(),
+        None => exposed(runtime, task).await,
+    };
+    let patience = match so_far {
+        Listening::Expected => SERVER_PATIENCE,
+        _ => PATIENCE,
+    };
+    let mut end = published.is_none().then(|| Instant::now() + patience);
+    let (limit, mut seen, mut poll) = (end.map(|end| end + SETTLED), BTreeSet::new(), POLL);
+    loop {
+        let mut ports = match dataplane.listening_ports(&task.into()).await {
+            Ok(ports) => ports,
+            // The task uses the host's network. Giving up at once would pass for a health check.
+            Err(_) if task.defers => BTreeSet::new(),
+            Err(_) => break,
         };
-    let (limit, mut seen, mut poll) = (end + SETTLED, BTreeSet::new(), POLL);
-    while let Ok(ports) = dataplane.listening_ports(&task.into()).await {
+        ports.retain(|port| published.iter().all(|it| it.contains(port)));
         if !ports.is_subset(&seen) {
             seen.extend(ports);
-            end = limit.min(Instant::now() + SETTLED);
+            end = limit.into_iter().chain([Instant::now() + SETTLED]).min();
         }
-        if Instant::now() >= end || (!exposed.is_empty() && exposed.is_subset(&seen)) {
+        let is_over = end.is_some_and(|end| Instant::now() >= end);
+        if is_over || (!expected.is_empty() && expected.is_subset(&seen)) {
             break;
         }
         sleep(poll.next_delay()).await;

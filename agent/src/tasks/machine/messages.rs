@@ -71,6 +71,8 @@ impl DesiredState {
 pub enum Event {
     /// The desired state has changed.
     Desired(DesiredState),
+    /// A user wants the task to stop, and another to take its place.
+    Replace,
     /// The wait for the managers to withdraw the task from load balancing has timed out.
     WithdrawalTimedOut,
     /// The load balancer no longer routes requests to the task, or waiting for that has timed out.
@@ -114,6 +116,10 @@ pub enum Event {
     SaveFailed(StepFailure),
     /// The container is running with this PID.
     Started(i32),
+    /// Like `Started`, with a shim that enforces `--on-silence stop`.
+    StartedFenced(i32),
+    /// The shim has stopped the container at the deadline of `--on-silence stop`.
+    Fenced(Exit),
     /// The container failed to start.
     StartFailed(StepFailure),
     /// The task is ready: its health check, if any, has passed, and it waits for no routed port.

@@ -142,6 +142,15 @@ impl Machine {
     }
 }
 
+/// Returns the end of a task that its shim has stopped. Its exit code says nothing about its program.
+pub(super) fn fenced() -> TaskStatus {
+    TaskStatus {
+        state: TaskState::Shutdown as i32,
+        message: "stopped without contact with the leader (--on-silence stop)".to_owned(),
+        ..Default::default()
+    }
+}
+
 pub(super) fn terminal(status: &TaskStatus) -> bool {
     TaskState::try_from(status.state).is_ok_and(is_terminal)
 }

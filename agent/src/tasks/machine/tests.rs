@@ -110,6 +110,7 @@ impl Node {
             Action::EnsureSandbox {
                 retry_forever: false,
             } if fail => Event::PrepareFailed(Prepare::Sandbox, failure()),
+            Action::EnsureSandbox { .. } if machine.cancelled => Event::SandboxAbandoned,
             Action::EnsureSandbox { .. } => {
                 self.sandbox = true;
                 Event::SandboxReady(Vec::new())

@@ -78,7 +78,7 @@ fn invalid_service_keys_give_exact_messages() {
         ),
         (
             "logging: {driver: fluentd}",
-            "logging.driver: must be json-file, local, none, journald, syslog or otlp (given: \"fluentd\")",
+            "logging.driver: log driver \"fluentd\" is not available: use the driver syslog or otlp, with the input of that protocol in Fluentd or Fluent Bit",
         ),
         (
             "logging: {driver: syslog, options: {syslog-address: here}}",
@@ -287,5 +287,22 @@ fn oversized_and_recursive_files_are_rejected() {
     ] {
         let problems = loaded(&text, &[], &[]).unwrap_err();
         assert!(problems[0].contains(part), "{problems:#?}");
+    }
+}
+
+#[test]
+fn jobs_and_the_container_keys_of_a_hook_are_refused_with_their_remedies() {
+    let hook = |keys: &str| format!("services: {{web: {{image: a, pre_start: [{{{keys}}}]}}}}");
+    for (text, remedy) in [
+        (hook("volumes: [/a:/b]"), "set it on the service"),
+        (hook("read_only: true"), "set it on the service"),
+        (hook("comand: a"), "did you mean `command`?"),
+        (
+            hook("user: a") + "\njobs: {sweep: {image: a}}",
+            "`deploy.schedule`",
+        ),
+    ] {
+        let problems = format!("{:?}", loaded(&text, &[], &[]).err());
+        assert!(problems.contains(remedy), "{text}: {problems}");
     }
 }

@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use jiff::Timestamp;
 use swarm_backup::destination::Destination;
-use swarm_backup::encryption::{Keyring, OpenError};
-use swarm_backup::layout::VolumeFile;
+use swarm_backup::encryption::OpenError;
+use swarm_backup::inventory::Stored;
+use swarm_backup::layout::{VolumeFile, is_from_the_future};
 use swarm_backup::manifest::Manifest;
 use swarm_proto::v1::{SlotClaim, VolumeAncestry};
 
-use crate::backup::inventory::Stored;
 use crate::failure::Result;
+use crate::keys::Keys;
 
 /// How many of one volume's backups are read, from the newest date on. More than one is needed
 /// because a date may be wrong.
@@ -25,66 +27,71 @@ pub struct Backup {
     pub file: VolumeFile,
     /// Within the destination.
     pub path: String,
-    /// Higher for a later date; dates in the future come first.
+    /// Its date in seconds, or less than any such if that is in the future.
     pub rank: i64,
     pub serial: u64,
     pub ancestry: VolumeAncestry,
     pub claim: SlotClaim,
-    /// Whether it is damaged, or has another passphrase.
-    pub is_unreadable: bool,
+    /// Why it cannot be read, if it cannot.
+    pub problem: Option<String>,
 }
 
 /// Reads the backups among `files`, which are newest first within a name, and keeps that order.
 pub async fn read(
     destination: &Destination,
     files: &[Stored<VolumeFile>],
-    keys: &Arc<Keyring>,
+    keys: &Arc<Keys>,
 ) -> Result<Vec<Backup>> {
     let (mut backups, mut series) = (Vec::new(), BTreeMap::<_, (usize, usize)>::new());
-    for (rank, stored) in (0..).map(|at: i64| -at).zip(files) {
+    let now = Timestamp::now();
+    for stored in files {
         let (read, derived) = series.entry(&stored.file.id).or_default();
         if *read >= FILES_MAX || *derived >= KEYS_MAX {
             continue;
         }
-        let before = keys.derivations();
+        let before = keys.archives.derivations();
         // An unreadable backup still counts, so that its restore fails and no older one is used.
         let found = match manifest(destination, &stored.path, keys).await {
             // A schedule has deleted it since.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) => {
-                return Err(
-                    format!("cannot read {}: {error}", destination.show(&stored.path)).into(),
-                );
+            Err(error) if error.kind() == io::ErrorKind::HostUnreachable => {
+                let file = destination.show(&stored.path);
+                return Err(format!("cannot read {file}: {error}").into());
             }
-            Ok(found) => found,
+            found => found,
         };
-        (*read, *derived) = (*read + 1, *derived + keys.derivations() - before);
-        let is_unreadable = found.is_none();
-        let lineage = found.and_then(|it| it.lineage).unwrap_or_default();
+        (*read, *derived) = (*read + 1, *derived + keys.archives.derivations() - before);
+        let problem = found.as_ref().err().map(ToString::to_string);
+        let lineage = found.ok().and_then(|it| it.lineage).unwrap_or_default();
+        let date = stored.file.time;
         backups.push(Backup {
             file: stored.file.clone(),
             path: stored.path.clone(),
-            rank,
+            rank: match is_from_the_future(date, now) {
+                true => i64::MIN + date.as_second(),
+                false => date.as_second(),
+            },
             serial: lineage.serial,
             ancestry: lineage.ancestry(),
             claim: lineage.claim(),
-            is_unreadable,
+            problem,
         });
     }
     Ok(backups)
 }
 
-/// Returns the manifest of an encrypted backup; `None` if it is damaged, or has another passphrase.
+/// Returns the manifest of an encrypted backup.
 pub async fn manifest(
     destination: &Destination,
     path: &str,
-    keys: &Arc<Keyring>,
-) -> io::Result<Option<Manifest>> {
+    keys: &Arc<Keys>,
+) -> io::Result<Manifest> {
     let (file, keys) = (destination.open(path).await?, Arc::clone(keys));
-    let read = move || match keys.open(file) {
-        Ok(archive) => Ok(Manifest::read(archive).ok().map(|(manifest, _)| manifest)),
+    let damaged = || io::Error::other("it is damaged, or has another passphrase");
+    let read = move || match keys.archives.open(file) {
+        Ok(archive) => Ok(Manifest::read(archive).map_err(|_| damaged())?.0),
         Err(OpenError::Io(error)) => Err(error),
-        Err(_) => Ok(None),
+        Err(_) => Err(damaged()),
     };
     tokio::task::spawn_blocking(read).await?
 }

@@ -4,15 +4,16 @@ use std::io;
 use std::sync::Arc;
 
 use swarm_backup::destination::Destination;
-use swarm_backup::encryption::{Keyring, OpenError};
+use swarm_backup::encryption::OpenError;
+use swarm_backup::inventory::Stored;
 use swarm_backup::layout::ImageFile;
 use swarm_backup::manifest::decompressed;
 use swarm_proto::v1::{ClusterImage, ListImagesRequest, Node};
 use tonic::Code;
 
-use crate::backup::inventory::Stored;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
+use crate::keys::Keys;
 use crate::volume::inventory;
 use crate::{image, output};
 
@@ -21,7 +22,7 @@ pub(super) async fn restore(
     daemon: &Daemon,
     destination: &Destination,
     files: &[Stored<ImageFile>],
-    keys: &Arc<Keyring>,
+    keys: &Arc<Keys>,
 ) -> Result<Vec<Failure>> {
     if !daemon.info().await?.control_available {
         return Ok(Vec::new());
@@ -66,7 +67,7 @@ async fn restore_one(
     image: &ClusterImage,
     destination: &Destination,
     path: &str,
-    keys: &Arc<Keyring>,
+    keys: &Arc<Keys>,
 ) -> Result {
     let failed = |error: OpenError| format!("cannot read {}: {error}", destination.show(path));
     let file = destination
@@ -77,7 +78,12 @@ async fn restore_one(
     let archive = dir.path().join("image.tar");
     let mut plain = std::fs::File::create(&archive)
         .map_err(|error| format!("{}: {error}", archive.display()))?;
-    let decrypt = move || Ok(io::copy(&mut decompressed(keys.open(file)?)?, &mut plain)?);
+    let decrypt = move || {
+        Ok(io::copy(
+            &mut decompressed(keys.archives.open(file)?)?,
+            &mut plain,
+        )?)
+    };
     let decrypted = tokio::task::spawn_blocking(decrypt).await;
     decrypted
         .map_err(|error| error.to_string())?

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use swarm_proto::v1::{ListTasksRequest, ObjectKind, TaskState};
 
-use super::selection::Restoration;
+use super::steps::Restoration;
 use crate::daemon::Daemon;
 use crate::judge::{Judge, whole};
 use crate::retry;

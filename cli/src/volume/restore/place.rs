@@ -2,7 +2,7 @@
 
 use swarm_proto::v1::{ClaimedSlot, Node, NodeAvailability, VolumeScope};
 
-use super::selection::Restoration;
+use super::steps::Restoration;
 use crate::volume::locations::Locations;
 
 /// Where the volumes are, including those that have been restored so far.

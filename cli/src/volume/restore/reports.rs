@@ -5,8 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use swarm_docker_api::engine::volume::VolumeList;
-use swarm_proto::v1::ObjectKind;
+use swarm_docker_api::engine::volume::{Volume, VolumeList};
+use swarm_proto::level::RESTORES;
+use swarm_proto::v1::{ClusterVolume, Node, ObjectKind, SupersededCopy};
 
 use crate::daemon::Daemon;
 use crate::engine::ApiRequest;
@@ -32,8 +33,10 @@ pub(super) async fn wait(daemon: &Daemon, names: &BTreeSet<&str>) -> Result {
         let listed: VolumeList = engines.fetch(ApiRequest::get(&["volumes"])).await?;
         let known = Locations::fetch(daemon, "").await?;
         let epoch = daemon.cluster().await?.epoch;
-        let all = listed.volumes.iter().map(|it| it.name.as_str());
-        let unreported = unreported(all, &known, epoch).filter(|it| names.contains(it));
+        // A superseded copy has no record of its own.
+        let active = listed.volumes.iter().filter(|it| !is_superseded(it));
+        let unreported = unreported(active.map(|it| it.name.as_str()), &known, epoch);
+        let unreported = (unreported.chain(unnumbered(&known))).filter(|it| names.contains(it));
         let lines = unreported.map(|name| format!("a node has not reported its volume {name}"));
         Ok(Vec::from_iter(
             lines.chain(listed.warnings.iter().flatten().cloned()),
@@ -50,6 +53,30 @@ pub(super) async fn wait(daemon: &Daemon, names: &BTreeSet<&str>) -> Result {
         ));
     }
     Ok(())
+}
+
+fn is_superseded(volume: &Volume) -> bool {
+    let state = volume.status.as_ref().and_then(|it| it.get("State"));
+    state.is_some_and(|it| it == "superseded")
+}
+
+/// Returns the names of the lost volumes with a superseded copy whose age its node has yet to report.
+fn unnumbered(known: &Locations) -> impl Iterator<Item = &str> {
+    let is_new = |node: &Node| node.feature_level() >= RESTORES;
+    let mut managers = known
+        .nodes
+        .values()
+        .filter(|it| it.manager_status.is_some());
+    let is_recorded = managers.all(is_new);
+    let is_awaited = move |copy: &SupersededCopy| {
+        let node = known.nodes.get(&copy.node_id);
+        is_recorded && copy.serial.is_none() && node.is_some_and(|it| it.is_ready() && is_new(it))
+    };
+    let lost = known
+        .volumes
+        .iter()
+        .filter(|it| known.problem(it).is_some());
+    (lost.filter(move |it| it.superseded.iter().any(is_awaited))).map(ClusterVolume::name)
 }
 
 /// Returns the names that more nodes list than have reported. A listed name that is not unique has

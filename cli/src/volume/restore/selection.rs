@@ -5,13 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::succession::{self, Evidence, Source, Verdict};
-use swarm_proto::v1::{ClaimedSlot, Cluster, ClusterVolume, VolumeScope};
+use swarm_proto::v1::{ClaimedSlot, Cluster, ClusterVolume, Node, SupersededCopy, VolumeScope};
 
 use super::catalog::Backup;
+use super::steps::{Data, Restoration, Revival, Skip, Step, merge};
 use crate::volume::locations::Locations;
-
-/// By how many seconds a backup's file name and its record may differ.
-const DATE_TOLERANCE: i64 = 5;
 
 /// The volumes that a command is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,50 +22,6 @@ pub enum Scope<'a> {
     Cluster,
     /// Those of the node with this ID.
     Node(&'a str),
-}
-
-/// What to do about one volume.
-#[derive(Debug)]
-pub enum Step<'a> {
-    Restore(Restoration<'a>),
-    /// The newest data is in an available volume, which the slot does not use yet.
-    Adopt(&'a ClusterVolume, ClaimedSlot),
-    Skip(&'a Backup, Skip<'a>),
-    /// The volume has no backup.
-    Lost(&'a ClusterVolume, ClaimedSlot),
-    /// The newest backup of its name is damaged, or has another passphrase.
-    Unreadable(&'a Backup),
-    /// An admin must choose.
-    Diverged(ClaimedSlot, Vec<Data<'a>>),
-    /// The slot belongs to a global service, and no Ready node has this hostname.
-    NoHost(&'a Backup, ClaimedSlot, &'a str),
-}
-
-#[derive(Debug)]
-pub struct Restoration<'a> {
-    pub backup: &'a Backup,
-    pub slots: Vec<ClaimedSlot>,
-    /// The volume that those slots are bound to. If it is available, its data is replaced.
-    pub instead_of: Option<&'a ClusterVolume>,
-    /// The host of the global slots among them.
-    pub host: Option<&'a str>,
-}
-
-#[derive(Debug, PartialEq)]
-pub enum Skip<'a> {
-    Exists,
-    /// Another volume, on this host, has taken its place.
-    Succeeded(&'a str),
-    ServicesRemoved,
-    Removed,
-    /// Its slot belongs to a global service, which goes on without that host.
-    Global,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub enum Data<'a> {
-    Volume(&'a ClusterVolume),
-    Backup(&'a Backup),
 }
 
 /// A slot, and its host if it belongs to a global service.
@@ -94,7 +48,7 @@ pub fn plan<'a>(
         records,
         backups,
     });
-    namesakes.flat_map(|it| it.plan()).collect()
+    namesakes.flat_map(Namesakes::plan).collect()
 }
 
 /// The records and the backups of the volumes with one name.
@@ -107,14 +61,15 @@ struct Namesakes<'a> {
 }
 
 impl<'a> Namesakes<'a> {
-    fn plan(&self) -> Vec<Step<'a>> {
-        let mut steps = Vec::new();
+    fn plan(mut self) -> Vec<Step<'a>> {
+        let mut steps = self.set_aside();
         for (service_name, slot, host) in self.slots() {
-            match self.for_slot(ClaimedSlot { service_name, slot }, host) {
-                Some(Step::Restore(new)) => merge(&mut steps, new),
-                step => steps.extend(step),
+            if let Some(step) = self.for_slot(ClaimedSlot { service_name, slot }, host) {
+                merge(&mut steps, step);
             }
         }
+        let kept = Vec::from_iter(steps.iter().flat_map(|step| self.passed_over(step)));
+        steps.extend(kept.into_iter().map(Step::Kept));
         let mut handled = BTreeSet::from_iter(steps.iter().flat_map(Step::volume_ids));
         let mut hosts = BTreeSet::new();
         for backup in &self.backups {
@@ -124,6 +79,108 @@ impl<'a> Namesakes<'a> {
             }
         }
         steps
+    }
+
+    /// Takes out the backups that are no evidence: those of other clusters, and the unreadable ones
+    /// that a newer one makes unnecessary. Returns a step for the first of each series.
+    fn set_aside(&mut self) -> Vec<Step<'a>> {
+        let is_ours = |it: &Backup| {
+            it.claim
+                .as_of
+                .iter()
+                .any(|at| at.cluster_id == self.cluster.id)
+        };
+        let ours = || self.backups.iter().filter(|it| is_ours(it));
+        // `volume restore --all` also serves to bring data to a new cluster.
+        let wants_own = self.needs_slots_only() || ours().next().is_some();
+        let is_foreign = |it: &Backup| {
+            let mut origins = (self.records.iter().map(|it| it.ancestry()))
+                .chain(ours().map(|it| it.ancestry.clone()));
+            wants_own
+                && it.claim.as_of.is_some()
+                && !is_ours(it)
+                && self.record(&it.file.id).is_none()
+                && !origins.any(|origin| origin.includes(&it.file.id, 0))
+        };
+        let is_needless = |it: &Backup| {
+            let mut newer = (self.backups.iter()).filter(|new| new.rank > it.rank);
+            it.problem.is_some()
+                && newer.any(|new| {
+                    new.problem.is_none()
+                        && (new.file.id == it.file.id || self.record(&it.file.id).is_none())
+                })
+        };
+        let (mut counted, mut steps, mut named) = (Vec::new(), Vec::new(), BTreeSet::new());
+        for &backup in &self.backups {
+            let why = match (is_foreign(backup), is_needless(backup)) {
+                (true, _) => Skip::Foreign,
+                (_, true) => Skip::Unreadable,
+                _ => {
+                    counted.push(backup);
+                    continue;
+                }
+            };
+            if named.insert(&backup.file.id) {
+                steps.push(Step::Skip(backup, why));
+            }
+        }
+        self.backups = counted;
+        steps
+    }
+
+    /// Whether the command has succeeded once all slots have their data.
+    fn needs_slots_only(&self) -> bool {
+        matches!(self.scope, Scope::Cluster | Scope::Node(_))
+    }
+
+    /// Returns the available volumes that have diverged from `lost`.
+    fn diverged(&self, lost: &ClusterVolume) -> Vec<Data<'a>> {
+        let all = self.records.iter().copied();
+        let found = all.filter(|it| self.is_available(it) && it.has_diverged_from(lost));
+        found.map(Data::Volume).collect()
+    }
+
+    /// Returns the other copies of the lost volume that a step replaces.
+    fn passed_over(&self, step: &Step<'a>) -> Vec<Data<'a>> {
+        let Some(lost) = step.replaced().filter(|it| !self.is_available(it)) else {
+            return Vec::new();
+        };
+        let is_used = |copy: &SupersededCopy| matches!(step, Step::Revive(it) if it.copy == copy);
+        let copies = lost.superseded.iter().filter(|it| !is_used(it));
+        let copies = copies.map(|copy| Data::Superseded(lost, copy));
+        copies.chain(self.diverged(lost)).collect()
+    }
+
+    /// Returns the volume's last superseded copy on a Ready node, and its evidence.
+    fn last_copy(&self, volume: &'a ClusterVolume) -> Option<(&'a SupersededCopy, Evidence)> {
+        let is_ready = |it: &&SupersededCopy| {
+            self.known
+                .nodes
+                .get(&it.node_id)
+                .is_some_and(Node::is_ready)
+        };
+        let copy = (volume.superseded.iter().filter(is_ready)).max_by_key(|it| it.generation)?;
+        // An earlier release reports no number. The copy has at least what was backed up on its host,
+        // and on those of the earlier copies.
+        let earlier = || (volume.superseded.iter()).filter(|it| it.generation <= copy.generation);
+        let there = (self.backups.iter()).filter(|it| {
+            it.file.id == volume.id && earlier().any(|copy| copy.hostname == it.file.hostname)
+        });
+        let (serial, date) = there
+            .map(|it| (it.serial, it.rank + 1))
+            .max()
+            .unwrap_or((0, 0));
+        let serial = copy.serial.unwrap_or(serial);
+        let date = copy.last_used_at.map_or(date, |at| date.max(at.seconds));
+        // A restore may have replaced the volume's data since.
+        let ancestry = Some(volume.ancestry()).filter(|it| serial >= it.first_serial)?;
+        let evidence = Evidence {
+            volume_id: volume.id.clone(),
+            source: Source::Superseded { serial, date },
+            ancestry,
+            ..Evidence::default()
+        };
+        Some((copy, evidence))
     }
 
     fn slots(&self) -> BTreeSet<SlotKey<'a>> {
@@ -208,17 +265,35 @@ impl<'a> Namesakes<'a> {
         };
         let chosen = match decided {
             Ok(chosen) => chosen?,
-            Err(choices) => return is_needed.then_some(Step::Diverged(slot, choices)),
+            Err(choices) => return is_needed.then_some(Step::Diverged(slot, choices, holder)),
         };
         // A global service goes on without a host that is lost, if it has others.
         let mut others = self.records.iter().filter(|it| it.binding(&slot).is_some());
         let goes_on = host.is_some_and(|host| !self.is_ready(host))
             && matches!(self.scope, Scope::Node(_))
             && others.any(|it| self.is_available(it));
+        let rivals = || {
+            let lost = holder.filter(|it| host.is_none() && !self.is_available(it));
+            let lost = lost.filter(|_| self.scope != Scope::Replacing);
+            lost.map(|it| self.diverged(it)).unwrap_or_default()
+        };
         let backup = match chosen {
             Data::Backup(backup) => backup,
+            Data::Superseded(lost, copy) => {
+                let own = self.backups.iter().filter(|it| it.file.id == lost.id);
+                let backup = own.copied().max_by_key(|it| it.serial);
+                return is_needed.then_some(Step::Revive(Revival {
+                    lost,
+                    copy,
+                    slots: vec![slot],
+                    backup,
+                }));
+            }
             Data::Volume(volume) if !self.is_available(volume) => {
-                return (is_needed && !goes_on).then_some(Step::Lost(volume, slot));
+                return (is_needed && !goes_on).then(|| match rivals() {
+                    none if none.is_empty() => Step::Lost(volume, slot),
+                    choices => Step::Diverged(slot, choices, holder),
+                });
             }
             Data::Volume(volume) => {
                 let is_used = volume.binding(&slot).is_some_and(|it| !it.disputed);
@@ -243,7 +318,17 @@ impl<'a> Namesakes<'a> {
             holder.filter(|it| self.is_available(it) && self.scope != Scope::Replacing)
         {
             let choices = vec![Data::Volume(used), Data::Backup(backup)];
-            return is_needed.then_some(Step::Diverged(slot, choices));
+            return is_needed.then_some(Step::Diverged(slot, choices, holder));
+        }
+        // The lost volume has no backup of its own, and a diverged copy has gone on from the same data.
+        let mut choices = rivals();
+        if !choices.is_empty()
+            && holder.is_some_and(|it| {
+                it.ancestry().includes(&backup.file.id, 0) && it.id != backup.file.id
+            })
+        {
+            choices.push(Data::Backup(backup));
+            return is_needed.then_some(Step::Diverged(slot, choices, holder));
         }
         Some(Step::Restore(Restoration {
             backup,
@@ -299,6 +384,13 @@ impl<'a> Namesakes<'a> {
             point.index = u64::MAX;
         }
         let mut data = Vec::from_iter(records.iter().copied().map(Data::Volume));
+        let lost = (records.iter().copied()).filter(|it| uses_copies && !self.is_available(it));
+        for volume in lost.filter(|_| self.scope != Scope::Replacing && host.is_none()) {
+            if let Some((copy, found)) = self.last_copy(volume) {
+                evidence.push(found);
+                data.push(Data::Superseded(volume, copy));
+            }
+        }
         let predecessor = holder.and_then(|it| self.predecessor(it));
         for backup in &self.backups {
             let is_on_host = host.is_none_or(|host| host == backup.file.hostname);
@@ -325,6 +417,7 @@ impl<'a> Namesakes<'a> {
         let is_kept = |it: &ClusterVolume| self.is_available(it) && self.scope != Scope::Replacing;
         let remains = |choice: &&Data<'_>| match choice {
             Data::Volume(volume) => is_kept(volume),
+            Data::Superseded(..) => true,
             Data::Backup(it) => !self
                 .record(&it.file.id)
                 .is_some_and(|it| self.is_available(it)),
@@ -387,9 +480,16 @@ impl<'a> Namesakes<'a> {
             .backups
             .first()
             .is_some_and(|it| it.path == backup.path);
+        let is_wanted =
+            !self.needs_slots_only() || self.records.iter().any(|it| !it.bindings.is_empty());
         match successor {
             // It may be the successor itself.
-            _ if backup.is_unreadable && is_last && record.is_none() => Step::Unreadable(backup),
+            _ if backup.problem.is_some() && is_last && record.is_none() && is_wanted => {
+                Step::Unreadable(backup)
+            }
+            _ if backup.problem.is_some() && self.needs_slots_only() => {
+                Step::Skip(backup, Skip::Unreadable)
+            }
             Some(host) => Step::Skip(backup, Skip::Succeeded(host)),
             None if record.is_none() && !is_newest_of_host => {
                 Step::Skip(backup, Skip::Succeeded(&backup.file.hostname))
@@ -399,58 +499,6 @@ impl<'a> Namesakes<'a> {
                 Step::Skip(backup, Skip::ServicesRemoved)
             }
             None => restore,
-        }
-    }
-}
-
-/// Adds a restoration, or its slots to that of the same backup.
-fn merge<'a>(steps: &mut Vec<Step<'a>>, mut new: Restoration<'a>) {
-    for step in &mut *steps {
-        if let Step::Restore(old) = step
-            && old.backup.path == new.backup.path
-        {
-            old.slots.append(&mut new.slots);
-            old.instead_of = old.instead_of.or(new.instead_of);
-            old.host = old.host.or(new.host);
-            return;
-        }
-    }
-    steps.push(Step::Restore(new));
-}
-
-impl<'a> Step<'a> {
-    /// Whether the step is a failure.
-    pub fn is_problem(&self) -> bool {
-        !matches!(self, Self::Restore(_) | Self::Adopt(..) | Self::Skip(..))
-    }
-
-    /// Returns the location of a backup that the cluster knows to be newer than the restored one.
-    pub fn newer_elsewhere(&self) -> Option<&'a str> {
-        let Self::Restore(it) = self else { return None };
-        let last = it.instead_of?.last_backup.as_ref()?;
-        let is_newer = last.time?.seconds > it.backup.file.time.as_second() + DATE_TOLERANCE;
-        (is_newer && !last.location.is_empty()).then_some(&last.location)
-    }
-
-    /// Returns the IDs of the volumes that the step accounts for.
-    fn volume_ids(&self) -> Vec<&'a String> {
-        match self {
-            Self::Restore(it) => Vec::from_iter(
-                it.instead_of
-                    .map(|it| &it.id)
-                    .into_iter()
-                    .chain([&it.backup.file.id]),
-            ),
-            Self::Skip(backup, _) | Self::Unreadable(backup) | Self::NoHost(backup, ..) => {
-                vec![&backup.file.id]
-            }
-            Self::Adopt(volume, _) | Self::Lost(volume, _) => vec![&volume.id],
-            Self::Diverged(_, choices) => {
-                Vec::from_iter(choices.iter().map(|choice| match choice {
-                    Data::Volume(volume) => &volume.id,
-                    Data::Backup(backup) => &backup.file.id,
-                }))
-            }
         }
     }
 }

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use swarm_proto::level;
 use swarm_proto::v1::{
-    AdoptVolumeRequest, ClaimedSlot, ClusterVolume, PlaceVolumeRequest, RestoredVolume,
-    VolumeBinding, VolumeRef,
+    AdoptVolumeRequest, ClaimedSlot, ClusterVolume, PlaceVolumeRequest, RestoreVolumeRequest,
+    RestoredVolume, VolumeBinding, VolumeRef,
 };
 use tonic::Code;
 
+use super::steps::Revival;
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::volume::inventory::slot_names;
@@ -56,7 +57,9 @@ pub(super) async fn hand_over(
     let (own, host) = (&known.own, &restored.hostname);
     output::line(&format!("Volume {name} restored on {host}."))?;
     if restored.replaced {
-        output::line("Its former data is kept as a superseded volume until that is pruned.")?;
+        output::line(
+            "Its former data is kept as a superseded volume until `swarm volume rm` removes that.",
+        )?;
     } else if !own.control_available && !own.node_id.is_empty() {
         output::line(&format!(
             "If a service waits for this volume, run on a manager: swarm volume adopt {name} {host}"
@@ -91,6 +94,29 @@ pub(super) async fn hand_over(
         ),
         false => format!("It is now used by {}.", slot_names(&present)),
     })
+}
+
+/// Makes a superseded copy a volume, and gives it the slots of the lost one. Returns its ID.
+pub(super) async fn revive(daemon: &Daemon, known: &Locations, it: &Revival<'_>) -> Result<String> {
+    let (name, host) = (it.lost.name(), &it.copy.hostname);
+    let node = known.nodes.get(&it.copy.node_id);
+    if node.is_none_or(|node| node.feature_level() < level::RESTORES) {
+        return Err(format!(
+            "the swarmd on {host} is too old: run `swarm volume revive {name}` there, and then `swarm volume adopt {name} {host} --from {}`",
+            it.lost.hostname
+        )
+        .into());
+    }
+    let request = RestoreVolumeRequest {
+        name: name.to_owned(),
+        node_id: known.address(&it.copy.node_id),
+        revive: it.lost.id.clone(),
+        ..RestoreVolumeRequest::default()
+    };
+    let mut client = daemon.volume_backups();
+    let revived = (client.restore_volume(tokio_stream::once(request)).await?).into_inner();
+    hand_over(daemon, known, (name, &revived), &it.slots, Some(it.lost)).await?;
+    Ok(revived.id)
 }
 
 /// Whether all managers understand `AdoptVolumeRequest.slots`.

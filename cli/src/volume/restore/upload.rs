@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use swarm_backup::encryption::{Keyring, OpenError};
+use swarm_backup::encryption::OpenError;
 use swarm_proto::v1::{RestoreVolumeRequest, RestoredVolume};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt as _;
@@ -11,6 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
+use crate::keys::Keys;
 use crate::output::meter::Meter;
 
 /// Size of one message's data, in bytes.
@@ -24,14 +25,14 @@ pub(super) async fn send(
     first: RestoreVolumeRequest,
     file: io::Result<Box<dyn Read + Send>>,
     shown: &str,
-    keys: &Arc<Keyring>,
+    keys: &Arc<Keys>,
 ) -> Result<RestoredVolume> {
     let failed = |error: OpenError| format!("cannot read {shown}: {error}");
     let (file, keys) = (
         file.map_err(|error| failed(error.into()))?,
         Arc::clone(keys),
     );
-    let archive = tokio::task::spawn_blocking(move || keys.open(file)).await;
+    let archive = tokio::task::spawn_blocking(move || keys.archives.open(file)).await;
     let archive = archive
         .map_err(|error| error.to_string())?
         .map_err(failed)?;

@@ -113,7 +113,10 @@ impl From<&v1::Service> for Service {
         Self {
             meta: meta(service),
             spec: service.spec.as_ref().map(spec),
-            previous_spec: service.previous_spec.as_ref().map(spec),
+            previous_spec: match service.updated_unchanged {
+                true => service.spec.as_ref().map(spec),
+                false => service.previous_spec.as_ref().map(spec),
+            },
             endpoint: (&endpoint).into(),
             update_status: update.map(|update| UpdateStatus {
                 state: update.state().word(),

@@ -159,6 +159,9 @@ pub struct Route {
     /// The addresses and networks that have access.
     #[serde(skip_serializing_if = "is_default")]
     pub allow: Vec<String>,
+    /// Whether CORS preflight requests need no login.
+    #[serde(skip_serializing_if = "is_default")]
+    pub allow_preflight: bool,
     /// The headers of every response; an empty value removes one.
     #[serde(skip_serializing_if = "is_default")]
     pub headers: BTreeMap<String, String>,
@@ -188,6 +191,7 @@ impl From<&v1::Route> for Route {
             forward_auth: target.unwrap_or_default(),
             forward_auth_headers: auth.map(|it| it.headers.clone()).unwrap_or_default(),
             allow: route.allow.clone(),
+            allow_preflight: route.allow_preflight,
             headers: route.response_headers.clone(),
             strip_prefix: route.strip_prefix,
             affinity: route.affinity,

@@ -18,6 +18,7 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
     node::create::versions::adapt(&mut given, req.version)?;
     let handle = req.api.require_containers()?.clone();
     let request: CreateRequest = read(given.clone())?;
+    crate::builder::check_container(req.query.get("name"), &request)?;
     let image = match request.config.image.as_str() {
         "" => return Err(ApiError::bad_request("no image was specified")),
         image => node::images::for_container(&req, image).await?,

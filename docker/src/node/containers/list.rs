@@ -47,10 +47,10 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         || ["status", "exited"]
             .iter()
             .any(|name| !filters.of(name).is_empty());
-    let found = tasks::list(handle).await.into_iter();
-    let is_up =
-        |view: &ContainerView| view.is_running() || view.phase() == ContainerPhase::Restarting;
-    let found = found.filter(|view| (all || is_up(view)) && chosen.has(view));
+    let mut found = handle.list();
+    found.retain(|view| all || view.is_running() || view.phase() == ContainerPhase::Restarting);
+    let found = tasks::completed(handle, found).await.into_iter();
+    let found = found.filter(|view| chosen.has(view));
     let limit = usize::try_from(limit).ok().filter(|limit| *limit > 0);
     let mut lines = Vec::new();
     let mut image_ids = BTreeMap::new();
@@ -191,8 +191,9 @@ impl<'a> ListFilter<'a> {
             health => health,
         };
         let filters = self.filters;
-        filters.any("id", |id| view.docker_id.starts_with(id))
-            && filters.container(&container.name)
+        filters.any("id", |id| {
+            view.docker_id.starts_with(id) || (view.is_running() && view.has_default_hostname(id))
+        }) && filters.container(&container.name)
             && filters.labels(&spec.labels)
             && filters.any("status", |state| status::word(view.phase()) == state)
             && filters.any("health", |wanted| wanted == health)

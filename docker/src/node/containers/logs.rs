@@ -21,7 +21,8 @@ pub async fn logs(req: ApiRequest) -> ApiResult {
         Err(_) => LogQuery::of(&req.query.clone().with("tail", ""))?,
     };
     let requested = StoredRequest::of(&view.container).decode_host_config();
-    if requested.log_config.r#type == "none" {
+    let mut drivers = view.container.log_driver.iter();
+    if requested.log_config.r#type == "none" || drivers.any(|it| it.name == "none") {
         return Err(ApiError::unsupported(
             "configured logging driver does not support reading",
         ));

@@ -48,7 +48,10 @@ pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
             !matches!(host.userns_mode.as_str(), "" | "host"),
             format!("user namespace {:?}", host.userns_mode),
         ),
-        (!host.cgroup_parent.is_empty(), "--cgroup-parent".to_owned()),
+        (
+            !matches!(&*host.cgroup_parent, "" | crate::builder::CGROUP_PARENT),
+            "--cgroup-parent".to_owned(),
+        ),
         (
             (host.mounts.iter().flatten()).any(|mount| mount.r#type == "image"),
             "a mount of type \"image\"".to_owned(),

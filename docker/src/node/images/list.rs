@@ -133,7 +133,7 @@ impl<'a> Usage<'a> {
 /// Returns the number of containers of each image, by image ID.
 async fn users(handle: &Containers) -> BTreeMap<String, usize> {
     let mut users = BTreeMap::new();
-    for view in tasks::list(handle).await {
+    for view in tasks::completed(handle, handle.list()).await {
         *users.entry(view.container.image_id.clone()).or_default() += 1;
     }
     users

@@ -26,8 +26,8 @@ pub fn config(
 ) -> Lossless<Config> {
     let host = view.container.host.clone().unwrap_or_default();
     let hostname = match spec.hostname.as_str() {
-        "" => view.docker_id.get(..12).unwrap_or_default(),
-        hostname => hostname,
+        "" => view.default_hostname(),
+        hostname => hostname.into(),
     };
     // The spec's command includes the entrypoint.
     let cmd = (stored.decode_config().entrypoint.is_none()).then(|| spec.command.clone());
@@ -47,7 +47,7 @@ pub fn config(
     let mut config = Lossless::<Config>::or_default(overlay(to_json(&defaults), &stored.config));
     config.edit(|config| {
         if config.hostname.is_empty() {
-            hostname.clone_into(&mut config.hostname);
+            config.hostname = hostname.into_owned();
         }
         if config.healthcheck.is_none() {
             config.healthcheck = spec.healthcheck.as_ref().map(Into::into);

@@ -81,6 +81,10 @@ impl Agenda {
         ids
     }
 
+    pub fn has_obstacles(&self) -> bool {
+        !self.obstacles.is_empty()
+    }
+
     fn idle(&self) -> impl Iterator<Item = (&String, &Entry)> {
         (self.volumes.iter()).filter(|(id, _)| !self.visiting.contains(*id))
     }

@@ -13,6 +13,8 @@ import { prose } from "/parts/basics.js";
 const TAIL = 300;
 /** Maximum number of lines on the page. The oldest are dropped. */
 const LINES_MAX = 2000;
+/** The same for their characters. The newest line stays whatever its length. */
+const TEXT_MAX = 8 << 20;
 /** Maximum size of a download, which is sorted in memory. */
 const DOWNLOAD_MAX = 64 << 20;
 const REDRAW_MS = 250;
@@ -56,6 +58,8 @@ function useLog(path, attempt) {
       clearTimeout(timer);
       timer = 0;
       lines = lines.sort(byTime).slice(-LINES_MAX);
+      let size = lines.reduce((sum, line) => sum + line.text.length, 0);
+      while (size > TEXT_MAX && lines.length > 1) size -= lines.shift()?.text.length ?? 0;
       if (!end.signal.aborted) setLog({ lines: [...lines], notices: [...notices].slice(-3), ended });
     };
     const follow = async () => {

@@ -33,6 +33,9 @@ pub(super) fn of_image(
     old: Option<&ClusterImage>,
     new: &ClusterImage,
 ) -> Option<(String, String)> {
+    if !new.is_pushed() {
+        return None;
+    }
     let Some(old) = old.filter(|old| old.push_index == new.push_index) else {
         return Some(("push".to_owned(), new.digest.clone()));
     };

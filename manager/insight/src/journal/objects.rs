@@ -115,13 +115,19 @@ fn backups(settings: &mut Settings, schedule: BackupSchedule) {
         key,
         volumes,
         credentials,
-        // It changes together with `key`.
+        keep_daily,
+        keep_weekly,
+        // These change together with `key`.
         image_key: _,
+        passphrase_since: _,
+        passphrase_changed: _,
     } = schedule;
     settings.switch("scheduled backups", !dir.is_empty());
     settings.value("backup directory", dir);
     settings.duration("backup interval", Some(every.unwrap_or_default()));
     settings.value("backups kept", keep);
+    settings.value("daily backups kept", keep_daily);
+    settings.value("weekly backups kept", keep_weekly);
     settings.hidden("backup key", key);
     let credentials = credentials.as_ref().map(prost::Message::encode_to_vec);
     settings.hidden("backup credentials", credentials.unwrap_or_default());

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use swarm_identity::host_certificate;
 use swarm_manager::certificates::{self, Host, expiry, secret_data};
-use swarm_manager::images::{self, upkeep};
+use swarm_manager::images::{self, reach, upkeep};
 use swarm_proto::level::SITES;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{AcmeConfig, ClusterImage, Finding, Severity};
@@ -84,6 +84,8 @@ pub(super) fn check(view: &View<'_>, found: &mut Findings) {
         let checked = view.state.images().filter(|image| matters(image));
         checked.for_each(|image| of_image(view.state, image, found));
     }
+    let kept = view.state.all_images().filter(|image| !image.is_pushed());
+    kept.for_each(|image| of_image(view.state, image, found));
 }
 
 /// Returns how long the certificates in the record of `host` remain valid.
@@ -208,16 +210,21 @@ fn of_order(view: &View<'_>, host: &str) -> Option<Trouble> {
 }
 
 fn of_image(state: &State, image: &ClusterImage, found: &mut Findings) {
-    let is_reachable = |id: &&str| state.node(id).is_some_and(|it| upkeep::is_reachable(it));
+    let is_reachable = |id: &&str| state.node(id).is_some_and(|it| reach::is_reachable(it));
     let copies = upkeep::reachable_copies(state, image);
     let mut pending = (image.copies.iter()).filter(|(_, it)| !it.stored && it.error.is_empty());
     let is_copying = pending.any(|(id, _)| is_reachable(&id.as_str()));
-    if copies >= upkeep::COPIES.min(state.nodes().count()) || is_copying {
+    let nodes = state.nodes().filter(|node| images::kept::fits(image, node));
+    if copies >= upkeep::COPIES.min(nodes.count()) || is_copying {
         return;
     }
     let digest = image.digest.get(..19).unwrap_or_default();
     let subject = format!("image {}@{digest}", image.short_name());
     let (text, advice) = match copies {
+        0 if !image.is_pushed() => (
+            "is on no reachable node",
+            "bring back a node that keeps it, or deploy again with --with-registry-auth",
+        ),
         0 => (
             "is on no reachable node",
             "bring back a node that keeps it, or push it again",
@@ -228,6 +235,10 @@ fn of_image(state: &State, image: &ClusterImage, found: &mut Findings) {
         ),
     };
     let finding = found.add_general(Code::ImageCopies, subject, text, advice);
+    for service in image.kept_for.iter().filter_map(|id| state.service(id)) {
+        let effect = "without a copy, its tasks could not start elsewhere once its stored registry login expires";
+        found[finding].detail(format!("{}: {effect}", service.name()));
+    }
     for (id, copy) in image
         .copies
         .iter()

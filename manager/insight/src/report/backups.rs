@@ -10,7 +10,7 @@ use super::findings::Findings;
 use super::objects;
 
 /// Returns the volumes that services use and that no label excludes from backups.
-fn in_use(state: &State) -> Vec<&ClusterVolume> {
+pub(super) fn in_use(state: &State) -> Vec<&ClusterVolume> {
     let is_used = |volume: &&ClusterVolume| {
         let mut slots = volume.bindings.iter();
         slots.any(|slot| state.service(&slot.service_id).is_some())
@@ -60,7 +60,10 @@ fn binds(state: &State, found: &mut Findings) {
 
 pub(super) fn check(state: &State, found: &mut Findings) {
     // Older managers cannot record a backup.
-    let Some(cluster) = state.cluster().filter(|_| state.allows(BACKUPS).is_ok()) else {
+    let Some(cluster) = state
+        .cluster()
+        .filter(|_| state.allows(BACKUPS).is_ok() && !state.is_rehearsal())
+    else {
         return;
     };
     let mut lacking = Vec::new();

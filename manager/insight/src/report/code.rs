@@ -51,6 +51,14 @@ codes! {
     LongBackupPause = "long-backup-pause", Note;
     /// The schedule's credentials may not delete old backups.
     BackupsNotPruned = "backups-not-pruned", Note;
+    /// Two clusters write their backups to one location.
+    BackupLocationShared = "backup-location-shared", Error;
+    /// A restore could not read a backup that it needs; a note if only older ones are archived.
+    BackupUnrestorable = "backup-unrestorable", Error;
+    /// A volume has lost half its data from one backup to the next.
+    VolumeShrunk = "volume-shrunk", Warning;
+    /// The cluster is a copy that tests a backup.
+    Rehearsal = "rehearsal", Note;
     /// A webhook or the heartbeat URL does not accept requests.
     NotificationFailed = "notification-failed", Warning;
     /// A node sends no heartbeats, or has left.
@@ -79,6 +87,8 @@ codes! {
     ClockSkew = "clock-skew", Warning;
     /// A node's data disk is 80 % full; an error from 95 %.
     DiskFull = "disk-full", Warning;
+    /// A node's containers use 85 % of the memory or processes that its host can spare.
+    Pressure = "pressure", Warning;
     /// A node's certificate was not renewed in time.
     NodeCertificateExpiring = "node-certificate-expiring", Error;
     /// A user's certificate expires within 14 days.
@@ -87,8 +97,10 @@ codes! {
     RootCertificateExpiring = "root-certificate-expiring", Error;
     /// A routed host name has no valid certificate, or is about to lose it.
     RouteCertificate = "route-certificate", Error;
-    /// An image that exists only in the cluster is on fewer than two reachable nodes.
+    /// An image that the cluster keeps is on fewer than two reachable nodes.
     ImageCopies = "image-copies", Warning;
+    /// A service's image cannot be kept, so its tasks start elsewhere only while its stored login is valid.
+    NeedsLogin = "needs-login", Warning;
     /// A rotation of the root certificate is waiting for nodes.
     RootRotation = "root-rotation", Warning;
     /// Overlay traffic does not pass between nodes that are running.
@@ -180,6 +192,8 @@ codes! {
     UpdateStopped = "update-stopped", Warning;
     /// The last update was rolled back within the past day.
     RolledBack = "rolled-back", Note;
+    /// A task with `--on-silence stop` has no shim that can stop it.
+    NotFenced = "not-fenced", Warning;
     /// Another program uses a published port on a node.
     PortTaken = "port-taken", Warning;
     /// Running tasks refuse connections on a route's port; a warning if others accept them.
@@ -234,6 +248,7 @@ impl Code {
                 | Self::NoBackup
                 | Self::LongBackupPause
                 | Self::BackupsNotPruned
+                | Self::VolumeShrunk
                 | Self::MtuLowered
                 | Self::CleartextOverlay
                 | Self::NetworkRepaired
@@ -246,6 +261,8 @@ impl Code {
                 | Self::OomKill
                 | Self::KilledAfterGrace
                 | Self::ReplicasOnOneNode
+                | Self::NeedsLogin
+                | Self::NotFenced
         )
     }
 

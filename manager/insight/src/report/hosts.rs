@@ -8,7 +8,7 @@ use swarm_store::State;
 
 use super::code::Code;
 use super::findings::Findings;
-use super::{disks, objects};
+use super::{disks, objects, pressure};
 use crate::display::format_duration;
 use crate::facts::{Facts, HostFacts};
 use crate::replica::is_running;
@@ -26,6 +26,9 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
         clock(node, host, found);
         for disk in &host.disks {
             disks::check(node, disk, found);
+        }
+        for scarce in &host.pressure {
+            pressure::check(state, node, scarce, found);
         }
         network_setup(state, node, host, found);
         for warning in &host.warnings {

@@ -51,7 +51,11 @@ pub(super) fn check(view: &View<'_>, facts: &Facts, found: &mut Findings) -> usi
     });
     // The finding that keeps each service from running, by service ID.
     let mut blockers: BTreeMap<&str, Handle> = BTreeMap::new();
-    for (service, health) in &services {
+    let skipped = state.rehearsal().map(|it| it.skipped()).unwrap_or_default();
+    for (service, health) in services
+        .iter()
+        .filter(|(it, _)| !skipped.contains_key(it.name()))
+    {
         let inherited = awaited
             .get(service.id.as_str())
             .and_then(|id| blockers.get(id).copied());

@@ -2,7 +2,8 @@
 
 use swarm_manager::orchestrator::view::is_live;
 use swarm_manager::scheduler::volume_affinity::{
-    Affinity, affinity, explain_dispute, has_departed, is_inherited, next_task, returns_to, rivals,
+    Affinity, affinity, explain_dispute, has_departed, is_inherited, next_task, returns_to,
+    revive_advice, rivals,
 };
 use swarm_manager::volumes::{SHARING_REMEDY, spread};
 use swarm_proto::v1::service_mode::Mode;
@@ -55,15 +56,8 @@ pub(super) fn replace_advice(state: &State, volume: &ClusterVolume) -> String {
             "use another copy with `swarm volume adopt {name} NODE`"
         ));
     }
-    let superseded = volume.superseded.iter();
-    let latest =
-        superseded.max_by_key(|copy| (state.node(&copy.node_id).is_some(), copy.generation));
-    if let Some(host) = latest.map(|copy| &copy.hostname) {
-        ways.push(format!(
-            "return to the outdated copy with `swarm volume revive {name}` on {host} and `swarm volume adopt {name} {host}`"
-        ));
-    }
-    ways.join(", or ")
+    let revival = revive_advice(state, volume);
+    Vec::from_iter([ways.join(", or ")].into_iter().chain(revival)).join("; ")
 }
 
 /// Reports the volumes that are out of reach or in doubt. Volumes on a down node belong to that
@@ -228,23 +222,9 @@ fn diverged_copies(state: &State, service: &Service, found: &mut Findings) {
     }
 }
 
-/// Whether `idle` is available and without slots, while its former slots use another volume, or
-/// slots use a restored or revived copy of it or of its origin.
+/// Whether `idle` is an available copy that has diverged from `used`.
 fn has_diverged(state: &State, idle: &ClusterVolume, used: &ClusterVolume) -> bool {
-    let (Some(old), Some(new)) = (&idle.details, &used.details) else {
-        return false;
-    };
-    // Moving and reviving a volume keep its time of creation.
-    let ancestry = used.ancestry();
-    let is_related = ancestry.includes(&idle.id, 0)
-        || (old.last_used_at.is_some()
-            && (idle.ancestry().ancestors.iter()).any(|it| ancestry.includes(&it.volume_id, 0)))
-        || (idle.former_slots.iter()).any(|slot| used.binding(slot).is_some())
-        || (old.created_at.is_some() && old.created_at == new.created_at);
-    is_related
-        && idle.bindings.is_empty()
-        && used.bindings.iter().any(|binding| !binding.disputed)
-        && idle.scope() == VolumeScope::Local
+    idle.has_diverged_from(used)
         && matches!(
             state_of(state, idle),
             VolumeState::InUse | VolumeState::Unused

@@ -15,6 +15,7 @@ use super::rows::{
     service_at, tables_of_node,
 };
 use super::{change, is_assigned, networks_of};
+use crate::orchestrator::view::is_lost;
 use crate::routing::served;
 
 /// A node's task before and after a change; `None` means not assigned.
@@ -58,6 +59,8 @@ pub struct Delta {
     pub(super) tasks: BTreeMap<NodeId, Vec<TaskChange>>,
     /// Nodes that join or leave the ingress network or the relay table.
     pub(super) node_tables: BTreeMap<NodeId, NodeTablesChange>,
+    /// The ended tasks that have left the history, by the node that still shows their containers.
+    pub(super) forgotten: BTreeMap<NodeId, Vec<TaskId>>,
     /// The changes to each network and its rows.
     pub(super) tables: BTreeMap<NetworkId, CommonChanges>,
     /// The keys of the rows in `tables`.
@@ -157,7 +160,8 @@ impl Delta {
                     }
                     let place = |node: &Node| {
                         let fields = [false, true].map(|encrypted| node_fields(node, encrypted));
-                        (fields, gateway_subnet(node), has_last_resorts(node))
+                        let state = (is_lost(node), has_last_resorts(node));
+                        (fields, gateway_subnet(node), state)
                     };
                     if old.as_deref().map(place) == new.as_deref().map(place) {
                         continue;
@@ -188,7 +192,15 @@ impl Delta {
             }
         }
         let mut by_node: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
+        let mut forgotten: BTreeMap<NodeId, Vec<TaskId>> = BTreeMap::new();
         for (before, after) in tasks.into_values() {
+            if let (Some(task), None) = (&before, &after)
+                && !is_assigned(task)
+                && task.status.iter().any(|it| it.container.is_some())
+            {
+                let ids = forgotten.entry(NodeId::from(&task.node_id)).or_default();
+                ids.push(TaskId::from(&task.id));
+            }
             let before = before.filter(|task| is_assigned(task));
             let after = after.filter(|task| is_assigned(task));
             let node = |task: &Option<Arc<Task>>| Some(NodeId::from(&task.as_ref()?.node_id));
@@ -227,6 +239,7 @@ impl Delta {
             next,
             tasks: by_node,
             node_tables,
+            forgotten,
             tables,
             rows,
         })
@@ -240,7 +253,7 @@ impl Delta {
 
     /// Returns the nodes whose own tasks or set of tables changed.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeId> {
-        self.tasks.keys().chain(self.node_tables.keys())
+        (self.tasks.keys().chain(self.node_tables.keys())).chain(self.forgotten.keys())
     }
 
     /// Returns the networks whose tables changed.

@@ -119,6 +119,9 @@ impl Journal {
             next: next.clone(),
             tasks,
             node_tables: node_tables.into_iter().collect(),
+            forgotten: (missed.forgotten.into_iter())
+                .map(|id| (node.clone(), vec![id]))
+                .collect(),
             tables,
             // No row keys are needed: this delta is for one node and is never added to the journal.
             rows: Rows::new(),
@@ -166,6 +169,8 @@ fn differs(change: &TaskChange) -> bool {
 pub struct Missed {
     since: Arc<State>,
     own: TaskChanges,
+    /// The last task that has left the history. One is enough to make the node ask about all.
+    forgotten: Option<TaskId>,
 }
 
 impl Missed {
@@ -175,6 +180,7 @@ impl Missed {
         Self {
             since: state,
             own: TaskChanges::new(),
+            forgotten: None,
         }
     }
 
@@ -187,11 +193,14 @@ impl Missed {
     /// Whether any of the node's own tasks changed.
     #[must_use]
     pub fn own_tasks(&self) -> bool {
-        !self.own.is_empty()
+        !self.own.is_empty() || self.forgotten.is_some()
     }
 
     /// Records a delta. Every delta that affects the node's tasks must be added, in order.
     pub fn add(&mut self, delta: &Delta, node: &NodeId) {
+        if let Some(ids) = delta.forgotten.get(node) {
+            self.forgotten = ids.last().cloned();
+        }
         for (old, new) in delta.tasks.get(node).into_iter().flatten() {
             if let Some(task) = new.as_ref().or(old.as_ref()) {
                 merge(&mut self.own, TaskId::from(&task.id), old, new);

@@ -154,6 +154,8 @@ impl NodeAssignments {
                 (None, None) => {}
             }
         }
+        let forgotten = delta.forgotten.get(&self.node_id).into_iter().flatten();
+        own.extend(forgotten.map(|id| change(Kind::RemoveTask(id.to_string()))));
         if let Some((old, new)) = place.cloned() {
             new.into_iter().for_each(|network| self.enter(network));
             old.iter().for_each(|network| self.leave(network));

@@ -7,18 +7,19 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use swarm_proto::network::{
-    INGRESS_IPV6, RELAY_TABLE, TUNNEL_ENDPOINT, embed, is_ipv6, mesh_addr, without_prefix,
+    Driver, INGRESS_IPV6, RELAY_TABLE, TUNNEL_ENDPOINT, embed, is_ipv6, mesh_addr, without_prefix,
 };
 use swarm_proto::routes::withheld_hosts;
 use swarm_proto::v1::assignment_change::Change as Kind;
 use swarm_proto::v1::{
     AssignmentChange, Endpoint, EndpointEntry, Network, Node, NodeRole, Peer, PortConfig,
-    PublishMode, RelayRank, Route, Service, ServiceEntry, Task, TaskState,
+    PublishMode, RelayRank, Relief, Route, Service, ServiceEntry, Task, TaskState,
 };
 use swarm_proto::{NetworkId, level};
 use swarm_store::State;
 
 use super::{change, hostname, is_assigned};
+use crate::orchestrator::view::is_lost;
 use crate::routing::served;
 
 /// The engine label in which a node behind one-to-one NAT reports its public IP address. Nodes
@@ -99,7 +100,8 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
     let mut attachments = task.networks.iter();
     let attachment = attachments.find(|attachment| attachment.network_id == network.id)?;
     let addr = attachment.addresses.first()?;
-    let place = node_fields_on(network, state.node(&task.node_id)?)?;
+    let node = state.node(&task.node_id)?;
+    let place = node_fields_on(network, node)?;
     let mut addresses = task.networks.iter().flat_map(|other| &other.addresses);
     // On the ingress network, give the task an IPv6 address if it has one on any network, so that
     // its ports are also published over IPv6.
@@ -109,10 +111,14 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
         true => embed(INGRESS_IPV6, without_prefix(addr).parse().ok()?).to_string(),
         false => attachment.addresses.get(1).cloned().unwrap_or_default(),
     };
-    let wanted = task.desired_state <= TaskState::Running as i32;
+    let awaits_stand_in = task.relief() == Relief::Pending;
+    let wanted = task.desired_state() <= TaskState::Running
+        || (awaits_stand_in && task.desired_state() == TaskState::Shutdown);
+    // A down node cannot answer tasks that have started since, but it knows the other nodes.
+    let is_sidelined = task.sidelined && !(awaits_stand_in && attachment.ingress);
     let healthy = task.status.as_ref().is_some_and(|status| status.healthy);
     let serves =
-        healthy && !task.is_one_off() && !task.sidelined && task.state() == TaskState::Running;
+        healthy && !task.is_one_off() && !is_sidelined && task.state() == TaskState::Running;
     Some(EndpointEntry {
         network_id: network.id.clone(),
         task_id: task.id.clone(),
@@ -124,7 +130,7 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
         addr: addr.clone(),
         addr6,
         aliases: attachment.aliases.clone(),
-        hostname: (state.node(&task.node_id))
+        hostname: Some(node)
             .filter(|_| !attachment.ingress && !task.is_one_off())
             .and_then(|node| hostname::of(task, node))
             .unwrap_or_default(),
@@ -134,9 +140,12 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
             && serves
             && !task.stranded
             && !task.service_id.is_empty()
-            && state
-                .node(&task.node_id)
-                .is_some_and(|node| has_last_resorts(node)),
+            && has_last_resorts(node),
+        expendable: is_lost(node)
+            && task.state() >= TaskState::Starting
+            && (!wanted || task.relief() != Relief::Unspecified),
+        // Nodes test only the paths of overlays.
+        fallback: task.defers && serves && network.kind() == Driver::Overlay,
         draining: !wanted,
         ports: match attachment.ingress {
             true => reachable_ports(task.endpoint.as_ref()),

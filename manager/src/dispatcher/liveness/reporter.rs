@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use super::leader_contact::LeaderContact;
+use super::stalls::TICK;
 use super::time::{heartbeat_period, now};
 use super::{Liveness, PendingReport, REPORT_RETRY, REPORT_TIMEOUT};
 use crate::timing::{BATCH_DELAY, DEMOTION_DELAY, REPORT_TIMEOUT_MIN};
@@ -43,12 +44,21 @@ impl Liveness {
         }
     }
 
+    async fn measure_stalls(&self) {
+        loop {
+            let interval = self.shared.period.borrow().mul_f64(TICK);
+            self.shared.stalls.lock().tick(now(), interval);
+            tokio::time::sleep(interval).await;
+        }
+    }
+
     /// Sends reports to the leader until cancelled. Runs on every manager.
     pub(in crate::dispatcher) async fn run_reporter(self, cancel: CancellationToken) {
         tokio::select! {
             biased;
             () = self.report_until_cancelled(cancel) => {}
             () = self.publish_period() => {}
+            () = self.measure_stalls() => {}
         }
     }
 
@@ -56,7 +66,7 @@ impl Liveness {
         let mut leadership = self.shared.consensus.leadership();
         let mut client: Option<(String, LivenessClient<Channel>)> = None;
         let mut refused_since = None;
-        let mut failed = false;
+        let (mut failed, mut stalls_reported) = (false, Duration::ZERO);
         loop {
             let period = heartbeat_period(&self.shared.consensus.store().state());
             let wait = if failed {
@@ -76,7 +86,9 @@ impl Liveness {
             let begun = now();
             let allowance = self.shared.contact.lock().delays.allowance();
             let mut reported = std::mem::take(&mut *self.shared.pending.lock());
+            let stalls = self.shared.stalls.lock().total(begun);
             let report = LivenessReport {
+                stalled_ms: to_millis(stalls.saturating_sub(stalls_reported)),
                 node_ids: reported.nodes.keys().map(NodeId::to_string).collect(),
                 revisions: reported.nodes.values().copied().collect(),
                 allowances_ms: std::mem::take(&mut reported.allowances_ms),
@@ -97,7 +109,7 @@ impl Liveness {
             }
             match sent {
                 Ok(_) => {
-                    refused_since = None;
+                    (refused_since, stalls_reported) = (None, stalls);
                     let nodes = reported.nodes.into_keys();
                     self.shared.contact.lock().renew(nodes, begun, period);
                 }

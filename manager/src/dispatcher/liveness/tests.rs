@@ -491,3 +491,36 @@ async fn an_elected_manager_dials_only_another_leader() {
         assert_eq!(dials.try_recv().is_ok(), is_dialed, "{leader}");
     }
 }
+
+#[test]
+fn the_time_for_which_a_nodes_manager_or_the_leader_is_starved_does_not_count() {
+    let other = NodeId::from("other");
+    for (starved, stall, down_after) in [
+        (None, 2, 5),
+        (Some(&by()), 2, 5),
+        (Some(&other), 2, 3),
+        (None, 100, 18),
+    ] {
+        let (mut state, mut tracker, begin) =
+            (cluster_of(&["a"]), Tracker::default(), Instant::now());
+        tracker.stalled(starved, SECOND * 7);
+        tracker.heartbeat("a".into(), 0, &by(), begin);
+        tracker.stalled(starved, SECOND * stall);
+        let is_down = |second: &u32| {
+            state = after(&state, &tracker.evaluate(&state, begin + SECOND * *second));
+            state.node("a").unwrap().state() == NodeState::Down
+        };
+        assert_eq!((0..30).find(is_down), Some(down_after), "{starved:?}");
+    }
+}
+
+#[test]
+fn a_stall_counts_while_it_lasts_and_only_once() {
+    let (mut stalls, begin) = (Stalls::default(), Instant::now());
+    stalls.tick(begin, SECOND);
+    assert_eq!(stalls.total(begin + SECOND + SECOND / 100), Duration::ZERO);
+    let stalled = stalls.total(begin + SECOND * 3);
+    assert!(stalled > SECOND.mul_f64(1.9));
+    stalls.tick(begin + SECOND * 3, SECOND);
+    assert_eq!(stalls.total(begin + SECOND * 4), stalled);
+}

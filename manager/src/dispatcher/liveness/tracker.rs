@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use swarm_proto::NodeId;
 use swarm_proto::defaults::{AWAITED, LEFT, SESSION_BACKOFF_MAX};
-use swarm_proto::liveness::grace;
+use swarm_proto::liveness::{ALLOWANCE_MAX, grace};
 use swarm_proto::v1::{Node, NodeObservation, NodeState, NodeStatus};
 use swarm_store::State;
 
@@ -85,6 +85,8 @@ pub(super) struct LastHeartbeat {
     pub(super) by: Option<NodeId>,
     pub(super) seen: Seen,
     pub(super) revision: u64,
+    /// For how long the managers have been starved since.
+    stalled: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,9 +141,22 @@ impl Tracker {
             by: Some(by.clone()),
             seen: Seen::Alive,
             revision,
+            stalled: Duration::ZERO,
         };
         let before = self.nodes.insert(node, known);
         before.is_none_or(|before| before.seen != Seen::Alive)
+    }
+
+    /// Records that `manager`, or else the leader, was starved for `time`.
+    pub fn stalled(&mut self, manager: Option<&NodeId>, time: Duration) {
+        if time.is_zero() {
+            return;
+        }
+        for known in self.nodes.values_mut() {
+            if manager.is_none() || known.by.is_none() || known.by.as_ref() == manager {
+                known.stalled += time;
+            }
+        }
     }
 
     /// Records that the node has left.
@@ -152,6 +167,7 @@ impl Tracker {
             by: None,
             seen: Seen::Left,
             revision,
+            stalled: Duration::ZERO,
         };
         self.nodes.insert(node, known);
     }
@@ -199,6 +215,7 @@ impl Tracker {
                     by: None,
                     seen: Seen::NotYet,
                     revision: 0,
+                    stalled: Duration::ZERO,
                 };
                 self.nodes.insert(NodeId::from(&node.id), initial);
             }
@@ -212,9 +229,10 @@ impl Tracker {
                 **manager != *node.id && known.by.as_ref().is_none_or(|by| by == manager)
             });
             let allowance = self.allowances.of(&node.id, known.by.is_some());
+            let patience = grace + (allowance + known.stalled).min(ALLOWANCE_MAX);
             let expires_at = match lost_manager {
-                true => known.at + grace + allowance + failover_grace(period),
-                false => known.at + grace + allowance,
+                true => known.at + patience + failover_grace(period),
+                false => known.at + patience,
             };
             let (wanted, message) = match known.seen {
                 Seen::Left => (NodeState::Down, LEFT),

@@ -17,6 +17,7 @@ impl Pass<'_> {
     /// Returns the order in which `old` is replaced by `new`, which may not exist yet.
     pub(super) fn order_for(&self, old: &Task, new: Option<&Task>) -> UpdateOrder {
         match self.protection {
+            _ if new.is_some_and(|new| new.defers) => UpdateOrder::StartFirst,
             Protection::StopFirst => UpdateOrder::StopFirst,
             Protection::DependsOnImage if new.is_some_and(|new| self.may_bind_volume(new)) => {
                 UpdateOrder::StopFirst

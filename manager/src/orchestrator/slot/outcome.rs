@@ -37,7 +37,7 @@ pub(crate) struct Slot<'a> {
     pub(crate) clean: Option<&'a Arc<Task>>,
     /// The live task that stays until it is replaced: it has an older spec, or is moving.
     pub(crate) dirty: Option<&'a Arc<Task>>,
-    /// The task on a down node that stays until a replacement is assigned.
+    /// The task on a down node that stays until a stand-in takes over.
     pub(crate) stranded: Option<&'a Arc<Task>>,
     /// Whether the task in `dirty` has the newest spec and is being replaced only to move it to
     /// another node.
@@ -73,6 +73,11 @@ impl<'a> Slot<'a> {
     /// Whether the slot's replacement has started but is not yet healthy.
     pub(crate) fn is_in_progress(&self) -> bool {
         self.renewed || self.clean.is_some_and(|task| !is_good(task)) || self.has_old_and_new()
+    }
+
+    /// Whether `task` was a stand-in for the slot's live task, and so belongs to a past outage.
+    pub(crate) fn has_outlived(&self, task: &Task) -> bool {
+        (self.clean.iter().chain(&self.dirty)).any(|live| live.id == task.stands_in_for)
     }
 
     pub(crate) fn has_old_and_new(&self) -> bool {

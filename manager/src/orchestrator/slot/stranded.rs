@@ -1,19 +1,23 @@
 //! Reconciles a slot whose task is on a down node.
 //!
 //! The task is *stranded*: it stays desired, so that it keeps running if its node returns. The slot
-//! also gets a *stand-in*, a pending task. The transaction that assigns the stand-in to a node shuts
-//! the stranded task down. If the node returns first, the stand-in is deleted.
+//! also gets a *stand-in*. If the two may run side by side, the stand-in [defers](super::deferral)
+//! to the original. Otherwise the transaction that assigns it shuts the original down. If the node
+//! returns first, the original stays.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::actions::{create, update};
-use swarm_proto::v1::{Node, RestartCondition, Task, TaskState};
+use swarm_proto::v1::{Node, Relief, RestartCondition, StoreAction, Task, TaskState};
 
 use super::{Pass, Slot, SlotKey, Succession, take_best};
-use crate::orchestrator::view::{desire, is_live, is_wanted, on_lost_node};
+use crate::clock::CLOCK_SKEW_MAX;
+use crate::orchestrator::view::{
+    desire, ended_by_itself, is_good, is_live, is_wanted, on_lost_node,
+};
 use crate::orchestrator::{enforcer, node_down};
-use crate::timing::JOB_OUTAGE_MAX;
+use crate::timing::{JOB_OUTAGE_MAX, RETURN_SETTLE};
 
 impl<'a> Pass<'a> {
     /// See [`enforcer::is_stranded`].
@@ -23,12 +27,32 @@ impl<'a> Pass<'a> {
 
     /// Returns the slot's stranded task, unless it may not be replaced yet, or already is.
     pub(super) fn find_stranded(&mut self, tasks: &[&'a Arc<Task>]) -> Option<&'a Arc<Task>> {
+        if let Some(returned) = self.find_returned(tasks) {
+            return Some(returned);
+        }
         let stranded = tasks.iter().copied().filter(|task| self.is_stranded(task));
         let best = take_best(&mut stranded.collect())?;
-        let is_elsewhere = |task: &&Arc<Task>| {
-            is_live(task) && task.state() >= TaskState::Assigned && !on_lost_node(self.state, task)
+        // The new task of an update or a move becomes the stand-in, unless it is healthy already.
+        let may_defer = self.may_defer_to(best);
+        let has_taken_over = |task: &&Arc<Task>| {
+            is_live(task)
+                && task.state() >= TaskState::Assigned
+                && !on_lost_node(self.state, task)
+                && !(may_defer && (task.defers || !is_good(task)))
         };
-        (!tasks.iter().any(is_elsewhere) && !self.keeps(best)).then_some(best)
+        let has_begun = best.relief() == Relief::Pending;
+        (!tasks.iter().any(has_taken_over) && (has_begun || !self.keeps(best))).then_some(best)
+    }
+
+    /// Returns the task whose node has returned while its stand-in still runs.
+    fn find_returned(&self, tasks: &[&'a Arc<Task>]) -> Option<&'a Arc<Task>> {
+        let stand_in =
+            (tasks.iter()).find(|it| it.defers && is_live(it) && !it.node_id.is_empty())?;
+        tasks.iter().copied().find(|task| {
+            task.id == stand_in.stands_in_for
+                && is_good(task)
+                && !enforcer::must_leave(self.state, task, self.constraints_of(task))
+        })
     }
 
     /// Keeps the `stranded` task and one stand-in with the newest spec, and stops all other tasks.
@@ -38,61 +62,119 @@ impl<'a> Pass<'a> {
         tasks: Vec<&'a Arc<Task>>,
         stranded: &'a Arc<Task>,
     ) -> Slot<'a> {
+        let has_returned = !on_lost_node(self.state, stranded);
         let is_replaceable = matches!(place, SlotKey::Number(_))
             && (self.policy.condition() != RestartCondition::None
                 || (stranded.run == 0 && self.is_dirty(stranded)));
-        let waits = tasks.iter().any(|task| self.occupies(task));
+        let needs_stand_in = is_replaceable && !(has_returned && self.has_settled(stranded));
+        let defers = self.may_defer_to(stranded);
         let (mut group, mut stand_in) = (Vec::new(), None);
-        for &task in tasks
-            .iter()
-            .filter(|task| is_wanted(task) && task.id != stranded.id)
-        {
-            if is_replaceable
-                && stand_in.is_none()
-                && task.stands_in_for == stranded.id
-                && !self.is_dirty(task)
-            {
+        for &task in (tasks.iter()).filter(|task| is_wanted(task) && task.id != stranded.id) {
+            if needs_stand_in && stand_in.is_none() && self.can_stand_in(task, stranded, defers) {
                 stand_in = Some(task);
             } else {
                 group.push(desire(task, TaskState::Shutdown));
             }
         }
-        if !stranded.stranded {
-            group.push(update(Task {
-                stranded: true,
-                spec: None,
-                ..Task::clone(stranded)
-            }));
-        }
+        let is_other = |task: &Task| stand_in.is_none_or(|it| it.id != task.id);
+        let waits = (tasks.iter()).any(|task| is_other(task) && self.occupies(task));
         let mut slot = Slot {
             clean: stand_in,
+            dirty: Some(stranded).filter(|it| has_returned && self.is_dirty(it)),
             stranded: Some(stranded),
-            renewed: is_replaceable && stand_in.is_none(),
             may_start: is_replaceable,
             finished: !is_replaceable && self.is_overdue(stranded),
             ..Slot::new(place, tasks)
         };
-        if slot.renewed {
-            let succession = Succession {
-                restarts: if self.is_dirty(stranded) {
-                    0
-                } else {
-                    stranded.restarts
-                },
-                ..Succession::default()
-            };
-            group.push(create(Task {
-                stands_in_for: stranded.id.clone(),
-                ..self.make(place, succession, waits)
-            }));
-        } else if let Some(held) =
-            stand_in.filter(|task| task.desired_state() < TaskState::Running && !waits)
-        {
-            group.extend(self.release(held, &slot));
+        let mut original = Task {
+            stranded: true,
+            spec: None,
+            ..Task::clone(stranded)
+        };
+        match stand_in {
+            None if has_returned || !is_replaceable => {}
+            None => {
+                let created = self.create_stand_in(&slot, stranded, defers, waits);
+                slot.renewed = created.is_some();
+                group.extend(created);
+            }
+            Some(task) if task.stands_in_for != stranded.id => {
+                original.set_relief(Relief::Pending);
+                group.push(update(Task {
+                    stands_in_for: stranded.id.clone(),
+                    defers,
+                    spec: None,
+                    ..Task::clone(task)
+                }));
+            }
+            Some(task) if task.desired_state() < TaskState::Running => {
+                group.extend((!waits).then(|| self.release(task, &slot)).flatten());
+            }
+            Some(task) => {
+                if task.defers && !has_returned && self.serves(task) {
+                    original.set_desired_state(TaskState::Shutdown);
+                }
+            }
+        }
+        let seen = |task: &Task| (task.stranded, task.relief, task.desired_state);
+        if seen(&original) != seen(stranded) {
+            group.push(update(original));
         }
         slot.touched = !group.is_empty();
         self.decision.push(group);
         slot
+    }
+
+    fn can_stand_in(&mut self, task: &Task, stranded: &Task, defers: bool) -> bool {
+        let is_meant = task.stands_in_for == stranded.id || (defers && !task.node_id.is_empty());
+        is_meant
+            && is_live(task)
+            && !self.is_dirty(task)
+            && (self.keeps(task) || !enforcer::must_leave(self.state, task, &self.constraints))
+    }
+
+    /// Creates a stand-in; `None` if the last one has failed, and the restart policy forbids another.
+    fn create_stand_in(
+        &mut self,
+        slot: &Slot<'a>,
+        stranded: &Task,
+        defers: bool,
+        waits: bool,
+    ) -> Option<StoreAction> {
+        let mut earlier = (slot.tasks.iter().rev()).filter(|it| it.stands_in_for == stranded.id);
+        let last = earlier.clone().find(|it| is_wanted(it)).or(earlier.next());
+        let failed = last.filter(|it| {
+            stranded.relief() == Relief::Pending && ended_by_itself(it) && !self.is_dirty(it)
+        });
+        let succession = match failed {
+            Some(failed) => self.succession(failed, slot, true)?,
+            None if self.is_dirty(stranded) => Succession::default(),
+            None => Succession {
+                restarts: stranded.restarts,
+                ..Succession::default()
+            },
+        };
+        Some(create(Task {
+            stands_in_for: stranded.id.clone(),
+            defers,
+            ..self.make(slot.place, succession, waits)
+        }))
+    }
+
+    /// Whether the task's node has been back for long enough to report the end of the task.
+    fn has_settled(&mut self, task: &Task) -> bool {
+        let node = self.state.node(&task.node_id);
+        let since = node.and_then(|node| node_down::down_since(node));
+        self.is_over(since.unwrap_or_default(), RETURN_SETTLE)
+    }
+
+    /// Whether `span` has passed, or `since` is from a wrong clock. If not, requests a decision then.
+    pub(crate) fn is_over(&mut self, since: Duration, span: Duration) -> bool {
+        let is_over = since + span <= self.now || since > self.now + CLOCK_SKEW_MAX;
+        if !is_over {
+            self.decision.wake(since + span);
+        }
+        is_over
     }
 
     /// Whether the task is a job's, and its run has waited long enough for the node to return.

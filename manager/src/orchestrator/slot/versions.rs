@@ -24,7 +24,9 @@ impl<'a> Pass<'a> {
         may_start: bool,
     ) -> Slot<'a> {
         let Some(earlier) = self.earlier_version(place) else {
-            return self.settle_tasks(place, tasks, may_start);
+            let mut slot = self.settle_tasks(place, tasks, may_start);
+            self.update_deferral(&mut slot);
+            return slot;
         };
         // The restart policy must not mistake a failed replacement for the slot's last task.
         tasks.retain(|task| {
@@ -32,6 +34,7 @@ impl<'a> Pass<'a> {
         });
         let slot = self.with_version(earlier, |pass| {
             let mut slot = pass.settle_tasks(place, tasks, may_start);
+            pass.update_deferral(&mut slot);
             let departs = slot.moves
                 && slot
                     .dirty

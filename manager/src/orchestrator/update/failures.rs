@@ -11,6 +11,7 @@ use swarm_store::State;
 use crate::orchestrator::enforcer::{meets, previous_constraints};
 use crate::orchestrator::global::takes_new;
 use crate::orchestrator::restart;
+use crate::orchestrator::restored::is_restored;
 use crate::orchestrator::slot::{Pass, Slot};
 use crate::orchestrator::view::{created_at, ended_by_program, ran_for, updated_at};
 use crate::timing::PLACEMENT_GRACE;
@@ -46,7 +47,9 @@ pub(super) fn ended_early<'a>(
                 .last()
                 .is_some_and(|it| it.state() == TaskState::Complete);
         let is_final = (slot.finished && !has_completed) || pass.has_given_up(slot);
-        match ended.find(|task| is_final || excuse(state, service, task).is_none()) {
+        let counts =
+            |task: &Task| !is_restored(state, service) && excuse(state, service, task).is_none();
+        match ended.find(|task| is_final || counts(task)) {
             Some(task) => counted.push(*task),
             None if has_completed => {}
             None => {

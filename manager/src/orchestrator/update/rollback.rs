@@ -12,6 +12,7 @@ use super::status::{Operation, set_status};
 use crate::certificates::secret_named;
 use crate::orchestrator::convergence::history_mark;
 use crate::orchestrator::dirty::config;
+use crate::orchestrator::restored::is_restored;
 use crate::orchestrator::slot::Pass;
 use crate::routing::lost_rules;
 use crate::volumes::succession::successors;
@@ -24,8 +25,9 @@ pub(super) fn roll_back_or_pause(
     may_roll_back: bool,
 ) {
     let service = pass.service;
-    let is_wanted =
-        config(service).failure_action() == FailureAction::Rollback && !service.rolled_back;
+    let is_wanted = config(service).failure_action() == FailureAction::Rollback
+        && !service.rolled_back
+        && !is_restored(pass.state, service);
     if let Some(earlier) = service
         .rollback_revision()
         .filter(|_| is_wanted && may_roll_back)

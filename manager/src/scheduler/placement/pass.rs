@@ -46,14 +46,21 @@ impl Pass {
         self.assignments.len() + self.groups.len() >= PASS_MAX || self.visits >= VISITS_MAX
     }
 
-    fn finish(mut self) -> Vec<ActionGroup> {
+    fn finish(mut self, state: &State) -> Vec<ActionGroup> {
+        // An older node would neither give such a hostname, nor resolve it.
+        let levels = (state.nodes().flat_map(|it| &it.description)).map(|it| it.feature_level);
+        let named_like_containers =
+            !self.assignments.is_empty() && levels.min() >= Some(swarm_proto::level::TOOLS);
         let mut rest = self.assignments.into_iter();
         loop {
             let assignments: Vec<_> = rest.by_ref().take(ASSIGN_MAX).collect();
             if assignments.is_empty() {
                 return self.groups;
             }
-            let assign = store_action::Action::AssignTasks(AssignTasks { assignments });
+            let assign = store_action::Action::AssignTasks(AssignTasks {
+                assignments,
+                named_like_containers,
+            });
             self.groups.push(vec![assign.into()]);
         }
     }
@@ -94,7 +101,7 @@ impl Scheduler {
             self.decide_group(&key, state, now, &mut pass);
             pass.visits += self.nodes.len();
         }
-        pass.finish()
+        pass.finish(state)
     }
 
     /// Reads the nodes' usage reports from `state`, because storing a report produces no event.

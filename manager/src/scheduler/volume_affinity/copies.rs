@@ -1,5 +1,6 @@
 //! Tells apart the volumes that have the same name on different nodes.
 
+use prost_types::Timestamp;
 use swarm_proto::v1::{Cause, ClaimedSlot, ClusterVolume, VolumeBinding, VolumeScope};
 use swarm_store::State;
 
@@ -67,14 +68,18 @@ pub(crate) fn explain_departure(state: &State, volume: &ClusterVolume) -> Unplac
     Unplaced::new(Cause::Other, "", &problem, &advice)
 }
 
-/// Says how to return to the volume's latest superseded copy, if it has one.
-pub(crate) fn revive_advice(state: &State, volume: &ClusterVolume) -> Option<String> {
-    let copy = (volume.superseded.iter())
-        .max_by_key(|copy| (state.node(&copy.node_id).is_some(), copy.generation))?;
+/// Says how to return to the volume's latest superseded copy on a member of the cluster, if it has one.
+#[must_use]
+pub fn revive_advice(state: &State, volume: &ClusterVolume) -> Option<String> {
+    let copies = (volume.superseded.iter()).filter(|it| state.node(&it.node_id).is_some());
+    let copy = copies.max_by_key(|copy| copy.generation)?;
     let (name, host) = (volume.name(), &copy.hostname);
+    let age =
+        (copy.last_used_at).map(|at| format!(" (last used {})", Timestamp { nanos: 0, ..at }));
     Some(format!(
-        "to use the outdated copy on {host}, run `swarm volume revive {name}` there, then `swarm \
-         volume adopt {name} {host}`"
+        "to use the copy that a move has left{}, run `swarm volume revive {name}` on {host}, then \
+         `swarm volume adopt {name} {host}`",
+        age.unwrap_or_default()
     ))
 }
 

@@ -77,6 +77,7 @@ impl Kind for Service {
             && specs.is_some_and(|(old, new)| new.is_job() && replaces_tasks(old, new));
         if self.spec != old.spec {
             self.previous_spec.clone_from(&old.spec);
+            self.updated_unchanged = false;
             self.previous_spec_version = old.spec_version;
             if specs.is_none_or(|(old, new)| concerns_tasks(old, new)) {
                 self.spec_version = draft.version();

@@ -9,8 +9,8 @@ use swarm_proto::network::is_ipv6;
 use swarm_proto::task_state::{is_terminal, may_advance};
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
-    AssignTasks, CreateTasks, Endpoint, Listening, NodeState, ObjectKind, Rejection, Service, Task,
-    TaskAssignment, TaskSpec, TaskState, TaskStatus, TaskStatusUpdate,
+    AssignTasks, CreateTasks, Endpoint, Listening, NodeState, ObjectKind, Rejection, Relief,
+    Service, Task, TaskAssignment, TaskSpec, TaskState, TaskStatus, TaskStatusUpdate,
 };
 use swarm_proto::{ServiceId, Shared, TaskId};
 
@@ -33,6 +33,9 @@ impl Kind for Task {
             let service = service.ok_or_else(|| not_found("service", &self.service_id))?;
             share_spec(&mut self.spec, service);
             self.binds_directories = service.binds_directories;
+            let is_kept = draft.state.images_kept_for(&self).next().is_some();
+            self.image_kept = is_kept;
+            self.isolated = draft.state.is_rehearsal();
             if self.endpoint.is_none() {
                 self.endpoint = Some(endpoint_of_task(service));
             }
@@ -161,6 +164,7 @@ impl Kind for Task {
                 state.all_tasks_of_service(service).filter(move |task| {
                     let slot_name = task_position(task);
                     let meant = task.desired_state <= TaskState::Running as i32
+                        && task.relief() != Relief::Pending
                         && state.original_of(task).is_none();
                     (meant && rest == slot_name)
                         || rest
@@ -181,7 +185,7 @@ impl State {
         self.objects.tasks.get(id)
     }
 
-    /// Returns the task that `stand_in` is waiting to replace, while that task keeps its slot.
+    /// Returns the task that `stand_in` is to replace, until the stand-in has a node.
     #[must_use]
     pub fn original_of(&self, stand_in: &Task) -> Option<&Arc<Task>> {
         let original = self.task(&stand_in.stands_in_for);
@@ -312,11 +316,11 @@ impl Draft {
     /// Assigns tasks to nodes. A task that has changed since it was scheduled is skipped.
     pub(crate) fn assign_tasks(&mut self, decided: &AssignTasks) {
         for assignment in &decided.assignments {
-            self.assign_task(assignment);
+            self.assign_task(assignment, decided.named_like_containers);
         }
     }
 
-    fn assign_task(&mut self, decided: &TaskAssignment) {
+    fn assign_task(&mut self, decided: &TaskAssignment, named_like_container: bool) {
         let Ok(old) = self.get_checked::<Task>(&decided.task_id, Some(decided.expected_version))
         else {
             return;
@@ -336,6 +340,7 @@ impl Draft {
         self.put(Task {
             node_id: decided.node_id.clone(),
             generic_resources: decided.generic_resources.clone(),
+            named_like_container,
             status: Some(TaskStatus {
                 state: TaskState::Assigned.into(),
                 timestamp: self.at(),
@@ -347,8 +352,8 @@ impl Draft {
         });
     }
 
-    /// Shuts down the stranded task that `new` stands in for, if there is one. If that task's node
-    /// has returned, deletes `new` instead and returns false.
+    /// Shuts down the stranded task that `new` stands in for, if there is one and `new` does not
+    /// defer to it. If that task's node has returned, deletes `new` instead and returns false.
     fn take_over_slot(&mut self, new: &Task) -> bool {
         let Some(old) = self.state.original_of(new).cloned() else {
             return true;
@@ -359,11 +364,15 @@ impl Draft {
             self.delete::<Task>(&new.id);
             return false;
         }
-        self.put(Task {
-            desired_state: TaskState::Shutdown.into(),
+        let mut old = Task {
             meta: self.updated_meta(&old.meta),
             ..(*old).clone()
-        });
+        };
+        match new.defers && !Bug::GivenUpEarly.enabled() {
+            true => old.set_relief(Relief::Pending),
+            false => old.set_desired_state(TaskState::Shutdown),
+        }
+        self.put(old);
         true
     }
 
@@ -458,4 +467,5 @@ fn same_content(old: &TaskStatus, new: &TaskStatus) -> bool {
         && old.mounts == new.mounts
         && old.listening == new.listening
         && old.oom_kills == new.oom_kills
+        && old.fenced == new.fenced
 }

@@ -633,6 +633,7 @@ fn assign(of: &State, pairs: &[(&str, &str)]) -> StoreAction {
     });
     StoreAction {
         action: Some(store_action::Action::AssignTasks(AssignTasks {
+            named_like_containers: false,
             assignments: assignments.collect(),
         })),
     }

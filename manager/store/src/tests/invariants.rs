@@ -248,6 +248,7 @@ fn action(state: &State, step: &Step) -> Option<StoreAction> {
             });
             StoreAction {
                 action: Some(store_action::Action::AssignTasks(AssignTasks {
+                    named_like_containers: false,
                     assignments: assignments.collect(),
                 })),
             }

@@ -184,6 +184,7 @@ impl Route {
             strip_prefix,
             affinity,
             timeout,
+            allow_preflight,
         } = self;
         let mut all = Vec::new();
         all.extend((!allow.is_empty()).then(|| format!("only from {}", allow.join(", "))));
@@ -193,6 +194,7 @@ impl Route {
             all.push(format!("authenticated by {service}:{port}{path}"));
             all.extend(auth.headers.iter().map(|name| format!("passing {name}")));
         }
+        all.extend(allow_preflight.then(|| "open to preflight requests".to_owned()));
         all.extend((!tls_secret.is_empty()).then(|| format!("with secret {tls_secret}")));
         all.extend((![0, BODY_MAX].contains(max_body)).then(|| format!("up to {max_body} bytes")));
         all.extend(strip_prefix.then(|| "without its prefix".to_owned()));

@@ -18,7 +18,7 @@ use swarm_measure::compare::driver::{Client, Containers, Driver, Services};
 use swarm_measure::compare::facts::{Difference, ENDS, Reason, differences, reasons};
 use swarm_measure::compare::shell_script::{self, Terminal};
 use swarm_measure::compare::tally::Tally;
-use swarm_measure::compare::{Outcome, kernel, run, updates};
+use swarm_measure::compare::{Outcome, kernel, run, task_calls, updates};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
 use swarm_tests::engine::{self, Engine};
 use swarm_tests::oci::{archive, images, samples};
@@ -40,11 +40,11 @@ struct Args {
     /// Run generated service updates against three-node clusters instead of the cases
     #[arg(long, conflicts_with_all = ["cases", "quick", "talks", "docker", "list"])]
     updates: bool,
-    /// Number of update sequences
-    #[arg(long, default_value_t = 4, requires = "updates")]
+    /// Number of generated sequences, for --updates and --docker
+    #[arg(long, default_value_t = 4)]
     sequences: u64,
-    /// Seed of the first update sequence
-    #[arg(long, default_value_t = 1, requires = "updates")]
+    /// Seed of the first generated sequence
+    #[arg(long, default_value_t = 1)]
     seed: u64,
     /// List the cases and exit
     #[arg(long)]
@@ -246,6 +246,9 @@ fn compare_cluster_scripts(args: &Args, dir: &Path, reasons: &[Reason]) -> Resul
 fn selected_scripts(args: &Args, dir: &Path) -> Result<Vec<Script>> {
     let patterns = patterns(&args.cases)?;
     let mut talks = cluster_script::read(dir)?;
+    if args.docker {
+        talks.extend((0..args.sequences).map(|it| task_calls::script(args.seed.wrapping_add(it))));
+    }
     talks.retain(|script| {
         patterns.is_empty()
             || patterns

@@ -94,14 +94,16 @@ pub fn check(
                 "h{host} {what}: task {task} of service {service} on node {node}, {peer:?}"
             ))
         };
-        if !caller.has_failed(row) && !served.contains(&row.service_id) {
+        if !caller.has_failed(row) && !row.expendable && !served.contains(&row.service_id) {
             return violation("skips every backend of a service");
         }
         match (condition, filtered.endpoints[task].ready) {
             (Some(Condition::Healthy), false) => return violation("skips a healthy backend"),
             (Some(Condition::Dead), true) => return violation("uses a dead backend"),
             (Some(Condition::Dead), false) => skipped.dead += 1,
-            (Some(Condition::Unreachable), is_used) if has_healthy(&row.service_id) => {
+            (Some(Condition::Unreachable), is_used)
+                if row.expendable || has_healthy(&row.service_id) =>
+            {
                 if is_used {
                     return violation("uses an unreachable backend");
                 }

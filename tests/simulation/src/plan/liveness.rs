@@ -12,6 +12,8 @@ use crate::{check, failover, nodes, updates};
 
 /// Time limit for convergence after all faults have ended.
 const HEAL_LIMIT: u64 = 120 * SECOND;
+/// Time limit for each further step of a rolling update, which may have dozens of slots.
+const UPDATE_STEP_LIMIT: u64 = 20 * SECOND;
 /// Interval between convergence checks.
 pub(super) const POLL_INTERVAL: u64 = 200 * MILLI;
 
@@ -58,7 +60,23 @@ pub(super) fn heal(sim: &mut Sim) {
     check_convergence(sim);
 }
 
+/// Extends the time limit whenever fewer tasks are outdated than ever before.
+fn follow_rolling_updates() {
+    let Some(outdated) = check::newest().map(|state| crate::goal::outdated_tasks(&state)) else {
+        return;
+    };
+    with(|scenario| {
+        if outdated < scenario.fewest_outdated {
+            scenario.fewest_outdated = outdated;
+            scenario.heal_until = scenario.heal_until.max(world::now() + UPDATE_STEP_LIMIT);
+        }
+    });
+}
+
 fn check_convergence(sim: &mut Sim) {
+    if world::now() + UPDATE_STEP_LIMIT > with(|scenario| scenario.heal_until) {
+        follow_rolling_updates();
+    }
     match not_converged(sim) {
         None => match with(|scenario| scenario.next) {
             FinalCheck::Updates => check_updates(sim),
@@ -81,6 +99,7 @@ fn check_convergence(sim: &mut Sim) {
 fn and_then(next: FinalCheck) {
     with(|scenario| {
         scenario.next = next;
+        scenario.fewest_outdated = usize::MAX;
         scenario.heal_until = world::now() + HEAL_LIMIT;
     });
     after(POLL_INTERVAL, check_convergence);

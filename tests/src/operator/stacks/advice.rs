@@ -75,3 +75,27 @@ pub(super) fn choose_copies(world: &World) -> Result<()> {
     }
     Ok(())
 }
+
+/// Moves volumes that one task mounts to one node, with the commands in `text`.
+pub(super) fn reunite(world: &World, text: &str) {
+    let Some(line) = text.lines().find(|it| it.contains("on different nodes")) else {
+        return;
+    };
+    // The next deployment shows whether it has worked.
+    for part in line.split("; then ") {
+        let is_named = |host: &&&str| part.contains(&format!(" on {host}, and run"));
+        let host = world.hosts().iter().find(is_named).unwrap_or(&CONSOLE);
+        let _ = commands(part).next().map(|it| world.sh(host, it));
+    }
+}
+
+/// Takes back the source of a move whose end a restore has lost, with the commands in `text`.
+pub(super) fn revive(world: &World, text: &str) {
+    let mut advised = commands(text).skip_while(|it| !it.starts_with("swarm volume revive"));
+    if let (Some(revive), Some(adopt)) = (advised.next(), advised.next())
+        && let Some(host) = adopt.rsplit(' ').next()
+    {
+        // The next deployment shows whether it has worked.
+        let _ = world.sh(host, revive).and_then(|_| world.run(adopt));
+    }
+}

@@ -2,6 +2,8 @@
 //!
 //! A user repeats a command of such a procedure until it works, whatever else is going on.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::{fs, thread};
 
 use anyhow::{Result, anyhow};
@@ -10,14 +12,17 @@ use rand::rngs::StdRng;
 use swarm_lab::{Lab, wait_until};
 
 use super::application::Storage;
+use super::violation::Rule;
 use super::world::{World, query};
 use super::{advice, moves};
-use crate::cluster::WAIT_TIMEOUT;
+use crate::cluster::{WAIT_TIMEOUT, busybox};
 use crate::operator::site::CONSOLE;
 use crate::operator::steps::pick;
 
 /// The directory with all backups of a run.
 const BACKUPS: &str = "backups";
+/// The number of secrets by which the states of another cluster are recognised.
+const OTHERS_SECRETS: usize = 7;
 const NEEDS_NODE: &str = "no available node is without a volume of that name";
 const IS_WORKER: &str = "swarm node ls 2>&1 | grep -q 'Worker nodes'";
 
@@ -155,8 +160,18 @@ fn note_destruction(world: &World) {
 /// output, or none if only the return of the lost node can help.
 fn restore(world: &World, command: &str) -> Result<String> {
     let command = format!("{command} --timeout 40s {}", world.path(BACKUPS).display());
+    let state = RefCell::new(String::new());
     let attempt = || {
-        world.sh(CONSOLE, &command).inspect_err(|error| {
+        let line = format!("{command} {}", state.borrow());
+        world.sh(CONSOLE, &line).inspect_err(|error| {
+            let text = format!("{error:#}");
+            if let Some(own) = own_state(&text) {
+                state.replace(format!("--state {own}"));
+            }
+            for offers in text.lines().filter(|it| it.contains(": choose the ")) {
+                // The next attempt shows whether it has worked.
+                let _ = advice::commands(offers).next().map(|it| world.run(it));
+            }
             let tasks = query(
                 CONSOLE,
                 "swarm service ps --no-trunc $(swarm service ls -q)",
@@ -180,6 +195,17 @@ fn restore(world: &World, command: &str) -> Result<String> {
     )
 }
 
+/// Returns the last state that an error offers, other than those of [`second_cluster`].
+fn own_state(error: &str) -> Option<&str> {
+    let offers = error.lines().filter_map(|it| it.trim().split_once(": "));
+    let mut own = offers.filter(|(path, contents)| {
+        path.ends_with(".backup")
+            && !path.contains(' ')
+            && !contents.contains(&format!("{OTHERS_SECRETS} secrets"))
+    });
+    own.next_back().map(|(path, _)| path)
+}
+
 /// Follows the advice of a deployment that lacks data, because a restore found its service removed.
 pub(super) fn restore_skipped(world: &World, error: &str) {
     if world.facts.lock().destroyed.is_empty() {
@@ -188,10 +214,16 @@ pub(super) fn restore_skipped(world: &World, error: &str) {
     advice::forget_binds(world, error);
     if error.contains("`swarm volume restore`") {
         // The next deployment shows whether it has worked.
-        let _ = world.run(&format!(
+        let all = format!(
             "swarm volume restore --all {}",
             world.path(BACKUPS).display()
-        ));
+        );
+        let asked = world.run(&all).err().map(|it| format!("{it:#}"));
+        let choices = asked.iter().flat_map(|it| it.lines());
+        let choices = choices.filter(|it| it.contains("choose the backup"));
+        for command in BTreeSet::from_iter(choices.filter_map(|it| advice::commands(it).next())) {
+            let _ = world.run(command);
+        }
     }
 }
 
@@ -224,8 +256,53 @@ fn replace(lab: &mut Lab, host: &str) -> Result<()> {
     lab.power_on(host)
 }
 
-/// Replaces all hosts, and restores the cluster on the new ones.
 pub(super) fn lose_cluster(world: &World, _: &mut StdRng) -> Result<()> {
+    replace_cluster(world, |_| Ok(()))
+}
+
+/// Loses the cluster, and rehearses on one of the new hosts before the real restore.
+pub(super) fn rehearse(world: &World, _: &mut StdRng) -> Result<()> {
+    replace_cluster(world, |host| {
+        let (dir, addr) = (world.path(BACKUPS), Lab::open()?.addr(host)?.to_owned());
+        let rehearse = format!(
+            "swarm restore --rehearse --advertise-addr {addr} --timeout 40s {}",
+            dir.display()
+        );
+        // It may find that a volume has no backup, or ask for a state.
+        let report = world.sh(
+            host,
+            &format!("{rehearse} || true; swarm leave --force || true"),
+        )?;
+        let left = world.sh(host, "swarm volume ls -q")?;
+        match left.trim().is_empty()
+            && (report.contains("The rehearsal took") || report.contains("--state"))
+        {
+            true => Ok(()),
+            false => Err(Rule::ExitStatus
+                .broken(format!("the rehearsal has left {left:?}: {report}"))
+                .into()),
+        }
+    })
+}
+
+/// Loses the cluster, after which another one backs up volumes of the same names to its location.
+pub(super) fn second_cluster(world: &World, _: &mut StdRng) -> Result<()> {
+    replace_cluster(world, |host| {
+        let (dir, addr) = (world.path(BACKUPS), Lab::open()?.addr(host)?.to_owned());
+        let (dir, image) = (dir.display(), busybox());
+        let script = format!(
+            "swarm init --advertise-addr {addr}; names=$(ls {dir}/volumes || true)
+            for n in $(seq {OTHERS_SECRETS}); do echo | swarm secret create s$n -; done
+            swarm service create -q --update-monitor 1ms --init --name other \\
+                $(for name in $names; do echo --mount src=$name,dst=/$name; done) {image} sleep 9999
+            swarm backup --volumes {dir}; swarm leave --force; swarm volume prune -af"
+        );
+        world.sh(host, &script).map(drop)
+    })
+}
+
+/// Replaces all hosts, and restores the cluster on the new ones. `interlude` first gets the last of them.
+fn replace_cluster(world: &World, interlude: impl Fn(&str) -> Result<()>) -> Result<()> {
     let hosts = world.hosts();
     let reserved = Vec::from_iter(hosts.iter().map(|it| world.reserve(it)));
     hosts
@@ -235,6 +312,7 @@ pub(super) fn lose_cluster(world: &World, _: &mut StdRng) -> Result<()> {
     hosts
         .iter()
         .try_for_each(|host| world.lab("replace", host, replace))?;
+    let played = interlude(hosts[hosts.len() - 1]);
     drop(reserved);
     let command = format!("{} --nodes {}", restore_command()?, hosts.len());
     thread::scope(|scope| {
@@ -243,6 +321,9 @@ pub(super) fn lose_cluster(world: &World, _: &mut StdRng) -> Result<()> {
         let restored = restoring
             .join()
             .map_err(|_| anyhow!("a thread has panicked"))?;
-        joined.and(promote_again(world)).and(restored.map(drop))
+        joined
+            .and(promote_again(world))
+            .and(restored.map(drop))
+            .and(played)
     })
 }

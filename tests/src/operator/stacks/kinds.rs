@@ -5,7 +5,7 @@ use rand::rngs::StdRng;
 
 use self::Trait::{Data, Edits, Fault, Membership, Releases, Reverts};
 use super::world::World;
-use super::{changes, disasters, faults, moves};
+use super::{changes, containers, disasters, faults, moves, silence};
 
 /// What the plan and the verdict must know about an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +70,8 @@ pub(super) const KINDS: &[Kind] = &[
     kind("rename-service",  1,  8, &[Data, Edits, Releases], changes::rename_service),
     kind("rename-volume",   1, 12, &[Data, Edits, Releases], changes::rename_volume),
     kind("rename-stack",    1,  8, &[Data, Edits, Releases], changes::rename_stack),
+    kind("restart-task",    1,  6, &[], containers::restart),
+    kind("clean-up",        1,  1, &[], containers::clean_up),
     kind("move",            2,  6, &[Data], moves::move_volume),
     kind("cancel-move",     2,  1, &[], moves::cancel),
     kind("drain",           2, 10, &[Data], moves::drain),
@@ -82,7 +84,10 @@ pub(super) const KINDS: &[Kind] = &[
     kind("rejoin",          2,  8, &[Data, Fault, Membership], disasters::rejoin),
     kind("lose-node",       2, 20, &[Data, Fault, Membership], disasters::lose_node),
     kind("lose-cluster",    1, 30, &[Data, Edits, Reverts, Fault, Membership], disasters::lose_cluster),
+    kind("rehearse",        2, 35, &[Data, Edits, Reverts, Fault, Membership], disasters::rehearse),
+    kind("second-cluster",  2, 35, &[Data, Edits, Reverts, Fault, Membership], disasters::second_cluster),
     kind("kill",            1,  6, &[Fault], faults::kill),
+    kind("silence",         2, 30, &[Fault], silence::silence),
     kind("isolate",         2,  6, &[Fault], faults::isolate),
     kind("power-cut",       1,  8, &[Fault], faults::power_cut),
     kind("reboot",          1, 10, &[Fault], faults::reboot),

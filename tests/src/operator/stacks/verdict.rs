@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs;
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use rand::SeedableRng as _;
@@ -68,8 +69,11 @@ impl<'a> Examiner<'a> {
     /// Returns the violations of a step whose operations had these results.
     pub(super) fn after(&mut self, step: &Step, results: Vec<Result<()>>) -> Vec<Violation> {
         let has_succeeded = results.iter().all(Result::is_ok);
+        let may_stop_tasks =
+            step.count(Trait::Fault) > 1 || step.operations().any(|it| it.kind.name == "drain");
         for error in results.into_iter().filter_map(Result::err) {
             match error.downcast::<Violation>() {
+                Ok(violation) if violation.rule == Rule::Dropped && may_stop_tasks => {}
                 Ok(violation) => self.found.push(violation),
                 // One operation may make the other fail.
                 Err(_) if step.second.is_some() => {}
@@ -206,11 +210,18 @@ fn deploy_again(world: &World) -> Result<()> {
         wanted.stack(),
         world.deployment(&wanted, "--prune --detach=false --timeout 40s")?
     );
+    let began = Instant::now();
+    let follow_advice = |error: &anyhow::Error| {
+        disasters::restore_skipped(world, &format!("{error:#}"));
+        advice::reunite(world, &format!("{error:#}"));
+        // A newer copy would have been reported by now.
+        if began.elapsed() > WAIT_TIMEOUT / 2 {
+            advice::revive(world, &format!("{error:#}"));
+        }
+    };
     wait_until(WAIT_TIMEOUT * 2, "the stack is deployed", || {
-        advice::choose_copies(world)
-            .and(world.run(&script))
-            .inspect_err(|error| disasters::restore_skipped(world, &format!("{error:#}")))
-            .map(Some)
+        let deployed = advice::choose_copies(world).and(world.run(&script));
+        deployed.inspect_err(follow_advice).map(Some)
     })
 }
 
@@ -294,9 +305,19 @@ fn account_for(
         copy.name.contains("superseded")
             || (listed.lines()).any(|it| parts.iter().all(|part| it.contains(part)))
     };
+    // The user was offered a backup, and could choose only one of the sources.
+    let question = format!(
+        "{}.{} has data that has diverged",
+        world.wanted().service(slot.store),
+        slot.number
+    );
+    let has_chosen =
+        (transcript.lines()).any(|it| it.contains(&question) && it.contains("the backup"));
     Ok(absent.iter().find_map(|(index, record)| {
-        let holders = Vec::from_iter(copies.iter().filter(|it| it.records.contains(*record)));
+        let mut holders = Vec::from_iter(copies.iter().filter(|it| it.records.contains(*record)));
         let is_unsaved = saved.is_some_and(|it| *index >= it);
+        // A backup reads the two volumes of a pair at different times.
+        holders.retain(|it| !(is_unsaved && it.host == slot.host && it.name == "wal"));
         let text = format!(
             "{} on {} lacks {} acknowledged records, such as {record:?}",
             slot.name(),
@@ -304,16 +325,7 @@ fn account_for(
             absent.len()
         );
         match holders.first() {
-            None => (!is_unsaved).then(|| Rule::Lost.broken(text)),
-            // A backup reads the two volumes of a pair at different times.
-            Some(only)
-                if is_unsaved
-                    && holders.len() == 1
-                    && only.host == slot.host
-                    && only.name == "wal" =>
-            {
-                None
-            }
+            None => (!is_unsaved && !has_chosen).then(|| Rule::Lost.broken(text)),
             Some(_) if holders.iter().any(|it| is_named(it)) => None,
             Some(Copy { host, name, .. }) => {
                 let rule = if is_unsaved && holders.iter().all(|it| is_superseded(it)) {

@@ -14,6 +14,8 @@ pub(super) enum Rule {
     Overlap,
     /// Clients were refused while a service's only task was not yet asked to stop.
     Refused,
+    /// A request has failed although its container stayed reachable.
+    Dropped,
     /// A deployment that had succeeded is no longer in effect.
     Reverted,
     /// A command has succeeded without its effect, or has failed without a cause.
@@ -27,11 +29,6 @@ pub(super) enum Rule {
 }
 
 impl Rule {
-    /// Whether the product is known to break the rule. That is reported, but fails no run.
-    pub(super) fn is_known(self) -> bool {
-        self == Self::PassedOver
-    }
-
     pub(super) fn broken(self, text: impl fmt::Display) -> Violation {
         Violation {
             rule: self,
@@ -48,8 +45,7 @@ pub(super) struct Violation {
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let known = if self.rule.is_known() { "known " } else { "" };
-        write!(f, "{known}violation {:?}: {}", self.rule, self.text)
+        write!(f, "violation {:?}: {}", self.rule, self.text)
     }
 }
 

@@ -13,6 +13,7 @@ use super::{Node, ann, assert_fails, layer, public, put};
 
 const RESTRICTED: PullRules = PullRules {
     in_cluster: false,
+    kept: false,
     policy: PullPolicy::Unspecified,
     restricted: true,
 };

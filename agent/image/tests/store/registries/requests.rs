@@ -137,6 +137,14 @@ async fn a_download_goes_on_for_as_long_as_it_makes_progress() {
 }
 
 #[tokio::test]
+async fn the_download_of_a_pinned_image_is_resumed_too() {
+    let (node, registry) = (Node::new(), public());
+    let (name, digest) = put(&registry, "app");
+    registry.lock().faults = vec![(layer("app").diff_id, Fault::Cut(100))];
+    node.task(&format!("{name}@{digest}")).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_mirror_that_fails_or_lacks_a_blob_is_passed_over() {
     let (broken, partial) = (Registry::start(), Registry::start());
     let mirrors = [&broken, &partial].map(|it| format!("http://{}", it.address));

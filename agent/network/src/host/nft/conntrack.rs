@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::client::Nft;
 use super::protocol::header;
 use crate::host::family::{Family, address};
 use crate::host::netlink::{ACK, DUMP, Request, attribute, ignore_gone};
 use crate::host::netns::read_sysctl;
+use crate::host::reset::Survivor;
 
 /// `CTA_TUPLE_ORIG`: the conntrack tuple of the original direction.
 const ORIGINAL: u16 = 1;
@@ -22,6 +23,7 @@ const ASSURED: u32 = 1 << 2;
 const PROTOCOL_INFO: u16 = 4;
 const TCP_INFO: u16 = 1;
 const TCP_STATE: u16 = 1;
+const TCP_ESTABLISHED: u8 = 3;
 const TCP_TIME_WAIT: u8 = 7;
 const TCP_CLOSE: u8 = 8;
 /// `CTA_TIMEOUT`.
@@ -40,6 +42,10 @@ pub(crate) struct Flow<'a> {
     pub port: u16,
     /// The source address of replies: the destination after DNAT.
     pub reply_source: IpAddr,
+    /// The destination of replies: the source after SNAT.
+    reply_destination: SocketAddr,
+    /// The source ports of both directions.
+    source_ports: [u16; 2],
     /// Conntrack's state of a TCP connection.
     pub tcp_state: Option<u8>,
     /// The time until the entry expires, unless another packet arrives.
@@ -60,6 +66,29 @@ impl Flow<'_> {
         !self.has_reply && self.reply_source != self.destination
     }
 
+    /// Returns the remaining end of an open TCP connection, if the other one is in `lost`.
+    pub fn survivor(&self, lost: &BTreeSet<IpAddr>) -> Option<Survivor> {
+        let open = TCP_ESTABLISHED..TCP_TIME_WAIT;
+        self.tcp_state.filter(|state| open.contains(state))?;
+        let client = Survivor {
+            addr: (self.source, self.source_ports[0]).into(),
+            peer: (self.destination, self.port).into(),
+        };
+        let server = Survivor {
+            addr: (self.reply_source, self.source_ports[1]).into(),
+            peer: self.reply_destination,
+        };
+        match lost.contains(&self.reply_source) {
+            true => Some(client),
+            false => lost.contains(&self.source).then_some(server),
+        }
+    }
+
+    /// Whether this is a TCP connection that neither end has closed.
+    pub fn is_established(&self) -> bool {
+        self.tcp_state == Some(TCP_ESTABLISHED)
+    }
+
     /// Whether this is a closed TCP connection of the namespace to itself, such as a health check.
     pub fn is_closed_loop(&self) -> bool {
         matches!(self.tcp_state, Some(TCP_TIME_WAIT | TCP_CLOSE))
@@ -78,7 +107,10 @@ pub(crate) fn parse_connection(payload: &[u8]) -> Option<Flow<'_>> {
         address(attribute(both, which).or_else(|| attribute(both, which + 2))?)
     };
     let above = attribute(original, 2)?;
-    let port = attribute(above, 3).and_then(|port| port.try_into().ok());
+    let port = |tuple: &[u8], which: u16| {
+        let port = attribute(tuple, 2).and_then(|ports| attribute(ports, which)?.try_into().ok());
+        port.map_or(0, u16::from_be_bytes)
+    };
     let number = |which| Some(u32::from_be_bytes(attribute(body, which)?.try_into().ok()?));
     let status = number(STATUS);
     let tcp = attribute(body, PROTOCOL_INFO).and_then(|info| attribute(info, TCP_INFO));
@@ -86,7 +118,9 @@ pub(crate) fn parse_connection(payload: &[u8]) -> Option<Flow<'_>> {
         protocol: *attribute(above, 1)?.first()?,
         source: addr(original, 1)?,
         destination: addr(original, 2)?,
-        port: port.map_or(0, u16::from_be_bytes),
+        port: port(original, 3),
+        reply_destination: (addr(answer, 2)?, port(answer, 3)).into(),
+        source_ports: [port(original, 2), port(answer, 2)],
         reply_source: addr(answer, 1)?,
         tcp_state: tcp.and_then(|tcp| attribute(tcp, TCP_STATE)?.first().copied()),
         seconds_left: number(TIMEOUT),
@@ -151,7 +185,7 @@ impl Nft {
     }
 
     /// Deletes the conntrack entries for which `stale` is true.
-    pub(crate) fn delete_flows(&self, stale: impl Fn(&Flow<'_>) -> bool) -> io::Result<()> {
+    pub(crate) fn delete_flows(&self, mut stale: impl FnMut(&Flow<'_>) -> bool) -> io::Result<()> {
         const DELETE: u16 = (1 << 8) | 2;
         // Skip the dump if there are no entries: it scans the conntrack table that all namespaces
         // share, which takes milliseconds.

@@ -141,7 +141,7 @@ async fn a_tail_grows_with_the_log_only_if_it_is_followed() {
         };
         let mut writer = LogWriter::open(&log, limits).unwrap();
         write(&mut writer, "11\n12\n");
-        let follower = Follower::open(dir.path().into(), follow, Start::Tail(Some(1)));
+        let follower = Follower::open(dir.path().into(), follow, Start::Tail(Some(1)), usize::MAX);
         let mut follower = follower.await.unwrap();
         write(&mut writer, "13\n");
         let batch = follower.next().await.unwrap().unwrap();

@@ -1,12 +1,15 @@
 //! Decides which retained logs to delete. Pure.
 
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::defaults::{LOG_RETENTION, LOG_RETENTION_BYTES, TASK_HISTORY};
 use swarm_proto::v1::Task;
 use swarm_proto::{ServiceId, TaskId};
 use swarm_space::Room;
+
+use super::ended::EndedContainer;
 
 /// Inodes of a small log: two directories, the task and one log file.
 const INODES: u64 = 4;
@@ -44,11 +47,23 @@ pub(super) struct Entry {
     pub task_bytes: u64,
     pub first_line: Duration,
     pub ended: Duration,
-    /// The task, while it may be in the task history. Only the size limit deletes a pinned log.
-    pub pinned: Option<Box<Task>>,
+    /// Set while the task may be in the task history. Only the size limit deletes a pinned log.
+    pub pinned: Option<Box<Pinned>>,
+}
+
+/// A task that may be in the task history.
+#[derive(Debug)]
+pub(super) struct Pinned {
+    pub task: Task,
+    /// The task's exited container, until it is removed.
+    pub container: Option<Arc<EndedContainer>>,
 }
 
 impl Entry {
+    pub fn container(&self) -> Option<&Arc<EndedContainer>> {
+        self.pinned.as_ref()?.container.as_ref()
+    }
+
     /// Returns the bytes that count towards the limits. The task history already bounds the number
     /// of pinned logs, so they have no overhead.
     fn cost(&self) -> u64 {
@@ -60,16 +75,19 @@ impl Entry {
 }
 
 /// Unpins all but the newest [`TASK_HISTORY`] logs of each slot, counting its one-off tasks
-/// separately. `logs` must be oldest first.
+/// separately. A log with a container stays: the cluster may keep a longer history. `logs` must be
+/// oldest first.
 pub(super) fn limit_pins(logs: &mut [Entry]) {
     let mut slots = BTreeMap::new();
     for log in logs.iter_mut().rev() {
-        let Some(task) = &log.pinned else { continue };
+        let Some(Pinned { task, container }) = log.pinned.as_deref() else {
+            continue;
+        };
         let count = slots
             .entry((task.service_id.clone(), task.slot, task.is_one_off()))
             .or_insert(0);
         *count += 1;
-        if *count > TASK_HISTORY {
+        if *count > TASK_HISTORY && container.is_none() {
             log.pinned = None;
         }
     }
@@ -164,9 +182,12 @@ mod tests {
             task_id: "task".into(),
             service_id: service.into(),
             bytes,
-            pinned: Some(Box::new(Task {
-                service_id: service.to_owned(),
-                ..Task::default()
+            pinned: Some(Box::new(Pinned {
+                task: Task {
+                    service_id: service.to_owned(),
+                    ..Task::default()
+                },
+                container: None,
             })),
             task_bytes: 0,
             first_line: Duration::ZERO,
@@ -238,7 +259,12 @@ mod tests {
     fn one_off_tasks_unpin_no_log_of_a_replica() {
         let mut runs = logs(&[("web", 5, 10)]);
         for run in &mut runs {
-            run.pinned.as_mut().unwrap().one_off.get_or_insert_default();
+            run.pinned
+                .as_mut()
+                .unwrap()
+                .task
+                .one_off
+                .get_or_insert_default();
         }
         let mut all = logs(&[("web", 1, 10)]);
         all.append(&mut runs);

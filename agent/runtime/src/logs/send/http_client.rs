@@ -2,6 +2,7 @@
 
 use parking_lot::Mutex;
 use reqwest::{Client, ClientBuilder};
+use swarm_http_client::Proxies;
 use swarm_proto::errors::chain;
 
 const NO_ROOTS: &str = "this machine has no root certificates for verifying TLS servers: install the package ca-certificates";
@@ -34,20 +35,17 @@ impl HttpClient {
     /// # Errors
     /// Fails if no client can be built, even without root certificates.
     pub fn get(&self) -> Result<Client, String> {
-        let builder = || {
-            let agent = concat!("swarm/", env!("CARGO_PKG_VERSION"));
-            (self.configure)(Client::builder().user_agent(agent))
-        };
+        let builder = || swarm_http_client::to_any(Proxies::from_env()).map(self.configure);
         let mut built = self.built.lock();
         if let Some(built) = built.as_ref().filter(|built| built.has_roots) {
             return Ok(built.client.clone());
         }
-        let (client, has_roots) = match (builder().build(), built.take()) {
+        let (client, has_roots) = match (builder()?.build(), built.take()) {
             (Ok(client), _) => (client, true),
             (Err(_), Some(plain)) => (plain.client, false),
             (Err(error), None) => {
                 tracing::warn!(reason = chain(&error), "{NO_ROOTS}");
-                let plain = builder().tls_certs_only([]).build();
+                let plain = builder()?.tls_certs_only([]).build();
                 (plain.map_err(|error| chain(&error))?, false)
             }
         };

@@ -1,13 +1,23 @@
 //! The journald log driver. Uses the native protocol, with one datagram per entry and Docker's
 //! field names.
 
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
+use nix::fcntl::{FcntlArg, SealFlag, fcntl};
+use nix::sys::memfd::{MFdFlags, memfd_create};
+use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
+use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 
 use super::{LogMetadata, SendError, is_partial, text};
 use crate::LogLine;
 use crate::logs::metadata::JOURNAL;
+
+/// Maximum size of an entry in a datagram, which must fit into the default socket buffer.
+const DATAGRAM_MAX: usize = 128 << 10;
 
 pub(super) struct Journal {
     pub path: PathBuf,
@@ -39,12 +49,36 @@ impl Journal {
             // Address each datagram by path instead of connecting, because journald creates a new
             // socket when it restarts.
             let entry = entry(&common, line);
-            let result = socket.send_to(&entry, &self.path).await;
+            let result = match entry.len() {
+                ..=DATAGRAM_MAX => socket.send_to(&entry, &self.path).await.map(drop),
+                _ => send_as_file(socket, &entry, &self.path).await,
+            };
             result.map_err(|err| SendError::Unavailable(at(&self.path, &err)))?;
             *done += 1;
         }
         Ok(())
     }
+}
+
+/// Sends an entry in a sealed memory file, as journald takes large ones.
+async fn send_as_file(socket: &UnixDatagram, entry: &[u8], path: &Path) -> io::Result<()> {
+    let flags = MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING;
+    let mut file = File::from(memfd_create(c"journal-entry", flags)?);
+    file.write_all(entry)?;
+    let seals = SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW | SealFlag::F_SEAL_WRITE;
+    fcntl(&file, FcntlArg::F_ADD_SEALS(seals | SealFlag::F_SEAL_SEAL))?;
+    let (files, to) = ([file.as_raw_fd()], UnixAddr::new(path)?);
+    let send = || {
+        let rights = [ControlMessage::ScmRights(&files)];
+        Ok(sendmsg(
+            socket.as_raw_fd(),
+            &[],
+            &rights,
+            MsgFlags::empty(),
+            Some(&to),
+        )?)
+    };
+    socket.async_io(Interest::WRITABLE, send).await.map(drop)
 }
 
 pub(super) fn at(path: &Path, err: &std::io::Error) -> String {

@@ -40,11 +40,10 @@ pub(super) struct Collector {
 }
 
 impl Collector {
-    pub fn new(to: Otlp, metadata: &LogMetadata) -> Self {
-        let hostname = nix::unistd::gethostname().unwrap_or_default();
+    pub fn new(to: Otlp, metadata: &LogMetadata, hostname: &str) -> Self {
         Self {
             to,
-            resource: resource(metadata, &hostname.to_string_lossy()),
+            resource: resource(metadata, hostname),
         }
     }
 

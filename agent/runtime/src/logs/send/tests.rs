@@ -8,7 +8,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream, UdpSocket, UnixDatagram};
 
 use super::*;
-use crate::logs::file::{LogLimits, LogWriter};
+use crate::logs::file::{LogLimits, LogWriter, Splitter};
 use crate::shim::record::{names, write_exit};
 use crate::{ContainerConfig, Exit};
 
@@ -56,6 +56,7 @@ impl Container {
             service: Some("web".to_owned()),
             tag: "mine".to_owned(),
             fields: [("a.b".to_owned(), "c\nd".to_owned())].into(),
+            ..LogMetadata::default()
         };
         let mut receiver =
             Receiver::new(metadata.driver().destination().unwrap(), &metadata).unwrap();
@@ -326,6 +327,7 @@ fn metadata_follows_the_tag_labels_and_env_options() {
         let metadata = LogMetadata::new(
             &config(options),
             "sha256:0123456789abcdef",
+            &[],
             &["A=1", "AB=2"],
         );
         metadata.map_err(|err| err.to_string()).map(Option::unwrap)
@@ -363,4 +365,106 @@ fn metadata_follows_the_tag_labels_and_env_options() {
         data: Bytes::from_static(b"a\r\n"),
     };
     assert_eq!(text(&line), b"a");
+}
+
+impl Container {
+    /// Appends a line of standard output in records, as a shim does.
+    fn prints(&mut self, line: &str) {
+        let mut records = Vec::new();
+        Splitter::default().push(
+            false,
+            1_500_000_000,
+            format!("{line}\n").as_bytes(),
+            &mut records,
+        );
+        self.log.write(&records);
+    }
+}
+
+/// Forwards a line over UDP, and returns a function that receives the next datagram.
+async fn datagrams(
+    line: &str,
+    driver: &str,
+    option: (&str, &str),
+) -> impl AsyncFn() -> Vec<u8> + use<> {
+    let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let mut container = Container::new();
+    container.prints(line);
+    container.ends();
+    let address = format!("udp://{}", server.local_addr().unwrap());
+    let name = format!("{driver}-address");
+    within(container.sending(&[(&name, address), (option.0, option.1.to_owned())], driver)).await;
+    async move || {
+        let mut buffer = Vec::with_capacity(1 << 16);
+        within(server.recv_buf(&mut buffer)).await.unwrap();
+        buffer
+    }
+}
+
+#[tokio::test]
+async fn syslog_cuts_a_line_only_to_fit_a_datagram_and_between_characters() {
+    let line = format!("a{}", "é".repeat(40_000));
+    let next = datagrams(&line, "syslog", ("tag", "")).await;
+    let pieces = [next().await, next().await].map(|it| String::from_utf8(it).unwrap());
+    let texts = pieces
+        .iter()
+        .map(|it| it.split_once("]: ").unwrap().1.trim_end());
+    assert_eq!(String::from_iter(texts), line);
+}
+
+#[tokio::test]
+async fn gelf_compresses_and_chunks_a_line_in_one_message() {
+    let line = String::from_iter((0..5000u32).map(|it| format!("é{}", it * it)));
+    for compression in ["gzip", "zlib", "none"] {
+        let next = datagrams(&line, "gelf", ("gelf-compression-type", compression)).await;
+        let first = next().await;
+        assert_eq!((&first[..2], first[10]), (&[0x1e, 0x0f][..], 0));
+        let mut data = first[12..].to_vec();
+        for number in 1..first[11] {
+            let chunk = next().await;
+            assert_eq!((&chunk[..10], chunk[10]), (&first[..10], number));
+            assert!(chunk.len() <= 1420);
+            data.extend(&chunk[12..]);
+        }
+        let message: Value = match compression {
+            "gzip" => serde_json::from_reader(flate2::read::GzDecoder::new(&*data)),
+            "zlib" => serde_json::from_reader(flate2::read::ZlibDecoder::new(&*data)),
+            _ => serde_json::from_slice(&data),
+        }
+        .unwrap();
+        assert_eq!(message["short_message"], line);
+        let fields = ["level", "timestamp", "_container_name", "_a.b"].map(|it| &message[it]);
+        assert_eq!(json!(fields), json!([6, 1.5, "web.1.x", "c\nd"]));
+    }
+}
+
+#[tokio::test]
+async fn the_journal_gets_a_long_line_in_a_file() {
+    use std::os::fd::AsRawFd as _;
+
+    use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
+
+    let (mut container, line) = (Container::new(), "é".repeat(200_000));
+    let path = container.dir.path().join("journal");
+    let journal = UnixDatagram::bind(&path).unwrap();
+    container.prints(&line);
+    container.ends();
+    let mut receiver = Receiver::Journald(journald::Journal { path, socket: None });
+    let (dir, metadata) = (container.dir.path(), LogMetadata::default());
+    within(follow_and_send(dir, &metadata, &mut receiver))
+        .await
+        .unwrap();
+    let mut space = nix::cmsg_space!(i32);
+    let message = recvmsg::<()>(
+        journal.as_raw_fd(),
+        &mut [],
+        Some(&mut space),
+        MsgFlags::empty(),
+    );
+    let Some(ControlMessageOwned::ScmRights(files)) = message.unwrap().cmsgs().unwrap().next()
+    else {
+        panic!("no file was sent");
+    };
+    let entry = fs::read_to_string(format!("/proc/self/fd/{}", files[0])).unwrap();
+    assert!(entry.ends_with(&format!("\nMESSAGE={line}\n")));
 }

@@ -8,6 +8,7 @@ use std::path::Path;
 use swarm_sys::process::Process;
 use swarm_sys::tree::remove_tree;
 
+use super::fence::Guard;
 use crate::shim::attached::Input;
 use crate::shim::children::in_child;
 use crate::shim::engine;
@@ -87,6 +88,7 @@ impl<'a> Target<'a> {
         match line.split_once(' ') {
             None if line == "start" => {
                 if !self.started {
+                    let guard = Guard::of(self.config)?;
                     // Create the "started" marker files first, so that the program never runs
                     // without them.
                     File::create(self.dir.join(names::EVER_STARTED))
@@ -96,6 +98,10 @@ impl<'a> Target<'a> {
                         .map_err(|err| format!("cannot mark the container as started: {err}"))?;
                     in_child(|| engine::start(self.config))?;
                     self.started = true;
+                    if let Some(Err(err)) = guard.map(|guard| guard.arm(self.init)) {
+                        let _ = self.init.kill();
+                        return Err(format!("cannot enforce --on-silence stop: {err}"));
+                    }
                 }
                 Ok(self.init.pid.to_string())
             }

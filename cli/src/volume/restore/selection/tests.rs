@@ -77,7 +77,9 @@ fn shown(known: &Locations, backups: &[Backup], scope: Scope<'_>) -> Vec<String>
         Step::Skip(backup, why) => format!("skip {}: {why:?}", backup.path),
         Step::Lost(volume, _) => format!("lost {}", volume.hostname),
         Step::Unreadable(backup) => format!("unreadable {}", backup.path),
-        Step::Diverged(_, choices) => format!("{} choices", choices.len()),
+        Step::Revive(it) => format!("revive {}", it.copy.hostname),
+        Step::Kept(_) => "kept".to_owned(),
+        Step::Diverged(_, choices, _) => format!("{} choices", choices.len()),
         Step::NoHost(.., host) => format!("no host {host}"),
     });
     shown.collect()
@@ -239,11 +241,97 @@ fn the_backup_of_a_test_restore_does_not_displace_the_live_volume() {
 #[test]
 fn an_unreadable_newest_backup_is_not_passed_over() {
     let mut unreadable = legacy("h4");
-    (unreadable.file.id, unreadable.is_unreadable) = ("successor".to_owned(), true);
+    (unreadable.file.id, unreadable.problem) = ("successor".to_owned(), Some(String::new()));
     let steps = shown(
         &replicas(&["h4"]),
         &[unreadable, claiming("h4", 1, 9)],
         Scope::Cluster,
     );
     assert_eq!(steps, ["h4@9 for [1] of h4", "unreadable h4"]);
+}
+
+#[test]
+fn an_unreadable_backup_that_nothing_needs_is_skipped() {
+    let archived = |id: &str| {
+        let mut backup = legacy("h4");
+        (backup.file.id, backup.rank) = (id.to_owned(), -1);
+        backup.problem = Some("archived".to_owned());
+        backup
+    };
+    for id in ["db-h4", "predecessor"] {
+        let backups = [claiming("h4", 1, 9), archived(id)];
+        assert_eq!(
+            shown(&replicas(&["h4"]), &backups, Scope::Missing),
+            ["skip h4: Unreadable", "h4@9 for [1] of h4"]
+        );
+    }
+    let steps = shown(&locations(&[]), &[archived("removed")], Scope::Cluster);
+    assert_eq!(steps, ["skip h4: Unreadable"]);
+}
+
+#[test]
+fn a_superseded_copy_is_used_unless_a_later_backup_exists_or_its_node_is_down() {
+    let plan = |host: &str, serial, backups: &[Backup]| {
+        let mut known = replicas(&["h4"]);
+        known.volumes[0].superseded.push(SupersededCopy {
+            node_id: format!("id-{host}"),
+            hostname: host.to_owned(),
+            serial,
+            ..SupersededCopy::default()
+        });
+        shown(&known, backups, Scope::Node("id-h4"))
+    };
+    let backups = [claiming("h4", 1, 9)];
+    assert_eq!(plan("h2", Some(0), &[]), ["revive h2"]);
+    assert_eq!(plan("h2", Some(9), &backups), ["revive h2"]);
+    for (host, serial) in [("h2", Some(8)), ("h2", None), ("h3", Some(9))] {
+        assert_eq!(plan(host, serial, &backups), ["h4@9 for [1] of h4", "kept"]);
+    }
+    // An earlier release reports no number, but the backup is from the copy's host.
+    let mut earlier = claiming("h4", 1, 9);
+    earlier.file.hostname = "h2".to_owned();
+    assert_eq!(plan("h2", None, &[earlier]), ["revive h2"]);
+}
+
+#[test]
+fn a_diverged_copy_is_a_choice_if_its_successor_is_lost_without_a_backup() {
+    let mut known = with_new_volume("h3", "db-h2");
+    let mut returned = locations(&["h2"]).volumes.remove(0);
+    returned.bindings.clear();
+    known.volumes.push(returned);
+    let plan = |backups: &[Backup]| shown(&known, backups, Scope::Node("id-h3"));
+    assert_eq!(plan(&[]), ["1 choices"]);
+    assert_eq!(plan(&[claiming("h2", 1, 9)]), ["2 choices"]);
+    let mut own = of_new_volume("h3");
+    own.ancestry = known.volumes[0].ancestry();
+    assert_eq!(plan(&[own]), ["h3@102 for [1] of h3", "kept"]);
+}
+
+#[test]
+fn the_backup_of_another_cluster_is_no_evidence() {
+    let mut other = claiming("h5", 1, 50);
+    other.claim.as_of.as_mut().unwrap().cluster_id = "other".to_owned();
+    let backups = [other, claiming("h4", 1, 9)];
+    for scope in [Scope::Cluster, Scope::Missing] {
+        assert_eq!(
+            shown(&replicas(&["h4"]), &backups, scope),
+            ["skip h5@50: Foreign", "h4@9 for [1] of h4"]
+        );
+    }
+}
+
+#[test]
+fn the_copy_of_the_last_move_wins_whatever_the_clocks_say() {
+    let mut known = replicas(&["h4"]);
+    let copy = |host: &str, generation, seconds| SupersededCopy {
+        node_id: format!("id-{host}"),
+        hostname: host.to_owned(),
+        generation,
+        serial: Some(9),
+        last_used_at: Some(prost_types::Timestamp { seconds, nanos: 0 }),
+        size_bytes: None,
+    };
+    known.volumes[0].superseded = vec![copy("h2", 1, 100), copy("h1", 0, 200)];
+    let steps = shown(&known, &[claiming("h4", 1, 9)], Scope::Node("id-h4"));
+    assert_eq!(steps, ["revive h2", "kept"]);
 }

@@ -88,7 +88,9 @@ fn check_slots(world: &TestCluster, most: usize, returned: bool) {
         let told_to = task.desired_state() == TaskState::Running && !is_terminal(task.state());
         // A returning node may still run a replaced task until its agent gets the update.
         let counts = heard && (told_to || (runs && !returned));
-        *running.entry(task.slot).or_default() += usize::from(counts);
+        // So may its stand-in, until the node has had time to report the task's end.
+        let is_extra = returned && task.defers;
+        *running.entry(task.slot).or_default() += usize::from(counts && !is_extra);
     }
     for (slot, count) in running {
         assert!(count <= most, "{count} tasks in slot {slot}");

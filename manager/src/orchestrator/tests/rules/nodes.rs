@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn tasks_of_a_down_node_are_replaced_at_once_and_stop_when_it_returns() {
-    let mut world = TestCluster::new(2);
+    let mut world = TestCluster::upgraded(2);
     world.service("s", 4, |_| {});
     world.settle();
     world.set_node_state("n0", NodeState::Down);
@@ -35,7 +35,7 @@ fn tasks_of_a_down_node_are_replaced_at_once_and_stop_when_it_returns() {
 
 #[test]
 fn tasks_of_a_node_that_stays_down_are_orphaned_after_a_day() {
-    let mut world = TestCluster::new(2);
+    let mut world = TestCluster::upgraded(2);
     world.service("s", 2, |_| {});
     world.settle();
     world.set_node_state("n0", NodeState::Down);

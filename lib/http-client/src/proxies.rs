@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use reqwest::Url;
 
-/// The proxies for registry requests. An empty string means none.
+/// The proxies for requests. An empty string means none.
 #[derive(Clone, Default)]
 pub struct Proxies {
     /// The proxy for plain HTTP, such as "http://user:password@host:3128".
@@ -37,7 +37,8 @@ impl Proxies {
     }
 
     /// Returns the proxy for `url`. Requests to a loopback address use none.
-    pub(crate) fn for_url(&self, url: &Url) -> Option<&str> {
+    #[must_use]
+    pub fn for_url(&self, url: &Url) -> Option<&str> {
         let proxy = match url.scheme() {
             "https" => &self.https,
             _ => &self.http,
@@ -75,12 +76,14 @@ fn matches(entry: &str, url: &Url) -> bool {
 }
 
 /// Returns the URL's host if it is an IP address.
-pub(crate) fn address_of(url: &Url) -> Option<IpAddr> {
+#[must_use]
+pub fn address_of(url: &Url) -> Option<IpAddr> {
     url.host_str()?.trim_matches(['[', ']']).parse().ok()
 }
 
 /// Returns whether the URL's host is `localhost` or a loopback address.
-pub(crate) fn is_loopback(url: &Url) -> bool {
+#[must_use]
+pub fn is_loopback(url: &Url) -> bool {
     url.host_str() == Some("localhost") || address_of(url).is_some_and(|it| it.is_loopback())
 }
 

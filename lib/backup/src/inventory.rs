@@ -1,12 +1,12 @@
 //! The backups in a directory or a bucket, as their names describe them.
 
 use jiff::Timestamp;
-use swarm_backup::destination::{Destination, Entry};
-use swarm_backup::layout::{
+
+use crate::destination::{Destination, Entry};
+use crate::layout::{
     CLUSTER_FILE, IMAGES, ImageFile, StateFile, VOLUMES, VolumeFile, newest_first,
 };
-
-use crate::failure::Result;
+use crate::ownership::Marks;
 
 /// The contents of a destination.
 #[derive(Debug, Default)]
@@ -15,7 +15,10 @@ pub struct Inventory {
     pub states: Vec<Stored<StateFile>>,
     /// By name, and then newest first.
     pub volumes: Vec<Stored<VolumeFile>>,
+    /// By path.
     pub images: Vec<Stored<ImageFile>>,
+    /// Which clusters write there.
+    pub marks: Marks,
     /// The path of the state that `swarm backup` has written into a directory. It has no date.
     pub cluster_file: Option<String>,
     /// The size of that file, in bytes.
@@ -25,15 +28,21 @@ pub struct Inventory {
 /// One backup.
 #[derive(Clone, Debug)]
 pub struct Stored<F> {
+    /// What its name says.
     pub file: F,
     /// Relative to the destination.
     pub path: String,
     /// In bytes.
     pub size: u64,
+    /// Whether it is in an archive storage class.
+    pub is_archived: bool,
 }
 
 /// Lists the backups, and ignores other files. A directory that does not exist has none.
-pub async fn read(destination: &Destination) -> Result<Inventory> {
+///
+/// # Errors
+/// Fails with a text that names the destination if it cannot be listed.
+pub async fn read(destination: &Destination) -> Result<Inventory, String> {
     let mut entries = Vec::new();
     for (dir, is_recursive) in [("", false), (VOLUMES, true), (IMAGES, false)] {
         let listed = destination.list(dir, is_recursive).await;
@@ -44,12 +53,15 @@ pub async fn read(destination: &Destination) -> Result<Inventory> {
 }
 
 impl Inventory {
-    fn of(entries: &[Entry], now: Timestamp) -> Self {
+    /// Parses the names in a listing.
+    #[must_use]
+    pub fn of(entries: &[Entry], now: Timestamp) -> Self {
         let undated = entries.iter().find(|entry| entry.name == CLUSTER_FILE);
         let mut all = Self {
             states: parsed(entries, StateFile::parse),
             volumes: parsed(entries, VolumeFile::parse),
             images: parsed(entries, ImageFile::parse),
+            marks: Marks::of(entries),
             cluster_file: undated.map(|entry| entry.name.clone()),
             cluster_file_size: undated.map_or(0, |entry| entry.size),
         };
@@ -58,8 +70,17 @@ impl Inventory {
         all
     }
 
+    /// Returns the paths of the backups in an archive storage class.
+    pub fn archived(&self) -> impl Iterator<Item = &String> {
+        let states = self.states.iter().map(|it| (it.is_archived, &it.path));
+        let volumes = self.volumes.iter().map(|it| (it.is_archived, &it.path));
+        let images = self.images.iter().map(|it| (it.is_archived, &it.path));
+        (states.chain(volumes).chain(images)).filter_map(|(is, path)| is.then_some(path))
+    }
+
     /// Whether the backup at `path` is gone, and no later one has taken its place. Other names than
     /// those of the layout are never listed, and do not count.
+    #[must_use]
     pub fn lacks(&self, path: &str) -> bool {
         if let Some(lost) = VolumeFile::parse(path) {
             let mut files = self.volumes.iter().map(|it| &it.file);
@@ -78,6 +99,7 @@ fn parsed<F>(entries: &[Entry], parse: fn(&str) -> Option<F>) -> Vec<Stored<F>> 
             file: parse(&entry.name)?,
             path: entry.name.clone(),
             size: entry.size,
+            is_archived: entry.is_archived,
         })
     });
     let mut stored: Vec<_> = stored.collect();
@@ -104,7 +126,7 @@ mod tests {
         ];
         let entries = names.map(|name| Entry {
             name: name.to_owned(),
-            size: 1,
+            ..Entry::default()
         });
         let all = Inventory::of(&entries, "2026-02-01T00:00:00Z".parse().unwrap());
         assert!(

@@ -1,0 +1,75 @@
+//! Findings about services whose failover would not work as their users expect.
+
+use swarm_manager::images::kept;
+use swarm_manager::orchestrator::view::is_good;
+use swarm_proto::level::FAILOVER;
+use swarm_proto::v1::{PullPolicy, Service};
+use swarm_store::State;
+
+use super::code::Code;
+use super::findings::Findings;
+use super::objects;
+use crate::display;
+
+/// Maximum number of tasks that a finding's text names.
+const NAMES_SHOWN: usize = 3;
+
+pub(super) fn check(state: &State, found: &mut Findings) {
+    // Older managers record neither fences nor kept images, and have a finding of their own.
+    if state.feature_level() >= FAILOVER {
+        for service in state.services() {
+            login(state, service, found);
+            fences(state, service, found);
+        }
+    }
+}
+
+fn login(state: &State, service: &Service, found: &mut Findings) -> Option<()> {
+    let container = (service.container()).filter(|it| kept::needs_login(it) && !kept::can_keep(it));
+    let name = service.name();
+    let (why, advice) = match container?.pull_policy() {
+        _ if state.nodes().nth(1).is_none() => return None,
+        PullPolicy::Always => (
+            "it pulls its image for every task",
+            format!(
+                "run `swarm service update --pull missing {name}`, or give the nodes a credential helper"
+            ),
+        ),
+        _ => (
+            "its image is not pinned to a digest",
+            format!(
+                "log in, and run `swarm service update --with-registry-auth --image {} {name}`",
+                container?.image
+            ),
+        ),
+    };
+    let text = format!(
+        "its tasks could not start on another node once its stored registry login expires, because {why}"
+    );
+    found.add(Code::NeedsLogin, objects::service(service), text, advice);
+    Some(())
+}
+
+fn fences(state: &State, service: &Service, found: &mut Findings) {
+    let tasks = Vec::from_iter(state.tasks_of_service(&service.id).filter(|task| {
+        task.spec.iter().any(|spec| spec.stops_after().is_some())
+            && is_good(task)
+            && !task.status.iter().any(|status| status.fenced)
+    }));
+    if tasks.is_empty() {
+        return;
+    }
+    let names = Vec::from_iter(tasks.iter().map(|task| display::task(state, task)));
+    let text = format!(
+        "--on-silence stop holds only while swarmd runs for {}, whose shim is from an earlier release or was killed",
+        display::short_list(&names, NAMES_SHOWN)
+    );
+    let advice = format!(
+        "upgrade all nodes, then replace the tasks with `swarm service update --force {}`",
+        service.name()
+    );
+    let finding = found.add(Code::NotFenced, objects::service(service), text, advice);
+    for task in tasks {
+        found[finding].affects_task(state, task);
+    }
+}

@@ -1,0 +1,54 @@
+//! The work that was in progress in a restored backup. It may have ended since, and what it needs may
+//! not be back yet, so its failures prove nothing.
+
+use swarm_proto::rollout::reached;
+use swarm_proto::time::since_epoch;
+use swarm_proto::v1::{JobRun, RunState, Service, Task, TaskState};
+use swarm_store::State;
+
+use super::Decision;
+use super::hold::{Hold, is_held};
+use super::view::{ended_by_program, is_good, is_live};
+
+/// Whether the service's current version has come with a backup. Its update has no failure action.
+pub(super) fn is_restored(state: &State, service: &Service) -> bool {
+    (service.spec_version).is_some_and(|it| state.was_restored(it.index))
+}
+
+/// Whether the task should run, but is on no Ready node.
+pub(crate) fn awaits_node(state: &State, task: &Task) -> bool {
+    task.desired_state() == TaskState::Running
+        && task.state() <= TaskState::Running
+        && state.node(&task.node_id).is_none_or(|it| !it.is_ready())
+}
+
+/// Holds back an unfinished hook or run of a job until the services that it may need are back.
+pub(super) fn awaited(state: &State, service: &Service, decision: &mut Decision) -> Option<Hold> {
+    let is_unfinished = |run: &JobRun| {
+        // A run whose task went with its node counts as failed, until that task is replaced.
+        let is_own_end = |task: &Task| task.run == run.number && ended_by_program(task);
+        let is_interrupted = run.state() == RunState::Failed
+            && !state.tasks_of_service(&service.id).any(|it| is_own_end(it));
+        (run.state() == RunState::Running || is_interrupted)
+            && (run.started_at.iter())
+                .any(|at| since_epoch(at).as_secs() <= state.restored_at().as_secs())
+    };
+    let has_work =
+        service.pending_hook.is_some() || service.current_run().is_some_and(is_unfinished);
+    if !has_work || !is_restored(state, service) {
+        return None;
+    }
+    let is_absent = |other: &&Service| {
+        let tasks = || state.tasks_of_service(&other.id);
+        // Between two versions, its task is only prepared. A held one may wait for this service.
+        let is_due = |task: &Task| is_live(task) && !is_held(task);
+        tasks().any(|it| is_due(it)) && !tasks().any(|it| is_good(it) && !awaits_node(state, it))
+    };
+    let other = reached(state, service).into_iter().find(is_absent)?;
+    decision.waits_for.push(other.name().to_owned());
+    Some(Hold {
+        object: format!("service {}", other.id),
+        message: format!("waits for {} to return after the restore", other.name()),
+        ..Hold::default()
+    })
+}
