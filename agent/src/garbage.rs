@@ -43,6 +43,7 @@ pub(crate) async fn collect_garbage(
                 .iter()
                 .filter_map(|view| container_spec(&view.task).ok())
                 .map(|spec| spec.image.clone())
+                .chain(deps.images.for_standbys.lock().clone())
                 .collect();
             let keep: Vec<String> = keep.into_iter().collect();
             next = match deps.runtime.collect_garbage(&keep).await {

@@ -4,10 +4,11 @@
 //! move, it runs the loop of the `source` or of the `target`. Those reach a volume's data only
 //! through [`Transfer`]. See `docs/internals/volume-transfer.md`.
 //!
-//! `report` tells the managers which volumes the node has.
+//! `standby` keeps copies on other nodes, and `report` tells the managers which volumes the node has.
 
 mod attempt;
 mod disk_transfer;
+mod link;
 mod managers;
 pub(crate) mod mover;
 mod plan;
@@ -16,6 +17,7 @@ mod receiver;
 mod reconciler;
 pub(crate) mod report;
 mod source;
+mod standby;
 mod target;
 #[cfg(test)]
 mod tests;

@@ -6,6 +6,7 @@ mod events;
 pub mod findings;
 mod period;
 mod show;
+mod standbys;
 mod status;
 mod whatif;
 mod why;

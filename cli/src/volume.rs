@@ -6,7 +6,7 @@ pub mod backup;
 mod bindings;
 pub mod inventory;
 pub mod json;
-mod locations;
+pub mod locations;
 pub mod moves;
 mod owners;
 pub mod restore;

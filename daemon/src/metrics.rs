@@ -556,6 +556,17 @@ fn collect_cluster(scrape: &mut Scrape, cluster: &Cluster) {
         set(&volumes, &labels, *count);
         set(&bytes, &labels, *size);
     }
+    let ages = scrape.gauge(
+        "swarm_volume_standby_age_seconds",
+        "Age of the standby that a restore could promote, by volume and its node",
+    );
+    for ([volume, node], age) in &cluster.standbys {
+        set(
+            &ages,
+            &[by("volume", volume), by("node", node)].concat(),
+            *age,
+        );
+    }
     let moves = scrape.gauge("swarm_volume_moves", "Moves of volumes in progress");
     set(&moves, &Vec::new(), cluster.volume_moves);
     let expiries = scrape.gauge(

@@ -24,6 +24,7 @@ mod moves;
 pub mod orchestrator;
 mod routing;
 pub mod scheduler;
+mod standbys;
 #[cfg(test)]
 mod test_cluster;
 mod timing;
@@ -263,6 +264,7 @@ pub fn deciding_loops() -> Vec<LeaderLoop> {
         LeaderLoop::new("scheduler", scheduler::run::run),
         LeaderLoop::new("moves", moves::run::run),
         LeaderLoop::new("volumes", volumes::upkeep::run),
+        LeaderLoop::new("standbys", standbys::run::run),
         LeaderLoop::new("roles", orchestrator::roles::run),
         LeaderLoop::new("growth", orchestrator::subnet_growth::run),
         LeaderLoop::new("autoscaler", orchestrator::autoscale::run),

@@ -11,7 +11,7 @@ pub(crate) mod phases;
 pub(crate) mod plan;
 pub(crate) mod run;
 mod turn;
-mod users;
+pub(crate) mod users;
 
 #[cfg(test)]
 mod tests;

@@ -28,7 +28,7 @@ pub(crate) mod succession;
 #[cfg(test)]
 pub(crate) mod testing;
 pub(crate) mod upkeep;
-mod uses;
+pub(crate) mod uses;
 pub(crate) mod warnings;
 
 pub use bind::SHARING_REMEDY;

@@ -166,6 +166,10 @@ bugs! {
         "a silent node's task is shut down as soon as its stand-in is assigned",
         "moby/moby#36311",
         "a healthy task is given up only once its successor has served";
+    TornStandby, "torn-standby",
+        "a round writes into the only copy of a standby",
+        "rsync --inplace",
+        "a standby is whole at every moment";
 }
 
 /// The enabled bug's index in [`ALL`] plus one; 0 = none.

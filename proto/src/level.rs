@@ -38,7 +38,7 @@ pub use self::specs::has_volumes;
 /// - 13: one writer per slot; stranded tasks; restarts without a manager; announced restarts and
 ///   shutdowns; copies of nodes; typed causes; everything under [`DEPLOYMENTS`], [`REGIONS`],
 ///   [`BACKUPS`] and [`SITES`].
-/// - 14: everything under [`DATA`], [`FAILOVER`] and [`RESTORES`].
+/// - 14: everything under [`DATA`], [`FAILOVER`], [`RESTORES`], [`TOOLS`] and [`STANDBYS`].
 pub const LEVEL: u32 = 14;
 
 /// First feature level that supports slots that are bound to directories, kept hostnames, last
@@ -56,6 +56,9 @@ pub const RESTORES: u32 = 14;
 /// First feature level that supports hostnames from the container's ID, the log driver `gelf`, and
 /// `Route::allow_preflight`.
 pub const TOOLS: u32 = 14;
+
+/// First feature level that supports standby volumes.
+pub const STANDBYS: u32 = 14;
 
 /// First feature level that supports the lineage of volumes, records of backups, and backups in S3.
 pub const BACKUPS: u32 = 13;

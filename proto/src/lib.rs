@@ -54,8 +54,8 @@ pub use spec::{
     settings, signal, task_restart, template, validate,
 };
 pub use storage::{
-    directories, hostnames, image_volumes, lineage, succession, volume_record, volume_state,
-    volumes, writers,
+    directories, hostnames, image_volumes, lineage, standby, succession, volume_record,
+    volume_state, volumes, writers,
 };
 pub use wire::assignments::{ChangesError, pack};
 pub use wire::shared::Shared;

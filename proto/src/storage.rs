@@ -4,6 +4,7 @@ pub mod directories;
 pub mod hostnames;
 pub mod image_volumes;
 pub mod lineage;
+pub mod standby;
 pub mod succession;
 pub mod volume_record;
 pub mod volume_state;

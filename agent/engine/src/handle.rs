@@ -5,6 +5,7 @@ mod copies;
 mod imports;
 mod resources;
 mod runtime_ops;
+mod standbys;
 mod tasks;
 mod volume_owners;
 mod volumes;

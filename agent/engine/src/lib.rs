@@ -52,4 +52,4 @@ pub use request::{NewContainer, NewExec, Remove, StopOptions, UpdateContainer, W
 pub use view::{
     ContainerView, Ended, ExecView, LinkView, NetworkDriver, NetworkView, Pruned, VolumeView,
 };
-pub use volumes::unmount_all;
+pub use volumes::{Ending, Promoted, StandbyLease, unmount_all};

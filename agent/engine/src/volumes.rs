@@ -22,6 +22,7 @@ mod roles;
 mod rules;
 mod sizes;
 mod staging;
+mod standby;
 #[cfg(test)]
 mod tests;
 mod threads;
@@ -40,12 +41,14 @@ use swarm_proto::ContainerId;
 use swarm_proto::v1::{Volume, VolumeOwnership, VolumeRole};
 use swarm_sys::locks::Locks;
 use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
 
 use self::directory::VolumeDir;
 pub use self::mount::unmount_all;
 use self::plugins::Plugins;
 pub(crate) use self::plugins::{PluginVolume, Status};
 pub(crate) use self::rules::{LOCAL, in_use, is_plain, is_prunable, retained_for};
+pub use self::standby::{Ending, Promoted, StandbyLease};
 use self::tombstones::Tombstones;
 use crate::error::ContainerError;
 use crate::store::RecordStore;
@@ -89,6 +92,8 @@ pub(crate) struct Volumes {
     backups: Mutex<BTreeSet<ContainerId>>,
     /// The names that this process has staged since the node last left a swarm.
     receiving: Mutex<BTreeSet<String>>,
+    /// Revokes the last lease on each standby copy, by volume ID.
+    leases: Mutex<BTreeMap<String, CancellationToken>>,
     /// Serialises the creation, mounting, unmounting and removal of each volume.
     locks: Locks,
     /// Serialises changes to records and directory names.
@@ -126,6 +131,7 @@ impl Volumes {
             adopted: Mutex::default(),
             backups: Mutex::default(),
             receiving: Mutex::default(),
+            leases: Mutex::default(),
             locks: Locks::default(),
             recording: Arc::default(),
             sizes: Mutex::default(),

@@ -102,6 +102,10 @@ pub fn health_check(
     })
 }
 
+/// Longer than the pause of a standby's round.
+const SHORT_PAUSE: Duration =
+    swarm_proto::standby::PAUSE_MAX.saturating_add(Duration::from_secs(1));
+
 /// Runs the command of a check once.
 pub async fn probe_command(
     runtime: &dyn Runtime,
@@ -148,19 +152,29 @@ pub fn timeout_message(timeout: Duration, output: &str) -> String {
     }
 }
 
-/// Repeats `run` until it completes without `owner` having been in `paused`.
+/// Repeats `run` until it completes without `owner` having been in `paused`. From the second run on,
+/// short pauses do not count: those of a standby recur, and a slow check would never end.
 async fn between_pauses<F: Future>(
     mut paused: watch::Receiver<BTreeSet<Owner>>,
     owner: &Owner,
     run: impl Fn() -> F,
 ) -> F::Output {
+    let mut is_repeated = false;
     loop {
         // An error means that the runtime is gone, and with it any pause.
         let _ = paused.wait_for(|all| !all.contains(owner)).await;
-        let interrupted = async { paused.wait_for(|all| all.contains(owner)).await.is_ok() };
+        let interrupted = async {
+            while paused.wait_for(|all| all.contains(owner)).await.is_ok() {
+                let resumed = paused.wait_for(|all| !all.contains(owner));
+                if !is_repeated || tokio::time::timeout(SHORT_PAUSE, resumed).await.is_err() {
+                    return true;
+                }
+            }
+            false
+        };
         tokio::select! {
             biased;
-            true = interrupted => {}
+            true = interrupted => is_repeated = true,
             result = run() => return result,
         }
     }
@@ -229,6 +243,22 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_check_ends_although_short_pauses_recur() {
+        let (owner, (pause, paused)) = (Owner::Task("t".into()), watch::channel(BTreeSet::new()));
+        let rounds = async {
+            for all in [vec![owner.clone()], vec![]].into_iter().cycle().take(100) {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                pause.send_replace(all.into_iter().collect());
+            }
+        };
+        let slow = || tokio::time::sleep(Duration::from_secs(30));
+        tokio::select! {
+            () = between_pauses(paused, &owner, slow) => {}
+            () = rounds => panic!("the check has never ended"),
+        }
+    }
 
     #[test]
     fn a_check_that_a_pause_interrupts_starts_again_afterwards() {

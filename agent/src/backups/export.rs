@@ -167,9 +167,9 @@ impl Export {
             })
         };
         let read = |(manifest, snapshot)| self.copy_or_read(snapshot, root, manifest, spool);
-        let limit = command_timeout(&self.terms);
+        let (dirs, limit) = ([dir].into(), command_timeout(&self.terms));
         tokio::select! {
-            done = while_quiet(local, request, &dir, limit, self.aborted(), prepare, read) => done,
+            done = while_quiet(local, request, &dirs, limit, self.aborted(), prepare, read) => done,
             never = watch => match never {},
         }
     }

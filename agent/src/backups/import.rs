@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use futures::stream;
 use swarm_archive::{Reader, RestoreError};
+use swarm_engine::Promoted;
 use swarm_engine::copies::VolumeCopies as _;
 use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_proto::v1::{RestoreVolumeRequest, RestoredVolume, VolumeRole};
@@ -27,7 +28,9 @@ pub async fn restore(
     rest: Streaming<RestoreVolumeRequest>,
 ) -> Result<RestoredVolume, Status> {
     let name = first.name.clone();
-    let restored = if first.revive.is_empty() {
+    let restored = if !first.promote.is_empty() {
+        promote(local, &name, &first.promote).await
+    } else if first.revive.is_empty() {
         let ((sender, source), options) = (Source::new(), first.clone());
         let mut feeding = JoinSet::new();
         feeding.spawn(feed(archive_bytes(first, rest), sender));
@@ -54,8 +57,24 @@ async fn revive(local: &LocalVolumes, name: &str, id: &str) -> Result<RestoredVo
     volumes.revive_volume(name).await.map_err(status)?;
     Ok(RestoredVolume {
         id: current().unwrap_or_default(),
+        hostname: local.hostname.clone(),
+        ..RestoredVolume::default()
+    })
+}
+
+/// Makes the standbys of the volumes with these IDs volumes of their own.
+async fn promote(
+    local: &LocalVolumes,
+    name: &str,
+    ids: &[String],
+) -> Result<RestoredVolume, Status> {
+    let promoted = local.containers.promote_standbys(name, ids).await;
+    let Promoted { id, set_aside } = promoted.map_err(status)?;
+    Ok(RestoredVolume {
+        id,
         replaced: false,
         hostname: local.hostname.clone(),
+        set_aside,
     })
 }
 
@@ -109,6 +128,7 @@ async fn receive(
     Ok(RestoredVolume {
         id: activated?.id(),
         replaced: replaces,
+        set_aside: Vec::new(),
         hostname: local.hostname.clone(),
     })
 }

@@ -29,6 +29,12 @@ pub struct LocalVolumes {
 }
 
 impl LocalVolumes {
+    /// Returns the work that must end before swarmd exits or the containers stop.
+    #[must_use]
+    pub fn backups(&self) -> Interruptible {
+        self.backups.clone()
+    }
+
     /// Deletes what interrupted restores and imports have left.
     pub async fn open(
         containers: Containers,
@@ -36,7 +42,6 @@ impl LocalVolumes {
         hostname: String,
         data_dir: PathBuf,
         run_dir: PathBuf,
-        backups: Interruptible,
     ) -> Self {
         for staged in containers.staged() {
             // A staged copy of a higher generation belongs to a move.
@@ -52,7 +57,7 @@ impl LocalVolumes {
             hostname,
             data_dir,
             run_dir,
-            backups,
+            backups: Interruptible::default(),
             crowded: Arc::default(),
         }
     }

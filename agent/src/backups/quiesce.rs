@@ -47,14 +47,25 @@ fn steps(
     running.keys().map(step).collect()
 }
 
-/// Runs `read` while the containers that mount `dir` are quiet. It gets the result of `prepare`, which
+async fn running_on(
+    runtime: &OciRuntime,
+    dirs: &BTreeSet<PathBuf>,
+) -> Result<BTreeMap<Owner, i32>, Status> {
+    let mut running = BTreeMap::new();
+    for dir in dirs {
+        running.extend(runtime.running_on(dir).await.map_err(internal)?);
+    }
+    Ok(running)
+}
+
+/// Runs `read` while the containers that mount any of `dirs` are quiet. It gets the result of `prepare`, which
 /// runs right before the pause, when no other backup can come first. Gives up with the error that
 /// `aborted` returns. Must itself run to completion. `limit` is the time for all commands before
 /// `read`, and again for those after it.
 pub(super) async fn while_quiet<P, T, F: Future<Output = Result<T, Status>>>(
     local: &LocalVolumes,
     request: &BackupVolumeRequest,
-    dir: &Path,
+    dirs: &BTreeSet<PathBuf>,
     limit: Duration,
     aborted: impl Future<Output = Status>,
     prepare: impl Future<Output = Result<P, Status>>,
@@ -63,10 +74,10 @@ pub(super) async fn while_quiet<P, T, F: Future<Output = Result<T, Status>>>(
     let (runtime, mut aborted) = (&*local.runtime, pin!(aborted));
     let (mut hold, running, to_pause, steps, _commanded) = loop {
         let hold = tokio::select! {
-            hold = runtime.hold(dir) => hold.map_err(internal)?,
+            hold = runtime.hold(dirs) => hold.map_err(internal)?,
             status = &mut aborted => return Err(status),
         };
-        let running = runtime.running_on(dir).await.map_err(internal)?;
+        let running = running_on(runtime, dirs).await?;
         let all = steps(local, request, &running).into_iter();
         let (to_pause, mut steps): (Vec<_>, Vec<_>) = all.partition(|step| step.pause);
         steps.retain(Step::has_commands);
@@ -75,7 +86,7 @@ pub(super) async fn while_quiet<P, T, F: Future<Output = Result<T, Status>>>(
             break (hold, running, to_pause, steps, claim);
         }
         // Containers may start while another backup's command runs. The claim is not kept, because
-        // the next holder of `dir` may need it.
+        // the next holder of `dirs` may need it.
         drop(hold);
         tokio::select! {
             claim = runtime.claim(commanded) => drop(claim),
@@ -110,7 +121,7 @@ pub(super) async fn while_quiet<P, T, F: Future<Output = Result<T, Status>>>(
                 done = read(prepared) => done?,
                 status = &mut aborted => return Err(status),
             };
-            check_undisturbed(runtime, dir, &running, &frozen).await?;
+            check_undisturbed(runtime, dirs, &running, &frozen).await?;
             Ok(value)
         };
         while_paused(local, &mut hold, to_pause, checked_read).await
@@ -149,11 +160,11 @@ async fn while_paused<T>(
 /// Fails if a container has been stopped or resumed, because it may then have written to the volume.
 async fn check_undisturbed(
     runtime: &OciRuntime,
-    dir: &Path,
+    dirs: &BTreeSet<PathBuf>,
     running: &BTreeMap<Owner, i32>,
     frozen: &BTreeSet<Owner>,
 ) -> Result<(), Status> {
-    let mut is_same = runtime.running_on(dir).await.map_err(internal)? == *running;
+    let mut is_same = running_on(runtime, dirs).await? == *running;
     for owner in frozen {
         is_same &= runtime.is_paused(owner).await.unwrap_or(false);
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use swarm_space::Room;
 use swarm_sys::deletion;
 use swarm_sys::metadata::Handle;
-use swarm_transfer::{Control, Error, Lifetime, Mode, Pass, Usage};
+use swarm_transfer::{Control, Error, Lifetime, Mode, Origins, Pass, Usage};
 use tokio::time::{Instant, sleep};
 
 use crate::timing::{BACKUP_HEARTBEAT, BACKUP_IDLE_MAX, QUIET_IDLE_MAX};
@@ -123,6 +123,15 @@ impl Files {
         )?)
     }
 
+    fn compact(&self) -> Result<(), NoSnapshot> {
+        let (data, scratch) = (self.data(), self.scratch());
+        Ok(swarm_transfer::compact(
+            &data,
+            &scratch,
+            Lifetime::Temporary,
+        )?)
+    }
+
     /// Writes the volume's dirty pages to disk, which cloning would otherwise do during the pause.
     fn sync(&self) -> Result<(), NoSnapshot> {
         Ok(nix::unistd::syncfs(File::open(&self.volume)?).map_err(io::Error::from)?)
@@ -138,8 +147,9 @@ impl Drop for Files {
 }
 
 /// A copy in the making. Dropping it stops the work and deletes the copy.
-pub(super) struct Snapshot {
+pub(crate) struct Snapshot {
     files: Arc<Files>,
+    origins: Arc<Origins>,
     method: Method,
     inodes: u64,
     /// The volume's size in bytes.
@@ -162,7 +172,7 @@ impl Drop for StopOnDrop<'_> {
 impl Snapshot {
     /// Does what can be done while the directory `volume` is in use. Keeps the copy in `dir`, which
     /// it creates.
-    pub async fn begin(
+    pub(super) async fn begin(
         volume: &Path,
         dir: PathBuf,
         size: u64,
@@ -176,6 +186,7 @@ impl Snapshot {
         };
         let mut snapshot = Self {
             files: Arc::new(files),
+            origins: Arc::new(Origins::of_copy()),
             method: Method::Passes,
             inodes: 0,
             size,
@@ -186,19 +197,32 @@ impl Snapshot {
             snapshot.run(BACKUP_IDLE_MAX, Files::sync).await?;
             return Ok(snapshot);
         }
+        snapshot.catch_up().await
+    }
+
+    /// Whether [`Self::catch_up`] can continue the copy after it was completed.
+    pub fn is_reusable(&self) -> bool {
+        self.method == Method::Passes
+    }
+
+    /// Copies the files that have changed, while they are in use.
+    pub(super) async fn catch_up(self) -> Result<Self, NoSnapshot> {
+        self.run(BACKUP_IDLE_MAX, Files::compact).await?;
         let mut rounds = Vec::new();
         while !swarm_transfer::has_caught_up(&rounds) {
-            rounds.push(
-                snapshot
-                    .run(BACKUP_IDLE_MAX, |files| files.pass(Mode::Live))
-                    .await?,
-            );
+            let pass = self.run(BACKUP_IDLE_MAX, |files| files.pass(Mode::Live));
+            rounds.push(pass.await?);
         }
-        Ok(snapshot)
+        Ok(self)
+    }
+
+    /// Returns the directory of a completed copy, and the origins of its files.
+    pub fn tree(&self) -> (PathBuf, Arc<Origins>) {
+        (self.files.data(), self.origins.clone())
     }
 
     /// Does the last work before the pause.
-    pub async fn settle(self) -> Result<Self, NoSnapshot> {
+    pub(super) async fn settle(self) -> Result<Self, NoSnapshot> {
         if self.method == Method::Reflinks {
             self.run(BACKUP_IDLE_MAX, Files::sync).await?;
         }
@@ -207,21 +231,23 @@ impl Snapshot {
 
     /// Makes the copy equal to the volume, to which nothing may write meanwhile. Returns it with its
     /// open root.
-    pub async fn complete(self) -> Result<(Self, OwnedFd), NoSnapshot> {
+    pub(super) async fn complete(mut self) -> Result<(Self, OwnedFd), NoSnapshot> {
         let method = self.method;
         let complete = move |files: &Files| {
             let Files {
                 volume, control, ..
             } = files;
-            match method {
+            let (to, scratch) = (files.data(), files.scratch());
+            let cloned = match method {
                 Method::Reflinks => {
-                    swarm_transfer::clone_tree(volume, &files.data(), &files.scratch(), control)?
+                    Some(swarm_transfer::clone_tree(volume, &to, &scratch, control)?)
                 }
-                Method::Passes => files.pass(Mode::Final).map(drop)?,
-            }
-            Ok(OwnedFd::from(File::open(files.data())?))
+                Method::Passes => files.pass(Mode::Final).map(|_| None)?,
+            };
+            Ok((OwnedFd::from(File::open(to)?), cloned))
         };
-        let root = self.run(QUIET_IDLE_MAX, complete).await?;
+        let (root, cloned) = self.run(QUIET_IDLE_MAX, complete).await?;
+        self.origins = cloned.map_or(self.origins, Arc::new);
         Ok((self, root))
     }
 

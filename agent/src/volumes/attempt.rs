@@ -5,16 +5,16 @@ use std::sync::Arc;
 use swarm_engine::copies::VolumeCopies;
 use swarm_identity::Identity;
 use swarm_proto::v1::move_update::Update;
-use swarm_proto::v1::{AssignedImage, AssignedVolume, MoveUpdate, Volume, VolumeMove};
-use swarm_runtime::Runtime;
+use swarm_proto::v1::{AssignedImage, AssignedVolume, MoveUpdate, PullPolicy, Volume, VolumeMove};
+use swarm_runtime::{PullRules, Runtime};
 use tokio::sync::{Mutex, watch};
 
 use super::port::Port;
 use super::transfer::Transfer;
 use crate::manager_link::ManagerLink;
-use crate::tasks::driver::Images;
+use crate::tasks::driver::{Images, Pulling};
 
-/// The dependencies shared by all moves.
+/// The dependencies shared by all moves and standbys.
 pub(super) struct Node {
     pub identity: Arc<Identity>,
     pub managers: ManagerLink,
@@ -23,6 +23,25 @@ pub(super) struct Node {
     pub transfer: Arc<dyn Transfer>,
     pub runtime: Arc<dyn Runtime>,
     pub images: Arc<Images>,
+}
+
+impl Node {
+    /// Pulls the images of tasks that may follow their volumes here, so that they add no downtime.
+    pub async fn pull_images(&self, images: &[AssignedImage]) {
+        // The assignment does not say who chose an image, so grant nothing that its task might lack.
+        let rules = PullRules {
+            policy: PullPolicy::Missing,
+            restricted: true,
+            ..PullRules::default()
+        };
+        for wanted in images {
+            let _pulling = Pulling::begin(self.images.clone()).await;
+            let pulled = (self.runtime).pull_with(&wanted.image, wanted.auth.as_ref(), rules);
+            if let Err(error) = pulled.await {
+                tracing::warn!(image = wanted.image, %error, "cannot pull the image before its task");
+            }
+        }
+    }
 }
 
 /// The state of a move, published after the roles that it implies have been stored.

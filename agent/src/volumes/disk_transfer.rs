@@ -5,7 +5,8 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use nix::fcntl::{Flock, FlockArg};
 use prost::Message as _;
@@ -14,6 +15,7 @@ use swarm_engine::copies::Staged;
 use swarm_identity::net::BoxStream;
 use swarm_proto::v1::TransferReceipt;
 use swarm_space::Room;
+use swarm_transfer::{Control, Lifetime, Origins};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -106,6 +108,51 @@ impl Transfer for DiskTransfer {
         })
         .await
     }
+}
+
+/// Sends a point-in-time copy in a final pass, and hands the connection back.
+pub(super) async fn send_copy(
+    (data, origins): (PathBuf, Arc<Origins>),
+    peer: BoxStream,
+) -> Result<(Pass, BoxStream), TransferError> {
+    on_thread(move |thread| {
+        let (mut reader, mut writer) = thread.split(peer);
+        let pass = swarm_transfer::send_copy(&data, &origins, &mut reader, &mut writer)?;
+        Ok((pass, reader.half.unsplit(writer.half)))
+    })
+    .await
+}
+
+/// Makes the tree `to` equal to the received tree `from`, on disk.
+pub(super) async fn mirror(from: &Staged, to: Staged, control: Arc<Control>) -> Result<(), String> {
+    let mirrored = exclusively(from, move |from, _| {
+        let lifetime = Lifetime::Durable;
+        swarm_transfer::compact(&from.data, &from.scratch.join(WORK), lifetime)?;
+        if !swarm_transfer::can_clone(&from.scratch, &from.scratch) {
+            swarm_transfer::compact(&to.data, &to.scratch, lifetime)?;
+            let (mode, quiet) = (Mode::Final, |_, _| {});
+            swarm_transfer::copy(
+                &from.data,
+                &to.data,
+                &to.scratch,
+                mode,
+                lifetime,
+                &control,
+                &quiet,
+            )?;
+            return Ok(());
+        }
+        for dir in [&to.data, &to.scratch]
+            .into_iter()
+            .filter(|dir| dir.exists())
+        {
+            swarm_sys::tree::remove_tree(dir).map_err(|error| failed(dir, error))?;
+        }
+        swarm_transfer::clone_tree(&from.data, &to.data, &to.scratch, &control)?;
+        let synced = File::open(&to.data).and_then(|root| Ok(nix::unistd::syncfs(root)?));
+        synced.map_err(|error| TransferError::from(failed(&to.data, error)))
+    });
+    mirrored.await.map_err(|error| error.to_string())
 }
 
 impl From<swarm_transfer::Error> for TransferError {

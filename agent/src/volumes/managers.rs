@@ -1,4 +1,4 @@
-//! The requests to managers that moves need.
+//! The requests to managers that moves and standbys need.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -12,12 +12,15 @@ use swarm_identity::tunnel::{CHUNKS, MOVE_KEY};
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::node_volumes_client::NodeVolumesClient;
 use swarm_proto::v1::volume_transfers_client::VolumeTransfersClient;
-use swarm_proto::v1::{MoveUpdate, VolumeAssignments, VolumeMove, WatchVolumesRequest};
+use swarm_proto::v1::{
+    MoveUpdate, StandbyReport, StandbyReportResponse, VolumeAssignments, VolumeMove,
+    WatchVolumesRequest,
+};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Request};
+use tonic::{Code, Request, Status};
 
 use crate::manager_link::ManagerLink;
 use crate::timing::LINK_BACKOFF;
@@ -90,6 +93,17 @@ impl ManagerLink {
             }
             sleep(backoff.next_delay()).await;
         }
+    }
+
+    pub(super) async fn report_standbys(
+        &self,
+        report: &StandbyReport,
+    ) -> Result<StandbyReportResponse, Status> {
+        let send = |channel| async {
+            let mut client = VolumeTransfersClient::new(channel);
+            client.report_standbys(report.clone()).await
+        };
+        self.request(send).await
     }
 
     /// Returns a stream to the move's other node, once that has called the manager at `addr` too.

@@ -11,7 +11,9 @@ use super::attempt::Node;
 use super::disk_transfer::DiskTransfer;
 use super::port::Port;
 use super::reconciler::Reconciler;
+use super::standby;
 use super::transfer::Transfer;
+use crate::backups::LocalVolumes;
 use crate::tasks::driver::Deps;
 
 /// How a node sends and receives volumes.
@@ -21,6 +23,8 @@ pub struct MoveConfig {
     pub transfer: Arc<dyn Transfer>,
     /// The TCP port on which the node receives volumes; 0 for any free port.
     pub port: u16,
+    /// Without it, the node neither sends nor receives standbys.
+    pub local: Option<LocalVolumes>,
 }
 
 impl Default for MoveConfig {
@@ -28,6 +32,7 @@ impl Default for MoveConfig {
         Self {
             transfer: Arc::new(DiskTransfer),
             port: 0,
+            local: None,
         }
     }
 }
@@ -52,16 +57,20 @@ pub(crate) async fn follow_assignments(
         runtime: deps.runtime.clone(),
         images: deps.images.clone(),
     };
-    cancel.run_until_cancelled(run(Arc::new(node))).await;
+    cancel
+        .run_until_cancelled(run(Arc::new(node), config.local))
+        .await;
 }
 
-pub(super) async fn run(node: Arc<Node>) {
+pub(super) async fn run(node: Arc<Node>, local: Option<LocalVolumes>) {
     let (publisher, assigned) = watch::channel(None);
     let (staged_ids, staged) = watch::channel(Default::default());
+    let standbys = local.map(|local| standby::run(node.clone(), local, assigned.clone()));
     tokio::select! {
         // The reconciler goes first, so that the first request names the staged copies.
         biased;
         never = Reconciler::new(node.clone()).run(assigned, staged_ids) => match never {},
         never = node.managers.watch_volumes(staged, publisher) => match never {},
+        Some(never) = futures::future::OptionFuture::from(standbys) => match never {},
     }
 }

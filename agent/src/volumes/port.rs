@@ -1,6 +1,6 @@
-//! The port on which a move's target accepts its source.
+//! The port on which the target of a move or a standby accepts its source.
 //!
-//! All moves to this node share the port, and it is open only while there is one. A loop accepts
+//! All of those share the port, and it is open only while there is one. A loop accepts
 //! connections and runs their handshakes concurrently, so that a stranger delays no source.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use swarm_identity::Identity;
 use swarm_identity::admission::{HANDSHAKE_TIMEOUT, Pool};
 use swarm_identity::net::{Acceptor, BoxStream};
-use swarm_proto::v1::{TransferHello, VolumeMove};
+use swarm_proto::v1::TransferHello;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
@@ -59,12 +59,12 @@ impl Port {
         }
     }
 
-    /// Returns the connections from the source of this attempt of the move.
-    pub fn expect(&self, moving: &VolumeMove) -> mpsc::Receiver<BoxStream> {
+    /// Returns the connections from the node `source` that name this ID and attempt.
+    pub fn expect(&self, id: &str, attempt: u64, source: &str) -> mpsc::Receiver<BoxStream> {
         let (sender, connections) = mpsc::channel(1);
         let mut expected = self.gate.expected.lock();
         expected.retain(|_, sender| !sender.is_closed());
-        let key = (moving.id.clone(), moving.attempt, moving.source.clone());
+        let key = (id.to_owned(), attempt, source.to_owned());
         expected.insert(key, sender);
         connections
     }

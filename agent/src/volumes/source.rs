@@ -2,26 +2,18 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use swarm_identity::admission::HANDSHAKE_TIMEOUT;
 use swarm_identity::net::BoxStream;
-use swarm_proto::v1::{
-    MovePhase, MovedVolume, TransferEndpoint, TransferHello, TransferOffer, TransferRequest,
-    Volume, VolumeRole,
-};
+use swarm_proto::v1::{MovePhase, MovedVolume, TransferOffer, TransferRequest, Volume, VolumeRole};
 use tokio::time::{Instant, timeout};
 
 use super::attempt::{Attempt, MoveState};
+use super::link::Link;
 use super::transfer::{Mode, Retries, TransferError};
 use super::wire;
 use crate::timing::LINK_BACKOFF;
 
-/// Timeout of a direct connection. A firewall that drops packets delays each connection this long.
-const DIRECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of the target's addresses that are tried.
-const ADDRESSES_MAX: usize = 4;
 /// How long a volume may take to get its role: a stopped container must release it first.
 const ROLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long connections may keep failing while the tasks are stopped.
@@ -115,6 +107,7 @@ async fn wait_for_roles(attempt: &Attempt, mode: Mode) -> Result<Vec<Volume>, St
 
 /// Connects to the target's latest endpoint.
 async fn connect(attempt: &Attempt) -> io::Result<BoxStream> {
+    let link = Link::from(&attempt.moving);
     loop {
         let endpoint = attempt
             .wait_for(|state| state.moving.endpoint.clone())
@@ -122,42 +115,8 @@ async fn connect(attempt: &Attempt) -> io::Result<BoxStream> {
         let replaced = attempt
             .wait_for(|state| (state.moving.endpoint.as_ref() != Some(&endpoint)).then_some(()));
         tokio::select! {
-            connected = connect_to(attempt, &endpoint) => return connected,
+            connected = link.connect(&attempt.node, &endpoint) => return connected,
             () = replaced => {}
         }
     }
-}
-
-async fn connect_to(attempt: &Attempt, endpoint: &TransferEndpoint) -> io::Result<BoxStream> {
-    let Attempt { node, moving, .. } = attempt;
-    for addr in endpoint.direct.iter().take(ADDRESSES_MAX) {
-        let direct = async {
-            addr.parse::<SocketAddr>().map_err(io::Error::other)?;
-            let stream = timeout(DIRECT_TIMEOUT, node.identity.net().connect(addr)).await??;
-            // Behind NAT, the target's private address may belong to an unrelated, silent server.
-            timeout(2 * DIRECT_TIMEOUT, greet(attempt, stream)).await?
-        };
-        match direct.await {
-            Ok(peer) => return Ok(peer),
-            Err(error) => tracing::info!(addr, %error, "cannot connect to the target directly"),
-        }
-    }
-    let relayed = node.managers.pair(&endpoint.manager, &moving.id).await?;
-    tracing::info!(
-        manager = endpoint.manager,
-        "sending the volumes through a manager"
-    );
-    greet(attempt, relayed).await
-}
-
-async fn greet(attempt: &Attempt, stream: BoxStream) -> io::Result<BoxStream> {
-    let Attempt { node, moving, .. } = attempt;
-    let handshake = node.identity.connect_node(stream, &moving.target);
-    let mut peer = timeout(HANDSHAKE_TIMEOUT, handshake).await??;
-    let hello = TransferHello {
-        move_id: moving.id.clone(),
-        attempt: moving.attempt,
-    };
-    wire::write(&mut peer, &hello).await?;
-    Ok(peer)
 }

@@ -5,16 +5,14 @@ use std::time::Duration;
 
 use swarm_engine::copies::Staged;
 use swarm_proto::v1::move_update::Update;
-use swarm_proto::v1::{MovePhase, MoveProgress, PullPolicy, TransferEndpoint, TransferReceipt};
-use swarm_runtime::PullRules;
+use swarm_proto::v1::{MovePhase, MoveProgress, TransferEndpoint, TransferReceipt};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::attempt::Attempt;
+use super::link::Link;
 use super::receiver::Receiver;
-use crate::tasks::driver::Pulling;
-use crate::timing::LINK_BACKOFF;
 
 /// Minimum time between two progress reports, each of which is a Raft write.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,7 +67,7 @@ async fn is_verified(attempt: &Attempt, receipt: &TransferReceipt) -> Result<boo
 /// Returns the staged copies once they equal the frozen volumes and are on disk.
 async fn receive(attempt: &Attempt) -> Result<Vec<Staged>, String> {
     let port = &attempt.node.port;
-    let connections = port.expect(&attempt.moving);
+    let connections = Link::from(&attempt.moving).expect(&attempt.node);
     let listener = port.open().await.inspect_err(|error| {
         tracing::warn!(%error, "cannot open the volume port; the data goes through a manager");
     });
@@ -77,7 +75,11 @@ async fn receive(attempt: &Attempt) -> Result<Vec<Staged>, String> {
     let (progress, reported) = watch::channel(attempt.moving.progress.unwrap_or_default());
     let pulled = CancellationToken::new();
     let pulling = async {
-        if timeout(PULL_MAX, pull_images(attempt)).await.is_err() {
+        let images = attempt.state.borrow().images.clone();
+        if timeout(PULL_MAX, attempt.node.pull_images(&images))
+            .await
+            .is_err()
+        {
             tracing::warn!("the images were not pulled within {PULL_MAX:?}");
         }
         pulled.cancel();
@@ -102,19 +104,9 @@ async fn stay_reachable(attempt: &Attempt, direct: Vec<String>) -> Infallible {
                 manager: manager.advertised.clone(),
             };
             attempt.update(Update::Endpoint(endpoint)).await;
-            let mut backoff = LINK_BACKOFF;
-            loop {
-                let admitted = match node.managers.pair(&manager.addr, &moving.id).await {
-                    Ok(stream) => node.port.admit(stream).await,
-                    Err(error) => Err(error),
-                };
-                if let Err(error) = admitted {
-                    tracing::debug!(%error, "the source did not connect through the manager");
-                    tokio::time::sleep(backoff.next_delay()).await;
-                }
-            }
+            Link::from(moving).accept_through(node, &manager).await
         };
-        node.managers.during::<()>(Some(&manager), serving).await;
+        node.managers.during(Some(&manager), serving).await;
     }
 }
 
@@ -128,22 +120,4 @@ async fn report_progress(
         sleep(PROGRESS_INTERVAL).await;
     }
     std::future::pending().await
-}
-
-/// Pulls the images of the tasks that follow the move, so that they do not add to the downtime.
-async fn pull_images(attempt: &Attempt) {
-    let images = attempt.state.borrow().images.clone();
-    // The assignment does not say who chose an image, so grant nothing that its task might lack.
-    let rules = PullRules {
-        policy: PullPolicy::Missing,
-        restricted: true,
-        ..PullRules::default()
-    };
-    for wanted in images {
-        let _pulling = Pulling::begin(attempt.node.images.clone()).await;
-        let pulled = (attempt.node.runtime).pull_with(&wanted.image, wanted.auth.as_ref(), rules);
-        if let Err(error) = pulled.await {
-            tracing::warn!(image = wanted.image, %error, "cannot pull the image before the move");
-        }
-    }
 }

@@ -101,7 +101,7 @@ impl Rig {
             runtime: FakeRuntime::new(Arc::default()),
             images: Arc::default(),
         };
-        AbortOnDropHandle::new(tokio::spawn(super::mover::run(Arc::new(node))))
+        AbortOnDropHandle::new(tokio::spawn(super::mover::run(Arc::new(node), None)))
     }
 
     fn start_both(&self) -> [AbortOnDropHandle<()>; 2] {

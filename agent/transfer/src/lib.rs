@@ -7,6 +7,7 @@
 //! of their own.
 //!
 //! Within one node, [`copy()`] runs both sides of a pass, and [`clone_tree`] copies with reflinks.
+//! [`send_copy`] sends such a copy in place of its original.
 //!
 //! # Protocol
 //!
@@ -46,11 +47,14 @@ mod frame;
 pub mod fuzzing;
 mod hash;
 mod local;
+mod origins;
 mod receive;
 mod reflink;
 mod rounds;
+mod scratch;
 mod send;
 mod stamp;
+mod table;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -60,10 +64,11 @@ mod wire;
 pub use control::Control;
 pub use error::Error;
 pub use local::copy;
-pub use receive::receive;
+pub use origins::Origins;
+pub use receive::{compact, receive};
 pub use reflink::{can_clone, clone_tree};
 pub use rounds::has_caught_up;
-pub use send::send;
+pub use send::{send, send_copy};
 pub use stamp::tracks_writes;
 pub use usage::{Usage, measure};
 pub use wire::{Lifetime, Mode, Pass};

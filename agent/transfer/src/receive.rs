@@ -6,15 +6,14 @@ mod log;
 mod metadata;
 mod names;
 mod place;
-mod scratch;
 mod space;
-mod table;
 
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 
 use self::index::Index;
+pub use self::index::compact;
 use crate::error::{Context, Error, Result};
 use crate::wire::{Hello, Lifetime, Mode, Pass, Reader, VERSION, Writer};
 use crate::{digest, tree};

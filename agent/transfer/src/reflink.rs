@@ -9,11 +9,13 @@ use rustix::fs::{AtFlags, IFlags, Mode, OFlags};
 use rustix::fs::{ioctl_ficlone, ioctl_getflags, ioctl_setflags, linkat, openat};
 use rustix::io::Errno;
 use swarm_space::Guard;
-use swarm_sys::inode::Kind;
+use swarm_sys::inode::{Kind, Stat};
 use swarm_sys::metadata::{Handle, Metadata, Original, Writer};
 
 use crate::control::Control;
 use crate::error::{Context, Error};
+use crate::origins::Origins;
+use crate::stamp::Stamps;
 use crate::tree::{self, Entry, LIST, Step};
 
 /// Whether files in the directory `from` can be cloned into the directory `to`.
@@ -27,18 +29,25 @@ pub fn can_clone(from: &Path, to: &Path) -> bool {
 
 /// Creates the directory `to` as a clone of the tree at `from`, to which nothing may write meanwhile.
 /// It has what a pass would copy, and is not synced. `scratch` is created for the function's own
-/// use, on the same file system.
+/// use, on the same file system, and is needed for as long as the result.
 ///
 /// # Errors
 /// Fails if a file cannot be cloned, the disk is full, or `control` has stopped the copy.
-pub fn clone_tree(from: &Path, to: &Path, scratch: &Path, control: &Control) -> Result<(), Error> {
+pub fn clone_tree(
+    from: &Path,
+    to: &Path,
+    scratch: &Path,
+    control: &Control,
+) -> Result<Origins, Error> {
     // Not `tree::open_root`: before Linux 5.18, both files must be in the same mount.
     let open = |path| rustix::fs::open(path, LIST | OFlags::CLOEXEC, Mode::empty());
     let create = |path| std::fs::create_dir(path).and_then(|()| Ok(open(path)?));
     let source = open(from).on("open", b"")?;
+    let stamps = Stamps::begin(source.as_fd(), false)?;
     let mut cloner = Cloner {
         root: create(to).on("create", b"")?,
         links: create(scratch).in_scratch()?,
+        origins: Origins::of_clone(&scratch.join("origins"), &stamps).in_scratch()?,
         levels: Vec::new(),
         writer: Writer::new(Original::Replaced),
         space: Guard::default(),
@@ -51,13 +60,15 @@ pub fn clone_tree(from: &Path, to: &Path, scratch: &Path, control: &Control) -> 
         };
         let counted = done.and_then(|()| control.advance(entry.stat.disk_bytes.max(1)));
         counted.on("clone", entry.path)
-    })
+    })?;
+    Ok(cloner.origins)
 }
 
 struct Cloner {
     root: OwnedFd,
     /// Has a name for each copy with hard links: the number of the original's inode.
     links: OwnedFd,
+    origins: Origins,
     /// The copy's open directories. Each gets its metadata last, so that no ACL is inherited.
     levels: Vec<(OwnedFd, Metadata)>,
     writer: Writer,
@@ -101,7 +112,7 @@ impl Cloner {
         }
         match Kind::at(parent, name, stat)? {
             Kind::File => {
-                let opened = tree::open_file(parent, name.to_bytes(), stat.inode)?;
+                let opened = tree::open_file(parent, name.to_bytes(), |it| Ok(it == stat.inode))?;
                 let gone = || io::Error::other("it was replaced, or a process has a lease on it");
                 let (original, stat) = opened.ok_or_else(gone)?;
                 let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
@@ -117,6 +128,7 @@ impl Cloner {
                     .write(Handle::at(dir.as_fd(), name), &metadata)?;
             }
         }
+        self.origins.add(Stat::at(dir, name)?.inode, stat)?;
         if let Some(link) = &link {
             linkat(dir, name, &self.links, link, AtFlags::empty())?;
         }

@@ -12,6 +12,7 @@ use crate::blocks::{self, Block, CHUNK_SIZE, Checksum, Chunks};
 use crate::digest;
 use crate::error::{Context, Error, Result};
 use crate::hash::Key;
+use crate::origins::Origins;
 use crate::stamp::{self, Stamps};
 use crate::tree::{self, Entry, Step, if_present};
 use crate::usage::Usage;
@@ -30,6 +31,32 @@ pub fn send(
     send_for(Lifetime::Durable, root, mode, from_peer, to_peer)
 }
 
+/// Like [`send`], for a final pass over a point-in-time copy.
+///
+/// # Errors
+/// After any error the stream is unusable, and must be closed.
+pub fn send_copy(
+    root: &Path,
+    origins: &Origins,
+    from_peer: impl Read + Send,
+    to_peer: impl Write + Send,
+) -> Result<Pass, Error> {
+    let (reader, mut writer) = (Reader::new(from_peer), Writer::new(to_peer));
+    let (mode, lifetime, stamps) = (Mode::Final, Lifetime::Durable, origins.stamps());
+    let result = tree::open_root(root).and_then(|root| {
+        run(
+            root.as_fd(),
+            mode,
+            lifetime,
+            stamps,
+            origins,
+            reader,
+            &mut writer,
+        )
+    });
+    result.inspect_err(|err| writer.report(err))
+}
+
 /// Like [`send`], for a copy with this lifetime.
 pub(crate) fn send_for(
     lifetime: Lifetime,
@@ -42,8 +69,16 @@ pub(crate) fn send_for(
     let result = tree::open_root(root).and_then(|root| {
         let sync = (mode, lifetime) == (Mode::Live, Lifetime::Durable);
         let stamps = Stamps::begin(root.as_fd(), sync)?;
-        let reader = Reader::new(from_peer);
-        run(root.as_fd(), mode, lifetime, stamps, reader, &mut writer)
+        let (reader, origins) = (Reader::new(from_peer), Origins::default());
+        run(
+            root.as_fd(),
+            mode,
+            lifetime,
+            stamps,
+            &origins,
+            reader,
+            &mut writer,
+        )
     });
     result.inspect_err(|err| writer.report(err))
 }
@@ -53,6 +88,7 @@ pub(crate) fn run(
     mode: Mode,
     lifetime: Lifetime,
     stamps: Stamps,
+    origins: &Origins,
     mut reader: Reader<impl Read>,
     writer: &mut Writer<impl Write>,
 ) -> Result<Pass> {
@@ -64,6 +100,7 @@ pub(crate) fn run(
         mode,
         lifetime,
         stamps,
+        origins,
         key: reader.read()?,
     };
 
@@ -84,8 +121,9 @@ pub(crate) fn run(
     writer.send(&Content::Done)?;
 
     if mode == Mode::Final {
-        let (same, none) = (|inode| Ok(Some(inode)), |_| Ok(Xattrs::new()));
-        writer.send(&digest::of_tree(root, &source.key, same, none)?)?;
+        let number = |inode| origins.number(inode).map(Some).in_scratch();
+        let none = |_| Ok(Xattrs::new());
+        writer.send(&digest::of_tree(root, &source.key, number, none)?)?;
     }
     reader.read_last()
 }
@@ -96,6 +134,7 @@ struct Source<'a> {
     mode: Mode,
     lifetime: Lifetime,
     stamps: Stamps,
+    origins: &'a Origins,
     key: Key,
 }
 
@@ -124,12 +163,13 @@ impl Source<'_> {
 
     /// Returns `None` for a symlink that has just been replaced by something else.
     fn offer_leaf(&self, entry: &Entry<'_>) -> io::Result<Option<Offer>> {
-        let (stat, name, inode) = (entry.stat, entry.name.to_owned(), entry.stat.inode);
+        let (stat, name) = (entry.stat, entry.name.to_owned());
+        let inode = self.origins.number(stat.inode)?;
         Ok(match Kind::at(entry.parent, entry.name, stat) {
             Ok(Kind::File) => Some(Offer::File {
                 name,
                 inode,
-                stamp: self.stamps.of(stat, &self.key),
+                stamp: self.stamps.of(&self.origins.status(stat)?, &self.key),
                 atime: stat.atime,
                 disk_bytes: stat.disk_bytes,
             }),
@@ -156,12 +196,15 @@ impl Source<'_> {
         buffer: &mut [u8],
         writer: &mut Writer<impl Write>,
     ) -> Result<()> {
-        let Some((file, stat)) = tree::open_file(self.root, path, inode).on("open", path)? else {
+        let is_meant = |found| Ok(self.origins.number(found)? == inode);
+        let Some((file, stat)) = tree::open_file(self.root, path, is_meant).on("open", path)?
+        else {
             self.allow_change(path)?;
             return writer.write(&Content::Gone);
         };
         let metadata = Metadata::read(Handle::Open(file.as_fd()), &stat).on("read", path)?;
-        let mut stamp = self.stamps.of(&stat, &self.key);
+        let original = self.origins.status(&stat).in_scratch()?;
+        let mut stamp = self.stamps.of(&original, &self.key);
         if self.lifetime == Lifetime::Temporary && stamp.is_some() {
             match self.mode {
                 Mode::Live => stamp::write_back(&file).on("sync", path)?,

@@ -32,7 +32,7 @@ const TRACKING_FILE_SYSTEMS: [u32; 4] = [0xEF53, 0x5846_5342, 0x9123_683E, 0xF2F
 
 /// Makes stamps valid for this process only. A power cut can keep a write and lose its change
 /// time, because `fdatasync` does not store times.
-static PROCESS: LazyLock<u128> = LazyLock::new(rand::random);
+pub static PROCESS: LazyLock<u128> = LazyLock::new(rand::random);
 
 /// Issues the stamps of one pass.
 pub struct Stamps {

@@ -83,15 +83,20 @@ pub fn open(dir: impl AsFd, mut path: &[u8], flags: OFlags) -> Result<OwnedFd, E
     step(&above, path, flags)
 }
 
-/// Opens the regular file at `path` below `dir`, or returns `None` if that is not `inode` any longer.
-pub fn open_file(dir: BorrowedFd<'_>, path: &[u8], inode: u64) -> io::Result<Option<(File, Stat)>> {
+/// Opens the regular file at `path` below `dir`, or returns `None` if its inode number no longer
+/// passes `is_meant`.
+pub fn open_file(
+    dir: BorrowedFd<'_>,
+    path: &[u8],
+    is_meant: impl Fn(u64) -> io::Result<bool>,
+) -> io::Result<Option<(File, Stat)>> {
     // Check the type first: the container may have put a device there, and opening a device
     // can have effects on the host.
     let Some(handle) = if_present(open(dir, path, OFlags::PATH))? else {
         return Ok(None);
     };
     let stat = Stat::of(&handle)?;
-    if stat.file_type != FileType::RegularFile || stat.inode != inode {
+    if stat.file_type != FileType::RegularFile || !is_meant(stat.inode)? {
         return Ok(None);
     }
     let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK | OFlags::CLOEXEC;

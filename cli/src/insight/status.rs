@@ -63,6 +63,7 @@ json!({"NodeID": to.node_id, "Hostname": to.hostname, "Millis": millis(to.micros
         "WorkerRoundTrips": report.worker_round_trips.iter().map(worker_json).collect::<Vec<_>>(),
         "LastBackup": backup_json(report.last_backup.as_ref()),
         "OldestVolumeBackup": backup_json(report.oldest_volume_backup.as_ref()),
+        "Standbys": super::standbys::as_json(&report.standbys),
         "Because": report.because,
         "SinglePointsOfFailure": report.single_points_of_failure,
     })
@@ -146,6 +147,12 @@ fn text(report: &Report) -> Text {
     }
     if let Some(line) = backups(report, human::now()) {
         text.line(&line);
+    }
+    if let Some(oldest) = report.standbys.first().map(super::standbys::describe) {
+        text.line(&match report.standbys.len() {
+            1 => format!("Standby: {oldest}"),
+            count => format!("Standbys: {count} (oldest: {oldest})"),
+        });
     }
     for finding in &report.findings {
         text.line("");

@@ -103,7 +103,7 @@ fn new_nodes(text: &str) -> std::result::Result<NewNodes, String> {
 }
 
 fn as_json(response: &ForecastResponse) -> Value {
-    let task = |task: &TaskForecast| json!({"Name": task.name, "From": task.from, "To": task.to, "PendingReason": task.waits, "LeftBehind": task.left_behind});
+    let task = |task: &TaskForecast| json!({"Name": task.name, "From": task.from, "To": task.to, "PendingReason": task.waits, "LeftBehind": task.left_behind, "Standbys": super::standbys::as_json(&task.standbys)});
     let services = response.services.iter().map(|service| {
         json!({
             "Name": service.name,
@@ -118,6 +118,11 @@ fn as_json(response: &ForecastResponse) -> Value {
 fn line(task: &TaskForecast) -> String {
     let name = &task.name;
     match (task.from.as_str(), task.to.as_str()) {
+        (_, "") if !task.standbys.is_empty() => format!(
+            "{name} would wait for its volumes, until `swarm node restore {}` promotes the standby of {}; any other volume would need a backup",
+            task.standbys[0].node,
+            Vec::from_iter(task.standbys.iter().map(super::standbys::describe)).join(", and of ")
+        ),
         (_, "") if !task.waits.is_empty() => {
             format!("{name} could not be scheduled: {}", task.waits)
         }

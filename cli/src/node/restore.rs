@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use swarm_backup::destination::Destination;
-use swarm_proto::v1::{NodeRole, TaskState, VolumeBinding};
+use swarm_proto::v1::{ListMovesRequest, MoveRequest, Node, NodeRole, TaskState, VolumeBinding};
 
 use crate::backup::location::{self, Access};
 use crate::daemon::Daemon;
@@ -12,18 +12,19 @@ use crate::passphrase::Passphrase;
 use crate::recovery::running::Running;
 use crate::tasks::is_wanted;
 use crate::volume::inventory;
-use crate::volume::restore::{Archive, Scope, Step, explain};
+use crate::volume::locations::Locations;
+use crate::volume::restore::{Archive, Scope, Step, USE_STANDBY, explain, has_standby};
 
 /// Restore the volumes of a lost node onto other nodes, and start their tasks
 ///
 /// Use this if a node with volumes is lost for good, and a manager still works. Each volume gets its
-/// newest data: a backup, or a copy that a move has left on another node.
+/// newest data: a standby, a backup, or a copy that a move has left on another node.
 #[derive(clap::Args, Debug)]
 pub struct Restore {
     /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// Only show which backups would be restored
+    /// Only show which standbys and backups would be restored
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -34,7 +35,7 @@ pub struct Restore {
     passphrase: Passphrase,
     #[command(flatten)]
     access: Access,
-    /// Hostname or ID of a node that is down or removed
+    /// Hostname or ID of a node that is down or removed, or has lost a volume with a standby
     node: String,
     /// Directory or s3:// URL with the backups (default: that of the backup schedule)
     #[arg(value_hint = clap::ValueHint::DirPath)]
@@ -44,14 +45,19 @@ pub struct Restore {
 pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     let (name, id) = (&flags.node, lost_node(daemon, &flags.node).await?);
     let has_backups = flags.location.is_some() || daemon.cluster().await?.backup_schedule.is_some();
-    let destination = match &flags.location {
-        Some(location) => location::open(location, &flags.access, Some(daemon)).await?,
-        None if has_backups => location::open_scheduled(&flags.access, daemon).await?,
-        None => Destination::Directory("any known location".into()),
-    };
-    let archive = match has_backups {
-        true => Archive::open(destination, flags.passphrase.for_reading()?).await?,
-        false => Archive::empty(destination),
+    let none = || Archive::empty(Destination::Directory("any known location".into()));
+    let (archive, unopened) = match has_backups {
+        false => (none(), None),
+        true => match open_backups(&flags, daemon).await {
+            Ok(archive) => (archive, None),
+            Err(failure)
+                if flags.location.is_none()
+                    && has_standby(&Locations::fetch(daemon, "").await?, &id) =>
+            {
+                (none(), Some(failure.reason()))
+            }
+            Err(failure) => return Err(failure),
+        },
     };
     let scope = Scope::Node(&id);
     let survey = archive.survey(daemon, scope).await?;
@@ -60,7 +66,10 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     let is_change = |step: &&Step<'_>| step.is_change();
     if !has_backups
         && !steps.iter().any(Step::is_change)
-        && !steps.iter().any(|it| matches!(it, Step::Diverged(..)))
+        && !steps.iter().any(|it| match it {
+            Step::Lost(volume, _) => !volume.standby_copies.is_empty(),
+            other => matches!(other, Step::Diverged(..)),
+        })
     {
         return Err(location::NO_SCHEDULE.into());
     }
@@ -70,11 +79,19 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
         .find_map(Step::newer_elsewhere)
         .filter(|_| flags.location.is_none())
     {
+        if let Some(why) = unopened {
+            return Err(format!(
+                "the backup {newer} is newer than the standby, but cannot be read: {why}; or {USE_STANDBY}"
+            ).into());
+        }
         return Err(format!(
             "a newer backup than those in {} was written to {newer}: run the command where that is, or name the location to use the older ones",
             archive.destination.show("")
         )
         .into());
+    }
+    if let Some(why) = unopened {
+        output::warn(&format!("WARNING: going on without the backups: {why}"));
     }
     if flags.dry_run {
         match flags.format.is_json(true) {
@@ -95,6 +112,7 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
             return Err("nothing was restored: answer y, or add --yes".into());
         }
     }
+    cancel_moves(daemon, &steps).await?;
     let mut errors = archive.restore_images(daemon).await?;
     let restored = archive
         .restore_volumes(daemon, &survey, scope, None)
@@ -113,10 +131,11 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     if !others.iter().any(is_change) {
         output::line("No volume was restored.")?;
     }
-    let is_manager = inventory::nodes(daemon)
-        .await?
-        .get(&id)
-        .is_some_and(|it| it.role() == NodeRole::Manager);
+    let node = inventory::nodes(daemon).await?.remove(&id);
+    if node.as_ref().is_some_and(Node::is_ready) {
+        return output::line(&format!("No task waits for a volume of {name}."));
+    }
+    let is_manager = node.is_some_and(|it| it.role() == NodeRole::Manager);
     let demote = if is_manager {
         format!("`swarm node demote {name}` and ")
     } else {
@@ -125,6 +144,35 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     output::line(&format!(
         "No task waits for a volume of {name}. If it is still in `swarm node ls`, remove it with {demote}`swarm node rm {name}`."
     ))
+}
+
+async fn open_backups(flags: &Restore, daemon: &Daemon) -> Result<Archive> {
+    let destination = match &flags.location {
+        Some(location) => location::open(location, &flags.access, Some(daemon)).await?,
+        None => location::open_scheduled(&flags.access, daemon).await?,
+    };
+    let mut archive = Archive::empty(destination);
+    archive.inventory = swarm_backup::inventory::read(&archive.destination).await?;
+    if !archive.inventory.volumes.is_empty() || !archive.inventory.images.is_empty() {
+        archive.keys = flags.passphrase.for_reading()?;
+    }
+    Ok(archive)
+}
+
+/// Cancels the moves of the volumes that the steps replace. They would wait for the lost node.
+async fn cancel_moves(daemon: &Daemon, steps: &[Step<'_>]) -> Result {
+    let listed = daemon
+        .volume_moves()
+        .list_moves(ListMovesRequest {})
+        .await?;
+    for moving in listed.into_inner().moves {
+        let mut replaced = steps.iter().filter_map(Step::replaced);
+        if moving.is_active() && replaced.any(|it| moving.includes(&it.id)) {
+            let request = MoveRequest { id: moving.id };
+            daemon.volume_moves().cancel_move(request).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns an error for each bind mount on the lost node that a replica waits for.
@@ -162,7 +210,8 @@ fn as_json(step: &Step<'_>) -> Option<Value> {
             "Volume": it.lost.name(),
             "Backup": "",
             "CopyOn": it.copy.hostname,
-            "CreatedAt": output::human::rfc3339(it.copy.last_used_at.as_ref()),
+            "Standby": it.copy.is_standby,
+            "CreatedAt": output::human::rfc3339(it.copy.time.as_ref()),
             "Slots": slots,
         })),
         _ => None,
@@ -191,9 +240,11 @@ async fn lost_node(daemon: &Daemon, name: &str) -> Result<String> {
                 .any(|it| it.node_id == id && it.is_bound_to(task.service_name(), task.slot))
         })
     };
+    // A node that has lost only its data disk is Ready.
+    let known = Locations::fetch(daemon, "").await?;
     let lost = named
         .iter()
-        .filter(|(id, _)| nodes.get(*id).is_none_or(|it| !it.is_ready()))
+        .filter(|(id, _)| nodes.get(*id).is_none_or(|it| !it.is_ready()) || has_standby(&known, id))
         .min_by_key(|(id, _)| (!is_needed(id), !nodes.contains_key(*id)));
     match lost {
         Some((id, _)) => Ok((*id).clone()),

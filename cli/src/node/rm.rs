@@ -66,7 +66,18 @@ fn warning(volume: ClusterVolume, force: bool) -> Option<String> {
     }
     let (name, host) = (volume.name(), &volume.hostname);
     let slots = slot_names(&volume.bindings);
-    Some(match force {
+    let standby = volume.standby_copies.iter().max_by_key(|it| it.serial);
+    let standby = standby.map(|it| match force {
+        true => format!(
+            "; its standby stays on {} as a superseded copy",
+            it.hostname
+        ),
+        false => format!(
+            "; `swarm node restore {host}` promotes its standby on {}",
+            it.hostname
+        ),
+    });
+    let consequence = match force {
         false if volume.bindings.iter().all(|binding| binding.slot == 0) => format!(
             "on a new node called {host}, {slots} will wait for volume {name}: restore it there, or give up the data with `swarm volume forget {name} --node {host}`"
         ),
@@ -74,7 +85,8 @@ fn warning(volume: ClusterVolume, force: bool) -> Option<String> {
         false => format!(
             "{slots} will keep waiting for volume {name} on {host}: join that host again, or give up the data with `swarm volume forget {name} --node {host}`"
         ),
-    })
+    };
+    Some(consequence + &standby.unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -55,7 +55,7 @@ impl Nodes {
     }
 }
 
-/// The authoritative or a superseded copy of a volume.
+/// The authoritative, a superseded or a standby copy of a volume.
 struct VolumeCopy<'a> {
     volume: &'a ClusterVolume,
     node_id: &'a str,
@@ -72,7 +72,7 @@ impl VolumeCopy<'_> {
     /// Returns the slots that return to this copy.
     fn bindings(&self) -> &[VolumeBinding] {
         match self.state {
-            VolumeState::Superseded => &[],
+            VolumeState::Superseded | VolumeState::Standby => &[],
             _ => &self.volume.bindings,
         }
     }
@@ -95,6 +95,13 @@ fn copies(inventory: &Inventory) -> Vec<VolumeCopy<'_>> {
             hostname: &old.hostname,
             size: old.size_bytes,
             state: VolumeState::Superseded,
+        }));
+        all.extend(volume.standby_copies.iter().map(|copy| VolumeCopy {
+            volume,
+            node_id: &copy.node_id,
+            hostname: &copy.hostname,
+            size: Some(copy.size_bytes),
+            state: VolumeState::Standby,
         }));
     }
     all.sort_by_key(|copy| (copy.volume.name(), copy.hostname));
@@ -133,7 +140,11 @@ fn parse_filters(given: &[String]) -> Result<ParsedFilters> {
 fn matches(copy: &VolumeCopy<'_>, filters: &ParsedFilters) -> bool {
     let unknown = VolumeDetails::default();
     let details = copy.volume.details.as_ref().unwrap_or(&unknown);
-    let dangles = copy.state == VolumeState::Superseded || !details.in_use;
+    let dangles = match copy.state {
+        VolumeState::Superseded => true,
+        VolumeState::Standby => false,
+        _ => !details.in_use,
+    };
     filters.any("dangling", |value| matches!(value, "true" | "1") == dangles)
         && filters.any("driver", |driver| details.driver == driver)
         && filters.any("id", |prefix| copy.volume.id.starts_with(prefix))
@@ -183,6 +194,11 @@ fn row(
     let details = copy.volume.details.clone().unwrap_or_default();
     let last_used = match (copy.state, &details.last_used_at) {
         (VolumeState::Superseded, _) => String::new(),
+        (VolumeState::Standby, _) => {
+            let mut copies = copy.volume.standby_copies.iter();
+            let own = copies.find(|it| it.node_id == copy.node_id);
+            human::ago(own.and_then(|it| it.time.as_ref()), now)
+        }
         (VolumeState::InUse | VolumeState::Moving, _) if details.in_use => "now".to_owned(),
         (_, Some(at)) => human::ago(Some(at), now),
         (_, None) => "never".to_owned(),
@@ -193,7 +209,7 @@ fn row(
         .map(VolumeBinding::slot_name)
         .collect();
     let state = match copy.state {
-        VolumeState::Superseded => copy.state.word().to_owned(),
+        VolumeState::Superseded | VolumeState::Standby => copy.state.word().to_owned(),
         _ => inventory.state_text(copy.volume),
     };
     let size = copy.size.map(human::show_bytes);

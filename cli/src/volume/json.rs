@@ -28,6 +28,21 @@ pub fn volume(volume: &ClusterVolume) -> Value {
             "Size": copy.size_bytes,
         })
     });
+    let standbys = volume.standby_copies.iter().map(|copy| {
+        json!({
+            "Node": copy.hostname,
+            "NodeID": copy.node_id,
+            "Time": time(copy.time.as_ref()),
+            "Size": copy.size_bytes,
+        })
+    });
+    let standby = volume.standby.as_ref().map(|it| {
+        json!({
+            "IntervalSeconds": it.every().as_secs(),
+            "NodeID": it.node_id,
+            "Problem": it.problem,
+        })
+    });
     json!({
         "ID": volume.id,
         "Name": details.name,
@@ -48,6 +63,8 @@ pub fn volume(volume: &ClusterVolume) -> Value {
         "Generation": volume.generation,
         "Bindings": bindings.collect::<Vec<_>>(),
         "Superseded": superseded.collect::<Vec<_>>(),
+        "Standby": standby,
+        "StandbyCopies": standbys.collect::<Vec<_>>(),
         "CreatedBeside": volume.created_beside,
     })
 }

@@ -11,6 +11,7 @@ mod reports;
 mod reruns;
 mod selection;
 mod slots;
+mod standbys;
 mod steps;
 mod upload;
 
@@ -19,10 +20,11 @@ use std::io::{self, Read};
 use swarm_backup::destination::Destination;
 use swarm_proto::v1::{ClaimedSlot, ClusterVolume, RestoreVolumeRequest, VolumeBinding};
 
-pub use self::archive::{Archive, Outcome};
+pub use self::archive::{Archive, Outcome, USE_STANDBY};
 pub use self::explain::{ago, step as explain};
 use self::reruns::Restored;
 pub use self::selection::Scope;
+pub use self::standbys::any_on as has_standby;
 pub use self::steps::Step;
 use super::inventory::hostname;
 use super::locations::Locations;

@@ -7,7 +7,7 @@ use crate::engine::{ApiRequest, Engine, Target};
 use crate::failure::Result;
 use crate::output;
 
-/// Make a superseded copy on this node an ordinary volume, without the changes since its move
+/// Make a superseded copy or a standby on this node an ordinary volume, without the later changes
 #[derive(clap::Args, Clone, Debug)]
 pub struct Revive {
     /// Volume name
@@ -23,7 +23,7 @@ pub async fn run(flags: Revive, target: &Target) -> Result {
         return Err(with_location(failure, name, target).await);
     }
     output::line(&format!(
-        "Volume {name} on {host} is now an ordinary volume. Changes made after it was superseded are absent."
+        "Volume {name} on {host} is now an ordinary volume. Later changes to the original are absent."
     ))?;
     output::line(&format!(
         "To make tasks use it instead of another volume of that name, run on a manager: swarm volume adopt {name} {host}"

@@ -80,8 +80,16 @@ impl Components {
         .await
         .context("cannot restore this node's standalone containers")?;
         let (relay, tunnels) = Relay::new();
+        let volumes = LocalVolumes::open(
+            containers.clone(),
+            runtime.clone(),
+            hostname.clone(),
+            args.data_dir.clone(),
+            args.run_dir.clone(),
+        )
+        .await;
         let environment = Environment {
-            hostname: hostname.clone(),
+            hostname,
             data_dir: args.data_dir.clone(),
             engine_labels: file.engine_labels.clone().into_iter().collect(),
             generic_resources: generic_resources(&file.generic_resources),
@@ -98,9 +106,10 @@ impl Components {
             journal_max: swarm_insight::journal::BYTES_MAX,
             moves: MoveConfig {
                 port: file.volume_port,
+                local: Some(volumes.clone()),
                 ..MoveConfig::default()
             },
-            runtime: runtime.clone(),
+            runtime,
             volumes: Arc::new(containers.clone()),
             containers: Some(containers.clone()),
             dataplane,
@@ -110,15 +119,6 @@ impl Components {
         };
         let slot = ManagerSlot::default();
         let node = Node::new(environment, slot.clone(), fatal);
-        let volumes = LocalVolumes::open(
-            containers.clone(),
-            runtime,
-            hostname,
-            args.data_dir.clone(),
-            args.run_dir.clone(),
-            node.backups.clone(),
-        )
-        .await;
         interrupted.finish(&volumes);
         containers.show_tasks({
             let node = Arc::downgrade(&node);

@@ -66,6 +66,7 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.Survivor/HandOver", Allowed::Node),
     ("/swarm.v1.VolumeTransfers/UpdateMove", Allowed::Node),
     ("/swarm.v1.VolumeTransfers/Pair", Allowed::Node),
+    ("/swarm.v1.VolumeTransfers/ReportStandbys", Allowed::Node),
     ("/swarm.v1.Relay/Open", Allowed::Node),
     ("/swarm.v1.Relay/Find", Allowed::Manager),
     ("/swarm.v1.Relay/Forward", Allowed::Manager),

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 use serde_json::{Value, json};
+use swarm_insight::report::standbys;
 use swarm_insight::why::{Replica, ServiceHealth, View, service_health};
 use swarm_manager::orchestrator::view::{is_lost, is_wanted};
 use swarm_proto::cron::CronSchedule;
@@ -267,6 +268,8 @@ fn volume(state: &State, volume: &ClusterVolume) -> Value {
         "state": volume.state(node, state.active_move_of(&volume.id).is_some()).word(),
         "size": details.and_then(|details| details.size_bytes),
         "services": services.collect::<Value>(),
+        "standby": standbys::newest(state, volume)
+            .map(|copy| json!({"node": copy.node_id, "hostname": copy.hostname, "time": seconds(copy.time)})),
     })
 }
 

@@ -21,6 +21,7 @@ use swarm_proto::v1::{
 use swarm_store::State;
 
 use crate::display;
+use crate::report::standbys;
 
 /// Maximum number of tasks simulated, which bounds the load on the manager.
 const TASKS_MAX: u64 = 20_000;
@@ -149,6 +150,8 @@ pub fn forecast(
 struct Baseline {
     dry_run: DryRun,
     slots: Slots,
+    /// The real time. That of the dry run is later.
+    now: Duration,
 }
 
 impl Baseline {
@@ -163,7 +166,11 @@ impl Baseline {
         let mut dry_run = DryRun::new(state.clone(), now);
         dry_run.settle_for(SPAN, &instant_agent)?;
         let slots = slots(dry_run.state());
-        Ok(Self { dry_run, slots })
+        Ok(Self {
+            dry_run,
+            slots,
+            now,
+        })
     }
 
     fn forecast(&self, changes: &[Change]) -> Result<ForecastResponse, String> {
@@ -189,7 +196,7 @@ impl Baseline {
             }
         }
         Ok(ForecastResponse {
-            services: compare(after, &self.slots, &placed),
+            services: compare(after, self.now, &self.slots, &placed),
             quorum: quorum.unwrap_or_default(),
         })
     }
@@ -210,7 +217,7 @@ fn instant_agent(task: &Task) -> Option<TaskState> {
     Some(next.max(task.desired_state().min(TaskState::Running)))
 }
 
-fn compare(state: &State, before: &Slots, after: &Slots) -> Vec<ServiceForecast> {
+fn compare(state: &State, time: Duration, before: &Slots, after: &Slots) -> Vec<ServiceForecast> {
     let none = BTreeMap::new();
     let mut services = Vec::new();
     for service in state.services() {
@@ -229,6 +236,11 @@ fn compare(state: &State, before: &Slots, after: &Slots) -> Vec<ServiceForecast>
             }
             let left = then.filter(|then| now.runs && then.node != now.node);
             tasks.push(TaskForecast {
+                standbys: (state.volumes_of_service(service.name()))
+                    .filter(|it| !now.runs && it.is_bound_to(service.name(), key.0))
+                    .filter(|it| it.missing || state.node(&it.node_id).is_none_or(|it| is_lost(it)))
+                    .filter_map(|it| standbys::age(state, it, time))
+                    .collect(),
                 left_behind: left
                     .map(|then| then.directories.clone())
                     .unwrap_or_default(),

@@ -9,7 +9,7 @@ use swarm_proto::v1::{NodeState, ObjectKind, Severity, VolumeScope};
 use swarm_proto::volume_state::VolumeState;
 use swarm_store::State;
 
-use crate::report::{Code, Facts, report, volume_state};
+use crate::report::{Code, Facts, report, standbys, volume_state};
 use crate::service_health::service_health;
 use crate::view::View;
 
@@ -30,6 +30,8 @@ pub struct Cluster {
     pub networks: BTreeMap<String, [u64; 2]>,
     /// Number of copies of volumes and their measured size in bytes, by scope and state.
     pub volumes: BTreeMap<[&'static str; 2], [u64; 2]>,
+    /// The age in seconds of each standby, by the volume's name and the hostname of its node.
+    pub standbys: BTreeMap<[String; 2], u64>,
     /// Number of active moves of volumes.
     pub volume_moves: u64,
     /// The Unix time of the last backup of the "state", and the oldest such time of the "volumes".
@@ -89,6 +91,10 @@ pub fn cluster(state: &State, now: Duration, facts: &Facts) -> Cluster {
             .insert(network.name().to_owned(), [number(used), number(all)]);
     }
     counted.volumes = volumes(state);
+    let ages = standbys::ages(&view).into_iter();
+    counted.standbys = ages
+        .map(|it| ([it.volume, it.node], it.age_seconds))
+        .collect();
     let ordered = swarm_manager::certificates::schedule(state).into_keys();
     counted.certificates.extend(ordered.filter_map(|host| {
         let end = state.certificate_of(host)?.issued.as_ref()?.not_after?;
@@ -134,7 +140,12 @@ fn volumes(state: &State) -> BTreeMap<[&'static str; 2], [u64; 2]> {
         let size = (volume.details.as_ref()).and_then(|details| details.size_bytes);
         let superseded = volume.superseded.iter();
         let superseded = superseded.map(|copy| (VolumeState::Superseded, copy.size_bytes));
-        for (state, size) in superseded.chain([(volume_state(state, volume), size)]) {
+        let standbys = volume.standby_copies.iter();
+        let standbys = standbys.map(|copy| (VolumeState::Standby, Some(copy.size_bytes)));
+        for (state, size) in superseded
+            .chain(standbys)
+            .chain([(volume_state(state, volume), size)])
+        {
             let [count, bytes] = totals
                 .entry([volume.scope().word(), state.word()])
                 .or_default();

@@ -33,6 +33,7 @@ mod pressure;
 mod restores;
 mod routes;
 mod services;
+pub mod standbys;
 #[cfg(test)]
 mod tests;
 mod updates;
@@ -76,6 +77,7 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     routes::check(view, facts, &mut found);
     backups::check(state, &mut found);
     restores::check(state, facts, &mut found);
+    standbys::check(view, &mut found);
     notifications::check(state, &mut found);
     let [last_backup, oldest_volume_backup] = last_backups(state);
 
@@ -95,6 +97,7 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
         quorum_round_trip_micros: distance::to_quorum(&facts.members).map_or(0, distance::micros),
         last_backup,
         oldest_volume_backup,
+        standbys: standbys::ages(view),
         ..Report::default()
     }
 }

@@ -13,7 +13,7 @@ use swarm_proto::v1::volume_transfers_server::{VolumeTransfers, VolumeTransfersS
 use swarm_proto::v1::{
     EvacuateVolumesRequest, EvacuateVolumesResponse, ListMovesRequest, ListMovesResponse,
     MovePhase, MoveRequest, MoveUpdate, MoveVolumeRequest, Node, ObjectKind, RelayChunk,
-    StoreAction, VolumeMove,
+    StandbyReport, StandbyReportResponse, StoreAction, VolumeMove,
 };
 use swarm_store::{State, WatchError};
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -22,6 +22,7 @@ use super::attachment::node_of;
 use super::{Control, bounded, error, found, written};
 use crate::moves::pair::{Chunks, Pairing};
 use crate::moves::{phases, plan};
+use crate::standbys;
 use crate::volumes::{lookup, record};
 
 /// Number of times that a request is decided again after a concurrent write.
@@ -228,7 +229,7 @@ impl VolumeMoves for Control {
     }
 }
 
-/// Serves the agents of moves.
+/// Serves the agents of moves and standbys.
 pub(crate) struct MoveAgents {
     control: Control,
     pairing: Pairing,
@@ -244,6 +245,21 @@ impl VolumeTransfers for MoveAgents {
         let node = node_of(&request)?;
         let updated = self.control.update_move(&node, request.into_inner());
         updated.await.map(Response::new)
+    }
+
+    async fn report_standbys(
+        &self,
+        request: Request<StandbyReport>,
+    ) -> Result<Response<StandbyReportResponse>, Status> {
+        let node_id = node_of(&request)?;
+        let decide = |state: &State| {
+            let node = state.node(&node_id).ok_or_else(|| {
+                Status::permission_denied("this node is not a member of the cluster")
+            })?;
+            standbys::report::decide(state, node, request.get_ref())
+        };
+        let written = self.control.write_decided(|| async {}, decide).await;
+        written.map(Response::new)
     }
 
     async fn pair(

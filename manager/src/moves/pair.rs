@@ -1,4 +1,4 @@
-//! Connects the source and the target of a move that cannot reach each other directly.
+//! Connects the source and the target of a move or a standby that cannot reach each other directly.
 //!
 //! Each node's request stream becomes the other's response stream, so the manager buffers nothing
 //! beyond HTTP/2's windows and starts no task. The bytes are a TLS session between the two nodes.
@@ -68,16 +68,18 @@ impl Pairing {
         node_id: &str,
         request: Request<Streaming<RelayChunk>>,
     ) -> Result<Response<Chunks>, Status> {
-        let move_id = request.metadata().get(MOVE_KEY);
-        let moving = move_id
-            .and_then(|id| state.volume_move(id.to_str().ok()?))
-            .filter(|moving| moving.is_active())
-            .filter(|moving| moving.source == node_id || moving.target == node_id)
-            .ok_or_else(|| {
-                Status::not_found("this node is not the source or target of such a move")
-            })?;
+        let id = request.metadata().get(MOVE_KEY);
+        let id = id
+            .and_then(|id| id.to_str().ok())
+            .unwrap_or_default()
+            .to_owned();
+        if !ends(state, &id).is_some_and(|ends| ends.contains(&node_id)) {
+            return Err(Status::not_found(
+                "this node is not the source or target of such a move",
+            ));
+        }
         let inbound = request.into_inner().boxed();
-        let outbound = self.exchange(&moving.id, node_id, inbound).await?;
+        let outbound = self.exchange(&id, node_id, inbound).await?;
         Ok(Response::new(outbound))
     }
 
@@ -124,6 +126,15 @@ impl Pairing {
         (peer.response.send(counted(inbound))).map_err(|_| peer_absent())?;
         Ok(counted(peer.inbound))
     }
+}
+
+/// Returns the source and the target of an active move, or of the standby of a group.
+fn ends<'a>(state: &'a State, id: &str) -> Option<[&'a str; 2]> {
+    if let Some(moving) = state.volume_move(id).filter(|moving| moving.is_active()) {
+        return Some([&moving.source, &moving.target]);
+    }
+    let volume = state.volume(id)?;
+    Some([&volume.node_id, &volume.standby.as_ref()?.node_id])
 }
 
 fn peer_absent() -> Status {

@@ -29,9 +29,9 @@ use crate::scheduler::volume_affinity::mounts_volume;
 use crate::volumes::record::MOVE_CUT_OFF;
 
 /// Maximum size in bytes of a target's addresses.
-const ENDPOINT_MAX: usize = 4096;
+pub(crate) const ENDPOINT_MAX: usize = 4096;
 /// Maximum number of characters that are kept of a node's error message.
-const MESSAGE_MAX: usize = 1000;
+pub(crate) const MESSAGE_MAX: usize = 1000;
 /// Number of attempts after which a move fails if it stalls. Each attempt stops its tasks.
 pub(super) const ATTEMPTS_MAX: u64 = 5;
 

@@ -19,7 +19,7 @@ use crate::volumes::spread::least_crowded;
 /// Maximum number of active moves in the cluster. Each writes its progress to the Raft log.
 pub(super) const ACTIVE_MAX: usize = 64;
 /// Maximum number of volumes in one move. Their records change in one transaction.
-const VOLUMES_MAX: usize = 64;
+pub(crate) const VOLUMES_MAX: usize = 64;
 /// Maximum number of nodes for which a message says why they are unsuitable.
 const REASONS_SHOWN: usize = 3;
 
@@ -236,7 +236,10 @@ impl<'a> Planner<'a> {
             }
         }
         let best = least_crowded(state, &set.followers, &self.moves, suitable);
-        let chosen = self.reservations.choose(&set.followers, best, now);
+        // A standby has most of the data already.
+        let mut copies = set.volumes.iter().flat_map(|it| &it.standby_copies);
+        let standby = copies.find_map(|it| best.get(&it.node_id).cloned());
+        let chosen = standby.or_else(|| self.reservations.choose(&set.followers, best, now));
         match chosen.and_then(|id| state.node(&id)) {
             Some(target) => self.add(set, source, target),
             None if reasons.is_empty() => Err("the cluster has no other node".to_owned()),

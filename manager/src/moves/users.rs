@@ -25,7 +25,7 @@ struct User<'a> {
 
 /// The users of one node's local volumes, by service ID and slot.
 #[derive(Debug)]
-pub(super) struct Users<'a> {
+pub(crate) struct Users<'a> {
     state: &'a State,
     node: &'a Node,
     slots: BTreeMap<(&'a str, u64), User<'a>>,
@@ -33,16 +33,16 @@ pub(super) struct Users<'a> {
 
 /// Volumes that can only move together, and the slots that follow them.
 #[derive(Debug)]
-pub(super) struct MoveSet<'a> {
+pub(crate) struct MoveSet<'a> {
     /// The requested volumes come first.
-    pub(super) volumes: Vec<&'a ClusterVolume>,
-    pub(super) followers: Vec<Follower>,
+    pub(crate) volumes: Vec<&'a ClusterVolume>,
+    pub(crate) followers: Vec<Follower>,
     /// Why one of the slots cannot follow, if there is such a slot.
-    pub(super) objection: Option<String>,
+    pub(crate) objection: Option<String>,
 }
 
 impl<'a> Users<'a> {
-    pub(super) fn of(state: &'a State, node: &'a Node) -> Self {
+    pub(crate) fn of(state: &'a State, node: &'a Node) -> Self {
         let mut users = Self {
             state,
             node,
@@ -95,7 +95,7 @@ impl<'a> Users<'a> {
     }
 
     /// Adds to `volumes` every volume that a slot mounts together with one of them, repeatedly.
-    pub(super) fn set_of(&self, volumes: Vec<&'a ClusterVolume>) -> MoveSet<'a> {
+    pub(crate) fn set_of(&self, volumes: Vec<&'a ClusterVolume>) -> MoveSet<'a> {
         let mut set = MoveSet {
             volumes,
             followers: Vec::new(),

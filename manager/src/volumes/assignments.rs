@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::v1::{
-    AssignedImage, AssignedVolume, ClusterVolume, PullPolicy, Service, VolumeAssignments,
-    VolumeMove, VolumeScope,
+    AssignedImage, AssignedStandby, AssignedVolume, ClusterVolume, MovedVolume, PullPolicy,
+    Service, VolumeAssignments, VolumeMove, VolumeScope,
 };
 use swarm_proto::volume_record::RECOVERY;
 use swarm_store::{Event, State};
@@ -44,12 +44,58 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
             false => Some(assigned),
         }
     });
+    let arriving = moves.iter().filter(|one| one.target == node_id);
     VolumeAssignments {
         revision: state.index(),
         volumes: volumes.collect(),
-        images: images(state, moves.iter().filter(|one| one.target == node_id)),
+        images: images(state, arriving.flat_map(|moving| volumes_of(state, moving))),
         moves,
+        standbys: standbys(state, node_id),
+        standby_ids: (state.volumes_with_standby_on(node_id))
+            .filter(|it| it.standby_copies.iter().any(|copy| copy.node_id == node_id))
+            .map(|it| it.id.clone())
+            .collect(),
     }
+}
+
+/// Returns the standbys that the node sends or receives.
+fn standbys(state: &State, node_id: &str) -> Vec<AssignedStandby> {
+    let mut groups = BTreeMap::<_, Vec<&ClusterVolume>>::new();
+    for volume in (state.volumes_on_node(node_id)).chain(state.volumes_with_standby_on(node_id)) {
+        let Some(standby) = volume.standby.as_ref().filter(|it| !it.node_id.is_empty()) else {
+            continue;
+        };
+        let ends = [&*volume.node_id, &*standby.node_id];
+        // A move to the standby's node continues from the tree that receives the rounds.
+        let is_taken_over =
+            (state.active_move_of(&volume.id)).is_some_and(|it| it.target == ends[1]);
+        if ends.contains(&node_id) && ends[0] != ends[1] && !is_taken_over {
+            groups.entry(&standby.group).or_default().push(volume);
+        }
+    }
+    let assigned = groups.into_values().filter_map(|volumes| {
+        let (first, standby) = (volumes.first()?, volumes.first()?.standby.clone()?);
+        // The node gets no registry login for a task that cannot run there.
+        let target = state.node(node_id).filter(|_| standby.node_id == node_id);
+        let received = volumes.iter().copied().filter(|volume| {
+            let may_run = |it| target.is_some_and(|node| uses::may_run_on(&next_task(it, 1))(node));
+            users(state, volume).all(may_run)
+        });
+        let named = volumes.iter().map(|it| MovedVolume {
+            id: it.id.clone(),
+            name: it.name().to_owned(),
+        });
+        Some(AssignedStandby {
+            volumes: named.collect(),
+            images: images(state, received),
+            source: first.node_id.clone(),
+            group: standby.group,
+            target: standby.node_id,
+            interval: standby.interval,
+            endpoint: standby.endpoint,
+        })
+    });
+    assigned.collect()
 }
 
 /// Returns what the holder is told of a record that may be older than a move. The record itself
@@ -93,10 +139,13 @@ fn is_displaced(state: &State, volume: &ClusterVolume) -> bool {
             || others.any(|used| volume.has_diverged_from(used)))
 }
 
-/// Returns the images of the services whose tasks follow these moves.
-fn images<'a>(state: &State, moves: impl Iterator<Item = &'a VolumeMove>) -> Vec<AssignedImage> {
+/// Returns the images of the services whose tasks follow these volumes.
+fn images<'a>(
+    state: &'a State,
+    volumes: impl Iterator<Item = &'a ClusterVolume>,
+) -> Vec<AssignedImage> {
     let mut images = BTreeMap::new();
-    for volume in moves.flat_map(|moving| volumes_of(state, moving)) {
+    for volume in volumes {
         for service in users(state, volume).filter(|user| uses::slot_count(user).is_some()) {
             let tasks = service.spec.iter().flat_map(|spec| &spec.task);
             for container in tasks.flat_map(|task| &task.container) {
@@ -177,6 +226,7 @@ pub(crate) fn affected_nodes<'a>(state: &'a State, events: &'a [Event]) -> BTree
     }
     for volume in volumes {
         nodes.insert(&volume.node_id);
+        nodes.extend(volume.standby_nodes());
         nodes.extend(volume.superseded.iter().map(|copy| copy.node_id.as_str()));
         nodes.extend(
             state

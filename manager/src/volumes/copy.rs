@@ -333,7 +333,7 @@ fn is_valid_claim(claim: &SlotClaim) -> bool {
 }
 
 /// Whether the time is between the years 1970 and 9999.
-fn is_valid_time(time: &Timestamp) -> bool {
+pub(crate) fn is_valid_time(time: &Timestamp) -> bool {
     (0..253_402_300_800).contains(&time.seconds) && (0..1_000_000_000).contains(&time.nanos)
 }
 

@@ -32,6 +32,11 @@ pub(crate) fn place(
         .map(|one| &*one.node_id)
         .collect();
     let mut reservations = Reservations::new(state);
+    // A standby is promoted where it is, and takes the name of a volume without slots.
+    let has_standby = (lost.standby_copies.iter()).any(|it| it.node_id == preferred);
+    if has_standby && reservations.check(&followers, preferred).is_ok() {
+        return Some(preferred.to_owned());
+    }
     let suitable: BTreeSet<String> = (state.nodes())
         .filter(|node| node.feature_level() >= level::VOLUMES && !taken.contains(node.id.as_str()))
         .filter(|node| reservations.check(&followers, &node.id).is_ok())

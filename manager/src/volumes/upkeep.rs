@@ -17,13 +17,24 @@ use crate::timing::{BATCH_DELAY, RETRY};
 
 /// Runs until the term ends.
 pub(crate) async fn run(context: LoopContext) {
+    let separately = |state: &State| decide(state).into_iter().map(|it| vec![it]).collect();
+    keep_decided(&context, separately, is_relevant).await;
+}
+
+/// Commits the transactions that `decide` returns, now and after each relevant event, until the term
+/// ends.
+pub(crate) async fn keep_decided(
+    context: &LoopContext,
+    decide: fn(&State) -> Vec<Vec<StoreAction>>,
+    is_relevant: fn(&Event) -> bool,
+) {
     let passes = async {
         loop {
-            let mut feed = Feed::new(&context);
+            let mut feed = Feed::new(context);
             let actions = decide(feed.state());
             if actions.is_empty() {
                 while !feed
-                    .next(&context)
+                    .next(context)
                     .await?
                     .iter()
                     .any(|it| it.events.iter().any(is_relevant))
@@ -31,9 +42,7 @@ pub(crate) async fn run(context: LoopContext) {
                 tokio::time::sleep(BATCH_DELAY).await;
                 continue;
             }
-            context
-                .submit(actions.into_iter().map(|it| vec![it]).collect())
-                .await?;
+            context.submit(actions).await?;
             tokio::time::sleep(RETRY).await;
         }
     };

@@ -15,7 +15,7 @@ pub(super) fn slot_count(service: &Service) -> Option<u64> {
 }
 
 /// Returns the task's mounts of the volume `name`, if the task runs on `node`.
-pub(super) fn mounts_of<'a>(
+pub(crate) fn mounts_of<'a>(
     task: &'a Task,
     node: &'a Node,
     name: &'a str,
@@ -25,7 +25,7 @@ pub(super) fn mounts_of<'a>(
 }
 
 /// Returns a test of whether a node meets the task's constraints and platforms.
-pub(super) fn may_run_on(task: &Task) -> impl Fn(&Node) -> bool + use<> {
+pub(crate) fn may_run_on(task: &Task) -> impl Fn(&Node) -> bool + use<> {
     let placement = task.spec.as_ref().and_then(|spec| spec.placement.clone());
     let placement = placement.unwrap_or_default();
     let constraints = Constraint::parse_all(&placement.constraints).unwrap_or_default();

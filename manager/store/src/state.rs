@@ -31,6 +31,7 @@ pub struct State {
     pub(crate) volumes_by_node: OrdMap<NodeId, OrdSet<VolumeId>>,
     /// By the nodes of their superseded copies.
     pub(crate) volumes_by_superseded: OrdMap<NodeId, OrdSet<VolumeId>>,
+    pub(crate) volumes_by_standby: OrdMap<NodeId, OrdSet<VolumeId>>,
     /// By the service names of their bindings.
     pub(crate) volumes_by_service: OrdMap<String, OrdSet<VolumeId>>,
     pub(crate) ports: Ports,

@@ -8,7 +8,7 @@ use super::specs::{
 };
 use super::{
     BACKUPS, CAUSES, DATA, DEPLOYMENTS, DUAL_STACK, FAILOVER, IMAGES, NETWORKS, OPERATIONS,
-    OUTAGES, OWNERSHIP, PULL_POLICY, REGIONS, RESTORES, ROUTES, SITES, TOOLS, VOLUMES,
+    OUTAGES, OWNERSHIP, PULL_POLICY, REGIONS, RESTORES, ROUTES, SITES, STANDBYS, TOOLS, VOLUMES,
 };
 use crate::names::is_attachment;
 use crate::v1::{Object, ServiceSpec, StoreAction, TaskStatus, Transaction, object, store_action};
@@ -233,6 +233,11 @@ fn uses_tools(object: &object::Object) -> bool {
 
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
+    if let Some(object::Object::ClusterVolume(volume)) = &object.object
+        && (volume.standby.is_some() || !volume.standby_copies.is_empty())
+    {
+        return STANDBYS;
+    }
     if object.object.iter().any(uses_tools) {
         return TOOLS;
     }

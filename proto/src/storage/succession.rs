@@ -38,7 +38,7 @@ pub enum Source {
         /// Its rank by date, higher for later ones. Only orders backups without a serial number.
         date: i64,
     },
-    /// In a copy that a move has left on a Ready node.
+    /// In a standby or a superseded copy on a Ready node.
     Superseded {
         /// It is newer than the volume's backups up to this number, and older than the others.
         serial: u64,

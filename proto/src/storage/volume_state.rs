@@ -26,11 +26,13 @@ pub enum VolumeState {
     Moving,
     /// A move has replaced this copy.
     Superseded,
+    /// This copy follows the volume at an interval.
+    Standby,
 }
 
 impl VolumeState {
     /// All states.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::InUse,
         Self::Unused,
         Self::NodeDown,
@@ -38,6 +40,7 @@ impl VolumeState {
         Self::Missing,
         Self::Moving,
         Self::Superseded,
+        Self::Standby,
     ];
 
     /// Returns the state's name, such as "in use".
@@ -51,6 +54,7 @@ impl VolumeState {
             Self::Missing => "missing",
             Self::Moving => "moving",
             Self::Superseded => "superseded",
+            Self::Standby => "standby",
         }
     }
 }

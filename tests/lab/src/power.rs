@@ -39,6 +39,27 @@ impl Lab {
         self.start(host)
     }
 
+    /// Like [`Lab::add_disk`], with XFS, which has reflinks. It needs at least 300 MiB.
+    ///
+    /// # Errors
+    /// Fails if the machine has no loop devices, or no `mkfs.xfs`.
+    pub fn add_xfs_disk(&mut self, host: &str, megabytes: u64) -> Result<()> {
+        self.stop(host)?;
+        let image = disk_image(host);
+        File::create(&image)?.set_len(megabytes << 20)?;
+        let image = image.display();
+        self.on_host(
+            host,
+            &format!("mkfs.xfs -q {image} && cp -a {DATA_DIR} /run/kept"),
+        )?;
+        self.mount_disk(host)?;
+        self.on_host(
+            host,
+            &format!("cp -a /run/kept/. {DATA_DIR} && rm -r /run/kept"),
+        )?;
+        self.start(host)
+    }
+
     /// Gives a host that is off an empty disk in place of the one from [`Lab::add_disk`].
     ///
     /// # Errors

@@ -25,6 +25,7 @@ mod published;
 pub mod report;
 mod runc;
 mod services;
+mod standbys;
 mod streams;
 mod takeover;
 mod updates;
@@ -57,7 +58,7 @@ pub struct Bench {
     pub seconds: f64,
     /// Duration of the phase with busy cores and packet loss.
     pub stress: Duration,
-    /// Size of the database that `backups` measures, in MB.
+    /// Size of the database that `backups` measures, in MB. `standbys` takes a quarter of it, and ten times that.
     pub database_megabytes: u64,
     /// Whether to also measure Docker Swarm, if it is installed.
     pub with_docker: bool,
@@ -157,6 +158,11 @@ pub const PARTS: &[Part] = &[
         name: "backups",
         about: "backups of a busy PostgreSQL to S3, on XFS and ext4, against tar, zstd, age and rclone",
         run: backups::run,
+    },
+    Part {
+        name: "standbys",
+        about: "rounds and a promotion of a busy PostgreSQL, on XFS and ext4",
+        run: standbys::run,
     },
     Part {
         name: "polls",

@@ -12,8 +12,8 @@ mod enabled {
     use std::sync::Mutex;
     use std::time::Instant;
 
-    use swarm_proto::bug_injection::ALL;
     pub use swarm_proto::bug_injection::enable_by_name as inject;
+    use swarm_proto::bug_injection::{ALL, Bug};
 
     use crate::{Args, runner};
 
@@ -23,7 +23,11 @@ mod enabled {
         let only = args.only.clone().or_else(|| args.bug.clone());
         let baseline = Mutex::default();
         let chosen = |name: &str| only.as_deref().is_none_or(|only| only == name);
-        let exhibits: Vec<_> = ALL.iter().filter(|exhibit| chosen(exhibit.name)).collect();
+        // The simulation has no standbys.
+        let exhibits: Vec<_> = ALL
+            .iter()
+            .filter(|it| chosen(it.name) && it.bug != Bug::TornStandby)
+            .collect();
         let mut caught = 0;
         for exhibit in &exhibits {
             let began = Instant::now();

@@ -137,6 +137,7 @@ impl Machine {
             moves: MoveConfig {
                 transfer: SimTransfer::shared(self.seed, Arc::clone(&self.volumes)),
                 port: 0,
+                local: None,
             },
             runtime: SimRuntime::shared(self.seed, self.host, Arc::clone(&self.runtime), images),
             attachments: Default::default(),

@@ -18,6 +18,7 @@ mod moves;
 mod plan;
 mod reduce;
 mod silence;
+mod standbys;
 mod status_check;
 mod verdict;
 mod violation;
@@ -72,6 +73,13 @@ impl Options {
         }
     }
 
+    fn plan(&self) -> Result<Vec<Step>> {
+        match &self.script {
+            Some(script) => script.split_whitespace().map(str::parse).collect(),
+            None => plan::draw(&self.selection, self.nodes(), self.steps),
+        }
+    }
+
     fn nodes(&self) -> usize {
         self.nodes
             .map_or([1, 4, 2][(self.selection.seed % 3) as usize], usize::from)
@@ -123,14 +131,7 @@ impl fmt::Display for Summary {
 /// # Errors
 /// Fails after a violation, with a command that repeats it.
 pub fn run(options: &Options) -> Result<Summary> {
-    let steps = match &options.script {
-        Some(script) => script
-            .split_whitespace()
-            .map(str::parse)
-            .collect::<Result<_>>()?,
-        None => plan::draw(&options.selection, options.nodes(), options.steps)?,
-    };
-    let summary = attempt(options, &steps)?;
+    let summary = attempt(options, &options.plan()?)?;
     let Some(rule) = summary.first_broken() else {
         return Ok(summary);
     };
@@ -146,6 +147,18 @@ pub fn run(options: &Options) -> Result<Summary> {
         options.selection.seed,
         options.nodes()
     ))
+}
+
+/// Like [`run`], against programs with an injected bug.
+///
+/// # Errors
+/// Fails unless there is a violation.
+pub fn catch(options: &Options) -> Result<Summary> {
+    let summary = attempt(options, &options.plan()?)?;
+    match summary.first_broken() {
+        Some(_) => Ok(summary),
+        None => Err(anyhow!("{summary}\nnot caught")),
+    }
 }
 
 fn attempt(options: &Options, steps: &[Step]) -> Result<Summary> {

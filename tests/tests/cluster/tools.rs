@@ -1,4 +1,4 @@
-//! Unmodified programs from conda-forge that people use with Docker Swarm; see `docs/tools.md`.
+//! Third-party Docker Swarm tools, unmodified, from conda-forge; see `docs/tools.md`.
 
 use anyhow::{Result, ensure};
 use swarm_tests::cluster::{Cluster, busybox};

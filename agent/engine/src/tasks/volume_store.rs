@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use swarm_proto::ContainerId;
-use swarm_proto::rehearsal;
 use swarm_proto::v1::{ContainerPhase, Mount, Task, TaskState, Volume};
+use swarm_proto::{rehearsal, standby};
 use swarm_runtime::RuntimeError;
 use swarm_sys::owner::Owner;
 
@@ -27,9 +27,12 @@ async fn find_or_create(
     mount: &Mount,
 ) -> Result<Volume, ContainerError> {
     let is_named = !mount.source.is_empty();
+    // The managers read it from the mount, so that it can change and be removed.
+    let mut labels = mount.volume_labels.clone();
+    labels.remove(standby::LABEL);
     let wanted = Volume {
         name: volume_name(task, mount),
-        labels: mount.volume_labels.clone(),
+        labels,
         driver: mount.volume_driver.clone(),
         options: mount.volume_options.clone(),
         anonymous: !is_named,

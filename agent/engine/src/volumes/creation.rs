@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use swarm_proto::standby;
 use swarm_proto::v1::{Volume, VolumeRole, VolumeScope};
 use swarm_proto::volume_record::{check_scope_label, is_built_in};
 
@@ -65,6 +66,7 @@ impl Volumes {
             },
         };
         check_scope_label(&volume.labels)
+            .and_then(|()| standby::check_label(&volume.labels, rules::is_plain(&volume)))
             .map_err(|why| ContainerError::invalid(format!("create {name}: {why}")))?;
         if is_built_in(&volume.driver) {
             LOCAL.clone_into(&mut volume.driver);

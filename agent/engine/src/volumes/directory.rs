@@ -24,6 +24,8 @@ use swarm_proto::ContainerId;
 use swarm_proto::v1::Volume;
 use swarm_space::spare;
 
+use crate::copies::Staged;
+
 pub(super) const DATA: &str = "_data";
 const RECORD: &str = "record";
 const NEW_RECORD: &str = "record.new";
@@ -64,7 +66,7 @@ impl VolumeDir {
     }
 
     /// Lists the directory instead of calling stat(2), which hangs on an unresponsive mount.
-    fn contains(&self, name: &str) -> io::Result<bool> {
+    pub fn contains(&self, name: &str) -> io::Result<bool> {
         for entry in existing(fs::read_dir(&self.path))?.into_iter().flatten() {
             if entry?.file_name() == name {
                 return Ok(true);
@@ -103,22 +105,23 @@ impl VolumeDir {
 
     /// Replaces the record atomically and durably.
     pub fn write(&self, volume: &Volume) -> io::Result<()> {
-        let new = self.path.join(NEW_RECORD);
-        let (file, bytes) = (
-            spare::retry(|| create_private(&new))?,
-            volume.encode_to_vec(),
-        );
-        spare::retry(|| file.write_all_at(&bytes, 0))?;
-        file.sync_all()?;
-        fs::rename(new, self.path.join(RECORD))?;
-        sync(&self.path)
+        replace_file(&self.path, RECORD, &volume.encode_to_vec())
+    }
+
+    /// Describes the directory as a staged copy of `volume`.
+    pub fn staged(&self, volume: Volume) -> Staged {
+        Staged {
+            volume,
+            data: self.data(),
+            scratch: self.scratch(),
+        }
     }
 
     /// Durably creates the directory and `_data`, and keeps any existing data. The caller then
     /// writes the record.
     pub fn create(&self) -> io::Result<()> {
         let is_new_parent = !self.parent().exists();
-        (DirBuilder::new().recursive(true).mode(0o711)).create(&self.path)?;
+        create_private_dir(&self.path)?;
         if !self.contains(DATA)? {
             // Remove the record of vanished data first, or a crash would leave an empty volume with
             // the old identity.
@@ -200,6 +203,21 @@ impl VolumeDir {
     fn parent(&self) -> &Path {
         self.path.parent().unwrap_or(&self.path)
     }
+}
+
+/// Replaces the file `name` in `dir` atomically and durably.
+pub(super) fn replace_file(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let new = dir.join(format!("{name}.new"));
+    let file = spare::retry(|| create_private(&new))?;
+    spare::retry(|| file.write_all_at(bytes, 0))?;
+    file.sync_all()?;
+    fs::rename(new, dir.join(name))?;
+    sync(dir)
+}
+
+/// Creates a directory that only root can list, and its parents.
+pub(super) fn create_private_dir(dir: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o711).create(dir)
 }
 
 /// Returns the names in a directory; none if it cannot be read.

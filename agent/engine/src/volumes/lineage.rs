@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use swarm_proto::v1::{SlotClaim, Volume};
+use swarm_proto::v1::{SlotClaim, Volume, VolumeAncestor};
 
-use super::{Result, Volumes};
+use super::{Result, Volumes, rules};
 
 impl Volumes {
     /// Durably gives the volume the serial number of a new backup. Returns the record for that
@@ -25,6 +25,22 @@ impl Volumes {
             Ok(Volume { claim, ..volume })
         })
         .await
+    }
+}
+
+/// Returns the record of a new volume that continues from a superseded or a standby copy.
+pub(super) fn descendant(copy: Volume) -> Volume {
+    let origin = VolumeAncestor {
+        volume_id: copy.id(),
+        serial: copy.serial,
+    };
+    let ancestry = copy.ancestry.clone().unwrap_or_default().through(origin);
+    Volume {
+        created_for: String::new(),
+        outdated: false,
+        serial: ancestry.first_serial,
+        ancestry: Some(ancestry),
+        ..rules::renewed(copy)
     }
 }
 

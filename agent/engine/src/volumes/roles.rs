@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use swarm_proto::ContainerId;
 use swarm_proto::id::docker_id;
-use swarm_proto::v1::{Volume, VolumeAncestor, VolumeRole};
+use swarm_proto::v1::{Volume, VolumeRole};
 use swarm_proto::volume_record::RECOVERY;
 
-use super::{Result, Volumes, rules};
+use super::{Ending, Result, Volumes, lineage, rules};
 use crate::copies::Assignment;
 use crate::error::ContainerError;
 
@@ -23,10 +23,13 @@ impl Volumes {
         .await
     }
 
-    /// Turns a superseded copy into an ordinary volume with a new identity.
+    /// Turns a superseded or a standby copy into an ordinary volume with a new identity.
     pub async fn revive(self: &Arc<Self>, name: &str) -> Result<()> {
         let name = name.to_owned();
         self.change(move |volumes| {
+            if volumes.revive_standby(&name)? {
+                return Ok(());
+            }
             let volume = volumes.get(&name)?;
             if volume.role() != VolumeRole::Superseded {
                 return Err(ContainerError::conflict(format!(
@@ -34,18 +37,7 @@ impl Volumes {
                 )));
             }
             volumes.check_not_staged("revive", &name)?;
-            let origin = VolumeAncestor {
-                volume_id: volume.id(),
-                serial: volume.serial,
-            };
-            let ancestry = volume.ancestry.clone().unwrap_or_default().through(origin);
-            volumes.record(&Volume {
-                created_for: String::new(),
-                outdated: false,
-                serial: ancestry.first_serial,
-                ancestry: Some(ancestry),
-                ..rules::renewed(volume)
-            })
+            volumes.record(&lineage::descendant(volume))
         })
         .await
     }
@@ -108,8 +100,14 @@ impl Volumes {
     ///
     /// A frozen copy becomes usable, because it may be the only complete one. It is marked as thawed,
     /// so that it cannot replace a newer copy when the node joins again. A staged copy may be
-    /// incomplete or authoritative, so it is kept until a user removes it.
+    /// incomplete or authoritative, so it is kept until a user removes it. A standby becomes a
+    /// superseded copy.
     pub async fn leave_swarm(self: &Arc<Self>) -> Result<()> {
+        for id in self.standby_ids() {
+            if let Err(error) = self.end_standby(&id, Ending::Supersede).await {
+                tracing::warn!(volume_id = id, %error, "cannot end a standby");
+            }
+        }
         self.change(|volumes| {
             for volume in volumes.present() {
                 let mut assignment = Assignment::default();

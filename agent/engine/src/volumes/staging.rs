@@ -17,7 +17,8 @@ use crate::error::ContainerError;
 
 impl Volumes {
     /// Creates the staged copy of `volume`, or replaces the record of the existing one. A volume
-    /// without an identity gets a new one.
+    /// without an identity gets a new one. The copy begins with the data of the volume's standby, if
+    /// this node has that.
     pub async fn stage(self: &Arc<Self>, volume: Volume) -> Result<Staged> {
         self.stage_if(volume, Self::check_vacant).await
     }
@@ -42,8 +43,9 @@ impl Volumes {
         }
         volume.set_role(VolumeRole::Active);
         volume.moved_to.clear();
+        let turn = self.standby_turn(&volume.id()).await;
         self.change(move |volumes| {
-            let name = &volume.name;
+            let (name, _turn) = (&volume.name, turn);
             let failed = |error| cannot("cannot receive volume", name, error);
             check(volumes, name)?;
             let dir = volumes.staging_directory(name);
@@ -57,12 +59,13 @@ impl Volumes {
                 None => {
                     volumes.delete(&dir).map_err(failed)?;
                     dir.create().map_err(failed)?;
+                    volumes.lend_inbox(&volume.id(), &dir).map_err(failed)?;
                 }
             }
             std::fs::create_dir_all(dir.scratch()).map_err(failed)?;
             dir.write(&volume).map_err(failed)?;
             volumes.receiving.lock().insert(name.clone());
-            Ok(staged(&dir, volume))
+            Ok(dir.staged(volume))
         })
         .await
     }
@@ -71,7 +74,7 @@ impl Volumes {
     pub fn staged(&self) -> Vec<Staged> {
         let names = directory::names(&self.dir.join(STAGED));
         let dirs = names.map(|name| self.staging_directory(&name));
-        let all = dirs.filter_map(|dir| Some(staged(&dir, dir.read().ok()??)));
+        let all = dirs.filter_map(|dir| Some(dir.staged(dir.read().ok()??)));
         all.collect()
     }
 
@@ -200,10 +203,15 @@ impl Volumes {
             return Ok(());
         };
         let is_outdated = next.is_some_and(|it| it.identity == old.identity);
-        let volume = self.kept_aside(&old, is_outdated);
+        self.rename_aside(&old, is_outdated).map(drop)
+    }
+
+    /// Keeps a volume as a superseded copy under another name, and returns that.
+    pub(super) fn rename_aside(&self, old: &Volume, is_outdated: bool) -> Result<String> {
+        let (name, volume) = (&old.name, self.kept_aside(old, is_outdated));
         // The identity changes first, so that no crash leaves it under two names.
         self.record(&Volume {
-            name: old.name,
+            name: name.clone(),
             ..volume.clone()
         })?;
         let renamed = (self.directory(name)).rename(self.directory(&volume.name).path());
@@ -217,17 +225,19 @@ impl Volumes {
         self.update_index(&volume);
         self.remove_from_index(name);
         self.measure_soon(&volume.name);
-        Ok(())
+        Ok(volume.name)
+    }
+
+    pub(super) fn is_unused_name(&self, name: &str) -> bool {
+        self.last_known(name).is_none()
+            && !self.directory(name).path().exists()
+            && !self.staging_directory(name).path().exists()
     }
 
     /// Returns the record under which a volume's data is kept once its name is needed: superseded,
     /// with a free name and an identity of its own. Pruning keeps it unless it is `outdated`.
-    fn kept_aside(&self, volume: &Volume, outdated: bool) -> Volume {
-        let is_free = |name: &String| {
-            self.last_known(name).is_none()
-                && !self.directory(name).path().exists()
-                && !self.staging_directory(name).path().exists()
-        };
+    pub(super) fn kept_aside(&self, volume: &Volume, outdated: bool) -> Volume {
+        let is_free = |name: &String| self.is_unused_name(name);
         Volume {
             name: (rules::superseded_names(volume).find(is_free)).unwrap_or_default(),
             role: VolumeRole::Superseded.into(),
@@ -270,19 +280,11 @@ impl Volumes {
     }
 
     /// Renames a directory, if it exists, and deletes it in the background.
-    fn delete(&self, dir: &VolumeDir) -> io::Result<()> {
+    pub(super) fn delete(&self, dir: &VolumeDir) -> io::Result<()> {
         let trash = self.trash_path();
         if existing(dir.rename(&trash))?.is_some() {
             deletion::start(vec![trash]);
         }
         Ok(())
-    }
-}
-
-fn staged(dir: &VolumeDir, volume: Volume) -> Staged {
-    Staged {
-        volume,
-        data: dir.data(),
-        scratch: dir.scratch(),
     }
 }

@@ -45,11 +45,11 @@ impl Drop for Upload {
     }
 }
 
-/// A held directory. Dropping it lets containers start, and resumes those that are still paused.
+/// Held directories. Dropping it lets containers start, and resumes those that are still paused.
 pub struct Hold<'a> {
     runtime: &'a OciRuntime,
     watchdog: Option<Watchdog>,
-    dir: PathBuf,
+    dirs: BTreeSet<PathBuf>,
     /// The containers that this hold has paused.
     paused: BTreeSet<Owner>,
 }
@@ -85,23 +85,26 @@ async fn acquire<T: Ord + Clone>(all: &watch::Sender<BTreeSet<T>>, wanted: &BTre
 }
 
 impl OciRuntime {
-    /// Waits for any other hold of `dir` to end, then delays the start of containers that mount it
-    /// or a path below it.
+    /// Waits for any other hold of `dirs` to end, then delays the start of containers that mount one
+    /// of them or a path below it.
     ///
     /// # Errors
     /// Fails if a start or an upload that has already begun does not finish.
-    pub async fn hold(&self, dir: &Path) -> Result<Hold<'_>, RuntimeError> {
-        acquire(&self.holds.dirs, &BTreeSet::from([dir.to_owned()])).await;
+    pub async fn hold(&self, dirs: &BTreeSet<PathBuf>) -> Result<Hold<'_>, RuntimeError> {
+        acquire(&self.holds.dirs, dirs).await;
         let hold = Hold {
             runtime: self,
             watchdog: None,
-            dir: dir.to_owned(),
+            dirs: dirs.clone(),
             paused: BTreeSet::new(),
         };
         let busy = |why| RuntimeError::Conflict(format!("{why}; try again"));
         let started = timeout(HOLD_TIMEOUT, self.holds.starts.write()).await;
         drop(started.map_err(|_| busy("a container on this node is still starting"))?);
-        let (mounting, mut uploads) = (self.mounting(dir).await?, self.holds.uploads.subscribe());
+        let (mut mounting, mut uploads) = (BTreeSet::new(), self.holds.uploads.subscribe());
+        for dir in dirs {
+            mounting.extend(self.mounting(dir).await?);
+        }
         let ended = uploads.wait_for(|owners| !owners.iter().any(|owner| mounting.contains(owner)));
         match timeout(HOLD_TIMEOUT, ended).await {
             Ok(_) => Ok(hold),
@@ -220,6 +223,6 @@ impl Drop for Hold<'_> {
         self.runtime
             .holds
             .dirs
-            .send_if_modified(|all| all.remove(&self.dir));
+            .send_modify(|all| all.retain(|dir| !self.dirs.contains(dir)));
     }
 }

@@ -14,6 +14,8 @@ pub(crate) struct Images {
     pub lock: Arc<RwLock<()>>,
     /// Notified when a read lock is released.
     pub released: Notify,
+    /// The images of the tasks whose standbys the node keeps. They are not collected either.
+    pub for_standbys: parking_lot::Mutex<Vec<String>>,
 }
 
 /// A guard that blocks image garbage collection during a pull.

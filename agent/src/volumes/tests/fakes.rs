@@ -13,8 +13,8 @@ use swarm_proto::v1::node_volumes_server::{NodeVolumes, NodeVolumesServer};
 use swarm_proto::v1::volume_transfers_server::{VolumeTransfers, VolumeTransfersServer};
 use swarm_proto::v1::{
     AssignedVolume, BindVolumeRequest, BindVolumeResponse, MovePhase, MoveUpdate, RelayChunk,
-    Volume, VolumeAssignments, VolumeMove, VolumeReport, VolumeReportResponse, VolumeRole,
-    WatchVolumesRequest,
+    StandbyReport, StandbyReportResponse, Volume, VolumeAssignments, VolumeMove, VolumeReport,
+    VolumeReportResponse, VolumeRole, WatchVolumesRequest,
 };
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
@@ -161,6 +161,10 @@ impl VolumeTransfers for Manager {
         let mut reply = None;
         self.change(|cluster| reply = Some(cluster.update(request.into_inner())));
         reply.unwrap()
+    }
+
+    async fn report_standbys(&self, _: Request<StandbyReport>) -> Reply<StandbyReportResponse> {
+        Err(Status::unimplemented("the fake has no standbys"))
     }
 
     async fn pair(&self, request: Request<Streaming<RelayChunk>>) -> Reply<Self::PairStream> {

@@ -4,20 +4,26 @@
 //! pass writes anything and written again after the copy and the index are on disk. After a crash
 //! the next pass starts with an empty index, matches files by name and rereads them.
 
+use std::ffi::CString;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd as _, BorrowedFd};
 use std::path::{Path, PathBuf};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use swarm_sys::inode::Stat;
 use swarm_sys::metadata::Xattrs;
 
 use super::log::{Log, Snapshot, Span};
-use super::table::Table;
-use crate::error::{Context, Result};
+use super::space;
+use crate::blocks::Block;
+use crate::error::{Context, Error, Result};
 use crate::hash::Key;
 use crate::stamp::Stamp;
+use crate::table::Table;
+use crate::tree::{self, Step};
+use crate::usage::Usage;
 use crate::wire::Lifetime;
 
 /// The version of the scratch files. An index of another version is discarded.
@@ -28,6 +34,11 @@ const SOURCES: &str = "sources";
 const REPLICAS: &str = "replicas";
 const SKIPPED: &str = "skipped";
 const HEAP: &str = "heap";
+/// The directory in which a compact index is built.
+const COMPACT: &str = "compact";
+
+/// The size in bytes up to which a heap is not worth compacting.
+const SMALL_HEAP: u64 = 256 << 10;
 
 /// The record of a non-directory inode of the copy.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -192,6 +203,66 @@ impl Index {
     pub fn fingerprint(&self, stat: &Stat) -> u64 {
         self.key.hash(&(stat.size, stat.mtime, stat.ctime)) as u64
     }
+
+    /// Takes over what `old`, whose heap is `heap`, knows about an inode.
+    fn take_over(&mut self, old: &Self, heap: &Snapshot, inode: u64) -> io::Result<()> {
+        self.set_skipped(inode, &old.skipped(inode, heap)?)?;
+        let (Some(mut replica), None) = (old.replica(inode)?, self.replica(inode)?) else {
+            return Ok(());
+        };
+        replica.path = self.copy_records::<(Vec<u8>, CString)>(heap, replica.path)?;
+        if let Some(verified) = &mut replica.verified {
+            verified.blocks = self.copy_records::<Block>(heap, verified.blocks)?;
+        }
+        if old.source_of(inode)?.is_some() {
+            self.assign(replica.source, inode)?;
+        }
+        self.update(inode, &replica)
+    }
+
+    fn copy_records<T>(&mut self, from: &Snapshot, span: Span) -> io::Result<Span>
+    where
+        T: Serialize + DeserializeOwned,
+    {
+        let start = self.heap.end();
+        for record in from.read::<T>(span) {
+            self.heap.push(&record?)?;
+        }
+        Ok(self.heap.since(start))
+    }
+}
+
+/// Rewrites the index in `scratch` of the copy at `root`, if most of it is outdated. Each pass appends
+/// the hashes of all files that it compares, so a copy that receives passes for ever needs this.
+///
+/// # Errors
+/// Fails if the copy cannot be read or the index written. The next pass then rereads the copy.
+pub fn compact(root: &Path, scratch: &Path, lifetime: Lifetime) -> Result<(), Error> {
+    let size = fs::metadata(scratch.join(HEAP)).map_or(0, |heap| heap.len());
+    if size <= SMALL_HEAP {
+        return Ok(());
+    }
+    let root = tree::open_root(root)?;
+    let usage = Usage::of(root.as_fd())?;
+    if size <= space::index_bytes(usage).saturating_mul(2) {
+        return Ok(());
+    }
+    let dir = scratch.join(COMPACT);
+    let mut old = Index::open(scratch, usage.inodes, lifetime).in_scratch()?;
+    let mut new = Index::open(&dir, usage.inodes, Lifetime::Temporary).in_scratch()?;
+    let heap = old.heap.snapshot().in_scratch()?;
+    tree::walk(root.as_fd(), |step| match step {
+        Step::Enter(entry, _) | Step::Leaf(entry) => {
+            new.take_over(&old, &heap, entry.stat.inode).in_scratch()
+        }
+        Step::Leave(_) => Ok(()),
+    })?;
+    for name in [SOURCES, REPLICAS, SKIPPED, HEAP] {
+        fs::rename(dir.join(name), scratch.join(name)).in_scratch()?;
+    }
+    (new.key, new.dir, new.lifetime) = (old.key, old.dir, lifetime);
+    new.sync(root.as_fd())?;
+    new.commit()
 }
 
 fn remove(path: &Path) -> io::Result<()> {

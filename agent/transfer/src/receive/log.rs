@@ -10,8 +10,8 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::scratch;
 use crate::frame;
+use crate::scratch;
 
 const BUFFER_SIZE: usize = 64 << 10;
 

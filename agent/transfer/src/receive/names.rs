@@ -20,10 +20,10 @@ use super::index::{Index, Replica, Verified};
 use super::log::{Log, Snapshot, Span};
 use super::metadata::apply;
 use super::place::Place;
-use super::table::Table;
 use crate::blocks::{self, CHUNK_SIZE, Chunks};
 use crate::error::{Context, Error, Result};
 use crate::stamp::Stamp;
+use crate::table::Table;
 use crate::tree::{self, DEPTH_MAX, if_present};
 use crate::wire::{Offer, Reader};
 

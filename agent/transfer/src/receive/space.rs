@@ -17,11 +17,16 @@ const BYTES_PER_INDEX_BYTE: u64 = 500;
 /// The number of files in the scratch directory during a pass, with some to spare.
 const INDEX_INODES: u64 = 10;
 
+/// Estimates the size of a tree's index.
+pub fn index_bytes(tree: Usage) -> u64 {
+    (tree.inodes.saturating_mul(INDEX_BYTES_PER_INODE))
+        .saturating_add(tree.bytes / BYTES_PER_INDEX_BYTE)
+}
+
 /// Fails unless a tree of the size `tree` fits in the [`Room`] plus the space that the copy
 /// already takes.
 pub fn check(root: BorrowedFd<'_>, scratch: &Path, tree: Usage) -> Result<()> {
-    let index_bytes = (tree.inodes.saturating_mul(INDEX_BYTES_PER_INODE))
-        .saturating_add(tree.bytes / BYTES_PER_INDEX_BYTE);
+    let index_bytes = index_bytes(tree);
     let bytes = tree.bytes.saturating_add(index_bytes);
     let inodes = tree.inodes.saturating_add(INDEX_INODES);
 

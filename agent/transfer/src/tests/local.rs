@@ -99,3 +99,25 @@ fn a_temporary_copy_sees_writes_to_a_page_that_has_long_been_dirty() {
     // SAFETY: the page is not used again.
     unsafe { libc::munmap(page, 4096) };
 }
+
+#[test]
+fn a_compacted_index_stays_bounded_and_still_knows_every_file() {
+    let (pair, control) = (Pair::new(), Control::default());
+    fs::write(pair.source("busy"), noise(1, 16 << 20)).unwrap();
+    fs::write(pair.source("idle"), noise(2, 1 << 20)).unwrap();
+    fs::hard_link(pair.source("idle"), pair.source("link")).unwrap();
+    let heap = || fs::metadata(pair.scratch.join("heap")).unwrap().len();
+    let (mut largest, mut has_shrunk) = (0, false);
+    for round in 0..14_u8 {
+        pair.open("busy").write_all_at(&[round], 0).unwrap();
+        pass(&pair, Mode::Final, Lifetime::Durable, &control).unwrap();
+        crate::compact(&pair.target, &pair.scratch, Lifetime::Durable).unwrap();
+        (largest, has_shrunk) = (largest.max(heap()), has_shrunk || heap() < largest);
+    }
+    assert!(has_shrunk && largest <= 256 << 10, "{largest}");
+    // Only the index tells a renamed file from a new one.
+    fs::rename(pair.source("busy"), pair.source("renamed")).unwrap();
+    let last = pass(&pair, Mode::Final, Lifetime::Durable, &control).unwrap();
+    assert_eq!(last.sent_bytes, 0);
+    pair.assert_equal();
+}

@@ -144,6 +144,7 @@ impl Pair {
                 mode,
                 Lifetime::Durable,
                 stamps,
+                &crate::Origins::default(),
                 Reader::new(&a),
                 &mut writer,
             );

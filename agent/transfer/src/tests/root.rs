@@ -259,7 +259,9 @@ fn a_clone_keeps_every_kind_of_file_and_ignores_later_writes() {
 
         control.stop();
         let (to, scratch) = (dir.path().join("to"), dir.path().join("scratch"));
-        let stopped = clone_tree(&pair.source, &to, &scratch, &control).unwrap_err();
+        let stopped = clone_tree(&pair.source, &to, &scratch, &control)
+            .err()
+            .unwrap();
         assert!(stopped.to_string().contains("stopped"), "{stopped}");
     }
 }

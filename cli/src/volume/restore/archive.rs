@@ -12,7 +12,7 @@ use super::place::{Place, Places};
 use super::reruns::{self, Restored};
 use super::selection::{self, Scope};
 use super::steps::{Data, Restoration, Revival, Skip, Step};
-use super::{explain, images, reports, slots, upload};
+use super::{explain, images, reports, slots, standbys, upload};
 use crate::backup::record::record;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
@@ -20,6 +20,10 @@ use crate::keys::Keys;
 use crate::output;
 use crate::volume::locations::Locations;
 use crate::volume::moves;
+
+/// How to choose a standby although a backup is newer.
+pub const USE_STANDBY: &str =
+    "promote the older standby by giving `swarm node restore` an empty directory as the location";
 
 /// The backups in one destination, and the keys for them.
 pub struct Archive {
@@ -128,7 +132,12 @@ impl Archive {
         steps.retain(|it| {
             scope != Scope::Cluster || !matches!(it, Step::Skip(_, Skip::Succeeded(_)))
         });
-        steps.sort_by_key(|step| !matches!(step, Step::Restore(it) if places.has_host(it)));
+        // A slot's other volumes follow the first, and a standby is of use only where it is.
+        steps.sort_by_key(|step| match step {
+            Step::Revive(it) if it.copy.is_standby => 0,
+            Step::Restore(it) if places.has_host(it) => 1,
+            _ => 2,
+        });
         let order = Order::of(steps.iter().filter_map(|step| match step {
             Step::Restore(wanted) => Some(wanted),
             _ => None,
@@ -168,7 +177,17 @@ impl Archive {
                     Step::Revive(it) => {
                         let node_id = self.node_for_copy(daemon, it, node).await?;
                         output::line(&described)?;
-                        let id = slots::revive(daemon, known, it).await?;
+                        let companion = standbys::surviving_companion(known, it.lost);
+                        if let Some(other) = companion.filter(|_| it.copy.is_standby) {
+                            output::warn(&format!(
+                                "WARNING: {} is not lost, and stays newer than {}; the two may not fit together",
+                                other.name(),
+                                it.lost.name()
+                            ));
+                        }
+                        let together = standbys::promoted_with(it, &steps);
+                        let id = slots::revive(daemon, known, it, together).await?;
+                        places.add_revived(it, node_id.clone());
                         misplaced.extend((node_id != it.copy.node_id).then_some((id, node_id)));
                     }
                     Step::Adopt(volume, _) => {
@@ -229,9 +248,9 @@ impl Archive {
     ) -> Result<String> {
         let best = match chosen {
             Some(id) => Some(id.to_owned()),
-            None => slots::best_node(daemon, it.lost, &it.copy.node_id).await?,
+            None => slots::best_node(daemon, it.lost, it.copy.node_id).await?,
         };
-        let data = Data::Superseded(it.lost, it.copy);
+        let data = Data::Spare(it.lost, it.copy);
         best.ok_or_else(|| explain::no_node(data, &it.slots, &self.destination).into())
     }
 
@@ -289,8 +308,12 @@ impl Archive {
         let restored = upload::send(daemon, first, file, &shown, &self.keys).await;
         let restored = restored.map_err(|failure| match backup.problem {
             Some(_) => format!(
-                "{}; to do without the newest backup, restore an older one with `swarm volume restore {name} FILE`",
-                failure.reason()
+                "{}; to do without the newest backup, restore an older one with `swarm volume restore {name} FILE`{}",
+                failure.reason(),
+                match instead_of.and_then(|it| standbys::newest(known, it)) {
+                    Some(_) => format!(", or {USE_STANDBY}"),
+                    None => String::new(),
+                }
             )
             .into(),
             None => failure,
@@ -317,7 +340,7 @@ fn restored(step: &Step<'_>) -> Option<Restored> {
             (&*it.file.name, it.file.time, &it.claim.as_of)
         }
         Step::Revive(it) => {
-            let seconds = it.copy.last_used_at.map_or(0, |at| at.seconds);
+            let seconds = it.copy.time.map_or(0, |at| at.seconds);
             (
                 it.lost.name(),
                 jiff::Timestamp::from_second(seconds).ok()?,

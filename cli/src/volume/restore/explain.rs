@@ -33,20 +33,21 @@ fn written_at(data: &Data<'_>) -> Option<Timestamp> {
             nanos: 0,
         }),
         Data::Volume(it) => it.details.as_ref()?.last_used_at,
-        Data::Superseded(_, copy) => copy.last_used_at,
+        Data::Spare(_, copy) => copy.time,
     }
 }
 
 /// Names a source of data with its age: "the copy of data on h4 from 5 minutes ago".
 fn source(data: &Data<'_>) -> String {
-    let (volume, host) = match data {
+    let (what, volume, host) = match data {
         Data::Backup(it) => return format!("the backup {}", backup(it)),
-        Data::Volume(it) => (it, &it.hostname),
-        Data::Superseded(volume, copy) => (volume, &copy.hostname),
+        Data::Volume(it) => ("copy", it, &*it.hostname),
+        Data::Spare(volume, copy) if copy.is_standby => ("standby", volume, copy.hostname),
+        Data::Spare(volume, copy) => ("copy", volume, copy.hostname),
     };
     let age = written_at(data).map(|at| format!(" from {}", human::ago(Some(&at), human::now())));
     format!(
-        "the copy of {} on {host}{}",
+        "the {what} of {} on {host}{}",
         volume.name(),
         age.unwrap_or_default()
     )
@@ -61,10 +62,10 @@ fn offer(data: &Data<'_>, holder: Option<&ClusterVolume>, destination: &Destinat
     let commands = match data {
         Data::Backup(it) => restore_command(it, destination),
         Data::Volume(it) => adopt(it.name(), &it.hostname),
-        Data::Superseded(it, copy) => format!(
+        Data::Spare(it, copy) => format!(
             "`swarm volume revive {}` there and then {}",
             it.name(),
-            adopt(it.name(), &copy.hostname)
+            adopt(it.name(), copy.hostname)
         ),
     };
     // Ages are rounded, so that two sources can have the same.
@@ -117,12 +118,30 @@ pub fn step(step: &Step<'_>, destination: &Destination) -> String {
     match step {
         Step::Restore(it) if it.slots.is_empty() => format!("Restore {}.", backup(it.backup)),
         Step::Restore(it) => format!("Restore {} for {}.", backup(it.backup), names(&it.slots)),
+        Step::Revive(it) if it.copy.is_standby => {
+            let time = it.copy.time.map(|at| Timestamp { nanos: 0, ..at });
+            let newer = (it.backup)
+                .filter(|it| time.is_some_and(|at| it.file.time.as_second() > at.seconds));
+            let newer = newer.map(|it| {
+                format!(
+                    " The backup {} is newer, but would not fit the task's other volumes.",
+                    backup(it)
+                )
+            });
+            format!(
+                "Promote {} for {}; the changes since {} are lost.{}",
+                source(&Data::Spare(it.lost, it.copy)),
+                names(&it.slots),
+                human::rfc3339(time.as_ref()),
+                newer.unwrap_or_default()
+            )
+        }
         Step::Revive(it) => {
             let older = it.backup.map_or_else(
                 || "it has no backup".to_owned(),
                 |it| format!("it is newer than the backup {}", backup(it)),
             );
-            let copy = source(&Data::Superseded(it.lost, it.copy));
+            let copy = source(&Data::Spare(it.lost, it.copy));
             format!("Restore {copy} for {}; {older}.", names(&it.slots))
         }
         Step::Kept(data @ Data::Volume(_)) => format!(
@@ -176,8 +195,11 @@ pub fn step(step: &Step<'_>, destination: &Destination) -> String {
                 .as_ref()
                 .filter(|it| !it.location.is_empty());
             let last = last.map(|it| format!(" (the last one was written to {})", it.location));
+            let standby = (volume.standby_copies.first())
+                .map(|it| format!("start {}, which has its standby, ", it.hostname))
+                .unwrap_or_default();
             format!(
-                "{} waits for volume {name} on {host}, which has no backup in {}{}: restore it from another location, or start empty with `swarm volume forget {name} --node {host}`",
+                "{} waits for volume {name} on {host}, which has no backup in {}{}: {standby}restore it from another location, or start empty with `swarm volume forget {name} --node {host}`",
                 name_of(slot),
                 destination.show(""),
                 last.unwrap_or_default()

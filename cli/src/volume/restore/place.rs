@@ -2,7 +2,7 @@
 
 use swarm_proto::v1::{ClaimedSlot, Node, NodeAvailability, VolumeScope};
 
-use super::steps::Restoration;
+use super::steps::{Restoration, Revival};
 use crate::volume::locations::Locations;
 
 /// Where the volumes are, including those that have been restored so far.
@@ -42,6 +42,10 @@ impl<'a> Places<'a> {
 
     pub(super) fn add(&mut self, restored: &Restoration<'a>, node_id: String) {
         (self.volumes).push((&restored.backup.file.name, node_id, restored.slots.clone()));
+    }
+
+    pub(super) fn add_revived(&mut self, revived: &Revival<'a>, node_id: String) {
+        (self.volumes).push((revived.lost.name(), node_id, revived.slots.clone()));
     }
 
     /// Whether the volume's former host is Ready. Such volumes go first, so that they find it free.

@@ -33,8 +33,8 @@ pub(super) async fn wait(daemon: &Daemon, names: &BTreeSet<&str>) -> Result {
         let listed: VolumeList = engines.fetch(ApiRequest::get(&["volumes"])).await?;
         let known = Locations::fetch(daemon, "").await?;
         let epoch = daemon.cluster().await?.epoch;
-        // A superseded copy has no record of its own.
-        let active = listed.volumes.iter().filter(|it| !is_superseded(it));
+        // A superseded copy has no record of its own, and a missing one has no data.
+        let active = listed.volumes.iter().filter(|it| !is_inactive(it));
         let unreported = unreported(active.map(|it| it.name.as_str()), &known, epoch);
         let unreported = (unreported.chain(unnumbered(&known))).filter(|it| names.contains(it));
         let lines = unreported.map(|name| format!("a node has not reported its volume {name}"));
@@ -55,9 +55,9 @@ pub(super) async fn wait(daemon: &Daemon, names: &BTreeSet<&str>) -> Result {
     Ok(())
 }
 
-fn is_superseded(volume: &Volume) -> bool {
+fn is_inactive(volume: &Volume) -> bool {
     let state = volume.status.as_ref().and_then(|it| it.get("State"));
-    state.is_some_and(|it| it == "superseded")
+    state.is_some_and(|it| it == "superseded" || it == "missing")
 }
 
 /// Returns the names of the lost volumes with a superseded copy whose age its node has yet to report.

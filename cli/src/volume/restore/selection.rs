@@ -3,12 +3,14 @@
 //! [`succession::decide`] chooses the data of each slot. Nodes are chosen later, by [`super::place`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use swarm_proto::succession::{self, Evidence, Source, Verdict};
-use swarm_proto::v1::{ClaimedSlot, Cluster, ClusterVolume, Node, SupersededCopy, VolumeScope};
+use swarm_proto::v1::{ClaimedSlot, Cluster, ClusterVolume, Node, StandbyCopy, VolumeScope};
 
 use super::catalog::Backup;
-use super::steps::{Data, Restoration, Revival, Skip, Step, merge};
+use super::standbys;
+use super::steps::{Data, Restoration, Revival, Skip, Spare, Step, merge};
 use crate::volume::locations::Locations;
 
 /// The volumes that a command is about.
@@ -41,10 +43,12 @@ pub fn plan<'a>(
     for volume in known.volumes.iter().filter(|it| !it.is_directory()) {
         names.entry(volume.name()).or_default().0.push(volume);
     }
+    let needed = Rc::new(standbys::needed(known, backups));
     let namesakes = names.into_values().map(|(records, backups)| Namesakes {
         known,
         cluster,
         scope,
+        needed: Rc::clone(&needed),
         records,
         backups,
     });
@@ -56,6 +60,8 @@ struct Namesakes<'a> {
     known: &'a Locations,
     cluster: &'a Cluster,
     scope: Scope<'a>,
+    /// The result of [`standbys::needed`].
+    needed: Rc<BTreeSet<&'a str>>,
     records: Vec<&'a ClusterVolume>,
     backups: Vec<&'a Backup>,
 }
@@ -145,21 +151,18 @@ impl<'a> Namesakes<'a> {
         let Some(lost) = step.replaced().filter(|it| !self.is_available(it)) else {
             return Vec::new();
         };
-        let is_used = |copy: &SupersededCopy| matches!(step, Step::Revive(it) if it.copy == copy);
-        let copies = lost.superseded.iter().filter(|it| !is_used(it));
-        let copies = copies.map(|copy| Data::Superseded(lost, copy));
+        let is_used = |copy: &Spare<'_>| matches!(step, Step::Revive(it) if it.copy == *copy);
+        let copies = (lost.superseded.iter().map(Spare::from))
+            .chain(lost.standby_copies.iter().map(Spare::from));
+        let copies = (copies.filter(|it| !is_used(it))).map(|copy| Data::Spare(lost, copy));
         copies.chain(self.diverged(lost)).collect()
     }
 
-    /// Returns the volume's last superseded copy on a Ready node, and its evidence.
-    fn last_copy(&self, volume: &'a ClusterVolume) -> Option<(&'a SupersededCopy, Evidence)> {
-        let is_ready = |it: &&SupersededCopy| {
-            self.known
-                .nodes
-                .get(&it.node_id)
-                .is_some_and(Node::is_ready)
-        };
-        let copy = (volume.superseded.iter().filter(is_ready)).max_by_key(|it| it.generation)?;
+    /// Returns the volume's last superseded copy on a Ready node, and its rank.
+    fn last_copy(&self, volume: &'a ClusterVolume) -> Option<(Data<'a>, Source)> {
+        let is_ready = |id: &str| self.known.nodes.get(id).is_some_and(Node::is_ready);
+        let copy = (volume.superseded.iter().filter(|it| is_ready(&it.node_id)))
+            .max_by_key(|it| it.generation)?;
         // An earlier release reports no number. The copy has at least what was backed up on its host,
         // and on those of the earlier copies.
         let earlier = || (volume.superseded.iter()).filter(|it| it.generation <= copy.generation);
@@ -172,15 +175,50 @@ impl<'a> Namesakes<'a> {
             .unwrap_or((0, 0));
         let serial = copy.serial.unwrap_or(serial);
         let date = copy.last_used_at.map_or(date, |at| date.max(at.seconds));
+        Some((
+            Data::Spare(volume, copy.into()),
+            Source::Superseded { serial, date },
+        ))
+    }
+
+    /// Returns the copies from which a lost volume could go on, each with its evidence.
+    fn spares(&self, volume: &'a ClusterVolume) -> Vec<(Data<'a>, Evidence)> {
+        let rank = |serial, copy: Option<&StandbyCopy>| match self.needed.contains(&*volume.id) {
+            true => Source::Superseded {
+                serial: u64::MAX,
+                date: i64::MAX,
+            },
+            false => Source::Superseded {
+                serial,
+                date: copy.and_then(|it| it.time).map_or(0, |at| at.seconds),
+            },
+        };
+        let standby = standbys::newest(self.known, volume).map(|copy| {
+            (
+                Data::Spare(volume, copy.into()),
+                rank(copy.serial, Some(copy)),
+            )
+        });
+        let promoted = standbys::heir(self.known, volume)
+            .map(|(it, serial)| (Data::Volume(it), rank(serial, None)));
+        let ancestry = volume.ancestry();
+        let all = promoted
+            .into_iter()
+            .chain(self.last_copy(volume))
+            .chain(standby);
         // A restore may have replaced the volume's data since.
-        let ancestry = Some(volume.ancestry()).filter(|it| serial >= it.first_serial)?;
-        let evidence = Evidence {
+        let usable = all.filter(|(_, source)| {
+            matches!(source, Source::Superseded { serial, .. } if *serial >= ancestry.first_serial)
+        });
+        let evidence = |source| Evidence {
             volume_id: volume.id.clone(),
-            source: Source::Superseded { serial, date },
-            ancestry,
+            source,
+            ancestry: ancestry.clone(),
             ..Evidence::default()
         };
-        Some((copy, evidence))
+        usable
+            .map(|(data, source)| (data, evidence(source)))
+            .collect()
     }
 
     fn slots(&self) -> BTreeSet<SlotKey<'a>> {
@@ -279,7 +317,7 @@ impl<'a> Namesakes<'a> {
         };
         let backup = match chosen {
             Data::Backup(backup) => backup,
-            Data::Superseded(lost, copy) => {
+            Data::Spare(lost, copy) => {
                 let own = self.backups.iter().filter(|it| it.file.id == lost.id);
                 let backup = own.copied().max_by_key(|it| it.serial);
                 return is_needed.then_some(Step::Revive(Revival {
@@ -386,9 +424,9 @@ impl<'a> Namesakes<'a> {
         let mut data = Vec::from_iter(records.iter().copied().map(Data::Volume));
         let lost = (records.iter().copied()).filter(|it| uses_copies && !self.is_available(it));
         for volume in lost.filter(|_| self.scope != Scope::Replacing && host.is_none()) {
-            if let Some((copy, found)) = self.last_copy(volume) {
+            for (copy, found) in self.spares(volume) {
                 evidence.push(found);
-                data.push(Data::Superseded(volume, copy));
+                data.push(copy);
             }
         }
         let predecessor = holder.and_then(|it| self.predecessor(it));
@@ -417,7 +455,7 @@ impl<'a> Namesakes<'a> {
         let is_kept = |it: &ClusterVolume| self.is_available(it) && self.scope != Scope::Replacing;
         let remains = |choice: &&Data<'_>| match choice {
             Data::Volume(volume) => is_kept(volume),
-            Data::Superseded(..) => true,
+            Data::Spare(..) => true,
             Data::Backup(it) => !self
                 .record(&it.file.id)
                 .is_some_and(|it| self.is_available(it)),

@@ -96,10 +96,16 @@ pub(super) async fn hand_over(
     })
 }
 
-/// Makes a superseded copy a volume, and gives it the slots of the lost one. Returns its ID.
-pub(super) async fn revive(daemon: &Daemon, known: &Locations, it: &Revival<'_>) -> Result<String> {
-    let (name, host) = (it.lost.name(), &it.copy.hostname);
-    let node = known.nodes.get(&it.copy.node_id);
+/// Makes a standby or a superseded copy a volume, and gives it the slots of the lost one. Returns its ID.
+/// `together` has the IDs of all volumes whose standbys are promoted with it.
+pub(super) async fn revive(
+    daemon: &Daemon,
+    known: &Locations,
+    it: &Revival<'_>,
+    together: Vec<String>,
+) -> Result<String> {
+    let (name, host) = (it.lost.name(), it.copy.hostname);
+    let node = known.nodes.get(it.copy.node_id);
     if node.is_none_or(|node| node.feature_level() < level::RESTORES) {
         return Err(format!(
             "the swarmd on {host} is too old: run `swarm volume revive {name}` there, and then `swarm volume adopt {name} {host} --from {}`",
@@ -107,14 +113,22 @@ pub(super) async fn revive(daemon: &Daemon, known: &Locations, it: &Revival<'_>)
         )
         .into());
     }
-    let request = RestoreVolumeRequest {
+    let mut request = RestoreVolumeRequest {
         name: name.to_owned(),
-        node_id: known.address(&it.copy.node_id),
-        revive: it.lost.id.clone(),
+        node_id: known.address(it.copy.node_id),
         ..RestoreVolumeRequest::default()
     };
+    match it.copy.is_standby {
+        true => request.promote = together,
+        false => request.revive.clone_from(&it.lost.id),
+    }
     let mut client = daemon.volume_backups();
     let revived = (client.restore_volume(tokio_stream::once(request)).await?).into_inner();
+    for kept in &revived.set_aside {
+        output::line(&format!(
+            "The unused volume that had its name on {host} is kept as {kept} until `swarm volume rm` removes that there."
+        ))?;
+    }
     hand_over(daemon, known, (name, &revived), &it.slots, Some(it.lost)).await?;
     Ok(revived.id)
 }

@@ -1,6 +1,7 @@
 //! The steps of a restore, as [`super::selection`] plans them.
 
-use swarm_proto::v1::{ClaimedSlot, ClusterVolume, SupersededCopy};
+use prost_types::Timestamp;
+use swarm_proto::v1::{ClaimedSlot, ClusterVolume, StandbyCopy, SupersededCopy};
 
 use super::catalog::Backup;
 
@@ -37,13 +38,45 @@ pub struct Restoration<'a> {
     pub host: Option<&'a str>,
 }
 
-/// The return to a copy that a move has left, and that is newer than all backups.
+/// A copy of a volume on another node: a standby, or one that a move has left.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Spare<'a> {
+    pub node_id: &'a str,
+    pub hostname: &'a str,
+    /// The time of its data, by the clock of the host that wrote it.
+    pub time: Option<Timestamp>,
+    pub is_standby: bool,
+}
+
+impl<'a> From<&'a SupersededCopy> for Spare<'a> {
+    fn from(copy: &'a SupersededCopy) -> Self {
+        Self {
+            node_id: &copy.node_id,
+            hostname: &copy.hostname,
+            time: copy.last_used_at,
+            is_standby: false,
+        }
+    }
+}
+
+impl<'a> From<&'a StandbyCopy> for Spare<'a> {
+    fn from(copy: &'a StandbyCopy) -> Self {
+        Self {
+            node_id: &copy.node_id,
+            hostname: &copy.hostname,
+            time: copy.time,
+            is_standby: true,
+        }
+    }
+}
+
+/// The use of a copy in place of a backup.
 #[derive(Debug)]
 pub struct Revival<'a> {
     pub lost: &'a ClusterVolume,
-    pub copy: &'a SupersededCopy,
+    pub copy: Spare<'a>,
     pub slots: Vec<ClaimedSlot>,
-    /// The newest of those backups.
+    /// The newest backup.
     pub backup: Option<&'a Backup>,
 }
 
@@ -66,7 +99,7 @@ pub enum Skip<'a> {
 pub enum Data<'a> {
     Volume(&'a ClusterVolume),
     Backup(&'a Backup),
-    Superseded(&'a ClusterVolume, &'a SupersededCopy),
+    Spare(&'a ClusterVolume, Spare<'a>),
 }
 
 /// Adds a step, or its slots to the one with the same data.
@@ -124,7 +157,10 @@ impl<'a> Step<'a> {
     pub fn newer_elsewhere(&self) -> Option<&'a str> {
         let own = match self {
             Self::Restore(it) => it.backup.file.time.as_second(),
-            Self::Revive(it) => it.copy.last_used_at?.seconds,
+            Self::Revive(it) => {
+                let considered = it.backup.map(|it| it.file.time.as_second());
+                considered.max(it.copy.time.map(|at| at.seconds))?
+            }
             _ => return None,
         };
         let last = self.replaced()?.last_backup.as_ref()?;
@@ -149,7 +185,7 @@ impl<'a> Step<'a> {
             Self::Kept(_) => Vec::new(),
             Self::Diverged(_, choices, _) => {
                 Vec::from_iter(choices.iter().map(|choice| match choice {
-                    Data::Volume(volume) | Data::Superseded(volume, _) => &volume.id,
+                    Data::Volume(volume) | Data::Spare(volume, _) => &volume.id,
                     Data::Backup(backup) => &backup.file.id,
                 }))
             }

@@ -13,7 +13,8 @@ import { ApiError, get, messageOf, session } from "/core/api.js";
  * @typedef {Named & {service: string, node: string, state: string, text: string, since: number, runs?: boolean,
  *   waits?: boolean, run?: number}} Task
  * @typedef {Named & {driver: string, subnets: string[], features: string[]}} Network
- * @typedef {Named & {node: string, hostname: string, scope: string, state: string, size: number | null, services: string[]}} Volume
+ * @typedef {Named & {node: string, hostname: string, scope: string, state: string, size: number | null, services: string[],
+ *   standby: {node: string, hostname: string, time: number} | null}} Volume
  * @typedef {Named & {created: number, updated: number}} File
  * @typedef {{id: string, code: string, severity: "note" | "warning" | "error", subject: string, text: string, advice: string,
  *   details: string[], affected: (Named & {kind: string})[]}} Finding

@@ -25,6 +25,9 @@ function users(section, object) {
 /** @param {Volume} volume */
 const size = (volume) => (volume.size === null ? "–" : bytes(volume.size));
 
+/** @param {Volume} volume */
+const standby = (volume) => (volume.standby ? [link("nodes", volume.standby.node, volume.standby.hostname), ", ", time(volume.standby.time)] : "–");
+
 /** @param {Network[]} networks @param {string} none */
 export const networkTable = (networks, none) => table(networks, [
   { title: "Network", order: (network) => network.name, cell: (network) => marked("networks", network) },
@@ -39,6 +42,7 @@ export const volumeTable = (volumes, none) => table(volumes, [
   { title: "Node", order: (volume) => volume.hostname, cell: (volume) => link("nodes", volume.node, volume.hostname) },
   { title: "State", order: (volume) => volume.state, cell: (volume) => [capitalized(volume.state), tags([volume.scope])] },
   { title: "Size", order: (volume) => -(volume.size ?? 0), cell: size },
+  { title: "Standby", order: (volume) => volume.standby?.time ?? Infinity, cell: standby },
   { title: "Used by", wide: true, cell: (volume) => users("volumes", volume) },
 ], none);
 
@@ -89,7 +93,7 @@ export function VolumePage({ name }) {
   const volume = find("volumes", name);
   if (!volume) return notFound(`The volume ${name}`);
   const node = link("nodes", volume.node, volume.hostname);
-  return resourcePage("volumes", volume, [["State", capitalized(volume.state)], ["Node", node], ["Scope", volume.scope], ["Size", size(volume)]]);
+  return resourcePage("volumes", volume, [["State", capitalized(volume.state)], ["Node", node], ["Scope", volume.scope], ["Size", size(volume)], ["Standby", standby(volume)]]);
 }
 
 /** @param {File} file @returns {[string, Content][]} */

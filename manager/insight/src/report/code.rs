@@ -57,6 +57,8 @@ codes! {
     BackupUnrestorable = "backup-unrestorable", Error;
     /// A volume has lost half its data from one backup to the next.
     VolumeShrunk = "volume-shrunk", Warning;
+    /// A volume's standby is missing, or older than its interval allows.
+    StandbyBehind = "standby-behind", Warning;
     /// The cluster is a copy that tests a backup.
     Rehearsal = "rehearsal", Note;
     /// A webhook or the heartbeat URL does not accept requests.

@@ -14,6 +14,7 @@ use swarm_store::{State, is_older_than};
 
 use super::code::Code;
 use super::findings::{Findings, Handle};
+use super::standbys;
 use super::{objects, volumes};
 use crate::display;
 use crate::facts::Facts;
@@ -220,10 +221,17 @@ fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
         .filter(|it| !it.is_directory())
         .map(|one| one.name().to_owned())
         .collect();
+    let others = match standbys::newest(state, example) {
+        Some(copy) => format!(
+            "which promotes the standby of {} on {}",
+            example.name(),
+            copy.hostname
+        ),
+        None => format!("or {}", volumes::replace_advice(state, example)),
+    };
     format!(
-        "take these steps: (1) replace its volumes ({}): run `swarm node restore {reference}`, or {}{bound}; (2) {remove}; adding `--force` gives up the data of the volumes not replaced, and their tasks start empty",
+        "take these steps: (1) replace its volumes ({}): run `swarm node restore {reference}`, {others}{bound}; (2) {remove}; adding `--force` gives up the data of the volumes not replaced, and their tasks start empty",
         display::short_list(&names, NAMES_SHOWN),
-        volumes::replace_advice(state, example)
     )
 }
 

@@ -13,7 +13,7 @@ use swarm_store::State;
 
 use super::code::Code;
 use super::findings::{Findings, Handle};
-use super::objects;
+use super::{objects, standbys};
 
 /// Returns the state of a volume's authoritative copy.
 pub(crate) fn state_of(state: &State, volume: &ClusterVolume) -> VolumeState {
@@ -45,6 +45,13 @@ pub(super) fn replace_advice(state: &State, volume: &ClusterVolume) -> String {
     }
     let name = volume.name();
     let mut ways = vec!["restore the volume with `swarm volume restore`".to_owned()];
+    if let Some(copy) = standbys::newest(state, volume) {
+        let (there, host) = (&copy.hostname, &volume.hostname);
+        ways.insert(
+            0,
+            format!("promote the standby of {name} on {there} with `swarm node restore {host}`"),
+        );
+    }
     let is_usable = |other: &ClusterVolume| {
         matches!(
             state_of(state, other),
@@ -115,6 +122,12 @@ fn out_of_reach(state: &State, volume: &ClusterVolume, found: &mut Findings) -> 
                     "start or join the node with the newer copy; if there is none, {}",
                     replace_advice(state, volume)
                 ),
+                false if standbys::newest(state, volume).is_some() => {
+                    format!(
+                        "check the data disk of {host}, or {}",
+                        replace_advice(state, volume)
+                    )
+                }
                 false => format!(
                     "check the data disk of {host}, or restore the volume with `swarm volume restore`"
                 ),
@@ -214,8 +227,21 @@ fn diverged_copies(state: &State, service: &Service, found: &mut Findings) {
         };
         let (name, host, there) = (used.name(), &used.hostname, &idle.hostname);
         let text = format!("uses {name} on {host}, but {there} has a diverged copy of that volume");
+        // The volumes of one slot must be on one node.
+        let together = state.volumes_of_service(service.name()).filter(|other| {
+            let mut copies = state.volumes_named(other.name());
+            other
+                .bindings
+                .iter()
+                .any(|slot| used.binding(&slot.claimed()).is_some())
+                && other.node_id == used.node_id
+                && copies.any(|it| it.node_id == idle.node_id && has_diverged(state, it, other))
+        });
+        let adopt =
+            together.map(|it| format!("`swarm volume adopt {} {there} --from {host}`", it.name()));
+        let adopt = Vec::from_iter(adopt).join(" and ");
         let advice = format!(
-            "each copy may have changes that the other lacks; to use the one on {there}, run `swarm volume adopt {name} {there} --from {host}`; otherwise save what you need from it, and run `swarm volume rm {name}` on {there}"
+            "each copy may have changes that the other lacks; to use the one on {there}, run {adopt}; otherwise save what you need from it, and run `swarm volume rm {name}` on {there}"
         );
         let finding = found.add(Code::Diverged, objects::service(service), text, advice);
         found[finding].affects(objects::volume(idle));

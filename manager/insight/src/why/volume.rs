@@ -6,7 +6,7 @@ use swarm_proto::v1::{
 
 use super::{Explained, bad, good, headline};
 use crate::display;
-use crate::report::volume_state;
+use crate::report::{standbys, volume_state};
 use crate::view::View;
 
 /// Maximum number of slots or nodes per line.
@@ -79,6 +79,11 @@ pub(super) fn explain(
         part.lines
             .extend(Some(moving.message.clone()).filter(|text| !text.is_empty()));
         explanation.parts.push(part);
+    }
+    if let Some(copy) = standbys::newest(view.state, volume) {
+        let age = display::format_duration(copy.age(view.now));
+        let text = format!("on {}, {age} old", copy.hostname);
+        explanation.parts.push(good("standby", text));
     }
     let slots = volume.bindings.iter().map(VolumeBinding::slot_name);
     let others = (view.state.volumes_named(name)).filter(|other| other.id != volume.id);

@@ -109,6 +109,14 @@ impl State {
         self.volumes_in(self.volumes_by_superseded.get(node))
     }
 
+    /// Returns the volumes that have a standby copy on this node, or are to get one.
+    pub fn volumes_with_standby_on(
+        &self,
+        node: &str,
+    ) -> impl Iterator<Item = &Arc<ClusterVolume>> + use<'_> {
+        self.volumes_in(self.volumes_by_standby.get(node))
+    }
+
     /// Returns the volumes to which slots of the service with this name return.
     pub fn volumes_of_service(
         &self,
@@ -128,6 +136,9 @@ impl State {
         let id = VolumeId::from(&volume.id);
         add_to_index(&mut self.volumes_by_name, volume.name(), id.clone());
         add_to_index(&mut self.volumes_by_node, &volume.node_id, id.clone());
+        for node_id in volume.standby_nodes() {
+            add_to_index(&mut self.volumes_by_standby, node_id, id.clone());
+        }
         for copy in &volume.superseded {
             add_to_index(&mut self.volumes_by_superseded, &copy.node_id, id.clone());
         }
@@ -140,6 +151,9 @@ impl State {
     fn unindex_volume(&mut self, volume: &ClusterVolume) {
         remove_from_index(&mut self.volumes_by_name, volume.name(), &volume.id);
         remove_from_index(&mut self.volumes_by_node, &volume.node_id, &volume.id);
+        for node_id in volume.standby_nodes() {
+            remove_from_index(&mut self.volumes_by_standby, node_id, &volume.id);
+        }
         for copy in &volume.superseded {
             remove_from_index(&mut self.volumes_by_superseded, &copy.node_id, &volume.id);
         }

@@ -10,6 +10,8 @@ use crate::image::ImageRef;
 use crate::mount::{PROPAGATIONS, RECURSIVE_MODES, absolute};
 use crate::names::{file_path, is_container_name};
 use crate::port_check::PortCheck;
+use crate::standby;
+use crate::v1::VolumeScope;
 use crate::v1::{ContainerSpec, FileReference, HealthConfig, Mount, MountType, ObjectKind};
 use crate::volume_record::{check_scope_label, is_built_in, is_plugin_name};
 
@@ -286,6 +288,9 @@ fn volume(mount: &Mount) -> Result<(), Invalid> {
         )));
     }
     check_scope_label(&mount.volume_labels).map_err(Invalid::argument)?;
+    let is_plain = is_built_in(&mount.volume_driver) && mount.volume_options.is_empty();
+    let is_local = matches!(mount.volume_scope(), None | Some(VolumeScope::Local));
+    standby::check_label(&mount.volume_labels, is_plain && is_local).map_err(Invalid::argument)?;
     let sub_path = Path::new(&mount.sub_path);
     let is_below = (sub_path.components()).all(|part| matches!(part, Component::Normal(_)));
     if !is_below || mount.sub_path.contains('\0') {

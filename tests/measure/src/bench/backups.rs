@@ -18,10 +18,10 @@ const DATA: &str = "/var/lib/swarm/volumes/pgdata/_data";
 /// Where the standard tools restore to.
 const UNPACKED: &str = "/var/lib/swarm/unpacked";
 /// The size of pgbench's tables and indexes at scale 1.
-const MEGABYTES_PER_SCALE: u64 = 16;
+pub(super) const MEGABYTES_PER_SCALE: u64 = 16;
 /// Whether the changes to the accounts add up to their history, as after every transaction.
 /// The image has no LLVM, which a query of this size would use.
-const IS_BALANCED: &str = "set jit=0; select sum(abalance)=(select sum(delta) from pgbench_history) from pgbench_accounts";
+pub(super) const IS_BALANCED: &str = "set jit=0; select sum(abalance)=(select sum(delta) from pgbench_history) from pgbench_accounts";
 
 /// Runs the benchmark.
 ///

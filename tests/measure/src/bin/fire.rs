@@ -33,7 +33,7 @@ struct Args {
     /// Only inject faults whose name contains this text (repeatable); "nothing" selects none
     #[arg(long)]
     only: Vec<String>,
-    /// Inject this bug from docs/internals/bug-injection.md into the managers, and pass only if it is detected
+    /// Inject this bug from docs/internals/bug-injection.md into swarmd, and pass only if it is detected
     #[arg(long)]
     bug: Option<String>,
     /// Round-trip time between any two hosts, such as 150ms
@@ -98,6 +98,10 @@ fn main() -> ExitCode {
 }
 
 fn fire(args: Args) -> Result<()> {
+    let bug = args.bug.as_deref();
+    if let Some(bug) = bug {
+        bug_injection::inject(bug)?;
+    }
     match args.part {
         None => {
             ensure!(
@@ -105,10 +109,6 @@ fn fire(args: Args) -> Result<()> {
                 "3 to 9 managers and 1 to 1000 clients"
             );
             let managers = usize::from(args.managers);
-            let bug = args.bug.as_deref();
-            if let Some(bug) = bug {
-                bug_injection::inject(bug)?;
-            }
             let config = LabConfig::new(managers, managers)?.apart(args.delay.unwrap_or_default());
             let mut cluster = Cluster::of(Lab::up(&config)?);
             let options = run::Options {
@@ -135,7 +135,10 @@ fn fire(args: Args) -> Result<()> {
                 }
             }
         }
-        Some(Part::Stacks(options)) => println!("{}", operator::stacks::run(&options)?),
+        Some(Part::Stacks(options)) => match bug {
+            None => println!("{}", operator::stacks::run(&options)?),
+            Some(bug) => println!("{}\n{bug}: caught", operator::stacks::catch(&options)?),
+        },
         Some(Part::App {
             steps,
             draw,

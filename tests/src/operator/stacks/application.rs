@@ -65,6 +65,8 @@ pub(super) struct Application {
     pub(super) renames: u32,
     /// A new one replaces the tasks of all stores.
     pub(super) version: u64,
+    /// Whether the stores ask for standbys of their local volumes.
+    pub(super) has_standbys: bool,
     pub(super) stores: Vec<Store>,
 }
 
@@ -158,6 +160,7 @@ impl Application {
         Self {
             renames: 0,
             version: 1,
+            has_standbys: false,
             stores: stores.collect(),
         }
     }
@@ -186,6 +189,9 @@ impl Application {
         }}});
         for store in &self.stores {
             let mut mounts = store.mounts(shared, &mut file["volumes"]);
+            if self.has_standbys && store.volume("").is_some() {
+                file["volumes"][&store.id]["labels"] = json!({"swarm.standby": "2s"});
+            }
             mounts.push(ledger.clone());
             let update = json!({
                 "parallelism": 0,

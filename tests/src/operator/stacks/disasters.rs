@@ -12,6 +12,7 @@ use rand::rngs::StdRng;
 use swarm_lab::{Lab, wait_until};
 
 use super::application::Storage;
+use super::ledger::Marks;
 use super::violation::Rule;
 use super::world::{World, query};
 use super::{advice, moves};
@@ -230,9 +231,17 @@ pub(super) fn restore_skipped(world: &World, error: &str) {
 /// Loses a host and restores its volumes. The host then returns with its old copies, or is replaced.
 pub(super) fn lose_node(world: &World, rng: &mut StdRng) -> Result<()> {
     let (host, returns) = (any_other(world, rng), rng.random::<bool>());
+    lose(world, host, returns, &Marks::new())
+}
+
+/// Like [`lose_node`]. `copied` has the records that standbys are known to have.
+pub(super) fn lose(world: &World, host: &str, returns: bool, copied: &Marks) -> Result<()> {
     let reserved = world.reserve(host);
     world.lab("power off", host, Lab::power_off)?;
     note_destruction(world);
+    for (slot, count) in copied {
+        world.facts.lock().destroyed.insert(slot.clone(), *count);
+    }
     world.insist(CONSOLE, &format!("swarm node ls | grep '{host} *Down'"))?;
     let restored = restore(world, &format!("swarm node restore -y {host}"));
     let advised = restored.as_deref().ok().and_then(|it| it.lines().last());

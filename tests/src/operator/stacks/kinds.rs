@@ -5,7 +5,7 @@ use rand::rngs::StdRng;
 
 use self::Trait::{Data, Edits, Fault, Membership, Releases, Reverts};
 use super::world::World;
-use super::{changes, containers, disasters, faults, moves, silence};
+use super::{changes, containers, disasters, faults, moves, silence, standbys};
 
 /// What the plan and the verdict must know about an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,6 +83,8 @@ pub(super) const KINDS: &[Kind] = &[
     kind("recover",         4, 15, &[Edits, Reverts, Fault, Membership], disasters::recover),
     kind("rejoin",          2,  8, &[Data, Fault, Membership], disasters::rejoin),
     kind("lose-node",       2, 20, &[Data, Fault, Membership], disasters::lose_node),
+    kind("standby",         2,  8, &[Data, Edits], standbys::switch),
+    kind("promote",         2, 35, &[Data, Edits, Fault, Membership], standbys::promote),
     kind("lose-cluster",    1, 30, &[Data, Edits, Reverts, Fault, Membership], disasters::lose_cluster),
     kind("rehearse",        2, 35, &[Data, Edits, Reverts, Fault, Membership], disasters::rehearse),
     kind("second-cluster",  2, 35, &[Data, Edits, Reverts, Fault, Membership], disasters::second_cluster),

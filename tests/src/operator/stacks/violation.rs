@@ -10,6 +10,8 @@ pub(super) enum Rule {
     Unnamed,
     /// Like [`Self::Unnamed`], in a copy that a restore has passed over for an older backup.
     PassedOver,
+    /// The volumes that were promoted for one task are from different instants.
+    Torn,
     /// A task wrote to its data after its successor had begun.
     Overlap,
     /// Clients were refused while a service's only task was not yet asked to stop.

@@ -1,5 +1,5 @@
 use swarm_backup::layout::VolumeFile;
-use swarm_proto::v1::{Meta, SlotClaim, Version, VolumeAncestor, VolumeAncestry};
+use swarm_proto::v1::{Meta, SlotClaim, SupersededCopy, Version, VolumeAncestor, VolumeAncestry};
 
 use super::*;
 use crate::volume::restore::plan::tests::cluster as locations;
@@ -334,4 +334,83 @@ fn the_copy_of_the_last_move_wins_whatever_the_clocks_say() {
     known.volumes[0].superseded = vec![copy("h2", 1, 100), copy("h1", 0, 200)];
     let steps = shown(&known, &[claiming("h4", 1, 9)], Scope::Node("id-h4"));
     assert_eq!(steps, ["revive h2", "kept"]);
+}
+
+/// The lost volumes "db" and "wal" of one slot, with standbys of this serial number on h2.
+fn with_standbys(serial: u64) -> Locations {
+    let mut known = replicas(&["h3"]);
+    known.volumes[0].standby_copies.push(StandbyCopy {
+        node_id: "id-h2".to_owned(),
+        hostname: "h2".to_owned(),
+        serial,
+        ..StandbyCopy::default()
+    });
+    let mut wal = known.volumes[0].clone();
+    wal.id = "wal-h3".to_owned();
+    wal.details.as_mut().unwrap().name = "wal".to_owned();
+    known.volumes.push(wal);
+    known
+}
+
+#[test]
+fn standbys_are_promoted_together_unless_each_volume_has_a_newer_backup() {
+    let steps = |db, wal| {
+        let mut of_wal = claiming("h3", 1, wal);
+        (of_wal.file.name, of_wal.file.id) = ("wal".to_owned(), "wal-h3".to_owned());
+        let backups = [claiming("h3", 1, db), of_wal];
+        shown(&with_standbys(7), &backups, Scope::Node("id-h3")).join(", ")
+    };
+    assert_eq!(steps(5, 6), "revive h2, revive h2");
+    assert_eq!(steps(8, 6), "revive h2, revive h2");
+    assert_eq!(
+        steps(8, 9),
+        "h3@8 for [1] of h3, kept, h3@9 for [1] of h3, kept"
+    );
+}
+
+#[test]
+fn an_interrupted_promotion_is_completed_unless_newer_data_has_appeared() {
+    let mut known = replicas(&["h3", "h2"]);
+    for volume in &mut known.volumes {
+        let details = volume.details.as_mut().unwrap();
+        (details.created_at, details.last_used_at) = (Some(Default::default()), None);
+    }
+    known.volumes[1].bindings.clear();
+    let origin = VolumeAncestor {
+        volume_id: "db-h3".to_owned(),
+        serial: 7,
+    };
+    known.volumes[1].details.as_mut().unwrap().ancestry =
+        Some(VolumeAncestry::default().through(origin));
+    let first =
+        |serial| shown(&known, &[claiming("h3", 1, serial)], Scope::Node("id-h3")).remove(0);
+    assert_eq!((&*first(6), &*first(8)), ("adopt h2", "h3@8 for [1] of h3"));
+}
+
+#[test]
+fn a_standby_that_has_fallen_behind_does_not_displace_a_backup() {
+    let mut known = with_standbys(7);
+    known.volumes[0].standby = Some(Default::default());
+    known.volumes[0].standby_copies[0].time = Some(Default::default());
+    let steps = |seconds| {
+        let mut backup = claiming("h3", 1, 8);
+        backup.file.time = jiff::Timestamp::from_second(seconds).unwrap();
+        shown(&known, &[backup], Scope::Node("id-h3")).join(", ")
+    };
+    assert_eq!(steps(5), "revive h2, revive h2");
+    assert_eq!(steps(3600), "h3@8 for [1] of h3, kept, revive h2");
+}
+
+#[test]
+fn newer_backups_that_cannot_be_read_are_not_passed_over_for_standbys() {
+    let mut known = with_standbys(7);
+    let backups = Vec::from_iter(known.volumes.iter_mut().map(|volume| {
+        volume.standby_copies[0].time = Some(Default::default());
+        let mut backup = legacy("h3");
+        (backup.file.name, backup.file.id) = (volume.name().to_owned(), volume.id.clone());
+        (backup.rank, backup.problem) = (5, Some("another passphrase".to_owned()));
+        backup
+    }));
+    let steps = shown(&known, &backups, Scope::Node("id-h3")).join(", ");
+    assert_eq!(steps, "h3 for [1] of h3, kept, h3 for [1] of h3, kept");
 }

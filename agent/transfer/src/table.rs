@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use twox_hash::XxHash3_128;
 
-use super::scratch;
+use crate::scratch;
 
 /// The number of slots that are read at once.
 const WINDOW: usize = 8;

@@ -1,0 +1,121 @@
+//! The loops that keep standby volumes current. See `docs/internals/standby-volumes.md`.
+//!
+//! For each standby that the node is assigned, it runs the loop of the `source` or of the `target`.
+//! `report` tells the managers the results, and ends the copies that they no longer need.
+
+mod report;
+mod source;
+mod target;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use swarm_proto::v1::AssignedStandby;
+use swarm_sys::panics::caught;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument as _;
+
+use super::attempt::Node;
+use super::managers::Assigned;
+use crate::backups::LocalVolumes;
+
+type Latest = watch::Receiver<Option<Arc<Assigned>>>;
+/// Why the last round failed, by group.
+type Problems = watch::Sender<BTreeMap<String, String>>;
+
+/// What the loop of one side works with.
+struct Side {
+    node: Arc<Node>,
+    local: LocalVolumes,
+    /// Its group, volumes and nodes do not change.
+    standby: watch::Receiver<AssignedStandby>,
+    problems: Problems,
+}
+
+struct Running {
+    standby: watch::Sender<AssignedStandby>,
+    _task: AbortOnDropHandle<()>,
+}
+
+/// Follows the node's assignments.
+pub(super) async fn run(node: Arc<Node>, local: LocalVolumes, latest: Latest) -> Infallible {
+    let problems = Problems::default();
+    tokio::select! {
+        never = supervise(&node, &local, latest.clone(), &problems) => never,
+        never = report::run(&node, &local.containers, latest, problems.subscribe()) => never,
+    }
+}
+
+/// Returns the assigned standbys, and marks them as seen.
+fn assigned(latest: &mut Latest) -> Vec<AssignedStandby> {
+    let latest = latest.borrow_and_update();
+    (latest.as_ref()).map_or_else(Vec::new, |it| it.assignments.standbys.clone())
+}
+
+async fn supervise(
+    node: &Arc<Node>,
+    local: &LocalVolumes,
+    mut latest: Latest,
+    problems: &Problems,
+) -> Infallible {
+    let mut running = BTreeMap::<String, Running>::new();
+    loop {
+        let mut earlier = std::mem::take(&mut running);
+        let standbys = assigned(&mut latest);
+        let images = standbys.iter().flat_map(|it| &it.images);
+        *node.images.for_standbys.lock() = images.map(|it| it.image.clone()).collect();
+        for standby in standbys {
+            let group = standby.group.clone();
+            let same = earlier.remove(&group).filter(|it| {
+                let old = it.standby.borrow();
+                (&old.volumes, &old.source, &old.target)
+                    == (&standby.volumes, &standby.source, &standby.target)
+            });
+            let side = same.unwrap_or_else(|| start(node, local, &standby, problems));
+            let update = |old: &mut _| std::mem::replace(old, standby.clone()) != standby;
+            side.standby.send_if_modified(update);
+            running.insert(group, side);
+        }
+        drop(earlier);
+        problems.send_modify(|all| all.retain(|group, _| running.contains_key(group)));
+        if latest.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
+
+fn start(
+    node: &Arc<Node>,
+    local: &LocalVolumes,
+    standby: &AssignedStandby,
+    problems: &Problems,
+) -> Running {
+    let names = Vec::from_iter(standby.volumes.iter().map(|it| &*it.name));
+    let span = tracing::info_span!("standby", volumes = names.join(","));
+    let (is_source, every) = (standby.source == *node.identity.node_id(), standby.every());
+    problems.send_if_modified(|all| all.remove(&standby.group).is_some());
+    let (standby, watched) = watch::channel(standby.clone());
+    let side = Side {
+        node: node.clone(),
+        local: local.clone(),
+        standby: watched,
+        problems: problems.clone(),
+    };
+    let work = async move {
+        loop {
+            let Err(error) = match is_source {
+                true => caught(source::run(&side)).await,
+                false => caught(target::run(&side)).await,
+            };
+            tracing::error!(error, "the standby has stopped; restarting it");
+            sleep(every).await;
+        }
+    };
+    Running {
+        standby,
+        _task: AbortOnDropHandle::new(tokio::spawn(work.instrument(span))),
+    }
+}

@@ -1,0 +1,154 @@
+//! Reports this node's standbys to the managers, and ends the copies that they no longer need.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use swarm_engine::{Containers, Ending};
+use swarm_proto::v1::{
+    AssignedStandby, HeldStandby, StandbyCopy, StandbyReport, StoredStandby, TransferEndpoint,
+};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::super::attempt::Node;
+use super::super::managers::Assigned;
+use super::super::port::Listener;
+use crate::manager_link::Session;
+use crate::timing::LINK_BACKOFF;
+
+/// A report, and the assignments that it answers. Only a change of either needs another.
+#[derive(Default, PartialEq)]
+struct News {
+    report: StandbyReport,
+    standbys: Vec<AssignedStandby>,
+    listed: Vec<String>,
+}
+
+struct Reporter<'a> {
+    node: &'a Node,
+    store: &'a Containers,
+    /// Open while the node receives any standby.
+    listener: Option<Arc<Listener>>,
+    sent: News,
+}
+
+pub(super) async fn run(
+    node: &Node,
+    store: &Containers,
+    mut latest: watch::Receiver<Option<Arc<Assigned>>>,
+    mut problems: watch::Receiver<BTreeMap<String, String>>,
+) -> Infallible {
+    let mut reporter = Reporter {
+        node,
+        store,
+        listener: None,
+        sent: News::default(),
+    };
+    let mut changes = node.copies.changes();
+    loop {
+        let manager = node.managers.session().await;
+        // A new manager may have a restored state.
+        reporter.sent = News::default();
+        let reporting = async {
+            let mut backoff = LINK_BACKOFF;
+            loop {
+                changes.mark_unchanged();
+                let assigned = latest.borrow_and_update().clone();
+                let failed = problems.borrow_and_update().clone();
+                let reported = match assigned {
+                    Some(assigned) => reporter.report(&assigned, failed, &manager).await,
+                    None => Ok(()),
+                };
+                let retry = reported.err().map(|error| {
+                    tracing::info!(error, "cannot report the node's standbys; retrying");
+                    backoff.next_delay()
+                });
+                if retry.is_none() {
+                    backoff.reset();
+                }
+                tokio::select! {
+                    Ok(()) = latest.changed() => {}
+                    Ok(()) = problems.changed() => {}
+                    Ok(()) = changes.changed() => {}
+                    () = sleep(retry.unwrap_or_default()), if retry.is_some() => {}
+                    else => return std::future::pending::<()>().await,
+                }
+            }
+        };
+        node.managers.during(Some(&manager), reporting).await;
+    }
+}
+
+impl Reporter<'_> {
+    async fn report(
+        &mut self,
+        assigned: &Assigned,
+        problems: BTreeMap<String, String>,
+        manager: &Session,
+    ) -> Result<(), String> {
+        let (all, own) = (&assigned.assignments, self.node.identity.node_id());
+        let incoming = all.standbys.iter().filter(|it| it.target == *own);
+        let receiving = BTreeSet::from_iter(incoming.flat_map(|it| &it.volumes).map(|it| &it.id));
+        let copies = self.store.standbys().map_err(|error| error.message)?;
+        let mut incomplete = self.store.standby_ids();
+        incomplete.retain(|id| !copies.contains_key(id));
+        let news = News {
+            report: StandbyReport {
+                copies: copies.into_values().map(held).collect(),
+                endpoint: self.endpoint(!receiving.is_empty(), manager).await,
+                problems,
+            },
+            standbys: all.standbys.clone(),
+            listed: all.standby_ids.clone(),
+        };
+        let mut ended = Vec::from_iter(incomplete.into_iter().map(|id| (id, Ending::Delete)));
+        if news != self.sent {
+            let response = self.node.managers.report_standbys(&news.report).await;
+            let response = response.map_err(|status| status.message().to_owned())?;
+            ended.extend(response.obsolete.into_iter().map(|id| (id, Ending::Delete)));
+            ended.extend(
+                response
+                    .unknown
+                    .into_iter()
+                    .map(|id| (id, Ending::Supersede)),
+            );
+        }
+        let present = self.store.standby_ids();
+        ended.retain(|(id, _)| present.contains(id) && !receiving.contains(id));
+        for (id, ending) in ended {
+            let ended = self.store.end_standby(&id, ending).await;
+            ended.map_err(|error| error.message)?;
+        }
+        self.sent = news;
+        Ok(())
+    }
+
+    async fn endpoint(&mut self, receives: bool, manager: &Session) -> Option<TransferEndpoint> {
+        if !receives {
+            self.listener = None;
+            return None;
+        }
+        let opened = self.node.port.open().await.inspect_err(|error| {
+            tracing::warn!(%error, "cannot open the volume port; the data goes through a manager");
+        });
+        self.listener = opened.ok();
+        Some(TransferEndpoint {
+            direct: Vec::from_iter(self.listener.iter().map(|open| open.addr.to_string())),
+            manager: manager.advertised.clone(),
+        })
+    }
+}
+
+fn held(stored: StoredStandby) -> HeldStandby {
+    let volume = stored.volume.unwrap_or_default();
+    HeldStandby {
+        identity: volume.identity,
+        copy: Some(StandbyCopy {
+            serial: volume.serial,
+            time: stored.time,
+            size_bytes: stored.size_bytes,
+            ..StandbyCopy::default()
+        }),
+    }
+}

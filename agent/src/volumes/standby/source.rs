@@ -1,0 +1,186 @@
+//! The source's side of a standby: at each interval, captures the volumes and sends their differences.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures::future::select_all;
+use swarm_identity::net::BoxStream;
+use swarm_proto::backoff::Backoff;
+use swarm_proto::standby::INTERVAL_MIN;
+use swarm_proto::v1::{AssignedStandby, StandbyReply};
+use tokio::time::{Instant, sleep_until};
+
+use super::super::disk_transfer::send_copy;
+use super::super::link::Link;
+use super::super::transfer::TransferError;
+use super::super::wire;
+use super::Side;
+use crate::backups::capture::{Capture, NoCapture, capture};
+use crate::backups::snapshot::Snapshot;
+
+/// The delays after failures that cost little. None exceeds the interval.
+const RETRY: Backoff = Backoff::new(INTERVAL_MIN, Duration::MAX);
+/// The number of intervals that a round waits at most, after others that paused the task in vain.
+const SLOW_INTERVALS_MAX: u32 = 16;
+/// A failure is reported when it is this many in a row. The first may be a restart of a task or a node.
+const FAILURES_REPORTED: u32 = 2;
+
+const CROWDED: &str = "the volume's disk is nearly full, so the temporary copy for its standby was deleted; free some space or enlarge the disk";
+
+enum Failure {
+    TooSlow(String),
+    Other(String),
+}
+
+impl From<NoCapture> for Failure {
+    fn from(error: NoCapture) -> Self {
+        match error {
+            NoCapture::TooSlow(why) => Self::TooSlow(why),
+            NoCapture::Failed(why) => Self::Other(why),
+        }
+    }
+}
+
+impl From<TransferError> for Failure {
+    fn from(error: TransferError) -> Self {
+        Self::Other(match error {
+            TransferError::Connection(why) => {
+                format!(
+                    "no connection to the standby's node ({why}); check the network between the two"
+                )
+            }
+            other => other.to_string(),
+        })
+    }
+}
+
+impl Failure {
+    /// Returns the time from the start of this round to the next. It is failure number `count` in a row.
+    fn delay(&self, count: u32, every: Duration) -> Duration {
+        match self {
+            Self::TooSlow(_) => Backoff::new(every, every * SLOW_INTERVALS_MAX).delay_after(count),
+            Self::Other(_) => RETRY.delay_after(count).min(every),
+        }
+    }
+}
+
+pub(super) async fn run(side: &Side) -> Infallible {
+    let (mut standby, mut snapshots, mut failures) = (side.standby.clone(), Vec::new(), 0_u32);
+    loop {
+        let reachable = standby.wait_for(|it| it.endpoint.is_some()).await;
+        let Ok(current) = reachable.map(|it| it.clone()) else {
+            return std::future::pending().await;
+        };
+        let began = Instant::now();
+        let failure = round(side, &current, &mut snapshots).await.err();
+        failures = failure.as_ref().map_or(0, |_| failures.saturating_add(1));
+        match &failure {
+            None => note(side, &current, None),
+            Some(Failure::Other(why)) if failures < FAILURES_REPORTED => {
+                tracing::info!(why, "the round has failed; trying again");
+            }
+            Some(Failure::Other(why) | Failure::TooSlow(why)) => note(side, &current, Some(why)),
+        }
+        snapshots.retain(Snapshot::is_reusable);
+        // The stamps of a reused copy need this pause.
+        let earliest = Instant::now() + INTERVAL_MIN;
+        loop {
+            let every = standby.borrow_and_update().every();
+            let delay = failure
+                .as_ref()
+                .map_or(every, |it| it.delay(failures, every));
+            tokio::select! {
+                () = sleep_until(earliest.max(began + delay)) => break,
+                Ok(()) = standby.changed() => {}
+                () = crowds_out(&snapshots) => {
+                    snapshots.clear();
+                    note(side, &current, Some(CROWDED));
+                }
+            }
+        }
+    }
+}
+
+/// Runs one round. `snapshots` has the copies of the last one, and gets those of this one.
+async fn round(
+    side: &Side,
+    standby: &AssignedStandby,
+    snapshots: &mut Vec<Snapshot>,
+) -> Result<(), Failure> {
+    let endpoint = standby.endpoint.clone().unwrap_or_default();
+    let connected = Link::from(standby).connect(&side.node, &endpoint).await;
+    let mut peer = connected.map_err(TransferError::connection)?;
+    // No task is paused for a target that cannot take the result.
+    await_reply(&mut peer).await?;
+    let captured = capture(&side.local, &standby.volumes, std::mem::take(snapshots)).await?;
+    let sent = tokio::select! {
+        sent = send(standby, &captured, peer) => sent,
+        () = crowds_out(&captured.snapshots) => return Err(Failure::Other(CROWDED.to_owned())),
+    };
+    let (pause_ms, copies) = (captured.pause.as_millis(), captured.snapshots);
+    *snapshots = copies;
+    let sent_bytes = sent?;
+    tracing::debug!(pause_ms, sent_bytes, "the round is complete");
+    Ok(())
+}
+
+/// Returns the bytes of file data that were sent.
+async fn send(
+    standby: &AssignedStandby,
+    captured: &Capture,
+    mut peer: BoxStream,
+) -> Result<u64, TransferError> {
+    (wire::write(&mut peer, &captured.round).await).map_err(TransferError::connection)?;
+    let mut sent_bytes = 0;
+    for (volume, snapshot) in standby.volumes.iter().zip(&captured.snapshots) {
+        let sent = send_copy(snapshot.tree(), peer).await;
+        let (pass, rest) = sent.map_err(|error| error.in_volume(&volume.name))?;
+        (sent_bytes, peer) = (pass.sent_bytes.saturating_add(sent_bytes), rest);
+    }
+    await_reply(&mut peer).await.map(|()| sent_bytes)
+}
+
+async fn await_reply(peer: &mut BoxStream) -> Result<(), TransferError> {
+    let StandbyReply { failure } = wire::read(peer).await.map_err(TransferError::connection)?;
+    match failure.is_empty() {
+        true => Ok(()),
+        false => Err(format!("on the standby's node: {failure}").into()),
+    }
+}
+
+/// Resolves when the containers need the space of the copies.
+async fn crowds_out(snapshots: &[Snapshot]) {
+    if snapshots.is_empty() {
+        return std::future::pending().await;
+    }
+    select_all(snapshots.iter().map(|it| Box::pin(it.crowds_out()))).await;
+}
+
+/// Publishes why the last round has failed, or that it has not.
+fn note(side: &Side, standby: &AssignedStandby, problem: Option<&str>) {
+    side.problems.send_if_modified(|all| {
+        let earlier = match problem {
+            Some(why) => all.insert(standby.group.clone(), why.to_owned()),
+            None => all.remove(&standby.group),
+        };
+        let is_news = earlier.as_deref() != problem;
+        if let Some(why) = problem.filter(|_| is_news) {
+            tracing::warn!(why, "the standby is not being updated");
+        }
+        is_news
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_failure_that_has_paused_the_task_delays_rounds_beyond_the_interval() {
+        let delays = |failure: Failure| {
+            [1, 2, 99].map(|count| failure.delay(count, Duration::from_secs(60)).as_secs())
+        };
+        assert_eq!(delays(Failure::Other(String::new())), [2, 4, 60]);
+        assert_eq!(delays(Failure::TooSlow(String::new())), [60, 120, 960]);
+    }
+}

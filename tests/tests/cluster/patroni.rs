@@ -1,0 +1,155 @@
+//! The PostgreSQL example, with its members on h1 to h3 and a client on h4.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use swarm_lab::{IMAGE_DIR, wait_until};
+use swarm_tests::cluster::Cluster;
+
+use crate::support::Commands as _;
+
+const TESTS: &str = env!("CARGO_MANIFEST_DIR");
+const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
+const FAULTS: usize = 20;
+/// The longest time between two acknowledged rows, in seconds, while two hosts are up.
+const GAP_MAX: f64 = 45.0;
+/// A former primary recovers and rewinds before it rejoins.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(240);
+
+fn deploy(cluster: &mut Cluster) -> Result<()> {
+    for host in HOSTS {
+        cluster.add_disk(host, 4096)?;
+    }
+    cluster.wait_ready_nodes("h1", 4)?;
+    cluster.script("h4", "mkdir -m 777 /run/ledger")?;
+    let script = format!(
+        "swarm image push --tag patroni:1 {IMAGE_DIR}/patroni/patroni.tar
+        for name in pg_password pg_replication_password; do openssl rand -hex 16 | swarm secret create $name -; done
+        swarm node update --availability pause h4
+        swarm stack deploy --detach=false --timeout 8m -c {TESTS}/../deploy/postgresql/compose.yaml pg
+        swarm node update --availability active h4
+        swarm config create client {TESTS}/cases/patroni/client.py
+        swarm service create --name client --constraint node.hostname==h4 --network pg_clients --config client \
+            --secret source=pg_password,env=PGPASSWORD --mount type=bind,source=/run/ledger,target=/ledger \
+            patroni:1 python3 /client write
+        swarm node update --availability pause h4"
+    );
+    cluster.script("h1", &script).map(drop)
+}
+
+/// Waits until all tasks are ready and both standbys stream, and returns the primary's host.
+fn wait_primary(cluster: &Cluster) -> Result<String> {
+    let script = r#"swarm stack ps --no-trunc pg >&2
+        [ $(swarm stack ps pg | grep -c 'Running  *Running') = 8 ]
+        members=$(swarm exec pg_member curl -fsS 127.0.0.1:8008/cluster); echo "$members" >&2
+        slot=$(echo "$members" | jq -er '.members
+            | select(map(.role + " " + .state) | sort == ["leader running", "quorum_standby streaming", "quorum_standby streaming"])
+            | .[] | select(.role == "leader") | .name | ltrimstr("member")')
+        swarm service ps pg_member --filter desired-state=running --format '{{.Name}} {{.Node}}' | sed -n "s/^pg_member.$slot //p""#;
+    wait_until(REJOIN_TIMEOUT, "all members have joined", || {
+        cluster.script("h1", script).map(Some)
+    })
+}
+
+/// Waits for new rows, and checks that the database has every acknowledged one. Returns the longest
+/// gap between rows, in seconds, after the first `checked` ones, and advances `checked`.
+fn expect_all_rows(cluster: &Cluster, checked: &mut usize, after: &str) -> Result<f64> {
+    let count = cluster.wait_script("h4", "wc -l </run/ledger/rows")?;
+    // One acknowledgement may have been in transit.
+    let has_grown = format!(
+        "count=$(wc -l </run/ledger/rows); [ $count -gt $(({count} + 1)) ]; head -n $count /run/ledger/rows"
+    );
+    let ledger = wait_until(
+        REJOIN_TIMEOUT,
+        &format!("writes resume after {after}"),
+        || cluster.script("h4", &has_grown).map(Some),
+    )?;
+    let stored = cluster.wait_script("h4", "swarm exec client python3 /client read")?;
+    let stored = HashSet::<&str>::from_iter(stored.lines());
+    let mut times = Vec::new();
+    for line in ledger.lines() {
+        let (row, time) = line.split_once(' ').context("a row without a time")?;
+        ensure!(stored.contains(row), "row {row} is lost after {after}");
+        times.push(time.parse::<f64>()?);
+    }
+    let new = &times[checked.saturating_sub(1)..];
+    let gaps = new.windows(2).map(|pair| pair[1] - pair[0]);
+    let gap = gaps.fold(0.0, f64::max);
+    *checked = times.len();
+    eprintln!("{checked} rows and a gap of {gap:.1} s after {after}");
+    Ok(gap)
+}
+
+fn expect_short_gap(cluster: &Cluster, checked: &mut usize, after: &str) -> Result<()> {
+    let gap = expect_all_rows(cluster, checked, after)?;
+    ensure!(gap <= GAP_MAX, "no writes for {gap:.1} s after {after}");
+    Ok(())
+}
+
+#[test]
+fn postgresql_loses_no_row_in_power_cuts_partitions_and_an_update() -> Result<()> {
+    let mut cluster = Cluster::up(4, 3)?;
+    deploy(&mut cluster)?;
+    let checked = &mut 0;
+    let mut primary = wait_primary(&cluster)?;
+    expect_short_gap(&cluster, checked, "the deployment")?;
+
+    for fault in 0..FAULTS {
+        if fault % 2 == 0 {
+            cluster.power_off(&primary)?;
+            expect_short_gap(&cluster, checked, &format!("a power cut of {primary}"))?;
+            cluster.power_on(&primary)?;
+        } else {
+            // In every second partition, the client still reaches the former primary.
+            let client = (fault % 4 == 1).then_some("h4");
+            for other in HOSTS.into_iter().chain(client).filter(|it| *it != primary) {
+                cluster.cut(&primary, other)?;
+            }
+            expect_short_gap(&cluster, checked, &format!("a partition of {primary}"))?;
+            cluster.heal()?;
+        }
+        cluster.wait_ready_nodes("h1", 4)?;
+        let next = wait_primary(&cluster)?;
+        ensure!(next != primary, "the primary is still on {primary}");
+        primary = next;
+    }
+
+    // A new image replaces the tasks of all three services at the same time.
+    let update =
+        "for name in etcd member primary; do swarm service update --detach --force pg_$name; done";
+    cluster.script("h1", update)?;
+    wait_until(2 * REJOIN_TIMEOUT, "the updates have completed", || {
+        let ready = cluster.cli(
+            "h1",
+            "service ps pg_member pg_etcd --format '{{.Name}} {{.CurrentState}}'",
+        )?;
+        for service in ["pg_member", "pg_etcd"] {
+            let is_running = |line: &&str| line.contains(service) && line.contains(" Running");
+            let running = ready.lines().filter(is_running).count();
+            assert!(running >= 2, "the update has stopped two members:\n{ready}");
+        }
+        let states =
+            "service inspect --format '{{.UpdateStatus.State}}' pg_etcd pg_member pg_primary";
+        let states = cluster.cli("h1", states)?;
+        ensure!(states.lines().all(|it| it == "completed"), "{states}");
+        Ok(Some(()))
+    })?;
+    wait_primary(&cluster)?;
+    expect_short_gap(&cluster, checked, "the update")?;
+
+    for is_orderly in [false, true] {
+        for host in HOSTS {
+            match is_orderly {
+                true => cluster.shut_down(host)?,
+                false => cluster.power_off(host)?,
+            }
+        }
+        for host in HOSTS {
+            cluster.power_on(host)?;
+        }
+        expect_all_rows(&cluster, checked, "a restart of all hosts")?;
+        wait_primary(&cluster)?;
+    }
+    Ok(())
+}

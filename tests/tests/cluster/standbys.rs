@@ -1,0 +1,246 @@
+//! Standby volumes: rounds, promotions, and what happens when either node is lost.
+
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
+use swarm_lab::wait_until;
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
+
+use crate::support::Commands as _;
+
+/// Appends each number to two volumes, the first one first.
+const WRITER: &str = "n=$(tail -n 1 /a/rows); while sleep 0.05; do n=$((n + 1)); echo $n >>/a/rows; echo $n >>/b/rows; done";
+
+/// Creates the service "db" on h2. Only the first of its volumes, "data", has a label.
+fn create(cluster: &Cluster, command: &str) -> Result<()> {
+    let script = format!(
+        "swarm service create -q --name db --init --update-monitor 1ms --constraint node.hostname==h2 --constraint node.role==worker \
+            --mount src=data,dst=/a,volume-label=swarm.standby=2s --mount src=wal,dst=/b {} sh -c '{command}'
+        swarm service update -q --constraint-rm node.hostname==h2 db",
+        busybox()
+    );
+    cluster.script("h1", &script).map(drop)
+}
+
+/// Waits until `host` has a standby of "data" from an instant after this call.
+pub(crate) fn await_round(cluster: &Cluster, host: &str) -> Result<()> {
+    let script = "swarm volume inspect --all-nodes -f '{{range .StandbyCopies}}{{.Node}} {{.Time}}\n{{end}}' data; swarm status || true";
+    let since = jiff::Timestamp::now();
+    wait_until(WAIT_TIMEOUT, &format!("{host} has a new standby"), || {
+        let copies = cluster.script("h1", script)?;
+        let mut times = copies
+            .lines()
+            .filter_map(|it| it.strip_prefix(host)?.trim().parse().ok());
+        let new = times.find(|time: &jiff::Timestamp| *time > since);
+        new.map(|_| Some(())).context(copies.clone())
+    })
+}
+
+/// Cuts the power of `host`, and returns the output of its restore.
+pub(crate) fn promote_from(cluster: &mut Cluster, host: &str) -> Result<String> {
+    cluster.power_off(host)?;
+    cluster.wait_script("h1", &format!("swarm node ls | grep '{host} *Down'"))?;
+    cluster.script("h1", &format!("swarm node restore -y {host} 2>&1"))
+}
+
+/// Returns the number of bytes that `host` has sent to the network, and that its swarmd has read.
+fn traffic(cluster: &Cluster, host: &str) -> Result<[u64; 2]> {
+    let sent = cluster.script(host, "awk '/eth0:/ { print $10 }' /proc/net/dev")?;
+    let io = fs::read_to_string(format!("/proc/{}/io", cluster.swarmd(host)?))?;
+    let read = io.split_whitespace().nth(1).context("rchar")?;
+    Ok([sent.parse()?, read.parse()?])
+}
+
+/// Returns by how many MiB `work` increases the [`traffic`] of `host`.
+fn cost(cluster: &Cluster, host: &str, work: impl FnOnce() -> Result<()>) -> Result<[u64; 2]> {
+    let before = traffic(cluster, host)?;
+    work()?;
+    let after = traffic(cluster, host)?;
+    Ok([0, 1].map(|at| (after[at] - before[at]) >> 20))
+}
+
+#[test]
+fn a_promotion_continues_from_one_instant_and_the_original_is_kept() -> Result<()> {
+    let mut cluster = Cluster::up(3, 1)?;
+    for host in ["h2", "h3"] {
+        cluster.add_disk(host, 256)?;
+    }
+    cluster.wait_ready_nodes("h1", 3)?;
+    create(&cluster, WRITER)?;
+    for (lost, heir) in [("h2", "h3"), ("h3", "h2")] {
+        let row = cluster.wait_script("h1", "swarm exec db.1 tail -n 1 /b/rows | grep .")?;
+        await_round(&cluster, heir)?;
+        cluster.script(
+            "h1",
+            &format!(
+                "swarm volume ls --all-nodes | grep -E '^wal +{heir} .* standby .* ago'
+                swarm status | grep 'Standbys: 2 (oldest: .* on {heir} from'
+                swarm whatif --down {lost} | grep 'swarm node restore {lost}. promotes the standby of .* on {heir}'"
+            ),
+        )?;
+        let output = promote_from(&mut cluster, lost)?;
+        ensure!(
+            output.contains(&format!("Promote the standby of wal on {heir} from")),
+            "{output}"
+        );
+        ensure!(output.contains("the changes since 20"), "{output}");
+        // The instant may lie between the two writes of a number, which the second volume then lacks.
+        let script = "swarm exec db.1 sh -c 'cat /b/rows >/tmp/b; head -n $(tail -n 1 /tmp/b) /a/rows | diff - /tmp/b | grep \"^[-+][0-9]\"; cat /tmp/b'";
+        let rows = cluster.script("h1", script)?;
+        let differences = Vec::from_iter(rows.lines().filter(|it| it.starts_with(['-', '+'])));
+        ensure!(
+            differences.len() <= 2 && !rows.contains('+'),
+            "{differences:?}"
+        );
+        ensure!(
+            rows.lines().any(|it| it == row),
+            "row {row} is lost: {rows}"
+        );
+
+        cluster.power_on(lost)?;
+        cluster.wait_output("h1", "status", &format!("{lost} has a diverged copy"))?;
+        cluster.wait_script(
+            "h1",
+            "swarm status | tr -d '\\n' | grep 'volume adopt [a-z]* h. --from h.. and'",
+        )?;
+        cluster.wait_script(lost, "! swarm ps | grep db.1")?;
+        let check = format!(
+            "swarm volume prune -af; grep -x {row} /var/lib/swarm/volumes/wal/_data/rows || swarm volume ls | grep wal"
+        );
+        cluster.script(lost, &check)?;
+    }
+    // The second promotion needed the names of the first originals.
+    cluster.script(
+        "h2",
+        "swarm volume prune -af; ls /var/lib/swarm/volumes/data.superseded-0/_data",
+    )?;
+    Ok(())
+}
+
+fn rounds_send_differences_and_a_move_continues_from_them(cluster: &Cluster) -> Result<()> {
+    cluster.wait_ready_nodes("h1", 3)?;
+    create(cluster, "sleep 9999")?;
+    let write = |script: &str| cluster.sh("h1", "db.1", script).map(drop);
+    let rounds = |count| (0..count).try_for_each(|_| await_round(cluster, "h3"));
+    write("for n in 1 2; do head -c 12m /dev/urandom >/a/$n; done")?;
+    rounds(3)?;
+    let idle = cost(cluster, "h2", || rounds(1))?;
+    ensure!(
+        idle[0] == 0 && idle[1] < 6,
+        "an idle round costs {idle:?} MiB"
+    );
+    let [sent, _] = cost(cluster, "h2", || {
+        write("dd if=/dev/urandom of=/a/1 bs=1M seek=3 count=2 conv=notrunc; mv /a/2 /a/renamed")?;
+        rounds(2)
+    })?;
+    ensure!((2..4).contains(&sent), "a change of 2 MiB costs {sent} MiB");
+
+    let sums = || cluster.wait_script("h1", "swarm exec db.1 md5sum /a/1 /a/renamed");
+    let before = sums()?;
+    let [sent, _] = cost(cluster, "h2", || {
+        cluster.cli("h1", "volume move -q data h3").map(drop)
+    })?;
+    ensure!(
+        sent < 4 && sums()? == before,
+        "the move has sent {sent} MiB"
+    );
+    await_round(cluster, "h2")?;
+    cluster
+        .wait_script("h3", "[ $(ls /var/lib/swarm/volumes/.standby) = index ]")
+        .map(drop)
+}
+
+#[test]
+fn on_ext4_rounds_send_differences() -> Result<()> {
+    let mut cluster = Cluster::up(3, 1)?;
+    (["h2", "h3"].iter()).try_for_each(|host| cluster.add_disk(host, 512))?;
+    rounds_send_differences_and_a_move_continues_from_them(&cluster)
+}
+
+#[test]
+fn on_xfs_rounds_send_differences() -> Result<()> {
+    let mut cluster = Cluster::up(3, 1)?;
+    (["h2", "h3"].iter()).try_for_each(|host| cluster.add_xfs_disk(host, 512))?;
+    rounds_send_differences_and_a_move_continues_from_them(&cluster)
+}
+
+#[test]
+fn a_standby_goes_elsewhere_reports_a_full_disk_and_ends_with_its_label() -> Result<()> {
+    let mut cluster = Cluster::up(3, 1)?;
+    cluster.add_disk("h2", 512)?;
+    cluster.add_disk("h3", 128)?;
+    cluster.wait_ready_nodes("h1", 3)?;
+    let invalid = format!(
+        "service create --mount src=data,dst=/a,volume-label=swarm.standby=60 {}",
+        busybox()
+    );
+    cluster.cli_fails("h1", &invalid, "such as 1m")?;
+    // The nodes reach each other only through the manager.
+    cluster.cut("h2", "h3")?;
+    create(&cluster, "echo first >/a/row; sleep 9999")?;
+    await_round(&cluster, "h3")?;
+    cluster.heal()?;
+
+    cluster.sh("h1", "db.1", "head -c 125m /dev/zero >/a/large")?;
+    cluster.wait_output("h1", "status", "not enough space on the target")?;
+    cluster.script(
+        "h3",
+        "grep first /var/lib/swarm/volumes/.standby/*/mirror/_data/row",
+    )?;
+    cluster.sh("h1", "db.1", "rm /a/large")?;
+
+    cluster.cli(
+        "h1",
+        "service update -q --constraint-rm node.role==worker db",
+    )?;
+    cluster.power_off("h3")?;
+    await_round(&cluster, "h1")?;
+    cluster.power_on("h3")?;
+    let is_gone = "[ $(ls /var/lib/swarm/volumes/.standby) = index ]";
+    cluster.wait_script("h3", is_gone)?;
+    cluster.script("h1", "swarm node update --availability drain h1")?;
+    await_round(&cluster, "h3")?;
+    cluster.wait_script("h1", is_gone)?;
+    cluster.script("h1", "swarm node update --availability active h1")?;
+
+    // A node that leaves keeps its standby as a volume that users can see.
+    cluster.script(
+        "h3",
+        "swarm leave; swarm volume prune -af; swarm volume ls | grep 'data (superseded'",
+    )?;
+    await_round(&cluster, "h1")?;
+    cluster.cli("h1", "service update -q --mount-add src=data,dst=/a db")?;
+    cluster.wait_script("h1", is_gone)?;
+    cluster.wait_script("h1", "! swarm volume ls --all-nodes | grep standby")?;
+    Ok(())
+}
+
+#[test]
+fn a_standby_outlives_a_rollback_and_a_loss_of_its_volume_on_a_ready_node() -> Result<()> {
+    let mut cluster = Cluster::up(3, 1)?;
+    create(&cluster, "sleep 9999")?;
+    let dir = "cd /var/lib/swarm";
+    cluster.script("h2", &format!("{dir}; cp -a volumes snapshot"))?;
+    cluster.sh("h1", "db.1", "echo newer >/a/row")?;
+    await_round(&cluster, "h3")?;
+    await_round(&cluster, "h3")?;
+    cluster.stop("h2")?;
+    let roll_back = "rm volumes/data/_data/row; for name in data wal; do cp snapshot/$name/record volumes/$name; done";
+    cluster.script("h2", &format!("{dir}; {roll_back}"))?;
+    cluster.start("h2")?;
+    cluster.wait_output("h1", "status", "h3 has a diverged copy")?;
+    cluster.script("h3", &format!("{dir}; grep newer volumes/data/_data/row"))?;
+
+    cluster.wait_script("h1", "swarm exec db.1 sh -c 'echo latest >/a/row'")?;
+    await_round(&cluster, "h3")?;
+    cluster.script("h2", &format!("{dir}; mv volumes/data volumes/wal snapshot/data; swarm volume inspect data wal || true"))?;
+    cluster.wait_script(
+        "h1",
+        "[ $(swarm volume ls --node h2 | grep -c missing) = 2 ]",
+    )?;
+    let output = cluster.script("h1", "swarm node restore -y h2 2>&1")?;
+    ensure!(!output.contains("WARNING"), "{output}");
+    cluster
+        .wait_script("h3", "swarm exec db.1 grep latest /a/row")
+        .map(drop)
+}
