@@ -35,11 +35,14 @@ services:
 
   member:
     image: *image
-    # The API is announced by address, because Patroni caches DNS answers and a member's next task has another address.
     command:
       - sh
       - -c
-      - PATRONI_RESTAPI_CONNECT_ADDRESS=$$(getent hosts $$PATRONI_NAME | cut -d' ' -f1):8008 exec patroni /patroni.yaml
+      - |
+        # A new etcd cluster reports version 3.0 at first, and Patroni would keep to that version's API.
+        until curl -fsS -m 5 etcd:2379/version | grep -Eq '"etcdcluster":"3\.([4-9]|[1-9][0-9])'; do sleep 1; done
+        # Patroni caches DNS answers, and a member's next task has another address.
+        PATRONI_RESTAPI_CONNECT_ADDRESS=$$(getent hosts $$PATRONI_NAME | cut -d' ' -f1):8008 exec patroni /patroni.yaml
     hostname: "member{{.Task.Slot}}"
     environment:
       PATRONI_NAME: "member{{.Task.Slot}}"

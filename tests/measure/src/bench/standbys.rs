@@ -27,7 +27,7 @@ const EARLIER: &str = "earlier";
 /// Fails if a promoted database is damaged, or lacks a row from before the last round.
 pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     let small = bench.database_megabytes / 4;
-    for (kind, megabytes) in [("xfs", small), ("xfs", small * 10), ("ext4", small)] {
+    for (kind, megabytes) in [("xfs", small), ("ext4", small), ("xfs", small * 10)] {
         let mut conditions = Conditions::default();
         conditions.sample()?;
         let mut section =
@@ -186,7 +186,7 @@ impl Site {
     fn busy_rounds(&self, count: usize) -> Result<Vec<[f64; 4]>> {
         self.set_interval("1m", "--replicas 1")?;
         self.await_database()?;
-        self.script("swarm exec -d db pgbench --no-vacuum --client 2 --rate 200 --time 1000000")?;
+        self.script("swarm exec db sh -c 'setsid pgbench --no-vacuum --client 2 --rate 200 --time 1000000 </dev/null >/dev/null 2>&1 &'")?;
         // The bytes that h2 has sent, and those of its WAL.
         let counters = || -> Result<[f64; 2]> {
             let sent = self
