@@ -12,6 +12,8 @@ mod owners;
 pub mod restore;
 mod revive;
 
+use std::collections::BTreeMap;
+
 use swarm_docker_api::engine::prune::{PruneReport as _, VolumePruneReport};
 use swarm_docker_api::engine::volume::{Volume, VolumeCreateRequest, VolumeList};
 use swarm_flag_values::key_values;
@@ -136,7 +138,7 @@ pub async fn run(command: Command, target: &Target) -> Result {
         Command::Ls(flags) if flags.nodes.are_given() => {
             all_nodes::ls(flags.nodes, &flags.filter, &flags.format, &daemon().await?).await
         }
-        Command::Ls(flags) => ls(flags, engine).await,
+        Command::Ls(flags) => ls(flags, target).await,
         Command::Move(flags) => moves::run(flags, &daemon().await?).await,
         Command::Owners(json) => owners::list(&json, engine).await,
         Command::Prune(flags) => prune(flags, engine).await,
@@ -171,9 +173,13 @@ async fn inspect(flags: Inspect, target: &Target) -> Result {
     list::inspected(flags.format.as_deref(), &found, &missing)
 }
 
-async fn ls(flags: Ls, engine: &Engine) -> Result {
+async fn ls(flags: Ls, target: &Target) -> Result {
     let call = ApiRequest::get(&["volumes"]).some("filters", filters(&flags.filter)?.as_deref());
-    let VolumeList { mut volumes, .. } = engine.fetch(call).await?;
+    let VolumeList { mut volumes, .. } = Engine::of(target).fetch(call).await?;
+    let standbys = match volumes.is_empty() || flags.format.quiet || flags.format.format.is_some() {
+        true => BTreeMap::new(),
+        false => all_nodes::standby_notes(target).await,
+    };
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
     let rows = volumes.iter().map(|volume| {
         Row::new([
@@ -184,21 +190,24 @@ async fn ls(flags: Ls, engine: &Engine) -> Result {
             ("Mountpoint", volume.mountpoint.clone()),
             ("Scope", volume.scope.clone()),
         ])
-        .displayed_as("Name", marked_name(volume))
+        .displayed_as("Name", marked_name(volume, standbys.get(&volume.name)))
         .with_labels(volume.labels.clone().unwrap_or_default())
     });
     list::show(&flags.format, COLUMNS, &rows.collect::<Vec<_>>())
 }
 
-/// Returns the volume's name, with a note if it is the old copy of a volume that has moved.
-fn marked_name(volume: &Volume) -> String {
+/// Returns the volume's name, with a note if it is the old copy of a volume that has moved, or has a standby.
+fn marked_name(volume: &Volume, standby: Option<&String>) -> String {
     let status = |key| volume.status.as_ref()?.get(key)?.as_str();
     match (status("State"), status("MovedTo")) {
         (Some("superseded"), Some(host)) => {
             format!("{} (superseded: moved to {host})", volume.name)
         }
         (Some("superseded"), None) => format!("{} (superseded)", volume.name),
-        _ => volume.name.clone(),
+        _ => match standby {
+            Some(note) => format!("{} ({note})", volume.name),
+            None => volume.name.clone(),
+        },
     }
 }
 

@@ -110,6 +110,10 @@ fn is_relevant(change: &Change) -> bool {
         }
         Event::Service { old, new } => old.iter().chain(new).any(has_assets),
         Event::StackRevision { .. } => has_images(),
+        Event::ClusterVolume { old, new } => {
+            let [old, new] = [old, new].map(|it| Some(&it.as_ref()?.standby.as_ref()?.node_id));
+            old != new && has_images()
+        }
         Event::Task {
             old: Some(old),
             new: Some(new),

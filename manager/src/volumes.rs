@@ -31,5 +31,6 @@ pub(crate) mod upkeep;
 pub(crate) mod uses;
 pub(crate) mod warnings;
 
+pub use assignments::excluding_service;
 pub use bind::SHARING_REMEDY;
 pub use warnings::awaited;

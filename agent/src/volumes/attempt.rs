@@ -27,20 +27,24 @@ pub(super) struct Node {
 
 impl Node {
     /// Pulls the images of tasks that may follow their volumes here, so that they add no downtime.
-    pub async fn pull_images(&self, images: &[AssignedImage]) {
+    /// Returns whether the node has them all.
+    pub async fn pull_images(&self, images: &[AssignedImage]) -> bool {
         // The assignment does not say who chose an image, so grant nothing that its task might lack.
         let rules = PullRules {
             policy: PullPolicy::Missing,
             restricted: true,
             ..PullRules::default()
         };
+        let mut has_all = true;
         for wanted in images {
             let _pulling = Pulling::begin(self.images.clone()).await;
             let pulled = (self.runtime).pull_with(&wanted.image, wanted.auth.as_ref(), rules);
             if let Err(error) = pulled.await {
                 tracing::warn!(image = wanted.image, %error, "cannot pull the image before its task");
+                has_all = false;
             }
         }
+        has_all
     }
 }
 

@@ -13,7 +13,13 @@ pub(super) fn describe(standby: &StandbyAge) -> String {
         Some(&Default::default()),
         Duration::from_secs(standby.age_seconds),
     );
-    format!("{} on {} from {age}", standby.volume, standby.standby_node)
+    let (volume, node) = (&standby.volume, &standby.standby_node);
+    match standby.pinned_service.as_str() {
+        "" => format!("{volume} on {node} from {age}"),
+        service => format!(
+            "{volume} on {node} from {age}, which {service} can use once its constraints allow {node}"
+        ),
+    }
 }
 
 pub(super) fn as_json(standbys: &[StandbyAge]) -> Value {
@@ -23,6 +29,7 @@ pub(super) fn as_json(standbys: &[StandbyAge]) -> Value {
             "Node": it.node,
             "StandbyNode": it.standby_node,
             "AgeSeconds": it.age_seconds,
+            "PinnedService": it.pinned_service,
         })
     }))
 }

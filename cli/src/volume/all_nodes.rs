@@ -1,6 +1,6 @@
 //! `swarm volume ls` and `swarm volume inspect` with `--all-nodes` or `--node`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_proto::v1::{
@@ -34,7 +34,7 @@ const FILTERS: &[&str] = &[
     "dangling", "driver", "id", "label", "name", "node", "scope", "service", "state",
 ];
 
-/// Timeout for finding a volume on other nodes. The result only adds a hint to an error.
+/// Timeout for asking the managers about a local command's volumes. The result only adds a hint.
 const HINT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The flags that select the cluster's records instead of this node's volumes.
@@ -295,8 +295,7 @@ pub async fn with_location(failure: Failure, name: &str, target: &Target) -> Fai
         let daemon = Daemon::connect(target).await?;
         inventory::volumes(&daemon, inventory::named(name)).await
     };
-    let volumes = tokio::time::timeout(HINT_TIMEOUT, lookup).await;
-    let volumes = volumes.ok().and_then(Result::ok).unwrap_or_default();
+    let volumes = hint(lookup).await;
     let hosts: BTreeSet<&str> = (volumes.iter())
         .filter(|volume| volume.name() == name && !volume.missing)
         .map(|volume| volume.hostname.as_str())
@@ -316,6 +315,28 @@ pub async fn with_location(failure: Failure, name: &str, target: &Target) -> Fai
         },
         failure => failure,
     }
+}
+
+/// Returns a note such as "standby on h3 from 5 seconds ago" for each volume of this node that has
+/// a standby, by name. Only a manager knows them.
+pub async fn standby_notes(target: &Target) -> BTreeMap<String, String> {
+    let lookup = async {
+        let daemon = Daemon::connect(target).await?;
+        inventory::volumes(&daemon, inventory::on_node(&daemon.info().await?.node_id)).await
+    };
+    let notes = hint(lookup).await.into_iter().filter_map(|volume| {
+        let copy = volume.standby_copies.iter().max_by_key(|it| it.serial)?;
+        let age = human::ago(copy.time.as_ref(), human::now());
+        let note = format!("standby on {} from {age}", copy.hostname);
+        Some((volume.name().to_owned(), note))
+    });
+    notes.collect()
+}
+
+/// Returns the volumes that `lookup` finds in time, or none.
+async fn hint(lookup: impl Future<Output = Result<Vec<ClusterVolume>>>) -> Vec<ClusterVolume> {
+    let volumes = tokio::time::timeout(HINT_TIMEOUT, lookup).await;
+    volumes.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 #[cfg(test)]

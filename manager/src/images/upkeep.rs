@@ -1,12 +1,13 @@
 //! Keeps each of the cluster's images on two nodes, and removes those that are no longer used.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use swarm_proto::actions::{create, update};
 use swarm_proto::id::random_id;
 use swarm_proto::time::{since_epoch, timestamp};
-use swarm_proto::v1::{ClusterImage, ImageCopy, Node, NodeAvailability, StoreAction};
+use swarm_proto::v1::{ClusterImage, ImageCopy, Node, NodeAvailability, ServiceSpec, StoreAction};
 use swarm_store::State;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -14,6 +15,7 @@ use tokio::time::Instant;
 use super::kept;
 use super::reach::is_reachable;
 use crate::leader::{LoopContext, sleep_until};
+use crate::volumes::excluding_service;
 
 /// Number of nodes that keep each image.
 pub const COPIES: usize = 2;
@@ -36,14 +38,18 @@ pub fn reachable_copies(state: &State, image: &ClusterImage) -> usize {
 }
 
 /// Adds nodes to the image's copies until enough have it or are getting it. Drops the others only
-/// once enough have it.
+/// once enough have it. The node of a standby volume also keeps it, so that a promotion is quick.
 pub fn place(state: &State, image: &mut ClusterImage) {
     let counts = |id: &str| state.node(id).is_some_and(|node| can_keep(node));
     image.copies.retain(|id, _| state.node(id).is_some());
-    let safe = image.holders().filter(|id| counts(id)).take(COPIES);
-    let safe: Vec<String> = safe.map(str::to_owned).collect();
-    if safe.len() == COPIES {
-        return image.copies.retain(|id, _| safe.contains(id));
+    let standbys = standby_nodes(state, image);
+    for id in standbys.iter().filter(|id| counts(id)) {
+        image.copies.entry(id.clone()).or_default();
+    }
+    let mut safe = Vec::from_iter(image.holders().filter(|id| counts(id)).map(str::to_owned));
+    safe.sort_by_key(|id| !standbys.contains(id));
+    if let Some(safe) = safe.get(..COPIES) {
+        return (image.copies).retain(|id, _| safe.contains(id) || standbys.contains(id));
     }
     let copies = image.copies.iter();
     let expected = (copies.filter(|(id, copy)| counts(id) && copy.error.is_empty())).count();
@@ -70,6 +76,18 @@ pub fn place(state: &State, image: &mut ClusterImage) {
     });
     let chosen = free.into_iter().take(COPIES - expected);
     (image.copies).extend(chosen.map(|node| (node.id.clone(), ImageCopy::default())));
+}
+
+/// Returns the nodes on which a promotion would start a task of the pushed image.
+fn standby_nodes(state: &State, image: &ClusterImage) -> BTreeSet<String> {
+    let runs_it = |spec: &ServiceSpec| super::digest_in_cluster(spec) == Some(&image.digest);
+    let services = (state.services()).filter(|it| image.is_pushed() && it.spec.iter().any(runs_it));
+    let volumes = services.flat_map(|service| state.volumes_of_service(service.name()));
+    let nodes = volumes.filter_map(|volume| {
+        let node = state.node(&volume.standby.as_ref()?.node_id)?;
+        (excluding_service(state, volume, node).is_none()).then(|| node.id.clone())
+    });
+    nodes.collect()
 }
 
 /// Adds the node that has just received the image's content to its copies.

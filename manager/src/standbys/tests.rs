@@ -2,13 +2,14 @@ use swarm_proto::level::LEVEL;
 use swarm_proto::standby::LABEL;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{
-    HeldStandby, Mount, MovePhase, NodeObservation, NodeState, NodeStatus, ObjectKind, Service,
-    StandbyCopy, StandbyReport, StandbyReportResponse,
+    HeldStandby, Mount, MovePhase, NodeObservation, NodeState, NodeStatus, ObjectKind, Rights,
+    Service, StandbyCopy, StandbyReport, StandbyReportResponse,
 };
 use swarm_proto::volume_record::volume_id;
 use swarm_store::testing::{create, remove, update};
 
 use super::{plan, report};
+use crate::images;
 use crate::volumes::assignments;
 use crate::volumes::testing::{World, advertise, constrained, copy, mounts, pairs, service, task};
 
@@ -185,4 +186,42 @@ fn a_standby_ends_with_its_mount_but_not_with_its_service() {
     ]);
     settle(&mut world);
     assert_eq!(places(&world), "n2: ");
+}
+
+#[test]
+fn the_standbys_node_keeps_a_pushed_image_if_the_task_may_run_there() {
+    let mut world = database(&["1m"]);
+    let on = |world: &World| {
+        let volumes = world.state.volumes_after("");
+        volumes
+            .flat_map(|it| it.standby.clone())
+            .next()
+            .unwrap()
+            .node_id
+    };
+    let (standby, other) = if on(&world) == "n2" {
+        ("n2", "n3")
+    } else {
+        ("n3", "n2")
+    };
+    let mut image = images::tests::image(1, &Rights::default(), &["n1", other]);
+    let pushed = images::tests::spec(&image.reference(), true)
+        .container
+        .unwrap();
+    edit(&mut world, |mut db| {
+        let task = db.spec.as_mut().unwrap().task.as_mut().unwrap();
+        let container = task.container.as_mut().unwrap();
+        (container.image, container.image_in_cluster) = (pushed.image, true);
+        db
+    });
+    let mut pinned = image.clone();
+    images::upkeep::place(&world.state, &mut image);
+    assert_eq!(image.copies.len(), 3);
+    image.copies.get_mut(standby).unwrap().stored = true;
+    images::upkeep::place(&world.state, &mut image);
+    assert_eq!(Vec::from_iter(image.copies.keys()), ["n1", standby]);
+
+    edit(&mut world, |db| constrained(db, "node.id==n1"));
+    images::upkeep::place(&world.state, &mut pinned);
+    assert_eq!(Vec::from_iter(pinned.copies.keys()), ["n1", other]);
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::v1::{
-    AssignedImage, AssignedStandby, AssignedVolume, ClusterVolume, MovedVolume, PullPolicy,
+    AssignedImage, AssignedStandby, AssignedVolume, ClusterVolume, MovedVolume, Node, PullPolicy,
     Service, VolumeAssignments, VolumeMove, VolumeScope,
 };
 use swarm_proto::volume_record::RECOVERY;
@@ -78,8 +78,7 @@ fn standbys(state: &State, node_id: &str) -> Vec<AssignedStandby> {
         // The node gets no registry login for a task that cannot run there.
         let target = state.node(node_id).filter(|_| standby.node_id == node_id);
         let received = volumes.iter().copied().filter(|volume| {
-            let may_run = |it| target.is_some_and(|node| uses::may_run_on(&next_task(it, 1))(node));
-            users(state, volume).all(may_run)
+            target.is_some_and(|node| excluding_service(state, volume, node).is_none())
         });
         let named = volumes.iter().map(|it| MovedVolume {
             id: it.id.clone(),
@@ -161,6 +160,16 @@ fn images<'a>(
         auth: auth.clone(),
     });
     assigned.collect()
+}
+
+/// Returns a service that uses the volume, and whose placement does not allow `node`.
+#[must_use]
+pub fn excluding_service<'a>(
+    state: &'a State,
+    volume: &'a ClusterVolume,
+    node: &Node,
+) -> Option<&'a Service> {
+    users(state, volume).find(|service| !uses::may_run_on(&next_task(service, 1))(node))
 }
 
 /// Returns the service of each slot that is bound to the volume and still mounts it. A slot counts

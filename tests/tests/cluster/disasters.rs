@@ -174,7 +174,7 @@ fn a_surviving_host_that_joins_last_keeps_its_newer_data() -> Result<()> {
     let restore = format!("swarm restore {dir}/all && echo exit 0 || echo exit $?");
     cluster.script("h1", &format!("({restore}) >{dir}/log 2>&1 &"))?;
     cluster.wait_script("h1", &format!("grep 'Waiting for nodes' {dir}/log"))?;
-    let join = cluster.script("h1", &format!("grep 'swarm join --token' {dir}/log"))?;
+    let join = cluster.wait_script("h1", &format!("grep 'swarm join --token' {dir}/log"))?;
     cluster.script("h2", &join)?;
     let log = cluster.wait_script("h1", &format!("grep -q ^exit {dir}/log; cat {dir}/log"))?;
     ensure!(

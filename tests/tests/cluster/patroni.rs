@@ -87,6 +87,31 @@ fn expect_short_gap(cluster: &Cluster, checked: &mut usize, after: &str) -> Resu
     Ok(())
 }
 
+/// Replaces the tasks of `services`, and checks that `running` members of each cluster stay up.
+fn update(cluster: &Cluster, services: &str, running: usize) -> Result<()> {
+    let start = format!("for name in {services}; do swarm service update -d --force $name; done");
+    cluster.script("h1", &start)?;
+    wait_until(2 * REJOIN_TIMEOUT, "the updates have completed", || {
+        let tasks = "service ps pg_member pg_etcd --format '{{.Name}} {{.CurrentState}}'";
+        let tasks = cluster.cli("h1", tasks)?;
+        for service in ["pg_member", "pg_etcd"] {
+            let is_running = |line: &&str| line.contains(service) && line.contains(" Running");
+            let count = tasks.lines().filter(is_running).count();
+            assert!(
+                count >= running,
+                "the update has stopped two members:\n{tasks}"
+            );
+        }
+        let format = "--format '{{.UpdateStatus.State}}'";
+        let states = cluster.cli("h1", &format!("service inspect {format} {services}"))?;
+        ensure!(
+            states.lines().all(|it| it == "completed"),
+            "{states}\n{tasks}"
+        );
+        Ok(Some(()))
+    })
+}
+
 #[test]
 fn postgresql_loses_no_row_in_power_cuts_partitions_and_an_update() -> Result<()> {
     let mut cluster = Cluster::up(4, 3)?;
@@ -116,27 +141,17 @@ fn postgresql_loses_no_row_in_power_cuts_partitions_and_an_update() -> Result<()
     }
 
     // A new image replaces the tasks of all three services at the same time.
-    let update =
-        "for name in etcd member primary; do swarm service update --detach --force pg_$name; done";
-    cluster.script("h1", update)?;
-    wait_until(2 * REJOIN_TIMEOUT, "the updates have completed", || {
-        let ready = cluster.cli(
-            "h1",
-            "service ps pg_member pg_etcd --format '{{.Name}} {{.CurrentState}}'",
-        )?;
-        for service in ["pg_member", "pg_etcd"] {
-            let is_running = |line: &&str| line.contains(service) && line.contains(" Running");
-            let running = ready.lines().filter(is_running).count();
-            assert!(running >= 2, "the update has stopped two members:\n{ready}");
-        }
-        let states =
-            "service inspect --format '{{.UpdateStatus.State}}' pg_etcd pg_member pg_primary";
-        let states = cluster.cli("h1", states)?;
-        ensure!(states.lines().all(|it| it == "completed"), "{states}");
-        Ok(Some(()))
-    })?;
+    update(&cluster, "pg_etcd pg_member pg_primary", 2)?;
     wait_primary(&cluster)?;
     expect_short_gap(&cluster, checked, "the update")?;
+
+    // Two members are then away at a time, so writes stop; they must resume.
+    cluster.power_off("h3")?;
+    expect_short_gap(&cluster, checked, "a power cut of h3")?;
+    update(&cluster, "pg_etcd pg_member", 1)?;
+    expect_all_rows(&cluster, checked, "an update without h3")?;
+    cluster.power_on("h3")?;
+    wait_primary(&cluster)?;
 
     for is_orderly in [false, true] {
         for host in HOSTS {

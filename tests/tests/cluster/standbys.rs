@@ -244,3 +244,33 @@ fn a_standby_outlives_a_rollback_and_a_loss_of_its_volume_on_a_ready_node() -> R
         .wait_script("h3", "swarm exec db.1 grep latest /a/row")
         .map(drop)
 }
+
+#[test]
+fn a_listing_shows_the_age_and_whatif_the_constraint_in_the_way() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    let flags = "--init --constraint node.hostname==h1 --mount src=data,dst=/a,volume-label=swarm.standby=2s";
+    cluster.create_service("h1", "db", 1, &format!("{flags} {} sleep 9999", busybox()))?;
+    await_round(&cluster, "h2")?;
+    let check = "swarm volume ls | grep ' data (standby on h2 from .* ago)'
+        swarm volume ls -q | grep -x data
+        swarm whatif --down h1 | grep 'which db can use once its constraints allow h2'
+        swarm service update -q --constraint-rm node.hostname==h1 db
+        swarm whatif --down h1 | grep 'standby of data on h2' | grep -v constraints";
+    cluster.script("h1", check).map(drop)
+}
+
+#[test]
+fn the_standbys_node_gets_the_image_when_the_registry_returns() -> Result<()> {
+    let cluster = Cluster::up(3, 1)?;
+    cluster.script(
+        "h3",
+        "nft 'table ip away { chain out { type filter hook output priority 0; tcp dport 5000 reject with tcp reset; }; }'",
+    )?;
+    create(&cluster, "sleep 9999")?;
+    wait_until(WAIT_TIMEOUT, "a pull has failed", || {
+        let log = cluster.log("h3")?;
+        Ok(log.contains("cannot pull the image").then_some(()))
+    })?;
+    cluster.script("h3", "nft delete table ip away")?;
+    (cluster.wait_script("h3", "docker image ls -aq | grep .")).map(drop)
+}

@@ -84,11 +84,16 @@ fn a_push_reaches_the_second_node_while_it_arrives_and_outlasts_a_restart_there(
             cluster.wait_ready_nodes("h1", 2)?;
         }
         cluster.set_link("h2", Link::default())?;
-        cluster.wait_script(
+        // The image's reference is the last line.
+        let image = cluster.wait_script(
             "h2",
-            &format!("{enter}; cat pushed >&2; grep 'stored on h., h.' pushed"),
+            &format!("{enter}; cat pushed >&2; grep @sha256 pushed"),
         )?;
-        cluster.script("h2", &format!("{enter}; swarm run --rm -v $PWD/noise:/sent $(grep @sha256 pushed) cmp /sent /noise"))?;
+        let check = format!(
+            "{enter}; grep 'stored on h., h.' pushed
+            swarm run --rm -v $PWD/noise:/sent {image} cmp /sent /noise"
+        );
+        cluster.script("h2", &check)?;
     }
     Ok(())
 }

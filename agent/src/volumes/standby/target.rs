@@ -3,22 +3,29 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::TryFutureExt as _;
 use futures::future::select_all;
 use parking_lot::Mutex;
 use swarm_engine::{Containers, StandbyLease};
 use swarm_identity::net::BoxStream;
+use swarm_proto::backoff::Backoff;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::{AssignedStandby, MovedVolume, StandbyReply, StandbyRound, StoredStandby};
 use swarm_proto::v1::{Volume, VolumeRole};
 use swarm_proto::volume_record::is_built_in;
 use swarm_transfer::Control;
+use tokio::time::sleep;
 use tracing::Instrument as _;
 
 use super::super::link::Link;
 use super::super::transfer::Mode;
 use super::super::{disk_transfer, wire};
 use super::Side;
+
+/// The delays after a failed pull. They grow long, because registries limit the number of pulls.
+const PULL_RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(900));
 
 type Leases = Vec<Arc<StandbyLease>>;
 
@@ -52,12 +59,14 @@ pub(super) async fn run(side: &Side) -> Infallible {
 
 /// Has the images ready for a promotion.
 async fn pull_images(side: &Side) -> Infallible {
-    let mut standby = side.standby.clone();
+    let (mut standby, mut backoff) = (side.standby.clone(), PULL_RETRY);
     loop {
         let images = standby.borrow().images.clone();
-        side.node.pull_images(&images).await;
-        if standby.wait_for(|it| it.images != images).await.is_err() {
-            return std::future::pending().await;
+        let has_all = side.node.pull_images(&images).await;
+        tokio::select! {
+            Ok(()) = standby.wait_for(|it| it.images != images).map_ok(drop) => backoff.reset(),
+            () = sleep(backoff.next_delay()), if !has_all => {}
+            else => return std::future::pending().await,
         }
     }
 }

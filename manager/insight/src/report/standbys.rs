@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use swarm_manager::volumes::excluding_service;
 use swarm_proto::v1::{ClusterVolume, Severity, Standby, StandbyAge, StandbyCopy};
 use swarm_store::State;
 
@@ -30,6 +31,9 @@ pub(crate) fn age(state: &State, volume: &ClusterVolume, now: Duration) -> Optio
         node: volume.hostname.clone(),
         standby_node: copy.hostname.clone(),
         age_seconds: copy.age(now).as_secs(),
+        pinned_service: (state.node(&copy.node_id))
+            .and_then(|node| excluding_service(state, volume, node))
+            .map_or_else(String::new, |service| service.name().to_owned()),
     })
 }
 
