@@ -66,7 +66,8 @@ pub(crate) fn drained(state: &State, host: &str) -> State {
     settled(applied.unwrap().state)
 }
 
-fn settled(state: State) -> State {
+/// Runs the managers' loops until nothing changes.
+pub(crate) fn settled(state: State) -> State {
     let mut dry_run = DryRun::new(state, NOW);
     dry_run.settle(&healthy_agent).unwrap();
     dry_run.state().clone()

@@ -218,13 +218,11 @@ fn gathered_replicas(state: &State, service: &Service, found: &mut Findings) {
     );
 }
 
-/// Reports each volume of a service that has a diverged copy on another node.
+/// Reports each diverged copy of a service's volumes.
 fn diverged_copies(state: &State, service: &Service, found: &mut Findings) {
-    for used in state.volumes_of_service(service.name()) {
-        let mut copies = state.volumes_named(used.name());
-        let Some(idle) = copies.find(|one| has_diverged(state, one, used)) else {
-            continue;
-        };
+    let pairs = (state.volumes_of_service(service.name()))
+        .flat_map(|used| state.volumes_named(used.name()).map(move |it| (used, it)));
+    for (used, idle) in pairs.filter(|(used, idle)| has_diverged(state, idle, used)) {
         let (name, host, there) = (used.name(), &used.hostname, &idle.hostname);
         let text = format!("uses {name} on {host}, but {there} has a diverged copy of that volume");
         // The volumes of one slot must be on one node.
@@ -345,5 +343,40 @@ fn separate_copies(state: &State, service: &Service, found: &mut Findings) {
             SHARING_REMEDY,
         );
         found[finding].set_severity(Severity::Note);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::VolumeBinding;
+    use swarm_store::testing::{create, node, transaction};
+
+    use super::*;
+    use crate::testing::{state_with, volume};
+
+    #[test]
+    fn every_diverged_copy_is_named() {
+        let copies = ["h2", "h3"].map(|host| {
+            let mut copy = volume(host);
+            copy.former_slots = Vec::from_iter(copy.bindings.iter().map(VolumeBinding::claimed));
+            copy.bindings.clear();
+            create(copy)
+        });
+        let state = state_with([volume("h1")]);
+        let added = transaction(
+            [create(node("h3", "192.168.2.3"))]
+                .into_iter()
+                .chain(copies),
+        );
+        let state = state.apply(state.index() + 1, &added).unwrap().state;
+        let state = crate::testing::settled(state);
+        let mut found = Findings::default();
+        diverged_copies(&state, state.service("db").unwrap(), &mut found);
+        let advice = Vec::from_iter(found.finish().into_iter().map(|it| it.advice));
+        assert_eq!(advice.len(), 2, "{advice:?}");
+        for host in ["h2", "h3"] {
+            let adopt = format!("adopt data {host} --from h1");
+            assert!(advice.iter().any(|it| it.contains(&adopt)), "{advice:?}");
+        }
     }
 }
