@@ -105,6 +105,8 @@ impl Site {
         ))?;
         site.await_database()?;
         site.query("alter system set max_wal_size = '256MB'")?;
+        // The image lacks LLVM, which queries of a large table would load.
+        site.query("alter system set jit = off")?;
         site.query("select pg_reload_conf()")?;
         site.script(&format!(
             "swarm exec db pgbench --initialize --init-steps dtGvp --quiet --scale {scale}; swarm service scale db=0"
