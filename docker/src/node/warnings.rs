@@ -20,10 +20,13 @@ pub fn log_driver(log: &LogConfig) -> Result<Option<LogDriver>, ApiError> {
             driver.check_tag().map_err(ApiError::bad_request)?;
             Ok((driver != LogDriver::default()).then_some(driver))
         }
-        Err(LogError::Driver(name)) => Err(ApiError::bad_request(format!(
-            "logger: no log driver named '{name}' is registered: {}",
-            way_out(&name)
-        ))),
+        Err(LogError::Driver(name)) => {
+            // Clients compare the whole text for a name that Docker does not know either.
+            let remedy = way_out(&name).map_or_else(String::new, |it| format!(": {it}"));
+            Err(ApiError::bad_request(format!(
+                "logger: no log driver named '{name}' is registered{remedy}"
+            )))
+        }
         Err(LogError::Option { driver, option }) => Err(ApiError::bad_request(format!(
             "unknown log opt '{option}' for {driver} log driver"
         ))),
@@ -97,6 +100,12 @@ mod tests {
         assert_eq!(
             log("fluentd", "tag").unwrap_err(),
             "logger: no log driver named 'fluentd' is registered: use the driver syslog or otlp, with the input of that protocol in Fluentd or Fluent Bit"
+        );
+        let plugin = log("elastic/logging:8", "tag").unwrap_err();
+        assert!(plugin.contains("is registered: use "), "{plugin}");
+        assert_eq!(
+            log("asdf", "tag").unwrap_err(),
+            "logger: no log driver named 'asdf' is registered"
         );
     }
 

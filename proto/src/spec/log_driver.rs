@@ -176,7 +176,7 @@ pub struct Otlp {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
     /// The driver is unknown.
-    #[error("log driver {:?} is not available: {}", .0, way_out(.0))]
+    #[error("log driver {:?} is not available: {}", .0, way_out(.0).unwrap_or(ANY_WAY_OUT))]
     Driver(String),
     /// The driver has no such option.
     #[error(
@@ -201,10 +201,12 @@ pub enum LogError {
     },
 }
 
-/// Says how to reach the destination of a driver that is not available.
+const ANY_WAY_OUT: &str = "use json-file, local, none, journald, syslog, gelf or otlp; an OpenTelemetry Collector behind otlp reaches most other destinations";
+
+/// Says how to reach the destination of one of Docker's drivers or of a plugin. `None` for any other name.
 #[must_use]
-pub fn way_out(driver: &str) -> &'static str {
-    match driver {
+pub fn way_out(driver: &str) -> Option<&'static str> {
+    Some(match driver {
         "fluentd" => {
             "use the driver syslog or otlp, with the input of that protocol in Fluentd or Fluent Bit"
         }
@@ -214,10 +216,9 @@ pub fn way_out(driver: &str) -> &'static str {
         _ if driver.contains("loki") => {
             "use the driver otlp, with the option otlp-endpoint=http://LOKI:3100/otlp"
         }
-        _ => {
-            "use json-file, local, none, journald, syslog, gelf or otlp; an OpenTelemetry Collector behind otlp reaches most other destinations"
-        }
-    }
+        _ if driver == "etwlogs" || driver.contains(['/', ':']) => ANY_WAY_OUT,
+        _ => return None,
+    })
 }
 
 /// Lists a driver's options for an error message, such as "are max-size and max-file".
