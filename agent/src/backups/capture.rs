@@ -74,6 +74,9 @@ pub(crate) async fn capture(
                 return Err(Status::aborted("the volume was restored during the round"));
             }
         }
+        for sent in capture.round.volumes.clone() {
+            local.containers.note_round(sent).await.map_err(status)?;
+        }
         Ok(capture)
     };
     captured.await.map_err(|status| match status.code() {

@@ -189,6 +189,7 @@ pub(super) fn staged_record(
         restored_from: offered.restored_from.clone(),
         ancestry: offered.ancestry.clone(),
         serial: offered.serial,
+        standby_serial: offered.serial,
         rehearsal: offered.rehearsal,
         claim: offered.claim.clone(),
         imported_from: offered.imported_from.clone(),
@@ -444,6 +445,7 @@ mod tests {
             staged,
             Ok(Volume {
                 generation: 2,
+                standby_serial: 4,
                 ..offered
             })
         );

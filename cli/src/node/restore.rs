@@ -67,7 +67,7 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     if !has_backups
         && !steps.iter().any(Step::is_change)
         && !steps.iter().any(|it| match it {
-            Step::Lost(volume, _) => !volume.standby_copies.is_empty(),
+            Step::Lost(.., obstacle) => obstacle.is_some(),
             other => matches!(other, Step::Diverged(..)),
         })
     {

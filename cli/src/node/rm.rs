@@ -66,7 +66,7 @@ fn warning(volume: ClusterVolume, force: bool) -> Option<String> {
     }
     let (name, host) = (volume.name(), &volume.hostname);
     let slots = slot_names(&volume.bindings);
-    let standby = volume.standby_copies.iter().max_by_key(|it| it.serial);
+    let standby = volume.valid_standbys().max_by_key(|it| it.serial);
     let standby = standby.map(|it| match force {
         true => format!(
             "; its standby stays on {} as a superseded copy",

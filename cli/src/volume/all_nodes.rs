@@ -325,7 +325,7 @@ pub async fn standby_notes(target: &Target) -> BTreeMap<String, String> {
         inventory::volumes(&daemon, inventory::on_node(&daemon.info().await?.node_id)).await
     };
     let notes = hint(lookup).await.into_iter().filter_map(|volume| {
-        let copy = volume.standby_copies.iter().max_by_key(|it| it.serial)?;
+        let copy = volume.valid_standbys().max_by_key(|it| it.serial)?;
         let age = human::ago(copy.time.as_ref(), human::now());
         let note = format!("standby on {} from {age}", copy.hostname);
         Some((volume.name().to_owned(), note))

@@ -100,7 +100,8 @@ fn wish_of(state: &State, volume: &ClusterVolume, set: &MoveSet<'_>, node: &Node
     let unmounted = || {
         let mut slots = volume.bindings.iter();
         let is_orphan = slots.all(|it| state.service_by_name(&it.service_name).is_none());
-        let former = (volume.standby.as_ref()).filter(|it| is_orphan && !it.node_id.is_empty());
+        let has_node = volume.standby_nodes().next().is_some();
+        let former = volume.standby.as_ref().filter(|_| is_orphan && has_node);
         former.map_or(Wish::Off, |it| Wish::Every(it.every()))
     };
     (of_mounts.min().or_else(own)).or_else(|| mounts.is_empty().then(unmounted))
@@ -116,7 +117,8 @@ impl Planner<'_> {
     /// Returns the records of volumes that are mounted together on `source`, with their standby.
     fn plan(&mut self, source: &Node, set: &MoveSet<'_>) -> Vec<ClusterVolume> {
         let mut records = Vec::from_iter(set.volumes.iter().map(|it| (*it).clone()));
-        if !records.iter().all(|it| is_settled(self.state, it)) {
+        // No node confirms a directory after a restore.
+        if !(records.iter()).all(|it| it.is_directory() || is_settled(self.state, it)) {
             return records;
         }
         let (mut members, mut interval) = (Vec::new(), None::<Duration>);
@@ -203,7 +205,7 @@ impl Planner<'_> {
                 && namesakes(node).iter().all(|it| it.bindings.is_empty())
                 && match &allowed[..] {
                     // The constraints have gone with the service.
-                    [] => is_assigned(node),
+                    [] => is_assigned(node) || has_copy(node),
                     allowed => allowed.iter().all(|allows| allows(node)),
                 }
         });

@@ -2,8 +2,9 @@ use swarm_proto::level::LEVEL;
 use swarm_proto::standby::LABEL;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{
-    HeldStandby, Mount, MovePhase, NodeObservation, NodeState, NodeStatus, ObjectKind, Rights,
-    Service, StandbyCopy, StandbyReport, StandbyReportResponse,
+    ClusterVolume, HeldStandby, Mount, MountType, MovePhase, Node, NodeAvailability,
+    NodeObservation, NodeState, NodeStatus, ObjectKind, Rights, Service, StandbyCopy,
+    StandbyReport, StandbyReportResponse, VolumeDetails,
 };
 use swarm_proto::volume_record::volume_id;
 use swarm_store::testing::{create, remove, update};
@@ -186,6 +187,61 @@ fn a_standby_ends_with_its_mount_but_not_with_its_service() {
     ]);
     settle(&mut world);
     assert_eq!(places(&world), "n2: ");
+}
+
+#[test]
+fn the_copy_of_a_removed_service_outlasts_a_drain_of_its_node() {
+    let mut world = database(&["1m"]);
+    holds(&mut world, "n2", "a");
+    world.write([
+        remove(ObjectKind::Task, "t1"),
+        remove(ObjectKind::Service, "db-id"),
+    ]);
+    for (availability, expected) in [
+        (NodeAvailability::Drain, ": n2"),
+        (NodeAvailability::Active, "n2: n2"),
+    ] {
+        let mut node = Node::clone(world.state.node("n2").unwrap());
+        (node.spec.get_or_insert_default()).set_availability(availability);
+        world.write([update(node)]);
+        settle(&mut world);
+        assert_eq!(places(&world), expected);
+    }
+}
+
+#[test]
+fn a_bound_directory_does_not_stop_the_planning_after_a_restore() {
+    let mut world = database(&["1m"]);
+    edit(&mut world, |mut db| {
+        mounts(&mut db).push(Mount {
+            r#type: MountType::Bind.into(),
+            source: "/srv/db".to_owned(),
+            target: "/db".to_owned(),
+            ..Mount::default()
+        });
+        db.binds_directories = true;
+        db
+    });
+    world.write([create(ClusterVolume {
+        id: "directory".to_owned(),
+        details: Some(VolumeDetails {
+            name: "/srv/db".to_owned(),
+            ..VolumeDetails::default()
+        }),
+        standby: None,
+        ..world.volume("a")
+    })]);
+    world.restore(false);
+    world.write([advertise("m", LEVEL)]);
+    for node in ["n1", "n2", "n3"] {
+        set_state(&mut world, node, NodeState::Ready);
+    }
+    world.report("n1", [copy("a", "vol-a")]);
+    edit(&mut world, |mut db| {
+        mounts(&mut db)[0].volume_labels = pairs(&[(LABEL, "5s")]);
+        db
+    });
+    assert_eq!(world.volume("a").standby.unwrap().every().as_secs(), 5);
 }
 
 #[test]

@@ -89,8 +89,13 @@ impl StandbyCopy {
 }
 
 impl ClusterVolume {
+    /// Returns the standby copies that are not from before a restore of the volume.
+    pub fn valid_standbys(&self) -> impl Iterator<Item = &StandbyCopy> {
+        (self.standby_copies.iter()).filter(|it| it.serial >= self.ancestry().first_serial)
+    }
+
     /// Returns the newest standby copy that could be promoted. `is_ready` tests a node's ID, and `named`
-    /// includes the volumes of this name. A copy from before a restore of the volume does not count.
+    /// includes the volumes of this name.
     pub fn newest_standby<'a>(
         &self,
         is_ready: impl Fn(&str) -> bool,
@@ -99,11 +104,8 @@ impl ClusterVolume {
         self.standby_copies.first()?;
         let in_use = named.filter(|it| it.name() == self.name() && !it.bindings.is_empty());
         let taken = Vec::from_iter(in_use.map(|it| &it.node_id));
-        let usable = self.standby_copies.iter().filter(|it| {
-            is_ready(&it.node_id)
-                && !taken.contains(&&it.node_id)
-                && it.serial >= self.ancestry().first_serial
-        });
+        let copies = self.valid_standbys();
+        let usable = copies.filter(|it| is_ready(&it.node_id) && !taken.contains(&&it.node_id));
         usable.max_by_key(|it| it.serial)
     }
 

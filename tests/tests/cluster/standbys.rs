@@ -225,9 +225,14 @@ fn a_standby_outlives_a_rollback_and_a_loss_of_its_volume_on_a_ready_node() -> R
     await_round(&cluster, "h3")?;
     await_round(&cluster, "h3")?;
     cluster.stop("h2")?;
+    cluster.stop("h3")?;
     let roll_back = "rm volumes/data/_data/row; for name in data wal; do cp snapshot/$name/record volumes/$name; done";
     cluster.script("h2", &format!("{dir}; {roll_back}"))?;
     cluster.start("h2")?;
+    // Backups give the volumes higher serial numbers than their standbys have.
+    let back_up = "for name in data wal; do swarm volume backup $name -o /run/$name.backup; done";
+    cluster.wait_script("h1", &format!("rm -f /run/*.backup; {back_up}"))?;
+    cluster.start("h3")?;
     cluster.wait_output("h1", "status", "h3 has a diverged copy")?;
     cluster.script("h3", &format!("{dir}; grep newer volumes/data/_data/row"))?;
 
@@ -273,4 +278,50 @@ fn the_standbys_node_gets_the_image_when_the_registry_returns() -> Result<()> {
     })?;
     cluster.script("h3", "nft delete table ip away")?;
     (cluster.wait_script("h3", "docker image ls -aq | grep .")).map(drop)
+}
+
+#[test]
+fn an_original_that_has_joined_again_gives_way_to_the_next_promotion() -> Result<()> {
+    let mut cluster = Cluster::up(3, 1)?;
+    create(&cluster, "sleep 9999")?;
+    cluster.sh("h1", "db.1", "echo original >/a/row; sync")?;
+    await_round(&cluster, "h3")?;
+    promote_from(&mut cluster, "h2")?;
+    cluster.cli("h1", "node rm h2")?;
+    cluster.power_on("h2")?;
+    let join = cluster.script("h1", "swarm join-token worker | grep SWMTKN")?;
+    cluster.wait_script("h2", &format!("swarm leave --force || true; {join}"))?;
+    cluster.wait_script("h1", "swarm exec db.1 sh -c 'echo latest >/a/row'")?;
+    await_round(&cluster, "h2")?;
+
+    promote_from(&mut cluster, "h3")?;
+    cluster.wait_script("h2", "swarm exec db.1 grep latest /a/row")?;
+    let kept = "grep original /var/lib/swarm/volumes/data.superseded-*/_data/row";
+    cluster.script("h2", kept).map(drop)
+}
+
+#[test]
+fn a_restore_in_place_is_copied_at_once_and_a_move_is_no_rollback() -> Result<()> {
+    let cluster = Cluster::up(3, 1)?;
+    let flags = "--init --constraint node.hostname==h1 --mount src=data,dst=/a,volume-label=swarm.standby=24h";
+    cluster.create_service("h1", "db", 1, &format!("{flags} {} sleep 9999", busybox()))?;
+    let find = "swarm volume ls | grep -Po 'standby on \\Kh.'";
+    let standby = cluster.wait_script("h1", find)?;
+    let expect_row = |row: &str| {
+        let check = format!("grep {row} /var/lib/swarm/volumes/.standby/*/mirror/_data/row");
+        cluster.wait_script(&standby, &check).map(drop)
+    };
+    let prepare = "swarm exec db.1 sh -c 'echo restored >/a/row'
+        swarm volume backup data -o /run/data.backup
+        swarm service update -q --replicas 0 --constraint-rm node.hostname==h1 db";
+    cluster.script("h1", prepare)?;
+    cluster.wait_script("h1", "swarm volume restore --replace data /run/data.backup")?;
+    expect_row("restored")?;
+
+    let other = if standby == "h2" { "h3" } else { "h2" };
+    cluster.cli("h1", "service scale db=1")?;
+    cluster.sh("h1", "db.1", "echo moved >/a/row")?;
+    cluster.cli("h1", &format!("volume move -q data {other}"))?;
+    expect_row("moved")?;
+    (cluster.script(&standby, "[ -z \"$(swarm volume ls -q)\" ]")).map(drop)
 }

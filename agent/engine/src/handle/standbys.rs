@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use swarm_proto::v1::StoredStandby;
+use swarm_proto::v1::{StoredStandby, Volume};
 
 use super::{Containers, Result};
 use crate::volumes::{Ending, Promoted, StandbyLease};
@@ -40,6 +40,14 @@ impl Containers {
         copies: Vec<(Arc<StandbyLease>, StoredStandby)>,
     ) -> Result<()> {
         self.0.volumes.commit_standbys(copies).await
+    }
+
+    /// Durably records that another node's standby may get the data of `sent`, a volume of this node.
+    ///
+    /// # Errors
+    /// Fails if the volume is missing, or its record cannot be written.
+    pub async fn note_round(&self, sent: Volume) -> Result<()> {
+        self.0.volumes.note_round(sent).await
     }
 
     /// Makes volumes of the copies with these IDs, and returns the one called `name`.

@@ -26,6 +26,18 @@ impl Volumes {
         })
         .await
     }
+
+    /// Durably records that a standby may get the data of `sent`.
+    pub async fn note_round(self: &Arc<Self>, sent: Volume) -> Result<()> {
+        self.change(move |volumes| match volumes.get(&sent.name)? {
+            volume if volume.identity == sent.identity => volumes.record(&Volume {
+                standby_serial: sent.serial,
+                ..volume
+            }),
+            _ => Err(rules::no_such_volume(&sent.name)),
+        })
+        .await
+    }
 }
 
 /// Returns the record of a new volume that continues from a superseded or a standby copy.
@@ -63,6 +75,7 @@ pub(super) fn emptied(missing: Volume) -> Volume {
         restored_from: String::new(),
         ancestry: None,
         serial: 0,
+        standby_serial: 0,
         imported_from: String::new(),
         imported_at: None,
         imported_nested: Vec::new(),

@@ -162,15 +162,18 @@ impl Volumes {
     }
 
     /// Promotes the standby copy called `name`, unless the node has a volume of that name that is not
-    /// an older, superseded copy. Returns whether it has.
+    /// an older, superseded copy of the same volume. Returns whether it has.
     pub(super) fn revive_standby(&self, name: &str) -> Result<bool> {
         let (other, all) = (self.read(name)?, self.standbys()?);
         let records = all
             .iter()
             .filter_map(|(id, copy)| Some((id, copy.volume.as_ref()?)));
         let candidates = records.filter(|(_, it)| {
-            let is_older =
-                |old: &Volume| old.role() == VolumeRole::Superseded && old.serial < it.serial;
+            let is_older = |old: &Volume| {
+                old.role() == VolumeRole::Superseded
+                    && old.id() == it.id()
+                    && old.serial < it.serial
+            };
             it.name == name && other.iter().all(is_older)
         });
         match &Vec::from_iter(candidates.map(|(id, _)| id.clone()))[..] {
@@ -252,7 +255,9 @@ impl Volumes {
             VolumeRole::Superseded => true,
             VolumeRole::Moving | VolumeRole::Frozen => false,
             VolumeRole::Active => {
-                matches!(&*other.reserved_for, "" | RECOVERY)
+                // One whose slots have gone on with other data is still reserved for their service.
+                let has_no_slot = other.claim.iter().any(|it| it.slots.is_empty());
+                (has_no_slot || matches!(&*other.reserved_for, "" | RECOVERY))
                     && rules::is_plain(&other)
                     && !self.taken.lock().contains_key(name)
                     && !self.wanted.lock().contains_key(name)

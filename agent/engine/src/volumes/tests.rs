@@ -4,7 +4,9 @@ use std::fs;
 
 use futures::FutureExt as _;
 use swarm_disk::{SystemDisk, Threads};
-use swarm_proto::v1::{HistoryPoint, Mount, SlotClaim, VolumeAncestor, VolumeAncestry};
+use swarm_proto::v1::{
+    HistoryPoint, Mount, SlotClaim, StoredStandby, VolumeAncestor, VolumeAncestry,
+};
 use tempfile::TempDir;
 
 use super::*;
@@ -322,6 +324,28 @@ async fn a_failed_exchange_leaves_no_superseded_volume() {
     assert_eq!(volumes.all(), [db]);
     assert!(!root.path().join("volumes/db.superseded-0").exists());
     assert_eq!(row(&volumes, "db"), "old");
+}
+
+#[tokio::test]
+async fn reviving_prefers_a_newer_standby_only_if_it_is_of_the_same_volume() {
+    for (is_same, expected) in [(true, "standby"), (false, "old")] {
+        let (_root, volumes, mut original) = with_db().await;
+        assign(&volumes, VolumeRole::Superseded).await.unwrap();
+        original.serial = 9;
+        if !is_same {
+            original.identity = "another".to_owned();
+        }
+        let lease = volumes.lease_standby(&original.id()).await.unwrap();
+        fs::write(lease.mirror.data.join("row"), "standby").unwrap();
+        let copy = StoredStandby {
+            volume: Some(original),
+            ..StoredStandby::default()
+        };
+        let copies = vec![(Arc::new(lease), copy)];
+        volumes.commit_standbys(copies).await.unwrap();
+        volumes.revive("db").await.unwrap();
+        assert_eq!(row(&volumes, "db"), expected);
+    }
 }
 
 #[tokio::test]

@@ -71,7 +71,7 @@ pub(super) async fn run(side: &Side) -> Infallible {
         let Ok(current) = reachable.map(|it| it.clone()) else {
             return std::future::pending().await;
         };
-        let began = Instant::now();
+        let (began, origins) = (Instant::now(), first_serials(side, &current));
         let failure = round(side, &current, &mut snapshots).await.err();
         failures = failure.as_ref().map_or(0, |_| failures.saturating_add(1));
         match &failure {
@@ -91,6 +91,7 @@ pub(super) async fn run(side: &Side) -> Infallible {
                 .map_or(every, |it| it.delay(failures, every));
             tokio::select! {
                 () = sleep_until(earliest.max(began + delay)) => break,
+                () = restored(side, &current, &origins, earliest) => break,
                 Ok(()) = standby.changed() => {}
                 () = crowds_out(&snapshots) => {
                     snapshots.clear();
@@ -99,6 +100,34 @@ pub(super) async fn run(side: &Side) -> Infallible {
             }
         }
     }
+}
+
+/// Returns the numbers that a restore of the volumes raises; `None` if a volume is missing.
+fn first_serials(side: &Side, standby: &AssignedStandby) -> Option<Vec<u64>> {
+    let records = (standby.volumes.iter()).map(|it| side.local.containers.volume_record(&it.name));
+    let serials = records.map(|it| Some(it.ok()?.ancestry.unwrap_or_default().first_serial));
+    serials.collect()
+}
+
+/// Resolves when a restore has made the standby unusable, but not before `earliest`.
+async fn restored(
+    side: &Side,
+    standby: &AssignedStandby,
+    before: &Option<Vec<u64>>,
+    earliest: Instant,
+) {
+    sleep_until(earliest).await;
+    let mut changes = side.node.copies.changes();
+    // Looking for a missing volume counts as a change.
+    while let now @ Some(_) = first_serials(side, standby) {
+        if now != *before {
+            return;
+        }
+        if changes.changed().await.is_err() {
+            break;
+        }
+    }
+    std::future::pending().await
 }
 
 /// Runs one round. `snapshots` has the copies of the last one, and gets those of this one.

@@ -131,7 +131,7 @@ impl Target<'_> {
         let copies = self.store().standbys().map_err(|error| error.message)?;
         let is_older = |sent: &&Volume| {
             let stored = copies.get(&sent.id()).and_then(|it| it.volume.as_ref());
-            stored.is_some_and(|it| sent.serial <= it.serial)
+            stored.is_some_and(|it| sent.standby_serial < it.serial)
         };
         let Some(older) = round.volumes.iter().find(is_older) else {
             return Ok(leases);

@@ -7,7 +7,7 @@ use swarm_backup::destination::Destination;
 use swarm_proto::v1::{ClaimedSlot, ClusterVolume, VolumeBinding};
 
 use super::catalog::Backup;
-use super::steps::{Data, Skip, Step};
+use super::steps::{Data, Obstacle, Skip, Step};
 use crate::output::human;
 use crate::volume::inventory::slot_names;
 
@@ -188,16 +188,20 @@ pub fn step(step: &Step<'_>, destination: &Destination) -> String {
             };
             format!("Skipped {} of {}: {why}.", it.file.name, it.file.hostname)
         }
-        Step::Lost(volume, slot) => {
+        Step::Lost(volume, slot, obstacle) => {
             let (name, host) = (volume.name(), &volume.hostname);
             let last = volume
                 .last_backup
                 .as_ref()
                 .filter(|it| !it.location.is_empty());
             let last = last.map(|it| format!(" (the last one was written to {})", it.location));
-            let standby = (volume.standby_copies.first())
-                .map(|it| format!("start {}, which has its standby, ", it.hostname))
-                .unwrap_or_default();
+            let standby = match obstacle {
+                Some(Obstacle::NotReady(on)) => format!("start {on}, which has its standby, "),
+                Some(Obstacle::NameTaken(on)) => format!(
+                    "make way for its standby on {on} with `swarm volume move {name} NODE --from {on}` and run the command again, "
+                ),
+                None => String::new(),
+            };
             format!(
                 "{} waits for volume {name} on {host}, which has no backup in {}{}: {standby}restore it from another location, or start empty with `swarm volume forget {name} --node {host}`",
                 name_of(slot),

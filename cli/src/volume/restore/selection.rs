@@ -329,7 +329,9 @@ impl<'a> Namesakes<'a> {
             }
             Data::Volume(volume) if !self.is_available(volume) => {
                 return (is_needed && !goes_on).then(|| match rivals() {
-                    none if none.is_empty() => Step::Lost(volume, slot),
+                    none if none.is_empty() => {
+                        Step::Lost(volume, slot, standbys::obstacle(self.known, volume))
+                    }
                     choices => Step::Diverged(slot, choices, holder),
                 });
             }

@@ -5,13 +5,24 @@ use std::collections::BTreeSet;
 use swarm_proto::v1::{ClusterVolume, Node, StandbyCopy};
 
 use super::catalog::Backup;
-use super::steps::{Revival, Step};
+use super::steps::{Obstacle, Revival, Step};
 use crate::volume::locations::Locations;
 
 /// Returns the standby copy that could be promoted.
 pub fn newest<'a>(known: &Locations, volume: &'a ClusterVolume) -> Option<&'a StandbyCopy> {
     let is_ready = |id: &str| known.nodes.get(id).is_some_and(Node::is_ready);
     volume.newest_standby(is_ready, known.volumes.iter())
+}
+
+/// Returns why the volume's standby cannot be promoted, if it has one and [`newest`] has found none.
+pub(super) fn obstacle<'a>(known: &Locations, volume: &'a ClusterVolume) -> Option<Obstacle<'a>> {
+    let copy = volume.valid_standbys().max_by_key(|it| it.serial)?;
+    Some(
+        match known.nodes.get(&copy.node_id).is_some_and(Node::is_ready) {
+            true => Obstacle::NameTaken(&copy.hostname),
+            false => Obstacle::NotReady(&copy.hostname),
+        },
+    )
 }
 
 /// Returns the volume that an interrupted restore has promoted in place of `lost`, and its serial number.

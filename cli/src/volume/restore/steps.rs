@@ -18,14 +18,22 @@ pub enum Step<'a> {
     Skip(&'a Backup, Skip<'a>),
     /// A copy of a lost volume that its slots do not get.
     Kept(Data<'a>),
-    /// The volume has no backup.
-    Lost(&'a ClusterVolume, ClaimedSlot),
+    /// The volume has no backup, and no standby that could be promoted.
+    Lost(&'a ClusterVolume, ClaimedSlot, Option<Obstacle<'a>>),
     /// The newest backup of its name cannot be read.
     Unreadable(&'a Backup),
     /// An admin must choose. The volume is the one that the slot is bound to.
     Diverged(ClaimedSlot, Vec<Data<'a>>, Option<&'a ClusterVolume>),
     /// The slot belongs to a global service, and no Ready node has this hostname.
     NoHost(&'a Backup, ClaimedSlot, &'a str),
+}
+
+/// Why the standby on this host cannot be promoted.
+#[derive(Clone, Copy, Debug)]
+pub enum Obstacle<'a> {
+    NotReady(&'a str),
+    /// A slot uses another volume of that name there.
+    NameTaken(&'a str),
 }
 
 #[derive(Debug)]
@@ -137,7 +145,7 @@ impl<'a> Step<'a> {
         match self {
             Self::Restore(Restoration { slots, .. }) | Self::Revive(Revival { slots, .. }) => slots,
             Self::Adopt(_, slot)
-            | Self::Lost(_, slot)
+            | Self::Lost(_, slot, _)
             | Self::Diverged(slot, ..)
             | Self::NoHost(_, slot, _) => std::slice::from_ref(slot),
             Self::Skip(..) | Self::Kept(_) | Self::Unreadable(_) => &[],
@@ -180,7 +188,7 @@ impl<'a> Step<'a> {
             Self::Skip(backup, _) | Self::Unreadable(backup) | Self::NoHost(backup, ..) => {
                 vec![&backup.file.id]
             }
-            Self::Adopt(volume, _) | Self::Lost(volume, _) => vec![&volume.id],
+            Self::Adopt(volume, _) | Self::Lost(volume, ..) => vec![&volume.id],
             Self::Revive(it) => vec![&it.lost.id],
             Self::Kept(_) => Vec::new(),
             Self::Diverged(_, choices, _) => {

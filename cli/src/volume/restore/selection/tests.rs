@@ -1,7 +1,9 @@
+use swarm_backup::destination::Destination;
 use swarm_backup::layout::VolumeFile;
 use swarm_proto::v1::{Meta, SlotClaim, SupersededCopy, Version, VolumeAncestor, VolumeAncestry};
 
 use super::*;
+use crate::volume::restore::explain;
 use crate::volume::restore::plan::tests::cluster as locations;
 
 /// A cluster that was restored from the state at index 10.
@@ -75,7 +77,7 @@ fn shown(known: &Locations, backups: &[Backup], scope: Scope<'_>) -> Vec<String>
         }
         Step::Adopt(volume, _) => format!("adopt {}", volume.hostname),
         Step::Skip(backup, why) => format!("skip {}: {why:?}", backup.path),
-        Step::Lost(volume, _) => format!("lost {}", volume.hostname),
+        Step::Lost(volume, ..) => format!("lost {}", volume.hostname),
         Step::Unreadable(backup) => format!("unreadable {}", backup.path),
         Step::Revive(it) => format!("revive {}", it.copy.hostname),
         Step::Kept(_) => "kept".to_owned(),
@@ -366,6 +368,33 @@ fn standbys_are_promoted_together_unless_each_volume_has_a_newer_backup() {
         steps(8, 9),
         "h3@8 for [1] of h3, kept, h3@9 for [1] of h3, kept"
     );
+}
+
+#[test]
+fn the_advice_for_a_standby_that_cannot_be_promoted_fits_the_cause() {
+    let advice = |change: fn(&mut Locations)| {
+        let (mut known, cluster) = (with_standbys(7), restored());
+        change(&mut known);
+        let steps = plan(&known, &cluster, &[], Scope::Node("id-h3"));
+        let lost = steps.iter().find(|it| matches!(it, Step::Lost(..)));
+        explain(lost.unwrap(), &Destination::Directory("backups".into()))
+    };
+    let down = advice(|known| known.nodes.get_mut("id-h2").unwrap().status = None);
+    assert!(down.contains("start h2, which has its standby"), "{down}");
+    let taken = advice(|known| {
+        known
+            .volumes
+            .push(replicas(&["h1", "h2"]).volumes.remove(1))
+    });
+    assert!(
+        taken.contains("`swarm volume move db NODE --from h2`"),
+        "{taken}"
+    );
+    let outdated = advice(|known| {
+        let details = known.volumes[0].details.as_mut().unwrap();
+        details.ancestry.get_or_insert_default().first_serial = 8;
+    });
+    assert!(!outdated.contains("standby"), "{outdated}");
 }
 
 #[test]
