@@ -22,7 +22,8 @@ fn run(hosts: usize, script: &str) -> Result<()> {
     let output = std::fs::File::create(&log)?;
     let status = cluster
         .command("h1", "timeout")?
-        .args(["400", "/var/cache/swarm-lab/venv/bin/python"])
+        // Five other tests share the cores, and slow a script down fivefold. nextest allows 720 s.
+        .args(["660", "/var/cache/swarm-lab/venv/bin/python"])
         .arg(format!("{clients}/routes/{script}"))
         .env("LAB", lab.to_string())
         .env("NODE_PATH", "/var/cache/swarm-lab/node/node_modules")
