@@ -14,6 +14,9 @@ const COPIES: usize = 2;
 struct Image {
     /// The machines that have its blobs, and protect them from garbage collection.
     keepers: BTreeSet<HostId>,
+    /// Keepers whose copy arrived after they had reported a failure, and has not been reported since.
+    /// A push releases these, or all nodes that tried to fetch a lost image would download it.
+    unexpected: BTreeSet<HostId>,
     /// The number of copies whose machine was wiped or has left the cluster.
     lost: usize,
     is_acknowledged: bool,
@@ -60,16 +63,36 @@ pub fn acknowledged(digest: &str, nodes: usize) -> Result<(), String> {
     })
 }
 
+/// Whether the managers have this copy in their record, and not as failed.
+fn is_expected(host: HostId, digest: &str) -> bool {
+    let (Some(state), name) = (crate::check::newest(), format!("h{host}")) else {
+        return true;
+    };
+    let records = state.images().filter(|it| it.digest == digest);
+    records.flat_map(|it| &it.copies).any(|(id, copy)| {
+        copy.error.is_empty() && state.node(id).is_some_and(|it| it.hostname() == name)
+    })
+}
+
 /// Records that a machine keeps an image.
 pub fn kept(host: HostId, digest: &str) {
-    with(digest, |image| image.keepers.insert(host));
+    let is_expected = is_expected(host, digest);
+    with(digest, |image| {
+        let is_new = image.keepers.insert(host);
+        if is_expected {
+            image.unexpected.remove(&host);
+        } else if is_new {
+            image.unexpected.insert(host);
+        }
+    });
 }
 
 /// Checks that a machine may delete its copy: two others must exist, unless faults destroyed them.
 pub fn dropped(host: HostId, digest: &str) -> Result<(), String> {
     COUNTS.with_borrow_mut(|counts| counts.dropped += 1);
     with(digest, |image| {
-        match image.keepers.remove(&host) && image.keepers.len() + image.lost < COPIES {
+        let counted = image.keepers.remove(&host) && !image.unexpected.remove(&host);
+        match counted && image.keepers.len() + image.lost < COPIES {
             true => Err(format!(
                 "h{host} drops {digest}, which only {:?} keep",
                 image.keepers
