@@ -282,10 +282,24 @@ pub(super) fn kill_all(holders: &[i32]) -> Result<()> {
         namespaces.append(&mut namespaces_of(holders)?);
         let processes = processes_in(&namespaces)?;
         for &pid in &processes {
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+            kill_even_if_paused(pid);
         }
         Ok(processes.is_empty().then_some(()))
     })
+}
+
+/// With cgroup v1, a process in a paused container takes no signal until it is thawed.
+fn kill_even_if_paused(pid: i32) {
+    // It may have exited.
+    let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+    let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    let freezer = cgroups.lines().find_map(|it| it.split_once(":freezer:"));
+    if let Some((_, path)) = freezer {
+        let state = format!("/sys/fs/cgroup/freezer{path}/freezer.state");
+        if fs::read_to_string(&state).is_ok_and(|it| it.trim() != "THAWED") {
+            let _ = fs::write(state, "THAWED");
+        }
+    }
 }
 
 /// Removes a cgroup and its children from every hierarchy.
@@ -301,7 +315,7 @@ pub(super) fn remove_cgroups(name: &str) -> Result<()> {
         let processes = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
         for pid in processes.lines().filter_map(|line| line.parse().ok()) {
             if pid > 0 {
-                let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+                kill_even_if_paused(pid);
             }
         }
         fs::remove_dir(dir)

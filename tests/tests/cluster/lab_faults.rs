@@ -187,3 +187,17 @@ fn commands_for_different_hosts_do_not_disturb_each_other() -> Result<()> {
     ensure!(shell.status()?.success());
     Ok(())
 }
+
+#[test]
+fn a_power_cut_ends_a_paused_container() -> Result<()> {
+    let mut cluster = Cluster::up(1, 1)?;
+    cluster.script(
+        "h1",
+        "docker run -d --name idle busybox sleep 9999; docker pause idle",
+    )?;
+    cluster.power_off("h1")?;
+    cluster.power_on("h1")?;
+    let state = cluster.script("h1", "docker inspect -f '{{.State.Status}}' idle")?;
+    assert_eq!(state, "exited");
+    Ok(())
+}
