@@ -1,9 +1,12 @@
 //! `swarm service scale`
 
-use super::{change, common, progress};
+use swarm_proto::v1::Service;
+
+use super::{change, common, get, progress};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output::list;
+use crate::retry::across_failover;
 use crate::{output, volume_warnings};
 
 /// Scale one or multiple replicated services
@@ -37,7 +40,7 @@ pub async fn run(flags: Scale, daemon: &Daemon) -> Result {
     // Parse all arguments before changing any service.
     let wanted = swarm_flag_values::each(&flags.services, parse)?;
     let mut errors = Vec::new();
-    let mut waiting = Vec::new();
+    let mut waiting: Vec<(Service, &String)> = Vec::new();
     for (name, replicas) in &wanted {
         let scaled = change(daemon, name, |service| {
             let mut new = service.spec.clone().unwrap_or_default();
@@ -49,6 +52,7 @@ pub async fn run(flags: Scale, daemon: &Daemon) -> Result {
         match scaled.await {
             Ok(service) => {
                 output::line(&format!("{name} scaled to {replicas}"))?;
+                waiting.retain(|(earlier, _)| earlier.id != service.id);
                 waiting.push((service, name));
             }
             Err(failure) => errors.push(failure),
@@ -59,6 +63,11 @@ pub async fn run(flags: Scale, daemon: &Daemon) -> Result {
     if !flags.detach {
         for (service, name) in waiting {
             progress::wait(daemon, &service, name, false).await?;
+            let now = across_failover(async || get(daemon, &service.id).await).await?;
+            let count = |it: &Service| it.spec.as_ref().and_then(common::replicas);
+            if let Some(other) = count(&now).filter(|it| Some(*it) != count(&service)) {
+                errors.push(format!("{name}: another command has scaled it to {other}").into());
+            }
         }
     }
     list::finish(&errors)

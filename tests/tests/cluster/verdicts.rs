@@ -178,3 +178,16 @@ fn a_forced_run_of_a_scheduled_job_is_awaited() -> Result<()> {
     cluster.cli("h1", "service create --name job --mode replicated-job --schedule '0 0 29 2 *' --restart-condition none busybox sh -c 'sleep 2; exit 4'")?;
     cluster.cli_fails("h1", "service update --force job", "non-zero exit (4)")
 }
+
+#[test]
+fn a_scale_that_another_command_overrides_fails() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    cluster.cli(
+        "h1",
+        "service create --name web --replicas 0 --constraint node.labels.none==x busybox sleep 9999",
+    )?;
+    let overridden = "{ until swarm service ps -q web | grep -q .; do sleep 0.1; done; swarm service scale -d web=0; } &
+        swarm service scale web=2";
+    cluster.script_fails("h1", overridden, "another command has scaled it to 0")?;
+    cluster.cli("h1", "service scale web=1 web=0").map(drop)
+}
