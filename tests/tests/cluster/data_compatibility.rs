@@ -54,6 +54,18 @@ const RULES_AND_RECORDS: &str = "set -e
     swarm notify add ops http://127.0.0.1:9/hook
     swarm cluster update --trusted-proxy-add 203.0.113.0/24
     SWARM_PASSPHRASE=sesame swarm backup --volume rows /var/lib/swarm/saved/";
+/// Creates what level 14 stores: a slot that is bound to a directory, a shared mount, a volume that
+/// asks for a standby, `gelf`, `allow-preflight` and a schedule of backups.
+const BINDINGS_AND_STANDBY: &str = "set -e
+    mkdir /var/lib/swarm/bound /var/lib/swarm/common
+    swarm service create -q --name cache --mount type=bind,src=/var/lib/swarm/bound,dst=/data \
+        --mount type=bind,src=/var/lib/swarm/common,dst=/common,consistency=shared redis
+    swarm exec cache.1 sh -c 'hostname >/data/hostname'
+    swarm service create -q --name ledger --mount src=entries,dst=/entries,volume-label=swarm.standby=1h \
+        --log-driver gelf --log-opt gelf-address=udp://127.0.0.1:12201 \
+        --route host=shop.example,path=/api,port=80,tls-secret=tls,forward-auth=web:80,allow-preflight nginx
+    swarm exec ledger.1 sh -c 'echo entry >/entries/first'
+    SWARM_PASSPHRASE=sesame swarm backup schedule --every 24h --keep-daily 7 /var/lib/swarm/scheduled";
 
 fn stored() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("cases/stored")
@@ -145,6 +157,24 @@ fn ensure_rules_and_records(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Checks what [`BINDINGS_AND_STANDBY`] has created.
+fn ensure_bindings_and_standby(cluster: &Cluster) -> Result<()> {
+    cluster.cli(
+        "h1",
+        &format!("service update -d --image {} ledger", nginx()),
+    )?;
+    cluster.cli("h1", "service update -d --image redis cache")?;
+    for script in [
+        "swarm exec cache.1 sh -c 'hostname | cmp - /data/hostname'",
+        "swarm exec ledger.1 grep -x entry /entries/first",
+        "swarm volume ls --all-nodes | grep entries",
+        "swarm backup schedule | grep /var/lib/swarm/scheduled",
+    ] {
+        cluster.wait_script("h1", script)?;
+    }
+    Ok(())
+}
+
 #[test]
 fn manager_reads_the_data_of_every_earlier_version() -> Result<()> {
     let mut archives = Vec::new();
@@ -189,6 +219,9 @@ fn manager_reads_the_data_of_every_earlier_version() -> Result<()> {
         }
         if level >= 13 {
             ensure_rules_and_records(&cluster)?;
+        }
+        if level >= 14 {
+            ensure_bindings_and_standby(&cluster)?;
         }
         if level >= 2 {
             // Published ports and previous specs are stored since level 2.
@@ -261,6 +294,7 @@ fn write() -> Result<()> {
     )?;
     cluster.host_sh("h1", VOLUME_ROUTE_AND_IMAGE)?;
     cluster.host_sh("h1", RULES_AND_RECORDS)?;
+    cluster.host_sh("h1", BINDINGS_AND_STANDBY)?;
     for number in 0..NETWORKS {
         create(&format!("n{number}"))?;
     }
