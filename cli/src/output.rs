@@ -89,10 +89,12 @@ pub fn value(text: &str) -> Result {
     }
 }
 
-/// Writes to standard error. Ignores write errors, since there is nowhere to report them.
+/// Writes to standard error, with secrets masked. Ignores write errors, since there is nowhere to
+/// report them.
 pub fn eprint(text: &Text) {
     activity::erase();
-    let _ = std::io::stderr().lock().write_all(text.as_bytes());
+    let masked = swarm_text::secrets::mask(text);
+    let _ = std::io::stderr().lock().write_all(masked.as_bytes());
 }
 
 /// Writes exactly one line to standard error.

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use swarm_identity::host_certificate::{self, Leaf, normalized};
+use swarm_identity::host_certificate::{self, Leaf};
+use swarm_pem::normalized;
 use swarm_proto::backoff::Backoff;
 use swarm_proto::level::SITES;
 use swarm_proto::time::{since_epoch, timestamp};
@@ -108,7 +109,7 @@ pub fn served_pem(state: &State, name: &str, host: &Host<'_>, is_kept: bool) -> 
         .filter(|_| is_kept || host.secret.is_none());
     match kept {
         Some(kept) => Some([&kept.chain_pem[..], &kept.key_pem].join(&b'\n')),
-        None => secret_data(state, host.secret?).map(normalized),
+        None => secret_data(state, host.secret?).map(|pem| normalized(pem).as_bytes().to_vec()),
     }
 }
 

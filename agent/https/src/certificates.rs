@@ -6,8 +6,6 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use rustls::crypto::ring;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{CipherSuite, ServerConfig};
@@ -105,9 +103,9 @@ impl Certificates {
 }
 
 fn parse(pem: &[u8]) -> Option<CertifiedKey> {
-    let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>();
-    let key = PrivateKeyDer::from_pem_slice(pem).ok()?;
-    CertifiedKey::from_der(chain.ok()?, key, &ring::default_provider()).ok()
+    let chain = swarm_pem::certificates(pem).ok()?;
+    let key = swarm_pem::private_key(pem).ok()?;
+    CertifiedKey::from_der(chain, key, &ring::default_provider()).ok()
 }
 
 impl ResolvesServerCert for Resolver {

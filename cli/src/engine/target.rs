@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
@@ -184,6 +183,7 @@ impl Target {
             return self.open_socket(self.docker_api()).await.map(Either::Left);
         };
         if host.contains('@') && !host.contains("://") {
+            let host = swarm_text::secrets::mask_address(host);
             return Err(
                 format!("invalid host {host:?}: to connect by SSH, use ssh://{host}").into(),
             );
@@ -194,12 +194,8 @@ impl Target {
             .or_else(|| std::env::var_os("DOCKER_CERT_PATH").map(PathBuf::from));
         let dir =
             dir.ok_or("--host requires --cert-path, a directory written by `swarm cert create`")?;
-        let config = tls(&dir).map_err(|error| {
-            format!(
-                "cannot use ca.pem, cert.pem and key.pem in {}: {error}",
-                dir.display()
-            )
-        })?;
+        let config =
+            tls(&dir).map_err(|error| format!("cannot use the client certificate: {error}"))?;
         let opened = tokio::time::timeout(CONNECT_MAX, open(host, config))
             .await
             .unwrap_or_else(|_| Err("connection timed out".into()));
@@ -215,17 +211,21 @@ impl Target {
 
 fn tls(dir: &Path) -> std::result::Result<ClientConfig, Any> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(CertificateDer::pem_file_iter(dir.join("ca.pem"))?.flatten());
-    let (own, key) = (
-        CertificateDer::from_pem_file(dir.join("cert.pem"))?,
-        PrivateKeyDer::from_pem_file(dir.join("key.pem"))?,
-    );
+    roots.add_parsable_certificates(swarm_pem::read_file(dir.join("ca.pem"), swarm_pem::roots)?);
+    let mut own = swarm_pem::read_file(dir.join("cert.pem"), swarm_pem::certificates)?;
+    own.truncate(1);
+    let key = swarm_pem::read_file(dir.join("key.pem"), swarm_pem::private_key)?;
     let builder =
         ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    Ok(builder
+    let config = builder
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
-        .with_client_auth_cert(vec![own], key)?)
+        .with_client_auth_cert(own, key);
+    config.map_err(|error| {
+        let dir = dir.display();
+        format!("key.pem in {dir} is not a usable key for cert.pem ({error}): copy both again")
+            .into()
+    })
 }
 
 async fn open(host: &str, config: ClientConfig) -> std::result::Result<TlsStream<TcpStream>, Any> {

@@ -43,8 +43,9 @@ pub fn http_status(code: Code) -> StatusCode {
 /// Builds an error response with the body `{"message": "…"}`.
 #[must_use]
 pub fn error(status: StatusCode, message: &str) -> ApiResponse {
+    let message = swarm_text::secrets::mask(message);
     // Escape control characters, because clients print error messages verbatim.
-    json(status, &json!({"message": swarm_text::escape(message)}))
+    json(status, &json!({"message": swarm_text::escape(&message)}))
 }
 
 /// Builds a JSON response. Like dockerd, ends the body with a newline.

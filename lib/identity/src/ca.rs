@@ -198,11 +198,19 @@ impl RootCa {
     /// Fails if the certificate or the key is not valid PEM.
     pub fn from_pem(cert_pem: &str, key_pem: &str) -> Result<Self, CaError> {
         let root = |error: rcgen::Error| CaError::Root(error.to_string());
-        let digest = RootDigest::of_pem(cert_pem.as_bytes())?;
-        let key = KeyPair::from_pem(key_pem).map_err(root)?;
-        let issuer = Issuer::from_ca_cert_pem(cert_pem, key).map_err(root)?;
+        let chain = cert::chain_from_pem(cert_pem.as_bytes())?;
+        let digest = RootDigest::of_der(&chain[0]);
+        let key = cert::key_pair(key_pem.as_bytes())?;
+        let issuer = Issuer::from_ca_cert_der(&chain[0], key).map_err(root)?;
+        // Every client gets the certificate, so drop a key that was in the same file.
+        let cert_pem = if cert_pem.contains("PRIVATE KEY") {
+            let blocks = chain.iter().map(|der| cert::to_pem("CERTIFICATE", der));
+            blocks.collect()
+        } else {
+            cert_pem.to_owned()
+        };
         Ok(Self {
-            cert_pem: cert_pem.to_owned(),
+            cert_pem,
             key_pem: key_pem.to_owned(),
             digest,
             issuer,
@@ -261,10 +269,14 @@ impl RootCa {
                 csr_pem.len()
             )));
         }
-        let text = std::str::from_utf8(csr_pem)
-            .map_err(|_| CaError::Request("the CSR is not PEM-encoded".to_owned()))?;
-        let mut request = CertificateSigningRequestParams::from_pem(text)
-            .map_err(|error| CaError::Request(error.to_string()))?;
+        let not_pem = || CaError::Request("the CSR is not PEM-encoded".to_owned());
+        let text = std::str::from_utf8(csr_pem).map_err(|_| not_pem())?;
+        let mut request =
+            CertificateSigningRequestParams::from_pem(text).map_err(|error| match error {
+                // The message quotes the input, which may be a key sent by mistake.
+                rcgen::Error::PemError(_) => not_pem(),
+                other => CaError::Request(other.to_string()),
+            })?;
         request.params = params;
         let leaf = request.signed_by(&self.issuer).map_err(CaError::Sign)?;
         Ok(format!("{}{}{}", leaf.pem(), self.cert_pem, self.cross_pem))

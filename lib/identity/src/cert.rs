@@ -4,11 +4,12 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use rcgen::KeyPair;
 use rustls::RootCertStore;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::server::ParsedCertificate;
-use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use swarm_pem::PemError;
 use swarm_proto::defaults::{ROLE_MANAGER, ROLE_WORKER};
 use swarm_proto::v1::NodeRole;
 use x509_parser::oid_registry::OID_X509_SERIALNUMBER;
@@ -42,6 +43,10 @@ impl CertError {
             what,
             reason: reason.to_string(),
         }
+    }
+
+    fn not_pem(what: &'static str, error: PemError) -> Self {
+        Self::malformed(what, format!("it {error}"))
     }
 }
 
@@ -215,21 +220,15 @@ fn one<'a>(
 /// # Errors
 /// Fails if the chain is empty, too long or malformed.
 pub fn chain_from_pem(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, CertError> {
-    let chain = CertificateDer::pem_slice_iter(pem)
-        .take(9)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| CertError::malformed("certificate", error))?;
-    match chain.len() {
-        0 => Err(CertError::malformed(
-            "certificate",
-            "no certificate found in the PEM data",
-        )),
-        1..=8 => Ok(chain),
-        _ => Err(CertError::malformed(
+    let chain = swarm_pem::certificates(pem);
+    let chain = chain.map_err(|error| CertError::not_pem("certificate", error))?;
+    if chain.len() > 8 {
+        return Err(CertError::malformed(
             "certificate",
             "the chain has more than 8 certificates",
-        )),
+        ));
     }
+    Ok(chain)
 }
 
 /// Encodes a PEM block with LF line endings.
@@ -243,7 +242,20 @@ pub(crate) fn to_pem(tag: &str, der: &[u8]) -> String {
 /// # Errors
 /// Fails if the key is missing or malformed.
 pub fn key_from_pem(pem: &[u8]) -> Result<PrivateKeyDer<'static>, CertError> {
-    PrivateKeyDer::from_pem_slice(pem).map_err(|error| CertError::malformed("key", error))
+    swarm_pem::private_key(pem).map_err(|error| CertError::not_pem("key", error))
+}
+
+/// Parses a PEM private key in PKCS#8, for signing certificates and requests.
+///
+/// # Errors
+/// Fails if the key is missing, malformed or of an unsupported kind.
+#[expect(clippy::disallowed_methods, reason = "the error is discarded")]
+pub fn key_pair(pem: &[u8]) -> Result<KeyPair, CertError> {
+    // rcgen also accepts a key without line breaks, which a cluster may have stored as its root's.
+    KeyPair::from_pem(&swarm_pem::normalized(pem)).or_else(|_| {
+        KeyPair::try_from(&key_from_pem(pem)?)
+            .map_err(|_| CertError::malformed("key", "it is damaged, or of an unsupported kind"))
+    })
 }
 
 /// Verifies that a chain leads to a trusted root. Ignores expiry.

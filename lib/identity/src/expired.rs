@@ -1,7 +1,7 @@
 //! Authenticates a node whose certificate has expired. TLS rejects such a certificate, so the node
 //! signs its renewal request with the old key.
 
-use rcgen::{KeyPair, SigningKey as _};
+use rcgen::SigningKey as _;
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use swarm_proto::v1::IssueCertificateRequest;
 
@@ -15,7 +15,7 @@ pub(crate) fn prove(
     request: &mut IssueCertificateRequest,
     old: &KeyMaterial,
 ) -> Result<(), CaError> {
-    let key = KeyPair::from_pem(&old.key_pem).map_err(CaError::Sign)?;
+    let key = cert::key_pair(old.key_pem.as_bytes())?;
     request.signature = key.sign(&request.csr_pem).map_err(CaError::Sign)?.into();
     request.expired_chain_pem = old.chain_pem.clone().into();
     Ok(())

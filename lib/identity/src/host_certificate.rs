@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
-use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls_pki_types::{CertificateDer, ServerName};
+use swarm_pem::PemError;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::time::ASN1Time;
@@ -74,15 +74,14 @@ pub fn check(pem: &[u8], host: &str) -> Result<Leaf, String> {
     if pem.len() > PEM_MAX {
         return Err(format!("is larger than {} KiB", PEM_MAX >> 10));
     }
-    let pem = normalized(pem);
-    let text = String::from_utf8_lossy(&pem);
-    if text.contains(",ENCRYPTED") || text.contains("BEGIN ENCRYPTED PRIVATE KEY") {
-        return Err("has an encrypted key; decrypt it with `openssl pkey`".to_owned());
-    }
-    let chain = chain_of(&pem)?;
-    let first = chain.first().ok_or("has no PEM certificate")?;
-    let key = PrivateKeyDer::from_pem_slice(&pem)
-        .map_err(|_| "has no unencrypted PEM private key; append it to the certificate chain")?;
+    let chain = chain_of(pem)?;
+    let first = &chain[0];
+    let key = swarm_pem::private_key(pem).map_err(|error| match error {
+        PemError::NoKey => {
+            "has no unencrypted PEM private key; append it to the certificate chain".to_owned()
+        }
+        other => other.to_string(),
+    })?;
     let parsed = ParsedCertificate::try_from(first).map_err(invalid)?;
     let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| {
         "has an unsupported key; use ECDSA with the curve P-256 or P-384, Ed25519, or RSA of 2048 to 4096 bits; an ECDSA key must include its public key, which `openssl ec` adds"
@@ -106,12 +105,11 @@ pub fn check(pem: &[u8], host: &str) -> Result<Leaf, String> {
 /// # Errors
 /// Fails like [`check`].
 pub fn read(pem: &[u8]) -> Result<Leaf, String> {
-    leaf_of(&chain_of(&normalized(pem))?)
+    leaf_of(&chain_of(pem)?)
 }
 
 fn chain_of(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>();
-    chain.map_err(|error| format!("is not valid PEM: {error}"))
+    swarm_pem::certificates(pem).map_err(|error| error.to_string())
 }
 
 fn parse(der: &[u8]) -> Result<X509Certificate<'_>, String> {
@@ -140,16 +138,6 @@ fn leaf_of(chain: &[CertificateDer<'_>]) -> Result<Leaf, String> {
         issuer_until: issuers.map(|it| since_epoch(it.validity().not_after)).max(),
         is_for_servers: usage.is_none_or(|it| it.value.any || it.value.server_auth),
     })
-}
-
-/// Repairs a concatenation of PEM files: removes the byte order marks that files from Windows bring,
-/// and adds the line break that a file may lack at its end.
-#[must_use]
-pub fn normalized(pem: &[u8]) -> Vec<u8> {
-    let text = String::from_utf8_lossy(pem);
-    text.replace('\u{feff}', "")
-        .replace("----------BEGIN", "-----\n-----BEGIN")
-        .into_bytes()
 }
 
 #[cfg(test)]

@@ -352,11 +352,12 @@ pub(crate) fn decode(text: &[u8]) -> Result<Stored, IdentityError> {
         .rposition(|here| here == begin.as_bytes())
         .ok_or_else(|| damaged("the trailing checksum is missing"))?;
     let (text, sum) = text.split_at(end);
-    let sum = pem::parse(sum).map_err(|error| damaged(&error.to_string()))?;
+    // The parser's messages quote the file.
+    let sum = pem::parse(sum).map_err(|_| damaged("the checksum is not valid PEM"))?;
     if sum.contents() != Sha256::digest(text).as_slice() {
         return Err(damaged("checksum mismatch").into());
     }
-    let blocks = pem::parse_many(text).map_err(|error| damaged(&error.to_string()))?;
+    let blocks = pem::parse_many(text).map_err(|_| damaged("a block is not valid PEM"))?;
     let joined = |tag: &str, as_tag: &str| {
         blocks
             .iter()

@@ -9,6 +9,7 @@ pub mod ca;
 pub mod caller;
 pub mod cert;
 pub mod docker;
+mod error_message;
 pub mod expired;
 #[cfg(feature = "testing")]
 pub mod fuzzing;

@@ -33,6 +33,7 @@ use tower::util::{MapRequestLayer, MapResponseLayer};
 use crate::admission::{HANDSHAKE_TIMEOUT, Pool, Quota, Ticket, eviction, is_eviction};
 use crate::caller::{Caller, ConnectionInfo, PeerIdentity, Slot};
 use crate::cert::Leaf;
+use crate::error_message;
 use crate::identity::{Identity, URGENT};
 use crate::net::{Acceptor, BoxStream, PathTracker, move_here};
 use crate::principal::Principal;
@@ -74,7 +75,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Request = http::Request<tonic::body::Body>;
 type CountRequests = MapRequestLayer<fn(Request) -> Request>;
-type GuardBodies = MapResponseLayer<fn(Response) -> Response>;
+type FinishResponses = MapResponseLayer<fn(Response) -> Response>;
 
 /// Counts a request from a client without a certificate against that connection's limit. The limit
 /// exists because each request occupies memory until it ends.
@@ -95,9 +96,10 @@ fn count_request(request: Request) -> Request {
 }
 
 /// Creates a gRPC server with swarm's keep-alive pings and its limits on header size and streams
-/// per connection. The server also releases [`crate::UntilSent`] guards after sending a response.
+/// per connection. The server also masks and bounds error messages, and releases
+/// [`crate::UntilSent`] guards after sending a response.
 #[must_use]
-pub fn grpc_server() -> Server<Stack<GuardBodies, Stack<CountRequests, NoLayer>>> {
+pub fn grpc_server() -> Server<Stack<FinishResponses, Stack<CountRequests, NoLayer>>> {
     Server::builder()
         .http2_keepalive_interval(Some(PROBE_INTERVAL))
         .http2_keepalive_timeout(Some(PROBE_TIMEOUT))
@@ -106,7 +108,11 @@ pub fn grpc_server() -> Server<Stack<GuardBodies, Stack<CountRequests, NoLayer>>
         .initial_stream_window_size(windows::BULK)
         .initial_connection_window_size(windows::CONNECTION)
         .layer(CountRequests::new(count_request))
-        .layer(GuardBodies::new(guard_body))
+        .layer(FinishResponses::new(finish_response))
+}
+
+fn finish_response(response: Response) -> Response {
+    guard_body(error_message::screen(response))
 }
 
 /// A listener for mutual TLS.

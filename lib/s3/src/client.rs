@@ -10,8 +10,6 @@ use bytes::Bytes;
 use md5::{Digest as _, Md5};
 use reqwest::header::{CONTENT_LENGTH, HeaderMap};
 use reqwest::{Method, RequestBuilder, Response};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use rusty_s3::{Credentials, S3Action};
 use swarm_http_client::Proxies;
 use swarm_proto::backoff::Backoff;
@@ -60,22 +58,18 @@ pub fn check_credentials(given: &S3Credentials) -> Result<(), String> {
         Err(format!(
             "each part of the S3 credentials must be one line of at most {CREDENTIAL_MAX} bytes"
         ))
-    } else if trusted.len() > TRUSTED_MAX
-        || (!trusted.is_empty() && certificates(trusted).is_empty())
-    {
+    } else if trusted.len() > TRUSTED_MAX {
         Err(format!(
             "the CA file for S3 must have PEM certificates, of at most {} KiB",
             TRUSTED_MAX >> 10
         ))
+    } else if !trusted.is_empty()
+        && let Err(error) = swarm_pem::roots(trusted.as_bytes())
+    {
+        Err(format!("the CA file for S3 {error}"))
     } else {
         Ok(())
     }
-}
-
-fn certificates(pem: &str) -> Vec<CertificateDer<'static>> {
-    CertificateDer::pem_slice_iter(pem.as_bytes())
-        .flatten()
-        .collect()
 }
 
 pub(crate) struct Client {
@@ -94,7 +88,9 @@ impl Client {
         check_credentials(given).map_err(io::Error::other)?;
         let bucket = address.to_bucket().map_err(io::Error::other)?;
         let trust = match bucket.base_url().scheme() {
-            "https" => Trust::system_and(certificates(&given.trusted_pem)),
+            "https" => Trust::system_and(
+                swarm_pem::roots(given.trusted_pem.as_bytes()).unwrap_or_default(),
+            ),
             _ => Trust::only(Vec::new()),
         };
         let tls = swarm_tls::client(Some(trust)).map_err(io::Error::other)?;

@@ -7,6 +7,8 @@
 use std::borrow::Cow;
 use std::io::{self, Write};
 
+use crate::secrets::mask;
+
 /// Whether a character can move the cursor, start an escape sequence, or reorder the text around
 /// it.
 #[must_use]
@@ -44,15 +46,16 @@ fn escape_where(text: &str, escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// A log destination that keeps each record on one line. Expects one `write` per record, as
-/// `tracing-subscriber` does.
+/// A log destination that keeps each record on one line, and masks secrets in it. Expects one
+/// `write` per record, as `tracing-subscriber` does.
 #[derive(Debug)]
 pub struct LogWriter<W>(pub W);
 
 impl<W: Write> Write for LogWriter<W> {
     fn write(&mut self, record: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(record);
-        let line = escape(text.strip_suffix('\n').unwrap_or(&text));
+        let masked = mask(text.strip_suffix('\n').unwrap_or(&text));
+        let line = escape(&masked);
         self.0.write_all(format!("{line}\n").as_bytes())?;
         Ok(record.len())
     }
@@ -79,6 +82,13 @@ mod tests {
     fn ordinary_unicode_is_unchanged() {
         let text = "Grüße 日本語 שלום\u{200f} e\u{301} 👩\u{200d}💻 C:\\dir \"q\"\u{a0}→";
         assert_eq!(escape(text), text);
+    }
+
+    #[test]
+    fn a_log_record_has_no_password() {
+        let mut log = LogWriter(Vec::new());
+        log.write_all(b"WARN url=http://me:sesame@h\n").unwrap();
+        assert_eq!(log.0, b"WARN url=http://********@h\n");
     }
 
     #[test]

@@ -1,8 +1,10 @@
-//! Users' text: decoding of files, escaping of control characters, and spelling suggestions.
+//! Users' text: decoding of files, escaping of control characters, masking of secrets, and spelling
+//! suggestions.
 
 mod decoded;
 mod escape;
 mod lines;
+pub mod secrets;
 pub mod spelling;
 
 pub use decoded::Decoded;

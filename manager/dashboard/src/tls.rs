@@ -7,8 +7,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustls::ServerConfig;
-use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use sha2::{Digest as _, Sha256};
 
 fn unusable(path: &Path, error: impl std::fmt::Display) -> String {
@@ -29,15 +27,12 @@ pub fn config(
         make(self_signed).map_err(|error| unusable(self_signed, error))?;
     }
     let (certificate, key) = given.unwrap_or((self_signed, self_signed));
-    let chain =
-        CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let chain = chain.map_err(|error| unusable(certificate, error))?;
-    let first = chain
-        .first()
-        .ok_or_else(|| unusable(certificate, "the file contains no certificate"))?;
-    let digest = Sha256::digest(first);
+    let chain = swarm_pem::read_file(certificate, swarm_pem::certificates);
+    let chain = chain.map_err(|error| error.to_string())?;
+    let digest = Sha256::digest(&chain[0]);
     let fingerprint: Vec<String> = digest.iter().map(|byte| format!("{byte:02X}")).collect();
-    let key = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable(key, error))?;
+    let key =
+        swarm_pem::read_file(key, swarm_pem::private_key).map_err(|error| error.to_string())?;
     let config = ServerConfig::builder()
         .with_no_client_auth()
         .with_single_cert(chain, key);

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use reqwest::Url;
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use swarm_proto::time::span;
 use swarm_proto::v1::update_notifications_request::Change;
 use swarm_proto::v1::{HeartbeatUrl, Notifications, Webhook, WebhookPayload};
@@ -28,9 +27,7 @@ pub(crate) fn every(heartbeat: &HeartbeatUrl) -> Duration {
 }
 
 pub(crate) fn certificates(pem: &str) -> Vec<CertificateDer<'static>> {
-    CertificateDer::pem_slice_iter(pem.as_bytes())
-        .flatten()
-        .collect()
+    swarm_pem::roots(pem.as_bytes()).unwrap_or_default()
 }
 
 /// Returns the position of a webhook.
@@ -110,8 +107,10 @@ fn check_target(url: &str, pem: &str) -> Result<(), Status> {
         "invalid URL: use the form https://HOST/PATH or http://HOST/PATH".to_owned()
     } else if pem.len() > PEM_MAX {
         format!("the CA file has more than {PEM_MAX} bytes: keep only the server's CA in it")
-    } else if !pem.is_empty() && certificates(pem).is_empty() {
-        "the CA file contains no certificate: use the PEM format".to_owned()
+    } else if !pem.is_empty()
+        && let Err(error) = swarm_pem::roots(pem.as_bytes())
+    {
+        format!("the CA file {error}")
     } else {
         return Ok(());
     };

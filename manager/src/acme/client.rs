@@ -10,8 +10,6 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
 use parking_lot::Mutex;
 use reqwest::ClientBuilder;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use swarm_http_client::Proxies;
 use swarm_proto::routes::{CHALLENGE_PATH, PORTS};
 use swarm_tls::Trust;
@@ -44,8 +42,7 @@ pub struct Internet;
 #[async_trait::async_trait]
 impl Web for Internet {
     async fn acme(&self, trusted_pem: &str) -> Result<Box<dyn HttpClient>, Error> {
-        let trusted = CertificateDer::pem_slice_iter(trusted_pem.as_bytes());
-        let trusted = Vec::from_iter(trusted.flatten());
+        let trusted = swarm_pem::roots(trusted_pem.as_bytes()).unwrap_or_default();
         let trust = tokio::task::spawn_blocking(|| Trust::system_and(trusted));
         let builder = swarm_http_client::to_any(Proxies::from_env()).map_err(other)?;
         let builder = trusting(builder, trust.await.map_err(other)?)?.https_only(true);

@@ -8,9 +8,7 @@ use instant_acme::{
     Order, OrderStatus, RetryPolicy, RevocationRequest,
 };
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
-use swarm_identity::host_certificate;
+use swarm_identity::{cert, host_certificate};
 use swarm_proto::time::{since_epoch, timestamp};
 use swarm_proto::v1::{AcmeConfig, AcmeOrder, Certificate, IssuedCertificate, OrderFailure};
 use swarm_store::ProposeError;
@@ -129,7 +127,7 @@ impl Attempt<'_> {
             validate(&mut order).await.map_err(at(Step::Validate))?;
         }
         if order.state().status == OrderStatus::Ready {
-            let request = signing_request(self.host, &stored.key_pem).map_err(other);
+            let request = signing_request(self.host, &stored.key_pem);
             let request = request.map_err(at(Step::Finalize))?;
             let since = Some(timestamp(self.records.now()));
             let mark = |record: &mut Certificate| {
@@ -285,9 +283,9 @@ impl Attempt<'_> {
     async fn revoke(&mut self, old: &IssuedCertificate) -> Result<(), Stop> {
         let account = self.account().await?;
         let failed = |error| self.replies.fault(Step::Revoke, error);
-        let certificate = CertificateDer::from_pem_slice(&old.chain_pem).map_err(other);
+        let chain = cert::chain_from_pem(&old.chain_pem).map_err(other);
         let request = RevocationRequest {
-            certificate: &certificate.map_err(failed)?,
+            certificate: &chain.map_err(failed)?[0],
             reason: None,
         };
         account.revoke(&request).await.map_err(failed)
@@ -375,9 +373,10 @@ async fn validate(order: &mut Order) -> Result<(), Error> {
     polled.and(Err(Error::Str("it gives no reason")))
 }
 
-fn signing_request(host: &str, key_pem: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
-    let mut params = CertificateParams::new([host.to_owned()])?;
+fn signing_request(host: &str, key_pem: &[u8]) -> Result<Vec<u8>, Error> {
+    let mut params = CertificateParams::new([host.to_owned()]).map_err(other)?;
     params.distinguished_name = DistinguishedName::new();
-    let key = KeyPair::from_pem(&String::from_utf8_lossy(key_pem))?;
-    Ok(params.serialize_request(&key)?.der().to_vec())
+    let key = cert::key_pair(key_pem).map_err(other)?;
+    let request = params.serialize_request(&key).map_err(other)?;
+    Ok(request.der().to_vec())
 }

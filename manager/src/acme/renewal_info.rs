@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use instant_acme::{CertificateIdentifier, Error};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use swarm_proto::backoff::Backoff;
 use swarm_proto::level::SITES;
 use swarm_proto::time::{since_epoch, timestamp};
@@ -100,8 +98,12 @@ impl Inquiries {
 
 /// Returns the name by which the CA knows a certificate.
 pub(super) fn identifier(issued: &IssuedCertificate) -> Option<CertificateIdentifier<'static>> {
-    let leaf = CertificateDer::from_pem_slice(&issued.chain_pem).ok()?;
-    Some(CertificateIdentifier::try_from(&leaf).ok()?.into_owned())
+    let chain = swarm_pem::certificates(&issued.chain_pem).ok()?;
+    Some(
+        CertificateIdentifier::try_from(&chain[0])
+            .ok()?
+            .into_owned(),
+    )
 }
 
 /// Returns when to renew, given the CA's window; `None` if the usual time is in it. The same window

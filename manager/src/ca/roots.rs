@@ -15,10 +15,7 @@ fn broken(error: CaError) -> Status {
 }
 
 pub(super) fn from_pem(cert: &[u8], key: &[u8]) -> Result<RootCa, CaError> {
-    RootCa::from_pem(
-        &String::from_utf8_lossy(cert),
-        &String::from_utf8_lossy(key),
-    )
+    RootCa::from_pem(&swarm_pem::normalized(cert), &swarm_pem::normalized(key))
 }
 
 /// Returns the certificate of the root that nodes trust.

@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use swarm_identity::host_certificate::{self, Leaf, normalized};
+use swarm_identity::host_certificate::{self, Leaf};
+use swarm_pem::normalized;
 use swarm_proto::actions::{create, remove, update};
 use swarm_proto::id::random_id;
 use swarm_proto::level::SITES;
@@ -97,7 +98,6 @@ fn is_empty(record: &Certificate) -> bool {
 /// Separates a chain from its key.
 fn split(pem: &[u8]) -> (String, String) {
     let pem = normalized(pem);
-    let pem = String::from_utf8_lossy(&pem);
     let blocks = pem.split(PEM_BEGIN).skip(1);
     let blocks = blocks.map(|block| format!("{PEM_BEGIN}{}\n", block.trim_end()));
     let (key, chain): (Vec<_>, Vec<_>) = blocks.partition(|it| {

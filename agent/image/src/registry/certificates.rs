@@ -1,21 +1,16 @@
 //! Reads a server's directory in `certs.d`: `*.crt` holds trusted certificates, and `NAME.cert`
 //! with `NAME.key` is a client certificate. All functions block.
 
-use std::fs::{self, File};
-use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use reqwest::Url;
-use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::insecure::names_of;
 
 /// The host that serves Docker Hub's images.
 pub(super) const HUB_HOST: &str = "registry-1.docker.io";
-/// Maximum size of one file, in bytes.
-const FILE_MAX: u64 = 4 << 20;
-const BYTE_ORDER_MARK: &str = "\u{feff}";
 
 /// The certificates that are configured for one server.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -83,10 +78,8 @@ fn read_pair(certificate: &Path) -> Result<ClientCertificate, String> {
             certificate.display()
         ));
     }
-    let key = PrivateKeyDer::from_pem_slice(read_text(&key_path)?.as_bytes());
-    // The parser's message may quote the file, which is secret.
-    let key =
-        key.map_err(|_| unreadable(&key_path, &"expected an unencrypted key in PEM format"))?;
+    let key = swarm_pem::read_file(&key_path, swarm_pem::private_key);
+    let key = key.map_err(|error| error.to_string())?;
     Ok(ClientCertificate {
         chain: read_chain(certificate)?,
         key_path,
@@ -95,20 +88,7 @@ fn read_pair(certificate: &Path) -> Result<ClientCertificate, String> {
 }
 
 fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let text = read_text(path)?;
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-    let chain = chain.ok().filter(|chain| !chain.is_empty());
-    chain.ok_or_else(|| unreadable(path, &"expected certificates in PEM format"))
-}
-
-/// Reads a PEM file without its byte order marks; concatenated files may have several.
-fn read_text(path: &Path) -> Result<String, String> {
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(FILE_MAX + 1).read_to_end(&mut bytes));
-    if read.map_err(|err| unreadable(path, &err))? as u64 > FILE_MAX {
-        return Err(unreadable(path, &format!("larger than {FILE_MAX} bytes")));
-    }
-    Ok(String::from_utf8_lossy(&bytes).replace(BYTE_ORDER_MARK, ""))
+    swarm_pem::read_file(path, swarm_pem::certificates).map_err(|error| error.to_string())
 }
 
 fn is_absent(error: &io::Error) -> bool {

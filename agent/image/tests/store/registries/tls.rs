@@ -21,10 +21,7 @@ async fn a_certificate_in_certs_d_takes_effect_and_ends_without_a_restart() {
         );
         node.pull(&name).await.unwrap();
         node.write(&path, "not a certificate");
-        assert_fails(
-            node.pull(&name).await,
-            "ca.crt: expected certificates in PEM format",
-        );
+        assert_fails(node.pull(&name).await, "ca.crt has no PEM certificate");
         std::fs::remove_file(node.dir.path().join(path)).unwrap();
         assert_fails(node.pull(&name).await, "insecure-registries");
     }

@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use rustls_platform_verifier::BuilderVerifierExt;
 use swarm_proto::log_driver::LogAddress;
@@ -217,7 +216,7 @@ fn tls(ca: Option<&str>, own: Option<&(String, String)>) -> Result<ClientConfig,
         None => Ok(builder.with_no_client_auth()),
         Some((certificate, key)) => {
             let secret =
-                PrivateKeyDer::from_pem_file(key).map_err(|err| format!("{key}: {err}"))?;
+                swarm_pem::read_file(key, swarm_pem::private_key).map_err(|err| err.to_string())?;
             let config = builder.with_client_auth_cert(certificates(certificate)?, secret);
             config.map_err(|err| format!("{certificate}: {err}"))
         }
@@ -225,12 +224,7 @@ fn tls(ca: Option<&str>, own: Option<&(String, String)>) -> Result<ClientConfig,
 }
 
 fn certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
-    let read: Vec<_> = read.map_err(|err| format!("{path}: {err}"))?;
-    match read.is_empty() {
-        true => Err(format!("{path}: the file contains no certificate")),
-        false => Ok(read),
-    }
+    swarm_pem::read_file(path, swarm_pem::certificates).map_err(|err| err.to_string())
 }
 
 #[cfg(test)]
