@@ -55,6 +55,9 @@ fn container(given: Value) {
         Ok(made) => made,
         Err(error) => return check_error(&error),
     };
+    for endpoint in first.networking.iter().flat_map(|it| &it.endpoints) {
+        let _ = swarm_network::EndpointOptions::parse(&endpoint.driver_opts);
+    }
     let second =
         made(&request_from_inspect(first)).expect("inspect output is a valid create request");
     let third = made(&request_from_inspect(second.clone()))

@@ -1,8 +1,9 @@
 //! Resolves and checks the network endpoints that a client requests for a container.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use swarm_network::{bridges, parse_mac};
+use swarm_network::{EndpointOptions, bridges, mac_of, parse_mac};
+use swarm_proto::network::Driver;
 use swarm_proto::v1::{ContainerEndpoint, ContainerNetworking, Network};
 
 use crate::error::{ContainerError, ErrorKind};
@@ -135,8 +136,39 @@ pub(crate) async fn resolve_network(
             &format!("network {name} not manually attachable"),
         ));
     }
+    check_mac(found, endpoint)?;
     name.clone_into(&mut endpoint.network_name);
     endpoint.network_id.clone_from(&found.id);
+    Ok(())
+}
+
+/// Rejects a MAC address on an overlay, which derives them from the IP addresses. Drops one that
+/// is derived from an address of the cluster network: clients that recreate a container copy it
+/// from `inspect`, and the new container may get another IP address.
+fn check_mac(network: &Network, endpoint: &mut ContainerEndpoint) -> Result<(), ContainerError> {
+    let Ok(Some(mac)) = parse_mac(&endpoint.wanted_mac) else {
+        return Ok(());
+    };
+    let ipv4 = IpAddr::from([mac[2], mac[3], mac[4], mac[5]]);
+    let is_derived = if network.cidrs().any(|subnet| subnet.addr().is_ipv4()) {
+        mac == mac_of(ipv4) && network.cidrs().any(|subnet| subnet.contains(&ipv4))
+    } else {
+        // Those of IPv6 addresses are hashes, which share only their first byte.
+        network
+            .cidrs()
+            .any(|subnet| mac[0] == mac_of(subnet.addr())[0])
+    };
+    match network.kind() {
+        _ if is_derived => endpoint.wanted_mac.clear(),
+        Driver::Macvlan => {}
+        Driver::Overlay | Driver::Bridge => {
+            return Err(ContainerError::invalid(format!(
+                "cannot use the MAC address {} on network {}, which derives MAC addresses from IP addresses: remove it, and use --ip if it must not change",
+                endpoint.wanted_mac,
+                network.name()
+            )));
+        }
+    }
     Ok(())
 }
 
@@ -160,9 +192,11 @@ fn check_addresses(endpoint: &ContainerEndpoint) -> Result<(), String> {
     })
 }
 
-/// Rejects malformed addresses, and options that the default bridge does not support.
+/// Rejects malformed addresses and driver options, and what the default bridge does not support.
 pub(crate) fn check_endpoint(endpoint: &ContainerEndpoint) -> Result<(), ContainerError> {
     check_addresses(endpoint).map_err(ContainerError::invalid)?;
+    EndpointOptions::parse(&endpoint.driver_opts)
+        .map_err(|error| ContainerError::invalid(error.to_string()))?;
     let default = endpoint.network_id == bridges::DEFAULT;
     if default && !endpoint.wanted_address.is_empty() {
         let text = "user specified IP address is supported on user defined networks only";
@@ -173,4 +207,45 @@ pub(crate) fn check_endpoint(endpoint: &ContainerEndpoint) -> Result<(), Contain
         return Err(ContainerError::invalid(text));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{IpamPool, NetworkSpec, SubnetState};
+
+    use super::*;
+
+    #[test]
+    fn only_a_macvlan_network_takes_a_mac_address() {
+        let checked = |driver: &str, mac: &str| {
+            let pool = IpamPool {
+                subnet: "10.0.1.0/24".to_owned(),
+                ..IpamPool::default()
+            };
+            let network = Network {
+                spec: Some(NetworkSpec {
+                    driver: driver.to_owned(),
+                    ..NetworkSpec::default()
+                }),
+                subnets: vec![SubnetState {
+                    pool: Some(pool),
+                    ..SubnetState::default()
+                }],
+                ..Network::default()
+            };
+            let mut endpoint = ContainerEndpoint {
+                wanted_mac: mac.to_owned(),
+                ..ContainerEndpoint::default()
+            };
+            check_mac(&network, &mut endpoint)
+                .ok()
+                .map(|()| endpoint.wanted_mac)
+        };
+        let (chosen, copied) = ("02:42:ac:11:00:02", "02:42:0a:00:01:07");
+        assert_eq!(checked("overlay", chosen), None);
+        assert_eq!(checked("macvlan", chosen).unwrap(), chosen);
+        for driver in ["overlay", "macvlan"] {
+            assert_eq!(checked(driver, copied).unwrap(), "");
+        }
+    }
 }

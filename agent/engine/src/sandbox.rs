@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use swarm_network::dns::resolvconf::ResolvConf;
-use swarm_network::{Sandbox, SandboxAttachment, SandboxSpec, bridges};
+use swarm_network::{EndpointOptions, Sandbox, SandboxAttachment, SandboxSpec, bridges};
 use swarm_proto::defaults::STOP_GRACE;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{
@@ -108,6 +108,9 @@ pub(crate) fn sandbox_spec(container: &Container) -> Result<Option<SandboxSpec>,
                 _ => endpoint.address6,
             },
             mac: endpoint.wanted_mac,
+            gateway_priority: endpoint.gateway_priority,
+            // Releases before 0.6.0 stored invalid options too.
+            options: EndpointOptions::parse(&endpoint.driver_opts).unwrap_or_default(),
             aliases,
             links,
             ..SandboxAttachment::new(NetworkId::from(&endpoint.network_id), addr)

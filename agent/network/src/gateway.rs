@@ -56,6 +56,17 @@ use crate::{BRIDGE, bridges};
 /// The MTU of the gateway bridge while the underlay is unknown.
 const ETHERNET_MTU: u32 = 1500;
 
+/// What provides a sandbox's default route.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Egress {
+    /// One of its bridge networks, if any of them allows egress.
+    Bridge,
+    /// The gateway bridge.
+    Gateway(EgressRequest),
+    /// The router of a macvlan network, whose route the caller has set.
+    Router,
+}
+
 /// A sandbox's request for egress through the gateway bridge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EgressRequest {
@@ -202,13 +213,13 @@ impl Gateway {
         interface_name(&self.state.lock(), bridge, netns, names).map(drop)
     }
 
-    /// Attaches a sandbox to its bridge networks and, if `egress` is set, to the gateway bridge.
+    /// Attaches a sandbox to its bridge networks and, if `egress` says so, to the gateway bridge.
     /// Sets its default route and publishes its host ports. Records the allocated address and ports
     /// in `granted`, even if a step fails.
     pub fn attach(
         &self,
         user: BridgeUser<'_>,
-        egress: Option<EgressRequest>,
+        egress: Egress,
         names: &mut InterfaceNames,
         granted: &mut Granted,
     ) -> Result<(), NetworkError> {
@@ -220,7 +231,7 @@ impl Gateway {
         }
         let gateway = gateway_id();
         let mut egress_bridge = state.egress_bridge(user.attachments);
-        if let Some(request) = &egress {
+        if let Egress::Gateway(request) = &egress {
             self.ensure_gateway_bridge(&host, &mut state)?;
             check_overlap(&request.subnets, state.subnet_of(&gateway))?;
             let name = interface_name(&state, &gateway, user.netns, names)?;
@@ -241,13 +252,18 @@ impl Gateway {
             state.leave(&host, user.owner, &gateway)?;
             names.remove(&gateway);
         }
-        if let Some(bridge) = egress_bridge {
+        if let Some(bridge) = egress_bridge
+            && egress != Egress::Router
+        {
             let name = interface_name(&state, bridge, user.netns, names)?;
             state.set_default_route(user.netns, &name, bridge)?;
         }
         granted.ports = publish_ports(&host, &self.proxy, &mut state, user, egress_bridge)?;
         self.follow_sandbox(&host, &state, user);
-        let ipv6 = egress.map(|request| request.ipv6).unwrap_or_default();
+        let ipv6 = match egress {
+            Egress::Gateway(request) => request.ipv6,
+            Egress::Bridge | Egress::Router => Ipv6Addrs::new(),
+        };
         self.set_ipv6_user(&host, &state, user.owner, ipv6)
     }
 

@@ -1,4 +1,4 @@
-//! Chooses the names of a sandbox's interfaces: eth0, eth1, and so on.
+//! Chooses the names of a sandbox's interfaces: the requested ones, or eth0, eth1, and so on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -7,32 +7,41 @@ use ipnet::IpNet;
 use swarm_proto::NetworkId;
 
 use crate::host::netns::Netns;
+use crate::host::route::Link;
 
 /// The interface group (`IFLA_GROUP`) of a sandbox's interfaces, so one request can remove them.
 pub const SANDBOX_LINKS: u32 = 42;
 
 /// The interface names of one sandbox by network, including the gateway bridge.
 #[derive(Debug, Default)]
-pub struct InterfaceNames(BTreeMap<NetworkId, String>);
+pub struct InterfaceNames {
+    assigned: BTreeMap<NetworkId, String>,
+    requested: BTreeMap<NetworkId, String>,
+}
 
 impl InterfaceNames {
     pub fn get(&self, network: &NetworkId) -> Option<&String> {
-        self.0.get(network)
+        self.assigned.get(network)
     }
 
     pub fn remove(&mut self, network: &NetworkId) -> Option<String> {
-        self.0.remove(network)
+        self.assigned.remove(network)
+    }
+
+    /// Sets the names that new interfaces on these networks get, and no others.
+    pub fn request(&mut self, names: BTreeMap<NetworkId, String>) {
+        self.requested = names;
     }
 
     /// Returns the interface name for a network. Reuses an interface that has an address for which
-    /// `is_on_network` returns true; otherwise picks the first free name of eth0, eth1, and so on.
+    /// `is_on_network` returns true, and otherwise chooses a name.
     pub fn assign(
         &mut self,
         netns: &Netns,
         network: &NetworkId,
         is_on_network: impl Fn(&IpNet) -> bool,
     ) -> io::Result<String> {
-        if let Some(name) = self.0.get(network) {
+        if let Some(name) = self.assigned.get(network) {
             return Ok(name.clone());
         }
         let links = netns.route.links()?;
@@ -41,16 +50,27 @@ impl InterfaceNames {
         let there = there.and_then(|(index, _)| links.iter().find(|link| link.index == *index));
         let name = match there {
             Some(link) => link.name.clone(),
-            None => {
-                let used: BTreeSet<&str> = (links.iter().map(|link| link.name.as_str()))
-                    .chain(self.0.values().map(String::as_str))
-                    .collect();
-                let mut names = (0..=used.len()).map(|number| format!("eth{number}"));
-                let free = names.find(|name| !used.contains(name.as_str()));
-                free.ok_or(io::ErrorKind::AlreadyExists)?
-            }
+            None => self.choose(network, &links)?,
         };
-        self.0.insert(network.clone(), name.clone());
+        self.assigned.insert(network.clone(), name.clone());
         Ok(name)
+    }
+
+    /// Returns the requested name, or else the first free one of eth0, eth1, and so on.
+    fn choose(&self, network: &NetworkId, links: &[Link]) -> io::Result<String> {
+        let existing = links.iter().map(|link| &link.name);
+        let mut used: BTreeSet<&String> = existing.chain(self.assigned.values()).collect();
+        if let Some(name) = self.requested.get(network) {
+            if used.contains(name) {
+                let text =
+                    format!("the container has an interface {name} already; choose another name");
+                return Err(io::Error::new(io::ErrorKind::AlreadyExists, text));
+            }
+            return Ok(name.clone());
+        }
+        used.extend(self.requested.values());
+        let mut names = (0..=used.len()).map(|number| format!("eth{number}"));
+        let free = names.find(|name| !used.contains(name));
+        Ok(free.ok_or(io::ErrorKind::AlreadyExists)?)
     }
 }

@@ -34,6 +34,7 @@ pub mod config;
 pub mod connection_rates;
 mod control_socket;
 pub mod dns;
+mod endpoint_options;
 mod error;
 pub mod failover;
 #[cfg(any(test, feature = "testing"))]
@@ -80,6 +81,7 @@ use swarm_proto::{NetworkId, NodeId};
 use swarm_sys::owner::Owner;
 use tokio::sync::watch;
 
+pub use self::endpoint_options::EndpointOptions;
 pub use self::error::NetworkError;
 pub use self::model::{
     Connection, Endpoint, Families, NetworkView, Routed, Sandbox, SandboxAttachment, SandboxSpec,

@@ -12,6 +12,7 @@ use swarm_sys::owner::Owner;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::dns::resolvconf::ResolvConf;
+use crate::endpoint_options::EndpointOptions;
 
 /// The desired state of one network, as the managers last sent it to this node.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -124,15 +125,17 @@ pub struct SandboxAttachment {
     pub addr: String,
     /// The IPv6 address of a dual-stack endpoint, with prefix length; empty = none.
     pub addr6: String,
-    /// The MAC address on a bridge network; derived from the IP address if empty.
+    /// The MAC address on a bridge or macvlan network; derived from the IP address if empty.
     pub mac: String,
     /// Extra DNS names of the container on a bridge network. On overlays, managers set the aliases.
     pub aliases: Vec<String>,
     /// Docker links, as (alias, DNS name of the target). Only this sandbox can resolve the aliases.
     pub links: Vec<(String, String)>,
-    /// The gateway priority. The default route uses the bridge network with the highest value, or
-    /// in a tie the one whose name sorts first. Ignored on networks that are not bridges.
-    pub gateway_priority: i32,
+    /// The default route uses the bridge or macvlan network with the highest value. In a tie, it
+    /// uses the bridge whose name sorts first, or else the first macvlan network.
+    pub gateway_priority: i64,
+    /// The name and the sysctls of the interface.
+    pub options: EndpointOptions,
 }
 
 impl SandboxAttachment {
@@ -146,6 +149,7 @@ impl SandboxAttachment {
             aliases: Vec::new(),
             links: Vec::new(),
             gateway_priority: 0,
+            options: EndpointOptions::default(),
         }
     }
 }

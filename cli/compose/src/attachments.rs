@@ -148,5 +148,19 @@ fn options<'a>(field: &Field<'a>) -> Fields<'a> {
             );
         }
     }
+    for (key, reason) in [
+        (
+            "gw_priority",
+            "only a standalone container can choose its default gateway",
+        ),
+        (
+            "priority",
+            "a task cannot choose the order of its interfaces",
+        ),
+    ] {
+        if let Some(field) = fields.get(key).filter(|field| !field.is_empty_or_false()) {
+            field.ignore(reason);
+        }
+    }
     fields
 }

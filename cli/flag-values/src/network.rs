@@ -18,6 +18,8 @@ pub enum NetworkField {
     MacAddress(String),
     /// `driver-opt`: the key and value of a driver option.
     DriverOpt(String, String),
+    /// `gw-priority`: the network's rank as the default gateway.
+    GatewayPriority(i64),
 }
 
 /// Splits "name" or "name=net,alias=a,ip=10.0.1.5,driver-opt=k=v" into the network's name and the
@@ -40,6 +42,14 @@ pub fn network_fields(text: &str) -> Result<(String, Vec<NetworkField>), String>
             "driver-opt" => {
                 let (key, value) = key_value(value)?;
                 fields.push(NetworkField::DriverOpt(key, value));
+            }
+            "gw-priority" => {
+                let priority = value.trim().parse().map_err(|_| {
+                    format!(
+                        "invalid gw-priority {value:?} of network {text:?}: expected an integer"
+                    )
+                })?;
+                fields.push(NetworkField::GatewayPriority(priority));
             }
             other => return Err(format!("invalid field key {other} of network {text:?}")),
         }
@@ -66,6 +76,11 @@ pub fn network(text: &str) -> Result<NetworkAttachmentConfig, String> {
             NetworkField::MacAddress(address) => {
                 return Err(format!(
                     "invalid field key mac-address of network {text:?}: the tasks of a service cannot share the MAC address {address}"
+                ));
+            }
+            NetworkField::GatewayPriority(_) => {
+                return Err(format!(
+                    "invalid field key gw-priority of network {text:?}: only a standalone container can choose its default gateway"
                 ));
             }
             NetworkField::DriverOpt(key, value) => attachment.driver_opts.extend([(key, value)]),

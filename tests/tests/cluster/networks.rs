@@ -5,6 +5,7 @@ mod check;
 mod dual_stack;
 mod encrypt_overlays;
 mod encrypted;
+mod endpoint_settings;
 mod failover;
 mod host_routing;
 mod inside_task;

@@ -9,10 +9,11 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use swarm_proto::NetworkId;
+use swarm_proto::network::Driver;
 use swarm_proto::v1::{Hop, HopKind};
 
 use crate::error::{NetworkError, failed_to};
-use crate::host::route::Route;
+use crate::host::route::{Mac, Route};
 use crate::model::{NetworkView, endpoint_addr};
 use crate::naming::{mac_of, mac_text};
 use crate::overlay::Overlays;
@@ -117,6 +118,7 @@ fn sandbox(
                 name: &name,
                 link,
                 own: live.plan.addrs(id),
+                requested_mac: live.plan.requested_mac(id),
                 subnets: &routed.subnets,
             };
             found.extend(
@@ -139,6 +141,7 @@ struct EndpointAudit<'a> {
     name: &'a str,
     link: &'a str,
     own: Vec<IpNet>,
+    requested_mac: Option<Mac>,
     subnets: &'a [IpNet],
 }
 
@@ -163,7 +166,7 @@ impl EndpointAudit<'_> {
                     format!("interface {link_name} of {name} is down"),
                 );
             }
-            Some(link) if link.mac != self.own.first().map(|addr| mac_of(addr.addr())) => {
+            Some(link) if !link.mac.is_some_and(|mac| self.is_own_mac(mac)) => {
                 return self.broken(
                     HopKind::Link,
                     format!("the MAC address of interface {link_name} of {name} was changed"),
@@ -175,6 +178,16 @@ impl EndpointAudit<'_> {
             Some(fault) => Ok(Some(fault)),
             None => self.route_fault(link),
         }
+    }
+
+    fn is_own_mac(&self, mac: Mac) -> bool {
+        let derived = self.own.first().map(|addr| mac_of(addr.addr()));
+        Some(mac) == derived || (self.allows_any_mac() && Some(mac) == self.requested_mac)
+    }
+
+    /// Whether standalone containers may choose their MAC addresses on this network.
+    fn allows_any_mac(&self) -> bool {
+        self.view.network.kind() == Driver::Macvlan
     }
 
     /// Checks the sandbox's addresses, and its ARP entries on the interface with index `link`.
@@ -217,6 +230,7 @@ impl EndpointAudit<'_> {
             if let Some(victim) = view
                 .holder(addr)
                 .filter(|row| endpoint_addr(row) == Some(addr))
+                .filter(|row| !(self.allows_any_mac() && row.service_id.is_empty()))
             {
                 let text = format!(
                     "{name} sends traffic for {} ({addr}) to {}: wrong or spoofed ARP entry",

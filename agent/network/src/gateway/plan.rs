@@ -37,7 +37,7 @@ pub struct BridgeAttachment {
     /// The sandbox's DNS names on the bridge.
     pub names: Vec<String>,
     /// The gateway priority. The sandbox's default route uses the bridge with the highest value.
-    pub priority: i32,
+    pub priority: i64,
 }
 
 impl BridgeAttachment {

@@ -16,12 +16,13 @@ use super::live::LiveSandbox;
 use super::plan::SandboxPlan;
 use super::{egress, macvlan, routes};
 use crate::error::{NetworkError, failed_to};
-use crate::gateway::{EgressRequest, Gateway};
+use crate::gateway::{Egress, Gateway};
 use crate::host::Host;
 use crate::host::family::Family;
 use crate::host::netns::{self, Netns};
 use crate::ingress;
 use crate::interfaces::SANDBOX_LINKS;
+use crate::naming::mac_of;
 use crate::overlay::Overlays;
 use crate::tables::Tables;
 use crate::underlay::DataPath;
@@ -56,7 +57,10 @@ impl SandboxBuilder {
     /// Builds a sandbox's interfaces, routes and rules from its plan.
     pub fn build(&self, live: &mut LiveSandbox) -> Result<(), NetworkError> {
         let plan = live.plan.clone();
+        let views = self.tables.snapshot(plan.networks());
+        egress::check_priority(&plan, &views, self.egress_bridge(&plan))?;
         // Assign interface names first, so that they follow the spec's order.
+        live.links.request(plan.interface_names());
         for attachment in &plan.spec.attachments {
             let network = &attachment.network_id;
             match plan.attachments.iter().find(|(id, _)| id == network) {
@@ -148,12 +152,13 @@ impl SandboxBuilder {
             .plan
             .networks()
             .all(|id| self.tables.assigned(id).is_some());
-        is_known.then(|| self.plan_egress(&live.plan).is_some())
+        is_known.then(|| matches!(self.plan_egress(&live.plan), Egress::Gateway(_)))
     }
 
-    /// Attaches a sandbox to its host bridges, sets its default route, and publishes its host
-    /// ports.
+    /// Attaches a sandbox to its host bridges, sets its default route and its interfaces' sysctls,
+    /// and publishes its host ports.
     pub fn attach_bridges(&self, live: &mut LiveSandbox) -> Result<(), NetworkError> {
+        live.links.request(live.plan.interface_names());
         let (user, egress) = (
             live.plan.bridge_user(&live.netns),
             self.plan_egress(&live.plan),
@@ -161,7 +166,7 @@ impl SandboxBuilder {
         self.gateway
             .attach(user, egress, &mut live.links, &mut live.granted)?;
         self.sync_listeners(live);
-        Ok(())
+        set_sysctls(live)
     }
 
     /// Lets a sandbox's published ports reach listeners on any of its addresses. A failure is only
@@ -193,15 +198,14 @@ impl SandboxBuilder {
         }
     }
 
-    fn plan_egress(&self, plan: &SandboxPlan) -> Option<EgressRequest> {
-        let bridge = self
-            .gateway
-            .read(|state| state.egress_bridge(&plan.bridges));
-        egress::plan(
-            plan,
-            &self.tables.snapshot(plan.networks()),
-            bridge.is_some(),
-        )
+    fn egress_bridge<'a>(&self, plan: &'a SandboxPlan) -> Option<&'a NetworkId> {
+        self.gateway
+            .read(|state| state.egress_bridge(&plan.bridges))
+    }
+
+    fn plan_egress(&self, plan: &SandboxPlan) -> Egress {
+        let views = self.tables.snapshot(plan.networks());
+        egress::choose(plan, &views, self.egress_bridge(plan))
     }
 
     /// Creates a sandbox's interface on a cluster network, with addresses and routes.
@@ -222,7 +226,9 @@ impl SandboxBuilder {
                 &self.host.lock(),
                 sandbox,
                 &name,
-                addrs[0],
+                live.plan
+                    .requested_mac(network)
+                    .unwrap_or_else(|| mac_of(addrs[0])),
                 &view.network,
                 underlay,
             )?,
@@ -277,6 +283,23 @@ impl SandboxBuilder {
         })?;
         live.sync_ingress_rules(&self.tables)
     }
+}
+
+/// Writes the sysctls that a sandbox's attachments request for their interfaces.
+fn set_sysctls(live: &LiveSandbox) -> Result<(), NetworkError> {
+    for attachment in &live.plan.spec.attachments {
+        let Some(link) = live.links.get(&attachment.network_id) else {
+            continue;
+        };
+        for sysctl in &attachment.options.sysctls {
+            let (path, value) = (sysctl.path(link), &sysctl.value);
+            let written = netns::run_in(Some(live.netns.fd()), || netns::sysctl(&path, value));
+            written.map_err(|error| {
+                NetworkError::Invalid(format!("cannot set the sysctl net/{path} to {value:?}: {error}; check its name and value"))
+            })?;
+        }
+    }
+    Ok(())
 }
 
 /// Brings up a sandbox's interface, assigns the addresses in `own`, and adds a default route via

@@ -113,7 +113,8 @@ fn endpoints(live: &LiveSandbox, gateway: &GatewayState) -> Vec<Endpoint> {
             None => {
                 let mut overlays = live.plan.attachments.iter();
                 let (_, addr) = overlays.find(|(id, _)| id == network)?;
-                (*addr, mac_of(addr.addr()))
+                let requested = live.plan.requested_mac(network);
+                (*addr, requested.unwrap_or_else(|| mac_of(addr.addr())))
             }
         };
         Some(Endpoint {

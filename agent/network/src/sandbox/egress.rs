@@ -2,23 +2,56 @@
 //!
 //! A network whose details this node has not received is treated as an overlay that allows egress.
 
+use std::cmp::Reverse;
+
 use swarm_proto::NetworkId;
 use swarm_proto::network::Driver;
 use swarm_proto::v1::NetworkSpec;
 
 use super::plan::SandboxPlan;
-use crate::gateway::{EgressRequest, Ipv6Addrs};
+use crate::error::NetworkError;
+use crate::gateway::{Egress, EgressRequest, Ipv6Addrs};
 use crate::naming::is_standalone;
 use crate::tables::Views;
+
+/// Chooses what provides the sandbox's default route. `bridge` is the first among its bridge
+/// networks that allow egress.
+pub fn choose(sandbox: &SandboxPlan, views: &Views, bridge: Option<&NetworkId>) -> Egress {
+    if let Some(request) = plan(sandbox, views, bridge.is_some()) {
+        Egress::Gateway(request)
+    } else if router(sandbox, views).is_some_and(|router| outranks(sandbox, router, bridge)) {
+        Egress::Router
+    } else {
+        Egress::Bridge
+    }
+}
+
+/// Fails if a priority asks for a macvlan router that the sandbox's published ports rule out.
+pub fn check_priority(
+    sandbox: &SandboxPlan,
+    views: &Views,
+    bridge: Option<&NetworkId>,
+) -> Result<(), NetworkError> {
+    let is_preferred = |network: &NetworkId| match bridge {
+        Some(_) => outranks(sandbox, network, bridge),
+        None => sandbox.gateway_priority(network) > 0,
+    };
+    if !sandbox.host_ports.is_empty() && best_macvlan(sandbox, views).is_some_and(is_preferred) {
+        return Err(NetworkError::Invalid(
+            "a macvlan network cannot be the default gateway of a container with published ports: lower its gw-priority, or publish no ports".to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+fn outranks(sandbox: &SandboxPlan, network: &NetworkId, bridge: Option<&NetworkId>) -> bool {
+    bridge.is_none_or(|bridge| sandbox.gateway_priority(network) > sandbox.gateway_priority(bridge))
+}
 
 /// Returns the sandbox's request for the gateway bridge. Returns `None` if a bridge network or a
 /// macvlan router provides egress, if all its networks are internal, if it is isolated, or if
 /// it is a standalone container without networks.
-pub fn plan(
-    sandbox: &SandboxPlan,
-    views: &Views,
-    has_egress_bridge: bool,
-) -> Option<EgressRequest> {
+fn plan(sandbox: &SandboxPlan, views: &Views, has_egress_bridge: bool) -> Option<EgressRequest> {
     if sandbox.spec.isolated || has_egress_bridge || router(sandbox, views).is_some() {
         return None;
     }
@@ -44,8 +77,16 @@ pub fn router<'a>(sandbox: &'a SandboxPlan, views: &Views) -> Option<&'a Network
     if !sandbox.host_ports.is_empty() || sandbox.ingress.is_some() {
         return None;
     }
+    best_macvlan(sandbox, views)
+}
+
+/// Returns the first macvlan network with the highest gateway priority that allows egress.
+fn best_macvlan<'a>(sandbox: &'a SandboxPlan, views: &Views) -> Option<&'a NetworkId> {
     let has_router = |spec: &NetworkSpec| spec.kind() == Driver::Macvlan && !spec.internal;
-    sandbox.networks().find(|id| is(views, id, has_router))
+    sandbox
+        .networks()
+        .filter(|id| is(views, id, has_router))
+        .min_by_key(|id| Reverse(sandbox.gateway_priority(id)))
 }
 
 /// Returns a sandbox's IPv6 addresses, and whether each is routed rather than NATed.
@@ -67,9 +108,11 @@ fn is(views: &Views, network: &NetworkId, predicate: impl FnOnce(&NetworkSpec) -
 mod tests {
     use std::sync::Arc;
 
+    use swarm_proto::v1::PortConfig;
     use swarm_sys::owner::Owner;
 
     use super::*;
+    use crate::gateway::PublishedPort;
     use crate::testing::{sandbox, view};
 
     fn views() -> Views {
@@ -77,6 +120,7 @@ mod tests {
             ("open", "overlay", false),
             ("internal", "overlay", true),
             ("lan", "macvlan", false),
+            ("wan", "macvlan", false),
         ];
         let views = networks.map(|(id, driver, internal)| {
             let spec = NetworkSpec {
@@ -108,6 +152,26 @@ mod tests {
         assert!(!uses_gateway(task(&["open", "lan"])));
         assert!(!uses_gateway(attached(Owner::Container("c1".into()), &[])));
         assert_eq!(plan(&task(&["open"]), &views(), true), None);
+    }
+
+    #[test]
+    fn the_gateway_priority_decides_among_routers_and_bridges() {
+        let mut sandbox = task(&["lan", "wan"]);
+        let bridge = Some(&NetworkId::from("bridge"));
+        assert_eq!(router(&sandbox, &views()), Some(&"lan".into()));
+        assert_eq!(choose(&sandbox, &views(), bridge), Egress::Bridge);
+        sandbox.spec.attachments[1].gateway_priority = 1;
+        assert_eq!(router(&sandbox, &views()), Some(&"wan".into()));
+        assert_eq!(choose(&sandbox, &views(), bridge), Egress::Router);
+        assert!(check_priority(&sandbox, &views(), bridge).is_ok());
+        let port = PortConfig {
+            target_port: 80,
+            ..PortConfig::default()
+        };
+        sandbox
+            .host_ports
+            .push(PublishedPort::parse(&port).unwrap());
+        assert!(check_priority(&sandbox, &views(), bridge).is_err());
     }
 
     #[test]

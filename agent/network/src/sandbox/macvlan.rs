@@ -1,17 +1,16 @@
 //! Connects a sandbox directly to a host interface, for macvlan networks.
 
 use std::io;
-use std::net::IpAddr;
 
 use swarm_proto::network::option;
 use swarm_proto::v1::Network;
 
+use crate::endpoint_options::TEMPORARY_NAME;
 use crate::error::{NetworkError, failed_to};
 use crate::host::Host;
 use crate::host::netns::Netns;
-use crate::host::route::{Link, VethEnd};
+use crate::host::route::{Link, Mac, VethEnd};
 use crate::interfaces::SANDBOX_LINKS;
-use crate::naming::mac_of;
 use crate::underlay::Underlay;
 
 /// Creates a macvlan interface called `name` in a sandbox, unless it exists. Its parent is the host
@@ -20,7 +19,7 @@ pub fn plug(
     host: &Host,
     sandbox: &Netns,
     name: &str,
-    addr: IpAddr,
+    mac: Mac,
     network: &Network,
     underlay: Underlay,
 ) -> Result<Link, NetworkError> {
@@ -49,14 +48,14 @@ pub fn plug(
         if sandbox.route.link(name)?.is_none() {
             let end = VethEnd {
                 name,
-                mac: Some(mac_of(addr)),
+                mac: Some(mac),
                 netns: Some(sandbox.fd()),
                 master: None,
                 group: SANDBOX_LINKS,
             };
             // Use a temporary name: older kernels reject a name that is in use on the host.
             let temporary = VethEnd {
-                name: "swarm-new",
+                name: TEMPORARY_NAME,
                 ..end
             };
             sandbox.route.remove_link(temporary.name)?;

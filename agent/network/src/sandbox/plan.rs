@@ -107,6 +107,30 @@ impl SandboxPlan {
             .collect()
     }
 
+    fn attachment(&self, network: &NetworkId) -> Option<&SandboxAttachment> {
+        let mut attachments = self.spec.attachments.iter();
+        attachments.find(|attachment| attachment.network_id == *network)
+    }
+
+    pub fn gateway_priority(&self, network: &NetworkId) -> i64 {
+        self.attachment(network)
+            .map_or(0, |attachment| attachment.gateway_priority)
+    }
+
+    /// Returns the MAC address that is requested on a network, if it is valid.
+    pub fn requested_mac(&self, network: &NetworkId) -> Option<Mac> {
+        parse_mac(&self.attachment(network)?.mac).ok()?
+    }
+
+    /// Returns the interface names that are requested.
+    pub fn interface_names(&self) -> BTreeMap<NetworkId, String> {
+        let named = self.spec.attachments.iter().filter_map(|attachment| {
+            let name = attachment.options.interface_name.clone()?;
+            Some((attachment.network_id.clone(), name))
+        });
+        named.collect()
+    }
+
     /// Returns the sandbox's IPv6 addresses with their networks.
     pub fn ipv6(&self) -> impl Iterator<Item = (&NetworkId, IpAddr)> {
         let all = self

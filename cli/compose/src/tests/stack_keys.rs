@@ -234,6 +234,18 @@ fn an_overlay_stores_unknown_options_as_docker_does() {
 }
 
 #[test]
+fn the_priorities_of_a_network_are_ignored_with_a_warning() {
+    let stack = stack(
+        "networks: {a: {gw_priority: 1, priority: 2}}",
+        "networks: {a: {}}",
+    );
+    assert_warns(
+        &stack,
+        &["a.gw_priority: is ignored", "a.priority: is ignored"],
+    );
+}
+
+#[test]
 fn a_static_address_needs_one_task_per_slot() {
     for (deploy, is_kept) in [
         ("replicas: 2", true),

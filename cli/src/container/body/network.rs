@@ -103,6 +103,7 @@ fn endpoint(text: &str) -> Result<(String, EndpointSettings), String> {
             NetworkField::Ip(address) => ipam.ipv4_address = address,
             NetworkField::Ip6(address) => ipam.ipv6_address = address,
             NetworkField::MacAddress(address) => settings.mac_address = address,
+            NetworkField::GatewayPriority(priority) => settings.gw_priority = priority,
             NetworkField::DriverOpt(key, value) => {
                 settings
                     .driver_opts

@@ -84,6 +84,7 @@ impl EndpointSettings {
             wanted_address6: ipam.ipv6_address,
             wanted_mac: self.mac_address,
             driver_opts: self.driver_opts.unwrap_or_default(),
+            gateway_priority: self.gw_priority,
             links: self.links.unwrap_or_default(),
             ..ContainerEndpoint::default()
         })

@@ -169,6 +169,7 @@ fn endpoint_settings(
         aliases: non_default(endpoint.aliases.clone()),
         mac_address: mac_address(endpoint),
         driver_opts: non_default(endpoint.driver_opts.clone()),
+        gw_priority: endpoint.gateway_priority,
         network_id: match network {
             Some(network) => network.id.clone(),
             // The endpoint has the name of a network that does not exist.
