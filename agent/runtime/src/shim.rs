@@ -5,6 +5,7 @@ pub(crate) mod attached;
 pub(crate) mod bound_dev;
 pub(crate) mod children;
 pub(crate) mod container;
+pub(crate) mod docker_init;
 pub(crate) mod engine;
 pub(crate) mod entry;
 pub(crate) mod error_reports;

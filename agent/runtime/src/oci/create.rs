@@ -99,12 +99,6 @@ impl OciRuntime {
         }
         let engine = match &self.config.oci_runtime {
             OciEngine::Builtin => None,
-            OciEngine::Path(_) if config.spec.init => {
-                return Err(RuntimeError::InvalidConfig(
-                    "--init needs the built-in OCI runtime, but this node uses an external one"
-                        .into(),
-                ));
-            }
             OciEngine::Path(path) => Some(path.clone()),
         };
         let deferred = engine
@@ -136,7 +130,8 @@ impl OciRuntime {
             shared_pids: !config.host.pid_mode.is_empty(),
             shm_of: side.ipc_of,
             read_only: config.spec.read_only,
-            init: config.spec.init,
+            // As in Docker: a shared PID namespace has its PID 1 already.
+            init: config.spec.init && Sharing::parse("PID", &config.host.pid_mode)? == Sharing::Own,
             has_files: !config.files.is_empty(),
             secret_env,
             user: bundle.user,

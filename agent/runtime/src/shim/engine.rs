@@ -2,8 +2,8 @@
 //! `runc`.
 //!
 //! libcontainer forks and clones, so this code runs only in single-threaded processes (the shims).
-//! This module adds three features to libcontainer: cached seccomp filters (also applied to `exec`
-//! processes), Docker's exit codes, and a minimal init.
+//! This module adds two features to libcontainer: cached seccomp filters (also applied to `exec`
+//! processes), and Docker's exit codes.
 
 use std::ffi::CString;
 use std::fs::{self};
@@ -17,14 +17,12 @@ use libcontainer::syscall::syscall::SyscallType;
 use libcontainer::workload::{Executor, ExecutorError, ExecutorValidationError};
 use nix::NixPath as _;
 use nix::sys::signal::{SigSet, SigmaskHow};
-use nix::sys::wait::WaitPidFlag;
-use nix::unistd::{ForkResult, Pid, fork};
 use oci_spec::runtime::{Capability, LinuxCapabilities, LinuxSeccomp, Process, Spec, User};
 use swarm_proto::errors::chain;
 use swarm_sys::tree::remove_tree;
 
 use super::bound_dev;
-use super::children::{exit_now, reap};
+use super::children::exit_now;
 use super::entry::{self, DeferredSetup, Entry};
 use super::error_reports::{self, Reports};
 use super::record::{ShimConfig, names};
@@ -73,7 +71,6 @@ pub(crate) fn create(
         .with_pid_file(Some(pid_file))
         .map_err(|err| chain(&err))?
         .with_executor(Launcher {
-            small_init: config.init,
             entry,
             first: Some(aside.read_only),
         });
@@ -144,11 +141,7 @@ pub(crate) fn enter(
             .map_err(|err| format!("cannot copy the container's state: {err}"))
             .and_then(|_| builder(config, &root))
             .and_then(|builder| {
-                let builder = builder.with_executor(Launcher {
-                    small_init: false,
-                    entry,
-                    first: None,
-                });
+                let builder = builder.with_executor(Launcher { entry, first: None });
                 attach_builder(builder, stdio)
                     .as_tenant()
                     .with_sub_cgroup(sub_group)
@@ -366,8 +359,6 @@ fn entry(
 /// The libcontainer executor: finishes the setup and executes the container's program.
 #[derive(Clone)]
 struct Launcher {
-    /// Whether to stay as PID 1 and run the program as a child (`--init`).
-    small_init: bool,
     entry: Entry,
     /// `Some(read_only)` for the container's init process, where `read_only` refers to the root
     /// file system. `None` for an `exec` process.
@@ -474,9 +465,6 @@ impl Executor for Launcher {
             eprintln!("cannot enter the container: {reason}");
             exit_now(126);
         }
-        if self.small_init {
-            run_init(&args)
-        }
         run_program(&args, self.first.is_some())
     }
 }
@@ -505,46 +493,4 @@ fn run_program(args: &[CString], is_first: bool) -> ! {
         nix::Error::ENOENT => 127,
         _ => 126,
     })
-}
-
-/// Runs as PID 1: forwards signals, reaps orphans, and exits with the exit code of its child.
-fn run_init(args: &[CString]) -> ! {
-    // Use the process name that Docker users expect to see in `ps`.
-    let _ = nix::sys::prctl::set_name(c"docker-init");
-    reset_signals();
-    let all = SigSet::all();
-    let _ = all.thread_block();
-    // SAFETY: this process has one thread.
-    let child = match unsafe { fork() } {
-        Ok(ForkResult::Child) => {
-            // As Docker's init does, put the program in its own foreground process group, so that
-            // Ctrl-C reaches the program but not PID 1. `tcsetpgrp` fails harmlessly without a
-            // terminal.
-            let _ = nix::unistd::setpgid(Pid::from_raw(0), Pid::from_raw(0));
-            let _ = nix::unistd::tcsetpgrp(std::io::stdin(), nix::unistd::getpid());
-            run_program(args, true)
-        }
-        Ok(ForkResult::Parent { child }) => child,
-        Err(err) => {
-            eprintln!("the init process (--init) cannot fork: {}", err.desc());
-            exit_now(126)
-        }
-    };
-    loop {
-        let mut number = 0;
-        // SAFETY: both pointers are to live values.
-        if unsafe { libc::sigwait(std::ptr::from_ref(all.as_ref()), &raw mut number) } != 0 {
-            continue;
-        }
-        if number != libc::SIGCHLD {
-            // SAFETY: sends a signal to our own child, which is not reaped yet.
-            unsafe { libc::kill(child.as_raw(), number) };
-            continue;
-        }
-        while let Some((pid, code)) = reap(WaitPidFlag::WNOHANG) {
-            if pid == child.as_raw() {
-                exit_now(code);
-            }
-        }
-    }
 }

@@ -56,7 +56,7 @@ pub(crate) fn receive(target: &Path) -> Result<(), String> {
 
 /// Returns the size of a tmpfs for files of these lengths. The kernel counts whole pages, which have
 /// 16 KiB on a Raspberry Pi 5. Each file and the directory get one spare page.
-fn tmpfs_size(lengths: impl Iterator<Item = usize>, page: usize) -> usize {
+pub(crate) fn tmpfs_size(lengths: impl Iterator<Item = usize>, page: usize) -> usize {
     let pages = lengths.map(|length| length.div_ceil(page) + 1);
     (pages.sum::<usize>() + 1) * page
 }

@@ -53,6 +53,7 @@ pub(crate) struct ShimConfig {
     /// Whether the root file system is read-only.
     #[serde(default)]
     pub read_only: bool,
+    /// Whether the command runs as a child of [`super::docker_init`].
     pub init: bool,
     /// Whether the shim receives secrets and configs on standard input.
     #[serde(default)]
@@ -125,6 +126,8 @@ pub(crate) mod names {
     pub const FILES: &str = "files";
     /// Mount point of the OCI bundle that has the secret variables, visible only to the shim.
     pub const PRIVATE_BUNDLE: &str = "bundle";
+    /// Mount point of the container's copy of the `--init` program, visible only to the shim.
+    pub const DOCKER_INIT: &str = "docker-init";
     pub const ROOTFS: &str = "rootfs";
     pub const SOCKET: &str = "shim.sock";
     pub const SHIM: &str = "shim.pid";

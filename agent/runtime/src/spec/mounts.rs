@@ -66,7 +66,7 @@ pub(crate) fn default_at(target: &str) -> Option<OciMount> {
     Some(parts::mount(target, kind, source, options))
 }
 
-/// Returns the mount for a secret or config that the shim stores at `source`.
+/// Returns the mount for a secret, config or program that the shim stores at `source`.
 pub(crate) fn file(source: &Path, target: &str) -> OciMount {
     parts::mount(
         target,

@@ -5,6 +5,7 @@
 mod confinement;
 mod image_service;
 mod images;
+mod init;
 mod runtime;
 mod standalone_runtime;
 mod support;

@@ -65,7 +65,7 @@ async fn a_pulled_image_runs_and_its_exit_code_and_output_are_known() {
     assert_eq!(host.processes(), Vec::<i32>::new());
 }
 
-async fn start(runtime: &OciRuntime, config: &ContainerConfig) -> i32 {
+pub(crate) async fn start(runtime: &OciRuntime, config: &ContainerConfig) -> i32 {
     runtime.pull(&config.spec.image, None).await.unwrap();
     runtime.create(config).await.unwrap();
     runtime.start(&config.owner).await.unwrap()
@@ -79,7 +79,7 @@ async fn start_script(host: &Host, runtime: &OciRuntime, script: &str) -> (Conta
     (config, pid)
 }
 
-async fn wait_for_line(runtime: &OciRuntime, config: &ContainerConfig, word: &str) {
+pub(crate) async fn wait_for_line(runtime: &OciRuntime, config: &ContainerConfig, word: &str) {
     let options = LogOptions {
         follow: true,
         ..LogOptions::default()

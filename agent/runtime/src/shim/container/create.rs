@@ -13,7 +13,7 @@ use crate::overwrite::overwrite;
 use crate::shim::children::{self, in_child};
 use crate::shim::engine::{self, Stdio3};
 use crate::shim::record::{ShimConfig, names};
-use crate::shim::{bound_dev, mount_points, rootfs, secret_env};
+use crate::shim::{bound_dev, docker_init, mount_points, rootfs, secret_env};
 use crate::spec::devices;
 use crate::spec::parts::{self, SpecExt};
 use crate::spec::user::Credentials;
@@ -86,6 +86,9 @@ fn complete_spec(spec: &mut Spec, config: &ShimConfig, dir: &Path) -> Result<Cre
         spec.edit_process().set_user(identity.to_oci());
     }
     mount_points::prepare(&root, dir, spec.edit_mounts())?;
+    if config.init {
+        docker_init::install(spec, dir)?;
+    }
     if config.engine.is_none() {
         bound_dev::stage(spec.edit_mounts());
     }
