@@ -5,7 +5,8 @@ use std::path::Path;
 
 use oci_spec::runtime::LinuxResources;
 
-use crate::RuntimeError;
+use crate::spec::resources::memory_reservation;
+use crate::{ContainerConfig, RuntimeError};
 
 /// The problem and its remedy.
 const MISSING: &str = "the kernel's memory cgroup is disabled, so containers cannot have memory limits and their memory use is unknown: add `cgroup_enable=memory` to the kernel command line (/boot/firmware/cmdline.txt on a Raspberry Pi) and reboot";
@@ -29,6 +30,17 @@ pub(crate) fn check(resources: &LinuxResources) -> Result<(), RuntimeError> {
     match resources.memory().and_then(|_| missing_memory_controller()) {
         Some(problem) => Err(RuntimeError::InvalidConfig(problem.to_owned())),
         None => Ok(()),
+    }
+}
+
+/// Adds a service's memory reservation. A host without the controller runs the task without it,
+/// because the reservation still serves the scheduler.
+pub(crate) fn reserve(resources: &mut LinuxResources, config: &ContainerConfig) {
+    let options = config.host.limits.clone().unwrap_or_default();
+    let bytes = memory_reservation(&config.resources, &options);
+    if bytes > 0 && missing_memory_controller().is_none() {
+        let memory = resources.memory_mut().get_or_insert_default();
+        memory.set_reservation(Some(bytes));
     }
 }
 

@@ -430,9 +430,12 @@ impl Runtime for OciRuntime {
 
     async fn keep_headroom(&self) {
         let (group, run) = (self.config.cgroup_parent.clone(), self.config.run.clone());
-        let kept = blocking("limit the containers", move || headroom::keep(&group, &run)).await;
-        if let Err(error) = kept {
-            tracing::debug!(%error, "cannot keep memory and processes free for the host");
+        let kept = blocking("limit the containers", move || {
+            let protected = crate::memory_protection::propagate(&group, &run);
+            headroom::keep(&group, &run).and(protected)
+        });
+        if let Err(error) = kept.await {
+            tracing::debug!(%error, "cannot update the containers' parent cgroup");
         }
     }
 

@@ -109,6 +109,9 @@ fn service_flags_take_effect_in_the_container() -> Result<()> {
         limits == ["50331648", "40", "25000", "100000"],
         "{limits:?}"
     );
+    let reserved = "docker inspect -f '{{.HostConfig.MemoryReservation}}' $(docker ps -q)";
+    let reserved = cluster.script("h1", reserved)?;
+    ensure!(reserved.trim() == "16777216", "{reserved}");
     let spec = cluster.cli("h1", "service inspect all")?;
     for expected in [
         "\"com.example.service\": \"s1\"",

@@ -89,6 +89,7 @@ impl OciRuntime {
         let side = self.host_resources(config).await?;
         self.complete_bundle(&mut bundle, config, &side).await?;
         memory_controller::check(bundle.spec.edit_resources())?;
+        memory_controller::reserve(bundle.spec.edit_resources(), config);
         if !shared.is_empty() {
             // A shared bind mount needs shared propagation on the container's root too. Otherwise
             // the OCI runtime stops all mount propagation from the container to the host.

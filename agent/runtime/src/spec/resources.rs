@@ -43,6 +43,20 @@ pub(crate) fn limits(wanted: &ResourceRequirements) -> Result<LinuxResources, Ru
     Ok(resources)
 }
 
+/// Returns the memory that the kernel protects from reclaim, in bytes; 0 for none. That is the soft
+/// limit in `options` or else the service's reservation, which is cut to the memory limit.
+#[must_use]
+pub fn memory_reservation(wanted: &ResourceRequirements, options: &CpuMemoryOptions) -> i64 {
+    if options.memory_reservation > 0 {
+        return options.memory_reservation;
+    }
+    let reserved = wanted.reservations.unwrap_or_default().memory_bytes.max(0);
+    match wanted.limits.unwrap_or_default().memory_bytes {
+        limit @ 1.. => reserved.min(limit),
+        _ => reserved,
+    }
+}
+
 /// Adds the advanced CPU, memory and block I/O limits, which the caller has validated. Zero and
 /// empty values are left unset.
 pub(crate) fn add_advanced(resources: &mut LinuxResources, limits: &CpuMemoryOptions) {
@@ -173,4 +187,36 @@ pub(crate) fn parse_device_rule(rule: &str) -> Option<LinuxDeviceCgroup> {
         number(minor)?,
         access,
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reservation_is_cut_to_the_limit_and_yields_to_a_soft_limit() {
+        let memory = |memory_bytes| {
+            Some(Resources {
+                memory_bytes,
+                nano_cpus: 0,
+            })
+        };
+        let protected = |reserved, limit, soft_limit| {
+            let wanted = ResourceRequirements {
+                reservations: memory(reserved),
+                limits: memory(limit),
+                pids_limit: 0,
+            };
+            let options = CpuMemoryOptions {
+                memory_reservation: soft_limit,
+                ..CpuMemoryOptions::default()
+            };
+            memory_reservation(&wanted, &options)
+        };
+        assert_eq!(protected(0, 64, 0), 0);
+        assert_eq!(protected(96, 0, 0), 96);
+        assert_eq!(protected(96, 128, 0), 96);
+        assert_eq!(protected(96, 64, 0), 64);
+        assert_eq!(protected(96, 64, 32), 32);
+    }
 }

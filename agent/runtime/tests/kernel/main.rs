@@ -6,6 +6,7 @@ mod confinement;
 mod image_service;
 mod images;
 mod init;
+mod reservations;
 mod runtime;
 mod standalone_runtime;
 mod support;

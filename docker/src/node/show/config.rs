@@ -11,7 +11,7 @@ use swarm_docker_api::serialize::{non_default, non_default_fields, to_json};
 use swarm_docker_api::time::nanos;
 use swarm_engine::ContainerView;
 use swarm_proto::v1::{Container, ContainerSpec};
-use swarm_runtime::SystemPaths;
+use swarm_runtime::{SystemPaths, memory_reservation};
 
 use super::network::with_docker_id;
 
@@ -120,13 +120,11 @@ fn zero_values() -> Value {
 /// Returns the container's current values for settings that may differ from its create request,
 /// because the engine filled in a default or they were changed after creation.
 fn current(container: &Container, network_mode: String) -> HostConfig {
-    let limits = container
-        .resources
-        .unwrap_or_default()
-        .limits
-        .unwrap_or_default();
+    let resources = container.resources.unwrap_or_default();
+    let limits = resources.limits.unwrap_or_default();
     let host = container.host.clone().unwrap_or_default();
     let options = host.limits.unwrap_or_default();
+    let reservation = memory_reservation(&resources, &options);
     let or_private = |mode| non_default(mode).or_else(|| Some("private".to_owned()));
     HostConfig {
         network_mode: Some(network_mode),
@@ -143,7 +141,7 @@ fn current(container: &Container, network_mode: String) -> HostConfig {
         cpu_quota: Some(options.cpu_quota),
         cpuset_cpus: Some(options.cpuset_cpus),
         cpuset_mems: Some(options.cpuset_mems),
-        memory_reservation: Some(options.memory_reservation),
+        memory_reservation: Some(reservation),
         memory_swap: Some(options.memory_swap),
         blkio_weight: Some(options.blkio_weight),
         ..HostConfig::default()
