@@ -3,6 +3,7 @@
 //! Unlike a backup, a capture does not acquire the volumes, so that it keeps nobody from moving or
 //! removing them. It checks afterwards that they are still the same.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -21,12 +22,55 @@ use super::local::{LocalVolumes, internal, status};
 use super::quiesce::while_quiet;
 use super::snapshot::{NoSnapshot, Snapshot};
 
-/// The copies of a round, in the order of its volumes.
+/// The copies of a round.
 pub(crate) struct Capture {
-    pub round: StandbyRound,
-    pub snapshots: Vec<Snapshot>,
+    /// In the order in which they are sent.
+    pub copies: Vec<CapturedVolume>,
+    /// The instant that the copies show.
+    time: SystemTime,
     /// How long the containers were paused.
     pub pause: Duration,
+}
+
+/// The copy of one volume.
+pub(crate) struct CapturedVolume {
+    /// The volume's record, with the serial number of this copy.
+    pub record: Volume,
+    pub snapshot: Snapshot,
+}
+
+impl CapturedVolume {
+    async fn settle(mut self) -> Result<Self, NoSnapshot> {
+        self.snapshot = self.snapshot.settle().await?;
+        Ok(self)
+    }
+
+    async fn complete(mut self) -> Result<Self, NoSnapshot> {
+        (self.snapshot, _) = self.snapshot.complete().await?;
+        Ok(self)
+    }
+}
+
+/// The snapshots that the next capture can continue, by volume ID. A volume that is cloned has none.
+pub(crate) type Reusable = BTreeMap<String, Snapshot>;
+
+impl Capture {
+    /// Returns the message that announces the copies to the standby's node.
+    pub fn round(&self) -> StandbyRound {
+        StandbyRound {
+            volumes: self.copies.iter().map(|it| it.record.clone()).collect(),
+            time: Some(self.time.into()),
+        }
+    }
+
+    /// Deletes the clones, and returns the other snapshots.
+    pub fn into_reusable(self) -> Reusable {
+        self.copies
+            .into_iter()
+            .filter(|copy| copy.snapshot.is_reusable())
+            .map(|copy| (copy.record.id(), copy.snapshot))
+            .collect()
+    }
 }
 
 /// Why there is no capture. The messages are for users.
@@ -39,43 +83,43 @@ pub(crate) enum NoCapture {
     Failed(String),
 }
 
-/// Captures the volumes. `earlier` is empty, or has the reusable copies of the last capture.
+/// Captures the volumes. `earlier` is what the last capture has left.
 pub(crate) async fn capture(
     local: &LocalVolumes,
     volumes: &[MovedVolume],
-    earlier: Vec<Snapshot>,
+    mut earlier: Reusable,
 ) -> Result<Capture, NoCapture> {
     let captured = async {
-        let (mut earlier, mut snapshots) = (earlier.into_iter(), Vec::new());
+        let mut snapshots = Vec::new();
         for volume in volumes {
-            current(local, volume)?;
-            let (dir, path) = (
-                directory(local, volume),
-                local.containers.temporary_volume_path(),
-            );
-            let begun = match earlier.next() {
+            current(local, &volume.name, &volume.id)?;
+            let begun = match earlier.remove(&volume.id) {
                 Some(snapshot) => snapshot.catch_up().await,
-                None => Snapshot::begin(&dir, path, 0, Arc::default()).await,
+                None => {
+                    let path = local.containers.temporary_volume_path();
+                    Snapshot::begin(&directory(local, volume), path, 0, Arc::default()).await
+                }
             };
-            snapshots.push(begun.map_err(failed)?);
+            snapshots.push((volume.clone(), begun.map_err(failed)?));
         }
         let abandoned = local.backups.stopping.child_token();
         let _abandon = abandoned.clone().drop_guard();
         // Its own task resumes the containers even if this future is dropped.
-        let paused = pause(local.clone(), volumes.to_vec(), snapshots, abandoned);
+        let paused = pause(local.clone(), snapshots, abandoned);
         let capture = local
             .backups
             .tasks
             .spawn(paused)
             .await
             .map_err(internal)??;
-        for (volume, then) in volumes.iter().zip(&capture.round.volumes) {
-            if current(local, volume)?.ancestry != then.ancestry {
+        for CapturedVolume { record, .. } in &capture.copies {
+            if current(local, &record.name, &record.id())?.ancestry != record.ancestry {
                 return Err(Status::aborted("the volume was restored during the round"));
             }
         }
-        for sent in capture.round.volumes.clone() {
-            local.containers.note_round(sent).await.map_err(status)?;
+        for CapturedVolume { record, .. } in &capture.copies {
+            let noted = local.containers.note_round(record.clone()).await;
+            noted.map_err(status)?;
         }
         Ok(capture)
     };
@@ -88,8 +132,7 @@ pub(crate) async fn capture(
 /// Completes the copies while all containers that mount one of the volumes are paused.
 async fn pause(
     local: LocalVolumes,
-    volumes: Vec<MovedVolume>,
-    snapshots: Vec<Snapshot>,
+    snapshots: Vec<(MovedVolume, Snapshot)>,
     abandoned: CancellationToken,
 ) -> Result<Capture, Status> {
     // The labels for backups do not apply: their commands are not meant to run every minute.
@@ -97,29 +140,30 @@ async fn pause(
         consistency: Some(BackupConsistency::default()),
         ..BackupVolumeRequest::default()
     };
+    let dirs = snapshots
+        .iter()
+        .map(|(volume, _)| directory(&local, volume))
+        .collect();
     let prepare = async {
-        let mut records = Vec::new();
-        for volume in &volumes {
-            current(&local, volume)?;
+        let mut copies = Vec::new();
+        for (volume, snapshot) in snapshots {
+            current(&local, &volume.name, &volume.id)?;
             let numbered = local.containers.number_backup(&volume.name, None).await;
-            records.push(numbered.map_err(status)?);
+            let record = numbered.map_err(status)?;
+            copies.push(CapturedVolume { record, snapshot });
         }
-        let settled = try_join_all(snapshots.into_iter().map(Snapshot::settle)).await;
-        Ok((records, settled.map_err(failed)?))
+        let settled = try_join_all(copies.into_iter().map(CapturedVolume::settle)).await;
+        settled.map_err(failed)
     };
-    let complete = |(volumes, snapshots): (Vec<Volume>, Vec<Snapshot>)| async move {
+    let complete = |copies: Vec<CapturedVolume>| async move {
         let (time, began) = (SystemTime::now(), tokio::time::Instant::now());
-        let has_reflinks = !snapshots.iter().any(Snapshot::is_reusable);
-        let completing = try_join_all(snapshots.into_iter().map(Snapshot::complete));
+        let has_reflinks = !copies.iter().any(|copy| copy.snapshot.is_reusable());
+        let completing = try_join_all(copies.into_iter().map(CapturedVolume::complete));
         let completed = timeout(PAUSE_MAX, completing).await;
         let completed = completed.map_err(|_| too_slow(has_reflinks))?;
-        let completed = completed.map_err(failed)?.into_iter();
         Ok(Capture {
-            round: StandbyRound {
-                volumes,
-                time: Some(time.into()),
-            },
-            snapshots: completed.map(|(snapshot, _)| snapshot).collect(),
+            copies: completed.map_err(failed)?,
+            time,
             pause: began.elapsed(),
         })
     };
@@ -127,7 +171,6 @@ async fn pause(
         abandoned.cancelled().await;
         Status::cancelled("the round was interrupted")
     };
-    let dirs = volumes.iter().map(|it| directory(&local, it)).collect();
     while_quiet(
         &local,
         &request,
@@ -145,15 +188,14 @@ fn directory(local: &LocalVolumes, volume: &MovedVolume) -> PathBuf {
 }
 
 /// Returns the volume's record, if this node still has its newest data.
-fn current(local: &LocalVolumes, volume: &MovedVolume) -> Result<Volume, Status> {
-    let record = local.containers.volume_record(&volume.name);
-    let is_current = |it: &Volume| {
-        it.id() == volume.id && matches!(it.role(), VolumeRole::Active | VolumeRole::Moving)
-    };
-    record.ok().filter(is_current).ok_or_else(|| {
-        let name = &volume.name;
-        Status::aborted(format!("volume {name} is leaving its node, or is missing"))
-    })
+fn current(local: &LocalVolumes, name: &str, id: &str) -> Result<Volume, Status> {
+    let record = local.containers.volume_record(name);
+    let is_current =
+        |it: &Volume| it.id() == id && matches!(it.role(), VolumeRole::Active | VolumeRole::Moving);
+    record
+        .ok()
+        .filter(is_current)
+        .ok_or_else(|| Status::aborted(format!("volume {name} is leaving its node, or is missing")))
 }
 
 fn failed(why: NoSnapshot) -> Status {

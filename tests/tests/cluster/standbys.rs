@@ -165,6 +165,42 @@ fn on_xfs_rounds_send_differences() -> Result<()> {
 }
 
 #[test]
+fn volumes_on_different_file_systems_each_get_their_own_files() -> Result<()> {
+    let mut cluster = Cluster::up(3, 1)?;
+    cluster.add_xfs_disk("h2", 512)?;
+    cluster.wait_ready_nodes("h1", 3)?;
+    create(&cluster, "sleep 9999")?;
+    cluster.sh("h1", "db.1", "echo a >/a/data; echo b >/b/wal")?;
+    await_round(&cluster, "h3")?;
+    // Rounds take the volumes in the order of their IDs. Only the last one will need a copy
+    // that is kept from round to round, since it gets a disk without reflinks.
+    let last =
+        "export LC_ALL=C; ls $(ls -d /var/lib/swarm/volumes/.standby/*/ | tail -n 1)inbox/_data";
+    let last = cluster.script("h3", last)?;
+    cluster.cli("h1", "service scale db=0")?;
+    cluster.script(
+        "h2",
+        &format!(
+            "cd /var/lib/swarm/volumes/{last}; mkfs.ext4 -q -d _data ../../disk 32M; mount -o loop ../../disk _data"
+        ),
+    )?;
+    cluster.cli("h1", "service scale db=1")?;
+    for round in 0..2 {
+        cluster.sh(
+            "h1",
+            "db.1",
+            &format!("echo a{round} >>/a/data; echo b{round} >>/b/wal"),
+        )?;
+        await_round(&cluster, "h3")?;
+    }
+    promote_from(&mut cluster, "h2")?;
+    let files = cluster.sh("h1", "db.1", "find /a /b -type f | sort | xargs grep -H .")?;
+    let expected = "/a/data:a /a/data:a0 /a/data:a1 /b/wal:b /b/wal:b0 /b/wal:b1";
+    ensure!(files.split_whitespace().eq(expected.split(' ')), "{files}");
+    Ok(())
+}
+
+#[test]
 fn a_standby_goes_elsewhere_reports_a_full_disk_and_ends_with_its_label() -> Result<()> {
     let mut cluster = Cluster::up(3, 1)?;
     cluster.add_disk("h2", 512)?;

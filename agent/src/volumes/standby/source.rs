@@ -15,7 +15,7 @@ use super::super::link::Link;
 use super::super::transfer::TransferError;
 use super::super::wire;
 use super::Side;
-use crate::backups::capture::{Capture, NoCapture, capture};
+use crate::backups::capture::{Capture, NoCapture, Reusable, capture};
 use crate::backups::snapshot::Snapshot;
 
 /// The delays after failures that cost little. None exceeds the interval.
@@ -65,7 +65,8 @@ impl Failure {
 }
 
 pub(super) async fn run(side: &Side) -> Infallible {
-    let (mut standby, mut snapshots, mut failures) = (side.standby.clone(), Vec::new(), 0_u32);
+    let (mut standby, mut failures) = (side.standby.clone(), 0_u32);
+    let mut snapshots = Reusable::new();
     loop {
         let reachable = standby.wait_for(|it| it.endpoint.is_some()).await;
         let Ok(current) = reachable.map(|it| it.clone()) else {
@@ -81,7 +82,6 @@ pub(super) async fn run(side: &Side) -> Infallible {
             }
             Some(Failure::Other(why) | Failure::TooSlow(why)) => note(side, &current, Some(why)),
         }
-        snapshots.retain(Snapshot::is_reusable);
         // The stamps of a reused copy need this pause.
         let earliest = Instant::now() + INTERVAL_MIN;
         loop {
@@ -93,7 +93,7 @@ pub(super) async fn run(side: &Side) -> Infallible {
                 () = sleep_until(earliest.max(began + delay)) => break,
                 () = restored(side, &current, &origins, earliest) => break,
                 Ok(()) = standby.changed() => {}
-                () = crowds_out(&snapshots) => {
+                () = crowds_out(snapshots.values()) => {
                     snapshots.clear();
                     note(side, &current, Some(CROWDED));
                 }
@@ -130,11 +130,11 @@ async fn restored(
     std::future::pending().await
 }
 
-/// Runs one round. `snapshots` has the copies of the last one, and gets those of this one.
+/// Runs one round. `snapshots` has the reusable copies of the last one, and gets those of this one.
 async fn round(
     side: &Side,
     standby: &AssignedStandby,
-    snapshots: &mut Vec<Snapshot>,
+    snapshots: &mut Reusable,
 ) -> Result<(), Failure> {
     let endpoint = standby.endpoint.clone().unwrap_or_default();
     let connected = Link::from(standby).connect(&side.node, &endpoint).await;
@@ -142,28 +142,26 @@ async fn round(
     // No task is paused for a target that cannot take the result.
     await_reply(&mut peer).await?;
     let captured = capture(&side.local, &standby.volumes, std::mem::take(snapshots)).await?;
+    let in_use = captured.copies.iter().map(|copy| &copy.snapshot);
     let sent = tokio::select! {
-        sent = send(standby, &captured, peer) => sent,
-        () = crowds_out(&captured.snapshots) => return Err(Failure::Other(CROWDED.to_owned())),
+        sent = send(&captured, peer) => sent,
+        () = crowds_out(in_use) => return Err(Failure::Other(CROWDED.to_owned())),
     };
-    let (pause_ms, copies) = (captured.pause.as_millis(), captured.snapshots);
-    *snapshots = copies;
+    let pause_ms = captured.pause.as_millis();
+    *snapshots = captured.into_reusable();
     let sent_bytes = sent?;
     tracing::debug!(pause_ms, sent_bytes, "the round is complete");
     Ok(())
 }
 
 /// Returns the bytes of file data that were sent.
-async fn send(
-    standby: &AssignedStandby,
-    captured: &Capture,
-    mut peer: BoxStream,
-) -> Result<u64, TransferError> {
-    (wire::write(&mut peer, &captured.round).await).map_err(TransferError::connection)?;
+async fn send(captured: &Capture, mut peer: BoxStream) -> Result<u64, TransferError> {
+    let announced = wire::write(&mut peer, &captured.round()).await;
+    announced.map_err(TransferError::connection)?;
     let mut sent_bytes = 0;
-    for (volume, snapshot) in standby.volumes.iter().zip(&captured.snapshots) {
-        let sent = send_copy(snapshot.tree(), peer).await;
-        let (pass, rest) = sent.map_err(|error| error.in_volume(&volume.name))?;
+    for copy in &captured.copies {
+        let sent = send_copy(copy.snapshot.tree(), peer).await;
+        let (pass, rest) = sent.map_err(|error| error.in_volume(&copy.record.name))?;
         (sent_bytes, peer) = (pass.sent_bytes.saturating_add(sent_bytes), rest);
     }
     await_reply(&mut peer).await.map(|()| sent_bytes)
@@ -178,11 +176,14 @@ async fn await_reply(peer: &mut BoxStream) -> Result<(), TransferError> {
 }
 
 /// Resolves when the containers need the space of the copies.
-async fn crowds_out(snapshots: &[Snapshot]) {
-    if snapshots.is_empty() {
-        return std::future::pending().await;
+fn crowds_out<'a>(snapshots: impl Iterator<Item = &'a Snapshot>) -> impl Future<Output = ()> {
+    let each: Vec<_> = snapshots.map(|it| Box::pin(it.crowds_out())).collect();
+    async move {
+        if each.is_empty() {
+            return std::future::pending().await;
+        }
+        select_all(each).await;
     }
-    select_all(snapshots.iter().map(|it| Box::pin(it.crowds_out()))).await;
 }
 
 /// Publishes why the last round has failed, or that it has not.
