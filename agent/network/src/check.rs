@@ -104,6 +104,7 @@ impl Checker {
             cancel.run_until_cancelled(self.subjects.meshes.monitor()),
             self.follow_signals(&cancel),
             self.updater.follow_failures(&cancel),
+            cancel.run_until_cancelled(self.updater.follow_returns()),
             self.repeat(&cancel, || async {
                 self.updater.await_handshakes().await?;
                 Ok(PROBE_INTERVAL)

@@ -7,7 +7,8 @@
 //! container. A mesh exists only while a network needs it.
 //!
 //! Rounds of pings measure each [`path`] every few seconds. A [`monitor`] per mesh decides which
-//! nodes are unreachable, and exchanges the [`failures`] of endpoints with the other nodes.
+//! nodes are unreachable, and exchanges the [`failures`] of endpoints with the other nodes. It
+//! also tells a node when the path to it [`returns`].
 
 mod designated;
 mod failures;
@@ -16,6 +17,7 @@ mod path;
 mod peers;
 mod relay_table;
 mod report;
+mod returns;
 mod round;
 mod signals;
 mod state;
@@ -80,6 +82,11 @@ impl Meshes {
     /// Detects unreachable nodes and exchanges failed endpoints with the others. Never returns.
     pub async fn monitor(&self) {
         tokio::join!(self.monitors.plain.run(), self.monitors.encrypted.run());
+    }
+
+    /// Waits until this node or another one has found that the path between them works again.
+    pub async fn path_returned(&self) {
+        self.monitors.path_returned.notified().await;
     }
 
     /// Records that `network` carries traffic, so the nodes with its backends are probed often.

@@ -18,7 +18,9 @@ pub mod policy;
 mod routes;
 mod snapshot;
 
+use std::fs::File;
 use std::net::IpAddr;
+use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -36,6 +38,7 @@ use crate::dns::wire::SandboxDns;
 use crate::error::{NetworkError, failed_to, keep_first_error};
 use crate::gateway::{Gateway, RepairReport};
 use crate::host::netns::Netns;
+use crate::host::reset;
 use crate::model::{Sandbox, SandboxSpec};
 use crate::naming::NetnsDir;
 use crate::sync::{Slots, blocking};
@@ -269,6 +272,19 @@ impl Sandboxes {
         let delete = |this: &Self, live: &mut LiveSandbox| live.delete_stale_flows(&this.tables);
         let deleted = self.concurrently(network, LiveSandbox::has_stale_flows, delete);
         switched.and(deleted.await)
+    }
+
+    /// Ends the TCP connections of all sandboxes whose other end is gone. Holds no sandbox's lock
+    /// meanwhile, because each one takes a scan of the host's sockets.
+    pub fn check_connections(&self) {
+        for owner in self.existing() {
+            let checked = File::open(self.netns_path(&owner))
+                .and_then(|netns| reset::prompt_all(netns.as_fd()));
+            if let Err(error) = checked {
+                // It has probably just been removed.
+                tracing::debug!(%owner, %error, "cannot check the container's connections");
+            }
+        }
     }
 
     /// Syncs the ports that each task opens to ingress traffic.

@@ -75,6 +75,16 @@ pub(crate) const ANNOUNCE_RETRY: Duration = Duration::from_millis(50);
 pub(crate) const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time for which a failed endpoint is announced.
 pub(crate) const ANNOUNCE_DURATION_MIN: Duration = Duration::from_secs(10);
+/// The delays before each check of the connections, after a path to another node has returned. The
+/// first lets the node remove its reject rules. The further checks make up for lost packets.
+pub(crate) const RETURN_DELAYS: [Duration; 4] = [
+    Duration::from_millis(100),
+    Duration::from_millis(700),
+    Duration::from_millis(1400),
+    Duration::from_secs(4),
+];
+/// Minimum pause between two checks of the connections. TCP answers one prompt in 500 ms.
+pub(crate) const CONNECTION_CHECK_PAUSE: Duration = Duration::from_millis(600);
 /// Connect timeout of `swarm net check`. Allows for one SYN retransmission, after a second. Two
 /// round trips are added.
 pub(crate) const TRIAL_TIMEOUT: Duration = Duration::from_millis(1500);

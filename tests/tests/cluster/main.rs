@@ -77,6 +77,7 @@ mod remote_tasks;
 mod resource_limits;
 mod restart_policy;
 mod restores;
+mod returning_nodes;
 mod route_health;
 mod routes;
 mod runtime_options;

@@ -1,8 +1,8 @@
-//! Ends the TCP connections of a lost peer, including those that wait without sending anything.
+//! Ends the TCP connections whose other end is gone, including those that wait without sending anything.
 //!
 //! A reset needs the connection's sequence number, which conntrack does not reveal. But TCP answers a
-//! stray SYN with an acknowledgement (RFC 5961, 4.2). Once the connection's conntrack entry is gone,
-//! that meets a reject rule or another backend, either of which sends the reset.
+//! stray SYN with an acknowledgement (RFC 5961, 4.2). A reject rule, another backend, or a peer that
+//! has forgotten the connection answers that with the reset. A peer that has it ignores the packet.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,6 +15,7 @@ use rustix::net::{
 use super::family::octets;
 use super::netns;
 use super::ping::checksum;
+use super::sockets::Connections;
 
 const TCP: u8 = libc::IPPROTO_TCP as u8;
 const TCP_HEADER: u8 = 20;
@@ -22,7 +23,7 @@ const HOP_LIMIT: u8 = 64;
 /// Conntrack creates no entry for a SYN-ACK, and firewalls on the way pass it within a connection.
 const SYN_ACK: u8 = 0x12;
 
-/// The end of a connection that has outlived the other.
+/// The end of a connection that may have outlived the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Survivor {
     pub addr: SocketAddr,
@@ -30,7 +31,18 @@ pub struct Survivor {
     pub peer: SocketAddr,
 }
 
-/// Prompts each survivor to send a packet. One that cannot be reached learns when it next sends.
+/// Prompts each connection of a namespace to another one, which ends those that the peer has forgotten.
+pub fn prompt_all(netns: BorrowedFd<'_>) -> io::Result<()> {
+    let connections = netns::run_in(Some(netns), Connections::list)?;
+    let survivors: Vec<Survivor> = connections
+        .open_to_others()
+        .map(|(addr, peer)| Survivor { addr, peer })
+        .collect();
+    prompt(Some(netns), &survivors);
+    Ok(())
+}
+
+/// Prompts each survivor to send a packet.
 pub fn prompt(netns: Option<BorrowedFd<'_>>, survivors: &[Survivor]) {
     let send = |family, is_ipv6| {
         let mut own = (survivors.iter()).filter(|it| it.addr.is_ipv6() == is_ipv6);
@@ -51,7 +63,7 @@ pub fn prompt(netns: Option<BorrowedFd<'_>>, survivors: &[Survivor]) {
     if !survivors.is_empty()
         && let Err(error) = netns::run_in(netns, both)
     {
-        tracing::warn!(%error, "cannot reset the idle connections of a lost task");
+        tracing::warn!(%error, "cannot prompt idle connections");
     }
 }
 

@@ -12,11 +12,14 @@ use super::netlink::{DUMP, Request, Socket, as_u32, attribute, code};
 const ESTABLISHED: u8 = 1;
 const SYN_RECV: u8 = 3;
 const FIN_WAIT1: u8 = 4;
+const FIN_WAIT2: u8 = 5;
 const CLOSED: u8 = 7;
 const CLOSE_WAIT: u8 = 8;
 const LAST_ACK: u8 = 9;
 const LISTENING: u8 = 10;
 const CLOSING: u8 = 11;
+/// The states in which a connection has not received the end of the peer's data.
+const RECEIVING: [u8; 3] = [ESTABLISHED, FIN_WAIT1, FIN_WAIT2];
 
 /// Consecutive retransmissions after which the peer of a closed socket counts as unreachable. They
 /// take 1.4 s on a LAN.
@@ -256,6 +259,18 @@ impl Connections {
         self
     }
 
+    /// Returns the local and the remote address of each connection to another namespace on which
+    /// the application may still wait for data.
+    pub fn open_to_others(&self) -> impl Iterator<Item = (SocketAddr, SocketAddr)> {
+        self.0.iter().filter_map(|socket| {
+            let (own, peer) = (socket.at?.to_canonical(), socket.peer?.to_canonical());
+            let is_open = socket.inode != 0 && RECEIVING.contains(&socket.state);
+            let is_remote = peer != own && !peer.is_loopback();
+            (is_open && is_remote)
+                .then(|| ((own, socket.port).into(), (peer, socket.peer_port).into()))
+        })
+    }
+
     fn inbound(&self, ports: &BTreeSet<u16>) -> impl Iterator<Item = &SocketInfo> {
         self.0.iter().filter(|socket| socket.is_inbound(ports))
     }
@@ -347,6 +362,33 @@ mod tests {
             assert!(!in_use(one(state, |it| it.port = 40000)), "outbound");
             assert!(!in_use(one(state, |it| it.peer = it.at)), "health check");
         }
+    }
+
+    #[test]
+    fn only_a_connection_that_may_wait_for_another_namespace_is_open_to_others() {
+        let open = |state, change: fn(&mut SocketInfo)| {
+            let found = one(state, |it| {
+                (it.inode, it.peer_port) = (1, 40000);
+                change(it);
+            });
+            found.open_to_others().next()
+        };
+        let ends = Some((
+            "10.0.0.2:80".parse().unwrap(),
+            "10.0.0.3:40000".parse().unwrap(),
+        ));
+        assert_eq!(open(ESTABLISHED, |_| {}), ends);
+        assert_eq!(open(FIN_WAIT2, |_| {}), ends, "half-closed");
+        let dual_stack = |it: &mut SocketInfo| {
+            (it.at, it.peer) = (
+                "::ffff:10.0.0.2".parse().ok(),
+                "::ffff:10.0.0.3".parse().ok(),
+            );
+        };
+        assert_eq!(open(ESTABLISHED, dual_stack), ends);
+        assert_eq!(open(FIN_WAIT2, |it| it.inode = 0), None, "closed");
+        assert_eq!(open(ESTABLISHED, |it| it.peer = it.at), None);
+        assert_eq!(open(SYN_RECV, |_| {}), None);
     }
 
     #[test]

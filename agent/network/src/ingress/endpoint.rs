@@ -8,6 +8,7 @@ use std::os::fd::AsFd as _;
 use ipnet::IpNet;
 use swarm_proto::NetworkId;
 use swarm_proto::defaults::INGRESS_LINK as LINK;
+use swarm_proto::recent::Recent;
 use swarm_sys::owner::Owner;
 
 use super::plan::{Plan, Port, StaleFlows};
@@ -17,18 +18,21 @@ use crate::error::{NetworkError, failed_to};
 use crate::host::family::Family;
 use crate::host::firewall::{Chain, Rule};
 use crate::host::nft::{Batch, INGRESS_TABLE};
-use crate::host::reset;
+use crate::host::reset::{self, Survivor};
 use crate::host::route::RoutingRule;
 use crate::host::{Host, marks, netns};
 use crate::naming::mac_of;
 use crate::overlay::Overlay;
 use crate::proxy::Proxy;
+use crate::timing::RETURN_DELAYS;
 
 /// Routing table for traffic to tasks. The main table is not used, because the ingress subnet may
 /// overlap an external network.
 const TABLE: u8 = 101;
 /// The first rule priority after those of the kernel's `main` and `default` tables.
 const LAST_RESORT: u32 = 32_768;
+/// The memory for the clients whose connections were reset: enough for about 50,000.
+const RESET_CLIENTS_BYTES: usize = 4 << 20;
 
 /// This node's endpoint on the ingress network, and its published ports.
 #[derive(Debug, Default)]
@@ -43,6 +47,9 @@ pub struct IngressEndpoint {
     mtu: u32,
     /// A snapshot of our nftables rules, to detect changes. `None` means they must be rewritten.
     written: Option<(Vec<Chain>, Vec<Rule>)>,
+    /// The clients whose connections to lost tasks were reset, each with the number of its remaining
+    /// prompts. The outage that cut off a task may also have kept the reset from its client.
+    reset_clients: Recent<(Survivor, usize), RESET_CLIENTS_BYTES>,
 }
 
 impl IngressEndpoint {
@@ -75,8 +82,27 @@ impl IngressEndpoint {
         if self.written.is_none() {
             self.write(host)?;
         }
-        delete_stale_flows(host, &stale)
-            .map_err(failed_to("delete the conntrack entries of published ports"))
+        let clients = delete_stale_flows(host, &stale)
+            .map_err(failed_to("delete the conntrack entries of published ports"))?;
+        reset::prompt(host.fd(), &clients);
+        if !stale.lost.is_empty() {
+            for client in clients {
+                self.reset_clients.push((client, RETURN_DELAYS.len()), 0);
+            }
+        }
+        Ok(())
+    }
+
+    /// Prompts the clients of published ports again whose connections were reset in an outage.
+    pub fn prompt_reset_clients(&mut self, host: &Host) {
+        let mut clients = Vec::new();
+        for &(client, prompts) in std::mem::take(&mut self.reset_clients).iter() {
+            clients.push(client);
+            if prompts > 1 {
+                self.reset_clients.push((client, prompts - 1), 0);
+            }
+        }
+        reset::prompt(host.fd(), &clients);
     }
 
     fn plug(&mut self, host: &Host, overlay: &mut Overlay, plan: &Plan) -> io::Result<()> {
@@ -294,10 +320,11 @@ fn routing_rules(family: Family) -> [RoutingRule<'static>; 2] {
     [marked, icmp_errors]
 }
 
-fn delete_stale_flows(host: &Host, stale: &StaleFlows) -> io::Result<()> {
+/// Returns the clients that still wait on one of the deleted connections.
+fn delete_stale_flows(host: &Host, stale: &StaleFlows) -> io::Result<Vec<Survivor>> {
     host.nft.delete_udp_flows(&stale.opened)?;
+    let mut survivors = Vec::new();
     if stale.has_tasks() {
-        let mut survivors = Vec::new();
         host.nft.delete_flows(|flow| {
             let task = flow.reply_source;
             let hangs =
@@ -306,7 +333,6 @@ fn delete_stale_flows(host: &Host, stale: &StaleFlows) -> io::Result<()> {
             stale.contains(flow.protocol, task)
                 || (flow.is_unanswered() && stale.skipped.contains(&task))
         })?;
-        reset::prompt(host.fd(), &survivors);
     }
-    Ok(())
+    Ok(survivors)
 }

@@ -102,6 +102,12 @@ impl Ingress {
         Ok(())
     }
 
+    /// See [`IngressEndpoint::prompt_reset_clients`].
+    pub fn prompt_reset_clients(&self) {
+        let host = self.host.lock();
+        self.endpoint.lock().prompt_reset_clients(&host);
+    }
+
     /// After a restart, takes over the node's existing ingress interface. `wanted` is the ingress
     /// network that the node should be on; if it is `None`, the interface is removed.
     pub fn adopt(&self, wanted: Option<NetworkId>) -> Result<(), NetworkError> {

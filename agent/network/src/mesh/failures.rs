@@ -15,6 +15,7 @@ use swarm_proto::backoff::Backoff;
 use swarm_proto::v1::FailedEndpoints;
 use swarm_proto::{NodeId, TaskId};
 use tokio::net::UdpSocket;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use crate::failover::{EndpointStates, Transitions};
@@ -62,6 +63,15 @@ pub async fn announce(socket: &UdpSocket, tables: &Tables, peers: impl Fn() -> V
     }
 }
 
+/// Tells `peers`, once, that this node reaches them again.
+pub async fn announce_return(socket: &UdpSocket, peers: Vec<Ipv4Addr>) {
+    let message = FailedEndpoints {
+        path_has_returned: true,
+        ..FailedEndpoints::default()
+    };
+    send(socket, &[message.encode_to_vec()], &peers).await;
+}
+
 /// The endpoints being announced, each with its state and when that was first announced.
 #[derive(Default)]
 struct Announced(BTreeMap<TaskId, (Transitions, Instant)>);
@@ -100,11 +110,12 @@ async fn send(socket: &UdpSocket, messages: &[Vec<u8>], peers: &[Ipv4Addr]) {
     }
 }
 
-/// Records the failures that other nodes announce, until the socket fails. `node_at` returns the
-/// peer that has a mesh address.
+/// Records the failures and returns that other nodes announce, until the socket fails. `node_at`
+/// returns the peer that has a mesh address.
 pub async fn receive(
     socket: &UdpSocket,
     tables: &Tables,
+    path_returned: &Notify,
     node_at: impl Fn(Ipv4Addr) -> Option<NodeId>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; MESSAGE_MAX];
@@ -113,6 +124,9 @@ pub async fn receive(
             && let Some(node) = node_at(*from.ip())
             && let Ok(message) = FailedEndpoints::decode(&buffer[..length])
         {
+            if message.path_has_returned {
+                path_returned.notify_one();
+            }
             tables.add_remote_failures(&node, states_in(message));
         }
     }

@@ -15,6 +15,7 @@ use tokio::time::sleep_until;
 
 use super::failures;
 use super::peers::{Peer, Peers};
+use super::returns::Returns;
 use super::signals::{self, Inbox};
 use crate::failover::FailureDetector;
 use crate::host::netns::{self, Netns};
@@ -68,13 +69,17 @@ struct State {
 pub struct Monitors {
     pub plain: Arc<Monitor>,
     pub encrypted: Arc<Monitor>,
+    /// Notified when a path of either mesh has returned.
+    pub path_returned: Arc<Notify>,
 }
 
 impl Monitors {
     pub fn new(tables: &Arc<Tables>) -> Self {
+        let path_returned = Arc::new(Notify::new());
         Self {
-            plain: Arc::new(Monitor::new(false, tables.clone())),
-            encrypted: Arc::new(Monitor::new(true, tables.clone())),
+            plain: Arc::new(Monitor::new(false, tables.clone(), path_returned.clone())),
+            encrypted: Arc::new(Monitor::new(true, tables.clone(), path_returned.clone())),
+            path_returned,
         }
     }
 }
@@ -93,11 +98,13 @@ pub struct Monitor {
     /// Notified when a probe may have become due earlier.
     rescheduled: Notify,
     pub inbox: Inbox,
+    returns: Returns,
+    path_returned: Arc<Notify>,
     tables: Arc<Tables>,
 }
 
 impl Monitor {
-    fn new(is_encrypted: bool, tables: Arc<Tables>) -> Self {
+    fn new(is_encrypted: bool, tables: Arc<Tables>, path_returned: Arc<Notify>) -> Self {
         Self {
             is_encrypted,
             epoch: Instant::now(),
@@ -105,6 +112,8 @@ impl Monitor {
             sockets: watch::Sender::default(),
             rescheduled: Notify::new(),
             inbox: Inbox::default(),
+            returns: Returns::default(),
+            path_returned,
             tables,
         }
     }
@@ -173,9 +182,12 @@ impl Monitor {
         }
     }
 
-    /// See [`FailureDetector::assume_contact`].
+    /// See [`FailureDetector::assume_contact`]. The previous process may have ended before it could
+    /// see or announce the return of any of these peers.
     pub fn assume_contact(&self) {
-        self.state.lock().detector.assume_contact();
+        let mut state = self.state.lock();
+        state.detector.assume_contact();
+        self.returns.add(state.peers.keys().copied());
         self.rescheduled.notify_one();
     }
 
@@ -242,9 +254,14 @@ impl Monitor {
         let socket = tokio::net::UdpSocket::from_std(sockets.failures.try_clone()?)?;
         let addrs = || self.state.lock().peers.keys().copied().collect();
         let node_at = |addr| Some(NodeId::from(&self.state.lock().peers.get(&addr)?.id));
+        let announce_return = |peers| {
+            self.path_returned.notify_one();
+            failures::announce_return(&socket, peers)
+        };
         tokio::select! {
             result = self.probe(&sockets.detector) => result,
-            result = failures::receive(&socket, &self.tables, node_at) => result,
+            result = failures::receive(&socket, &self.tables, &self.path_returned, node_at) => result,
+            () = self.returns.follow(announce_return) => Ok(()),
             result = self.inbox.receive(sockets.signals.as_ref()) => result,
             () = failures::announce(&socket, &self.tables, addrs) => Ok(()),
         }
@@ -306,6 +323,7 @@ impl Monitor {
             }
             nodes.extend(unreachable.contains(addr).then(|| NodeId::from(id)));
         }
+        self.returns.add(&state.unreachable - &unreachable);
         state.unreachable = unreachable;
         self.inbox.urgent.notify_one();
         self.tables.set_unreachable(encrypted, nodes);

@@ -22,7 +22,9 @@ use crate::overlay::{OverlayConfig, Overlays};
 use crate::sandbox::Sandboxes;
 use crate::sync::blocking;
 use crate::tables::Tables;
-use crate::timing::{DETOUR_TIMEOUT, HANDSHAKE_POLL_INTERVAL, HANDSHAKE_TIMEOUT};
+use crate::timing::{
+    CONNECTION_CHECK_PAUSE, DETOUR_TIMEOUT, HANDSHAKE_POLL_INTERVAL, HANDSHAKE_TIMEOUT,
+};
 use crate::underlay::DataPath;
 
 /// The data plane components that an endpoint table is applied to.
@@ -155,6 +157,28 @@ impl Updater {
             }
         }
         running.collect::<()>().await;
+    }
+
+    /// Checks the node's connections whenever a path to another node has returned. Never returns.
+    ///
+    /// All connections are checked, because one to a published port does not show which nodes it crosses.
+    pub async fn follow_returns(&self) {
+        let Targets {
+            ingress, sandboxes, ..
+        } = &self.targets;
+        loop {
+            self.meshes.path_returned().await;
+            let ingress = Arc::clone(ingress);
+            let check = move |sandboxes: &Sandboxes| {
+                ingress.prompt_reset_clients();
+                sandboxes.check_connections();
+                Ok(())
+            };
+            if let Err(error) = blocking(sandboxes, check).await {
+                tracing::warn!(%error, "cannot check the connections after an outage");
+            }
+            sleep(CONNECTION_CHECK_PAUSE).await;
+        }
     }
 
     /// Updates a network's backends.

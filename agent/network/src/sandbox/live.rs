@@ -448,6 +448,8 @@ fn prepare(plan: &SandboxPlan) -> io::Result<()> {
         ("ipv6/conf/default/accept_ra", "0"),
         ("ipv4/ip_unprivileged_port_start", "0"),
         ("ipv4/ping_group_range", "0 2147483647"),
+        // The default since Linux 6.1. Earlier kernels answer only 1,000 prompts (`host/reset.rs`) a second.
+        ("ipv4/tcp_challenge_ack_limit", "2147483647"),
     ] {
         if let Err(error) = netns::sysctl(path, value) {
             tracing::debug!(path, %error, "sysctl not available");
