@@ -50,7 +50,7 @@ fn container(image: &ImageConfig, spec: ContainerSpec) {
         reserved: Vec::new(),
     };
     let host = HostFacts {
-        open_files: (1024, 1024),
+        open_files: 1024,
         capabilities: u64::MAX,
         oom_score_adj: 0,
         masked: Vec::new(),
@@ -87,7 +87,7 @@ pub fn build(config: &ContainerConfig) -> Result<(), String> {
         dir: Path::new("/dir"),
         cgroup: "/swarm/t1",
         host: &HostFacts {
-            open_files: (1024, 524_288),
+            open_files: 524_288,
             capabilities: u64::MAX,
             oom_score_adj: 0,
             masked: Vec::new(),

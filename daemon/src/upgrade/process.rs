@@ -68,7 +68,7 @@ pub struct Handover {
     /// The unlock key, so that an unlocked manager stays unlocked.
     pub unlock_key: Option<String>,
     /// The soft and hard `RLIMIT_NOFILE` that swarmd was started with. swarmd raises its own
-    /// limits, but containers get these original ones.
+    /// limits, and releases up to 0.5.0 give these original ones to containers.
     open_files: (u64, u64),
 }
 

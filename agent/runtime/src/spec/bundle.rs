@@ -112,7 +112,6 @@ pub(crate) fn build(
         },
         groups: spec.groups.clone(),
     };
-    let (soft, hard) = node.host.open_files;
     let mut root = Root::default();
     root.set_path(node.rootfs.to_owned())
         .set_readonly(Some(spec.read_only));
@@ -128,8 +127,8 @@ pub(crate) fn build(
         .set_capabilities(Some(capability_sets(&capabilities)))
         .set_rlimits(Some(vec![rlimit(
             PosixRlimitType::RlimitNofile,
-            soft,
-            hard,
+            node.host.open_files,
+            node.host.open_files,
         )]))
         .set_oom_score_adj(Some(node.host.oom_score_adj));
     let files = (node.dir, &*mounts::hostname_file(&config.owner));

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::{fs, io};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -14,12 +13,15 @@ use swarm_proto::v1::HostOptions;
 use super::cdi::{self, Description, Edits};
 use crate::RuntimeError;
 
+/// The default soft and hard `RLIMIT_NOFILE` of a container, as in Docker's packages before 29.
+const OPEN_FILES: u64 = 1 << 20;
+
 /// Properties of the host and of this process, read once when the runtime opens.
 #[derive(Clone, Debug)]
 pub(crate) struct HostFacts {
-    /// The soft and hard `RLIMIT_NOFILE` that swarmd was started with. Containers get the same
-    /// limits.
-    pub open_files: (u64, u64),
+    /// The soft and hard `RLIMIT_NOFILE` of a container that sets none: [`OPEN_FILES`], or the
+    /// most that the host permits.
+    pub open_files: u64,
     /// The effective capabilities of this process, as a bit mask.
     pub capabilities: u64,
     /// The OOM score adjustment for containers, normally 0. If swarmd's own value is higher and
@@ -35,7 +37,7 @@ impl HostFacts {
         let failed = |reason: String| RuntimeError::failed("open runtime", reason);
         let capabilities = capabilities().map_err(failed)?;
         Ok(Self {
-            open_files: open_files()
+            open_files: raise_open_files()
                 .map_err(|err| failed(format!("cannot raise the open file limit: {err}")))?,
             capabilities,
             oom_score_adj: oom_score_adj(capabilities),
@@ -213,17 +215,34 @@ fn device(path: &Path, meta: &fs::Metadata, access: &str) -> Option<Device> {
     })
 }
 
-/// Returns the process's original open-file limits. The first call also raises the soft limit to
-/// the hard limit.
-fn open_files() -> nix::Result<(u64, u64)> {
-    static FIRST: OnceLock<(u64, u64)> = OnceLock::new();
-    if let Some(first) = FIRST.get() {
-        return Ok(*first);
-    }
-    let now = getrlimit(Resource::RLIMIT_NOFILE)?;
-    let first = *FIRST.get_or_init(|| now);
-    setrlimit(Resource::RLIMIT_NOFILE, first.1, first.1)?;
-    Ok(first)
+/// Raises this process's soft and hard open-file limits, and returns the limit for containers.
+fn raise_open_files() -> nix::Result<u64> {
+    let kernel_max = fs::read_to_string("/proc/sys/fs/nr_open").ok();
+    let kernel_max = kernel_max.and_then(|text| text.trim().parse().ok());
+    let (_, inherited) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    raise_limit(inherited, kernel_max, |limit| {
+        setrlimit(Resource::RLIMIT_NOFILE, limit, limit)
+    })
+}
+
+/// Calls `set` with the highest limit that it accepts, given the `inherited` hard limit and the
+/// kernel's maximum. Returns the limit for containers.
+fn raise_limit(
+    inherited: u64,
+    kernel_max: Option<u64>,
+    mut set: impl FnMut(u64) -> nix::Result<()>,
+) -> nix::Result<u64> {
+    let wanted = inherited
+        .max(OPEN_FILES)
+        .min(kernel_max.unwrap_or(u64::MAX));
+    // Only `CAP_SYS_RESOURCE` in the initial user namespace permits a higher hard limit.
+    let limit = if set(wanted).is_ok() {
+        wanted
+    } else {
+        set(inherited)?;
+        inherited
+    };
+    Ok(limit.min(OPEN_FILES))
 }
 
 /// Returns the effective capabilities of this process, as a bit mask.
@@ -260,6 +279,29 @@ fn thermal_paths() -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_open_file_limit_depends_only_on_what_the_host_permits() {
+        // The inherited hard limit, the kernel's maximum, whether the limit may be raised, and the
+        // resulting limits of swarmd and of containers.
+        for (inherited, kernel_max, may_raise, own, containers) in [
+            (4096, 1 << 20, true, 1 << 20, 1 << 20),
+            (524_288, 1 << 30, true, 1 << 20, 1 << 20),
+            (1 << 30, 1 << 30, true, 1 << 30, 1 << 20),
+            (524_288, 65_536, true, 65_536, 65_536),
+            (20_000, 1 << 20, false, 20_000, 20_000),
+        ] {
+            let mut applied = 0;
+            let limit = raise_limit(inherited, Some(kernel_max), |limit| {
+                if limit > kernel_max || (limit > inherited && !may_raise) {
+                    return Err(nix::Error::EPERM);
+                }
+                applied = limit;
+                Ok(())
+            });
+            assert_eq!((applied, limit), (own, Ok(containers)), "{inherited}");
+        }
+    }
 
     #[test]
     fn a_reserved_resource_brings_its_device_if_it_has_a_usable_one() {

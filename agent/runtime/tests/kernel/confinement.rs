@@ -268,9 +268,13 @@ async fn programs_get_dockers_default_environment() {
     // The second runtime starts after the first has raised the process's soft limit.
     let again = host.runtime();
     let text = run_script(&host, &again, script, |_| {}).await;
+    let entered = exec_script(&host, &again, "ulimit -n; ulimit -Hn", false, |_| {}).await;
     drop(runtime);
+    let (_, permitted) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    let files = permitted.min(1_048_576);
+    assert_eq!(entered, format!("{files}\n{files}\n"));
     let expected = format!(
-        "/.dockerenv 0 755\n/proc/mounts\n1000\n{hard}\n0022\n0\nboth\nSigIgn:\t0000000000000000\n1\n"
+        "/.dockerenv 0 755\n/proc/mounts\n{files}\n{files}\n0022\n0\nboth\nSigIgn:\t0000000000000000\n1\n"
     );
     assert_eq!(text, expected);
 }

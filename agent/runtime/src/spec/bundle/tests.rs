@@ -35,7 +35,7 @@ fn built(
     change: impl FnOnce(&mut ContainerConfig),
 ) -> Result<Bundle, RuntimeError> {
     let host = HostFacts {
-        open_files: (1024, 20_000),
+        open_files: 20_000,
         capabilities: u64::MAX,
         oom_score_adj: 0,
         masked: vec!["/sys/hot".into()],
@@ -175,6 +175,7 @@ fn limits_become_kernel_units() {
     );
     assert_eq!(resources["memory"], json!({ "limit": 64 << 20 }));
     assert_eq!(resources["pids"], json!({ "limit": 7 }));
+    assert_eq!(spec["process"]["rlimits"][0]["soft"], 20_000);
     assert_eq!(spec["process"]["rlimits"][0]["hard"], 20_000);
     let tiny = built(&ImageProcess::default(), |config| {
         config.resources.limits = Some(Resources {
