@@ -26,8 +26,8 @@ pub use self::destination::Destination;
 use self::login::Login;
 pub use self::messages::mute;
 use self::messages::{Messages, TEXT_MAX};
-use self::session::{DIAL, Session, not_started};
 pub use self::session::{MULTIPLEXING, READY};
+use self::session::{Session, not_started};
 
 /// How long a failed login is not repeated, so that concurrent requests share its error.
 const FAILURE_KEPT: Duration = Duration::from_secs(2);
@@ -90,8 +90,9 @@ pub async fn dial(to: &Destination, api: &str) -> Result<UnixStream, String> {
     if let Some(client) = &login.client {
         return client.open(api).await;
     }
+    let dial = session::dial_stdio(&format!("--announce --api {api}"));
     let line = format!(
-        r#"swarm=$(command -v swarm) || {{ echo "swarm is not installed there: run swarm node add" >&2; exit 1; }}; {DIAL} --announce --api {api}"#
+        r#"swarm=$(command -v swarm) || {{ echo "swarm is not installed there: run swarm node add" >&2; exit 1; }}; {dial}"#
     );
     Box::pin(open(to, &line)).await
 }
@@ -118,7 +119,8 @@ async fn open(to: &Destination, line: &str) -> Result<UnixStream, String> {
 
 fn as_root(script: &str) -> String {
     let script = BASE64_STANDARD.encode(script);
-    format!(r#"set -- $SSH_CONNECTION; exec $root sh -c "$(echo {script} | base64 -d)" sh "$3""#)
+    let run = session::as_root(r#"sh -c "$script" sh "$3""#, "sh -c :");
+    format!("set -- $SSH_CONNECTION; script=$(echo {script} | base64 -d); {run}")
 }
 
 /// Runs a script as root, and returns its standard output. `input` is its standard input. It gets

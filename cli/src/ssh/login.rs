@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::config::Config;
 use super::destination::Destination;
 use super::multiplex::Client;
-use super::session::{self, DIAL, MULTIPLEXING, READY, Session};
+use super::session::{self, MULTIPLEXING, READY, Session};
 use crate::output::activity;
 
 /// Number of sessions beside the first. By default, `sshd` allows ten on a connection, and it may
@@ -51,8 +51,9 @@ impl Login {
         first.extend_from_slice(&options);
         options.push("ControlMaster=no".to_owned());
         let ready = READY.trim_end();
+        let dial = session::dial_stdio("--multiplex");
         let script = format!(
-            r#"if swarm=$(command -v swarm) && "$swarm" system dial-stdio --multiplex --help >/dev/null 2>&1; then {DIAL} --multiplex; fi; echo {ready}; while read -r line; do :; done"#
+            r#"if swarm=$(command -v swarm) && "$swarm" system dial-stdio --multiplex --help >/dev/null 2>&1; then {dial}; fi; echo {ready}; while read -r line; do :; done"#
         );
         let command = session::command(to, &first, &script);
         let (mut session, mut stream) = Session::spawn(command, Some(to.to_string()))?;

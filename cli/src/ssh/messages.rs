@@ -17,13 +17,16 @@ pub const TEXT_MAX: u64 = 256 << 10;
 const ERROR_WAIT: Duration = Duration::from_millis(500);
 /// The exit status with which `ssh` reports its own errors.
 const SSH_FAILED: i32 = 255;
+/// The exit status with which the remote shell code reports that `sudo` does not run its command.
+/// It is `EX_NOPERM` of sysexits.h.
+pub const SUDO_FAILED: i32 = 77;
 /// How long text is held back, for the rest of its line or for the failure that it explains.
 const HOLD: Duration = Duration::from_millis(200);
 /// Maximum number of lines of standard output in an error message.
 const PRINTED_LINES_MAX: usize = 5;
 
-/// Causes of failure that `ssh` or the remote shell reports, each with what to do about it.
-const REMEDIES: [(&str, &str); 8] = [
+/// Causes of failure that `ssh` reports, each with what to do about it. OpenSSH translates none.
+const SSH_REMEDIES: [(&str, &str); 6] = [
     (
         "Permission denied (",
         "the machine refused your SSH key: check the user name, or add the key with ssh-copy-id",
@@ -44,14 +47,6 @@ const REMEDIES: [(&str, &str); 8] = [
     (
         "Connection refused",
         "check that sshd runs on that port, and that no firewall limits logins",
-    ),
-    (
-        "sudo: a password is required",
-        "connect as root, or allow this user sudo without a password",
-    ),
-    (
-        "unknown command: swarm system",
-        "its swarm is too old for SSH: upgrade it",
     ),
 ];
 
@@ -145,17 +140,33 @@ fn lines(text: &str) -> impl DoubleEndedIterator<Item = &str> {
 fn explained(status: Option<ExitStatus>, printed: &str, errors: &str) -> String {
     let last = lines(errors).rfind(|line| !line.starts_with("Warning: Permanently added"));
     let last = last.map(|line| line.trim_end_matches('.'));
-    let known = REMEDIES.iter().find(|(cause, _)| errors.contains(cause));
-    if let (Some(last), Some((_, remedy))) = (last, known) {
+    let code = status.and_then(|it| it.code()).unwrap_or(SSH_FAILED);
+    if let (Some(last), Some(remedy)) = (last, remedy(code, errors)) {
         return format!("{remedy} ({last})");
     }
     let mut all: Vec<&str> = lines(printed).rev().take(PRINTED_LINES_MAX).collect();
     all.reverse();
     all.extend(last);
-    let code = status.and_then(|status| status.code());
-    match all.is_empty() {
-        true => format!("ssh has ended with status {}", code.unwrap_or(SSH_FAILED)),
-        false => all.join(" "),
+    if all.is_empty() {
+        format!("ssh has ended with status {code}")
+    } else {
+        all.join(" ")
+    }
+}
+
+/// Returns what to do about a failure. The exit status tells which program has written `errors`.
+fn remedy(code: i32, errors: &str) -> Option<&'static str> {
+    match code {
+        SSH_FAILED => SSH_REMEDIES
+            .iter()
+            .find(|(cause, _)| errors.contains(cause))
+            .map(|(_, remedy)| *remedy),
+        // The probe of `sudo` fails too if the command does not exist.
+        _ if errors.contains("unknown command: swarm system") => {
+            Some("its swarm is too old for SSH: upgrade it")
+        }
+        SUDO_FAILED => Some("connect as root, or allow this user sudo without a password"),
+        _ => None,
     }
 }
 

@@ -10,16 +10,33 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 
 use super::destination::Destination;
-use super::messages::{Messages, TEXT_MAX};
+use super::messages::{Messages, SUDO_FAILED, TEXT_MAX};
 
 /// The line with which `swarm system dial-stdio --announce` reports that it has reached swarmd.
 pub const READY: &str = "swarm is ready\n";
 /// The first line of `swarm system dial-stdio --multiplex`.
 pub const MULTIPLEXING: &str = "swarm is multiplexing\n";
-/// Shell code that runs `dial-stdio` of the program `$swarm`, with `sudo` if the socket needs it.
-pub const DIAL: &str = r#"[ ! -w "${SWARM_SOCKET:-/run/swarm/swarm.sock}" ] || root=; exec $root "$swarm" system dial-stdio"#;
 /// Shell code that sets `$root` to the prefix that runs a command as root.
 const AS_ROOT: &str = r#"PATH=$PATH:/usr/local/bin; root=; [ "$(id -u)" = 0 ] || root="sudo -n""#;
+
+/// Returns shell code that runs `command` as root, and exits with its status.
+///
+/// The messages of `sudo` differ between implementations and languages, and its status may be the
+/// command's. So after a failure, the code tries `probe`, a harmless form of the command, and exits
+/// with [`SUDO_FAILED`] if that fails too.
+pub fn as_root(command: &str, probe: &str) -> String {
+    format!(
+        r#"[ -n "$root" ] || exec {command}; $root {command} && exit; status=$?; $root {probe} </dev/null >/dev/null 2>&1 || status={SUDO_FAILED}; exit $status"#
+    )
+}
+
+/// Returns shell code that runs `dial-stdio` of the program `$swarm` with `flags`, as root if the
+/// socket needs it.
+pub fn dial_stdio(flags: &str) -> String {
+    let command = format!(r#""$swarm" system dial-stdio {flags}"#);
+    let run = as_root(&command, &format!("{command} --help"));
+    format!(r#"[ ! -w "${{SWARM_SOCKET:-/run/swarm/swarm.sock}}" ] || root=; {run}"#)
+}
 
 /// Returns the `ssh` command that runs `script` in `sh`. The script must be one line without single
 /// quotes or backslashes, which every login shell passes on unchanged.
@@ -125,6 +142,44 @@ async fn announcement(stream: impl AsyncRead + Unpin) -> Result<&'static str, St
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns the reported cause if `script` fails for a user whose `sudo` is this shell function.
+    async fn cause(sudo: &str, script: &str) -> String {
+        let line = as_root(&format!("sh -c '{script}'"), "sh -c :");
+        let mut command = Command::new("sh");
+        command.arg("-c").stderr(Stdio::piped());
+        command.arg(format!("stand_in() ({sudo}); root=stand_in; {line}"));
+        let (session, _stream) = Session::spawn(command, None).unwrap();
+        session.failure("").await
+    }
+
+    #[tokio::test]
+    async fn a_refusal_of_sudo_gets_its_remedy_whatever_the_wording() {
+        for (message, status) in [
+            ("sudo: a password is required", 1),
+            ("sudo-rs: interactive authentication is required", 1),
+            ("sudo: Ein Passwort ist notwendig", 1),
+            ("Sorry, user ann may not run sudo on a", 1),
+            ("sh: 1: sudo: not found", 127),
+        ] {
+            assert_eq!(
+                cause(&format!("echo '{message}' >&2; exit {status}"), ":").await,
+                format!("connect as root, or allow this user sudo without a password ({message})")
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn the_failure_of_a_remote_command_is_blamed_on_neither_sudo_nor_ssh() {
+        for message in [
+            "tar: disk full",
+            "mkdir: Permission denied (os error 13)",
+            "cannot reach the socket: Connection refused",
+        ] {
+            let script = format!(r#"echo "{message}" >&2; exit 1"#);
+            assert_eq!(cause(r#""$@""#, &script).await, message);
+        }
+    }
 
     #[tokio::test]
     async fn the_output_of_login_scripts_is_skipped() {
