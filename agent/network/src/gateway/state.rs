@@ -11,8 +11,8 @@ use swarm_proto::defaults::INGRESS_LINK as INGRESS;
 use swarm_sys::owner::Owner;
 
 use super::bridge::{
-    Bridge, BridgeUser, Bridges, Lease, STANDALONE_VETH_PREFIX, TASK_VETH_PREFIX, check_bridge,
-    create_bridge, port_name,
+    BRIDGE_NETWORK_GROUP, Bridge, BridgeUser, Bridges, Lease, STANDALONE_VETH_PREFIX,
+    TASK_VETH_PREFIX, check_bridge, create_bridge, port_name,
 };
 use super::host_port::{PORTS, PORTS_AT, Target};
 use super::plan::{BridgeAttachment, BridgePlan, FAMILY, check_subnet, gateway_id};
@@ -385,7 +385,28 @@ impl GatewayState {
                 .keep_unclaimed(adopt::ports_to(host, &gateway.reserved)?);
         }
         self.claim(host, proxy, sandboxes, &links, STANDALONE_VETH_PREFIX)
+            .and_then(|()| self.forget_removed_bridges(host, &links))
             .and(each_bridge)
+    }
+
+    /// Removes the rules and settings of the bridge networks among `links` that were not adopted.
+    fn forget_removed_bridges(&mut self, host: &Host, links: &[Link]) -> Result<(), NetworkError> {
+        let ours = self.links();
+        let removed: Vec<&str> = links
+            .iter()
+            .filter(|link| link.group == BRIDGE_NETWORK_GROUP && !ours.contains(&link.name))
+            .map(|link| link.name.as_str())
+            .collect();
+        if removed.is_empty() {
+            return Ok(());
+        }
+        // Without a bridge, `claim` has not read the settings that must be restored.
+        if ours.is_empty() {
+            self.settings
+                .adopt(host, &ours)
+                .map_err(failed_to("read the host's forwarding settings"))?;
+        }
+        self.sync_host_after_removal(host, &removed)
     }
 
     /// Reads the addresses and ports of the given sandboxes from the kernel, removes all other veth
