@@ -1,21 +1,56 @@
 #!/bin/sh
-# Installs swarm from a release directory. `swarm node add` runs it too, with --stdin.
+# Installs swarm from a release directory, or uninstalls it. `swarm node add` runs it too, with --stdin.
 # Only the last line runs a command, so a partial download of this script does nothing.
 set -eu
 
+# The files of every installation, below its prefix. deploy/files lays them out for the package and the archive,
+# and cli/build.rs reads the list for `swarm node add`. It is here so that this script can uninstall by itself.
+#
+#   program, optional-program   the program of that name
+#   text SOURCE…                these files of the repository, concatenated
+#   settings SOURCE COPY        a file of the repository, which is also copied to COPY unless that exists
+#   manual                      a directory with the compressed pages of `swarm man`
+#   completion SHELL            the output of `swarm completion`
+installed_files() {
+    cat <<'FILES'
+bin/swarm                                   program
+bin/swarmd                                  program
+bin/swarm-shim                              optional-program
+lib/systemd/system/swarmd.service           text deploy/swarmd.service
+lib/systemd/system/swarmd-shutdown.service  text deploy/swarmd-shutdown.service
+share/swarm/install.sh                      text deploy/install.sh
+share/swarm/swarmd.toml                     settings deploy/swarmd.toml /etc/swarm/swarmd.toml
+share/swarm/needrestart.conf                settings deploy/needrestart.conf /etc/needrestart/conf.d/swarmd.conf
+share/doc/swarm/copyright                   text LICENSE-MIT LICENSE-APACHE
+share/doc/swarm/prometheus/alerts.yml       text deploy/prometheus/alerts.yml
+share/doc/swarm/prometheus/board.json       text deploy/prometheus/board.json
+share/doc/swarm/prometheus/prometheus.yml   text deploy/prometheus/prometheus.yml
+share/man/man1                              manual
+share/bash-completion/completions/swarm     completion bash
+share/zsh/vendor-completions/_swarm         completion zsh
+share/fish/vendor_completions.d/swarm.fish  completion fish
+FILES
+}
+
+# Prints the path and the copy of each settings file.
+settings_files() { installed_files | sed -n 's/  *settings [^ ]*//p'; }
+
 usage() {
     cat <<'USAGE'
-Installs swarm from a release directory, after verifying its checksum.
+Installs swarm from a release directory, after verifying its checksum, or uninstalls it.
 
   install.sh [--prefix DIRECTORY | --package] [--no-restart] [URL | PATH]     default: the directory of this script
   curl -fsSL URL/install.sh | sh -s -- URL
+  install.sh --uninstall [--purge] [--prefix DIRECTORY | --package]           default: /usr/local and the package
 
   --prefix DIRECTORY   unpack the static archive there (default: /usr/local)
   --package            install the Debian package (default if it is already installed)
   --no-restart         leave a running swarmd alone, as after `swarm upgrade` (archive only)
   --stdin              unpack an archive that the caller has verified, from standard input
+  --uninstall          stop swarmd and its containers, and remove its networks and the installed files
+  --purge              with --uninstall, also delete the volumes, images, cluster state and settings
 
-Restarts swarmd if systemd runs it, but does not start it. Containers keep running.
+An installation restarts swarmd if systemd runs it, but does not start it. Containers keep running.
 USAGE
 }
 
@@ -26,13 +61,20 @@ fail() {
 
 has() { command -v "$1" >/dev/null; }
 
+is_root() { [ "$(id -u)" -eq 0 ]; }
+
+# Whether the units and the files in /etc belong to this installation. The units name its prefix.
+is_system_wide() { [ "$prefix" = /usr/local ] && is_root; }
+
 parse_arguments() {
-    method='' prefix=/usr/local release='' restart=yes
+    method='' prefix=/usr/local release='' restart=yes uninstall='' purge=''
     while [ $# -gt 0 ]; do
         case $1 in
         -h | --help) usage && exit ;;
         --package | --stdin) set_method "${1#--}" ;;
         --no-restart) restart='' ;;
+        --uninstall) uninstall=yes ;;
+        --purge) purge=yes ;;
         --prefix=*) set_method archive && prefix=${1#*=} ;;
         --prefix)
             set_method archive
@@ -52,6 +94,11 @@ parse_arguments() {
     /*) prefix=${prefix%/} ;;
     *) prefix=$PWD/${prefix%/} ;;
     esac
+    [ -z "$purge" ] || [ -n "$uninstall" ] || fail "--purge needs --uninstall"
+    if [ -n "$uninstall" ]; then
+        [ -z "$release" ] || fail "--uninstall needs no release directory: omit $release, or pass it with --prefix"
+        if [ "$method" = stdin ] || [ -z "$restart" ]; then fail "--uninstall cannot be combined with --stdin or --no-restart"; fi
+    fi
     case $0 in *install.sh) release=${release:-$(dirname "$0")} ;; esac
 }
 
@@ -60,11 +107,15 @@ set_method() {
     method=$1
 }
 
+# Prints the names of our packages whose state in dpkg matches the pattern $1.
 # Up to release 0.2.0 the package was called swarm. Debian's unrelated swarm has versions from 1.
-is_package_installed() {
+packages_in_state() {
     dpkg-query -W -f='${db:Status-Status} ${Package} ${Version}\n' swarmd swarm 2>/dev/null |
-        grep -qE '^(installed|unpacked|half-[a-z]*) (swarmd |swarm 0\.)'
+        grep -E "^($1) (swarmd |swarm 0\.)" | cut -d ' ' -f 2
 }
+
+present='installed|unpacked|half-[a-z]*|triggers-[a-z]*'
+is_package_installed() { [ -n "$(packages_in_state "$present")" ]; }
 
 # Copies the file $1 of the release into $downloads.
 fetch() {
@@ -106,26 +157,42 @@ fetch_verified() {
 }
 
 # Unpacks the archive on standard input into $prefix, if its programs run on this machine.
+# An archive without programs only adds the files that an installation lacks.
 unpack() {
     # On the destination's file system, so that each file is replaced atomically.
     staging=$(mkdir -p "$prefix/" && mktemp -d "$prefix/.swarm.XXXXXX") ||
         fail "cannot write to $prefix: run as root, or pass --prefix ~/.local"
     tar -C "$staging" -xzf -
-    cause=$("$staging/bin/swarmd" --version 2>&1 && "$staging/bin/swarm" --version 2>&1) ||
-        fail "the programs do not run on this machine ($(echo "$cause" | tail -n 1)): use the static programs of a release"
+    if [ -d "$staging/bin" ] || [ "$method" != stdin ]; then
+        cause=$("$staging/bin/swarmd" --version 2>&1 && "$staging/bin/swarm" --version 2>&1) ||
+            fail "the programs do not run on this machine ($(echo "$cause" | tail -n 1)): use the static programs of a release"
+        is_current() { cmp -s "$staging/$1" "$prefix/$1" 2>/dev/null; }
+    else
+        is_current() { [ -e "$prefix/$1" ]; }
+    fi
     sync -f "$staging" 2>/dev/null || sync
     (cd "$staging" && find . -type f ! -path ./bin/swarmd) | while read -r file; do
         is_current "$file" || put "$file"
     done
+    ! is_system_wide || copy_settings
     # swarmd comes last, because it marks the installation as complete.
     is_daemon_new=''
     is_current bin/swarmd || is_daemon_new=yes
     [ -z "$is_daemon_new" ] || put bin/swarmd
     # SELinux labels files by the directory in which they were created.
     ! has restorecon || restorecon -R "$prefix/bin" "$prefix/lib/systemd"
+    if is_system_wide && has_systemd; then systemctl daemon-reload; fi
 }
 
-is_current() { cmp -s "$staging/$1" "$prefix/$1" 2>/dev/null; }
+copy_settings() {
+    settings_files | while read -r file copy; do
+        # The archive of an earlier release may lack the file.
+        if [ -e "$prefix/$file" ] && [ ! -e "$copy" ] && [ ! -L "$copy" ]; then
+            mkdir -p "${copy%/*}"
+            cp "$prefix/$file" "$copy"
+        fi
+    done
+}
 
 put() {
     mkdir -p "$prefix/${1%/*}"
@@ -135,13 +202,8 @@ put() {
 install_archive() {
     fetch_verified swarm- "-linux-$(uname -m).tar.gz"
     unpack <"$verified"
-    # The units name this prefix.
-    if [ "$prefix" = /usr/local ] && [ -d /run/systemd/system ] && [ "$(id -u)" -eq 0 ]; then
-        systemctl daemon-reload
-        exemption=/etc/needrestart/conf.d/swarmd.conf
-        [ -e "$exemption" ] || [ ! -e "$prefix/share/swarm/needrestart.conf" ] ||
-            install -D -m 644 "$prefix/share/swarm/needrestart.conf" "$exemption"
-        [ -z "$is_daemon_new" ] || [ -z "$restart" ] || systemctl try-restart swarmd
+    if is_system_wide && has_systemd && [ -n "$is_daemon_new" ] && [ -n "$restart" ]; then
+        systemctl try-restart swarmd
     fi
     echo "Installed $("$prefix/bin/swarm" --version) in $prefix."
     case :$PATH: in *":$prefix/bin:"*) ;; *) echo "Add $prefix/bin to your PATH." ;; esac
@@ -150,7 +212,7 @@ install_archive() {
 install_package() {
     [ -n "$restart" ] || fail "the package always restarts swarmd: omit --no-restart, and upgrade one node at a time"
     has apt-get || fail "the package needs Debian or Ubuntu: omit --package"
-    [ "$(id -u)" -eq 0 ] || fail "installing the package needs root: run as root, or pass --prefix ~/.local"
+    is_root || fail "installing the package needs root: run as root, or pass --prefix ~/.local"
     [ ! -e /usr/local/bin/swarmd ] || fail "/usr/local/bin/swarmd would hide the package's programs: pass --prefix /usr/local to replace it"
     fetch_verified swarmd_ "_$(dpkg --print-architecture).deb"
     # apt reads the file as an unprivileged user.
@@ -160,6 +222,156 @@ install_package() {
     echo "Installed the package ${verified##*/}."
 }
 
+# BEGIN removal: deploy/package copies this section into the package's maintainer scripts.
+
+has_systemd() { [ -d /run/systemd/system ]; }
+
+# Stops swarmd and its containers, and removes what they have set up on the host. $1 is the directory of the programs.
+stop_node() {
+    run_dir=${SWARM_RUN_DIR:-/run/swarm}
+    # Stopping swarmd first would announce a restart, and the managers would wait for its tasks.
+    "$1/swarmd" --shutdown || true
+    if has_systemd && systemctl cat swarmd >/dev/null 2>&1; then
+        systemctl disable --now --quiet swarmd || return
+    fi
+    # Without a running systemd, the unit may be enabled all the same.
+    rm -f /etc/systemd/system/*.wants/swarmd.service
+    # Without the run directory, swarmd has not run since the boot.
+    "$1/swarmd" --down || [ ! -d "$run_dir" ] || return
+    if [ -S "$run_dir/swarm.sock" ] && "$1/swarm" --socket "$run_dir/swarm.sock" info >/dev/null 2>&1; then
+        echo "swarmd is still running: stop it, and keep its supervisor from restarting it" >&2
+        return 1
+    fi
+    delete_directories /run/swarm
+}
+
+# Removes the link that `swarm node add` has made for `docker -H ssh://…`, if it leads to the swarm in the directory $1.
+remove_docker_link() {
+    program=$(readlink -f "$1/swarm") || return 0
+    if [ -L /usr/local/bin/docker ] && [ "$(readlink -f /usr/local/bin/docker)" = "$program" ]; then
+        rm /usr/local/bin/docker
+    fi
+}
+
+# Tells systemd that the units' files have changed or are gone.
+reload_units() {
+    has_systemd || return 0
+    systemctl daemon-reload
+    # This unit refuses to stop while its file exists. Without the file, stopping it runs no command.
+    if [ "$(systemctl show --value -p LoadState swarmd-shutdown)" = not-found ]; then
+        systemctl stop swarmd-shutdown 2>/dev/null || true
+        systemctl reset-failed swarmd swarmd-shutdown 2>/dev/null || true
+    fi
+}
+
+# Deletes the images, volumes and settings, and the machine's membership of its swarm.
+delete_data() {
+    for other in /usr/bin/swarmd /usr/local/bin/swarmd; do
+        if [ -e "$other" ]; then
+            echo "swarmd: keeping /var/lib/swarm, because $other is installed and may use it" >&2
+            return
+        fi
+    done
+    delete_directories /var/lib/swarm /run/swarm /etc/swarm /etc/systemd/system/swarmd.service.d \
+        /etc/systemd/system/swarmd-shutdown.service.d || return
+    # Without systemd, `swarm node add` sends the log there.
+    rm -f /var/log/swarmd.log
+}
+
+# Deletes directories, each of which may be a link or a mount point. Deletes none if anything is mounted below one.
+delete_directories() {
+    for dir; do
+        # What is mounted below them belongs to others. The mount table has physical paths, with spaces escaped.
+        if [ -e "$dir" ] && grep -qF " $(readlink -f "$dir" | sed 's/\\/\\134/g; s/ /\\040/g')/" /proc/self/mountinfo; then
+            echo "swarmd: something is still mounted below $dir: unmount it, then try again" >&2
+            return 1
+        fi
+    done
+    # BusyBox lacks this option.
+    bounded=--one-file-system
+    rm "$bounded" -f 2>/dev/null || bounded=-f
+    for dir; do
+        # Of a link, only the link is removed: its target may hold other files.
+        if [ ! -L "$dir" ] && mountpoint -q "$dir"; then
+            find "$dir" -mindepth 1 -maxdepth 1 ! -name lost+found -exec rm -rf "$bounded" {} + || return
+        else
+            rm -rf "$bounded" "$dir" || return
+        fi
+    done
+}
+
+# END removal
+
+# Whether a process runs the swarmd or the shim in $prefix.
+is_in_use() {
+    programs=$(readlink -f "$prefix/bin") || return
+    for link in /proc/[0-9]*/exe; do
+        case $(readlink "$link" 2>/dev/null) in "$programs"/swarmd* | "$programs"/swarm-shim*) return 0 ;; esac
+    done
+    return 1
+}
+
+# Removes the pages that the installed swarm has from the directory $1, which other programs share.
+remove_manual() {
+    "$prefix/bin/swarm" man "$staging" >/dev/null 2>&1 || return 0
+    for page in "$staging"/*.1; do rm -f "$1/${page##*/}.gz" || return; done
+}
+
+remove_files() {
+    staging=$(mktemp -d) || return
+    # In reverse order, so that an interrupted run leaves the programs.
+    installed_files | sed '1!G; h; $!d' | while read -r file kind _; do
+        if [ "$kind" = manual ]; then
+            remove_manual "$prefix/$file" || exit
+        else
+            rm -f "$prefix/$file" || exit
+        fi
+        # Only directories that have swarm in their path are ours.
+        while file=${file%/*} && [ "${file#*/swarm}" != "$file" ]; do
+            rmdir "$prefix/$file" 2>/dev/null || break
+        done
+    done
+}
+
+# Removes the copies of the settings files: with --purge all, and otherwise the unedited ones that are for other programs.
+remove_settings() {
+    settings_files | while read -r file copy; do
+        case $copy in /etc/swarm/*) continue ;; esac
+        if [ -n "$purge" ] || cmp -s "$prefix/$file" "$copy"; then rm -f "$copy"; fi
+    done
+}
+
+uninstall_archive() {
+    if is_root && [ -e "$prefix/bin/swarmd" ] && { is_system_wide || is_in_use; }; then
+        stop_node "$prefix/bin" ||
+            fail "cannot stop the node, so no program was removed: correct the error above, or reboot, and run this again"
+    fi
+    ! is_root || remove_docker_link "$prefix/bin"
+    # The package owns the copies while dpkg knows it.
+    if is_system_wide && [ -z "$(packages_in_state "$present|config-files")" ]; then remove_settings; fi
+    remove_files || fail "cannot remove the files in $prefix: run as root"
+    ! is_system_wide || reload_units
+}
+
+uninstall_package() {
+    action=--remove states=$present
+    [ -z "$purge" ] || action=--purge states="$present|config-files"
+    for package in $(packages_in_state "$states"); do
+        is_root || fail "removing the package needs root: run as root"
+        dpkg "$action" "$package"
+    done
+}
+
+uninstall() {
+    [ -z "$purge" ] || is_root || fail "--purge needs root: run as root"
+    [ "$method" = package ] || uninstall_archive
+    [ "$method" = archive ] || uninstall_package
+    [ -z "$purge" ] || delete_data || exit
+    echo "Uninstalled swarm."
+    [ -n "$purge" ] || [ ! -d /var/lib/swarm ] || ! is_system_wide ||
+        echo "The data in /var/lib/swarm and the settings in /etc/swarm are kept: add --purge to delete them."
+}
+
 main() {
     parse_arguments "$@"
     [ "$(uname -s)" = Linux ] || fail "a release has programs only for Linux: build the command with \`cargo install --locked --git URL swarm\`"
@@ -167,6 +379,11 @@ main() {
     downloads='' staging=''
     trap 'rm -rf ${downloads:+"$downloads"} ${staging:+"$staging"}' EXIT
     trap 'exit 1' HUP INT TERM
+    if [ -n "$uninstall" ]; then
+        # Standard input may be this script.
+        uninstall </dev/null
+        return
+    fi
     if [ -z "$method" ] && is_package_installed; then method=package; fi
     case $method in
     stdin) unpack ;;

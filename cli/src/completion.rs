@@ -4,14 +4,15 @@
 mod values;
 
 use std::ffi::{OsStr, OsString};
+use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Command as Process;
 
 use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _, ValueHint};
 use clap_complete::CompleteEnv;
 use clap_complete::engine::{
     ArgValueCompleter, CompletionCandidate, PathCompleter, ValueCompleter,
 };
+use clap_complete::env::Shells;
 
 use crate::engine::Target;
 use crate::failure::{Failure, Result};
@@ -35,20 +36,22 @@ pub struct Completion {
 
 /// Prints the completion script.
 pub fn run(flags: &Completion) -> Result {
-    if flags.shell == "bash" {
-        return output::print(&Text::document(BASH_SCRIPT));
+    let script = script(&flags.shell).map_err(|error| {
+        Failure::Plain(format!("cannot generate the completion script: {error}"))
+    })?;
+    output::print(&Text::document(&script))
+}
+
+/// Returns the completion script for a shell.
+pub fn script(shell: &str) -> io::Result<String> {
+    if shell == "bash" {
+        return Ok(BASH_SCRIPT.to_owned());
     }
-    let failed = |error: std::io::Error| {
-        Failure::Plain(format!(
-            "cannot run swarm to generate the completion script: {error}"
-        ))
-    };
-    let own = std::env::current_exe().map_err(failed)?;
-    let script = Process::new(own)
-        .env(COMPLETE_VAR, &flags.shell)
-        .output()
-        .map_err(failed)?;
-    output::print(&Text::document(&String::from_utf8_lossy(&script.stdout)))
+    let shells = Shells::builtins();
+    let completer = shells.completer(shell).ok_or(io::ErrorKind::Unsupported)?;
+    let mut script = Vec::new();
+    completer.write_registration(COMPLETE_VAR, "swarm", "swarm", "swarm", &mut script)?;
+    String::from_utf8(script).map_err(io::Error::other)
 }
 
 /// Prints completions and exits, if the process was started by a shell's completion script.
@@ -180,12 +183,17 @@ pub struct Man {
     directory: PathBuf,
 }
 
-/// Writes one page per command: swarm.1, swarm-service-create.1 and so on.
+/// Runs `swarm man`.
 pub fn man(flags: &Man) -> Result {
-    let written = std::fs::create_dir_all(&flags.directory)
-        .and_then(|()| clap_mangen::generate_to(arguments::program(), &flags.directory));
     let directory = flags.directory.display();
-    written.map_err(|error| Failure::Plain(format!("cannot write to {directory}: {error}")))
+    write_manual(&flags.directory)
+        .map_err(|error| Failure::Plain(format!("cannot write to {directory}: {error}")))
+}
+
+/// Writes one page per command: swarm.1, swarm-service-create.1 and so on.
+pub fn write_manual(directory: &Path) -> io::Result<()> {
+    std::fs::create_dir_all(directory)?;
+    clap_mangen::generate_to(arguments::program(), directory)
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 pub mod archive;
 mod checksums;
+pub mod files;
 mod location;
 #[cfg(test)]
 pub mod tests;

@@ -45,6 +45,7 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
         return shutdown::run(&args, &file).await;
     }
     if args.down {
+        shutdown::end_daemon(&args.run_dir).await?;
         docker_link(&args).apply(link::Mode::Off);
         return shutdown::without_daemon(&args, &file).await;
     }

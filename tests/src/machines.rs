@@ -40,7 +40,7 @@ impl Machines {
         hosts += &format!("{} shop.example\n", cluster.addr("h2")?);
         for host in ["h1", "h2", "h3"] {
             let script = format!(
-                "for dir in /usr/local /var/log /root; do mount -t tmpfs -o mode=755 fresh $dir; done
+                "for dir in /usr/local /var/log /root /etc/needrestart; do mkdir -p $dir; mount -t tmpfs -o mode=755 fresh $dir; done
                 mkdir /usr/local/bin /run/sshd; mount --bind /dev/null /usr/bin/docker
                 echo 'echo Welcome' >/root/.bashrc
                 /usr/sbin/sshd -f /dev/null -h {dir}/host -E /run/sshd.log -o DisableForwarding=yes -o PidFile=none -o StrictModes=no -o PasswordAuthentication=no \

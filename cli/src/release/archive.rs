@@ -1,22 +1,12 @@
-//! Reads and writes archives of the programs, in the layout of `deploy/archive`. All functions block.
+//! Reads the programs in an archive of `deploy/archive`. All functions block.
 
 use std::io::{self, Read};
 use std::path::Path;
 
-use flate2::Compression;
 use flate2::read::GzDecoder;
-use flate2::write::GzEncoder;
-use tempfile::{NamedTempFile, TempPath};
 
 /// Maximum size of an archive, and of a program in it, in bytes.
 pub const BYTES_MAX: u64 = 1 << 30;
-const UNITS: [(&str, &str); 2] = [
-    ("swarmd", include_str!("../../../deploy/swarmd.service")),
-    (
-        "swarmd-shutdown",
-        include_str!("../../../deploy/swarmd-shutdown.service"),
-    ),
-];
 /// The values of `e_machine` in an ELF header, each with the kernel's name for it.
 const MACHINES: [(u16, &str); 2] = [(62, "x86_64"), (183, "aarch64")];
 
@@ -60,28 +50,4 @@ pub fn architecture(archive: impl Read) -> io::Result<&'static str> {
     known
         .map(|it| it.1)
         .ok_or_else(|| io::Error::other("its swarmd is for an unsupported architecture"))
-}
-
-/// Packs the program `own` and the daemon next to it.
-pub fn pack(own: &Path) -> io::Result<TempPath> {
-    let file = NamedTempFile::new()?;
-    let mut archive = tar::Builder::new(GzEncoder::new(file.as_file(), Compression::fast()));
-    archive.mode(tar::HeaderMode::Deterministic);
-    archive.append_path_with_name(own.with_file_name("swarmd"), "bin/swarmd")?;
-    archive.append_path_with_name(own, "bin/swarm")?;
-    if own.with_file_name("swarm-shim").exists() {
-        archive.append_path_with_name(own.with_file_name("swarm-shim"), "bin/swarm-shim")?;
-    }
-    let mut header = tar::Header::new_gnu();
-    header.set_mode(0o644);
-    header.set_uid(0);
-    header.set_gid(0);
-    header.set_mtime(1);
-    for (name, unit) in UNITS {
-        header.set_size(unit.len() as u64);
-        let path = format!("lib/systemd/system/{name}.service");
-        archive.append_data(&mut header, path, unit.as_bytes())?;
-    }
-    archive.into_inner()?.finish()?;
-    Ok(file.into_temp_path())
 }

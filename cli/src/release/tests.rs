@@ -17,7 +17,7 @@ pub fn directory() -> (TempDir, Location) {
             let program = [&[0; 18][..], &[machine, 0], name.as_bytes()].concat();
             fs::write(dir.path().join(name), program).unwrap();
         }
-        let packed = fs::read(archive::pack(&dir.path().join("swarm")).unwrap()).unwrap();
+        let packed = fs::read(files::pack(&dir.path().join("swarm")).unwrap()).unwrap();
         sums += &format!("{}  {file}\n", hex::encode(Sha256::digest(&packed)));
         fs::write(dir.path().join(file), packed).unwrap();
     }

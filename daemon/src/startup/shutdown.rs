@@ -1,14 +1,21 @@
 //! The ways in which a node learns that its host shuts down.
 
+use std::os::fd::AsFd as _;
 use std::path::Path;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
+use nix::sys::signal::Signal;
 use swarm_docker::listen::unix;
 use swarm_network::config::DataplaneConfig;
 use swarm_network::kernel::KernelDataplane;
 use swarm_proto::v1::ShutDownRequest;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
 use swarm_runtime::OciRuntime;
+use swarm_sys::process::Handle;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::net::UnixStream;
+use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
 use super::configure::{current_binary, runtime_config};
@@ -16,7 +23,7 @@ use super::systemd;
 use crate::config::{Args, File};
 use crate::down::{release_host, stop_containers};
 use crate::node::Node;
-use crate::timing::UNRESPONSIVE_AFTER;
+use crate::timing::{SHUTDOWN_TIMEOUT, UNRESPONSIVE_AFTER};
 
 /// Runs `swarmd --shutdown`: asks the running swarmd to stop the containers, or else stops them.
 pub(super) async fn run(args: &Args, file: &File) -> Result<()> {
@@ -25,6 +32,31 @@ pub(super) async fn run(args: &Args, file: &File) -> Result<()> {
     };
     tracing::warn!("swarmd does not answer ({error:#}); stopping the containers without it");
     without_daemon(args, file).await
+}
+
+/// Ends the swarmd that serves `run_dir`, if there is one, since it would undo `swarmd --down`.
+pub(super) async fn end_daemon(run_dir: &Path) -> Result<()> {
+    let Ok(connection) = UnixStream::connect(run_dir.join(unix::GRPC_SOCKET)).await else {
+        return Ok(());
+    };
+    let pid = connection.peer_cred()?.pid().unwrap_or_default();
+    drop(connection);
+    let Some(daemon) = Handle::open(pid)? else {
+        return Ok(());
+    };
+    let pidfd = daemon.as_fd().try_clone_to_owned()?;
+    // SAFETY: an owned descriptor stays open for as long as it is registered.
+    let exit = unsafe { AsyncFd::register_with_interest(pidfd, Interest::READABLE) }?;
+    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+        daemon
+            .signal(signal as i32)
+            .with_context(|| format!("cannot stop the running swarmd (PID {pid})"))?;
+        // Stopping the servers and releasing the host may each take the timeout.
+        if timeout(SHUTDOWN_TIMEOUT * 3, exit.readable()).await.is_ok() {
+            return Ok(());
+        }
+    }
+    anyhow::bail!("the running swarmd (PID {pid}) does not exit: reboot the host")
 }
 
 /// Stops the containers, and removes their networks and mounts.

@@ -42,6 +42,7 @@ mod https;
 mod image_versions;
 mod import;
 mod inspect;
+mod installation;
 mod invalid_input;
 mod jobs;
 mod joining;

@@ -8,7 +8,8 @@ use std::path::PathBuf;
 
 use tempfile::{NamedTempFile, TempPath};
 
-use crate::release::archive::{architecture, pack};
+use crate::release::archive::architecture;
+use crate::release::files::pack;
 use crate::release::{Location, Release};
 
 /// The archives that the user has named, or else those of a release or of this machine's programs.

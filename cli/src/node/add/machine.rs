@@ -14,6 +14,7 @@ use crate::daemon::Daemon;
 use crate::engine::Target;
 use crate::failure::{Failure, Result};
 use crate::output::{self, human};
+use crate::release::files;
 use crate::ssh::{self, Destination};
 
 const INSTALL: &str = concat!(
@@ -80,15 +81,40 @@ impl Machine {
         self.about(&failure.text().unwrap_or_default()).into()
     }
 
-    /// Installs `archive`, if there is one, and starts swarmd unless it runs.
+    async fn install(&self, archive: &Path) -> Result {
+        let file =
+            File::open(archive).map_err(|error| format!("open {}: {error}", archive.display()))?;
+        let installed = ssh::run(&self.name, INSTALL, file.into()).await;
+        installed.map_err(|cause| self.about(&format!("cannot install swarm: {cause}")))?;
+        Ok(())
+    }
+
+    /// Adds the files that an installation of an earlier release in /usr/local lacks.
+    async fn complete_installation(&self) -> Result {
+        const LACKS: &str = "lacks=";
+        let paths = Vec::from_iter(files::paths_without_programs()).join(" ");
+        let script = format!(
+            r#"[ -e /usr/local/bin/swarmd ] || exit 0
+            for path in {paths}; do [ -e "/usr/local/$path" ] || echo "{LACKS}$path"; done"#
+        );
+        let text = ssh::run(&self.name, &script, Stdio::null()).await;
+        if !text.map_err(|cause| self.about(&cause))?.contains(LACKS) {
+            return Ok(());
+        }
+        let archive = files::pack_without_programs()
+            .map_err(|error| format!("cannot pack the files to install: {error}"))?;
+        self.install(&archive).await?;
+        output::line(&self.about("added the files that its installation lacked"))
+    }
+
+    /// Installs `archive`, if there is one, and any file that is still missing. Then starts swarmd
+    /// unless it runs.
     pub async fn prepare(&mut self, archive: Option<&Path>) -> Result {
         if let Some(path) = archive {
-            let file =
-                File::open(path).map_err(|error| format!("open {}: {error}", path.display()))?;
-            let installed = ssh::run(&self.name, INSTALL, file.into()).await;
-            installed.map_err(|cause| self.about(&format!("cannot install swarm: {cause}")))?;
+            self.install(path).await?;
             output::line(&self.about("installed swarm in /usr/local"))?;
         }
+        self.complete_installation().await?;
         if self.daemon.is_none() {
             let text = ssh::run(&self.name, START, Stdio::null()).await;
             let text = text.map_err(|cause| self.about(&cause))?;
