@@ -28,7 +28,7 @@ services:
     image: home-made:1
     command: sleep 10000
     stop_grace_period: 0s
-    environment: {PGPASSWORD: 'pass word', A: x, A1: y}
+    environment: {PGPASSWORD: 'pass word', A: x, A1: 'y'}
     secrets: [key]
     volumes: [/scratch, {type: tmpfs, target: /memory}]
     networks: [back]
