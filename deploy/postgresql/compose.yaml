@@ -2,7 +2,8 @@
 
 x-image: &image patroni:1
 
-# A member is ready only once it has rejoined, which can take long: it may wait for a quorum, or copy the database.
+# A member is ready only once it has rejoined, and a proxy once it has found the primary. That can take long: a member may
+# wait for a quorum, or copy the database.
 x-checks: &checks
   interval: 10s
   timeout: 10s
@@ -25,7 +26,9 @@ services:
     configs: [{source: haproxy, target: /haproxy.cfg}]
     networks: [clients, members]
     init: true
-    healthcheck: {x-http: 8000/ready, interval: 10s}
+    healthcheck:
+      <<: *checks
+      x-http: 8000/ready
     deploy:
       replicas: 2
       placement: {max_replicas_per_node: 1}

@@ -1,6 +1,6 @@
 //! The PostgreSQL example, with its members on h1 to h3 and a client on h4.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -30,9 +30,13 @@ fn deploy(cluster: &mut Cluster) -> Result<()> {
         swarm stack deploy --detach=false --timeout 8m -c {TESTS}/../deploy/postgresql/compose.yaml pg
         swarm node update --availability active h4
         swarm config create client {TESTS}/cases/patroni/client.py
-        swarm service create --name client --constraint node.hostname==h4 --network pg_clients --config client \
-            --secret source=pg_password,env=PGPASSWORD --mount type=bind,source=/run/ledger,target=/ledger \
-            patroni:1 python3 /client write
+        client() {{
+            swarm service create --name $1 --constraint node.hostname==h4 --network pg_clients --config client \
+                --secret source=pg_password,env=PGPASSWORD --mount type=bind,source=/run/ledger,target=/ledger \
+                patroni:1 python3 /client $2
+        }}
+        client client write
+        client visitor visit
         swarm node update --availability pause h4"
     );
     cluster.script("h1", &script).map(drop)
@@ -87,6 +91,32 @@ fn expect_short_gap(cluster: &Cluster, checked: &mut usize, after: &str) -> Resu
     Ok(())
 }
 
+/// Waits until a new session reaches the primary and all earlier ones have ended, and checks that none has reached a standby.
+fn expect_sessions(cluster: &Cluster, after: &str) -> Result<()> {
+    let count: usize = cluster
+        .wait_script("h4", "wc -l </run/ledger/begun")?
+        .parse()?;
+    let what = format!("each session has a result after {after}");
+    let ended = wait_until(REJOIN_TIMEOUT, &what, || {
+        let ended = cluster.script("h4", "cat /run/ledger/ended")?;
+        let mut waiting: BTreeSet<usize> = (0..count).collect();
+        let mut is_serving = false;
+        for line in ended.lines() {
+            let (number, result) = line.split_once(' ').context("a session without a result")?;
+            let number = number.parse()?;
+            waiting.remove(&number);
+            is_serving |= number >= count && result == "primary";
+        }
+        ensure!(waiting.is_empty(), "the sessions {waiting:?} hang");
+        Ok(is_serving.then_some(ended))
+    })?;
+    ensure!(
+        !ended.contains("standby"),
+        "a session has reached a standby after {after}"
+    );
+    Ok(())
+}
+
 /// Replaces the tasks of `services`, and checks that `running` members of each cluster stay up.
 fn update(cluster: &Cluster, services: &str, running: usize) -> Result<()> {
     let start = format!("for name in {services}; do swarm service update -d --force $name; done");
@@ -137,6 +167,7 @@ fn postgresql_loses_no_row_in_power_cuts_partitions_and_an_update() -> Result<()
         cluster.wait_ready_nodes("h1", 4)?;
         let next = wait_primary(&cluster)?;
         ensure!(next != primary, "the primary is still on {primary}");
+        expect_sessions(&cluster, &format!("the return of {primary}"))?;
         primary = next;
     }
 
@@ -165,6 +196,50 @@ fn postgresql_loses_no_row_in_power_cuts_partitions_and_an_update() -> Result<()
         }
         expect_all_rows(&cluster, checked, "a restart of all hosts")?;
         wait_primary(&cluster)?;
+    }
+    expect_sessions(&cluster, "the updates and restarts")
+}
+
+#[test]
+fn clients_without_timeouts_get_the_primary_or_an_error_in_handovers() -> Result<()> {
+    let mut cluster = Cluster::up(4, 3)?;
+    deploy(&mut cluster)?;
+    let former = wait_primary(&cluster)?;
+    expect_sessions(&cluster, "the deployment")?;
+
+    cluster.script("h1", "swarm exec pg_member patronictl switchover --force")?;
+    let primary = wait_primary(&cluster)?;
+    ensure!(primary != former, "the primary is still on {former}");
+    expect_sessions(&cluster, "a switchover")?;
+
+    cluster.script(&primary, "swarm stop $(swarm ps -qf name=pg_member)")?;
+    let primary = wait_primary(&cluster)?;
+    expect_sessions(&cluster, "a stop of the primary")?;
+
+    let mut standbys = ["h2", "h3"].into_iter().filter(|host| *host != primary);
+    let standby = standbys.next().context("no standby")?;
+    cluster.shut_down(standby)?;
+    cluster.script("h1", "swarm service update --force pg_primary")?;
+    cluster.power_on(standby)?;
+    wait_primary(&cluster)?;
+    expect_sessions(&cluster, "the return of a standby to new proxies")?;
+    expect_all_rows(&cluster, &mut 0, "the handovers")?;
+
+    let logs = cluster.script("h1", "swarm service logs pg_member 2>&1")?;
+    ensure!(!logs.contains("BrokenPipeError"), "{logs}");
+    Ok(())
+}
+
+#[test]
+fn the_haproxy_of_each_debian_release_forwards_only_to_a_confirmed_primary() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    for release in ["bookworm", "trixie"] {
+        let script = format!(
+            "image=$(swarm load -i {IMAGE_DIR}/patroni/haproxy-{release}.tar | awk 'END {{ print $NF }}')
+            swarm run --rm --pull never --network none -v {TESTS}/cases/patroni/proxy.py:/proxy.py:ro \
+                -v $(realpath {TESTS}/../deploy/postgresql/haproxy.cfg):/haproxy.cfg:ro $image python3 /proxy.py /haproxy.cfg"
+        );
+        cluster.script("h1", &script)?;
     }
     Ok(())
 }
