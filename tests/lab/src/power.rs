@@ -13,7 +13,9 @@ use super::processes::{kill_all, remove_cgroups, stop_all, terminate_all};
 use super::{Lab, cgroup, host_dir, wait_until};
 
 const DATA_DIR: &str = "/var/lib/swarm";
-/// The argument of `EXT4_IOC_SHUTDOWN` that flushes neither data nor the journal.
+/// The image of a volume's own disk, beside the volume's data.
+const VOLUME_DISK: &str = "disk";
+/// The argument of `EXT4_IOC_SHUTDOWN`, which XFS also has, that flushes neither data nor the journal.
 const NO_LOG_FLUSH: u32 = 2;
 /// Time between the SIGTERM and the SIGKILL that end a shutdown. systemd waits 90 s.
 const FINAL_SIGTERM_WAIT: Duration = Duration::from_secs(10);
@@ -58,6 +60,20 @@ impl Lab {
             &format!("cp -a /run/kept/. {DATA_DIR} && rm -r /run/kept"),
         )?;
         self.start(host)
+    }
+
+    /// Moves the data of a volume that is not in use to a small ext4 file system, unless it has one.
+    /// The host mounts that at each boot, for as long as the volume's directory exists.
+    ///
+    /// # Errors
+    /// Fails if the host has no such volume, or the machine has no loop devices.
+    pub fn add_volume_disk(&self, host: &str, volume: &str) -> Result<()> {
+        let script = format!(
+            "set -e; cd {DATA_DIR}/volumes/{volume}; [ ! -e {VOLUME_DISK} ] || exit 0
+            mkfs.ext4 -q -m 0 -d _data new-disk 64M; rm -rf _data/*; mv new-disk {VOLUME_DISK}; sync -f .
+            mount -o loop {VOLUME_DISK} _data; rmdir _data/lost+found"
+        );
+        self.on_host(host, &script).map(drop)
     }
 
     /// Gives a host that is off an empty disk in place of the one from [`Lab::add_disk`].
@@ -224,6 +240,12 @@ impl Lab {
             format!("[ -z \"$(losetup -j {image})\" ] && mount -o loop {image} {DATA_DIR}");
         wait_until(Duration::from_secs(20), "the disk is mounted", || {
             self.on_host(host, &script).map(Some)
-        })
+        })?;
+        let script = format!(
+            "for disk in {DATA_DIR}/volumes/*/{VOLUME_DISK}; do
+                [ ! -e $disk ] || mount -o loop $disk ${{disk%/*}}/_data || exit
+            done"
+        );
+        self.on_host(host, &script).map(drop)
     }
 }

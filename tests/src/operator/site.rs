@@ -20,6 +20,13 @@ pub(super) const DIAGNOSIS: &str = "exec 2>&1; for command in status 'node ls' '
     timeout 10 sh -c 'swarm service ps --no-trunc $(swarm service ls -q) \\
         --format \"{{.Name}} {{.ID}} {{.Node}} {{.DesiredState}}/{{.CurrentState}} {{.Error}}\"'; true";
 
+/// The file system of the hosts' disks.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum FileSystem {
+    Ext4,
+    Xfs,
+}
+
 /// A cluster whose hosts have disks of their own, so that a power cut loses what was not synced.
 pub(super) struct Site {
     pub(super) cluster: Cluster,
@@ -31,11 +38,18 @@ pub(super) struct Site {
 }
 
 impl Site {
-    pub(super) fn start(config: &LabConfig, disk_megabytes: u64) -> Result<Self> {
+    pub(super) fn start(
+        config: &LabConfig,
+        disk_megabytes: u64,
+        file_system: FileSystem,
+    ) -> Result<Self> {
         let mut cluster = Cluster::of(Lab::up(config)?);
         let hosts = &MORE_HOSTS[..config.hosts];
         for host in hosts {
-            cluster.add_disk(host, disk_megabytes)?;
+            match file_system {
+                FileSystem::Ext4 => cluster.add_disk(host, disk_megabytes)?,
+                FileSystem::Xfs => cluster.add_xfs_disk(host, disk_megabytes)?,
+            }
         }
         cluster.wait_ready(WAIT_TIMEOUT)?;
         let dir = tempfile::tempdir()?;

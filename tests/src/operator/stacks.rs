@@ -20,6 +20,7 @@ mod reduce;
 mod silence;
 mod standbys;
 mod status_check;
+mod subscribers;
 mod verdict;
 mod violation;
 mod world;
@@ -35,6 +36,7 @@ use self::plan::{Coverage, Operation, Step};
 use self::verdict::Examiner;
 use self::violation::{Rule, Violation};
 use self::world::World;
+use super::site::FileSystem;
 use super::steps::Selection;
 
 /// What determines a run.
@@ -166,7 +168,13 @@ fn attempt(options: &Options, steps: &[Step]) -> Result<Summary> {
     let limit = options.minutes.map_or(Duration::MAX, |it| {
         Duration::from_secs(it.saturating_mul(60))
     });
-    let world = World::start(options.selection.seed, nodes)?;
+    let mut operations = steps.iter().flat_map(Step::operations);
+    let file_system = if operations.any(|it| it.kind.has(kinds::Trait::Reflinks)) {
+        FileSystem::Xfs
+    } else {
+        FileSystem::Ext4
+    };
+    let world = World::start(options.selection.seed, nodes, file_system)?;
     let mut examiner = Examiner::start(&world, steps)?;
     let mut summary = Summary {
         records: 0,

@@ -18,7 +18,7 @@ use super::containers::{self, Container, Service};
 use super::notifications::Deployments;
 use super::verdict::{Allowed, Version, judge_keys, judge_status, judge_version};
 use crate::cluster::WAIT_TIMEOUT;
-use crate::operator::site::{CONSOLE, HOSTS, Site};
+use crate::operator::site::{CONSOLE, FileSystem, HOSTS, Site};
 use crate::operator::status::Sampling;
 use crate::operator::steps::pick;
 use crate::s3::S3;
@@ -58,7 +58,7 @@ impl World {
             Path::new(IMAGE_DIR).join("production/version").exists(),
             "the application's images are not built: run `deploy/production/images`"
         );
-        let site = Site::start(config, DISK_MEGABYTES)?;
+        let site = Site::start(config, DISK_MEGABYTES, FileSystem::Ext4)?;
         fs::write(site.path("compose.yaml"), COMPOSE_FILE)?;
         let script = format!(
             "cd {}

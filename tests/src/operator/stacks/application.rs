@@ -22,6 +22,15 @@ for store in $STORES; do
   done &
 done; wait"#;
 
+/// The service whose tasks only wait for the stores' messages.
+pub(super) const SUBSCRIBERS: &str = "waiting_client";
+
+/// Subscribes at each store, and connects again only when a connection ends.
+const SUBSCRIBER: &str = r#"trap exit TERM
+for store in $STORES; do
+  while sleep 0.5; do nc $store 6379 -e sh -c "echo SUBSCRIBE news; cat >>/$store.news" 2>/dev/null; done &
+done; wait"#;
+
 /// What a store has at its image's `VOLUME`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Storage {
@@ -187,6 +196,12 @@ impl Application {
             "image": "busybox", "command": shell(CLIENT), "volumes": [ledger],
             "environment": {"STORES": String::from_iter(called)}, "deploy": {"update_config": {"monitor": "100ms"}},
         }}});
+        // With the default monitor period, a task stays if its node returns within about 8 s.
+        let stores = Vec::from_iter(self.stores.iter().map(|it| it.id.as_str()));
+        file["services"][SUBSCRIBERS] = json!({
+            "image": "busybox", "command": shell(SUBSCRIBER),
+            "environment": {"STORES": stores.join(" ")}, "deploy": {"replicas": 3},
+        });
         for store in &self.stores {
             let mut mounts = store.mounts(shared, &mut file["volumes"]);
             if self.has_standbys && store.volume("").is_some() {

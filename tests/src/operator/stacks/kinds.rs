@@ -3,7 +3,7 @@
 use anyhow::Result;
 use rand::rngs::StdRng;
 
-use self::Trait::{Data, Edits, Fault, Membership, Releases, Reverts};
+use self::Trait::{Data, Edits, Fault, Membership, Reflinks, Releases, Reverts};
 use super::world::World;
 use super::{changes, containers, disasters, faults, moves, silence, standbys};
 
@@ -22,6 +22,8 @@ pub(super) enum Trait {
     Fault,
     /// It replaces managers. Two of these at once would lose the quorum for good.
     Membership,
+    /// It needs hosts whose file system has reflinks.
+    Reflinks,
 }
 
 #[derive(Debug)]
@@ -85,6 +87,7 @@ pub(super) const KINDS: &[Kind] = &[
     kind("lose-node",       2, 20, &[Data, Fault, Membership], disasters::lose_node),
     kind("standby",         2,  8, &[Data, Edits], standbys::switch),
     kind("promote",         2, 35, &[Data, Edits, Fault, Membership], standbys::promote),
+    kind("own-disk",        2, 45, &[Data, Edits, Fault, Membership, Reflinks], standbys::promote_from_own_disk),
     kind("lose-cluster",    1, 30, &[Data, Edits, Reverts, Fault, Membership], disasters::lose_cluster),
     kind("rehearse",        2, 35, &[Data, Edits, Reverts, Fault, Membership], disasters::rehearse),
     kind("second-cluster",  2, 35, &[Data, Edits, Reverts, Fault, Membership], disasters::second_cluster),

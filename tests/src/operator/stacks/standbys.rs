@@ -32,12 +32,36 @@ fn deploy(world: &World, has_standbys: bool) -> Result<()> {
 
 /// Loses a node whose volume has a current standby, and checks what is promoted.
 pub(super) fn promote(world: &World, rng: &mut StdRng) -> Result<()> {
-    if !world.wanted().has_standbys {
-        deploy(world, true)?;
-    }
     let (slot, volume) = away_from_console(world, rng)?;
+    lose_source(world, rng, slot, &volume)
+}
+
+/// Like [`promote`], after one of the slot's volumes has got a disk of its own, without reflinks.
+pub(super) fn promote_from_own_disk(world: &World, rng: &mut StdRng) -> Result<()> {
+    let (slot, volume) = away_from_console(world, rng)?;
+    let wanted = world.wanted();
+    let (service, store) = (wanted.service(slot.store), &wanted.stores[slot.store]);
+    let is_wal = store.storage == Storage::Pair && rng.random();
+    let moved = if is_wal {
+        format!("wal{}", store.volume_suffix)
+    } else {
+        volume.clone()
+    };
+    world.run(&format!("swarm service scale {service}=0"))?;
+    let reserved = world.reserve(slot.host);
+    let added = Lab::open()?.add_volume_disk(slot.host, &moved);
+    drop(reserved);
+    world.run(&format!("swarm service scale {service}={}", store.replicas))?;
+    added?;
+    let slot = running(world, &slot)?;
+    // The first round copies the volume, and later ones continue that copy.
+    await_current(&slot, &volume)?;
+    lose_source(world, rng, slot, &volume)
+}
+
+fn lose_source(world: &World, rng: &mut StdRng, slot: Slot, volume: &str) -> Result<()> {
     let copied = Marks::from_iter(world.ledger.marks().remove_entry(&slot.name()));
-    let standby = await_current(&slot, &volume)?;
+    let standby = await_current(&slot, volume)?;
     Lab::open()?.set_distance(slot.host, &standby, ROUND_TRIP)?;
     let lost = (|| {
         if standby != CONSOLE && rng.random_ratio(1, 3) {
@@ -54,8 +78,19 @@ pub(super) fn promote(world: &World, rng: &mut StdRng) -> Result<()> {
     lost.and_then(|()| check_instant(world, &slot))
 }
 
-/// Draws a slot that can have a standby, preferably one with two volumes, and moves it off the console.
+/// Waits until a slot runs, and returns it with its present task.
+fn running(world: &World, slot: &Slot) -> Result<Slot> {
+    wait_until(WAIT_TIMEOUT, "the slot runs", || {
+        let slots = world.running_slots()?;
+        Ok(slots.into_iter().find(|it| it.name() == slot.name()))
+    })
+}
+
+/// Turns standbys on, draws a slot that has one, preferably with two volumes, and moves it off the console.
 fn away_from_console(world: &World, rng: &mut StdRng) -> Result<(Slot, String)> {
+    if !world.wanted().has_standbys {
+        deploy(world, true)?;
+    }
     let stores = world.wanted().stores;
     let of = |kinds: &[Storage], rng: &mut StdRng| {
         world.slot(rng, |it| kinds.contains(&stores[it.store].storage))
@@ -65,15 +100,7 @@ fn away_from_console(world: &World, rng: &mut StdRng) -> Result<(Slot, String)> 
     let volume = stores[drawn.store]
         .volume(&drawn.number)
         .unwrap_or_default();
-    let current = || {
-        wait_until(WAIT_TIMEOUT, "the slot runs", || {
-            Ok(world
-                .running_slots()?
-                .into_iter()
-                .find(|it| it.name() == drawn.name()))
-        })
-    };
-    if current()?.host == CONSOLE {
+    if running(world, &drawn)?.host == CONSOLE {
         let host = world.hosts()[rng.random_range(1..world.hosts().len())];
         // That host may have the diverged original of an earlier promotion, which was checked then.
         world.sh(host, &format!("for name in {volume} wal; do swarm volume ls -q | grep -x $name >/dev/null && swarm volume rm $name; done; true"))?;
@@ -82,7 +109,7 @@ fn away_from_console(world: &World, rng: &mut StdRng) -> Result<(Slot, String)> 
             &format!("swarm volume move -q --from {CONSOLE} {volume} {host}"),
         )?;
     }
-    Ok((current()?, volume))
+    Ok((running(world, &drawn)?, volume))
 }
 
 /// Waits for a round that has begun after this call, and returns the standby's host.

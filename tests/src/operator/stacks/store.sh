@@ -10,7 +10,7 @@ trap 'signalled=1; left=$STOP_RECORDS' TERM
 sleep "$START_SECONDS"
 redis-server --protected-mode no --save '' >/dev/null &
 ln -s "/data/$file" /rows
-[ ! -d /wal ] || ln -s "/wal/$file" /wal-rows
+[ ! -d /wal ] || ln -s "/wal/$file.wal" /wal-rows
 while [ "$left" -ne 0 ]; do
     left=$((left - 1)) count=$((count + 1))
     record="$TASK $count"

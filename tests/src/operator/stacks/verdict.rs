@@ -15,7 +15,7 @@ use super::ledger::{self, late_records, refusing_task};
 use super::plan::Step;
 use super::violation::{Rule, Violation};
 use super::world::{Slot, World, query};
-use super::{advice, disasters, status_check};
+use super::{advice, disasters, status_check, subscribers};
 use crate::cluster::WAIT_TIMEOUT;
 use crate::operator::site::CONSOLE;
 use crate::operator::status::Sampling;
@@ -107,6 +107,8 @@ impl<'a> Examiner<'a> {
             self.check_data(step, slot, acknowledged, files)?;
         }
         self.check_calls(step);
+        let slots: Vec<Slot> = slots.into_iter().map(|it| it.0).collect();
+        self.found.extend(subscribers::check(world, &slots)?);
         let advised = world
             .findings()?
             .into_iter()
@@ -115,7 +117,7 @@ impl<'a> Examiner<'a> {
             &(world.transcript() + &String::from_iter(advised)),
             &mut self.advice,
         ));
-        world.facts.lock().slots = slots.into_iter().map(|it| it.0).collect();
+        world.facts.lock().slots = slots;
         Ok(())
     }
 

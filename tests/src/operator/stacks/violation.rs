@@ -18,6 +18,8 @@ pub(super) enum Rule {
     Refused,
     /// A request has failed although its container stayed reachable.
     Dropped,
+    /// A client waits to read on a connection whose other end is gone.
+    Deaf,
     /// A deployment that had succeeded is no longer in effect.
     Reverted,
     /// A command has succeeded without its effect, or has failed without a cause.

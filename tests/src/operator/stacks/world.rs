@@ -16,7 +16,7 @@ use super::application::{Application, store_of};
 use super::ledger::{Ledger, Marks};
 use super::violation::Rule;
 use crate::cluster::WAIT_TIMEOUT;
-use crate::operator::site::{CONSOLE, DIAGNOSIS, Site, with_prelude};
+use crate::operator::site::{CONSOLE, DIAGNOSIS, FileSystem, Site, with_prelude};
 
 const DISK_MEGABYTES: u64 = 1024;
 
@@ -69,10 +69,11 @@ pub(super) struct World {
 }
 
 impl World {
-    pub(super) fn start(seed: u64, nodes: usize) -> Result<Self> {
+    pub(super) fn start(seed: u64, nodes: usize, file_system: FileSystem) -> Result<Self> {
         let site = Site::start(
             &LabConfig::new(nodes, if nodes > 2 { 3 } else { 1 })?,
             DISK_MEGABYTES,
+            file_system,
         )?;
         let application = Application::draw(&mut StdRng::seed_from_u64(seed));
         application.stores.iter().for_each(|it| eprintln!("{it:?}"));
