@@ -6,11 +6,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nix::sys::statvfs::statvfs;
 use swarm_agent::description::{DescriptionConfig, DescriptionError, HostDescription};
 use swarm_docker::listen::link::Docker;
 use swarm_network::Dataplane;
 use swarm_proto::v1::{DiskUse, PortProtocol};
+use swarm_space::Capacity;
 
 use crate::address::{self, LocalAddress};
 
@@ -138,15 +138,13 @@ impl Host for SystemHost {
     }
 
     fn disk_use(&self, dir: &Path) -> Option<DiskUse> {
-        let found = statvfs(dir).ok()?;
-        let unit = found.fragment_size();
+        let Capacity { bytes, inodes, .. } = Capacity::at(dir).ok()?;
         Some(DiskUse {
             path: dir.display().to_string(),
-            // Exclude the blocks reserved for root.
-            total_bytes: (found.blocks() - found.blocks_free() + found.blocks_available()) * unit,
-            free_bytes: found.blocks_available() * unit,
-            total_inodes: found.files(),
-            free_inodes: found.files_available(),
+            total_bytes: bytes.total,
+            free_bytes: bytes.free,
+            total_inodes: inodes.map_or(0, |inodes| inodes.total),
+            free_inodes: inodes.map_or(0, |inodes| inodes.free),
             consumers: Vec::new(),
         })
     }

@@ -3,6 +3,7 @@
 use std::io;
 
 use swarm_proto::v1::Cause;
+use swarm_space::Shortage;
 use tonic::Code;
 
 /// An error from an image operation.
@@ -31,8 +32,8 @@ pub enum ImageError {
     #[error("{0}")]
     Conflict(String),
     /// The image does not fit on the disk.
-    #[error("cannot store the image: {0}")]
-    NoSpace(String),
+    #[error("cannot store the image: not enough space: {0}")]
+    NoSpace(Shortage),
     /// Any other failure.
     #[error("{step}: {reason}")]
     Failed {

@@ -22,6 +22,7 @@ mod task;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::RegistryAuth;
@@ -66,6 +67,8 @@ pub(crate) struct Puller {
     documents: RecentDocuments,
     /// The images that did not fit on the disk, by ID.
     shortfalls: Shortfalls,
+    /// Whether an image has not fitted since the last garbage collection.
+    lacked_room: AtomicBool,
     /// The pulls for tasks that are in progress.
     pulls: Flights<SharedPull, Result<ImageRecord, Failure>>,
 }
@@ -88,6 +91,7 @@ impl Puller {
             locks: Locks::default(),
             documents: RecentDocuments::default(),
             shortfalls: Shortfalls::default(),
+            lacked_room: AtomicBool::new(false),
             pulls: Flights::default(),
         }
     }

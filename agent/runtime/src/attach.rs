@@ -173,7 +173,8 @@ impl Backlog {
     /// Whether more output may be read. If not, the container waits for the client.
     fn has_room(&self) -> bool {
         let fits_in_memory = self.read == self.written && self.held < IN_MEMORY;
-        fits_in_memory || (self.len() < BACKLOG_MAX && Room::at(&self.scratch).bytes > 0)
+        fits_in_memory
+            || (self.len() < BACKLOG_MAX && Room::at(&self.scratch).exhausted().is_none())
     }
 
     async fn push(&mut self, kind: u8, data: Vec<u8>) -> io::Result<()> {

@@ -96,7 +96,9 @@ impl From<ImageError> for RuntimeError {
             },
             ImageError::Invalid(reason) => Self::InvalidConfig(reason),
             ImageError::Conflict(reason) => Self::Conflict(reason),
-            ImageError::NoSpace(reason) => Self::failed("cannot store the image", reason),
+            ImageError::NoSpace(shortage) => {
+                Self::failed("cannot store the image", std::io::Error::from(shortage))
+            }
             ImageError::Failed { step, reason } => Self::Failed { step, reason },
         }
     }

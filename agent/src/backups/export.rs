@@ -119,11 +119,11 @@ impl Export {
                 spool.limit_to(0);
                 let read = tokio::select! {
                     read = self.unless_aborted(self.read(root, *manifest, &mut spool, false)) => read,
-                    () = snapshot.crowds_out() => {
+                    shortage = snapshot.crowds_out() => {
                         self.local.crowded.lock().insert(self.request.name.clone());
-                        Err(Status::resource_exhausted(
-                            "the disk is nearly full, so its temporary copy was deleted; free some space, or try again to back it up without a copy, with a longer pause",
-                        ))
+                        Err(Status::resource_exhausted(format!(
+                            "the disk is nearly full, so its temporary copy was deleted: {shortage}, or try again to back it up without a copy, with a longer pause",
+                        )))
                     }
                 };
                 snapshot.delete().await;
@@ -152,8 +152,7 @@ impl Export {
         // Commands and other backups can delay the pause for long, while the containers write.
         let watch = async {
             if let Some(crowded) = crowded {
-                crowded.await;
-                let why = NoSnapshot::NoRoom("the disk has filled up".to_owned());
+                let why = NoSnapshot::NoRoom(format!("the disk has filled up: {}", crowded.await));
                 *waiting.lock() = Err(Some(why));
             }
             std::future::pending::<Infallible>().await
@@ -221,7 +220,7 @@ impl Export {
             return Ok(Err(None));
         }
         if self.local.crowded.lock().remove(&self.request.name) {
-            let why = "the disk filled up during the previous backup".to_owned();
+            let why = "the disk filled up during the previous backup; `swarm status` shows whether bytes or inodes are short".to_owned();
             return Ok(Err(Some(NoSnapshot::NoRoom(why))));
         }
         let path = self.local.containers.temporary_volume_path();

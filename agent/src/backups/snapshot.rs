@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use swarm_space::Room;
+use swarm_space::{Room, Shortage};
 use swarm_sys::deletion;
 use swarm_sys::metadata::Handle;
 use swarm_transfer::{Control, Error, Lifetime, Mode, Origins, Pass, Usage};
@@ -28,7 +28,8 @@ const IDLE_PER_INODE: Duration = Duration::from_micros(100);
 /// Why there is no copy.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NoSnapshot {
-    #[error("the node has no room for a temporary copy: {0}; free some space or enlarge the disk")]
+    /// Holds what is lacking, and the remedy.
+    #[error("the node has no room for a temporary copy: {0}")]
     NoRoom(String),
     #[error(
         "its file system has no reflinks and does not track changes; put the volume on XFS, Btrfs, ext4 or F2FS"
@@ -47,12 +48,15 @@ impl From<Error> for NoSnapshot {
     }
 }
 
+impl From<Shortage> for NoSnapshot {
+    fn from(shortage: Shortage) -> Self {
+        Self::NoRoom(shortage.to_string())
+    }
+}
+
 impl From<io::Error> for NoSnapshot {
     fn from(error: io::Error) -> Self {
-        match swarm_space::is_full(&error) {
-            true => Self::NoRoom("the disk is full".to_owned()),
-            false => Self::Failed(error.to_string()),
-        }
+        Shortage::of(&error).map_or_else(|| Self::Failed(error.to_string()), Self::from)
     }
 }
 
@@ -70,7 +74,8 @@ impl Method {
     fn check_room(self, usage: Usage, room: Room) -> Result<(), NoSnapshot> {
         let copied = if self == Self::Passes { usage.bytes } else { 0 };
         let bytes = copied.saturating_add(usage.bytes / MARGIN_DIVISOR);
-        (room.lack(bytes, usage.inodes)).map_or(Ok(()), |lack| Err(NoSnapshot::NoRoom(lack)))
+        room.lack(bytes, usage.inodes)
+            .map_or(Ok(()), |lack| Err(lack.into()))
     }
 }
 
@@ -251,17 +256,17 @@ impl Snapshot {
         Ok((self, root))
     }
 
-    /// Returns a future that resolves when only the disk's reserve is left, so that the containers
-    /// need the copy's space.
-    pub fn crowds_out(&self) -> impl Future<Output = ()> + Send + use<> {
+    /// Returns a future that resolves when only the disk's reserve is left, of bytes or of inodes,
+    /// so that the containers need the copy's space.
+    pub fn crowds_out(&self) -> impl Future<Output = Shortage> + Send + use<> {
         let dir = self.files.dir.clone();
         async move {
             loop {
                 sleep(BACKUP_HEARTBEAT).await;
                 let dir = dir.clone();
                 let room = tokio::task::spawn_blocking(move || Room::at(&dir)).await;
-                if room.is_ok_and(|room| room.bytes == 0) {
-                    return;
+                if let Some(shortage) = room.ok().and_then(|room| room.exhausted()) {
+                    return shortage;
                 }
             }
         }

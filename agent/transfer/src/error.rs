@@ -2,6 +2,8 @@
 
 use std::io;
 
+use swarm_space::Shortage;
+
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The reason for which a pass failed. It displays as a complete message for users.
@@ -11,11 +13,9 @@ pub enum Error {
     #[error("the connection to the other node was lost: {0}")]
     Connection(io::Error),
     /// The receiver's file system is too full.
-    #[error(
-        "not enough space on the target node: {detail}; free some space or choose another node"
-    )]
+    #[error("not enough space on the target node: {detail}, or choose another node")]
     NoSpace {
-        /// What is lacking.
+        /// What is lacking, and the remedy on that node.
         detail: String,
     },
     /// Verification failed. The next pass compares all files by content.
@@ -48,9 +48,11 @@ impl Error {
     }
 
     fn io(action: String, cause: io::Error) -> Self {
-        match swarm_space::is_full(&cause) {
-            true => Self::NoSpace { detail: action },
-            false => Self::Io { action, cause },
+        match Shortage::of(&cause) {
+            Some(shortage) => Self::NoSpace {
+                detail: format!("{action}: {shortage}"),
+            },
+            None => Self::Io { action, cause },
         }
     }
 }

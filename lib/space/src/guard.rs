@@ -4,7 +4,8 @@ use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use rustix::fs::{StatVfs, StatVfsMountFlags, fstatvfs, statvfs};
+use crate::capacity::Capacity;
+use crate::shortage::{Resource, Shortage};
 
 /// The bytes that bulk writers leave free.
 const RESERVE_BYTES: u64 = 256 << 20;
@@ -16,13 +17,6 @@ const RESERVE_DIVISOR: u64 = 20;
 const STEP: u64 = 1 << 20;
 /// The bytes that are accounted for a new directory entry and its inode.
 const ENTRY_BYTES: u64 = 4096;
-
-/// Whether the error means that a disk is full, or that only its reserve is left.
-#[must_use]
-pub fn is_full(error: &io::Error) -> bool {
-    use io::ErrorKind::{QuotaExceeded, StorageFull};
-    matches!(error.kind(), StorageFull | QuotaExceeded)
-}
 
 /// What bulk writers may use of a file system. Blocks that it keeps for root do not count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,27 +40,27 @@ impl Room {
     /// Measures the file system of `path`, or of its closest ancestor that exists.
     #[must_use]
     pub fn at(path: &Path) -> Self {
-        let stat = path.ancestors().find_map(|path| statvfs(path).ok());
-        stat.map_or(Self::UNKNOWN, Self::from_stat)
+        let capacity = path.ancestors().find_map(|path| Capacity::at(path).ok());
+        capacity.map_or(Self::UNKNOWN, Self::above_reserve)
     }
 
     /// Measures the file system of an open file or directory.
     pub fn of(file: impl AsFd) -> Self {
-        fstatvfs(file).map_or(Self::UNKNOWN, Self::from_stat)
+        Capacity::of(file).map_or(Self::UNKNOWN, Self::above_reserve)
     }
 
-    fn from_stat(stat: StatVfs) -> Self {
-        if stat.f_blocks == 0 || stat.f_flag.contains(StatVfsMountFlags::RDONLY) {
+    fn above_reserve(capacity: Capacity) -> Self {
+        let Capacity { bytes, inodes, .. } = capacity;
+        if bytes.total == 0 || capacity.is_read_only {
             return Self::UNKNOWN;
         }
-        let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-        let reserve = RESERVE_BYTES.min(bytes(stat.f_blocks) / RESERVE_DIVISOR);
+        let reserve = RESERVE_BYTES.min(bytes.total / RESERVE_DIVISOR);
         Self {
-            bytes: bytes(stat.f_bavail).saturating_sub(reserve),
-            inodes: match stat.f_files {
-                0 => u64::MAX,
-                all => (stat.f_favail).saturating_sub(RESERVE_INODES.min(all / RESERVE_DIVISOR)),
-            },
+            bytes: bytes.free.saturating_sub(reserve),
+            inodes: inodes.map_or(u64::MAX, |inodes| {
+                let reserve = RESERVE_INODES.min(inodes.total / RESERVE_DIVISOR);
+                inodes.free.saturating_sub(reserve)
+            }),
             reserve,
         }
     }
@@ -77,29 +71,56 @@ impl Room {
     /// Fails with [`io::ErrorKind::StorageFull`] and a message for users if they do not.
     pub fn check(&self, bytes: u64, inodes: u64) -> io::Result<()> {
         self.lack(bytes, inodes)
-            .map_or(Ok(()), |lack| Err(full(&lack)))
+            .map_or(Ok(()), |lack| Err(lack.into()))
     }
 
-    /// Describes what is lacking for this many bytes and inodes, if anything is.
+    /// Returns what is lacking for this many bytes and inodes, if anything is.
     #[must_use]
-    pub fn lack(&self, bytes: u64, inodes: u64) -> Option<String> {
+    pub fn lack(&self, bytes: u64, inodes: u64) -> Option<Shortage> {
         if bytes > self.bytes {
             let (needed, free) = (bytes.div_ceil(1 << 20), self.bytes >> 20);
             let reserve = self.reserve.div_ceil(1 << 20);
-            return Some(format!(
+            let detail = format!(
                 "it needs {needed} MiB, and {free} MiB are free above the disk's reserve of {reserve} MiB"
-            ));
+            );
+            Some(Shortage::new(Some(Resource::Bytes), detail))
+        } else if inodes <= self.inodes {
+            None
+        } else if self.inodes == 0 {
+            Some(self.reserved(Resource::Inodes))
+        } else {
+            let free = self.inodes;
+            let detail =
+                format!("it needs {inodes} inodes, and {free} are free above the disk's reserve");
+            Some(Shortage::new(Some(Resource::Inodes), detail))
         }
-        let free = self.inodes;
-        (inodes > free).then(|| {
-            format!("it needs {inodes} inodes, and {free} are free above the disk's reserve")
-        })
     }
-}
 
-fn full(detail: &str) -> io::Error {
-    let text = format!("not enough space: {detail}; free some space or enlarge the disk");
-    io::Error::new(io::ErrorKind::StorageFull, text)
+    /// Returns the shortage if only the reserve is left, of bytes or of inodes.
+    #[must_use]
+    pub fn exhausted(&self) -> Option<Shortage> {
+        self.stops(1)
+    }
+
+    /// Returns why a writer whose total size is unknown must stop before its next `bytes`.
+    fn stops(&self, bytes: u64) -> Option<Shortage> {
+        if self.bytes < bytes {
+            Some(self.reserved(Resource::Bytes))
+        } else {
+            (self.inodes == 0).then(|| self.reserved(Resource::Inodes))
+        }
+    }
+
+    fn reserved(&self, resource: Resource) -> Shortage {
+        let last = match resource {
+            Resource::Bytes => format!("{} MiB", self.reserve.div_ceil(1 << 20)),
+            Resource::Inodes => "inodes".to_owned(),
+        };
+        Shortage::new(
+            Some(resource),
+            format!("the disk's last {last} are reserved"),
+        )
+    }
 }
 
 /// Stops a writer at the reserve, also if others write to the disk at the same time.
@@ -117,11 +138,8 @@ impl Guard {
     pub fn take(&mut self, file: impl AsFd, bytes: u64) -> io::Result<()> {
         if self.allowance < bytes {
             let room = Room::of(file);
-            if room.bytes < bytes {
-                let reserve = room.reserve.div_ceil(1 << 20);
-                return Err(full(&format!("the disk's last {reserve} MiB are reserved")));
-            } else if room.inodes == 0 {
-                return Err(full("the disk's last inodes are reserved"));
+            if let Some(shortage) = room.stops(bytes) {
+                return Err(shortage.into());
             }
             let entries = room.inodes.saturating_mul(ENTRY_BYTES);
             self.allowance = room.bytes.min(entries).min(STEP).max(bytes);
@@ -167,18 +185,22 @@ impl<F: AsFd + Write> Write for Guarded<F> {
 
 #[cfg(test)]
 mod tests {
+    use rustix::fs::{StatVfs, StatVfsMountFlags, statvfs};
+
     use super::*;
+    use crate::shortage::is_full;
 
     fn room(total_mib: u64, free_mib: u64, inodes: u64) -> Room {
-        Room::from_stat(StatVfs {
+        Room::above_reserve(Capacity::from_stat(&StatVfs {
             f_frsize: 1 << 20,
             f_blocks: total_mib,
+            f_bfree: free_mib,
             f_bavail: free_mib,
             f_files: inodes,
             f_favail: inodes / 2,
             f_flag: StatVfsMountFlags::empty(),
             ..statvfs("/").unwrap()
-        })
+        }))
     }
 
     #[test]
@@ -198,5 +220,33 @@ mod tests {
         guard.take(&file, 1).unwrap();
         let error = guard.take(&file, 1 << 60).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+    }
+
+    #[test]
+    fn an_error_names_what_has_run_out_and_its_remedy() {
+        let free = room(200, 100, 1000);
+        assert_eq!(free.exhausted(), None);
+        assert_eq!(room(200, 100, 0).exhausted(), None);
+        let no_inodes = Room { inodes: 0, ..free };
+        for shortage in [
+            free.lack(0, 451),
+            no_inodes.lack(0, 1),
+            no_inodes.exhausted(),
+        ] {
+            let error = io::Error::from(shortage.clone().unwrap());
+            let text = error.to_string();
+            assert!(
+                text.contains("to free inodes") && !text.contains("MiB"),
+                "{text}"
+            );
+            assert_eq!(Shortage::of(&error), shortage);
+        }
+        for shortage in [
+            free.lack(91 << 20, 1),
+            Room { bytes: 0, ..free }.exhausted(),
+        ] {
+            let text = shortage.unwrap().to_string();
+            assert!(text.contains("MiB") && !text.contains("inodes"), "{text}");
+        }
     }
 }

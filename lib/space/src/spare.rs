@@ -20,9 +20,9 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use rustix::fs::statvfs;
 
-use crate::guard::is_full;
+use crate::capacity::Capacity;
+use crate::shortage::is_full;
 
 /// The subdirectory of the data directory that holds the files.
 pub const DIR: &str = "spare";
@@ -67,8 +67,7 @@ struct Spare {
 /// # Errors
 /// Fails if `data_dir` does not exist or no thread can be started, but not on a full disk.
 pub fn set_aside(data_dir: &Path) -> io::Result<()> {
-    let stat = statvfs(data_dir)?;
-    let bytes = BYTES_MAX.min(stat.f_blocks.saturating_mul(stat.f_frsize) / DIVISOR);
+    let bytes = BYTES_MAX.min(Capacity::at(data_dir)?.bytes.total / DIVISOR);
     let spare = SPARE.get_or_init(|| Spare {
         data_dir: data_dir.to_owned(),
         files: bytes / FILE_BYTES,
@@ -152,11 +151,9 @@ impl Spare {
 
     /// Returns the bytes that new files can use, which is none without a free inode.
     fn free_bytes(&self) -> u64 {
-        statvfs(&self.data_dir).map_or(u64::MAX, |stat| {
-            match stat.f_files > 0 && stat.f_favail == 0 {
-                true => 0,
-                false => stat.f_bavail.saturating_mul(stat.f_frsize),
-            }
+        Capacity::at(&self.data_dir).map_or(u64::MAX, |capacity| match capacity.inodes {
+            Some(inodes) if inodes.free == 0 => 0,
+            _ => capacity.bytes.free,
         })
     }
 

@@ -22,7 +22,7 @@ use swarm_backup::selection::select;
 use swarm_backup::terms::Terms;
 use swarm_backup::turns::{Turn, Turns};
 use swarm_proto::v1::{BackupRecord, BackupVolumeRequest, ClusterVolume};
-use swarm_space::{Room, Shortfalls, is_full};
+use swarm_space::{Room, Shortage, Shortfalls};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
@@ -227,12 +227,12 @@ impl Scheduler<'_> {
         };
         // The compressed size is not known in advance.
         let fits = self.shortfalls.check(&volume.id, room().await?, 1);
-        fits.with_context(place)?;
+        fits.map_err(std::io::Error::from).with_context(place)?;
         let taken = self.fetch(volume, sink, turn).await;
         if let Err(error) = &taken
-            && error.downcast_ref().is_some_and(is_full)
+            && let Some(cause) = error.downcast_ref().and_then(Shortage::of)
         {
-            self.shortfalls.record(&volume.id, room().await?);
+            self.shortfalls.record(&volume.id, room().await?, &cause);
         }
         taken
     }

@@ -28,8 +28,8 @@ const RATE_MIN: u64 = 16 << 10;
 
 /// Returns the error for a download that cannot be written to `path`.
 pub(super) fn write_error(path: &Path, error: &io::Error) -> ImageError {
-    if swarm_space::is_full(error) {
-        return ImageError::NoSpace(error.to_string());
+    if let Some(shortage) = swarm_space::Shortage::of(error) {
+        return ImageError::NoSpace(shortage);
     }
     ImageError::Failed {
         step: "cannot write the layer",

@@ -159,9 +159,9 @@ impl Puller {
         };
         unpacked.map_err(|err| {
             if let LayerError::Write { source, .. } | LayerError::Io(source) = &err
-                && swarm_space::is_full(source)
+                && let Some(shortage) = swarm_space::Shortage::of(source)
             {
-                return ImageError::NoSpace(source.to_string());
+                return ImageError::NoSpace(shortage);
             }
             let reason = format!("cannot unpack layer {}: {}", layer.digest, chain(&err));
             remote.fail(truncated(reason))

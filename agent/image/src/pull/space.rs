@@ -1,5 +1,7 @@
 //! Refuses a pull that cannot fit on the disk, and cleans up after one that did not.
 
+use std::sync::atomic::Ordering;
+
 use swarm_space::Room;
 
 use super::Puller;
@@ -20,18 +22,27 @@ impl Puller {
         let needed = needs.fold(0, u64::saturating_add);
         if needed > 0 {
             let checked = self.shortfalls.check(id, room(), needed);
-            checked.map_err(|error| ImageError::NoSpace(error.to_string()))?;
+            if let Err(shortage) = checked {
+                self.lacked_room.store(true, Ordering::Relaxed);
+                return Err(ImageError::NoSpace(shortage));
+            }
         }
         let fetched = fetch.await;
-        if let Err(ImageError::NoSpace(_)) = fetched {
+        if let Err(ImageError::NoSpace(cause)) = &fetched {
             for (diff_id, layer) in layers {
                 // The lock also waits until a partly unpacked layer has been deleted.
                 let _unused = self.locks.lock(diff_id).await;
                 let _ = tokio::fs::remove_file(self.store.download(&layer.digest, diff_id)).await;
             }
-            self.shortfalls.record(id, room());
+            self.shortfalls.record(id, room(), cause);
+            self.lacked_room.store(true, Ordering::Relaxed);
         }
         fetched
+    }
+
+    /// Whether an image has not fitted on the disk since the last call.
+    pub fn take_lacked_room(&self) -> bool {
+        self.lacked_room.swap(false, Ordering::Relaxed)
     }
 
     /// Returns the bytes that a layer needs at least. Manifests do not give the unpacked size.

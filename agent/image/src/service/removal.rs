@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
+use swarm_space::Capacity;
 use swarm_sys::tree::remove_tree;
 
 use super::ImageService;
@@ -14,8 +15,9 @@ use crate::reference::{familiar, parse, short};
 use crate::store::{ImageRecord, ImageStore};
 use crate::timing::GC_RETRY;
 
-/// Fraction of free disk space below which unused images are deleted immediately.
-const FREE_DISK_MIN: f64 = 0.15;
+/// The free share of the disk's bytes or inodes, in percent, below which unused images are deleted
+/// immediately.
+const FREE_PERCENT_MIN: u8 = 15;
 
 impl ImageService {
     /// Removes a tag or a digest, and deletes the image if that was its last name. Fails if `users`
@@ -106,7 +108,8 @@ impl ImageService {
     }
 
     /// Deletes unfinished downloads and expired images. An image expires after it has been unused
-    /// for the retention period. Images used by a container or listed in `keep` never expire.
+    /// for the retention period, or at once if the disk is nearly full or a pull did not fit. Images
+    /// used by a container or listed in `keep` never expire.
     /// Returns the time until the next unused image expires.
     pub async fn collect_garbage(&self, keep: &[String]) -> Result<Option<Duration>, ImageError> {
         let mut references = BTreeSet::new();
@@ -119,19 +122,15 @@ impl ImageService {
             return Ok(Some(GC_RETRY));
         };
         let (store, in_use) = (self.store.clone(), self.in_use.clone());
-        let unused_for = self.limits.unused_for;
+        let (retention, lacked_room) = (self.limits.unused_for, self.puller.take_lacked_room());
         let swept = blocking(move || {
             let mut used_now = in_use()?;
-            let disk = nix::sys::statvfs::statvfs(&store.layers_dir())?;
-            // Like `df`, exclude the file system's reserved blocks.
-            let left = disk.blocks_available() as f64;
-            let used = disk.blocks().saturating_sub(disk.blocks_free()) as f64;
-            let unused_for = match left < FREE_DISK_MIN * (used + left) {
-                true => Duration::ZERO,
-                false => {
-                    used_now.configs.append(&mut used_now.in_history);
-                    unused_for
-                }
+            let disk = Capacity::at(&store.layers_dir())?;
+            let unused_for = if lacked_room || disk.has_less_free_than(FREE_PERCENT_MIN) {
+                Duration::ZERO
+            } else {
+                used_now.configs.append(&mut used_now.in_history);
+                retention
             };
             store.sweep(&references, &used_now.configs, &used_now.layers, unused_for)
         })

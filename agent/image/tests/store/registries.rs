@@ -7,6 +7,7 @@ mod fallback;
 mod names;
 mod peers;
 mod requests;
+mod space;
 mod tls;
 
 use std::fs;

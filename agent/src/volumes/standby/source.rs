@@ -25,8 +25,6 @@ const SLOW_INTERVALS_MAX: u32 = 16;
 /// A failure is reported when it is this many in a row. The first may be a restart of a task or a node.
 const FAILURES_REPORTED: u32 = 2;
 
-const CROWDED: &str = "the volume's disk is nearly full, so the temporary copy for its standby was deleted; free some space or enlarge the disk";
-
 enum Failure {
     TooSlow(String),
     Other(String),
@@ -93,9 +91,9 @@ pub(super) async fn run(side: &Side) -> Infallible {
                 () = sleep_until(earliest.max(began + delay)) => break,
                 () = restored(side, &current, &origins, earliest) => break,
                 Ok(()) = standby.changed() => {}
-                () = crowds_out(snapshots.values()) => {
+                problem = crowds_out(snapshots.values()) => {
                     snapshots.clear();
-                    note(side, &current, Some(CROWDED));
+                    note(side, &current, Some(&problem));
                 }
             }
         }
@@ -145,7 +143,7 @@ async fn round(
     let in_use = captured.copies.iter().map(|copy| &copy.snapshot);
     let sent = tokio::select! {
         sent = send(&captured, peer) => sent,
-        () = crowds_out(in_use) => return Err(Failure::Other(CROWDED.to_owned())),
+        problem = crowds_out(in_use) => return Err(Failure::Other(problem)),
     };
     let pause_ms = captured.pause.as_millis();
     *snapshots = captured.into_reusable();
@@ -175,14 +173,17 @@ async fn await_reply(peer: &mut BoxStream) -> Result<(), TransferError> {
     }
 }
 
-/// Resolves when the containers need the space of the copies.
-fn crowds_out<'a>(snapshots: impl Iterator<Item = &'a Snapshot>) -> impl Future<Output = ()> {
+/// Resolves when the containers need the space of the copies, with the message for users.
+fn crowds_out<'a>(snapshots: impl Iterator<Item = &'a Snapshot>) -> impl Future<Output = String> {
     let each: Vec<_> = snapshots.map(|it| Box::pin(it.crowds_out())).collect();
     async move {
         if each.is_empty() {
             return std::future::pending().await;
         }
-        select_all(each).await;
+        let (shortage, ..) = select_all(each).await;
+        format!(
+            "the volume's disk is nearly full, so the temporary copy for its standby was deleted: {shortage}"
+        )
     }
 }
 

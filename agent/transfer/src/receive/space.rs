@@ -38,6 +38,9 @@ pub fn check(root: BorrowedFd<'_>, scratch: &Path, tree: Usage) -> Result<()> {
     let (copy, index) = (Usage::of(root)?, measure(scratch).unwrap_or_default());
     let bytes = bytes.saturating_sub(copy.bytes + index.bytes.min(index_bytes));
     let inodes = inodes.saturating_sub(copy.inodes + index.inodes.min(INDEX_INODES));
-    room.lack(bytes, inodes)
-        .map_or(Ok(()), |detail| Err(Error::NoSpace { detail }))
+    room.lack(bytes, inodes).map_or(Ok(()), |lack| {
+        Err(Error::NoSpace {
+            detail: lack.to_string(),
+        })
+    })
 }

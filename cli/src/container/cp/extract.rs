@@ -16,7 +16,7 @@ use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, open, openat, renameat};
 use nix::sys::stat::{Mode, mkdirat};
 use nix::unistd::{UnlinkatFlags, linkat, symlinkat, unlinkat};
-use swarm_space::Guarded;
+use swarm_space::{Guard, Guarded};
 use tar::{Entry, EntryType, Header};
 
 use super::at;
@@ -46,6 +46,7 @@ pub fn extract(archive: impl Read, directory: &Path, name: Option<&OsStr>) -> io
         top: None,
         last_parent: None,
         created: Vec::new(),
+        space: Guard::default(),
     };
     let extracted = extractor.entries(archive);
     let finished = extractor.finish();
@@ -65,6 +66,8 @@ struct Extractor<'a> {
     /// The directories created so far. Their modes and times are set at the end, because a
     /// read-only mode would prevent extracting into them.
     created: Vec<(PathBuf, Attributes)>,
+    /// Accounts for the entries, which take an inode even if they have no data.
+    space: Guard,
 }
 
 impl Extractor<'_> {
@@ -115,6 +118,7 @@ impl Extractor<'_> {
             };
         };
         let parent = self.open_parent(path)?;
+        self.space.take_entry(&parent)?;
         if kind == EntryType::Directory {
             return match mkdirat(&parent, name, Mode::S_IRWXU) {
                 Ok(()) => {
