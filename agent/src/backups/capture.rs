@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 
 use super::local::{LocalVolumes, internal, status};
 use super::quiesce::while_quiet;
-use super::snapshot::{NoSnapshot, Snapshot};
+use super::snapshot::{NoSnapshot, Purpose, Snapshot};
 
 /// The copies of a round.
 pub(crate) struct Capture {
@@ -97,7 +97,14 @@ pub(crate) async fn capture(
                 Some(snapshot) => snapshot.catch_up().await,
                 None => {
                     let path = local.containers.temporary_volume_path();
-                    Snapshot::begin(&directory(local, volume), path, 0, Arc::default()).await
+                    Snapshot::begin(
+                        Purpose::Standby,
+                        &directory(local, volume),
+                        path,
+                        0,
+                        Arc::default(),
+                    )
+                    .await
                 }
             };
             snapshots.push((volume.clone(), begun.map_err(failed)?));

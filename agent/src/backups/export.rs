@@ -24,7 +24,7 @@ use super::local::{LocalVolumes, blocking, internal, status};
 use super::manifest;
 use super::plan::{check_volume, command_timeout, has_commands};
 use super::quiesce::{while_quiet, would_pause};
-use super::snapshot::{NoSnapshot, SMALL_VOLUME, Snapshot};
+use super::snapshot::{NoSnapshot, Purpose, SMALL_VOLUME, Snapshot};
 use super::spool::{CHUNK, Spool};
 use crate::timing::{BACKUP_HEARTBEAT, BACKUP_IDLE_MAX, QUIET_IDLE_MAX, QUIET_WAIT_MAX};
 
@@ -224,7 +224,8 @@ impl Export {
             return Ok(Err(Some(NoSnapshot::NoRoom(why))));
         }
         let path = self.local.containers.temporary_volume_path();
-        let begun = Snapshot::begin(dir, path, size, self.read_bytes.clone()).await;
+        let begun =
+            Snapshot::begin(Purpose::Backup, dir, path, size, self.read_bytes.clone()).await;
         Ok(begun.map_err(Some))
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use swarm_space::{Room, Shortage};
 use swarm_sys::deletion;
 use swarm_sys::metadata::Handle;
-use swarm_transfer::{Control, Error, Lifetime, Mode, Origins, Pass, Usage};
+use swarm_transfer::{Control, Error, FileSystem, Lifetime, Mode, Origins, Pass, Usage};
 use tokio::time::{Instant, sleep};
 
 use crate::timing::{BACKUP_HEARTBEAT, BACKUP_IDLE_MAX, QUIET_IDLE_MAX};
@@ -32,7 +32,7 @@ pub(super) enum NoSnapshot {
     #[error("the node has no room for a temporary copy: {0}")]
     NoRoom(String),
     #[error(
-        "its file system has no reflinks and does not track changes; put the volume on XFS, Btrfs, ext4 or F2FS"
+        "its file system is not suited to point-in-time copies; put the volume on XFS, Btrfs, ext4 or F2FS"
     )]
     Unsupported,
     #[error("a temporary copy failed: {0}")]
@@ -60,6 +60,15 @@ impl From<io::Error> for NoSnapshot {
     }
 }
 
+/// What the copy is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// A backup, which reads all of the copy once.
+    Backup,
+    /// A round of a standby, which must read only the files that have changed since the last one.
+    Standby,
+}
+
 /// How the copy is made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Method {
@@ -70,6 +79,15 @@ enum Method {
 }
 
 impl Method {
+    /// Chooses the method from what the volume's file system can do; `None` if neither is suitable.
+    fn choose(purpose: Purpose, can_clone: bool, tracks_writes: bool) -> Option<Self> {
+        if can_clone && (tracks_writes || purpose == Purpose::Backup) {
+            Some(Self::Reflinks)
+        } else {
+            tracks_writes.then_some(Self::Passes)
+        }
+    }
+
     /// Checks that a copy of a tree with this usage leaves enough of `room` to the containers.
     fn check_room(self, usage: Usage, room: Room) -> Result<(), NoSnapshot> {
         let copied = if self == Self::Passes { usage.bytes } else { 0 };
@@ -98,18 +116,15 @@ impl Files {
     }
 
     /// Creates the directory, and chooses the method. Also returns the volume's number of inodes.
-    fn create(&self) -> Result<(Method, u64), NoSnapshot> {
+    fn create(&self, purpose: Purpose) -> Result<(Method, u64), NoSnapshot> {
         DirBuilder::new().mode(0o700).create(&self.dir)?;
         // The copy must not inherit an ACL. Usually there is none to remove.
         let _ =
             Handle::Open(File::open(&self.dir)?.as_fd()).remove_xattr(c"system.posix_acl_default");
-        let method = if swarm_transfer::can_clone(&self.volume, &self.dir) {
-            Method::Reflinks
-        } else if swarm_transfer::tracks_writes(File::open(&self.volume)?)? {
-            Method::Passes
-        } else {
-            return Err(NoSnapshot::Unsupported);
-        };
+        let can_clone = swarm_transfer::can_clone(&self.volume, &self.dir);
+        let tracks_writes = FileSystem::of(File::open(&self.volume)?)?.tracks_writes();
+        let method = Method::choose(purpose, can_clone, tracks_writes);
+        let method = method.ok_or(NoSnapshot::Unsupported)?;
         let usage = swarm_transfer::measure(&self.volume)?;
         method.check_room(usage, Room::at(&self.dir))?;
         Ok((method, usage.inodes))
@@ -178,6 +193,7 @@ impl Snapshot {
     /// Does what can be done while the directory `volume` is in use. Keeps the copy in `dir`, which
     /// it creates.
     pub(super) async fn begin(
+        purpose: Purpose,
         volume: &Path,
         dir: PathBuf,
         size: u64,
@@ -197,7 +213,8 @@ impl Snapshot {
             size,
             progress,
         };
-        (snapshot.method, snapshot.inodes) = snapshot.run(BACKUP_IDLE_MAX, Files::create).await?;
+        let create = move |files: &Files| files.create(purpose);
+        (snapshot.method, snapshot.inodes) = snapshot.run(BACKUP_IDLE_MAX, create).await?;
         if snapshot.method == Method::Reflinks {
             snapshot.run(BACKUP_IDLE_MAX, Files::sync).await?;
             return Ok(snapshot);
@@ -335,5 +352,20 @@ mod tests {
         assert!(fits(Method::Passes, 1100, 5) && !fits(Method::Passes, 1099, 5));
         assert!(fits(Method::Reflinks, 100, 5) && !fits(Method::Reflinks, 99, 5));
         assert!(!fits(Method::Reflinks, 100, 4));
+    }
+
+    #[test]
+    fn a_standby_needs_tracked_writes_even_with_reflinks() {
+        use Method::{Passes, Reflinks};
+        for (can_clone, tracks_writes, for_backup, for_standby) in [
+            (true, true, Some(Reflinks), Some(Reflinks)),
+            (true, false, Some(Reflinks), None),
+            (false, true, Some(Passes), Some(Passes)),
+            (false, false, None, None),
+        ] {
+            let choose = |purpose| Method::choose(purpose, can_clone, tracks_writes);
+            assert_eq!(choose(Purpose::Backup), for_backup);
+            assert_eq!(choose(Purpose::Standby), for_standby);
+        }
     }
 }

@@ -42,6 +42,7 @@ mod blocks;
 mod control;
 mod digest;
 mod error;
+mod file_system;
 mod frame;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
@@ -63,12 +64,12 @@ mod wire;
 
 pub use control::Control;
 pub use error::Error;
+pub use file_system::FileSystem;
 pub use local::copy;
 pub use origins::Origins;
 pub use receive::{compact, receive};
 pub use reflink::{can_clone, clone_tree};
 pub use rounds::has_caught_up;
 pub use send::{send, send_copy};
-pub use stamp::tracks_writes;
 pub use usage::{Usage, measure};
 pub use wire::{Lifetime, Mode, Pass};

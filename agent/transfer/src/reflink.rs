@@ -14,17 +14,23 @@ use swarm_sys::metadata::{Handle, Metadata, Original, Writer};
 
 use crate::control::Control;
 use crate::error::{Context, Error};
+use crate::file_system::FileSystem;
 use crate::origins::Origins;
 use crate::stamp::Stamps;
 use crate::tree::{self, Entry, LIST, Step};
 
-/// Whether files in the directory `from` can be cloned into the directory `to`.
+/// Whether files in the directory `from` can be cloned into the directory `to` without delay, also
+/// right after they were written.
 #[must_use]
 pub fn can_clone(from: &Path, to: &Path) -> bool {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let unnamed = |dir| rustix::fs::open(dir, flags, Mode::RUSR);
-    let probe = || clone_data(unnamed(from)?.as_fd(), unnamed(to)?.as_fd());
-    probe().is_ok()
+    let (Ok(original), Ok(copy)) = (unnamed(from), unnamed(to)) else {
+        return false;
+    };
+    // The probe finds a file system that was made without reflinks, and two different ones.
+    FileSystem::of(&original).is_ok_and(FileSystem::clones_changed_files)
+        && clone_data(original.as_fd(), copy.as_fd()).is_ok()
 }
 
 /// Creates the directory `to` as a clone of the tree at `from`, to which nothing may write meanwhile.

@@ -14,7 +14,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -22,13 +22,11 @@ use serde::{Deserialize, Serialize};
 use swarm_sys::inode::{Stat, Time};
 
 use crate::error::{Context, Result};
+use crate::file_system::FileSystem;
 use crate::hash::Key;
 
 /// The age at which a file gets a stamp. It exceeds the coarsest timestamps, of one second.
 pub const SETTLE_TIME: Duration = Duration::from_secs(2);
-
-/// The magic numbers of ext4, XFS, Btrfs and F2FS, which report writes through a shared mapping.
-const TRACKING_FILE_SYSTEMS: [u32; 4] = [0xEF53, 0x5846_5342, 0x9123_683E, 0xF2F5_2010];
 
 /// Makes stamps valid for this process only. A power cut can keep a write and lose its change
 /// time, because `fdatasync` does not store times.
@@ -47,7 +45,7 @@ impl Stamps {
     /// Prepares a pass over the tree at `root`, and writes back all pages if `sync` is set. It must
     /// be called before any file is read.
     pub fn begin(root: BorrowedFd<'_>, sync: bool) -> Result<Self> {
-        let is_tracked = tracks_writes(root).on("inspect", b"")?;
+        let is_tracked = FileSystem::of(root).on("inspect", b"")?.tracks_writes();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).ok();
         let settled_before = now
             .filter(|_| is_tracked)
@@ -67,14 +65,6 @@ impl Stamps {
         let version = (stat.device, stat.inode, stat.size, stat.mtime, stat.ctime);
         (stat.ctime < self.settled_before?).then(|| Stamp(key.hash(&(*PROCESS, version)) as u64))
     }
-}
-
-/// Whether a pass can skip the unchanged files on the file system of `dir` without reading them.
-///
-/// # Errors
-/// Fails if the file system cannot be inspected.
-pub fn tracks_writes(dir: impl AsFd) -> io::Result<bool> {
-    Ok(TRACKING_FILE_SYSTEMS.contains(&(rustix::fs::fstatfs(dir)?.f_type as u32)))
 }
 
 /// Writes back a file's pages, so that the next write to any of them changes its stamp.

@@ -265,3 +265,19 @@ fn a_clone_keeps_every_kind_of_file_and_ignores_later_writes() {
         assert!(stopped.to_string().contains("stopped"), "{stopped}");
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn an_overlay_is_not_cloned_although_its_upper_layer_has_reflinks() {
+    let dir = tempfile::tempdir().unwrap();
+    let _disk = Mount::disk("xfs", dir.path());
+    let layers = ["lower", "upper", "work"].map(|name| {
+        let layer = dir.path().join(name);
+        fs::create_dir(&layer).unwrap();
+        format!("{name}dir={}", layer.display())
+    });
+    let merged = dir.path().join("merged");
+    let _overlay = Mount::new("overlay", &merged, &layers.join(","));
+    assert!(can_clone(dir.path(), dir.path()));
+    assert!(!can_clone(&merged, &merged));
+}
