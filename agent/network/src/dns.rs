@@ -11,6 +11,7 @@ mod forward;
 mod handover;
 mod recent_answers;
 pub mod resolvconf;
+mod searches;
 mod server;
 pub(super) mod table;
 pub(super) mod upstream;

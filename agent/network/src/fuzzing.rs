@@ -15,7 +15,7 @@ use super::dns::answer::{self, Outcome};
 use super::dns::resolvconf::ResolvConf;
 use super::dns::table::Table;
 use super::dns::wire::{
-    self, NetworkRecords, Reply, Request as Frame, SandboxDns, ServiceRecord, TaskRecord,
+    self, NetworkRecords, Reply, Request as Frame, SandboxDns, ServiceRecord, SlotNames, TaskRecord,
 };
 use super::dns::{client, upstream};
 use super::host::netlink::{self, Request};
@@ -45,11 +45,16 @@ fn network() -> NetworkRecords {
                 id: "s1".into(),
                 names: vec!["Web".into(), "www".into()],
                 vip: None,
+                slots: Some(SlotNames {
+                    pattern: "db*.example".into(),
+                    last_slot: 99,
+                }),
             },
             ServiceRecord {
                 id: "s2".into(),
                 names: vec!["vip".into()],
                 vip: Some(IpAddr::from([10, 0, 1, 2])),
+                slots: None,
             },
         ],
         tasks: (0..60).map(|n| task(n, n % 3 != 0)).collect(),
@@ -81,7 +86,7 @@ pub fn dns_query(data: &[u8]) {
     let outcome = TABLE.with(|table| answer::decide(data, &sandbox_dns(), [table], data.len()));
     let is_answer = data.get(2).is_some_and(|flags| flags & 0x80 != 0);
     match outcome {
-        Outcome::Answer(message) => {
+        Outcome::Answer(message) | Outcome::Vacant(message) => {
             assert!(!is_answer);
             for limit in [Some(limit), None] {
                 let bytes = answer::encode(message.clone(), limit).expect("an answer is encodable");

@@ -9,7 +9,7 @@ use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 
-use super::table::{Entry, Rank, Table};
+use super::table::{Entry, Rank, Reserved, Table};
 use super::wire::{DNS_ADDR, SandboxDns};
 
 /// The TTL of our records, in seconds. It is short because tasks change often.
@@ -24,6 +24,8 @@ const UDP_MAX: usize = 4096;
 pub enum Outcome {
     /// Send this response.
     Answer(Message),
+    /// Send this NXDOMAIN response: the name is the cluster's, and no task or container has it.
+    Vacant(Message),
     /// Forward the query upstream.
     Forward {
         query: Message,
@@ -80,8 +82,12 @@ pub fn decide<'a>(
     }
     let name = question.name().to_lowercase().to_ascii();
     let name = name.trim_end_matches('.');
+    let is_ours = |may_be_domain: bool| !may_be_domain || leads_to_addresses(kind);
     let entry = match look_up(name, sandbox, &tables) {
-        Some(entry) if !entry.may_be_domain || leads_to_addresses(kind) => entry,
+        Some(entry) if is_ours(entry.may_be_domain) => entry,
+        None if reserved(name, sandbox, &tables).is_some_and(|it| is_ours(it.may_be_domain)) => {
+            return Outcome::Vacant(respond(&query, ResponseCode::NXDomain));
+        }
         entry => {
             let name_exists = entry.is_some();
             return Outcome::Forward { query, name_exists };
@@ -124,6 +130,17 @@ fn look_up<'a>(name: &str, sandbox: &SandboxDns, tables: &[&'a Table]) -> Option
         }
         None => look_up_unlinked(name, sandbox, tables),
     }
+}
+
+/// Looks up a lowercase name among those that stay the cluster's without a task or container.
+fn reserved(name: &str, sandbox: &SandboxDns, tables: &[&Table]) -> Option<Reserved> {
+    let mut links = sandbox.links.iter();
+    if links.any(|(link, _)| link.eq_ignore_ascii_case(name)) {
+        return Some(Reserved {
+            may_be_domain: name.contains('.'),
+        });
+    }
+    tables.iter().find_map(|table| table.reserved(name))
 }
 
 /// Returns the entry of the highest rank, from the first network that has one.

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::desired::{Desired, Job, Subject};
 use self::updater::Updater;
-use super::wire::{NetworkRecords, SandboxDns, ServiceRecord, Subnet, TaskRecord};
+use super::wire::{NetworkRecords, SandboxDns, ServiceRecord, SlotNames, Subnet, TaskRecord};
 use crate::config::DataplaneConfig;
 use crate::helper::Supervisor;
 use crate::naming::{NetnsDir, STANDALONE_PREFIX, label};
@@ -222,6 +222,10 @@ pub fn network_records(view: &NetworkView) -> NetworkRecords {
                 .cloned()
                 .collect(),
             vip,
+            slots: service.hostnames.as_ref().map(|hostnames| SlotNames {
+                pattern: hostnames.pattern.clone(),
+                last_slot: hostnames.last_slot,
+            }),
         })
     });
     let tasks = view.endpoints.values().flat_map(|endpoint| {

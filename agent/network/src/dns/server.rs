@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
+use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -26,6 +27,7 @@ use super::answer::{self, Outcome};
 use super::forward::{UpstreamConfig, forward};
 use super::handover::Inherited;
 use super::recent_answers::RecentAnswers;
+use super::searches::Searches;
 use super::table::Table;
 use super::upstream::{ClientQuery, ResolvConfCache, Server, Upstream};
 use super::wire::{self, DNS_ADDR, DNS_PORT, NetworkRecords, Reply, Request, SandboxDns, VERSION};
@@ -51,6 +53,7 @@ struct ServedSandbox {
     netns: Arc<Path>,
     inode: u64,
     loops: Vec<JoinHandle<()>>,
+    searches: RefCell<Searches>,
 }
 
 struct State {
@@ -292,6 +295,7 @@ impl State {
             netns,
             inode,
             loops,
+            searches: RefCell::default(),
         };
         self.sandboxes
             .borrow_mut()
@@ -312,7 +316,7 @@ impl State {
         }
     }
 
-    fn decide(&self, sandbox: &str, packet: &[u8]) -> Decision {
+    fn decide(&self, sandbox: &str, client: SocketAddr, packet: &[u8]) -> Decision {
         let sandboxes = self.sandboxes.borrow();
         let Some(served) = sandboxes.get(sandbox) else {
             return Decision::Ignore;
@@ -325,22 +329,20 @@ impl State {
             .filter_map(|id| tables.get(id).map(|(_, table)| table));
         let turn = self.turn.get();
         self.turn.set(turn.wrapping_add(1));
+        let networks = &served.names.networks;
+        let lacks_records = networks.iter().any(|id| !tables.contains_key(id));
+        let (mut searches, now) = (served.searches.borrow_mut(), Instant::now());
         match answer::decide(packet, &served.names, mine, turn) {
-            Outcome::Answer(answer) => {
-                self.recent.borrow_mut().note(&answer, Instant::now());
-                Decision::Answer(answer)
-            }
             Outcome::Ignore => Decision::Ignore,
             // One of the sandbox's networks has no records yet, so the name may be a service's.
             // Neither forwarding the query nor returning NXDOMAIN is safe.
-            Outcome::Forward { query, .. }
-                if served
-                    .names
-                    .networks
-                    .iter()
-                    .any(|id| !tables.contains_key(id)) =>
-            {
-                Decision::Answer(answer::respond(&query, ResponseCode::ServFail))
+            Outcome::Forward { query: message, .. } | Outcome::Vacant(message) if lacks_records => {
+                Decision::Answer(answer::respond(&message, ResponseCode::ServFail))
+            }
+            Outcome::Answer(answer) | Outcome::Vacant(answer) => {
+                self.recent.borrow_mut().note(&answer, now);
+                searches.note(client, &answer, now);
+                Decision::Answer(answer)
             }
             // Internal networks have no egress, not even for DNS queries.
             Outcome::Forward { query, name_exists } if !served.names.external => {
@@ -351,7 +353,11 @@ impl State {
                 Decision::Answer(answer::respond(&query, code))
             }
             Outcome::Forward { query, name_exists } => {
-                Decision::Forward(query, self.upstream_config(served, name_exists))
+                let config = self.upstream_config(served, name_exists);
+                match searches.continued_by(&query, &config.search, now) {
+                    Some(code) => Decision::Answer(answer::respond(&query, code)),
+                    None => Decision::Forward(query, config),
+                }
             }
         }
     }
@@ -428,7 +434,7 @@ async fn serve_udp(state: Rc<State>, sandbox: Rc<str>, socket: UdpSocket) {
         };
         let packet = &buffer[..length];
         let limit = Some(answer::udp_limit(packet));
-        let bytes = match state.decide(&sandbox, packet) {
+        let bytes = match state.decide(&sandbox, from, packet) {
             Decision::Ignore => None,
             Decision::Answer(message) => answer::encode(message, limit),
             Decision::Forward(..) if forwards.len() >= WAITING_MAX => None,
@@ -486,11 +492,12 @@ async fn serve_tcp(state: Rc<State>, sandbox: Rc<str>, listener: TcpListener) {
 }
 
 async fn serve_connection(state: &State, sandbox: &str, mut stream: TcpStream) -> io::Result<()> {
+    let client = stream.peer_addr()?;
     loop {
         let length = timeout(DNS_IDLE_TIMEOUT, stream.read_u16()).await??;
         let mut packet = vec![0; usize::from(length)];
         timeout(DNS_IDLE_TIMEOUT, stream.read_exact(&mut packet)).await??;
-        let bytes = match state.decide(sandbox, &packet) {
+        let bytes = match state.decide(sandbox, client, &packet) {
             Decision::Ignore => return Ok(()),
             Decision::Answer(message) => answer::encode(message, None),
             Decision::Forward(query, upstream_config) => {

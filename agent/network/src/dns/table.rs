@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use swarm_proto::id::docker_id;
+use swarm_proto::id::{docker_id, is_id};
 
-use super::wire::{NetworkRecords, Subnet, TaskRecord};
+use super::wire::{NetworkRecords, ServiceRecord, SlotNames, Subnet, TaskRecord};
 use crate::naming::short;
 
 /// The precedence of a name. A name hides the same name of a later rank, on all networks.
@@ -33,6 +33,13 @@ pub struct Entry {
     pub may_be_domain: bool,
 }
 
+/// A name that belongs to the cluster even while no task or container has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Reserved {
+    /// As in [`Entry`].
+    pub may_be_domain: bool,
+}
+
 /// The lookup tables of one network. Names are lowercase and have no trailing dot.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Table {
@@ -42,6 +49,8 @@ pub struct Table {
     forward: [BTreeMap<String, Entry>; Rank::ALL.len()],
     reverse: BTreeMap<IpAddr, String>,
     subnets: Vec<Subnet>,
+    /// The hostnames of slots, and the first labels of the dotted ones.
+    slots: Vec<SlotNames>,
 }
 
 impl Table {
@@ -56,12 +65,43 @@ impl Table {
         table.add_tasks(network);
         table.add_services(network);
         table.add_hostnames(&network.tasks);
+        table.add_slots(&network.services);
         table
     }
 
     /// Looks up a lowercase name among those of one rank.
     pub fn get(&self, rank: Rank, name: &str) -> Option<&Entry> {
         self.forward[rank as usize].get(name)
+    }
+
+    /// Looks up a lowercase name among those that the services give to their tasks: the hostnames
+    /// of slots, and "SERVICE.SLOT.ID".
+    pub fn reserved(&self, name: &str) -> Option<Reserved> {
+        let unqualified = name
+            .strip_suffix(&self.suffix)
+            .and_then(|name| name.strip_suffix('.'));
+        let is_hostname = |name: &str| self.slots.iter().any(|slots| is_slot_name(slots, name));
+        if self.is_task_name(name)
+            || unqualified.is_some_and(|name| is_hostname(name) || self.is_task_name(name))
+        {
+            return Some(Reserved {
+                may_be_domain: false,
+            });
+        }
+        is_hostname(name).then(|| Reserved {
+            may_be_domain: name.contains('.'),
+        })
+    }
+
+    fn is_task_name(&self, name: &str) -> bool {
+        let mut parts = name.rsplitn(3, '.');
+        let (Some(id), Some(slot), Some(service)) = (parts.next(), parts.next(), parts.next())
+        else {
+            return false;
+        };
+        is_id(id)
+            && (is_id(slot) || slot.parse::<u64>().is_ok())
+            && self.get(Rank::Name, service).is_some()
     }
 
     /// Returns the name for a reverse lookup of `addr`.
@@ -139,6 +179,20 @@ impl Table {
         }
     }
 
+    fn add_slots(&mut self, services: &[ServiceRecord]) {
+        let slots = services.iter().filter_map(|service| service.slots.as_ref());
+        for SlotNames { pattern, last_slot } in slots {
+            let pattern = pattern.trim_end_matches('.').to_lowercase();
+            let label = pattern.split_once('.').map(|(label, _)| label.to_owned());
+            let patterns = label.into_iter().chain([pattern]);
+            let named = patterns.filter(|pattern| !pattern.is_empty());
+            self.slots.extend(named.map(|pattern| SlotNames {
+                pattern,
+                last_slot: *last_slot,
+            }));
+        }
+    }
+
     /// Adds `name` for a virtual IP, or for `tasks` if there is none, and "tasks.NAME" for `tasks`.
     fn add_group(&mut self, name: &str, vip: Option<IpAddr>, tasks: &[IpAddr]) {
         let addrs = vip.as_ref().map_or(tasks, std::slice::from_ref);
@@ -167,4 +221,17 @@ impl Table {
     fn add_reverse(&mut self, addr: IpAddr, name: &str) {
         self.reverse.insert(addr, format!("{name}.{}", self.suffix));
     }
+}
+
+/// Whether `name` is the hostname of one of the slots.
+fn is_slot_name(slots: &SlotNames, name: &str) -> bool {
+    let Some((prefix, _)) = slots.pattern.split_once('*') else {
+        return slots.pattern == name;
+    };
+    let rest = name.strip_prefix(prefix).unwrap_or_default();
+    // The pattern may continue with digits, so the slot's number can end after any of them.
+    (1..=rest.len())
+        .map_while(|length| rest.get(..length)?.parse::<u64>().ok())
+        .filter(|slot| (1..=slots.last_slot).contains(slot))
+        .any(|slot| slots.pattern.replace('*', &slot.to_string()) == name)
 }

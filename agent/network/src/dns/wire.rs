@@ -20,7 +20,7 @@ pub const DNS_ADDR: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 pub const DNS_PORT: u16 = 40053;
 
 /// The protocol version.
-pub const VERSION: u32 = 8;
+pub const VERSION: u32 = 9;
 /// Maximum frame size in bytes: enough for several hundred thousand endpoints.
 const FRAME_MAX: u32 = 32 << 20;
 /// Length of the prefix of a container's ID that is its default hostname.
@@ -114,6 +114,17 @@ pub struct ServiceRecord {
     pub names: Vec<String>,
     /// The virtual IP; `None` in dnsrr mode, where the name resolves to the tasks.
     pub vip: Option<IpAddr>,
+    /// The hostnames of the service's slots, whether or not those have a task.
+    pub slots: Option<SlotNames>,
+}
+
+/// The hostnames of one service's slots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotNames {
+    /// The hostname, with "*" in place of the slot's number. Without a "*", all slots have that name.
+    pub pattern: String,
+    /// The slots are numbered from 1 to this.
+    pub last_slot: u64,
 }
 
 /// The DNS record for one address of a task or standalone container on a network.

@@ -14,7 +14,7 @@ use super::rows::{
     Withheld, endpoint_at, gateway_subnet, has_last_resorts, has_relays, node_fields, nodes_on,
     service_at, tables_of_node,
 };
-use super::{change, is_assigned, networks_of};
+use super::{change, hostname, is_assigned, networks_of};
 use crate::orchestrator::view::is_lost;
 use crate::routing::served;
 
@@ -103,6 +103,14 @@ impl Delta {
                         {
                             touch(ingress.into(), Row::Service((&task.service_id).into()));
                             has_new_routes = true;
+                        }
+                        if old.is_some() != new.is_some()
+                            && let Some(service) = next.service(&task.service_id)
+                            && hostname::depends_on_tasks(service)
+                        {
+                            for on in service.task_spec().iter().flat_map(|spec| &spec.networks) {
+                                touch((&on.target).into(), Row::Service((&service.id).into()));
+                            }
                         }
                         networks_of(task).for_each(|n| touch(n, Row::Endpoint((&task.id).into())));
                     }

@@ -358,6 +358,7 @@ fn service_row(network: &str, service: &Service, withheld: &Withheld<'_>) -> Opt
         vip: vips.next().unwrap_or_default(),
         vip6: vips.next().unwrap_or_default(),
         aliases: attachment.aliases.clone(),
+        hostnames: hostname::of_slots(withheld.0, service),
         ports: Vec::new(),
         prefer_backends: spec.backend_preference().into(),
     })

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::super::wire::{NetworkRecords, ServiceRecord, Subnet, TaskRecord};
+use super::super::wire::{NetworkRecords, ServiceRecord, SlotNames, Subnet, TaskRecord};
 use super::*;
 
 fn addr(last: u8) -> IpAddr {
@@ -31,6 +31,7 @@ fn network(vip: Option<IpAddr>) -> Table {
             id: "s1".into(),
             names: vec!["Web".into(), "www".into()],
             vip,
+            slots: None,
         }],
         tasks: vec![task(1, true), task(2, true), task(3, false)],
     })
@@ -84,7 +85,10 @@ fn all_names_of_a_service_resolve_to_its_vip() {
 fn a_link_alias_resolves_to_its_target() {
     let table = network(Some(addr(2)));
     assert_eq!(ask(&table, "database"), Some(vec![addr(2)]));
-    assert_eq!(ask(&Table::default(), "database"), None);
+    assert_eq!(
+        outcome(RecordType::A, &Table::default(), "database"),
+        "NXDomain"
+    );
 }
 
 #[test]
@@ -141,6 +145,7 @@ fn names_resolve_to_a_and_aaaa_records() {
             id: "s1".into(),
             names: vec!["web".into()],
             vip: Some(six(2)),
+            slots: None,
         }],
         tasks: tasks.into(),
     });
@@ -242,6 +247,7 @@ fn an_oversized_udp_response_is_truncated_and_flagged() {
             id: "s1".into(),
             names: vec!["web".into()],
             vip: None,
+            slots: None,
         }],
         tasks,
     });
@@ -281,6 +287,7 @@ fn with_hostnames(tasks: &[(&str, bool)]) -> Table {
             id: "s1".into(),
             names: vec!["web".into(), "shop.example".into()],
             vip: Some(addr(3)),
+            slots: None,
         }],
         tasks: tasks.collect(),
     })
@@ -288,7 +295,9 @@ fn with_hostnames(tasks: &[(&str, bool)]) -> Table {
 
 fn outcome(kind: RecordType, table: &Table, name: &str) -> String {
     match decide(&question(name, kind), &sandbox(), [table], 0) {
-        Outcome::Answer(answer) => format!("{:?}", answer.metadata.response_code),
+        Outcome::Answer(answer) | Outcome::Vacant(answer) => {
+            format!("{:?}", answer.metadata.response_code)
+        }
         Outcome::Forward { name_exists, .. } => format!("forward, exists: {name_exists}"),
         Outcome::Ignore => "ignore".to_owned(),
     }
@@ -380,6 +389,79 @@ fn a_free_address_in_the_clusters_subnets_gets_nxdomain() {
     ] {
         let name = Name::from(addr.parse::<IpAddr>().unwrap()).to_ascii();
         assert_eq!(outcome(RecordType::PTR, &table, &name), expected, "{addr}");
+    }
+}
+
+/// Returns a network whose service "db" has these slots, and a task only for "member1".
+fn with_slots(pattern: &str, last_slot: u64) -> Table {
+    Table::build(&NetworkRecords {
+        name: "back".into(),
+        services: vec![ServiceRecord {
+            id: "s1".into(),
+            names: vec!["db".into(), "store".into()],
+            vip: None,
+            slots: Some(SlotNames {
+                pattern: pattern.into(),
+                last_slot,
+            }),
+        }],
+        tasks: vec![TaskRecord {
+            id: "task1".into(),
+            service: "s1".into(),
+            slot: "1".into(),
+            addr: addr(11),
+            aliases: vec![],
+            hostnames: vec!["member1".into()],
+            ready: false,
+        }],
+        ..NetworkRecords::default()
+    })
+}
+
+#[test]
+fn a_name_without_a_task_is_not_forwarded() {
+    use RecordType::{A, AAAA, ANY, MX, SRV};
+    let table = with_slots("Member*", 12);
+    assert_eq!(ask(&table, "member1"), Some(vec![addr(11)]));
+    let ended = format!("db.2.{}", swarm_proto::id::random_id());
+    let qualified = format!("{ended}.back");
+    for kind in [A, AAAA, ANY, MX, SRV] {
+        for name in ["member2", "MEMBER12.", "member3.back", &ended, &qualified] {
+            assert_eq!(outcome(kind, &table, name), "NXDomain", "{kind} {name}");
+        }
+        for name in ["db", "store", "tasks.db", "db.back", "tasks.store.back"] {
+            assert_eq!(ask_for(kind, &table, name), Some(vec![]), "{kind} {name}");
+        }
+    }
+}
+
+#[test]
+fn names_that_only_resemble_those_of_slots_are_forwarded() {
+    let table = with_slots("member*", 12);
+    let names = "member member0 member13 member02 member2x member2.example member2back \
+                 member99999999999999999999999 db.2.example other.back .";
+    for name in names.split(' ') {
+        let found = outcome(RecordType::A, &table, name);
+        assert_eq!(found, "forward, exists: false", "{name}");
+    }
+}
+
+#[test]
+fn any_hostname_of_a_slot_is_reserved_like_that_of_a_task() {
+    use RecordType::{A, MX};
+    const FORWARDED: &str = "forward, exists: false";
+    for (pattern, kind, name, expected) in [
+        ("mail", MX, "mail", "NXDomain"),
+        ("n*0-*", A, "n120-12", "NXDomain"),
+        ("n*0-*", A, "n120-11", FORWARDED),
+        ("mq*.example.com.", A, "mq2.example.com", "NXDomain"),
+        ("mq*.example.com.", MX, "mq2.example.com", FORWARDED),
+        ("mq*.example.com.", MX, "mq2.example.com.back", "NXDomain"),
+        ("mq*.example.com.", MX, "mq2", "NXDomain"),
+        (".", A, ".", FORWARDED),
+    ] {
+        let found = outcome(kind, &with_slots(pattern, 12), name);
+        assert_eq!(found, expected, "{pattern}: {kind} {name}");
     }
 }
 
