@@ -29,7 +29,7 @@ const THROWAWAY_ROOT: &str = r#"
     cp /etc/swarm/swarmd.toml /run/lab-settings
     cd root; pivot_root . mnt; cd /; umount -l /mnt
     mount --make-rshared /
-    rm -rf /etc/swarm /etc/needrestart
+    rm -rf /etc/swarm /etc/needrestart /run/swarm/* /run/docker.sock
     iptables -P FORWARD DROP"#;
 
 /// Prints each file that the host has gained, except the records of apt and dpkg.
@@ -109,17 +109,19 @@ fn install(lab: &Machines) -> Result<()> {
 
 /// Forms a cluster in which each node has all kinds of links, rules, mounts and helper processes.
 fn use_the_hosts(lab: &Machines) -> Result<()> {
-    lab.cluster.script("h1", "swarmd --down")?;
+    // The daemon of h1 must start again, with the lab's settings.
+    lab.cluster
+        .script("h1", "swarm leave --force; swarmd --down")?;
     for host in HOSTS {
         lab.cluster
             .script(host, "cat /run/lab-settings >>/etc/swarm/swarmd.toml")?;
     }
     let image = busybox();
     lab.run(&format!(
-        "set -e; swarm node add --skip-port-test --role worker a.example b.example c.example
-        export SWARM_HOST=ssh://a.example
-        swarm network create --driver overlay --opt encrypted net
-        echo word | swarm secret create word -
+        "swarm node add --skip-port-test --role worker a.example b.example c.example &&
+        export SWARM_HOST=ssh://a.example &&
+        swarm network create --opt encrypted net &&
+        echo word | swarm secret create word - &&
         swarm service create -q --update-monitor 0s --stop-grace-period 0s --mode global --name web --network net \
             --secret word --publish 8080:80 --route shop.example:80 --mount src=data,dst=/data {image} \
             sh -c 'touch /data/kept; exec httpd -f'"
@@ -163,7 +165,7 @@ fn each_way_installs_the_same_files_and_the_manual_removes_them() -> Result<()> 
     let mut before = Vec::new();
     for host in HOSTS {
         let dir = host_dir(host);
-        let script = format!("dir={dir:?}; {THROWAWAY_ROOT}; rm -rf /run/swarm/*");
+        let script = format!("dir={dir:?}; {THROWAWAY_ROOT}");
         lab.cluster.script(host, &script)?;
         before.push(lab.cluster.script(host, HOST_STATE)?);
     }
