@@ -394,8 +394,12 @@ impl Machine {
             }
             Event::Listens(listening) => return self.observe(|it| it.set_listening(listening)),
             Event::OomKills(count) => return self.observe(|it| it.oom_kills = count),
-            Event::Killed(exit, grace) => {
-                self.note_kill(grace);
+            Event::Killed {
+                exit,
+                grace,
+                has_init,
+            } => {
+                self.note_kill(grace, has_init);
                 return self.on(Event::Stopped(exit));
             }
             Event::NotHealthyYet(_) | Event::WaitingForPort(..)

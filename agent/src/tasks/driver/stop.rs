@@ -16,7 +16,12 @@ pub(super) async fn stop(runtime: &dyn Runtime, task: &Task) -> Event {
     match timeout(grace + KILL_TIMEOUT, runtime.stop(&task.into(), grace)).await {
         // A user who allows no time has asked for the kill.
         Ok(Ok(exit)) if exit.code == KILLED && !grace.is_zero() && began.elapsed() >= grace => {
-            Event::Killed(exit, grace)
+            let has_init = task.container().is_some_and(|spec| spec.init);
+            Event::Killed {
+                exit,
+                grace,
+                has_init,
+            }
         }
         Ok(Ok(exit)) => Event::Stopped(exit),
         Ok(Err(error)) => Event::StopStuck(error.to_string()),

@@ -130,8 +130,15 @@ pub enum Event {
     Listens(Listening),
     /// The kernel has killed this many of the running container's processes.
     OomKills(u32),
-    /// Like [`Self::Stopped`], for a program that had to be killed after this grace period.
-    Killed(Exit, Duration),
+    /// Like [`Self::Stopped`], for a program that had to be killed after its grace period.
+    Killed {
+        /// How the container ended.
+        exit: Exit,
+        /// The grace period.
+        grace: Duration,
+        /// Whether the task has `--init`.
+        has_init: bool,
+    },
     /// This routed port accepts no connection yet. Carries the time limit of the whole wait.
     WaitingForPort(u16, Duration),
     /// A routed port has accepted no connection in time. Carries the message for the user.

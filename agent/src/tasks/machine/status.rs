@@ -89,9 +89,14 @@ impl Machine {
     }
 
     /// Explains the end of a task that has ignored its stop signal, unless it has failed anyway.
-    pub(super) fn note_kill(&mut self, grace: Duration) {
+    pub(super) fn note_kill(&mut self, grace: Duration, has_init: bool) {
+        let remedy = if has_init {
+            "if the program exits on another signal, set --stop-signal"
+        } else {
+            "if the program ignores the stop signal as PID 1, add --init (`init: true`)"
+        };
         let text = format!(
-            "killed after its stop grace period of {grace:?}: if the program ignores the stop signal as PID 1, add --init (`init: true`); if it needs longer, raise --stop-grace-period"
+            "killed after its stop grace period of {grace:?}: {remedy}; if it needs longer, raise --stop-grace-period"
         );
         if let Some(ending) = &mut self.ending {
             ending

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use swarm_manager::orchestrator::view::updated_at;
 use swarm_proto::task_restart::KILLED_AFTER_GRACE;
-use swarm_proto::v1::{Service, Severity, Task, TaskState};
+use swarm_proto::v1::{Service, Severity, Task, TaskSpec, TaskState};
 
 use super::code::Code;
 use super::findings::Findings;
@@ -68,6 +68,11 @@ fn after_grace(view: &View<'_>, service: &Service, found: &mut Findings) -> Opti
     let reason = task
         .reason()
         .filter(|it| it.code == KILLED_AFTER_GRACE && updated_at(task) + STOP_RECENT > view.now)?;
+    // A changed setting may have been the remedy. The next task to stop will tell.
+    let current = service.spec.as_ref()?.task.as_ref()?;
+    if stop_settings(task.spec.as_deref()?) != stop_settings(current) {
+        return None;
+    }
     let (text, advice) = reason.message.split_once(": ")?;
     let text = format!("{} was {text}", display::task(view.state, task));
     found.add(
@@ -77,4 +82,14 @@ fn after_grace(view: &View<'_>, service: &Service, found: &mut Findings) -> Opti
         advice,
     );
     Some(())
+}
+
+/// Returns the settings that decide whether a program stops in time.
+fn stop_settings(spec: &TaskSpec) -> Option<(bool, &str, Duration)> {
+    let container = spec.container.as_ref()?;
+    Some((
+        container.init,
+        &container.stop_signal,
+        container.stop_grace(),
+    ))
 }

@@ -1,6 +1,7 @@
 //! Checks that the report, `why` and the metrics agree in each prepared situation.
 
 mod combinations;
+mod kills;
 mod routes;
 mod situations;
 mod wording;
