@@ -51,6 +51,18 @@ const COMMANDS: [(&str, &str); 7] = [
     ("swarm image tag", "use `swarm tag`"),
 ];
 
+/// The commands whose surplus argument is probably a secret, or a part of one that lacks its quotes.
+const TAKE_SECRETS: [&str; 8] = [
+    "swarm join",
+    "swarm login",
+    "swarm notify add",
+    "swarm notify heartbeat",
+    "swarm recover",
+    "swarm secret create",
+    "swarm secret update",
+    "swarm unlock",
+];
+
 /// Parses a whole command line, starting with the program name.
 ///
 /// A flag that takes a value consumes the next word, even if it starts with a hyphen. If a flag is
@@ -68,11 +80,21 @@ pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Err
         // allow this, because `--help` would then show a value for every boolean flag.
         let adapt = |arg| allow_explicit_bool(next_word_is_the_value(arg));
         adapted(program(), &adapt).try_get_matches_from(&words)
-    })?;
+    });
+    let matches = matches.map_err(without_credentials)?;
     Ok(Cli {
         invocation: Invocation::of(&matches),
         ..Cli::from_arg_matches(&matches)?
     })
+}
+
+/// Masks the password in an invalid address, which clap repeats in its message.
+fn without_credentials(mut error: clap::Error) -> clap::Error {
+    if let Some(ContextValue::String(value)) = error.get(ContextKind::InvalidValue) {
+        let masked = swarm_text::secrets::mask_address(value).into_owned();
+        error.insert(ContextKind::InvalidValue, ContextValue::String(masked));
+    }
+    error
 }
 
 /// Parses `top CONTAINER -H`, in which `-H` has no value, and so is the option of `ps`.
@@ -174,6 +196,16 @@ pub fn usage(error: &clap::Error) -> String {
                 _ => None,
             };
             unknown_flag(flag, &path, similar)
+        }
+        (ErrorKind::UnknownArgument, _) if TAKE_SECRETS.contains(&command.as_str()) => {
+            "too many arguments; the surplus one is not repeated, because it may be a secret"
+                .to_owned()
+        }
+        (_, Some(ContextValue::String(flag)))
+            if flag.starts_with("--password-stdin")
+                && error.get(ContextKind::InvalidValue).is_some() =>
+        {
+            "--password-stdin takes no value: write the password to STDIN".to_owned()
         }
         (ErrorKind::InvalidSubcommand, _) => match error.get(ContextKind::InvalidSubcommand) {
             Some(ContextValue::String(word)) => {

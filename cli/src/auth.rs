@@ -105,9 +105,10 @@ pub(crate) fn registry(image: &str) -> String {
 /// Returns the name under which the credentials for a registry are stored, given its host or URL.
 /// An empty name means Docker Hub.
 pub fn server(given: &str) -> Result<String, String> {
+    let shown = swarm_text::secrets::mask_address(given);
     if given.starts_with("tcp://") {
         return Err(format!(
-            "{given} is a node, not a registry: connect with `swarm -H {given} --cert-path DIRECTORY`, using a certificate from `swarm cert create`"
+            "{shown} is a node, not a registry: connect with `swarm -H {shown} --cert-path DIRECTORY`, using a certificate from `swarm cert create`"
         ));
     }
     let host = if given.is_empty() {
@@ -119,7 +120,7 @@ pub fn server(given: &str) -> Result<String, String> {
     match ImageRef::parse(&format!("{host}/image")) {
         Ok(image) if image.registry() == host => Ok(credential_helper::server(host).to_owned()),
         _ => Err(format!(
-            "invalid registry {given:?}: expected a host with a dot or a port, such as registry.example.com"
+            "invalid registry {shown:?}: expected a host with a dot or a port, such as registry.example.com"
         )),
     }
 }

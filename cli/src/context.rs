@@ -120,7 +120,8 @@ fn context(host: String, target: &Target) -> Result<Context> {
         )
     } else {
         return Err(format!(
-            "invalid address {host:?}: expected ssh://USER@HOST or tcp://HOST:2376"
+            "invalid address {:?}: expected ssh://USER@HOST or tcp://HOST:2376",
+            swarm_text::secrets::mask_address(&host)
         )
         .into());
     };

@@ -5,6 +5,7 @@ use std::io::{IsTerminal as _, Read as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use swarm_flag_values::secret_file_name;
 use swarm_text::Decoded;
 
 use crate::failure::Result;
@@ -57,7 +58,7 @@ impl Passphrase {
             (Some(path), _) => {
                 let mut data = Vec::new();
                 let read = File::open(path).and_then(|it| it.take(FILE_MAX).read_to_end(&mut data));
-                read.map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+                read.map_err(|error| format!("cannot read {}: {error}", secret_file_name(path)))?;
                 let decoded = Decoded::new(&data);
                 if decoded.invalid_line == Some(1) {
                     let path = path.display();

@@ -160,7 +160,11 @@ pub async fn run(command: Command, kind: ObjectKind, daemon: &Daemon) -> Result 
 
 fn read(file: &str, kind: ObjectKind) -> Result<Vec<u8>> {
     let failed = |error: std::io::Error| {
-        format!("could not read {} data from {file:?}: {error}", kind.word())
+        let name = match kind {
+            ObjectKind::Secret => swarm_flag_values::secret_file_name(file.as_ref()),
+            _ => file.to_owned(),
+        };
+        format!("could not read {} data from {name}: {error}", kind.word())
     };
     let mut data = Vec::new();
     match file {

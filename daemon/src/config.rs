@@ -159,6 +159,19 @@ fn missing(key: &str, path: Option<&Path>, flags: AccessFlags) -> Option<String>
     Some(format!("{key}: {}: {}", path?.display(), error.desc()))
 }
 
+/// Describes a syntax error by its place. The parser's own format quotes the line, which may hold a
+/// password or a key.
+fn syntax_error(text: &str, error: &toml::de::Error) -> String {
+    let at = error.span().map_or(0, |span| span.start);
+    let before = text.get(..at).unwrap_or(text);
+    let line = 1 + before.matches('\n').count();
+    let column = 1 + before.chars().rev().take_while(|c| *c != '\n').count();
+    format!(
+        "invalid TOML at line {line}, column {column}: {}",
+        error.message()
+    )
+}
+
 /// An error in loading the configuration file.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -202,7 +215,7 @@ impl File {
         match std::fs::read_to_string(path) {
             Ok(text) => Self::parse_with(&text, more).map_err(|problems| ConfigError::Invalid {
                 path: path.to_owned(),
-                problems,
+                problems: swarm_text::secrets::mask(&problems).into_owned(),
             }),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Self::default()),
             Err(source) => Err(ConfigError::Read {
@@ -242,7 +255,7 @@ impl File {
         text: &str,
         more: impl Fn(&Self) -> Vec<String>,
     ) -> Result<Self, String> {
-        let all: toml::Table = toml::from_str(text).map_err(|error| error.to_string())?;
+        let all: toml::Table = toml::from_str(text).map_err(|error| syntax_error(text, &error))?;
         let mut problems = Vec::new();
         // Deserialize each key separately, so that one invalid key does not hide the others.
         let mut good = toml::Table::new();
@@ -281,7 +294,8 @@ impl File {
                 .find_map(|scheme| mirror.strip_prefix(scheme));
             if host.is_none_or(|host| host.is_empty() || host.contains([' ', '?', '#'])) {
                 problems.push(format!(
-                    "registry-mirrors: {mirror:?} is invalid: expected http://host:port or https://host:port"
+                    "registry-mirrors: {:?} is invalid: expected http://host:port or https://host:port",
+                    swarm_text::secrets::mask_address(mirror)
                 ));
             }
         }

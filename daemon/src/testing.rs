@@ -74,10 +74,14 @@ pub struct TestNode {
 impl TestNode {
     /// Starts a node that is in no cluster. Panics on failure.
     pub async fn start(hostname: &str) -> Self {
+        Self::start_in(tempfile::tempdir().unwrap(), hostname).await
+    }
+
+    /// Starts a node with the data in `dir`, if it has any. Panics on failure.
+    pub async fn start_in(dir: TempDir, hostname: &str) -> Self {
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let dir = tempfile::tempdir().unwrap();
         let data_dir = dir.path().join("data");
-        std::fs::create_dir(&data_dir).unwrap();
+        std::fs::create_dir_all(&data_dir).unwrap();
         let fuse = Arc::new(Fuse::default());
         let runtime = FakeRuntime::new(Arc::clone(&fuse));
         let dataplane = FakeDataplane::new(fuse);

@@ -38,9 +38,13 @@ pub fn parse(output: &Output) -> Result<Option<RegistryAuth>, String> {
     if !output.status.success() {
         let message = [&output.stdout[..], &output.stderr[..]].concat();
         let message = String::from_utf8_lossy(&message);
-        return match message.contains(NOT_FOUND) {
-            true => Ok(None),
-            false => Err(format!("{}: {}", output.status, message.trim())),
+        return if message.contains(NOT_FOUND) {
+            Ok(None)
+        } else if message.contains("\"Secret\"") {
+            // The helper has printed its response, or its input.
+            Err(output.status.to_string())
+        } else {
+            Err(format!("{}: {}", output.status, message.trim()))
         };
     }
     // Keep the helper's output out of the error message, because it may contain a password.

@@ -236,7 +236,8 @@ impl Puller {
         let mut mirror_error = None;
         let mirrors = self.registries.mirrored(pull.reference, pull.patience);
         for repository in mirrors.into_iter().filter(|_| !pull.peers.are_only_source) {
-            let mirror = repository.mirror().unwrap_or_default().to_owned();
+            let mirror = repository.mirror().unwrap_or_default();
+            let mirror = swarm_text::secrets::mask_address(mirror).into_owned();
             match attempt(repository).await {
                 Ok(done) => return Ok(done),
                 Err(Failure { error, verdict }) => {

@@ -16,6 +16,15 @@ const SHOWN: usize = 60;
 
 /// A function of [`swarm_proto::validate`] that checks a string.
 type Validator = fn(&str) -> Result<(), Invalid>;
+/// The keys of an object below which values may be passwords or tokens.
+const SECRET_KEYS: [&str; 6] = [
+    "args",
+    "command",
+    "driver_opts",
+    "entrypoint",
+    "environment",
+    "otlp-headers",
+];
 
 /// A YAML value with its key path.
 #[derive(Clone)]
@@ -92,12 +101,22 @@ impl<'a> Field<'a> {
         Some(text.to_owned())
     }
 
-    /// Reports that the value violates `rule`, quoting the value.
+    /// Returns whether text in this place may be a secret. So may a whole file that is one string,
+    /// such as an environment file that was taken for a Compose file.
+    fn may_be_secret(&self) -> bool {
+        let mut keys = self.key.split('.');
+        matches!(keys.next(), Some("" | "secrets"))
+            || keys.skip(1).any(|key| SECRET_KEYS.contains(&key))
+            || self.key.ends_with(".logging.options")
+    }
+
+    /// Reports that the value violates `rule`, quoting the value unless it may be a secret.
     pub fn invalid(&self, rule: &str) {
         let given = match &self.node.value {
             Value::Null | Value::Invalid => "nothing".to_owned(),
             Value::List(_) => "a list".to_owned(),
             Value::Map(_) => "a map".to_owned(),
+            Value::Text { .. } if self.may_be_secret() => "a string".to_owned(),
             Value::Text { text, .. } => match text.char_indices().nth(SHOWN) {
                 Some((at, _)) => format!("{:?}…", &text[..at]),
                 None => format!("{text:?}"),

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use swarm_text::secrets::{is_secret_name, mask};
+
 use super::context::{Context, Location, TEXT_UNIT};
 use super::docker_stack::cast;
 use super::interpolate::{self, Interpolator};
@@ -188,7 +190,13 @@ impl<'a> Substitution<'a> {
             context.warn(location, &key, message);
         }
         for name in interpolator.unset {
-            context.warn_unset(location, &key, name);
+            if is_part_of_password(&key, text, &name) {
+                let message = "the word after a `$` is taken for a variable, which is not set: \
+                               using an empty string; write `$$` for a dollar sign";
+                context.warn(location, &key, message);
+            } else {
+                context.warn_unset(location, &key, name);
+            }
         }
         Ok(filled)
     }
@@ -198,4 +206,12 @@ impl<'a> Substitution<'a> {
             self.context.inherit(location, &self.key(), name);
         }
     }
+}
+
+/// Returns whether the unset variable `name` in `text` is probably the rest of a password that
+/// contains a dollar sign, as in `PASSWORD: pa$sword`.
+fn is_part_of_password(key: &str, text: &str, name: &str) -> bool {
+    let (variable, value) = text.split_once('=').unwrap_or(("", text));
+    let is_intended = text.contains(&format!("${{{name}")) || value.strip_prefix('$') == Some(name);
+    !is_intended && (is_secret_name(key) || is_secret_name(variable) || mask(text) != text)
 }

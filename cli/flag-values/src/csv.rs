@@ -3,8 +3,13 @@
 /// Splits `text` at commas. A field in double quotes may contain commas, and `""` for a quote.
 /// Quotes in any other field are literal, so that templates need no escaping.
 pub fn fields(text: &str) -> Result<Vec<String>, String> {
-    let invalid =
-        || format!("invalid quotes in {text:?}: quote a whole field, as in a=1,\"b=2,3\"");
+    // A field may hold a password, so the error shows only the first one's key.
+    let start = text.split(['=', ',']).next().unwrap_or_default();
+    let invalid = || {
+        format!(
+            "invalid quotes in the value that starts with {start:?}: quote a whole field, as in a=1,\"b=2,3\""
+        )
+    };
     let (mut fields, mut rest) = (Vec::new(), text);
     loop {
         let (field, after) = match rest.strip_prefix('"') {

@@ -32,7 +32,7 @@ pub use port::{protocol, publish};
 pub use restart::{restart_policy, silence};
 pub use route::{route, route_field};
 pub use swarm_text::{Decoded, lines, numbered_lines};
-pub use text_file::text_file;
+pub use text_file::{secret_file, secret_file_name, text_file};
 pub use units::{parse_cpus, parse_duration, parse_size};
 pub use words::words;
 

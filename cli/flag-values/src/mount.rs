@@ -7,6 +7,9 @@ use super::csv;
 use super::pairs::key_value;
 use super::units::parse_size;
 
+/// The error for an unknown field after a `volume-opt`. The field may be the rest of a password.
+const AFTER_OPTION: &str = "invalid field after volume-opt: quote an option that contains commas, as in '\"volume-opt=o=addr=nas,ro\"'";
+
 /// Parses a mount, e.g. "type=bind,source=/a,target=/b,readonly".
 pub fn mount(text: &str) -> Result<Mount, String> {
     let mut mount = Mount {
@@ -25,6 +28,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
                 "bind-create-src" => mount.create_source = true,
                 "bind-nonrecursive" => "disabled".clone_into(&mut mount.bind_recursive),
                 "readonly" | "ro" => mount.read_only = true,
+                _ if !mount.volume_options.is_empty() => return Err(AFTER_OPTION.to_owned()),
                 _ => return Err(format!("invalid field '{field}' must be a key=value pair")),
             }
             continue;
@@ -66,6 +70,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
             }
             "tmpfs-options" => (mount.apply_tmpfs_options(&value))
                 .map_err(|option| format!("invalid tmpfs option {option:?}"))?,
+            _ if !mount.volume_options.is_empty() => return Err(AFTER_OPTION.to_owned()),
             _ => return Err(format!("unexpected key '{key}' in '{field}'")),
         }
     }

@@ -1,4 +1,5 @@
-//! Parses labels, environment variables and the files that list them.
+//! Parses labels, environment variables and the files that list them. Errors quote no value,
+//! because it may be a password.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use std::collections::BTreeMap;
 pub fn key_value(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
     if key.is_empty() {
-        return Err(format!("invalid argument {text:?}: the key is empty"));
+        return Err("invalid argument: the key is empty; expected key=value".to_owned());
     }
     Ok((key.to_owned(), value.to_owned()))
 }
@@ -19,7 +20,9 @@ pub fn key_values(texts: &[String]) -> Result<BTreeMap<String, String>, String> 
 /// Parses an environment variable. A bare name takes its value from the local environment, if set.
 pub fn env(text: &str) -> Result<String, String> {
     if text.is_empty() || text.starts_with('=') {
-        return Err(format!("invalid environment variable: {text}"));
+        return Err(
+            "invalid environment variable: the name is empty; expected NAME=value".to_owned(),
+        );
     }
     if text.contains('=') {
         return Ok(text.to_owned());
@@ -29,6 +32,15 @@ pub fn env(text: &str) -> Result<String, String> {
 
 /// Reads the variables of an `--env-file`.
 pub fn env_file(path: &str) -> Result<Vec<String>, String> {
-    let text = super::text_file::text_file(path)?;
-    swarm_text::lines(&text).map(env).collect()
+    let text = super::text_file::secret_file(path)?;
+    let variable = |(number, line): (usize, &str)| {
+        // The lines of a key would become the names of variables, which are not secret.
+        if line.trim_end().ends_with("PRIVATE KEY-----") && !line.contains("-----END ") {
+            return Err(format!(
+                "line {number} of {path} begins a private key, but a value cannot span lines: use a secret"
+            ));
+        }
+        env(line).map_err(|why| format!("line {number} of {path}: {why}"))
+    };
+    swarm_text::numbered_lines(&text).map(variable).collect()
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use swarm_backup::destination::Destination;
-use swarm_flag_values::text_file;
+use swarm_flag_values::{secret_file, text_file};
 use swarm_proto::v1::{GetBackupCredentialsRequest, S3Credentials};
 use swarm_s3::{Address, Bucket, SCHEME, check_credentials};
 
@@ -35,7 +35,7 @@ impl Access {
             let found = credentials(|name| variable(&name.to_uppercase()));
             return Ok((found != S3Credentials::default()).then_some(found));
         };
-        let (text, profile) = (text_file(path)?, variable("AWS_PROFILE"));
+        let (text, profile) = (secret_file(path)?, variable("AWS_PROFILE"));
         let profile = profile.as_deref().unwrap_or("default");
         let found = of_profile(&text, profile);
         if found.access_key_id.is_empty() || found.secret_access_key.is_empty() {
@@ -146,9 +146,7 @@ fn directory(path: &str) -> Result<Destination> {
         Some((scheme, _)) if !scheme.contains('/') => {
             Err(format!("unknown scheme {scheme:?}: use a path, or s3://BUCKET[/PATH]").into())
         }
-        _ if path.starts_with("s3:") => {
-            Err(format!("invalid S3 URL {path:?}: use s3://BUCKET[/PATH]").into())
-        }
+        _ if path.starts_with("s3:") => Err("invalid S3 URL: use s3://BUCKET[/PATH]".into()),
         _ => Ok(Destination::Directory(path.into())),
     }
 }

@@ -1,10 +1,11 @@
 //! `swarm ca`
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::json;
 use swarm_proto::v1::{ListNodesRequest, NodeState, ObjectKind, RotateRootRequest};
+use tonic::Code;
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -40,19 +41,23 @@ pub struct Ca {
 pub async fn run(flags: Ca, daemon: &Daemon) -> Result {
     let quiet = flags.quiet || flags.json.is_set();
     if flags.rotate {
-        let read = |path: Option<PathBuf>| {
-            path.map_or(Ok(Vec::new()), |path| {
-                swarm_flag_values::text_file(path).map(String::into_bytes)
-            })
-        };
+        let (cert, key) = (flags.ca_cert.as_deref(), flags.ca_key.as_deref());
         let request = RotateRootRequest {
-            cert_pem: read(flags.ca_cert)?.into(),
-            key_pem: read(flags.ca_key)?.into(),
+            cert_pem: read(cert)?.into(),
+            key_pem: read(key)?.into(),
         };
         if let Some(expiry) = flags.cert_expiry {
             super::update::set_cert_expiry(expiry, daemon).await?;
         }
-        daemon.control().rotate_root(request).await?;
+        if let Err(status) = daemon.control().rotate_root(request.clone()).await {
+            // The manager does not know the names of the files.
+            if let (Code::InvalidArgument, Some(cert), Some(key)) = (status.code(), cert, key) {
+                let named = |path: &Path, error| format!("{} {error}", path.display());
+                swarm_pem::certificates(&request.cert_pem).map_err(|error| named(cert, error))?;
+                swarm_pem::private_key(&request.key_pem).map_err(|error| named(key, error))?;
+            }
+            return Err(status.into());
+        }
         if flags.detach {
             return Ok(());
         }
@@ -73,6 +78,11 @@ pub async fn run(flags: Ca, daemon: &Daemon) -> Result {
         true => output::json(&json!({"Certificate": pem, "Digest": root.digest})),
         false => output::lines(pem.trim().lines()),
     }
+}
+
+fn read(path: Option<&Path>) -> Result<Vec<u8>> {
+    let text = path.map(swarm_flag_values::secret_file).transpose()?;
+    Ok(text.unwrap_or_default().into_bytes())
 }
 
 /// Returns the progress lines of a root CA rotation, or no lines once all nodes trust the new CA.

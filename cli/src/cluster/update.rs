@@ -85,7 +85,7 @@ fn external_key(path: &str) -> Result<String> {
         read.map_err(|error| format!("cannot read the key from standard input: {error}"))?;
         flag_values::Decoded::new(&data).text
     } else {
-        flag_values::text_file(path)?
+        flag_values::secret_file(path)?
     };
     match text.trim() {
         "" => Err("the key of the external account is empty: copy it from the CA".into()),

@@ -38,7 +38,8 @@ impl FromStr for Destination {
     fn from_str(text: &str) -> Result<Self, String> {
         let invalid = || {
             format!(
-                "invalid SSH address {text:?}: expected [USER@]HOST[:PORT], without a password or path"
+                "invalid SSH address {:?}: expected [USER@]HOST[:PORT], without a password or path",
+                swarm_text::secrets::mask_address(text)
             )
         };
         let rest = text

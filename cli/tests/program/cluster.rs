@@ -56,6 +56,15 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Starts the node `name` with a copy of the data of `original`.
+    pub fn copy_node(&mut self, original: &str, name: &str) -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        self.script(original, &format!("cp -r data {}", dir.path().display()))?;
+        let node = self.runtime.block_on(TestNode::start_in(dir, name));
+        self.nodes.insert(name.to_owned(), node);
+        Ok(())
+    }
+
     /// The directory with the node's sockets, in which its scripts run.
     pub fn dir(&self, host: &str) -> &Path {
         self.nodes[host].dir.path()

@@ -5,6 +5,7 @@ mod compose_differential;
 mod invalid_input;
 mod node;
 mod placement;
+mod secret_inputs;
 mod service_parity;
 mod settings;
 mod stack_files;

@@ -437,6 +437,14 @@ mod tests {
     }
 
     #[test]
+    fn a_key_in_the_certificate_file_is_not_published() {
+        let root = RootCa::create(SystemTime::now()).unwrap();
+        let both = format!("{}{}", root.cert_pem(), root.key_pem());
+        let loaded = RootCa::from_pem(&both, &both).unwrap();
+        assert_eq!(loaded.cert_pem(), root.cert_pem());
+    }
+
+    #[test]
     fn a_digest_has_fifty_base36_characters() {
         assert_eq!(RootDigest([0; 32]).base36(), "0".repeat(50));
         let mut one = [0; 32];

@@ -33,8 +33,10 @@ pub enum TokenError {
     )]
     Shape,
     /// A character that is not a lower-case letter or a digit.
-    #[error("invalid join token: character {0:?} is not a lower-case letter or a digit")]
-    Character(char),
+    #[error(
+        "invalid join token: it has a character that is not a lower-case letter or a digit; copy it again without spaces and quotes"
+    )]
+    Character,
 }
 
 impl JoinToken {
@@ -90,12 +92,12 @@ impl FromStr for JoinToken {
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let rest = text.strip_prefix(PREFIX).ok_or(TokenError::Prefix)?;
         let (digest, secret) = rest.split_once('-').ok_or(TokenError::Shape)?;
-        if let Some(wrong) = digest
+        if digest
             .chars()
             .chain(secret.chars())
-            .find(|c| !c.is_ascii_digit() && !c.is_ascii_lowercase())
+            .any(|c| !c.is_ascii_digit() && !c.is_ascii_lowercase())
         {
-            return Err(TokenError::Character(wrong));
+            return Err(TokenError::Character);
         }
         if digest.len() != DIGEST_LEN || secret.len() != id::ID_LEN {
             return Err(TokenError::Shape);
@@ -144,7 +146,7 @@ mod tests {
             good.replacen(|c: char| c.is_ascii_lowercase(), "Ä", 1)
                 .parse::<JoinToken>()
                 .unwrap_err(),
-            TokenError::Character('Ä')
+            TokenError::Character
         );
     }
 

@@ -52,7 +52,9 @@ impl Accounts {
         config: &AcmeConfig,
         replies: &Replies,
     ) -> Result<Account, Error> {
-        let credentials = serde_json::from_slice(&known.credentials).map_err(other)?;
+        // The parser's message may quote the account's key.
+        let credentials = serde_json::from_slice(&known.credentials)
+            .map_err(|_| Error::Str("the stored ACME account is damaged"))?;
         let builder = self.builder(config, replies).await?;
         builder.from_credentials(credentials).await
     }

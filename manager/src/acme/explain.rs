@@ -109,6 +109,7 @@ fn of_connection(fault: &Fault, url: &str) -> Option<(String, String)> {
         ),
         _ => return None,
     };
+    let url = swarm_text::secrets::mask_address(url);
     Some((format!("the CA at {url} {cause}"), advice.to_owned()))
 }
 

@@ -3,10 +3,8 @@
 use swarm_proto::template::{Placeholders, SPEC_MAX};
 use swarm_proto::v1::{ClusterVolume, Mount, Node, Task, VolumeDetails};
 use swarm_proto::volume_record::is_built_in;
+use swarm_text::secrets::{MASK, is_secret_name};
 
-const MASK: &str = "********";
-/// An option holds a credential if its name contains one of these.
-const SECRET_WORDS: [&str; 6] = ["pass", "pwd", "secret", "token", "key", "credential"];
 /// Maximum number of characters of an option's value in a message.
 const SHOWN_MAX: usize = 200;
 /// Maximum number of differences in a message.
@@ -65,21 +63,16 @@ pub(crate) fn mask(volume: &mut ClusterVolume) {
     }
 }
 
-fn is_secret(name: &str) -> bool {
-    let name = name.to_ascii_lowercase();
-    SECRET_WORDS.iter().any(|word| name.contains(word))
-}
-
 /// Masks a secret option, or the passwords in a list such as "addr=host,password=x".
 fn masked(key: &str, value: &str) -> String {
-    if is_secret(key) {
+    if is_secret_name(key) {
         return MASK.to_owned();
     }
     let mut parts = Vec::new();
     let mut in_secret = false;
     for part in mask_url(value).split(',') {
         match part.split_once('=') {
-            Some((name, _)) if is_secret(name) => {
+            Some((name, _)) if is_secret_name(name) => {
                 parts.push(format!("{name}={MASK}"));
                 in_secret = true;
             }

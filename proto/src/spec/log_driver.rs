@@ -189,13 +189,11 @@ pub enum LogError {
         /// The unknown option.
         option: String,
     },
-    /// The option's value is invalid.
-    #[error("invalid value for {option}: {value:?}: must be {must}")]
+    /// The option's value is invalid. It is not repeated, because it may hold a token.
+    #[error("invalid value for {option}: must be {must}")]
     Value {
         /// Name of the option.
         option: String,
-        /// The invalid value.
-        value: String,
         /// The expected form, such as "a size, as in 10m".
         must: &'static str,
     },
@@ -307,10 +305,9 @@ impl LogDriver {
         value.filter(|value| !value.is_empty())
     }
 
-    fn invalid(&self, option: &str, must: &'static str) -> LogError {
+    fn invalid(option: &str, must: &'static str) -> LogError {
         LogError::Value {
             option: option.to_owned(),
-            value: self.options.get(option).cloned().unwrap_or_default(),
             must,
         }
     }
@@ -320,7 +317,7 @@ impl LogDriver {
             "as in udp://host:514, tcp://host:514, tcp+tls://host:6514 or unix:///dev/log";
         const FACILITY: &str = "a facility, as in daemon or local0, or its number";
         let given = self.option("syslog-address");
-        let wrong = || self.invalid("syslog-address", ADDRESS);
+        let wrong = || Self::invalid("syslog-address", ADDRESS);
         let address = match given.map(|address| address.split_once("://").ok_or_else(wrong)) {
             None => LogAddress::Local,
             Some(parts) => match parts? {
@@ -339,13 +336,13 @@ impl LogDriver {
                         (Some(cert), Some(key)) => Some((cert.to_owned(), key.to_owned())),
                         (None, None) => None,
                         (Some(_), None) => {
-                            return Err(self.invalid(
+                            return Err(Self::invalid(
                                 "syslog-tls-key",
                                 "the path of the private key for syslog-tls-cert",
                             ));
                         }
                         (None, Some(_)) => {
-                            return Err(self.invalid(
+                            return Err(Self::invalid(
                                 "syslog-tls-cert",
                                 "the path of the certificate for syslog-tls-key",
                             ));
@@ -361,7 +358,7 @@ impl LogDriver {
             .or_else(|| facility.parse().ok())
             .and_then(|number| u8::try_from(number).ok())
             .filter(|number| *number < 24)
-            .ok_or_else(|| self.invalid("syslog-facility", FACILITY))?;
+            .ok_or_else(|| Self::invalid("syslog-facility", FACILITY))?;
         let format = match self.option("syslog-format") {
             None => SyslogFormat::Local,
             Some("rfc3164") => SyslogFormat::Rfc3164,
@@ -369,7 +366,7 @@ impl LogDriver {
             Some("rfc5424micro") => SyslogFormat::Rfc5424Micro,
             Some(_) => {
                 let must = "rfc3164, rfc5424 or rfc5424micro";
-                return Err(self.invalid("syslog-format", must));
+                return Err(Self::invalid("syslog-format", must));
             }
         };
         Ok(Syslog {
@@ -387,18 +384,18 @@ impl LogDriver {
             _ => None,
         };
         let must = "as in udp://host:12201 or tcp://host:12201";
-        let address = address.ok_or_else(|| self.invalid("gelf-address", must))?;
+        let address = address.ok_or_else(|| Self::invalid("gelf-address", must))?;
         let format = match self.option("gelf-compression-type") {
             None | Some("gzip") => Some(Compression::Gzip),
             Some("zlib") => Some(Compression::Zlib),
             Some("none") => None,
-            Some(_) => return Err(self.invalid("gelf-compression-type", "gzip, zlib or none")),
+            Some(_) => return Err(Self::invalid("gelf-compression-type", "gzip, zlib or none")),
         };
         let level = match self.option("gelf-compression-level").unwrap_or("1") {
             "-1" => Some(6),
             level => level.parse().ok().filter(|level| *level <= 9),
         };
-        let level = level.ok_or_else(|| self.invalid("gelf-compression-level", "from -1 to 9"))?;
+        let level = level.ok_or_else(|| Self::invalid("gelf-compression-level", "from -1 to 9"))?;
         // Over TCP, a null byte ends each message.
         let format = format.filter(|_| matches!(address, LogAddress::Udp(_)));
         Ok(Gelf {
@@ -419,7 +416,7 @@ impl LogDriver {
         };
         if !place.is_some_and(|rest| !rest.is_empty() && is_url(rest)) {
             let must = "a URL, as in http://collector:4318";
-            return Err(self.invalid("otlp-endpoint", must));
+            return Err(Self::invalid("otlp-endpoint", must));
         }
         let endpoint = endpoint.trim_end_matches('/');
         let endpoint = endpoint.strip_suffix("/v1/logs").unwrap_or(endpoint);
@@ -438,7 +435,7 @@ impl LogDriver {
                 }
                 _ => {
                     let must = "names and values, as in X-Scope-OrgID=me,X-Other=2";
-                    return Err(self.invalid("otlp-headers", must));
+                    return Err(Self::invalid("otlp-headers", must));
                 }
             }
         }
@@ -494,7 +491,6 @@ fn check(driver: &str, option: &str, value: &str) -> Result<(), LogError> {
     };
     Err(LogError::Value {
         option: option.to_owned(),
-        value: value.to_owned(),
         must,
     })
 }

@@ -33,6 +33,7 @@ pub const TASK_TEMPLATES_MAX: usize = 8 << 20;
 pub const TASK_FILES_MAX: usize = 32 << 20;
 /// The term that error messages use for an environment entry.
 const VARIABLE: &str = "environment variable";
+const VOLUME_OPTION: &str = "volume option";
 
 /// The additional placeholders of secrets and configs.
 const KNOWN_IN_FILES: &str = ", env \"NAME\", secret \"TARGET\" and config \"TARGET\"";
@@ -108,7 +109,13 @@ impl SpecTexts<'_> {
             let size = template.measure(self.left, |field| self.from.value(field));
             size.ok_or_else(|| too_large("the templates of this service expand", SPEC_MAX))
         });
-        let named = |error| Invalid::argument(format!("{what} {:?}: {error}", excerpt(text)));
+        // The value of a variable or of an option may be a password.
+        let shown = match what {
+            VARIABLE => text.split_once('=').map_or("", |(name, _)| name),
+            VOLUME_OPTION => "…",
+            _ => text,
+        };
+        let named = |error| Invalid::argument(format!("{what} {:?}: {error}", excerpt(shown)));
         size.inspect(|size| self.left -= size).map_err(named)
     }
 
@@ -127,7 +134,7 @@ impl SpecTexts<'_> {
             self.fill("volume label", value)?;
         }
         for value in mount.volume_options.values_mut() {
-            self.fill("volume option", value)?;
+            self.fill(VOLUME_OPTION, value)?;
         }
         Ok(())
     }

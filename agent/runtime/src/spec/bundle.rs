@@ -238,9 +238,9 @@ pub(crate) fn merge_env(env: &mut Vec<String>, entry: &str) -> Result<(), Runtim
         None => (entry, None),
     };
     if key.is_empty() || entry.contains('\0') {
-        return Err(RuntimeError::InvalidConfig(format!(
-            "invalid environment variable {entry:?}"
-        )));
+        return Err(RuntimeError::InvalidConfig(
+            "invalid environment variable: it has no name, or contains a zero byte".to_owned(),
+        ));
     }
     let same = |other: &String| other.split_once('=').is_some_and(|(name, _)| name == key);
     match (env.iter().position(same), value) {

@@ -213,7 +213,7 @@ fn files_that_cannot_be_read_are_named() {
         ),
         (
             "secrets: {a: {environment: NONE}}",
-            "compose.yaml:1: secrets.a.environment: must name a variable that is set (given: \"NONE\")",
+            "compose.yaml:1: secrets.a.environment: must name a variable that is set (given: a string)",
         ),
         (
             "secrets: {a: }",

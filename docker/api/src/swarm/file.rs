@@ -79,8 +79,11 @@ impl TryFrom<FileSpec> for v1::FileSpec {
 
     fn try_from(spec: FileSpec) -> Result<Self, ConvertError> {
         reject_if_set("a secret driver", &spec.driver)?;
-        let data = BASE64_STANDARD.decode(&spec.data).map_err(|error| {
-            ConvertError::invalid(format!("invalid base64 in the Data field: {error}"))
+        let data = BASE64_STANDARD.decode(&spec.data).map_err(|_| {
+            // The decoder's message quotes a byte of the secret.
+            ConvertError::invalid(
+                "invalid base64 in the Data field: use the standard alphabet, with padding",
+            )
         })?;
         Ok(Self {
             annotations: Some(v1::Annotations {

@@ -188,9 +188,9 @@ fn invalid_values_get_dockers_messages() {
         let error = made(json!({"Image": "a", "HostConfig": host})).unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
-    for variable in ["", "=", "=foo"] {
+    for (variable, shown) in [("", ""), ("=", "="), ("=foo", "=********")] {
         let error = made(json!({"Image": "a", "Env": [variable]})).unwrap_err();
-        assert_eq!(error, format!("invalid environment variable: {variable}"));
+        assert_eq!(error, format!("invalid environment variable: {shown}"));
     }
 }
 

@@ -68,7 +68,13 @@ fn check_values(create: &CreateRequest) -> Result<(), String> {
     let host = &create.host_config;
     let mut env = create.config.env.iter().flatten();
     if let Some(nameless) = env.find(|variable| variable.is_empty() || variable.starts_with('=')) {
-        return Err(format!("invalid environment variable: {nameless}"));
+        // Docker also repeats the value, which may be a password.
+        let shown = if nameless.len() > 1 {
+            "=********"
+        } else {
+            nameless
+        };
+        return Err(format!("invalid environment variable: {shown}"));
     }
     if host.annotations.contains_key("") {
         return Err(

@@ -77,7 +77,7 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
         id: event.id().to_owned(),
         name: name(state, subject),
         action,
-        detail,
+        detail: swarm_text::secrets::mask(&detail).into_owned(),
         index,
         author: author.cloned(),
         ..Happening::default()

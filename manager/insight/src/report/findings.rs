@@ -193,7 +193,9 @@ impl IndexMut<Handle> for Findings {
     }
 }
 
-fn bounded(mut text: String) -> String {
+/// Masks the secrets in a text, and shortens it.
+fn bounded(text: String) -> String {
+    let mut text = swarm_text::secrets::mask(&text).into_owned();
     if let Some((end, _)) = text.char_indices().nth(TEXT_MAX) {
         text.truncate(end);
         text.push('…');

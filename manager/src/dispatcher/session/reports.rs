@@ -72,7 +72,7 @@ impl Session {
         self.sessions.intake.put(Report { actions, ack }).await
     }
 
-    /// Validates and truncates a status update. Returns `None` if the agent may not report it.
+    /// Validates, masks and truncates a status update. Returns `None` if the agent may not report it.
     fn checked(&self, state: &State, mut update: TaskStatusUpdate) -> Option<TaskStatusUpdate> {
         let task = state.task(&update.task_id)?;
         if task.node_id != *self.node_id {
@@ -94,6 +94,7 @@ impl Session {
         {
             container.restarts = 0;
         }
+        status.err = swarm_text::secrets::mask(&status.err).into_owned();
         if status.encoded_len() > STATUS_MAX {
             cut(&mut status.message, 1024);
             cut(&mut status.err, 1024);

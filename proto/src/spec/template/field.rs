@@ -45,7 +45,10 @@ impl FromStr for Field {
             ".Task.Name" => Self::TaskName,
             ".Task.Slot" => Self::Slot,
             _ => Self::Label(label_key(action).ok_or_else(|| {
-                let action = excerpt(action);
+                // Anything but a field may be part of a password that happens to contain braces.
+                let is_field = action.starts_with('.')
+                    && action.chars().all(|c| c.is_ascii_alphabetic() || c == '.');
+                let action = excerpt(if is_field { action } else { "…" });
                 format!("{{{{{action}}}}} is not known; supported placeholders are {KNOWN}")
             })?),
         })

@@ -175,8 +175,8 @@ pub fn ulimit_order(limit: &Ulimit) -> Result<(), Invalid> {
 
 /// Validates a log driver's name and options.
 pub fn log_driver(driver: &LogDriver) -> Result<(), Invalid> {
-    for value in driver.options.values() {
-        text::line("log option", value)?;
+    for (option, value) in &driver.options {
+        text::secret_line(&format!("log option {}", text::quoted(option)), value)?;
     }
     match driver.destination() {
         Ok(_) => Ok(()),

@@ -67,13 +67,13 @@ pub fn labels(what: &str, labels: &BTreeMap<String, String>) -> Result<(), Inval
     Ok(())
 }
 
-/// Validates an environment variable: `KEY=value` or `KEY`.
+/// Validates an environment variable: `KEY=value` or `KEY`. The error quotes neither part: the
+/// value may be a password, and an invalid key may be a value that lacks its key.
 pub fn variable(text: &str) -> Result<(), Invalid> {
     let key = text.split_once('=').map_or(text, |(key, _)| key);
     if key.is_empty() || key.len() > KEY_MAX || key.chars().any(|c| c.is_control()) {
         return Err(Invalid::argument(format!(
-            "invalid environment variable: {}",
-            quoted(text)
+            "invalid environment variable: its name must have 1 to {KEY_MAX} bytes and no control characters"
         )));
     }
     short("environment variable", text)
@@ -88,23 +88,31 @@ pub fn short(what: &str, text: &str) -> Result<(), Invalid> {
         )));
     }
     if text.contains('\0') {
-        return Err(Invalid::argument(format!(
-            "{what} {} contains a zero byte",
-            quoted(text)
-        )));
+        return Err(Invalid::argument(format!("{what} contains a zero byte")));
     }
     Ok(())
 }
 
 /// Checks that the string has at most 256 bytes and no control characters, such as newlines.
 pub fn line(what: &str, text: &str) -> Result<(), Invalid> {
-    if text.len() > KEY_MAX || text.chars().any(char::is_control) {
-        return Err(Invalid::argument(format!(
-            "{what} {} must be one line of at most {KEY_MAX} bytes",
-            quoted(text)
-        )));
+    if is_line(text) {
+        return Ok(());
     }
-    Ok(())
+    secret_line(&format!("{what} {}", quoted(text)), text)
+}
+
+/// Like [`line()`], for a string that may hold a credential. The error does not quote it.
+pub fn secret_line(what: &str, text: &str) -> Result<(), Invalid> {
+    if is_line(text) {
+        return Ok(());
+    }
+    Err(Invalid::argument(format!(
+        "{what} must be one line of at most {KEY_MAX} bytes"
+    )))
+}
+
+fn is_line(text: &str) -> bool {
+    text.len() <= KEY_MAX && !text.chars().any(char::is_control)
 }
 
 /// Checks that `number` is at most `limit`.
