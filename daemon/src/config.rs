@@ -29,8 +29,8 @@ pub struct Args {
     /// Validate the configuration file, report all errors, and exit
     #[arg(long)]
     pub check_config: bool,
-    /// Stop all containers on this node, remove its networks, and exit; for use before removing
-    /// swarmd
+    /// Stop a running swarmd and all containers on this node, remove its networks, and exit; for
+    /// use before removing swarmd
     #[arg(long)]
     pub down: bool,
     /// Withdraw this node's tasks, stop all containers, and exit; for use when the host shuts down
