@@ -136,18 +136,20 @@ pub(crate) async fn resolve_network(
             &format!("network {name} not manually attachable"),
         ));
     }
-    check_mac(found, endpoint)?;
+    if !takes_mac(found, &endpoint.wanted_mac) {
+        endpoint.wanted_mac.clear();
+    }
     name.clone_into(&mut endpoint.network_name);
     endpoint.network_id.clone_from(&found.id);
     Ok(())
 }
 
-/// Rejects a MAC address on an overlay, which derives them from the IP addresses. Drops one that
-/// is derived from an address of the cluster network: clients that recreate a container copy it
-/// from `inspect`, and the new container may get another IP address.
-fn check_mac(network: &Network, endpoint: &mut ContainerEndpoint) -> Result<(), ContainerError> {
-    let Ok(Some(mac)) = parse_mac(&endpoint.wanted_mac) else {
-        return Ok(());
+/// Whether a container gets the MAC address that it asks for on a cluster network. Only a macvlan
+/// network does not derive it from the IP address. Even there a derived one is not taken: clients
+/// that recreate a container copy it from `inspect`, and the new container may get another IP address.
+fn takes_mac(network: &Network, wanted: &str) -> bool {
+    let Ok(Some(mac)) = parse_mac(wanted) else {
+        return false;
     };
     let ipv4 = IpAddr::from([mac[2], mac[3], mac[4], mac[5]]);
     let is_derived = if network.cidrs().any(|subnet| subnet.addr().is_ipv4()) {
@@ -158,18 +160,7 @@ fn check_mac(network: &Network, endpoint: &mut ContainerEndpoint) -> Result<(), 
             .cidrs()
             .any(|subnet| mac[0] == mac_of(subnet.addr())[0])
     };
-    match network.kind() {
-        _ if is_derived => endpoint.wanted_mac.clear(),
-        Driver::Macvlan => {}
-        Driver::Overlay | Driver::Bridge => {
-            return Err(ContainerError::invalid(format!(
-                "cannot use the MAC address {} on network {}, which derives MAC addresses from IP addresses: remove it, and use --ip if it must not change",
-                endpoint.wanted_mac,
-                network.name()
-            )));
-        }
-    }
-    Ok(())
+    network.kind() == Driver::Macvlan && !is_derived
 }
 
 /// Returns Docker's error for a failed network attachment.
@@ -217,7 +208,7 @@ mod tests {
 
     #[test]
     fn only_a_macvlan_network_takes_a_mac_address() {
-        let checked = |driver: &str, mac: &str| {
+        let takes = |driver: &str, mac: &str| {
             let pool = IpamPool {
                 subnet: "10.0.1.0/24".to_owned(),
                 ..IpamPool::default()
@@ -233,19 +224,10 @@ mod tests {
                 }],
                 ..Network::default()
             };
-            let mut endpoint = ContainerEndpoint {
-                wanted_mac: mac.to_owned(),
-                ..ContainerEndpoint::default()
-            };
-            check_mac(&network, &mut endpoint)
-                .ok()
-                .map(|()| endpoint.wanted_mac)
+            takes_mac(&network, mac)
         };
         let (chosen, copied) = ("02:42:ac:11:00:02", "02:42:0a:00:01:07");
-        assert_eq!(checked("overlay", chosen), None);
-        assert_eq!(checked("macvlan", chosen).unwrap(), chosen);
-        for driver in ["overlay", "macvlan"] {
-            assert_eq!(checked(driver, copied).unwrap(), "");
-        }
+        assert!(takes("macvlan", chosen) && !takes("overlay", chosen));
+        assert!(!takes("macvlan", copied) && !takes("overlay", copied));
     }
 }

@@ -2,7 +2,7 @@
 
 use swarm_docker_api::engine::host_config::{HostConfig, LogConfig};
 use swarm_proto::log_driver::{LogError, way_out};
-use swarm_proto::v1::LogDriver;
+use swarm_proto::v1::{ContainerEndpoint, LogDriver};
 
 use crate::response::ApiError;
 
@@ -74,6 +74,23 @@ pub fn of(host: &HostConfig) -> Vec<String> {
         );
     }
     all
+}
+
+/// Returns a warning for each MAC address in `wanted` that none of the container's `endpoints` has.
+pub fn of_mac_addresses(
+    wanted: &[ContainerEndpoint],
+    endpoints: &[ContainerEndpoint],
+) -> impl Iterator<Item = String> {
+    let is_taken = |mac: &str| endpoints.iter().any(|it| it.wanted_mac == mac);
+    wanted
+        .iter()
+        .filter(move |it| !it.wanted_mac.is_empty() && !is_taken(&it.wanted_mac))
+        .map(|it| {
+            format!(
+                "MAC address {} has no effect: network {} derives it from the IP address. Use --ip if it must not change.",
+                it.wanted_mac, it.network_id
+            )
+        })
 }
 
 #[cfg(test)]

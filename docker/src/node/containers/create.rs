@@ -25,10 +25,17 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
     };
     let new = node::create::container(req.query.get("name"), &given, &image.config)?;
     check_processors(&request.host_config)?;
+    let wanted = new.container.networking.clone().unwrap_or_default();
     let made = handle.create(new).await?;
+    let mut warnings = warnings::of(&request.host_config);
+    let given = made.container.networking.clone().unwrap_or_default();
+    warnings.extend(warnings::of_mac_addresses(
+        &wanted.endpoints,
+        &given.endpoints,
+    ));
     let created = CreateResponse {
         id: made.docker_id,
-        warnings: warnings::of(&request.host_config),
+        warnings,
     };
     response::created(&created)
 }

@@ -62,6 +62,13 @@ fn a_container_chooses_its_gateway_and_the_settings_of_its_interfaces() -> Resul
         &on_lan,
         "02:00:00:00:00:09 default via 172.30.99.254 dev lan",
     )?;
+    expect(
+        &cluster,
+        &format!(
+            "swarm run --rm --network name=over,mac-address=02:00:00:00:00:09 {image} true 2>&1"
+        ),
+        "has no effect: network over derives it",
+    )?;
     for (flags, error) in [
         (format!("name=a,driver-opt={NAME}=lo"), "it is reserved"),
         (
@@ -71,10 +78,6 @@ fn a_container_chooses_its_gateway_and_the_settings_of_its_interfaces() -> Resul
         (
             format!("name=a,driver-opt={SYSCTLS}=net.ipv4.conf.IFNAME.nil=1"),
             "cannot set the sysctl",
-        ),
-        (
-            "name=over,mac-address=02:00:00:00:00:09".to_owned(),
-            "derives MAC addresses",
         ),
     ] {
         expect(
