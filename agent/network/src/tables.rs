@@ -178,6 +178,11 @@ impl Tables {
         lost
     }
 
+    /// Whether no node is known to be unreachable.
+    pub fn reaches_all_nodes(&self) -> bool {
+        self.failures().unreachable.iter().all(BTreeSet::is_empty)
+    }
+
     fn failures(&self) -> Arc<Failures> {
         self.reach.lock().failures.clone()
     }

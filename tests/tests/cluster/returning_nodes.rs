@@ -1,7 +1,8 @@
 //! What becomes of connections that only wait to read, when their node returns from an outage.
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::Cluster;
+use swarm_lab::wait_until;
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
 
 use crate::support::Commands as _;
 
@@ -141,4 +142,56 @@ fn clients_of_an_isolated_manager_learn_of_resets_and_keep_their_other_connectio
     let connections = cluster.script("h2", "swarm exec pinned cat /kept")?;
     ensure!(connections.lines().count() == 1, "{connections}");
     Ok(())
+}
+
+#[test]
+fn a_connection_that_its_server_has_closed_in_an_outage_ends_with_the_outage() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    let create = "swarm service create -q --update-monitor 1ms --constraint";
+    let (inside, on_host) = (
+        subscriber("inside", "db", "/dev/null"),
+        subscriber("host", cluster.addr("h1")?, "/dev/null"),
+    );
+    cluster.script(
+        "h1",
+        &format!(
+            "swarm network create -d overlay --subnet 10.77.0.0/24 net
+            {create} node.hostname==h1 --name db --network net -p 6379:6379 redis redis-server --protected-mode no --tcp-keepalive 0
+            {create} node.hostname==h2 --name inside --network net --init busybox sh -c '{inside}'
+            {create} node.hostname==h2 --name host --network host --init busybox sh -c '{on_host}'"
+        ),
+    )?;
+    await_subscribers(&cluster, "inside", 1)?;
+    await_subscribers(&cluster, "host", 1)?;
+    let [in_db, in_client] = ["db", "inside"].map(|name| {
+        format!(
+            "nsenter -n -t $(docker inspect -f '{{{{.State.Pid}}}}' $(swarm ps -q -f name={name}))"
+        )
+    });
+    // After a long outage, TCP repeats a FIN only every two minutes. Here it never gets through.
+    cluster.script("h2", &format!(
+        "{in_client} nft 'add table inet test; add chain inet test in {{ type filter hook input priority 0; }}
+            add rule inet test in tcp flags & fin == fin drop'"
+    ))?;
+    let is_acknowledged = format!("! {in_db} ss -Htno state established | grep timer:.on");
+    cluster.wait_script("h1", &is_acknowledged)?;
+    isolate(&cluster, "h2")?;
+    // The server forgets the connection of the host's network, and closes the other one.
+    cluster.script(
+        "h1",
+        &format!(
+            "{in_db} ss -K state established not dst 10.77.0.0/24
+        swarm exec db redis-cli client kill type pubsub"
+        ),
+    )?;
+    cluster.wait_script("h1", "swarm node ls | grep 'h2 *Down'")?;
+    wait_until(WAIT_TIMEOUT, "h1 has noticed the outage", || {
+        Ok(cluster
+            .log("h1")?
+            .contains("node is unreachable")
+            .then_some(()))
+    })?;
+    cluster.heal()?;
+    await_subscribers(&cluster, "inside", 1)?;
+    await_subscribers(&cluster, "host", 1)
 }

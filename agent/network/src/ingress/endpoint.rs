@@ -94,12 +94,14 @@ impl IngressEndpoint {
     }
 
     /// Prompts the clients of published ports again whose connections were reset in an outage.
-    pub fn prompt_reset_clients(&mut self, host: &Host) {
+    /// A prompt counts only if `is_outage_over`.
+    pub fn prompt_reset_clients(&mut self, host: &Host, is_outage_over: bool) {
         let mut clients = Vec::new();
         for &(client, prompts) in std::mem::take(&mut self.reset_clients).iter() {
             clients.push(client);
-            if prompts > 1 {
-                self.reset_clients.push((client, prompts - 1), 0);
+            let remaining = prompts - usize::from(is_outage_over);
+            if remaining > 0 {
+                self.reset_clients.push((client, remaining), 0);
             }
         }
         reset::prompt(host.fd(), &clients);

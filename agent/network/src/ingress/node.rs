@@ -1,5 +1,7 @@
 //! The node's side of ingress: attaches the host to the ingress network while a port is published.
 
+use std::io;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -11,7 +13,7 @@ use super::endpoint::IngressEndpoint;
 use super::plan::plan;
 use crate::error::{NetworkError, failed_to};
 use crate::gateway::{Gateway, RepairReport};
-use crate::host::Host;
+use crate::host::{Host, reset};
 use crate::https::{self, Https};
 use crate::overlay::Overlays;
 use crate::proxy::{Proxy, Publisher};
@@ -102,10 +104,17 @@ impl Ingress {
         Ok(())
     }
 
-    /// See [`IngressEndpoint::prompt_reset_clients`].
-    pub fn prompt_reset_clients(&self) {
-        let host = self.host.lock();
-        self.endpoint.lock().prompt_reset_clients(&host);
+    /// Checks the connections of the host's namespace, which has the proxies and the containers with
+    /// host networking, and those that were forwarded to lost tasks.
+    pub fn check_connections(&self) -> io::Result<()> {
+        let netns = {
+            let (host, is_outage_over) = (self.host.lock(), self.tables.reaches_all_nodes());
+            self.endpoint
+                .lock()
+                .prompt_reset_clients(&host, is_outage_over);
+            host.descriptor()?
+        };
+        reset::check_all(Some(netns.as_fd()))
     }
 
     /// After a restart, takes over the node's existing ingress interface. `wanted` is the ingress

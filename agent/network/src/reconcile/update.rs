@@ -170,7 +170,9 @@ impl Updater {
             self.meshes.path_returned().await;
             let ingress = Arc::clone(ingress);
             let check = move |sandboxes: &Sandboxes| {
-                ingress.prompt_reset_clients();
+                if let Err(error) = ingress.check_connections() {
+                    tracing::debug!(%error, "cannot check the host's connections");
+                }
                 sandboxes.check_connections();
                 Ok(())
             };
