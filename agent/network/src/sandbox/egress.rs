@@ -44,8 +44,12 @@ pub fn check_priority(
     Ok(())
 }
 
+/// Whether a macvlan network provides the default route instead of `bridge`, which has one for IPv4.
 fn outranks(sandbox: &SandboxPlan, network: &NetworkId, bridge: Option<&NetworkId>) -> bool {
-    bridge.is_none_or(|bridge| sandbox.gateway_priority(network) > sandbox.gateway_priority(bridge))
+    let has_ipv4 = sandbox.addrs(network).iter().any(|it| it.addr().is_ipv4());
+    bridge.is_none_or(|bridge| {
+        has_ipv4 && sandbox.gateway_priority(network) > sandbox.gateway_priority(bridge)
+    })
 }
 
 /// Returns the sandbox's request for the gateway bridge. Returns `None` if a bridge network or a
@@ -172,6 +176,15 @@ mod tests {
             .host_ports
             .push(PublishedPort::parse(&port).unwrap());
         assert!(check_priority(&sandbox, &views(), bridge).is_err());
+    }
+
+    #[test]
+    fn a_router_without_ipv4_does_not_replace_a_bridge() {
+        let mut sandbox = task(&["lan"]);
+        sandbox.spec.attachments[0].gateway_priority = 1;
+        sandbox.attachments[0].1 = "2001:db8::2/64".parse().unwrap();
+        let bridge = Some(&NetworkId::from("bridge"));
+        assert_eq!(choose(&sandbox, &views(), bridge), Egress::Bridge);
     }
 
     #[test]
