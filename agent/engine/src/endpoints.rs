@@ -136,7 +136,10 @@ pub(crate) async fn resolve_network(
             &format!("network {name} not manually attachable"),
         ));
     }
-    if !takes_mac(found, &endpoint.wanted_mac) {
+    // A malformed address is kept, for `check_endpoint` to reject.
+    if let Ok(Some(mac)) = parse_mac(&endpoint.wanted_mac)
+        && !takes_mac(found, mac)
+    {
         endpoint.wanted_mac.clear();
     }
     name.clone_into(&mut endpoint.network_name);
@@ -147,10 +150,7 @@ pub(crate) async fn resolve_network(
 /// Whether a container gets the MAC address that it asks for on a cluster network. Only a macvlan
 /// network does not derive it from the IP address. Even there a derived one is not taken: clients
 /// that recreate a container copy it from `inspect`, and the new container may get another IP address.
-fn takes_mac(network: &Network, wanted: &str) -> bool {
-    let Ok(Some(mac)) = parse_mac(wanted) else {
-        return false;
-    };
+fn takes_mac(network: &Network, mac: [u8; 6]) -> bool {
     let ipv4 = IpAddr::from([mac[2], mac[3], mac[4], mac[5]]);
     let is_derived = if network.cidrs().any(|subnet| subnet.addr().is_ipv4()) {
         mac == mac_of(ipv4) && network.cidrs().any(|subnet| subnet.contains(&ipv4))
@@ -224,7 +224,7 @@ mod tests {
                 }],
                 ..Network::default()
             };
-            takes_mac(&network, mac)
+            takes_mac(&network, parse_mac(mac).unwrap().unwrap())
         };
         let (chosen, copied) = ("02:42:ac:11:00:02", "02:42:0a:00:01:07");
         assert!(takes("macvlan", chosen) && !takes("overlay", chosen));

@@ -79,6 +79,10 @@ fn a_container_chooses_its_gateway_and_the_settings_of_its_interfaces() -> Resul
             format!("name=a,driver-opt={SYSCTLS}=net.ipv4.conf.IFNAME.nil=1"),
             "cannot set the sysctl",
         ),
+        (
+            "name=over,mac-address=01:00:5e:00:00:01".to_owned(),
+            "invalid MAC address",
+        ),
     ] {
         expect(
             &cluster,
