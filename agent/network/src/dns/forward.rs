@@ -21,9 +21,9 @@ use super::upstream::{ClientQuery, Server, Upstream};
 
 /// Maximum number of search domains that are tried.
 const DOMAINS_MAX: usize = 6;
-/// Timeout for the responses about a name of one label. It leaves time to try three servers, and
-/// the client is still waiting when it ends.
-const SINGLE_LABEL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the responses about a name of one label. It leaves time for a slow server, and
+/// the client, which waits 5 s, is still waiting when it ends.
+const SINGLE_LABEL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How to resolve one query of a sandbox upstream.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -40,10 +40,12 @@ pub(super) fn of_slots(state: &State, service: &Service) -> Option<SlotHostnames
         Field::Slot => "*".into(),
         field => from.value(field),
     })?;
-    Some(SlotHostnames {
-        pattern: qualified(pattern, service.task_spec()?)?,
-        last_slot,
-    })
+    let mut pattern = qualified(pattern, service.task_spec()?)?;
+    // A service that is scaled to zero must not hide the public name that it had as its hostname.
+    if matches!(service.mode(), Mode::Replicated(mode) if mode.replicas == Some(0)) {
+        pattern.truncate(pattern.find('.').unwrap_or(pattern.len()));
+    }
+    Some(SlotHostnames { pattern, last_slot })
 }
 
 /// Whether [`of_slots`] can change when a task of the service is created or deleted.
@@ -138,6 +140,8 @@ mod tests {
                 Some(("db-*.lan", 2)),
             ),
             ("mail", 3, Some(("mail", 0))),
+            ("git.example.com", 1, Some(("git.example.com", 0))),
+            ("git.example.com", 0, Some(("git", 0))),
             ("{{.Node.Hostname}}", 3, None),
             ("{{.Task.Name}}", 3, None),
             ("", 3, None),
