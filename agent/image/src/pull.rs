@@ -22,8 +22,9 @@ mod task;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::time::Instant;
 
+use parking_lot::Mutex;
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::RegistryAuth;
 use swarm_space::Shortfalls;
@@ -67,8 +68,8 @@ pub(crate) struct Puller {
     documents: RecentDocuments,
     /// The images that did not fit on the disk, by ID.
     shortfalls: Shortfalls,
-    /// Whether an image has not fitted since the last garbage collection.
-    lacked_room: AtomicBool,
+    /// When an image last did not fit, unless a garbage collection has followed.
+    lacked_room: Mutex<Option<Instant>>,
     /// The pulls for tasks that are in progress.
     pulls: Flights<SharedPull, Result<ImageRecord, Failure>>,
 }
@@ -91,7 +92,7 @@ impl Puller {
             locks: Locks::default(),
             documents: RecentDocuments::default(),
             shortfalls: Shortfalls::default(),
-            lacked_room: AtomicBool::new(false),
+            lacked_room: Mutex::default(),
             pulls: Flights::default(),
         }
     }

@@ -1,12 +1,16 @@
 //! Refuses a pull that cannot fit on the disk, and cleans up after one that did not.
 
-use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use swarm_space::Room;
 
 use super::Puller;
 use super::manifest::Descriptor;
 use crate::error::ImageError;
+
+/// How long a pull that did not fit makes the garbage collection delete all unused images. A task
+/// that has failed for that reason causes a collection well within this time.
+const SHORTAGE_LIFETIME: Duration = Duration::from_secs(300);
 
 impl Puller {
     /// Runs `fetch`, which stores the `layers` of the image `id`, unless they are known not to fit.
@@ -23,7 +27,7 @@ impl Puller {
         if needed > 0 {
             let checked = self.shortfalls.check(id, room(), needed);
             if let Err(shortage) = checked {
-                self.lacked_room.store(true, Ordering::Relaxed);
+                *self.lacked_room.lock() = Some(Instant::now());
                 return Err(ImageError::NoSpace(shortage));
             }
         }
@@ -35,14 +39,15 @@ impl Puller {
                 let _ = tokio::fs::remove_file(self.store.download(&layer.digest, diff_id)).await;
             }
             self.shortfalls.record(id, room(), cause);
-            self.lacked_room.store(true, Ordering::Relaxed);
+            *self.lacked_room.lock() = Some(Instant::now());
         }
         fetched
     }
 
-    /// Whether an image has not fitted on the disk since the last call.
+    /// Whether an image has recently not fitted on the disk. Each such pull is reported once.
     pub fn take_lacked_room(&self) -> bool {
-        self.lacked_room.swap(false, Ordering::Relaxed)
+        let last = self.lacked_room.lock().take();
+        last.is_some_and(|time| time.elapsed() < SHORTAGE_LIFETIME)
     }
 
     /// Returns the bytes that a layer needs at least. Manifests do not give the unpacked size.
