@@ -3,10 +3,12 @@
 use std::fs;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, symlink};
-use std::time::Duration;
+use std::os::unix::net::UnixStream;
+use std::thread;
+use std::time::{Duration, UNIX_EPOCH};
 
-use super::pair::{Pair, noise};
-use crate::{Control, Error, Lifetime, Mode, Pass, copy};
+use super::pair::{Pair, noise, spawn};
+use crate::{Control, Error, Lifetime, Mode, Origins, Pass, copy, receive, send_copy};
 
 fn pass(pair: &Pair, mode: Mode, lifetime: Lifetime, control: &Control) -> Result<Pass, Error> {
     let Pair {
@@ -120,4 +122,26 @@ fn a_compacted_index_stays_bounded_and_still_knows_every_file() {
     let last = pass(&pair, Mode::Final, Lifetime::Durable, &control).unwrap();
     assert_eq!(last.sent_bytes, 0);
     pair.assert_equal();
+}
+
+/// A standby that has received the wrong volume relies on this.
+#[test]
+fn a_copy_of_another_tree_replaces_files_that_look_the_same() {
+    let (first, second) = (Pair::new(), Pair::new());
+    for (seed, pair) in [(1, &first), (2, &second)] {
+        fs::write(pair.source("same"), noise(seed, 1 << 16)).unwrap();
+        pair.open("same").set_modified(UNIX_EPOCH).unwrap();
+        fs::write(pair.source(format!("only-{seed}")), "").unwrap();
+    }
+    for pair in [&first, &second] {
+        let (sender, receiver) = UnixStream::pair().unwrap();
+        thread::scope(|scope| {
+            let (target, scratch) = (&second.target, &second.scratch);
+            spawn(scope, || {
+                receive(target, scratch, &receiver, &receiver, &|_, _| {}).unwrap()
+            });
+            send_copy(&pair.source, &Origins::of_copy(), &sender, &sender).unwrap();
+        });
+    }
+    second.assert_equal();
 }
