@@ -20,6 +20,7 @@ pub(super) fn check(world: &World, slots: &[Slot]) -> Result<Option<Violation>> 
     let stores = String::from_iter(world.wanted().stores.iter().map(|it| format!(" {}", it.id)));
     script += &format!(
         "tasks=$(swarm service ps -q --no-trunc -f desired-state=running {}_{SUBSCRIBERS})
+        [ -n \"$tasks\" ] || echo 'tasks are missing'
         for task in $tasks; do
             swarm exec $task sh -c 'for store in{stores}; do grep -q {message} /$store.news || echo \"$0 gets nothing from $store\"; done' $task
         done",
