@@ -211,7 +211,16 @@ impl<'a> Substitution<'a> {
 /// Returns whether the unset variable `name` in `text` is probably the rest of a password that
 /// contains a dollar sign, as in `PASSWORD: pa$sword`.
 fn is_part_of_password(key: &str, text: &str, name: &str) -> bool {
-    let (variable, value) = text.split_once('=').unwrap_or(("", text));
-    let is_intended = text.contains(&format!("${{{name}")) || value.strip_prefix('$') == Some(name);
-    !is_intended && (is_secret_name(key) || is_secret_name(variable) || mask(text) != text)
+    let value = text.split_once('=').map_or(text, |(_, value)| value);
+    let is_conventional = !name.contains(char::is_lowercase);
+    let begins_word = |(at, _)| at == 0 || text[..at].ends_with([':', '=', '/', ' ']);
+    let is_intended = text.contains(&format!("${{{name}"))
+        || value.strip_prefix('$') == Some(name)
+        || (is_conventional && text.match_indices(&format!("${name}")).any(begins_word));
+    let field = key.rsplit('.').next().unwrap_or(key);
+    let before = text.split('$').next().unwrap_or(text);
+    !is_intended
+        && (is_secret_name(field)
+            || (before.contains(['=', ' ']) && is_secret_name(before))
+            || mask(text) != text)
 }

@@ -412,6 +412,24 @@ fn an_unset_variable_is_reported_once() {
 }
 
 #[test]
+fn an_unset_variable_is_named_unless_it_is_the_rest_of_a_password() {
+    for (service, is_named) in [
+        ("keycloak: {image: 'a:v$NONE'}", true),
+        ("a: {image: a, environment: {URL: 'pg://a:$NONE@db'}}", true),
+        ("a: {image: a, environment: {KEY_FILE: $NONE/key}}", true),
+        ("a: {image: a, command: redis --requirepass x7$NONE}", false),
+        ("a: {image: a, environment: {PASSWORD: x7$NONE}}", false),
+        ("a: {image: a, environment: [URL=pg://a:x$NONE@db]}", false),
+    ] {
+        let stack = loaded(&format!("services:\n  {service}"), &[], &[]).unwrap();
+        let [warning] = &stack.warnings[..] else {
+            panic!("{service}: {:?}", stack.warnings);
+        };
+        assert_eq!(warning.contains("NONE"), is_named, "{warning}");
+    }
+}
+
+#[test]
 fn every_key_is_documented() {
     let table = include_str!("../../../../docs/reference/compose.md");
     let (services, deployment) = table.split_once("## `deploy`").unwrap();
