@@ -143,9 +143,11 @@ fn options<'a>(field: &Field<'a>) -> Fields<'a> {
     ]);
     for key in ["interface_name", "link_local_ips", "mac_address"] {
         if let Some(field) = fields.get(key).filter(|field| !field.is_empty_or_false()) {
-            field.problem(
-                "is not supported: tasks are replaced over time, so address the service by name",
-            );
+            field.problem(if key == "interface_name" {
+                "is not supported: only a standalone container can name its interfaces; remove it"
+            } else {
+                "is not supported: tasks are replaced over time, so address the service by name"
+            });
         }
     }
     for (key, reason) in [
