@@ -3,11 +3,13 @@
 use std::fs::File;
 use std::path::Path;
 use std::process::Stdio;
+use std::time::Duration;
 
 use swarm_proto::v1::{
     Cause, GetJoinTokensRequest, InfoResponse, InitRequest, JoinClusterRequest, LocalState,
     NodeRole,
 };
+use tokio::time::{Instant, sleep};
 
 use super::facts::{self, Facts};
 use crate::daemon::Daemon;
@@ -22,6 +24,9 @@ const INSTALL: &str = concat!(
     include_str!("../../../../deploy/install.sh")
 );
 const START: &str = include_str!("start.sh");
+/// How long a daemon may take to learn which cluster it belongs to, and the interval for asking it.
+const STARTING_TIMEOUT: Duration = Duration::from_secs(30);
+const STARTING_POLL: Duration = Duration::from_millis(100);
 
 /// A machine that is reached by SSH.
 pub struct Machine {
@@ -58,12 +63,21 @@ impl Machine {
 
     async fn connect(&mut self) -> Result {
         let daemon = Daemon::connect(&Target::by_ssh(&self.name)).await?;
-        let info = daemon
-            .info()
-            .await
-            .map_err(|failure| self.failed(&failure))?;
-        self.daemon = Some((daemon, info));
-        Ok(())
+        let deadline = Instant::now() + STARTING_TIMEOUT;
+        loop {
+            let info = daemon.info().await;
+            let info = info.map_err(|failure| self.failed(&failure))?;
+            // A daemon that is opening its state does not know its cluster yet.
+            if info.state() != LocalState::Pending || !info.cluster_id.is_empty() {
+                self.daemon = Some((daemon, info));
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                let text = "its swarmd is still starting, joining or leaving: check `swarm info` on it, then try again";
+                return Err(self.about(text).into());
+            }
+            sleep(STARTING_POLL).await;
+        }
     }
 
     /// Returns what its swarmd reports, if the machine belongs to a cluster.
