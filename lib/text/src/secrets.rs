@@ -12,8 +12,8 @@ pub const MASK: &str = "********";
 /// A setting may hold a credential if its name contains one of these.
 const SECRET_WORDS: [&str; 6] = ["pass", "pwd", "secret", "token", "key", "credential"];
 /// The endings of names whose values [`mask`] hides. They are narrower than [`SECRET_WORDS`],
-/// because messages also say "key=value" and "tls-secret=NAME".
-const PASSWORD_ENDINGS: [&str; 6] = ["pass", "passwd", "password", "passphrase", "pwd", "token"];
+/// because messages also say "key=value" and "tls-secret=NAME". So is "pass", but not within a word.
+const PASSWORD_ENDINGS: [&str; 5] = ["passwd", "password", "passphrase", "pwd", "token"];
 /// The prefixes of join tokens and unlock keys.
 const TOKEN_PREFIXES: [&str; 2] = ["SWMTKN-1-", "SWMKEY-1-"];
 
@@ -24,12 +24,18 @@ pub fn is_secret_name(name: &str) -> bool {
     SECRET_WORDS.iter().any(|word| name.contains(word))
 }
 
-/// Masks what is recognisably secret: PEM private keys, join tokens, unlock keys, the credentials
+/// Masks what is recognisably secret: PEM private keys, PEM in base64, join tokens, unlock keys, the credentials
 /// in URLs, and values such as that of `password=`. JSON stays valid.
 #[must_use]
 pub fn mask(text: &str) -> Cow<'_, str> {
     let mut text = Cow::Borrowed(text);
-    for find in [private_key, token, url_credentials, password_value] {
+    for find in [
+        private_key,
+        encoded_pem,
+        token,
+        url_credentials,
+        password_value,
+    ] {
         let (mut masked, mut rest) = (String::new(), &*text);
         while let Some(secret) = find(rest) {
             masked.extend([&rest[..secret.start], MASK]);
@@ -81,6 +87,15 @@ fn private_key(text: &str) -> Option<Range<usize>> {
     Some(start..body + length)
 }
 
+/// Finds a PEM file in base64, which is how variables of CI systems often hold a key.
+fn encoded_pem(text: &str) -> Option<Range<usize>> {
+    /// The encoding of "-----BEGIN", as far as it does not depend on what follows.
+    const START: &str = "LS0tLS1CRUdJT";
+    let start = text.find(START)?;
+    let is_part = |c: char| c.is_ascii_alphanumeric() || "+/=\\\r\n".contains(c);
+    Some(start..start + run(&text[start..], is_part))
+}
+
 /// Finds a join token or an unlock key.
 fn token(text: &str) -> Option<Range<usize>> {
     text.match_indices("SWM").find_map(|(at, _)| {
@@ -106,7 +121,12 @@ fn url_credentials(text: &str) -> Option<Range<usize>> {
             Some((authority, _)) => authority
                 .rsplit_once(':')
                 .is_some_and(|(_, port)| port.parse::<u16>().is_err()),
-            None => credentials.contains(':') || text[..start].ends_with("https://"),
+            None => {
+                credentials.contains(':')
+                    || ["https://", "http://"]
+                        .iter()
+                        .any(|it| text[..start].ends_with(it))
+            }
         };
         if is_secret && !credentials.is_empty() {
             return Some(start..start + credentials.len());
@@ -118,18 +138,36 @@ fn url_credentials(text: &str) -> Option<Range<usize>> {
 /// Finds the value in "password=value". It ends at a space or a quote, since it may contain commas.
 fn password_value(text: &str) -> Option<Range<usize>> {
     text.match_indices('=').find_map(|(at, _)| {
-        let ends_with = |ending: &&str| {
-            let tail = text.get(at.saturating_sub(ending.len())..at);
-            tail.is_some_and(|tail| tail.eq_ignore_ascii_case(ending))
-        };
-        if !PASSWORD_ENDINGS.iter().any(ends_with) {
+        let before = text[..at].trim_end_matches(|c: char| c.is_ascii_alphabetic());
+        let name = text[before.len()..at].to_ascii_lowercase();
+        if name != "pass" && !PASSWORD_ENDINGS.iter().any(|it| name.ends_with(it)) {
             return None;
         }
-        let start = at + 1;
-        let length = run(&text[start..], |c| !c.is_whitespace() && c != '"');
-        let value = text[start..start + length].trim_end_matches(['\'', '`', ':']);
-        (!value.is_empty()).then_some(start..start + value.len())
+        let rest = &text[at + 1..];
+        if rest.starts_with('=') {
+            // It is a constraint, such as "node.labels.token==a".
+            return None;
+        }
+        let value = match quoted(rest) {
+            Some(value) => value,
+            None => {
+                let word = &rest[..run(rest, |c| !c.is_whitespace() && c != '"')];
+                0..word.trim_end_matches(['\'', '`', ':']).len()
+            }
+        };
+        (!value.is_empty()).then_some(at + 1 + value.start..at + 1 + value.end)
     })
+}
+
+/// Finds the text between the quotes at the start of `text`, which may be escaped. A quote that is
+/// followed by punctuation or a space closes an enclosing string instead.
+fn quoted(text: &str) -> Option<Range<usize>> {
+    let inner = text.strip_prefix('\\').unwrap_or(text).strip_prefix('"')?;
+    if inner.starts_with(|c: char| c.is_whitespace() || ",:;.)]}".contains(c)) {
+        return None;
+    }
+    let start = text.len() - inner.len();
+    Some(start..start + run(inner, |c| c != '"' && c != '\n'))
 }
 
 #[cfg(test)]
@@ -147,10 +185,17 @@ mod tests {
             ),
             (format!("{:?}…", &key[..38]), "\"********\"…"),
             (format!("'{0}': {0}.", &key[..38]), "'********': ********."),
+            ("no LS0tLS1CRUdJTiB/a+\nb==: no".into(), "no ********: no"),
             ("'SWMTKN-1-a-b'".into(), "'SWMTKN-1-********'"),
             ("SWMKEY-1-a+/b: no".into(), "SWMKEY-1-********: no"),
             ("get ssh://me:p@s/s@h/a".into(), "get ssh://********@h/a"),
             ("//a/b https://t0ken@h".into(), "//a/b https://********@h"),
+            (
+                "http://t0ken@h db_pass=a".into(),
+                "http://********@h db_pass=********",
+            ),
+            (r#"token="a b" c"#.into(), r#"token="********" c"#),
+            (r#"["pwd=\"a b\""]"#.into(), r#"["pwd=\"********\""]"#),
             ("in 'o=Password=a,b'".into(), "in 'o=Password=********'"),
             (r#"{"a":"\"pwd=é\""}"#.into(), r#"{"a":"\"pwd=********\""}"#),
         ] {
@@ -163,6 +208,8 @@ mod tests {
     fn other_text_is_unchanged() {
         for text in [
             "ssh://root@h1:22 and https://r.test:5000/app@sha256:ab",
+            "--label-add bypass=true --constraint-rm node.labels.token==a",
+            r#"{"a":"pwd=","b":"c"}"#,
             "it must start with \"SWMTKN-1-\"",
             "a key=value pair, é=1, tls-secret=shop or password= ",
         ] {

@@ -72,9 +72,9 @@ impl ProgressMessage {
     }
 
     /// Creates an error message. Errors are reported inside the progress stream, because the HTTP
-    /// status has already been sent.
-    pub fn error(message: impl Into<String>) -> Self {
-        let message = message.into();
+    /// status has already been sent. Secrets in the message are masked.
+    pub fn error(message: impl AsRef<str>) -> Self {
+        let message = swarm_text::secrets::mask(message.as_ref()).into_owned();
         Self {
             error: Some(message.clone()),
             error_detail: Some(ErrorDetail { message }),

@@ -294,7 +294,8 @@ fn names_of_signals_capabilities_and_variables_are_known() {
     assert!(text(with_container(|c| c.stop_signal = "SIGFOO".to_owned())).contains("SIGFOO"));
     assert!(text(with_container(|c| c.stop_signal = "65".to_owned())).contains("65"));
     assert!(text(with_container(|c| c.capability_add = vec!["FLY".to_owned()])).contains("FLY"));
-    assert!(text(with_container(|c| c.env = vec!["=x".to_owned()])).contains("=x"));
+    let nameless = text(with_container(|c| c.env = vec!["=hunter2".to_owned()]));
+    assert!(nameless.contains("its name must") && !nameless.contains("hunter2"));
     for good in ["TERM", "sigterm", "15", "SIGRTMAX-1", "WINCH"] {
         assert_eq!(container::stop_signal(good), Ok(()));
     }
