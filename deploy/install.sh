@@ -99,7 +99,17 @@ parse_arguments() {
         [ -z "$release" ] || fail "--uninstall needs no release directory: omit $release, or pass it with --prefix"
         if [ "$method" = stdin ] || [ -z "$restart" ]; then fail "--uninstall cannot be combined with --stdin or --no-restart"; fi
     fi
+    if [ -n "$uninstall" ] && [ -z "$method" ]; then use_own_prefix; fi
     case $0 in *install.sh) release=${release:-$(dirname "$0")} ;; esac
+}
+
+# The copy of this script in an installation with its own prefix uninstalls that installation.
+use_own_prefix() {
+    case $0 in *install.sh) own=$(readlink -f "$0") || return 0 ;; *) return 0 ;; esac
+    case $own in
+    /usr/share/swarm/install.sh | "$(readlink -f /usr/local)"/share/swarm/install.sh) ;;
+    */share/swarm/install.sh) method=archive prefix=${own%/share/swarm/install.sh} ;;
+    esac
 }
 
 set_method() {
@@ -272,6 +282,10 @@ delete_data() {
             return
         fi
     done
+    if [ -S /run/swarm/swarm.sock ] && grep -q ' /run/swarm/swarm\.sock$' /proc/net/unix; then
+        echo "swarmd: keeping /var/lib/swarm, because a swarmd is running: uninstall it with its --prefix" >&2
+        return 1
+    fi
     delete_directories /var/lib/swarm /run/swarm /etc/swarm /etc/systemd/system/swarmd.service.d \
         /etc/systemd/system/swarmd-shutdown.service.d || return
     # Without systemd, `swarm node add` sends the log there.
@@ -302,11 +316,14 @@ delete_directories() {
 
 # END removal
 
-# Whether a process runs the swarmd or the shim in $prefix.
+# Whether a process runs the swarmd or the shim in $prefix, or what `swarm upgrade` has put in their place.
 is_in_use() {
     programs=$(readlink -f "$prefix/bin") || return
+    upgrades=$programs/swarmd
+    # With another installation, the upgrades are that one's.
+    [ -e /usr/bin/swarmd ] || [ -e /usr/local/bin/swarmd ] || upgrades=$(readlink -f "${SWARM_DATA_DIR:-/var/lib/swarm}")/builds/
     for link in /proc/[0-9]*/exe; do
-        case $(readlink "$link" 2>/dev/null) in "$programs"/swarmd* | "$programs"/swarm-shim*) return 0 ;; esac
+        case $(readlink "$link" 2>/dev/null) in "$programs"/swarmd* | "$programs"/swarm-shim* | "$upgrades"*) return 0 ;; esac
     done
     return 1
 }
@@ -364,10 +381,14 @@ uninstall_package() {
 
 uninstall() {
     [ -z "$purge" ] || is_root || fail "--purge needs root: run as root"
+    result="Found no installation in $prefix: pass --prefix if it is elsewhere."
+    if [ -e "$prefix/bin/swarm" ] || [ -e "$prefix/bin/swarmd" ] || [ "$method" = package ] || is_package_installed || [ -n "$purge" ]; then
+        result="Uninstalled swarm."
+    fi
     [ "$method" = package ] || uninstall_archive
     [ "$method" = archive ] || uninstall_package
     [ -z "$purge" ] || delete_data || exit
-    echo "Uninstalled swarm."
+    echo "$result"
     [ -n "$purge" ] || [ ! -d /var/lib/swarm ] || ! is_system_wide ||
         echo "The data in /var/lib/swarm and the settings in /etc/swarm are kept: add --purge to delete them."
 }

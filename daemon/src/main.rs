@@ -72,7 +72,8 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("swarmd is exiting: {error:#}");
-            let _ = writeln!(std::io::stderr(), "swarmd: {error:#}");
+            let message = format!("swarmd: {error:#}");
+            let _ = writeln!(std::io::stderr(), "{}", swarm_text::secrets::mask(&message));
             ExitCode::FAILURE
         }
     }
@@ -116,7 +117,14 @@ fn run(args: Args) -> Result<()> {
     // If an upgrade has uploaded a newer swarmd binary, this call execs it. Do so before reading
     // the configuration, which may have keys that only the newer binary knows.
     let process = Handover::take(Builds::new(&args.data_dir, current_binary()))?;
-    let file = File::load(&args.config)?;
+    let file = match File::load(&args.config) {
+        // A mistake in the settings must not keep a host from stopping its containers.
+        Err(error) if args.down || args.shutdown => {
+            tracing::warn!("continuing with the default settings: {error:#}");
+            File::default()
+        }
+        loaded => loaded?,
+    };
     if !nix::unistd::geteuid().is_root() {
         anyhow::bail!("swarmd must run as root to create namespaces, mounts and links");
     }

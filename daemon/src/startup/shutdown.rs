@@ -44,6 +44,7 @@ pub(super) async fn end_daemon(run_dir: &Path) -> Result<()> {
     let Some(daemon) = Handle::open(pid)? else {
         return Ok(());
     };
+    systemd::stop_unit_of(pid).await?;
     let pidfd = daemon.as_fd().try_clone_to_owned()?;
     // SAFETY: an owned descriptor stays open for as long as it is registered.
     let exit = unsafe { AsyncFd::register_with_interest(pidfd, Interest::READABLE) }?;

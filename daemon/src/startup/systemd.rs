@@ -1,4 +1,4 @@
-//! Talks to systemd, if it has started this process.
+//! Talks to systemd, if it runs swarmd.
 
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
@@ -8,6 +8,8 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::timing::UNRESPONSIVE_AFTER;
+
+const UNIT: &str = "swarmd.service";
 
 /// Sends a message such as "READY=1", if `NOTIFY_SOCKET` is set.
 pub(super) fn notify(message: &str) -> std::io::Result<()> {
@@ -19,6 +21,26 @@ pub(super) fn notify(message: &str) -> std::io::Result<()> {
         _ => SocketAddr::from_pathname(&path)?,
     };
     UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address)?;
+    Ok(())
+}
+
+/// Stops the unit of the process `pid` if that is ours, since systemd would restart the process.
+pub(super) async fn stop_unit_of(pid: i32) -> anyhow::Result<()> {
+    let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    if !groups
+        .lines()
+        .any(|line| line.split('/').any(|part| part == UNIT))
+    {
+        return Ok(());
+    }
+    let status = Command::new("systemctl")
+        .args(["stop", UNIT])
+        .status()
+        .await;
+    anyhow::ensure!(
+        status.is_ok_and(|status| status.success()),
+        "cannot stop {UNIT}, which would undo this command: run `systemctl stop swarmd`, then try again"
+    );
     Ok(())
 }
 

@@ -110,8 +110,10 @@ fn install(lab: &Machines) -> Result<()> {
 /// Forms a cluster in which each node has all kinds of links, rules, mounts and helper processes.
 fn use_the_hosts(lab: &Machines) -> Result<()> {
     // The daemon of h1 must start again, with the lab's settings.
-    lab.cluster
-        .script("h1", "swarm leave --force; swarmd --down")?;
+    lab.cluster.script(
+        "h1",
+        "swarm leave --force; echo typo >/run/typo.toml; swarmd --config /run/typo.toml --down",
+    )?;
     for host in HOSTS {
         lab.cluster
             .script(host, "cat /run/lab-settings >>/etc/swarm/swarmd.toml")?;
