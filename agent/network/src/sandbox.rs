@@ -279,9 +279,9 @@ impl Sandboxes {
     pub fn check_connections(&self) {
         for owner in self.existing() {
             let checked = File::open(self.netns_path(&owner))
-                .and_then(|netns| reset::check_all(Some(netns.as_fd())));
+                .and_then(|netns| reset::prompt_all(netns.as_fd()));
             if let Err(error) = checked {
-                // It may just have been removed, or the kernel lacks CONFIG_INET_DIAG_DESTROY.
+                // It has probably just been removed.
                 tracing::debug!(%owner, %error, "cannot check the container's connections");
             }
         }

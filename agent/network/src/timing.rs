@@ -76,12 +76,18 @@ pub(crate) const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time for which a failed endpoint is announced.
 pub(crate) const ANNOUNCE_DURATION_MIN: Duration = Duration::from_secs(10);
 /// The delays before each check of the connections, after a path to another node has returned. The
-/// first lets the node remove its reject rules. The further checks make up for lost packets.
-pub(crate) const RETURN_DELAYS: [Duration; 4] = [
+/// first lets the node remove its reject rules. The next ones make up for lost packets. The last
+/// ones find the connections that were closed in the outage, and whose FIN TCP gives up afterwards,
+/// when a retransmission timeout of up to 120 s ends.
+pub(crate) const RETURN_DELAYS: [Duration; 8] = [
     Duration::from_millis(100),
     Duration::from_millis(700),
     Duration::from_millis(1400),
     Duration::from_secs(4),
+    Duration::from_secs(8),
+    Duration::from_secs(16),
+    Duration::from_secs(32),
+    Duration::from_secs(64),
 ];
 /// Minimum pause between two checks of the connections. TCP answers one prompt in 500 ms.
 pub(crate) const CONNECTION_CHECK_PAUSE: Duration = Duration::from_millis(600);

@@ -145,13 +145,11 @@ fn clients_of_an_isolated_manager_learn_of_resets_and_keep_their_other_connectio
 }
 
 #[test]
-fn a_connection_that_its_server_has_closed_in_an_outage_ends_with_the_outage() -> Result<()> {
+fn connections_that_their_server_gives_up_in_an_outage_or_after_it_end() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
     let create = "swarm service create -q --update-monitor 1ms --constraint";
-    let (inside, on_host) = (
-        subscriber("inside", "db", "/dev/null"),
-        subscriber("host", cluster.addr("h1")?, "/dev/null"),
-    );
+    let inside = subscriber("inside", "db", "/dev/null");
+    let on_host = subscriber("host", cluster.addr("h1")?, "/dev/null");
     cluster.script(
         "h1",
         &format!(
@@ -168,14 +166,25 @@ fn a_connection_that_its_server_has_closed_in_an_outage_ends_with_the_outage() -
             "nsenter -n -t $(docker inspect -f '{{{{.State.Pid}}}}' $(swarm ps -q -f name={name}))"
         )
     });
-    // After a long outage, TCP repeats a FIN only every two minutes. Here it never gets through.
+    // TCP gives up a FIN long after its last attempt. Here no FIN gets through, and the server gives
+    // up about 13 s after it has closed the connection.
     cluster.script("h2", &format!(
         "{in_client} nft 'add table inet test; add chain inet test in {{ type filter hook input priority 0; }}
             add rule inet test in tcp flags & fin == fin drop'"
     ))?;
+    cluster.script(
+        "h1",
+        &format!("{in_db} sysctl net.ipv4.tcp_orphan_retries=5"),
+    )?;
     let is_acknowledged = format!("! {in_db} ss -Htno state established | grep timer:.on");
     cluster.wait_script("h1", &is_acknowledged)?;
     isolate(&cluster, "h2")?;
+    wait_until(WAIT_TIMEOUT, "h1 has noticed the outage", || {
+        Ok(cluster
+            .log("h1")?
+            .contains("node is unreachable")
+            .then_some(()))
+    })?;
     // The server forgets the connection of the host's network, and closes the other one.
     cluster.script(
         "h1",
@@ -184,13 +193,6 @@ fn a_connection_that_its_server_has_closed_in_an_outage_ends_with_the_outage() -
         swarm exec db redis-cli client kill type pubsub"
         ),
     )?;
-    cluster.wait_script("h1", "swarm node ls | grep 'h2 *Down'")?;
-    wait_until(WAIT_TIMEOUT, "h1 has noticed the outage", || {
-        Ok(cluster
-            .log("h1")?
-            .contains("node is unreachable")
-            .then_some(()))
-    })?;
     cluster.heal()?;
     await_subscribers(&cluster, "inside", 1)?;
     await_subscribers(&cluster, "host", 1)

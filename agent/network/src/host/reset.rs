@@ -31,16 +31,15 @@ pub struct Survivor {
     pub peer: SocketAddr,
 }
 
-/// Checks the connections of a namespace after an outage. Prompts the open ones, which ends those that
-/// the peer has forgotten, and tells the peers of those that were closed meanwhile.
-pub fn check_all(netns: Option<BorrowedFd<'_>>) -> io::Result<()> {
-    let connections = netns::run_in(netns, Connections::list)?;
+/// Prompts each connection of a namespace to another one, which ends those that the peer has forgotten.
+pub fn prompt_all(netns: BorrowedFd<'_>) -> io::Result<()> {
+    let connections = netns::run_in(Some(netns), Connections::list)?;
     let survivors: Vec<Survivor> = connections
         .open_to_others()
         .map(|(addr, peer)| Survivor { addr, peer })
         .collect();
-    prompt(netns, &survivors);
-    netns::run_in(netns, || connections.reset_stalled())
+    prompt(Some(netns), &survivors);
+    Ok(())
 }
 
 /// Prompts each survivor to send a packet.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use super::family::address;
-use super::netlink::{ACK, DUMP, Request, Socket, as_u32, attribute, code, ignore_gone};
+use super::netlink::{DUMP, Request, Socket, as_u32, attribute, code};
 
 // The kernel's `TCP_*` states.
 const ESTABLISHED: u8 = 1;
@@ -48,8 +48,6 @@ pub struct SocketInfo {
     unanswered: bool,
     /// The peer has not acknowledged all that the application has written.
     unacknowledged: bool,
-    /// The peer has not acknowledged the FIN, but everything before it.
-    lacks_only_fin: bool,
     /// Some of the written data has not been sent yet.
     unsent: bool,
     /// Consecutive retransmissions without an acknowledgement.
@@ -58,8 +56,6 @@ pub struct SocketInfo {
     idle: Duration,
     /// TCP's smoothed round-trip time, up to [`ROUND_TRIP_MAX`].
     round_trip: Duration,
-    /// The address family and the `struct inet_diag_sockid`, by which the kernel knows the socket.
-    id: (u8, [u8; 48]),
 }
 
 impl SocketInfo {
@@ -78,11 +74,6 @@ impl SocketInfo {
     fn is_flushing(&self) -> bool {
         [FIN_WAIT1, CLOSING, LAST_ACK].contains(&self.state)
             && self.retransmissions < RETRANSMISSIONS_MAX
-    }
-
-    /// Whether the application has closed the connection, and TCP has backed off from repeating the FIN.
-    fn has_stalled_fin(&self) -> bool {
-        self.inode == 0 && self.lacks_only_fin && self.retransmissions >= RETRANSMISSIONS_MAX
     }
 
     /// Whether this is a connection from a client outside the namespace to one of `ports`.
@@ -152,8 +143,6 @@ fn in_states(protocol: u8, states: u32) -> io::Result<Vec<SocketInfo>> {
                 peer_port: u16::from_be_bytes(found[6..8].try_into().ok()?),
                 unanswered: number(UNREAD)? > 0 || info.is_some_and(has_unanswered_data),
                 unacknowledged: number(WRITTEN)? > 0,
-                lacks_only_fin: [FIN_WAIT1, CLOSING, LAST_ACK].contains(&found[1])
-                    && number(WRITTEN)? == 1,
                 unsent: info.is_some_and(has_unsent),
                 retransmissions: match found[TIMER] {
                     RETRANSMISSION_TIMER => found[RETRIES],
@@ -161,7 +150,6 @@ fn in_states(protocol: u8, states: u32) -> io::Result<Vec<SocketInfo>> {
                 },
                 idle: info.map_or(Duration::ZERO, idle),
                 round_trip: info.map_or(Duration::ZERO, round_trip),
-                id: (found[0], found[4..52].try_into().ok()?),
             })
         });
         match dumped {
@@ -283,23 +271,6 @@ impl Connections {
         })
     }
 
-    /// Resets the closed connections whose FIN an outage has held up, since the next attempt may be
-    /// minutes away. Their peers have all data. The calling thread must be in their namespace.
-    pub fn reset_stalled(&self) -> io::Result<()> {
-        const SOCK_DESTROY: u16 = 21;
-        let netlink = Socket::open(libc::NETLINK_SOCK_DIAG)?;
-        for socket in self.0.iter().filter(|socket| socket.has_stalled_fin()) {
-            let (family, id) = socket.id;
-            let mut header = [0; 56];
-            (header[0], header[1]) = (family, socket.protocol);
-            header[8..].copy_from_slice(&id);
-            let mut request = Request::default();
-            request.message(SOCK_DESTROY, ACK, &header);
-            ignore_gone(netlink.call(&request))?;
-        }
-        Ok(())
-    }
-
     fn inbound(&self, ports: &BTreeSet<u16>) -> impl Iterator<Item = &SocketInfo> {
         self.0.iter().filter(|socket| socket.is_inbound(ports))
     }
@@ -367,8 +338,6 @@ mod tests {
             peer: Some(IpAddr::from([10, 0, 0, 3])),
             unanswered: false,
             unacknowledged: false,
-            lacks_only_fin: false,
-            id: (0, [0; 48]),
             unsent: false,
             retransmissions: 0,
             idle: Duration::from_secs(60),

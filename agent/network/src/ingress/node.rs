@@ -114,7 +114,7 @@ impl Ingress {
                 .prompt_reset_clients(&host, is_outage_over);
             host.descriptor()?
         };
-        reset::check_all(Some(netns.as_fd()))
+        reset::prompt_all(netns.as_fd())
     }
 
     /// After a restart, takes over the node's existing ingress interface. `wanted` is the ingress

@@ -81,7 +81,7 @@ mod tests {
             sleep(later).await;
             returns.add([Ipv4Addr::new(240, 0, 0, 2)]);
         };
-        let _ = tokio::join!(timeout(Duration::from_secs(60), follow), add);
+        let _ = tokio::join!(timeout(Duration::from_secs(600), follow), add);
         let (mut expected, mut at) = (Vec::new(), Duration::ZERO);
         for delay in RETURN_DELAYS {
             at += delay;
