@@ -282,7 +282,8 @@ delete_data() {
             return
         fi
     done
-    if [ -S /run/swarm/swarm.sock ] && grep -q ' /run/swarm/swarm\.sock$' /proc/net/unix; then
+    # The kernel lists the socket under the name that it was bound to, which has a suffix.
+    if [ -S /run/swarm/swarm.sock ] && grep -qF ' /run/swarm/swarm.sock' /proc/net/unix; then
         echo "swarmd: keeping /var/lib/swarm, because a swarmd is running: uninstall it with its --prefix" >&2
         return 1
     fi

@@ -174,6 +174,19 @@ fn each_way_installs_the_same_files_and_the_manual_removes_them() -> Result<()> 
     install(&lab)?;
     use_the_hosts(&lab)?;
 
+    // A purge of another prefix must notice the running daemon, wherever its program is.
+    let purge = format!(
+        "{}/release/install.sh --uninstall --purge --prefix /opt/none",
+        lab.dir
+    );
+    let script = format!(
+        "mv /usr/local/bin/swarmd /usr/local/hidden
+        {purge} >/run/purge 2>&1 || cat /run/purge
+        mv /usr/local/hidden /usr/local/bin/swarmd"
+    );
+    let output = lab.cluster.script("h2", &script)?;
+    ensure!(output.contains("a swarmd is running"), "{output}");
+
     // The manager h1 runs, the daemon of h2 has crashed, and h3 has left the cluster.
     lab.cluster.script(
         "h2",
