@@ -12,8 +12,10 @@ pub const MASK: &str = "********";
 /// A setting may hold a credential if its name contains one of these.
 const SECRET_WORDS: [&str; 6] = ["pass", "pwd", "secret", "token", "key", "credential"];
 /// The endings of names whose values [`mask`] hides. They are narrower than [`SECRET_WORDS`],
-/// because messages also say "key=value" and "tls-secret=NAME". So is "pass", but not within a word.
-const PASSWORD_ENDINGS: [&str; 5] = ["passwd", "password", "passphrase", "pwd", "token"];
+/// because messages also say "key=value" and "tls-secret=NAME".
+const PASSWORD_ENDINGS: [&str; 6] = ["pass", "passwd", "password", "passphrase", "pwd", "token"];
+/// Words with such an ending that name no password.
+const OTHER_WORDS: [&str; 2] = ["bypass", "compass"];
 /// The prefixes of join tokens and unlock keys.
 const TOKEN_PREFIXES: [&str; 2] = ["SWMTKN-1-", "SWMKEY-1-"];
 
@@ -140,11 +142,16 @@ fn password_value(text: &str) -> Option<Range<usize>> {
     text.match_indices('=').find_map(|(at, _)| {
         let before = text[..at].trim_end_matches(|c: char| c.is_ascii_alphabetic());
         let name = text[before.len()..at].to_ascii_lowercase();
-        if name != "pass" && !PASSWORD_ENDINGS.iter().any(|it| name.ends_with(it)) {
+        let has_ending = |endings: &[&str]| endings.iter().any(|it| name.ends_with(it));
+        if !has_ending(&PASSWORD_ENDINGS) || has_ending(&OTHER_WORDS) {
             return None;
         }
         let rest = &text[at + 1..];
-        if rest.starts_with('=') {
+        let word = text[..at]
+            .rsplit(char::is_whitespace)
+            .next()
+            .unwrap_or_default();
+        if rest.starts_with('=') && word.contains(".labels.") {
             // It is a constraint, such as "node.labels.token==a".
             return None;
         }
@@ -186,6 +193,7 @@ mod tests {
             (format!("{:?}…", &key[..38]), "\"********\"…"),
             (format!("'{0}': {0}.", &key[..38]), "'********': ********."),
             ("no LS0tLS1CRUdJTiB/a+\nb==: no".into(), "no ********: no"),
+            ("PGPASS=a pwd==b".into(), "PGPASS=******** pwd=********"),
             ("'SWMTKN-1-a-b'".into(), "'SWMTKN-1-********'"),
             ("SWMKEY-1-a+/b: no".into(), "SWMKEY-1-********: no"),
             ("get ssh://me:p@s/s@h/a".into(), "get ssh://********@h/a"),

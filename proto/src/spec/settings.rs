@@ -67,8 +67,8 @@ impl Setting {
 
     fn label(&self) -> String {
         // With a mistyped "=", as in "PASSWORD: x", a variable's value is a part of its name.
-        let (first_word, rest) = self.key.split_once([':', ' ']).unwrap_or_default();
-        if self.name == "env" && !rest.is_empty() && is_sensitive(first_word) {
+        let (first_word, rest) = self.key.trim().split_once([':', ' ']).unwrap_or_default();
+        if self.name == "env" && !rest.is_empty() && is_sensitive(&self.key) {
             return format!("env {first_word}…");
         }
         format!("{} {}", self.name, self.key).trim().to_owned()
@@ -442,12 +442,21 @@ mod tests {
             let short = format!("{name}=1");
             assert_eq!(env(&[variable], &[&short]), format!("env {name} changed"));
         }
-        for mistyped in ["API_KEY: hunter2", "API_KEY hunter2", "API_KEY:hunter2=="] {
+        for mistyped in [
+            "API_KEY: hunter2",
+            "API_KEY hunter2",
+            "API_KEY:hunter2==",
+            " API_KEY hunter2",
+        ] {
             assert_eq!(
                 changes(&[], &[mistyped], Settings::env),
                 "env API_KEY… added"
             );
         }
+        assert_eq!(
+            changes(&[], &["DB: u:x@db"], Settings::env),
+            "env DB… added"
+        );
         let args = |new: &[&str]| changes(&["-v"], new, |all, words| all.command("args", words));
         assert_eq!(args(&["--requirepass", "hunter2"]), "args changed");
         assert_eq!(args(&["mysqladmin -phunter2"]), "args changed");
