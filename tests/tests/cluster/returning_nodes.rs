@@ -10,7 +10,7 @@ use crate::support::Commands as _;
 /// adds a line to `log` for each connection.
 fn subscriber(channel: &str, server: &str, log: &str) -> String {
     format!(
-        "while :; do busybox nc {server} 6379 -e sh -c \"echo SUBSCRIBE {channel}; echo connected >>{log}; cat >/dev/null\"; sleep 0.2; done"
+        "while :; do busybox nc {server} 6379 -e sh -c \"echo SUBSCRIBE {channel}; echo connected >>{log}; cat >/dev/null\" || true; sleep 0.2; done"
     )
 }
 
@@ -130,7 +130,10 @@ fn clients_of_an_isolated_manager_learn_of_resets_and_keep_their_other_connectio
 
     isolate(&cluster, "h1")?;
     await_subscribers(&cluster, "vip-h2", 0)?;
-    cluster.wait_script("h1", "swarm service ps cache | grep 'h1 *Running *Running'")?;
+    cluster.wait_script(
+        "h1",
+        "swarm service ps cache | grep 'h2 *Shutdown *Running'",
+    )?;
     cluster.heal()?;
     await_subscribers(&cluster, "vip-h2", 1)?;
     cluster.wait_script(
