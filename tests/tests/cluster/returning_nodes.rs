@@ -152,7 +152,9 @@ fn connections_that_their_server_gives_up_in_an_outage_or_after_it_end() -> Resu
     let cluster = Cluster::up(2, 1)?;
     let create = "swarm service create -q --update-monitor 1ms --constraint";
     let inside = subscriber("inside", "db", "/dev/null");
-    let on_host = subscriber("host", cluster.addr("h1")?, "/dev/null");
+    let on_host = [cluster.addr("h1")?, cluster.addr("h2")?, "127.0.0.1"]
+        .map(|server| subscriber("host", server, "/dev/null"))
+        .join(" & ");
     cluster.script(
         "h1",
         &format!(
@@ -163,7 +165,7 @@ fn connections_that_their_server_gives_up_in_an_outage_or_after_it_end() -> Resu
         ),
     )?;
     await_subscribers(&cluster, "inside", 1)?;
-    await_subscribers(&cluster, "host", 1)?;
+    await_subscribers(&cluster, "host", 3)?;
     let [in_db, in_client] = ["db", "inside"].map(|name| {
         format!(
             "nsenter -n -t $(docker inspect -f '{{{{.State.Pid}}}}' $(swarm ps -q -f name={name}))"
@@ -188,7 +190,7 @@ fn connections_that_their_server_gives_up_in_an_outage_or_after_it_end() -> Resu
             .contains("node is unreachable")
             .then_some(()))
     })?;
-    // The server forgets the connection of the host's network, and closes the other one.
+    // The server forgets the connections of the host's network, and closes the other one.
     cluster.script(
         "h1",
         &format!(
@@ -198,5 +200,5 @@ fn connections_that_their_server_gives_up_in_an_outage_or_after_it_end() -> Resu
     )?;
     cluster.heal()?;
     await_subscribers(&cluster, "inside", 1)?;
-    await_subscribers(&cluster, "host", 1)
+    await_subscribers(&cluster, "host", 3)
 }

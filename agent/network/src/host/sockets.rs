@@ -64,6 +64,13 @@ impl SocketInfo {
         self.state == listening_state(self.protocol)
     }
 
+    /// Returns the local and the remote address of a connection.
+    fn ends(&self) -> Option<(SocketAddr, SocketAddr)> {
+        let own = (self.at?.to_canonical(), self.port);
+        let peer = (self.peer?.to_canonical(), self.peer_port);
+        Some((own.into(), peer.into()))
+    }
+
     /// Whether the application can still write to the connection, or has yet to accept it.
     fn is_open(&self) -> bool {
         [SYN_RECV, ESTABLISHED, CLOSE_WAIT].contains(&self.state)
@@ -262,13 +269,13 @@ impl Connections {
     /// Returns the local and the remote address of each connection to another namespace on which
     /// the application may still wait for data.
     pub fn open_to_others(&self) -> impl Iterator<Item = (SocketAddr, SocketAddr)> {
-        self.0.iter().filter_map(|socket| {
-            let (own, peer) = (socket.at?.to_canonical(), socket.peer?.to_canonical());
-            let is_open = socket.inode != 0 && RECEIVING.contains(&socket.state);
-            let is_remote = peer != own && !peer.is_loopback();
-            (is_open && is_remote)
-                .then(|| ((own, socket.port).into(), (peer, socket.peer_port).into()))
-        })
+        // Addresses do not show where the peer is: 127.0.0.1 may be a published port.
+        let all: BTreeSet<_> = self.0.iter().filter_map(SocketInfo::ends).collect();
+        self.0
+            .iter()
+            .filter(|socket| socket.inode != 0 && RECEIVING.contains(&socket.state))
+            .filter_map(SocketInfo::ends)
+            .filter(move |&(own, peer)| !all.contains(&(peer, own)))
     }
 
     fn inbound(&self, ports: &BTreeSet<u16>) -> impl Iterator<Item = &SocketInfo> {
@@ -387,7 +394,18 @@ mod tests {
         };
         assert_eq!(open(ESTABLISHED, dual_stack), ends);
         assert_eq!(open(FIN_WAIT2, |it| it.inode = 0), None, "closed");
-        assert_eq!(open(ESTABLISHED, |it| it.peer = it.at), None);
+        assert!(
+            open(ESTABLISHED, |it| it.peer = it.at).is_some(),
+            "a published port"
+        );
+        let end = |port, peer_port| {
+            let found = one(ESTABLISHED, |it| {
+                (it.inode, it.peer, it.port, it.peer_port) = (1, it.at, port, peer_port);
+            });
+            found.0[0]
+        };
+        let local = Connections(vec![end(80, 40000), end(40000, 80)]);
+        assert_eq!(local.open_to_others().count(), 0);
         assert_eq!(open(SYN_RECV, |_| {}), None);
     }
 
