@@ -1,6 +1,6 @@
 //! Asks the managers whether services run. No command decides that by itself.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -9,7 +9,7 @@ use swarm_proto::rollout::{Listed, judge};
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
     AssessServicesRequest, AssessServicesResponse, AssessedService, ListTasksRequest, ObjectKind,
-    RunVerdict,
+    RunVerdict, ServiceAssessment,
 };
 use tonic::Code;
 
@@ -23,6 +23,7 @@ pub struct Judge<'a> {
     daemon: &'a Daemon,
     any_version: bool,
     since: Cell<Option<Timestamp>>,
+    last_answer: RefCell<Vec<ServiceAssessment>>,
 }
 
 /// Names all slots of a service.
@@ -61,6 +62,7 @@ impl<'a> Judge<'a> {
             daemon,
             any_version: false,
             since: Cell::new(None),
+            last_answer: RefCell::default(),
         }
     }
 
@@ -94,7 +96,14 @@ impl<'a> Judge<'a> {
         };
         let response = retry::across_failover(ask).await?;
         self.since.set(response.since);
+        self.last_answer.replace(response.services.clone());
         Ok(response)
+    }
+
+    /// Returns how the services stood when a wait ended. Another question could contradict its
+    /// result, because a service that keeps crashing runs between its crashes.
+    pub fn last_answer(&self) -> Vec<ServiceAssessment> {
+        self.last_answer.borrow().clone()
     }
 
     /// Applies the same rules here.

@@ -12,7 +12,7 @@ use super::states::time_of;
 use crate::backup::verify::{self, Kind};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
-use crate::judge::{Judge, whole};
+use crate::judge::Judge;
 use crate::output::{self, human};
 use crate::volume::inventory;
 use crate::volume::restore::{Archive, Outcome, Scope, ago};
@@ -76,7 +76,7 @@ pub(super) async fn run(
         list.push(format!("service {name}: it {why}"));
     }
     let meant = (services.iter()).filter(|it| !it.is_job() && !skipped.contains_key(it.name()));
-    let assessed = await_verdicts(daemon, meant.collect(), running, &mut errors).await?;
+    let assessed = await_verdicts(daemon, meant.collect(), running, &mut errors).await;
     let (up, failing): (Vec<_>, Vec<_>) =
         (assessed.iter()).partition(|it| it.verdict() == RunVerdict::Runs || it.verifying);
     down.extend(failing.iter().map(|it| format!("service {}", it.text)));
@@ -105,30 +105,29 @@ pub(super) async fn run(
     output::list::finish(&errors)
 }
 
-/// Waits until each service runs or has failed, and returns how each stands then.
+/// Waits until each service runs or has failed, and returns the assessment that decided each.
 async fn await_verdicts(
     daemon: &Daemon,
-    services: Vec<&Service>,
+    mut awaited: Vec<&Service>,
     running: &Running,
     errors: &mut Vec<Failure>,
-) -> Result<Vec<ServiceAssessment>> {
-    let all = Vec::from_iter(services.iter().map(|it| whole(&it.id)));
-    let (judge, mut awaited) = (Judge::of_restart(daemon).with_past(), services);
+) -> Vec<ServiceAssessment> {
+    let mut decided = Vec::new();
     loop {
-        let waited = running
-            .wait(daemon, |it| awaited.iter().any(|own| own.id == it.id))
-            .await;
-        let (assessed, count) = (judge.ask(&all).await?.services, awaited.len());
-        let Err(failure) = waited else {
-            return Ok(assessed);
-        };
-        errors.extend(failure.lines().into_iter().map(Failure::from));
-        awaited.retain(|it| {
-            !(assessed.iter()).any(|one| one.id == it.id && one.verdict() == RunVerdict::Fails)
-        });
-        if awaited.len() == count {
-            return Ok(assessed);
+        let judge = Judge::of_restart(daemon);
+        if let Err(failure) = running.wait_with(&judge, awaited.iter().copied()).await {
+            errors.extend(failure.lines().into_iter().map(Failure::from));
         }
+        let (failed, others): (Vec<_>, Vec<_>) = judge
+            .last_answer()
+            .into_iter()
+            .partition(|it| it.verdict() == RunVerdict::Fails);
+        if failed.is_empty() {
+            decided.extend(others);
+            return decided;
+        }
+        awaited.retain(|service| failed.iter().all(|it| it.id != service.id));
+        decided.extend(failed);
     }
 }
 

@@ -23,8 +23,17 @@ impl Running {
         let services =
             retry::across_failover(async || daemon.services(Default::default()).await).await?;
         let services = services.iter().filter(|it| !it.is_job() && meant(it));
+        self.wait_with(&Judge::of_restart(daemon), services).await
+    }
+
+    /// Fails unless `judge` finds in time that all tasks of these services run.
+    pub async fn wait_with(
+        &self,
+        judge: &Judge<'_>,
+        services: impl Iterator<Item = &Service>,
+    ) -> Result {
         let services = Vec::from_iter(services.map(|it| whole(&it.id)));
-        Judge::of_restart(daemon)
+        judge
             .wait(&services, "the data is restored", self.timeout, true)
             .await
     }

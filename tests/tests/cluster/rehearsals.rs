@@ -155,7 +155,7 @@ fn a_rehearsal_fails_for_a_volume_without_a_backup_and_still_judges_the_rest() -
     let dir = tempfile::tempdir()?;
     let dir = dir.path().display();
     let cluster = production()?;
-    // It works only in production.
+    // It works only in production. Elsewhere it runs for a moment, which its monitor period outlasts.
     let needy = format!(
         "--name needy --restart-delay 100ms {} sh -c 'nc 172.30.99.254 5000 </dev/null && exec sleep 9999'",
         busybox()
@@ -163,8 +163,8 @@ fn a_rehearsal_fails_for_a_volume_without_a_backup_and_still_judges_the_rest() -
     cluster.script(
         "h1",
         &format!(
-            "swarm service create -q --init --update-monitor 1ms {needy}
-        swarm service create -q --init --name fine {} sleep 9999; swarm backup {dir}",
+            "swarm service create -q --init {needy} & needy=$!
+        swarm service create -q --init --name fine {} sleep 9999; wait $needy; swarm backup {dir}",
             busybox()
         ),
     )?;
