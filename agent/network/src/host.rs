@@ -1,6 +1,8 @@
 //! Low-level access to kernel networking: netlink, nftables, namespaces, sockets and sysctls.
 
+mod backoff;
 pub mod changes;
+pub(crate) mod connections;
 pub(crate) mod family;
 pub(crate) mod firewall;
 pub(crate) mod iptables_legacy;
@@ -8,6 +10,7 @@ pub(crate) mod marks;
 pub(crate) mod netlink;
 pub(crate) mod netns;
 pub(crate) mod nft;
+mod packets;
 pub(crate) mod ping;
 pub mod ports;
 pub(crate) mod reset;

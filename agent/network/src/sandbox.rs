@@ -37,8 +37,8 @@ use crate::dns::upstream::ResolvConfCache;
 use crate::dns::wire::SandboxDns;
 use crate::error::{NetworkError, failed_to, keep_first_error};
 use crate::gateway::{Gateway, RepairReport};
+use crate::host::connections;
 use crate::host::netns::Netns;
-use crate::host::reset;
 use crate::model::{Sandbox, SandboxSpec};
 use crate::naming::NetnsDir;
 use crate::sync::{Slots, blocking};
@@ -279,7 +279,7 @@ impl Sandboxes {
     pub fn check_connections(&self) {
         for owner in self.existing() {
             let checked = File::open(self.netns_path(&owner))
-                .and_then(|netns| reset::prompt_all(netns.as_fd()));
+                .and_then(|netns| connections::check(netns.as_fd()));
             if let Err(error) = checked {
                 // It has probably just been removed.
                 tracing::debug!(%owner, %error, "cannot check the container's connections");

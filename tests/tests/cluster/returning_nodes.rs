@@ -1,5 +1,7 @@
 //! What becomes of connections that only wait to read, when their node returns from an outage.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use swarm_lab::wait_until;
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
@@ -201,4 +203,40 @@ fn connections_that_their_server_gives_up_in_an_outage_or_after_it_end() -> Resu
     cluster.heal()?;
     await_subscribers(&cluster, "inside", 1)?;
     await_subscribers(&cluster, "host", 3)
+}
+
+#[test]
+fn an_orderly_close_in_an_outage_does_not_wait_for_the_next_retransmission() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    let create = "swarm service create -q --update-monitor 1ms --constraint";
+    let ipv6 =
+        "$(nslookup -type=aaaa tasks.db | awk \"/^Address/ { it = \\$2 } END { print it }\")";
+    let inside = ["db", ipv6]
+        .map(|server| subscriber("jobs", server, "/dev/null"))
+        .join(" & ");
+    let on_host = subscriber("jobs", "127.0.0.1", "/dev/null");
+    cluster.script(
+        "h1",
+        &format!(
+            "swarm network create -d overlay --ipv6 net
+            {create} node.hostname==h1 --name db --network net -p 6379:6379 redis redis-server --protected-mode no --tcp-keepalive 0
+            {create} node.hostname==h2 --name inside --network net --init busybox sh -c '{inside}'
+            {create} node.hostname==h2 --name host --network host --init busybox sh -c '{on_host}'"
+        ),
+    )?;
+    await_subscribers(&cluster, "jobs", 3)?;
+    isolate(&cluster, "h2")?;
+    // The close follows a message. After seven retransmissions, the next one is 26 s away.
+    let in_db = "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' $(swarm ps -q -f name=db))";
+    cluster.script(
+        "h1",
+        "swarm exec db sh -c 'redis-cli publish jobs last; redis-cli client kill type pubsub'",
+    )?;
+    let backed_off = format!("[ $({in_db} ss -Hti state fin-wait-1 | grep -c backoff:7) = 3 ]");
+    cluster.wait_script("h1", &backed_off)?;
+    cluster.heal()?;
+    wait_until(Duration::from_secs(20), "all have subscribed again", || {
+        let count = cluster.script("h1", "swarm exec db redis-cli publish jobs next")?;
+        Ok((count.trim() == "3").then_some(()))
+    })
 }

@@ -20,8 +20,10 @@ const LISTENING: u8 = 10;
 const CLOSING: u8 = 11;
 /// The states in which a connection has not received the end of the peer's data.
 const RECEIVING: [u8; 3] = [ESTABLISHED, FIN_WAIT1, FIN_WAIT2];
+/// The states in which an established connection may have data or a FIN to retransmit.
+const SENDING: [u8; 5] = [ESTABLISHED, CLOSE_WAIT, FIN_WAIT1, CLOSING, LAST_ACK];
 
-/// Consecutive retransmissions after which the peer of a closed socket counts as unreachable. They
+/// Consecutive retransmissions after which the peer of a socket counts as unreachable. They
 /// take 1.4 s on a LAN.
 const RETRANSMISSIONS_MAX: u8 = 3;
 
@@ -50,6 +52,8 @@ pub struct SocketInfo {
     unacknowledged: bool,
     /// Some of the written data has not been sent yet.
     unsent: bool,
+    /// The number of bytes that were sent and not acknowledged. A FIN counts as one.
+    in_flight: u32,
     /// Consecutive retransmissions without an acknowledgement.
     retransmissions: u8,
     /// Time since data was last sent or received.
@@ -88,6 +92,19 @@ impl SocketInfo {
         let is_remote = |peer: IpAddr| !peer.to_canonical().is_loopback() && Some(peer) != self.at;
         ports.contains(&self.port) && self.peer.is_some_and(is_remote)
     }
+}
+
+/// A connection whose peer has not acknowledged several retransmissions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stalled {
+    /// The local address.
+    pub addr: SocketAddr,
+    /// The remote address.
+    pub peer: SocketAddr,
+    /// The number of bytes that were sent and not acknowledged. A FIN counts as one.
+    pub in_flight: u32,
+    /// Consecutive retransmissions, each of which has doubled the timeout.
+    pub retransmissions: u8,
 }
 
 /// Lists the IPv4 and IPv6 sockets of a protocol in the calling thread's namespace.
@@ -138,6 +155,7 @@ fn in_states(protocol: u8, states: u32) -> io::Result<Vec<SocketInfo>> {
             let number = |at: usize| as_u32(found.get(at..at + 4)?);
             let info = attribute(found.get(ATTRIBUTES..)?, INFO);
             let at = known(address(&found[8..8 + length])?);
+            let unsent = info.map_or(0, unsent_bytes);
             Some(SocketInfo {
                 protocol,
                 state: found[1],
@@ -150,7 +168,8 @@ fn in_states(protocol: u8, states: u32) -> io::Result<Vec<SocketInfo>> {
                 peer_port: u16::from_be_bytes(found[6..8].try_into().ok()?),
                 unanswered: number(UNREAD)? > 0 || info.is_some_and(has_unanswered_data),
                 unacknowledged: number(WRITTEN)? > 0,
-                unsent: info.is_some_and(has_unsent),
+                unsent: unsent > 0,
+                in_flight: number(WRITTEN)?.saturating_sub(unsent),
                 retransmissions: match found[TIMER] {
                     RETRANSMISSION_TIMER => found[RETRIES],
                     _ => 0,
@@ -185,9 +204,9 @@ fn has_unanswered_data(info: &[u8]) -> bool {
     is_first || last_data(info).is_some_and(|(sent, received)| received < sent)
 }
 
-fn has_unsent(info: &[u8]) -> bool {
+fn unsent_bytes(info: &[u8]) -> u32 {
     const UNSENT_BYTES: usize = 144;
-    info.get(UNSENT_BYTES..).and_then(as_u32) > Some(0)
+    info.get(UNSENT_BYTES..).and_then(as_u32).unwrap_or(0)
 }
 
 fn idle(info: &[u8]) -> Duration {
@@ -278,6 +297,23 @@ impl Connections {
             .filter(move |&(own, peer)| !all.contains(&(peer, own)))
     }
 
+    /// Returns the connections whose next retransmission is more than a second away, or may be.
+    pub fn stalled(&self) -> impl Iterator<Item = Stalled> {
+        self.0
+            .iter()
+            .filter(|socket| SENDING.contains(&socket.state))
+            .filter(|socket| socket.retransmissions >= RETRANSMISSIONS_MAX)
+            .filter_map(|socket| {
+                let (addr, peer) = socket.ends()?;
+                Some(Stalled {
+                    addr,
+                    peer,
+                    in_flight: socket.in_flight,
+                    retransmissions: socket.retransmissions,
+                })
+            })
+    }
+
     fn inbound(&self, ports: &BTreeSet<u16>) -> impl Iterator<Item = &SocketInfo> {
         self.0.iter().filter(|socket| socket.is_inbound(ports))
     }
@@ -346,6 +382,7 @@ mod tests {
             unanswered: false,
             unacknowledged: false,
             unsent: false,
+            in_flight: 0,
             retransmissions: 0,
             idle: Duration::from_secs(60),
             round_trip: Duration::ZERO,
@@ -407,6 +444,19 @@ mod tests {
         let local = Connections(vec![end(80, 40000), end(40000, 80)]);
         assert_eq!(local.open_to_others().count(), 0);
         assert_eq!(open(SYN_RECV, |_| {}), None);
+    }
+
+    #[test]
+    fn only_an_established_connection_that_has_backed_off_is_stalled() {
+        const SYN_SENT: u8 = 2;
+        let is_stalled = |state, retransmissions| {
+            let found = one(state, |it| it.retransmissions = retransmissions);
+            found.stalled().next().is_some()
+        };
+        assert!(is_stalled(ESTABLISHED, RETRANSMISSIONS_MAX));
+        assert!(is_stalled(FIN_WAIT1, RETRANSMISSIONS_MAX));
+        assert!(!is_stalled(ESTABLISHED, RETRANSMISSIONS_MAX - 1));
+        assert!(!is_stalled(SYN_SENT, RETRANSMISSIONS_MAX), "it would fail");
     }
 
     #[test]

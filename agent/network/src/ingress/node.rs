@@ -13,7 +13,7 @@ use super::endpoint::IngressEndpoint;
 use super::plan::plan;
 use crate::error::{NetworkError, failed_to};
 use crate::gateway::{Gateway, RepairReport};
-use crate::host::{Host, reset};
+use crate::host::{Host, connections};
 use crate::https::{self, Https};
 use crate::overlay::Overlays;
 use crate::proxy::{Proxy, Publisher};
@@ -114,7 +114,7 @@ impl Ingress {
                 .prompt_reset_clients(&host, is_outage_over);
             host.descriptor()?
         };
-        reset::prompt_all(netns.as_fd())
+        connections::check(netns.as_fd())
     }
 
     /// After a restart, takes over the node's existing ingress interface. `wanted` is the ingress
