@@ -1,8 +1,8 @@
 //! Generated stacks under overlapping operations, judged by the content of their data.
 //!
 //! `application` draws the stack, and `plan` the steps: single operations and pairs from `kinds`.
-//! `world` performs a step and repairs its faults, and `verdict` checks the result. `reduce` shortens
-//! the script of a violation.
+//! `world` performs a step and repairs its faults, and `verdict` checks the result. `judge` decides
+//! which records are owed. `reduce` shortens the script of a violation.
 
 mod advice;
 mod application;
@@ -12,14 +12,18 @@ mod containers;
 mod coverage;
 mod disasters;
 mod faults;
+mod images;
+mod judge;
 mod kinds;
 mod ledger;
 mod moves;
 mod plan;
 mod reduce;
+mod sharing;
 mod silence;
 mod standbys;
 mod status_check;
+mod store;
 mod subscribers;
 mod verdict;
 mod violation;
@@ -207,10 +211,7 @@ fn attempt(options: &Options, steps: &[Step]) -> Result<Summary> {
 
 /// Returns the result of each of the step's operations.
 fn perform(world: &World, step: &Step) -> Result<Vec<Result<()>>> {
-    world.begin(
-        step.operations()
-            .any(|it| it.kind.has(kinds::Trait::Releases)),
-    );
+    world.begin(step);
     let one = |it: Operation| (it.kind.perform)(world, &mut StdRng::seed_from_u64(it.seed));
     thread::scope(|scope| {
         let first = thread::Builder::new().spawn_scoped(scope, || one(step.first))?;

@@ -25,6 +25,9 @@ const STANDING_NOTES: [&str; 5] = [
     "no-backup",
 ];
 
+/// The warning that a service has for as long as it writes to an ephemeral `VOLUME`.
+const STANDING_WARNING: &str = "volume-not-kept";
+
 /// A thread that takes samples. It stops on drop.
 pub(super) struct Sampling<T> {
     samples: Receiver<T>,
@@ -91,12 +94,13 @@ impl Console {
     }
 }
 
-/// Whether a report has no error or warning, and no note about `service`.
+/// Whether a report has no error or warning, and no note about `service`. A standing warning does not count.
 pub(super) fn is_healthy(status: &Value, service: &str) -> bool {
     let findings = status["Findings"].as_array().into_iter().flatten();
-    let mut affected = findings
-        .filter(|finding| !STANDING_NOTES.iter().any(|code| finding["Code"] == *code))
-        .filter_map(|finding| finding["Affected"].as_array())
-        .flatten();
-    status["Healthy"] == true && !affected.any(|object| object["Name"] == service)
+    let mut others = findings.filter(|finding| finding["Code"] != STANDING_WARNING);
+    others.all(|finding| {
+        let is_standing = STANDING_NOTES.iter().any(|code| finding["Code"] == *code);
+        let mut affected = finding["Affected"].as_array().into_iter().flatten();
+        finding["Severity"] == "note" && (is_standing || !affected.any(|it| it["Name"] == service))
+    })
 }

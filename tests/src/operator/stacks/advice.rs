@@ -2,11 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use serde_json::Value;
+use swarm_lab::wait_until;
 
-use super::application::Storage;
+use super::images::DATA;
+use super::store::Backing;
 use super::violation::{Rule, Violation};
 use super::world::{World, query};
+use crate::cluster::WAIT_TIMEOUT;
 use crate::operator::site::CONSOLE;
 
 /// Returns the commands that `text` quotes.
@@ -38,39 +44,130 @@ pub(super) fn check(text: &str, seen: &mut BTreeSet<String>) -> Vec<Violation> {
         .collect()
 }
 
-/// Gives up the bind mounts of lost disks, with the commands in `text`.
-pub(super) fn forget_binds(world: &World, text: &str) {
-    let lines = text.lines().filter(|it| it.contains("bound directory"));
-    for command in BTreeSet::from_iter(
-        lines
-            .flat_map(commands)
-            .filter(|it| it.starts_with("swarm volume forget")),
-    ) {
+/// Follows one of the remedies for an error or a warning that the last step has left. That must end the finding.
+pub(super) fn follow(world: &World, rng: &mut StdRng) -> Result<()> {
+    let findings = world.facts.lock().findings.clone();
+    let serious = findings.iter().filter(|it| it["Severity"] != "note");
+    let all = serious.flat_map(|finding| remedies(advice_of(finding)).map(move |it| (finding, it)));
+    let Some(&(finding, remedy)) = Vec::from_iter(all).choose(rng) else {
+        return Ok(());
+    };
+    run_remedy(world, &message_of(finding), remedy)?;
+    let is_same = |it: &Value| {
+        ["Text", "Affected"]
+            .iter()
+            .all(|key| it[key] == finding[key])
+    };
+    wait_until(WAIT_TIMEOUT / 2, "the advice has ended its finding", || {
+        ensure!(!world.findings()?.iter().any(is_same), "{finding}");
+        Ok(Some(()))
+    })
+}
+
+fn message_of(finding: &Value) -> String {
+    format!("{}: {}", finding["Text"], advice_of(finding))
+}
+
+fn advice_of(finding: &Value) -> &str {
+    finding["Advice"].as_str().unwrap_or_default()
+}
+
+/// Returns the alternatives in `advice` whose commands change something, and have no placeholder.
+fn remedies(advice: &str) -> impl Iterator<Item = &str> {
+    let ends = advice.match_indices([';', '.']).map(|it| it.0);
+    let ends = ends
+        .filter(|at| advice[at + 1..].starts_with(' ') && !advice[*at..].starts_with("; then "));
+    let parts = (ends.chain([advice.len()])).scan(0, |start, end| {
+        Some(&advice[std::mem::replace(start, end)..end])
+    });
+    let is_change = |command: &str| {
+        !command
+            .split(' ')
+            .any(|it| ["why", "logs", "ps", "ls"].contains(&it))
+    };
+    parts.filter(move |part| {
+        commands(part).any(is_change) && !commands(part).any(|it| it.contains(char::is_uppercase))
+    })
+}
+
+/// Runs the commands of a `remedy` in `message`, each on the host that is named beside it.
+fn run_remedy(world: &World, message: &str, remedy: &str) -> Result<()> {
+    world.facts.lock().losses.followed.push(message.to_owned());
+    commands(remedy).try_for_each(|command| {
+        let is_named = |host: &&&str| {
+            remedy.contains(&format!("`{command}` on {host}"))
+                || remedy.contains(&format!(" on {host}, and run `{command}`"))
+        };
+        let host = world.hosts().iter().find(is_named).unwrap_or(&CONSOLE);
+        world.sh(host, command).map(drop)
+    })
+}
+
+/// Removes the diverged copies on `host`, as their findings advise.
+pub(super) fn remove_diverged(world: &World, host: &str) -> Result<()> {
+    let findings = world.findings()?;
+    let advice = findings
+        .iter()
+        .filter(|it| it["Code"] == "diverged")
+        .map(advice_of);
+    let removals = advice.flat_map(|text| {
+        commands(text).filter(move |it| {
+            it.starts_with("swarm volume rm") && text.contains(&format!("{it}` on {host}"))
+        })
+    });
+    (BTreeSet::from_iter(removals).into_iter()).try_for_each(|it| world.sh(host, it).map(drop))
+}
+
+/// Gives up the data of lost disks that no backup has, with the commands in `text`.
+pub(super) fn forget_lost(world: &World, text: &str) {
+    let lines = (text.lines())
+        .filter(|it| it.contains("bound directory") || it.contains("which has no backup"));
+    let advised = lines.flat_map(commands);
+    for command in BTreeSet::from_iter(advised.filter(|it| it.starts_with("swarm volume forget"))) {
         if world.run(&format!("{command} --force")).is_ok() {
-            let binds = world
-                .wanted()
-                .stores
-                .into_iter()
-                .filter(|it| it.storage == Storage::Bind);
-            world
-                .facts
-                .lock()
-                .discarded
-                .extend(binds.map(|it| (format!("{}.1", it.id), 0)));
+            note_forgotten(world, command.split(' ').nth(3).unwrap_or_default());
         }
     }
 }
 
-/// Makes the choices for which `swarm status` says that a slot waits, or runs without its data.
+/// Notes the directories that the user gives up with the directory or volume `name`.
+///
+/// A volume that was there from the start is not among them, since it must be in the first backup.
+fn note_forgotten(world: &World, name: &str) {
+    let (stores, facts) = (world.wanted().stores, &mut *world.facts.lock());
+    for slot in &facts.slots {
+        let store = &stores[slot.store];
+        let places = store.places(&slot.number);
+        let forgotten = places.iter().find(|(path, backing)| match backing {
+            Backing::Bind(source) => source == name,
+            Backing::Volume(source) => source == name && store.later_mounts.contains(path),
+            _ => false,
+        });
+        let Some((path, _)) = forgotten else {
+            continue;
+        };
+        // The image's `VOLUME`s go with the slot's last data.
+        let is_last = path == DATA || store.volume("").is_none();
+        for (other, backing) in &places {
+            if other == path || (is_last && *backing == Backing::Kept) {
+                facts
+                    .losses
+                    .discarded
+                    .insert((slot.name(), other.clone()), 0);
+            }
+        }
+    }
+}
+
+/// Makes the choices for which `swarm status` says that a slot waits.
 pub(super) fn choose_copies(world: &World) -> Result<()> {
     for finding in world.findings()? {
-        if (finding["Code"] == "empty-volume-copy" && finding["Severity"] != "note")
-            || (finding["Code"] == "diverged" && finding["Severity"] == "error")
-        {
-            let mut advised = commands(finding["Advice"].as_str().unwrap_or_default());
-            advised
-                .find(|it| it.starts_with("swarm volume adopt"))
-                .map_or(Ok(()), |it| world.run(it))?;
+        if finding["Code"] == "diverged" && finding["Severity"] == "error" {
+            let adopt =
+                commands(advice_of(&finding)).find(|it| it.starts_with("swarm volume adopt"));
+            adopt.map_or(Ok(()), |it| {
+                run_remedy(world, &message_of(&finding), &format!("`{it}`"))
+            })?;
         }
     }
     Ok(())
@@ -82,11 +179,7 @@ pub(super) fn reunite(world: &World, text: &str) {
         return;
     };
     // The next deployment shows whether it has worked.
-    for part in line.split("; then ") {
-        let is_named = |host: &&&str| part.contains(&format!(" on {host}, and run"));
-        let host = world.hosts().iter().find(is_named).unwrap_or(&CONSOLE);
-        let _ = commands(part).next().map(|it| world.sh(host, it));
-    }
+    let _ = remedies(line).next().map(|it| run_remedy(world, line, it));
 }
 
 /// Takes back the source of a move whose end a restore has lost, with the commands in `text`.
@@ -97,5 +190,20 @@ pub(super) fn revive(world: &World, text: &str) {
     {
         // The next deployment shows whether it has worked.
         let _ = world.sh(host, revive).and_then(|_| world.run(adopt));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_remedy_has_all_its_steps_and_no_alternative() {
+        let advice = "see `swarm why db`; run `swarm a db.1`; then `swarm b`. Or `swarm c NODE`; or `swarm d`";
+        let all = remedies(advice).map(|it| Vec::from_iter(commands(it)));
+        assert_eq!(
+            Vec::from_iter(all),
+            [&["swarm a db.1", "swarm b"][..], &["swarm d"]]
+        );
     }
 }

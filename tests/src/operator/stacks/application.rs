@@ -1,4 +1,4 @@
-//! Draws a stack of stores, from the kinds of service that Compose files have, and a client of all of them.
+//! Draws a stack of stores and sidecars, from the kinds of service that Compose files have, and clients of all stores.
 
 use std::path::Path;
 
@@ -7,10 +7,8 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use serde_json::{Value, json};
 
+use super::store::{self, Storage, Store};
 use crate::operator::steps::pick;
-
-/// The directory on each host's own disk for bind mounts.
-pub(super) const BINDS: &str = "srv";
 
 /// Calls each store on new connections, and keeps one open to those that end in "+".
 const CLIENT: &str = r#"trap exit TERM
@@ -31,41 +29,13 @@ for store in $STORES; do
   while sleep 0.5; do nc $store 6379 -e sh -c "echo SUBSCRIBE news; cat >>/$store.news" 2>/dev/null; done &
 done; wait"#;
 
-/// What a store has at its image's `VOLUME`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Storage {
-    Named,
-    /// Also a second named volume, which must stay with the first, and an anonymous one.
-    Pair,
-    /// One volume name for two replicas.
-    PerNode,
-    /// One volume for each of two slots.
-    Templated,
-    /// A volume whose directory all hosts reach.
-    Shared,
-    Bind,
-}
-
+/// A service that mounts the data of stores and writes nothing, as one that serves or backs up their files.
 #[derive(Clone, Debug)]
-pub(super) struct Store {
-    /// Identifies its data and is its network alias, whatever the service is called.
-    pub(super) id: String,
-    pub(super) storage: Storage,
-    pub(super) replicas: u64,
-    /// How often the service was renamed.
-    pub(super) renames: u32,
-    /// Appended to the name of its volume.
-    pub(super) volume_suffix: String,
-    pub(super) is_broken: bool,
-    /// The store without which it exits.
-    needs: Option<String>,
-    has_check: bool,
-    start_seconds: u32,
-    /// The records that it writes after SIGTERM; negative if it ignores that.
-    stop_records: i32,
-    by_hostname: bool,
-    starts_first: bool,
-    has_kept_connection: bool,
+pub(super) struct Sidecar {
+    /// The indexes of the stores. It has the data of each one's last slot.
+    stores: Vec<usize>,
+    pub(super) is_read_only: bool,
+    depends_on: Option<usize>,
 }
 
 #[derive(Clone, Debug)]
@@ -77,100 +47,60 @@ pub(super) struct Application {
     /// Whether the stores ask for standbys of their local volumes.
     pub(super) has_standbys: bool,
     pub(super) stores: Vec<Store>,
+    pub(super) sidecars: Vec<Sidecar>,
 }
 
-impl Store {
-    pub(super) fn replicas_max(&self) -> u64 {
-        1 + u64::from(matches!(
-            self.storage,
-            Storage::PerNode | Storage::Templated
-        ))
-    }
-
-    /// Returns the name of a slot's local volume.
-    pub(super) fn volume(&self, slot: &str) -> Option<String> {
-        let name = format!("{}{}", self.id, self.volume_suffix);
-        match self.storage {
-            Storage::Shared | Storage::Bind => None,
-            Storage::Templated => Some(format!("{name}-{slot}")),
-            _ => Some(name),
-        }
-    }
-
-    fn key(&self) -> String {
-        format!("{}-{}", self.id, self.renames)
-    }
-
-    /// Returns its mounts, and adds their `volumes`.
-    fn mounts(&self, shared: &Path, volumes: &mut Value) -> Vec<Value> {
-        let id = &self.id;
-        volumes[id] = match self.storage {
-            Storage::Bind => {
-                let source = format!("/var/lib/swarm/{BINDS}/{id}");
-                return vec![
-                    json!({"type": "bind", "source": source, "target": "/data", "bind": {"create_host_path": true}}),
-                ];
-            }
-            Storage::Shared => {
-                json!({"name": id, "driver_opts": {"type": "none", "o": "bind", "device": shared}, "labels": {"swarm.scope": "shared"}})
-            }
-            _ => json!({"name": self.volume("{{.Task.Slot}}")}),
+impl Sidecar {
+    /// Draws one for the data of any store, or for two volumes whose names are each of one slot.
+    fn draw(rng: &mut StdRng, stores: &[Store]) -> Self {
+        let mut owners =
+            Vec::from_iter((0..stores.len()).filter(|it| {
+                stores[*it].owner == stores[*it].id && stores[*it].data("").is_some()
+            }));
+        owners.shuffle(rng);
+        let mut sole = owners.clone();
+        sole.retain(|it| {
+            stores[*it].volume("").is_some() && stores[*it].storage != Storage::PerNode
+        });
+        let mounted = if sole.len() > 1 && rng.random_ratio(2, 3) {
+            sole[..2].to_vec()
+        } else {
+            owners[..1].to_vec()
         };
-        let mut mounts = vec![json!(format!("{id}:/data"))];
-        if self.storage == Storage::Pair {
-            volumes["wal"] = json!({"name": format!("wal{}", self.volume_suffix)});
-            mounts.extend([json!("wal:/wal"), json!("/cache")]);
+        Self {
+            is_read_only: rng.random(),
+            depends_on: rng.random_ratio(2, 3).then(|| pick(rng, &mounted)),
+            stores: mounted,
         }
-        mounts
-    }
-
-    fn environment(&self, version: u64) -> Value {
-        let switch = |is_on| if is_on { "1" } else { "" };
-        json!({
-            "STORE": self.id, "VERSION": version, "NEEDS": self.needs.as_deref().unwrap_or_default(),
-            "START_SECONDS": self.start_seconds, "STOP_RECORDS": self.stop_records,
-            "BY_HOSTNAME": switch(self.by_hostname), "BROKEN": switch(self.is_broken),
-            "TASK": "{{.Task.ID}}", "SLOT": "{{.Task.Slot}}", "NODE": "{{.Node.Hostname}}",
-        })
     }
 }
 
 impl Application {
     pub(super) fn draw(rng: &mut StdRng) -> Self {
-        use Storage::{Bind, Named, Pair, PerNode, Shared, Templated};
-        let mut kinds = [Named, Pair, PerNode, Templated, Shared, Bind];
+        use Storage::{Bind, Named, Nothing, Pair, PerNode, Shared, Templated};
+        let mut kinds = vec![
+            Named, Named, Pair, PerNode, Templated, Shared, Bind, Nothing,
+        ];
         kinds.shuffle(rng);
-        let stores = kinds
-            .into_iter()
-            .take(rng.random_range(3..=4))
-            .enumerate()
-            .map(|(index, storage)| {
-                let store = Store {
-                    id: format!("s{index}"),
-                    storage,
-                    replicas: 0,
-                    renames: 0,
-                    volume_suffix: String::new(),
-                    is_broken: false,
-                    needs: (index > 0 && rng.random_ratio(1, 4)).then(|| "s0".to_owned()),
-                    has_check: rng.random(),
-                    start_seconds: pick(rng, &[0, 0, 0, 3]),
-                    stop_records: pick(rng, &[0, 0, 4, 4, -1]),
-                    by_hostname: rng.random_ratio(1, 3),
-                    // On shared storage, this order allows an overlap.
-                    starts_first: rng.random_ratio(1, 3) && storage != Shared,
-                    has_kept_connection: rng.random(),
-                };
-                Store {
-                    replicas: store.replicas_max(),
-                    ..store
-                }
-            });
+        kinds.truncate(rng.random_range(3..=4));
+        let mut stores = Vec::from_iter(
+            (kinds.into_iter().enumerate()).map(|(index, it)| Store::draw(rng, index, it)),
+        );
+        // A second writer of one volume or directory, as the cron of an application.
+        let is_sole = |it: &&Store| matches!(it.storage, Named | Pair | Bind);
+        if let Some(first) = stores.iter().find(is_sole).filter(|_| rng.random()) {
+            let storage = if first.storage == Bind { Bind } else { Named };
+            let mut second = Store::draw(rng, stores.len(), storage);
+            second.owner.clone_from(&first.owner);
+            stores.push(second);
+        }
+        let sidecars = (0..pick(rng, &[0, 1, 1, 2])).map(|_| Sidecar::draw(rng, &stores));
         Self {
             renames: 0,
             version: 1,
             has_standbys: false,
-            stores: stores.collect(),
+            sidecars: sidecars.collect(),
+            stores,
         }
     }
 
@@ -182,8 +112,40 @@ impl Application {
         format!("{}_{}", self.stack(), self.stores[store].key())
     }
 
+    /// Returns the stores that write to a store's volume or directory, including that one.
+    pub(super) fn sharers(&self, store: usize) -> impl Iterator<Item = usize> {
+        (0..self.stores.len()).filter(move |it| self.stores[*it].owner == self.stores[store].owner)
+    }
+
+    /// Returns the sidecars that mount a store's volume or directory, with the names of their services.
+    pub(super) fn sidecars_of(&self, store: usize) -> impl Iterator<Item = (String, &Sidecar)> {
+        let all = self.sidecars.iter().enumerate();
+        all.filter(move |(_, it)| self.sharers(store).any(|store| it.stores.contains(&store)))
+            .map(|(index, it)| (format!("{}_sidecar{index}", self.stack()), it))
+    }
+
+    /// Returns the commands that stop all services with a store's volume, and that start them again.
+    pub(super) fn stop_and_start(&self, store: usize) -> [String; 2] {
+        let stores = (self.sharers(store)).map(|it| (self.service(it), self.stores[it].replicas));
+        let all = Vec::from_iter(stores.chain(self.sidecars_of(store).map(|it| (it.0, 1))));
+        [0, 1].map(|factor| {
+            let scales = (all.iter()).map(|(name, count)| format!(" {name}={}", count * factor));
+            format!("swarm service scale{}", String::from_iter(scales))
+        })
+    }
+
+    fn depends_on(&self, store: Option<usize>) -> Value {
+        Value::from_iter(store.map(|it| &self.stores[it]).map(|it| {
+            let condition = if it.has_check { "healthy" } else { "started" };
+            (
+                it.key(),
+                json!({"condition": format!("service_{condition}")}),
+            )
+        }))
+    }
+
     pub(super) fn compose_file(&self, ledger: &Path, shared: &Path) -> Value {
-        let ledger = json!({"type": "bind", "source": ledger, "target": "/ledger", "consistency": "overlap"});
+        let ledger = json!({"type": "bind", "source": ledger, "target": "/ledger", "consistency": "shared-overlap"});
         let shell = |script: &str| json!(["sh", "-c", script.replace('$', "$$")]);
         let called = self.stores.iter().map(|it| {
             format!(
@@ -203,28 +165,35 @@ impl Application {
             "environment": {"STORES": stores.join(" ")}, "deploy": {"replicas": 3},
         });
         for store in &self.stores {
-            let mut mounts = store.mounts(shared, &mut file["volumes"]);
-            if self.has_standbys && store.volume("").is_some() {
-                file["volumes"][&store.id]["labels"] = json!({"swarm.standby": "2s"});
+            let mut service = store.service(self.version, shared, &mut file["volumes"]);
+            if let Some(mounts) = service["volumes"].as_array_mut() {
+                mounts.push(ledger.clone());
             }
-            mounts.push(ledger.clone());
-            let update = json!({
-                "parallelism": 0,
-                "monitor": if store.is_broken { "20s" } else { "2s" },
-                "order": if store.starts_first { "start-first" } else { "stop-first" },
-            });
-            let mut service = json!({
-                "image": "redis", "command": shell(include_str!("store.sh")), "volumes": mounts,
-                "environment": store.environment(self.version),
-                "networks": {"default": {"aliases": [store.id]}},
-                "stop_grace_period": if store.stop_records < 0 { "3s" } else { "10s" },
-                "deploy": {"replicas": store.replicas, "restart_policy": {"delay": "1s"}, "update_config": update, "rollback_config": update},
-            });
-            if store.has_check {
-                service["healthcheck"] =
-                    json!({"x-tcp": 6379, "start_interval": "300ms", "start_period": "1m"});
-            }
+            service["command"] = shell(include_str!("store.sh"));
+            service["depends_on"] = self.depends_on(store.depends_on);
             file["services"][store.key()] = service;
+        }
+        for (index, sidecar) in self.sidecars.iter().enumerate() {
+            let stores = sidecar.stores.iter().map(|it| &self.stores[*it]);
+            let mounts = Vec::from_iter(stores.filter_map(|it| {
+                let (data, target) = (it.data(&it.replicas.to_string())?, format!("/{}", it.owner));
+                let mut mount = store::mount(&data, &target, shared, &mut file["volumes"]);
+                mount["read_only"] = json!(sidecar.is_read_only);
+                Some(mount)
+            }));
+            file["services"][format!("sidecar{index}")] = json!({
+                "image": "busybox", "command": ["sleep", "999999"], "init": true, "volumes": mounts,
+                "depends_on": self.depends_on(sidecar.depends_on), "deploy": {"update_config": {"monitor": "100ms"}},
+            });
+        }
+        for store in self.stores.iter().filter(|_| self.has_standbys) {
+            // A sidecar has the volume of a slot under a key of its own.
+            let names = ["{{.Task.Slot}}", "2"].map(|slot| store.volume(slot));
+            for name in names.into_iter().flatten() {
+                if let Some(volume) = file["volumes"].get_mut(store::volume_key(&name)) {
+                    volume["labels"] = json!({"swarm.standby": "2s"});
+                }
+            }
         }
         file
     }

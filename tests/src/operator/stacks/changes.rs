@@ -3,9 +3,12 @@
 use anyhow::Result;
 use rand::Rng as _;
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
 use swarm_lab::wait_until;
 
 use super::application::Application;
+use super::judge::{announces_loss, names};
+use super::store::Storage;
 use super::violation::Rule;
 use super::world::World;
 use crate::cluster::WAIT_TIMEOUT;
@@ -46,6 +49,32 @@ pub(super) fn deploy(world: &World, rng: &mut StdRng) -> Result<()> {
             ""
         },
     )
+}
+
+pub(super) fn update_image(world: &World, rng: &mut StdRng) -> Result<()> {
+    let (store, adds_volume) = (any_store(world, rng)?, rng.random_ratio(1, 3));
+    let updated = world.edit(|it| it.stores[store].update_image(rng, adds_volume));
+    apply(world, &updated, "")
+}
+
+/// Mounts a named volume at a `VOLUME` of an image. If there is none left, an update first adds one.
+pub(super) fn mount_volume(world: &World, rng: &mut StdRng) -> Result<()> {
+    let stores = world.wanted().stores;
+    let store = match world.slot(rng, |it| !stores[it.store].unmounted().is_empty()) {
+        Ok(slot) => slot.store,
+        Err(_) => {
+            let store = any_store(world, rng)?;
+            let updated = world.edit(|it| it.stores[store].update_image(rng, true));
+            apply(world, &updated, "")?;
+            store
+        }
+    };
+    let mounted = world.edit(|it| {
+        if let Some(path) = it.stores[store].unmounted().choose(rng) {
+            it.stores[store].mount(path.clone());
+        }
+    });
+    apply(world, &mounted, "")
 }
 
 /// Deploys a store that crashes, perhaps under a new name, and lets the stack roll back.
@@ -110,12 +139,18 @@ pub(super) fn rename_stack(world: &World, _: &mut StdRng) -> Result<()> {
 /// Renames a service. A user who forgets `--prune` is warned, and removes one of the two.
 pub(super) fn rename_service(world: &World, rng: &mut StdRng) -> Result<()> {
     let store = any_store(world, rng)?;
+    let former = world.wanted().service(store);
     let renamed = world.edit(|it| it.stores[store].renames += 1);
-    if rng.random_ratio(1, 3) {
+    if rng.random_ratio(1, 3) && renamed.stores[store].storage != Storage::Nothing {
         world.facts.lock().doubled.insert(store);
         let output = world.sh(CONSOLE, &world.deployment(&renamed, "--detach=false")?)?;
         if rng.random() {
             world.run(&format!("swarm service rm {}", renamed.service(store)))?;
+        } else if output
+            .lines()
+            .any(|it| announces_loss(it) && names(it, &former))
+        {
+            note_removal(world, &renamed, store);
         }
         anyhow::ensure!(
             output.contains("both write to"),
@@ -125,13 +160,28 @@ pub(super) fn rename_service(world: &World, rng: &mut StdRng) -> Result<()> {
     apply(world, &renamed, "")
 }
 
+/// Notes that the user gives up what only the former of two services of a store can see.
+fn note_removal(world: &World, application: &Application, index: usize) {
+    let (store, facts) = (&application.stores[index], &mut *world.facts.lock());
+    for slot in facts.slots.iter().filter(|it| it.store == index) {
+        let private = (store.places(&slot.number).into_iter()).filter(|it| store.is_private(&it.1));
+        facts
+            .losses
+            .discarded
+            .extend(private.map(|(path, _)| ((slot.name(), path), 0)));
+    }
+}
+
 /// Gives a volume another name, and returns to the first on seeing the store empty.
 pub(super) fn rename_volume(world: &World, rng: &mut StdRng) -> Result<()> {
     let mut renamed = world.wanted();
     let store = world
         .slot(rng, |it| renamed.stores[it.store].volume("").is_some())?
         .store;
-    renamed.stores[store].volume_suffix = format!("-renamed{}", rng.random::<u16>());
+    let suffix = format!("-renamed{}", rng.random::<u16>());
+    for store in Vec::from_iter(renamed.sharers(store)) {
+        renamed.stores[store].volume_suffix.clone_from(&suffix);
+    }
     apply(world, &renamed, "")?;
     apply(world, &world.wanted(), "")
 }

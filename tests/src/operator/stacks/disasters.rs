@@ -11,8 +11,9 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use swarm_lab::{Lab, wait_until};
 
-use super::application::Storage;
-use super::ledger::Marks;
+use super::images::DATA;
+use super::ledger::{Marks, task_of};
+use super::store::Storage;
 use super::violation::Rule;
 use super::world::{World, query};
 use super::{advice, moves};
@@ -40,21 +41,30 @@ pub(super) fn back_up(world: &World, rng: &mut StdRng) -> Result<()> {
 /// Takes one volume back to a backup of a moment ago.
 pub(super) fn restore_volume(world: &World, rng: &mut StdRng) -> Result<()> {
     let ((slot, volume), wanted) = (moves::any_volume(world, rng)?, world.wanted());
-    let (service, store) = (wanted.service(slot.store), &wanted.stores[slot.store]);
+    let [stop, start] = wanted.stop_and_start(slot.store);
     let file = world.path(&format!("volume-{}.age", rng.random::<u32>()));
-    let (file, host, mut marks) = (file.display(), slot.host, world.ledger.marks());
-    world.run(&format!("rm -f {file}; swarm volume backup --node {host} {volume} -o {file}; swarm service scale {service}=0"))?;
-    marks.retain(|name, _| {
-        *name == slot.name() || (store.storage == Storage::PerNode && name.starts_with(&store.id))
-    });
-    for (name, count) in marks {
-        world.facts.lock().discarded.entry(name).or_insert(count);
+    let (file, host, marks) = (file.display(), slot.host, world.ledger.marks());
+    world.run(&format!(
+        "rm -f {file}; swarm volume backup --node {host} {volume} -o {file}; {stop}"
+    ))?;
+    let slots = world.facts.lock().slots.clone();
+    for user in slots {
+        let store = &wanted.stores[user.store];
+        if store.volume(&user.number).as_ref() == Some(&volume)
+            && (store.storage != Storage::PerNode || user.host == host)
+        {
+            let count = marks.get(&user.name()).copied().unwrap_or(0);
+            let discarded = &mut world.facts.lock().losses.discarded;
+            discarded
+                .entry((user.name(), DATA.to_owned()))
+                .or_insert(count);
+        }
     }
     let restore = format!("swarm volume restore --replace --node {host} {volume} {file}");
     let restored = wait_until(WAIT_TIMEOUT / 4, "the volume is restored", || {
         world.run(&restore).map(Some)
     });
-    restored.and(world.run(&format!("swarm service scale {service}={}", store.replicas)))
+    restored.and(world.run(&start))
 }
 
 fn demote(world: &World, host: &str) -> Result<()> {
@@ -144,27 +154,39 @@ pub(super) fn rejoin(world: &World, rng: &mut StdRng) -> Result<()> {
     promote_again(world)
 }
 
-/// Notes that the records since the last backup may be gone with a disk.
-fn note_destruction(world: &World) {
-    let (stores, facts) = (world.wanted().stores, &mut *world.facts.lock());
+/// Notes that the records since the last backup may be gone with the disks of `hosts`.
+fn note_destruction(world: &World, hosts: &[&'static str]) {
+    let (writers, facts) = (world.ledger.writers(), &mut *world.facts.lock());
+    facts.losses.hosts.extend(hosts);
     for slot in &facts.slots {
-        let saved = match stores[slot.store].storage {
-            Storage::Shared => continue,
-            Storage::Bind => 0,
-            _ => facts.backed_up.get(&slot.name()).copied().unwrap_or(0),
-        };
-        facts.destroyed.insert(slot.name(), saved);
+        let last = world.ledger.lines(&slot.name()).pop().unwrap_or_default();
+        let has_arrived =
+            (writers.get(task_of(&last))).is_some_and(|it| hosts.contains(&&*it.host));
+        if hosts.contains(&slot.host) || has_arrived || facts.is_relocating {
+            let saved = facts.backed_up.get(&slot.name()).copied().unwrap_or(0);
+            facts.losses.saved.insert(slot.name(), saved);
+        }
     }
 }
 
-/// Repeats a restore until it succeeds, and gives up the lost bind mounts that it names. Returns its
+/// Runs a restore, whose flags confirm what it prints.
+fn run_restore(world: &World, command: &str) -> Result<String> {
+    let result = world.sh(CONSOLE, command);
+    world.facts.lock().losses.restores += &match &result {
+        Ok(output) => output.clone(),
+        Err(error) => format!("{error:#}\n"),
+    };
+    result
+}
+
+/// Repeats a restore until it succeeds, and gives up the data that it finds in no backup. Returns its
 /// output, or none if only the return of the lost node can help.
 fn restore(world: &World, command: &str) -> Result<String> {
     let command = format!("{command} --timeout 40s {}", world.path(BACKUPS).display());
     let state = RefCell::new(String::new());
     let attempt = || {
         let line = format!("{command} {}", state.borrow());
-        world.sh(CONSOLE, &line).inspect_err(|error| {
+        run_restore(world, &line).inspect_err(|error| {
             let text = format!("{error:#}");
             if let Some(own) = own_state(&text) {
                 state.replace(format!("--state {own}"));
@@ -178,7 +200,7 @@ fn restore(world: &World, command: &str) -> Result<String> {
                 "swarm service ps --no-trunc $(swarm service ls -q)",
             )
             .unwrap_or_default();
-            advice::forget_binds(world, &format!("{error:#}\n{tasks}"));
+            advice::forget_lost(world, &format!("{error:#}\n{tasks}"));
         })
     };
     wait_until(
@@ -209,17 +231,17 @@ fn own_state(error: &str) -> Option<&str> {
 
 /// Follows the advice of a deployment that lacks data, because a restore found its service removed.
 pub(super) fn restore_skipped(world: &World, error: &str) {
-    if world.facts.lock().destroyed.is_empty() {
+    if world.facts.lock().losses.hosts.is_empty() {
         return;
     }
-    advice::forget_binds(world, error);
+    advice::forget_lost(world, error);
     if error.contains("`swarm volume restore`") {
         // The next deployment shows whether it has worked.
         let all = format!(
             "swarm volume restore --all {}",
             world.path(BACKUPS).display()
         );
-        let asked = world.run(&all).err().map(|it| format!("{it:#}"));
+        let asked = run_restore(world, &all).err().map(|it| format!("{it:#}"));
         let choices = asked.iter().flat_map(|it| it.lines());
         let choices = choices.filter(|it| it.contains("choose the backup"));
         for command in BTreeSet::from_iter(choices.filter_map(|it| advice::commands(it).next())) {
@@ -235,13 +257,11 @@ pub(super) fn lose_node(world: &World, rng: &mut StdRng) -> Result<()> {
 }
 
 /// Like [`lose_node`]. `copied` has the records that standbys are known to have.
-pub(super) fn lose(world: &World, host: &str, returns: bool, copied: &Marks) -> Result<()> {
+pub(super) fn lose(world: &World, host: &'static str, returns: bool, copied: &Marks) -> Result<()> {
     let reserved = world.reserve(host);
     world.lab("power off", host, Lab::power_off)?;
-    note_destruction(world);
-    for (slot, count) in copied {
-        world.facts.lock().destroyed.insert(slot.clone(), *count);
-    }
+    note_destruction(world, &[host]);
+    world.facts.lock().losses.saved.extend(copied.clone());
     world.insist(CONSOLE, &format!("swarm node ls | grep '{host} *Down'"))?;
     let restored = restore(world, &format!("swarm node restore -y {host}"));
     let advised = restored.as_deref().ok().and_then(|it| it.lines().last());
@@ -317,7 +337,7 @@ fn replace_cluster(world: &World, interlude: impl Fn(&str) -> Result<()>) -> Res
     hosts
         .iter()
         .try_for_each(|host| world.lab("power off", host, Lab::power_off))?;
-    note_destruction(world);
+    note_destruction(world, hosts);
     hosts
         .iter()
         .try_for_each(|host| world.lab("replace", host, replace))?;

@@ -5,7 +5,7 @@ use rand::rngs::StdRng;
 
 use self::Trait::{Data, Edits, Fault, Membership, Reflinks, Releases, Reverts};
 use super::world::World;
-use super::{changes, containers, disasters, faults, moves, silence, standbys};
+use super::{advice, changes, containers, disasters, faults, moves, silence, standbys};
 
 /// What the plan and the verdict must know about an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +66,9 @@ pub(super) const KINDS: &[Kind] = &[
     kind("deploy",          1,  8, &[Edits], changes::deploy),
     kind("broken-deploy",   1, 10, &[Edits, Reverts], changes::broken_deploy),
     kind("update",          1,  6, &[], changes::update),
+    kind("update-image",    1,  6, &[Edits], changes::update_image),
+    kind("mount-volume",    1,  8, &[Data, Edits], changes::mount_volume),
+    kind("follow-advice",   1,  4, &[Data, Edits, Reverts], advice::follow),
     kind("rollback",        1,  6, &[Edits, Reverts], changes::rollback),
     kind("scale",           1,  4, &[Edits], changes::scale),
     kind("redeploy",        1,  8, &[Data, Edits, Releases], changes::redeploy),

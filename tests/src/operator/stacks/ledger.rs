@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use super::store::Backing;
+
 /// Refusals in a row that a slow update of the load balancers cannot explain. There are two a second.
 const REFUSALS_MAX: usize = 12;
 
@@ -13,7 +15,28 @@ pub(super) struct Ledger(pub(super) PathBuf);
 /// A number of acknowledged records for each slot.
 pub(super) type Marks = BTreeMap<String, usize>;
 
+/// What a task has said about itself before its first record.
+pub(super) struct Writer {
+    pub(super) host: String,
+    /// What it has at each directory to which it writes.
+    pub(super) places: BTreeMap<String, Backing>,
+}
+
 impl Ledger {
+    /// Returns the tasks by their IDs.
+    pub(super) fn writers(&self) -> BTreeMap<String, Writer> {
+        let parse = |line: &String| {
+            let mut words = line.split_whitespace();
+            let (task, host) = (words.next()?.to_owned(), words.next()?.to_owned());
+            let places = words.filter_map(|it| it.split_once('='));
+            let places = places
+                .map(|(path, it)| (path.to_owned(), Backing::parse(it)))
+                .collect();
+            Some((task, Writer { host, places }))
+        };
+        self.lines("tasks").iter().filter_map(parse).collect()
+    }
+
     /// Returns the complete lines of a file: the records of a slot such as "s0.1", or "s0.calls".
     pub(super) fn lines(&self, file: &str) -> Vec<String> {
         let text = read(&self.0.join(file));
@@ -35,6 +58,11 @@ impl Ledger {
             .map(|name| (name.clone(), self.lines(&name).len()))
             .collect()
     }
+}
+
+/// Returns the ID of the task that has written a record.
+pub(super) fn task_of(record: &str) -> &str {
+    record.split_once(' ').map_or(record, |it| it.0)
 }
 
 /// Returns a file's text; none if it does not exist.

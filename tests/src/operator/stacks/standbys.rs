@@ -9,11 +9,12 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use swarm_lab::{Lab, wait_until};
 
-use super::application::Storage;
-use super::disasters;
+use super::images::DATA;
 use super::ledger::Marks;
+use super::store::{Storage, WAL};
 use super::violation::Rule;
 use super::world::{Slot, World, query};
+use super::{advice, disasters};
 use crate::cluster::WAIT_TIMEOUT;
 use crate::operator::site::CONSOLE;
 
@@ -40,18 +41,21 @@ pub(super) fn promote(world: &World, rng: &mut StdRng) -> Result<()> {
 pub(super) fn promote_from_own_disk(world: &World, rng: &mut StdRng) -> Result<()> {
     let (slot, volume) = away_from_console(world, rng)?;
     let wanted = world.wanted();
-    let (service, store) = (wanted.service(slot.store), &wanted.stores[slot.store]);
+    let ([stop, start], store) = (
+        wanted.stop_and_start(slot.store),
+        &wanted.stores[slot.store],
+    );
     let is_wal = store.storage == Storage::Pair && rng.random();
     let moved = if is_wal {
         format!("wal{}", store.volume_suffix)
     } else {
         volume.clone()
     };
-    world.run(&format!("swarm service scale {service}=0"))?;
+    world.run(&stop)?;
     let reserved = world.reserve(slot.host);
     let added = Lab::open()?.add_volume_disk(slot.host, &moved);
     drop(reserved);
-    world.run(&format!("swarm service scale {service}={}", store.replicas))?;
+    world.run(&start)?;
     added?;
     let slot = running(world, &slot)?;
     // The first round copies the volume, and later ones continue that copy.
@@ -103,7 +107,7 @@ fn away_from_console(world: &World, rng: &mut StdRng) -> Result<(Slot, String)> 
     if running(world, &drawn)?.host == CONSOLE {
         let host = world.hosts()[rng.random_range(1..world.hosts().len())];
         // That host may have the diverged original of an earlier promotion, which was checked then.
-        world.sh(host, &format!("for name in {volume} wal; do swarm volume ls -q | grep -x $name >/dev/null && swarm volume rm $name; done; true"))?;
+        advice::remove_diverged(world, host)?;
         world.insist(
             CONSOLE,
             &format!("swarm volume move -q --from {CONSOLE} {volume} {host}"),
@@ -135,7 +139,7 @@ fn await_round(standby: &str, slot: &Slot) {
     let sizes = || -> Result<Vec<u64>> {
         let copies = entries(Lab::open()?.data_dir(standby)?.join("volumes/.standby"));
         let files = copies.flat_map(|it| entries(it.path().join("inbox/_data")));
-        let own = files.filter(|it| it.file_name().to_string_lossy().starts_with(&slot.name()));
+        let own = files.filter(|it| [DATA, WAL].iter().any(|dir| slot.has_file(it, dir)));
         Ok(own
             .filter_map(|it| Some(it.metadata().ok()?.len()))
             .collect())
@@ -158,14 +162,15 @@ fn check_instant(world: &World, slot: &Slot) -> Result<()> {
     {
         return Ok(());
     }
-    let records = |file: &str| {
-        let script = format!("swarm exec {}.1 cat {file}", wanted.service(slot.store));
+    let records = |dir: &str| {
+        let script = format!("swarm exec {}.1 cat /rows{dir}", wanted.service(slot.store));
         let text = wait_until(WAIT_TIMEOUT, &script, || query(CONSOLE, &script).map(Some))?;
         let own = text.lines().filter(|it| it.starts_with(&slot.task));
         anyhow::Ok(BTreeSet::from_iter(own.map(str::to_owned)))
     };
-    let (data, wal) = (records("/rows")?, records("/wal-rows")?);
-    let is_taken_back = world.facts.lock().discarded.contains_key(&slot.name());
+    let (data, wal) = (records(DATA)?, records(WAL)?);
+    let is_taken_back =
+        (world.facts.lock().losses.discarded).contains_key(&(slot.name(), DATA.to_owned()));
     match is_taken_back || (wal.is_subset(&data) && data.len() <= wal.len() + 1) {
         true => Ok(()),
         false => Err(Rule::Torn

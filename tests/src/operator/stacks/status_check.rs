@@ -112,7 +112,10 @@ mod tests {
             .map(|(_, slot)| slot)
             .collect();
         assert_eq!(slots, ["s0.1", "s0.2"]);
-        let status = json!({"Healthy": true, "Findings": [{"Affected": [{"Name": "db"}]}]});
+        let status = json!({"Findings": [
+            {"Severity": "note", "Affected": [{"Name": "db"}]},
+            {"Severity": "warning", "Code": "volume-not-kept", "Affected": [{"Name": "web"}]},
+        ]});
         assert!(is_healthy(&status, "web"));
         assert!(!is_healthy(&status, "db"));
     }

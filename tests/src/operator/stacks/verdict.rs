@@ -9,13 +9,15 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use swarm_lab::{Lab, wait_until};
 
-use super::application::{BINDS, Storage};
+use super::images::ASSETS;
+use super::judge::{Absent, Case, Copy};
 use super::kinds::Trait;
-use super::ledger::{self, late_records, refusing_task};
+use super::ledger::{self, late_records, refusing_task, task_of};
 use super::plan::Step;
+use super::store::{BINDS, Backing};
 use super::violation::{Rule, Violation};
 use super::world::{Slot, World, query};
-use super::{advice, disasters, status_check, subscribers};
+use super::{advice, disasters, sharing, status_check, subscribers};
 use crate::cluster::WAIT_TIMEOUT;
 use crate::operator::site::CONSOLE;
 use crate::operator::status::Sampling;
@@ -23,9 +25,11 @@ use crate::operator::status::Sampling;
 pub(super) struct Examiner<'a> {
     world: &'a World,
     status: Sampling<String>,
-    /// The records that an earlier step has reported or excused as missing, and as late.
-    missing: HashSet<String>,
+    /// The records of each directory that an earlier step has reported or excused as missing, and as late.
+    missing: HashSet<(String, String)>,
     late: HashSet<String>,
+    /// What was reported about shared volumes.
+    sharing: BTreeSet<String>,
     /// The number of each store's calls that were checked.
     calls: BTreeMap<String, usize>,
     advice: BTreeSet<String>,
@@ -34,12 +38,14 @@ pub(super) struct Examiner<'a> {
     pub(super) records: usize,
 }
 
-/// A file with records of a slot, on any disk.
-struct Copy {
-    host: &'static str,
-    /// The name of its volume or bound directory.
-    name: String,
-    records: HashSet<String>,
+/// What a slot's task has, after the slot had acknowledged these records.
+struct Reading {
+    slot: Slot,
+    acknowledged: Vec<String>,
+    /// The records in each directory.
+    files: BTreeMap<String, String>,
+    /// Whether [`ASSETS`] has the files of the task's image.
+    is_renewed: bool,
 }
 
 impl<'a> Examiner<'a> {
@@ -49,8 +55,9 @@ impl<'a> Examiner<'a> {
         world.facts.lock().slots = settle(world)
             .with_context(|| world.diagnosis())?
             .into_iter()
-            .map(|it| it.0)
+            .map(|it| it.slot)
             .collect();
+        world.facts.lock().findings = world.findings()?;
         if steps.iter().any(|it| it.count(Trait::Membership) > 0) {
             disasters::back_up(world, &mut StdRng::seed_from_u64(0))?;
         }
@@ -59,6 +66,7 @@ impl<'a> Examiner<'a> {
             status: status_check::start(&world.ledger.0)?,
             missing: HashSet::new(),
             late: HashSet::new(),
+            sharing: BTreeSet::new(),
             calls: BTreeMap::new(),
             advice: BTreeSet::new(),
             found: Vec::new(),
@@ -103,21 +111,21 @@ impl<'a> Examiner<'a> {
         }
         let slots = settle(world)?;
         self.records = 0;
-        for (slot, acknowledged, files) in &slots {
-            self.check_data(step, slot, acknowledged, files)?;
+        for reading in &slots {
+            self.check_data(step, reading)?;
         }
+        self.found.extend(sharing::check(world, &mut self.sharing)?);
         self.check_calls(step);
-        let slots: Vec<Slot> = slots.into_iter().map(|it| it.0).collect();
+        let slots: Vec<Slot> = slots.into_iter().map(|it| it.slot).collect();
         self.found.extend(subscribers::check(world, &slots)?);
-        let advised = world
-            .findings()?
-            .into_iter()
-            .map(|it| format!("{}\n", it["Advice"]));
+        let findings = world.findings()?;
+        let advised = findings.iter().map(|it| format!("{}\n", it["Advice"]));
         self.found.extend(advice::check(
             &(world.transcript() + &String::from_iter(advised)),
             &mut self.advice,
         ));
-        world.facts.lock().slots = slots;
+        let facts = &mut *world.facts.lock();
+        (facts.slots, facts.findings) = (slots, findings);
         Ok(())
     }
 
@@ -140,68 +148,84 @@ impl<'a> Examiner<'a> {
         }
     }
 
-    /// Checks the `files` that a slot's task sees.
-    fn check_data(
-        &mut self,
-        step: &Step,
-        slot: &Slot,
-        acknowledged: &[String],
-        files: &str,
-    ) -> Result<()> {
-        let (name, mut facts) = (slot.name(), self.world.facts.lock());
-        let (remaining, saved) = (facts.discarded.remove(&name), facts.destroyed.remove(&name));
-        let is_doubled = facts.doubled.contains(&slot.store);
-        drop(facts);
-        // Two deployments at once can have that result too, and then say so.
-        let warning = format!("_s{}-", slot.store);
-        let is_doubled = is_doubled
-            || (self.world.transcript().lines())
-                .any(|it| it.contains(&warning) && it.contains(": it and service "));
-        // A node cannot see the writers of shared storage on other nodes.
-        let is_shared = self.world.wanted().stores[slot.store].storage == Storage::Shared;
-        let may_overlap = is_doubled || (is_shared && step.count(Trait::Fault) > 0);
-        for data in files.split_terminator(END) {
-            let late = Vec::from_iter(
-                late_records(data)
-                    .into_iter()
-                    .filter(|it| self.late.insert((*it).to_owned())),
-            );
+    /// Checks each directory of a slot's task that is not ephemeral.
+    fn check_data(&mut self, step: &Step, reading: &Reading) -> Result<()> {
+        let (world, slot, name) = (self.world, &reading.slot, reading.slot.name());
+        let (writers, store) = (world.ledger.writers(), &world.wanted().stores[slot.store]);
+        let present = writers
+            .get(&slot.task)
+            .context("the task has not started")?;
+        if present.places.get(ASSETS) == Some(&Backing::Ephemeral) && !reading.is_renewed {
+            let text = format!("{name} has the files of an earlier image in {ASSETS}");
+            self.found.push(Rule::Stale.broken(text));
+        }
+        let is_doubled = is_doubled(world, slot);
+        let earlier = world.facts.lock().before.get(&name).copied().unwrap_or(0);
+        for (path, backing) in present
+            .places
+            .iter()
+            .filter(|it| *it.1 != Backing::Ephemeral)
+        {
+            let data = reading
+                .files
+                .get(path)
+                .context("a directory was not read")?;
+            let mut late = late_records(data);
+            late.retain(|it| self.late.insert((*it).to_owned()));
+            // A node cannot see the writers of shared storage on other nodes.
+            let may_overlap =
+                is_doubled || (*backing == Backing::Shared && step.count(Trait::Fault) > 0);
             if let Some(first) = late.first().filter(|_| !may_overlap) {
                 self.found.push(Rule::Overlap.broken(format!(
-                    "{name} has {} records from after a successor's first, such as {first:?}",
+                    "{name} has {} records in {path} from after a successor's first, such as {first:?}",
                     late.len()
                 )));
             }
             let served = HashSet::<&str>::from_iter(data.lines());
-            let (present, mut absent): (Vec<_>, Vec<_>) = acknowledged
+            let owed = reading
+                .acknowledged
                 .iter()
                 .enumerate()
-                .partition(|it| served.contains(it.1.as_str()));
-            self.records += present.len();
-            absent.retain(|(index, record)| {
-                self.missing.insert((*record).clone()) && remaining.is_none_or(|it| *index < it)
-            });
-            // The user has removed the second service, with what it wrote on its own.
-            let earlier = self
-                .world
-                .facts
-                .lock()
-                .before
-                .get(&name)
-                .copied()
-                .unwrap_or(0);
-            absent.retain(|(index, _)| !is_doubled || *index < earlier);
+                .filter_map(|(index, record)| {
+                    let writer = writers.get(task_of(record))?;
+                    let written_to = writer.places.get(path)?;
+                    (*written_to != Backing::Ephemeral).then_some(Absent {
+                        index,
+                        record,
+                        host: &writer.host,
+                        written_to,
+                    })
+                });
+            let (found, mut absent): (Vec<_>, Vec<_>) =
+                owed.partition(|it| served.contains(it.record));
+            self.records += found.len();
+            absent.retain(|it| self.missing.insert((path.clone(), it.record.to_owned())));
+            // The user has removed one of two services, with what it wrote to storage of its own.
+            let is_own = store.is_private(backing) || store.replicas > 1;
+            absent.retain(|it| !(is_doubled && is_own && it.index >= earlier));
             if !absent.is_empty() {
                 self.found
-                    .extend(account_for(self.world, slot, &absent, saved)?);
+                    .extend(account_for(world, slot, path, backing, &absent)?);
             }
         }
         Ok(())
     }
 }
 
-/// Follows each file that [`settle`] reads.
-const END: &str = "END\n";
+/// Whether the user has run two services for the slot's store in this step.
+fn is_doubled(world: &World, slot: &Slot) -> bool {
+    // Two deployments at once can have that result too, and then say so.
+    let service = format!("_s{}-", slot.store);
+    let names_both = |line: &str| {
+        (line.split_once(": it and service "))
+            .is_some_and(|(one, rest)| one.contains(&service) && rest.contains(&service))
+    };
+    world.facts.lock().doubled.contains(&slot.store) || world.transcript().lines().any(names_both)
+}
+
+/// Prints whether the image's files are current, and then the name and the content of each file with records.
+const READ: &str = "if cmp -s /release /assets/release; then echo renewed; fi
+    for file in /rows/*; do [ ! -L $file ] || { echo; echo FILE ${file#/rows}; cat $file; }; done";
 
 /// Brings the cluster to what the user wants, after operations whose order or outcome is open.
 fn deploy_again(world: &World) -> Result<()> {
@@ -230,10 +254,13 @@ fn deploy_again(world: &World) -> Result<()> {
 fn check_version(world: &World) -> Result<()> {
     let wanted = world.wanted();
     (0..wanted.stores.len()).try_for_each(|store| {
+        let (service, store) = (wanted.service(store), &wanted.stores[store]);
         let script = format!(
-            "swarm service inspect {} | grep '\"VERSION={}\"'",
-            wanted.service(store),
-            wanted.version
+            "spec=$(swarm service inspect -f '{{{{json .Spec}}}}' {service})
+            for part in '\"VERSION={}\"' '\"PLACES={}\"' '\"{}'; do printf %s \"$spec\" | grep -qF \"$part\"; done",
+            wanted.version,
+            store.places_variable(),
+            store.image.reference(),
         );
         wait_until(WAIT_TIMEOUT / 4, &script, || {
             query(CONSOLE, &script).map(|_| Some(()))
@@ -241,9 +268,8 @@ fn check_version(world: &World) -> Result<()> {
     })
 }
 
-/// Waits until no volume moves, every slot writes and every store serves. Returns each slot with its
-/// acknowledged records, and the files that its task saw after that.
-fn settle(world: &World) -> Result<Vec<(Slot, Vec<String>, String)>> {
+/// Waits until no volume moves, every slot writes and every store serves, and then reads each slot.
+fn settle(world: &World) -> Result<Vec<Reading>> {
     let marks = world.ledger.marks();
     let is_new = |file: &str, line: &str| {
         (world
@@ -267,81 +293,63 @@ fn settle(world: &World) -> Result<Vec<(Slot, Vec<String>, String)>> {
         }
         let read = |slot: Slot| {
             let acknowledged = world.ledger.lines(&slot.name());
-            let files = query(
-                slot.host,
-                &format!(
-                    "swarm exec {} sh -ec 'for file in /*rows; do cat $file; echo {END}done'",
-                    slot.task
-                ),
-            )?;
-            Ok(Some((slot, acknowledged, files)))
+            let script = format!("swarm exec {} sh -ec '{READ}'", slot.task);
+            let output = query(slot.host, &script)?;
+            let files = output
+                .split("\nFILE ")
+                .skip(1)
+                .filter_map(|it| it.split_once('\n'));
+            Ok(Some(Reading {
+                slot,
+                acknowledged,
+                files: files
+                    .map(|(path, data)| (path.to_owned(), data.to_owned()))
+                    .collect(),
+                is_renewed: output.starts_with("renewed"),
+            }))
         };
         slots.into_iter().map(read).collect()
     })
 }
 
-/// Looks for the `absent` records on all disks. `saved` is the number of the slot's records in a backup,
-/// if a disk was lost.
+/// Looks on all disks for the records that are `absent` from the directory `path`, and judges them.
 fn account_for(
     world: &World,
     slot: &Slot,
-    absent: &[(usize, &String)],
-    saved: Option<usize>,
+    path: &str,
+    backing: &Backing,
+    absent: &[Absent<'_>],
 ) -> Result<Option<Violation>> {
-    let (copies, findings) = (copies(world, slot)?, world.findings()?);
-    let listed = query(CONSOLE, "swarm volume ls --all-nodes")?;
-    let transcript = world.transcript();
-    let is_named = |copy: &Copy| {
-        let names = |text: &str| text.contains(&copy.name) && text.contains(copy.host);
-        (copy.name.contains("-renamed") && listed.lines().any(names))
-            || transcript
-                .lines()
-                .any(|it| it.contains("$ swarm volume adopt") && names(it))
-            || findings.iter().any(|it| {
-                (it["Severity"] != "note" || it["Code"] == "hostname-changed")
-                    && names(&it["Text"].to_string())
-            })
+    let (name, transcript) = (slot.name(), world.transcript());
+    let service = world.wanted().service(slot.store);
+    let question = format!("{service}.{} has data that has diverged", slot.number);
+    let case = Case {
+        slot: &name,
+        path,
+        backing,
+        copies: &copies(world, slot, path)?,
+        losses: &world.facts.lock().losses,
+        transcript: &transcript,
+        has_chosen: (transcript.lines())
+            .any(|it| it.contains(&question) && it.contains("the backup")),
     };
-    let is_superseded = |copy: &Copy| {
-        let parts = [&copy.name, copy.host, "superseded"];
-        copy.name.contains("superseded")
-            || (listed.lines()).any(|it| parts.iter().all(|part| it.contains(part)))
-    };
-    // The user was offered a backup, and could choose only one of the sources.
-    let question = format!(
-        "{}.{} has data that has diverged",
-        world.wanted().service(slot.store),
-        slot.number
+    let broken = Vec::from_iter(
+        absent
+            .iter()
+            .filter_map(|it| Some((it.record, case.judge(it)?))),
     );
-    let has_chosen =
-        (transcript.lines()).any(|it| it.contains(&question) && it.contains("the backup"));
-    Ok(absent.iter().find_map(|(index, record)| {
-        let mut holders = Vec::from_iter(copies.iter().filter(|it| it.records.contains(*record)));
-        let is_unsaved = saved.is_some_and(|it| *index >= it);
-        // A backup reads the two volumes of a pair at different times.
-        holders.retain(|it| !(is_unsaved && it.host == slot.host && it.name == "wal"));
-        let text = format!(
-            "{} on {} lacks {} acknowledged records, such as {record:?}",
-            slot.name(),
+    Ok(broken.first().map(|(record, (rule, copy))| {
+        let place = copy.map(|it| format!(", which is in {} on {}", it.name, it.host));
+        rule.broken(format!(
+            "{name} on {} lacks {} acknowledged records in {path} ({backing:?}), such as {record:?}{}",
             slot.host,
-            absent.len()
-        );
-        match holders.first() {
-            None => (!is_unsaved && !has_chosen).then(|| Rule::Lost.broken(text)),
-            Some(_) if holders.iter().any(|it| is_named(it)) => None,
-            Some(Copy { host, name, .. }) => {
-                let rule = if is_unsaved && holders.iter().all(|it| is_superseded(it)) {
-                    Rule::PassedOver
-                } else {
-                    Rule::Unnamed
-                };
-                Some(rule.broken(format!("{text}, which is in {name} on {host}")))
-            }
-        }
+            broken.len(),
+            place.unwrap_or_default()
+        ))
     }))
 }
 
-fn copies(world: &World, slot: &Slot) -> Result<Vec<Copy>> {
+fn copies(world: &World, slot: &Slot, path: &str) -> Result<Vec<Copy>> {
     let entries = |dir| fs::read_dir(dir).into_iter().flatten().flatten();
     let mut dirs = vec![(slot.host, "shared".to_owned(), world.path("shared"))];
     for &host in world.hosts() {
@@ -357,8 +365,7 @@ fn copies(world: &World, slot: &Slot) -> Result<Vec<Copy>> {
         }
     }
     let copies = dirs.into_iter().map(|(host, name, dir)| {
-        let files =
-            entries(dir).filter(|it| it.file_name().to_string_lossy().starts_with(&slot.name()));
+        let files = entries(dir).filter(|it| slot.has_file(it, path));
         let text = String::from_iter(files.map(|it| ledger::read(&it.path())));
         Copy {
             host,

@@ -6,10 +6,16 @@ use std::fmt;
 pub(super) enum Rule {
     /// An acknowledged record is on no disk, although no user or fault has destroyed it.
     Lost,
-    /// A record is on a disk, but is neither served nor named.
-    Unnamed,
-    /// Like [`Self::Unnamed`], in a copy that a restore has passed over for an older backup.
+    /// A record is on a disk, but is not served, and no confirmed command has announced that.
+    Unserved,
+    /// Like [`Self::Unserved`], in a copy that a restore has passed over for older data.
     PassedOver,
+    /// Sole replicas that mount one volume or directory have different copies of it.
+    Split,
+    /// A `VOLUME` without a mount has the files of an earlier image.
+    Stale,
+    /// Services that have always shared a volume have a finding for that.
+    FalseAlarm,
     /// The volumes that were promoted for one task are from different instants.
     Torn,
     /// A task wrote to its data after its successor had begun.

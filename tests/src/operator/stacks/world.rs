@@ -13,7 +13,12 @@ use serde_json::Value;
 use swarm_lab::{Lab, LabConfig, wait_until};
 
 use super::application::{Application, store_of};
+use super::images::Image;
+use super::judge::Losses;
+use super::kinds::Trait;
 use super::ledger::{Ledger, Marks};
+use super::plan::Step;
+use super::store::Store;
 use super::violation::Rule;
 use crate::cluster::WAIT_TIMEOUT;
 use crate::operator::site::{CONSOLE, DIAGNOSIS, FileSystem, Site, with_prelude};
@@ -35,6 +40,12 @@ impl Slot {
     pub(super) fn name(&self) -> String {
         format!("s{}.{}", self.store, self.number)
     }
+
+    /// Whether `file` is one that the slot has written to its directory `dir`.
+    pub(super) fn has_file(&self, file: &fs::DirEntry, dir: &str) -> bool {
+        let name = file.file_name().to_string_lossy().into_owned();
+        name.starts_with(&self.name()) && name.ends_with(&dir.replace('/', "."))
+    }
 }
 
 /// What the operations have done, as far as the verdict depends on it.
@@ -46,14 +57,15 @@ pub(super) struct Facts {
     pub(super) before: Marks,
     /// What was acknowledged when the last complete backup began.
     pub(super) backed_up: Marks,
-    /// For a slot whose data a fault may have destroyed: how many of its records are in a backup.
-    pub(super) destroyed: Marks,
-    /// For a slot that the user has taken back, or whose data was given up: how many records remain.
-    pub(super) discarded: Marks,
+    /// The findings before the step.
+    pub(super) findings: Vec<Value>,
+    pub(super) losses: Losses,
     /// The stores on which the user has run two services in this step.
     pub(super) doubled: BTreeSet<usize>,
     /// Whether pruning all unused volumes in this step would delete the user's data.
     pub(super) is_releasing: bool,
+    /// Whether one operation of this step may move data to a host that the other loses.
+    pub(super) is_relocating: bool,
 }
 
 pub(super) struct World {
@@ -62,6 +74,8 @@ pub(super) struct World {
     /// What the user wants.
     pub(super) application: Mutex<Application>,
     pub(super) facts: Mutex<Facts>,
+    /// The images that are in the registry.
+    images: Mutex<BTreeSet<Image>>,
     /// Held during a fault of each host.
     faults: BTreeMap<&'static str, Mutex<()>>,
     /// The step's commands, with their output.
@@ -77,13 +91,18 @@ impl World {
         )?;
         let application = Application::draw(&mut StdRng::seed_from_u64(seed));
         application.stores.iter().for_each(|it| eprintln!("{it:?}"));
-        for dir in ["ledger", "shared"] {
+        application
+            .sidecars
+            .iter()
+            .for_each(|it| eprintln!("{it:?}"));
+        for dir in ["ledger", "shared", "images"] {
             fs::create_dir(site.path(dir))?;
         }
         Ok(Self {
             ledger: Ledger(site.path("ledger")),
             application: Mutex::new(application),
             facts: Mutex::default(),
+            images: Mutex::default(),
             faults: site
                 .hosts
                 .iter()
@@ -94,9 +113,11 @@ impl World {
         })
     }
 
-    pub(super) fn begin(&self, is_releasing: bool) {
+    pub(super) fn begin(&self, step: &Step) {
         let mut facts = self.facts.lock();
-        facts.is_releasing = is_releasing;
+        facts.is_releasing = step.count(Trait::Releases) > 0;
+        facts.is_relocating = step.count(Trait::Data) > 1;
+        facts.losses = Losses::default();
         facts.doubled.clear();
         facts.before = self.ledger.marks();
     }
@@ -178,8 +199,15 @@ impl World {
         wait_until(WAIT_TIMEOUT, script, || self.sh(host, script).map(Some))
     }
 
-    /// Returns the command that deploys `application`.
+    /// Pushes the images of `application`, and returns the command that deploys it.
     pub(super) fn deployment(&self, application: &Application, flags: &str) -> Result<String> {
+        let mut images = self.images.lock();
+        for Store { image, .. } in &application.stores {
+            if !images.contains(image) {
+                image.publish(&self.path("images"))?;
+                images.insert(image.clone());
+            }
+        }
         let (file, path) = tempfile::NamedTempFile::new_in(self.path(""))?.keep()?;
         serde_json::to_writer(
             file,
@@ -212,7 +240,7 @@ impl World {
         )?;
         let slots = listing
             .lines()
-            .filter(|it| !it.contains("_client."))
+            .filter(|it| !it.contains("_client.") && !it.contains("_sidecar"))
             .map(|line| {
                 let [name, task, host, "Running", ..] = Vec::from_iter(line.split(' '))[..] else {
                     return None;
