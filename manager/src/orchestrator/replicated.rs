@@ -52,10 +52,14 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, replicas: u64) -> Vec<Slot<'a>> {
     settled
 }
 
-/// Chooses the slots to remove. Slots with the service's original data go last.
+/// Chooses the slots to remove. Slots with the service's original data go last. If each slot's number
+/// selects its data, the highest go, so that the same spec always runs the same data.
 fn surplus(pass: &Pass<'_>, slots: &BTreeMap<u64, Vec<&Arc<Task>>>, count: usize) -> Vec<u64> {
     if count == 0 {
         return Vec::new();
+    }
+    if slot_data::is_numbered(pass.service) {
+        return slots.keys().rev().take(count).copied().collect();
     }
     let kept = slot_data::with_originals(pass.state, pass.service, |one| slots.contains_key(&one));
     let (last, first): (Vec<_>, Vec<_>) = slots.iter().partition(|(one, _)| kept.contains(one));

@@ -1,12 +1,13 @@
 //! Finds the slots that hold a replicated service's data, so that scaling keeps or refills them.
 //!
-//! Only volumes whose name is not a template count. Each node has its own volume of such a name, so
+//! Except in [`is_numbered`], only volumes whose name is not a template count. Each node has its own volume of such a name, so
 //! the slot's number decides which of them a task gets, although nothing in the spec shows that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_proto::defaults::STOP_GRACE;
+use swarm_proto::template::Input;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{ClusterVolume, Service};
 use swarm_store::State;
@@ -15,6 +16,12 @@ use crate::scheduler::volume_affinity::mounts::is_local_for;
 use crate::scheduler::volume_affinity::{next_task, returns_to};
 use crate::timing::LAST_USE_TOLERANCE;
 use crate::volumes::record::is_available;
+
+/// Whether the service mounts a volume or a directory whose name contains the slot's number.
+pub(super) fn is_numbered(service: &Service) -> bool {
+    let mut mounts = service.task_spec().into_iter().flat_map(|it| it.mounts());
+    mounts.any(|it| it.depends_on(Input::Slot) && !it.depends_on(Input::Task))
+}
 
 /// Returns each slot with each of its local volumes.
 fn bound<'a>(state: &'a State, service: &'a Service) -> Vec<(u64, &'a ClusterVolume)> {
@@ -77,7 +84,7 @@ pub(super) fn with_originals(
 #[cfg(test)]
 mod tests {
     use swarm_proto::time::timestamp;
-    use swarm_proto::v1::NodeState;
+    use swarm_proto::v1::{NodeAvailability, NodeState};
 
     use super::*;
     use crate::orchestrator::view::is_live;
@@ -113,6 +120,21 @@ mod tests {
             world.settle();
             assert_eq!(live_slots(&world), [1, 2, 3]);
         }
+    }
+
+    #[test]
+    fn scaling_down_removes_the_highest_slots_with_numbered_volumes() {
+        let mut world = TestCluster::with_volumes(2);
+        world.set_availability("n1", NodeAvailability::Pause);
+        world.service("db", 2, mounts(&["data-{{.Task.Slot}}"]));
+        world.settle_volumes();
+        world.set_availability("n1", NodeAvailability::Active);
+        world.scale("db", 3);
+        world.settle_volumes();
+        assert_eq!(world.nodes_of("db"), ["n0", "n0", "n1"]);
+        world.scale("db", 2);
+        world.settle();
+        assert_eq!(live_slots(&world), [1, 2]);
     }
 
     #[test]
