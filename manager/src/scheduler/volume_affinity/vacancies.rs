@@ -1,13 +1,21 @@
 //! Finds the data that a service has left to another, as in a rename.
 
+use std::time::Duration;
+
+use prost_types::Timestamp;
 use swarm_proto::defaults::STACK_LABEL;
+use swarm_proto::template::Input;
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{ClusterVolume, Mount, Service, Task};
+use swarm_proto::v1::{ClusterVolume, Meta, Mount, Service, Task};
 use swarm_store::State;
 
 use super::{is_excluded, mounts, mounts_volume, next_task};
 use crate::orchestrator::view::is_lost;
 use crate::scheduler::filter::Needs;
+
+/// How long before a service's last change a copy may have been left to count as left to that service,
+/// although another copy is being written.
+const RENAME_MAX: Duration = Duration::from_secs(3600);
 
 /// Returns the service of this name, unless it was removed or the slot no longer mounts the volume.
 pub(crate) fn user<'a>(
@@ -52,30 +60,77 @@ pub(crate) fn taken_over_by<'a>(state: &'a State, task: &Task) -> Vec<&'a Cluste
         }) && mounts::is_local_for(task, volume)
             && !is_excluded(state, task, volume)
     };
-    let is_used = |volume| users(state, volume).any(|it| it.id != task.service_id);
-    let choose = |candidates: &[&'a ClusterVolume]| {
-        let named = || candidates.iter().copied();
-        let best = named().filter(|it| is_left(it)).max_by_key(|it| {
-            let last_used = it.details.as_ref().and_then(|it| it.last_used_at.as_ref());
-            (
-                is_used(it),
-                !it.missing,
-                it.created_beside.is_empty(),
-                last_used.map(since_epoch),
-            )
-        })?;
-        // A new service joins the volume of a running one.
-        let is_meant = match best.is_directory() {
-            true => !is_used(best) || is_of_stack(state, task, best),
-            false => is_used(best) || !named().any(is_used),
-        };
-        is_meant.then_some(best)
-    };
     let find = |mount| {
         let name = mounts::fixed_name(task, mount)?;
-        choose(&copies_of(state, mount, &name)).or_else(|| out_of_reach(state, task, &name))
+        let mut copies = copies_of(state, mount, &name);
+        let is_used = |volume| users(state, volume).any(|it| it.id != task.service_id);
+        copies.retain(|it| !it.is_directory() || !is_used(it) || is_of_stack(state, task, it));
+        let left = copies.iter().copied().filter(|it| is_left(it));
+        let own = left.filter(|it| !is_stale(state, task, mount, it, &copies));
+        let best = own.max_by_key(|it| {
+            (
+                is_used(it) || is_recent(state, task, it),
+                !it.missing,
+                it.created_beside.is_empty(),
+                is_used(it),
+                last_use(it),
+            )
+        });
+        best.or_else(|| out_of_reach(state, task, &name))
     };
     task.recorded_mounts().filter_map(find).collect()
+}
+
+/// Whether the task's service is new to the data, and so joins another of the `copies` instead of the one
+/// that was `left`. That takes a service that writes there: a reader has no data of its own.
+fn is_stale(
+    state: &State,
+    task: &Task,
+    mount: &Mount,
+    left: &ClusterVolume,
+    copies: &[&ClusterVolume],
+) -> bool {
+    let writers = |volume: &ClusterVolume| {
+        let writes = |service: &Service| {
+            let mut all = service.task_spec().into_iter().flat_map(|it| it.mounts());
+            all.any(|it| {
+                it.is_written() && (it.has_source(volume.name()) || it.depends_on(Input::Slot))
+            })
+        };
+        Vec::from_iter(users(state, volume).filter(|it| it.id != task.service_id && writes(it)))
+    };
+    let replaces = |copy: &ClusterVolume| {
+        let is_outlived = !is_recent(state, task, left) || last_use(left) < created(copy.meta);
+        let was_running = |writer: &&Service| created(writer.meta) < changed(state, task);
+        let writers = writers(copy);
+        !writers.is_empty() && (mount.read_only || (is_outlived && writers.iter().any(was_running)))
+    };
+    copies.iter().any(|it| it.id != left.id && replaces(it)) && writers(left).is_empty()
+}
+
+/// Whether the volume was in use until shortly before the task's service last changed.
+fn is_recent(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
+    last_use(volume).saturating_add(RENAME_MAX) >= changed(state, task)
+}
+
+fn last_use(volume: &ClusterVolume) -> Duration {
+    match &volume.details {
+        Some(details) if details.in_use => Duration::MAX,
+        details => time(details.as_ref().and_then(|it| it.last_used_at)),
+    }
+}
+
+fn changed(state: &State, task: &Task) -> Duration {
+    // A service that is only planned has no time yet.
+    (state.service(&task.service_id)).map_or(Duration::MAX, |it| time(it.revised_at))
+}
+
+fn created(meta: Option<Meta>) -> Duration {
+    time(meta.and_then(|it| it.created_at))
+}
+
+fn time(at: Option<Timestamp>) -> Duration {
+    at.as_ref().map_or(Duration::ZERO, since_epoch)
 }
 
 /// Returns the volumes called `name`, or else those that bind the mount's directory under another name.
