@@ -46,10 +46,9 @@ services:
     image: postgres
     environment:
       POSTGRES_PASSWORD_FILE: /run/secrets/db_password
-      # The image's default is outside this volume from version 18.
-      PGDATA: /var/lib/postgresql/data
     secrets: [db_password]
-    volumes: ["db:/var/lib/postgresql/data"]
+    # For version 18 or later. Before you use an older version or an existing volume, read "PostgreSQL's volume" in docs/production.md.
+    volumes: ["db:/var/lib/postgresql"]
     healthcheck:
       <<: *checks
       test: [CMD, pg_isready, -h, 127.0.0.1]

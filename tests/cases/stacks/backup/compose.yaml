@@ -5,7 +5,7 @@ services:
     environment: {POSTGRES_PASSWORD_FILE: /run/secrets/pg}
     secrets: [pg]
     shm_size: 128mb
-    volumes: ["db:/var/lib/postgresql/data"]
+    volumes: ["db:/var/lib/postgresql"]
     healthcheck: {test: "pg_isready -h 127.0.0.1", interval: 1s, start_period: 5m, start_interval: 1s, retries: 60}
 
   dump:

@@ -45,7 +45,7 @@ services:
     image: postgres
     environment: {POSTGRES_PASSWORD_FILE: /password}
     configs: [{source: password, target: /password}]
-    volumes: ["db-data:/var/lib/postgresql/data"]
+    volumes: ["db-data:/var/lib/postgresql"]
     healthcheck: {test: pg_isready -h 127.0.0.1, interval: "5s", start_period: 5m, start_interval: 500ms}
     networks: [back-tier]
 

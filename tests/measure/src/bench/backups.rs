@@ -140,7 +140,7 @@ impl Site {
     /// Starts a server on a volume, and waits until it has recovered.
     fn serve(&self, container: &str, volume: &str) -> Result<()> {
         self.script(&format!(
-            "swarm run -d --name {container} -v {volume}:/var/lib/postgresql/data -e PGHOST=/tmp -e PGUSER=postgres \
+            "swarm run -d --name {container} -v {volume}:/var/lib/postgresql -e PGHOST=/tmp -e PGUSER=postgres \
                 -e POSTGRES_PASSWORD_FILE=/etc/hostname {REGISTRY}/postgres"
         ))?;
         wait_until(WAIT_TIMEOUT * 5, "the database responds", || {

@@ -101,7 +101,7 @@ impl Site {
         site.script(&format!(
             "swarm service create -q --name db --constraint node.role==worker --constraint node.hostname==h2 --stop-grace-period 5m \
                 -e PGHOST=/tmp -e PGUSER=postgres -e POSTGRES_PASSWORD_FILE=/etc/hostname --update-monitor 1ms \
-                --mount src=pgdata,dst=/var/lib/postgresql/data {REGISTRY}/postgres"
+                --mount src=pgdata,dst=/var/lib/postgresql {REGISTRY}/postgres"
         ))?;
         site.await_database()?;
         site.query("alter system set max_wal_size = '256MB'")?;
@@ -134,7 +134,7 @@ impl Site {
 
     fn set_interval(&self, interval: &str, flags: &str) -> Result<()> {
         let mount = format!(
-            "src=pgdata,dst=/var/lib/postgresql/data,volume-label=swarm.standby={interval}"
+            "src=pgdata,dst=/var/lib/postgresql,volume-label=swarm.standby={interval}"
         );
         self.script(&format!(
             "swarm service update -q --mount-add {mount} {flags} db"

@@ -71,7 +71,7 @@ fn start_database(cluster: &Cluster) -> Result<&'static str> {
             "set -e; printf secret | swarm secret create password -; swarm network create -d overlay net
             swarm service create -q --name db --network net --constraint node.role==worker \
                 --secret password -e POSTGRES_PASSWORD_FILE=/run/secrets/password \
-                --mount source=pgdata,target=/var/lib/postgresql/data {image}"
+                --mount source=pgdata,target=/var/lib/postgresql {image}"
         ),
     )?;
     let rows = format!("--env=ROWS={ROWS}");
