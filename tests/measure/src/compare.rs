@@ -6,6 +6,7 @@
 
 pub mod case;
 pub mod cluster_script;
+pub mod compose;
 pub mod driver;
 pub mod facts;
 pub mod kernel;

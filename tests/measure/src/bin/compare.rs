@@ -14,6 +14,7 @@ use serde_json::{from_value, json};
 use swarm_lab::{IMAGE_DIR, REGISTRY};
 use swarm_measure::compare::case::{self, Case};
 use swarm_measure::compare::cluster_script::{self, Script};
+use swarm_measure::compare::compose::{self, Stack};
 use swarm_measure::compare::driver::{Client, Containers, Driver, Services};
 use swarm_measure::compare::facts::{Difference, ENDS, Reason, differences, reasons};
 use swarm_measure::compare::shell_script::{self, Terminal};
@@ -26,7 +27,7 @@ use swarm_tests::oci::{archive, images, samples};
 /// Run the same images and flags with Docker Engine and `swarm`, and print the differences
 #[derive(Parser)]
 struct Args {
-    /// Case names, with `*` as a wildcard (default: all except slow cases)
+    /// Case names, with `*` as a wildcard (default: all except slow cases); with --compose, files
     cases: Vec<String>,
     /// Only the short selection, which takes three minutes at most
     #[arg(long, conflicts_with = "cases")]
@@ -40,7 +41,10 @@ struct Args {
     /// Run generated service updates against three-node clusters instead of the cases
     #[arg(long, conflicts_with_all = ["cases", "quick", "talks", "docker", "list"])]
     updates: bool,
-    /// Number of generated sequences, for --updates and --docker
+    /// Run generated stacks, or these files, under Docker Compose and on three nodes instead of the cases
+    #[arg(long, conflicts_with_all = ["quick", "talks", "docker", "updates"])]
+    compose: bool,
+    /// Number of generated sequences or stacks, for --updates, --docker and --compose
     #[arg(long, default_value_t = 4)]
     sequences: u64,
     /// Seed of the first generated sequence
@@ -66,6 +70,15 @@ fn main() -> Result<ExitCode> {
     let dir = here.join("cases");
     if args.updates {
         return compare_updates(&args);
+    }
+    if args.compose {
+        return compare_stacks(
+            &args,
+            &reasons(
+                &here.join("../docs/internals/docker-comparison.md"),
+                "## Differences from Compose",
+            )?,
+        );
     }
     if args.talks {
         return compare_cluster_scripts(
@@ -208,6 +221,46 @@ fn compare_updates(args: &Args) -> Result<ExitCode> {
         args.sequences
     );
     Ok(ExitCode::from(u8::from(worse > 0)))
+}
+
+/// Runs stacks under Docker Compose and on `swarm`, and prints the differences in what their services read.
+fn compare_stacks(args: &Args, reasons: &[Reason]) -> Result<ExitCode> {
+    let stacks = selected_stacks(args)?;
+    if args.list {
+        for stack in &stacks {
+            println!("{} {}", stack.name, stack.file(1));
+        }
+        return Ok(ExitCode::SUCCESS);
+    }
+    let mut answers = Tally::new(reasons, args.reasons);
+    for batch in stacks.chunks(compose::STACKS_PER_LAB) {
+        for (stack, (right, here)) in batch.iter().zip(compose::run(batch)?) {
+            if args.facts {
+                for (fact, content) in &right {
+                    println!("{}: {fact}: {content}", stack.name);
+                }
+            }
+            answers.compare(&stack.name, &right, &here);
+        }
+    }
+    Ok(answers.finish())
+}
+
+/// Returns the stacks in the given files, or else generated ones.
+fn selected_stacks(args: &Args) -> Result<Vec<Stack>> {
+    if args.cases.is_empty() {
+        let seeds = (0..args.sequences).map(|offset| args.seed.wrapping_add(offset));
+        let stacks = seeds.map(|seed| Stack::new(&format!("seed{seed}"), compose::generate(seed)));
+        return stacks.collect();
+    }
+    let read = |path: &Path| {
+        let name = path.file_stem().context("not a file")?.to_string_lossy();
+        Stack::new(&name, serde_json::from_slice(&fs::read(path)?)?)
+    };
+    let files = args.cases.iter();
+    files
+        .map(|path| read(Path::new(path)).with_context(|| path.clone()))
+        .collect()
 }
 
 /// Runs the cluster scripts against Docker Swarm and `swarm`, and prints the differences.
