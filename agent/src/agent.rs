@@ -115,7 +115,7 @@ async fn adopt_volumes(
     for (task, machine) in tasks.iter().zip(machines) {
         let id = TaskId::from(&task.id);
         if owners.contains(&Owner::Task(id.clone())) {
-            let reasons = warnings::by_state(&*config.volumes, task, machine.warnings()).await;
+            let reasons = warnings::by_state(&*config.volumes, task, machine.warnings(), &[]).await;
             reporter.note(&id, reasons);
         }
     }
@@ -226,7 +226,7 @@ impl Agent {
             let view = TaskView {
                 task: task.task.clone(),
                 env_template: None,
-                image_volumes: task.machine.image_volumes().to_vec(),
+                image_volumes: task.machine.image_volumes(),
                 // The loop publishes an exit that happened meanwhile, and so emits its event.
                 status: task.machine.status().clone(),
                 running: task.machine.is_running(),
@@ -272,6 +272,7 @@ impl Agent {
             images: Arc::default(),
             link: link.clone(),
             volumes: config.volumes.clone(),
+            write_watcher: Default::default(),
             writers: Writers::default(),
             volume_link,
             task_removed: Notify::new(),

@@ -115,3 +115,10 @@ pub(crate) const QUIET_IDLE_MAX: Duration = Duration::from_secs(30);
 /// Maximum total time that paused containers wait for a slow client once the spool is full. A lower
 /// value makes the backups of large volumes fail on nodes with little free space.
 pub(crate) const QUIET_WAIT_MAX: Duration = Duration::from_secs(300);
+/// How long a task that is about to start waits for a manager to record that its named volume has
+/// replaced a kept one.
+pub(crate) const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Minimum interval between two searches of a `VOLUME` for files that its task has written.
+pub(crate) const WRITE_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between such searches if the `VOLUME` cannot be watched.
+pub(crate) const UNWATCHED_SEARCH_INTERVAL: Duration = Duration::from_secs(30);

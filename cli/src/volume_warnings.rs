@@ -3,15 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use futures::future::join_all;
 use swarm_proto::names::task_short_name;
-use swarm_proto::v1::{GetVolumeWarningsRequest, ImageVolumes, Task, TaskStatus};
+use swarm_proto::v1::{GetVolumeWarningsRequest, Task, TaskStatus};
 use tonic::{Code, Status};
 
 use crate::daemon::Daemon;
 use crate::failure::Failure;
 use crate::output;
-use crate::service::image::declared_volumes;
 
 /// Maximum number of tasks for which a warning is printed.
 const TASKS_SHOWN: usize = 3;
@@ -33,30 +31,12 @@ pub async fn print(daemon: &Daemon, services: Vec<String>) {
 }
 
 async fn fetch(daemon: &Daemon, services: Vec<String>) -> Result<Vec<String>, Status> {
-    let mut client = daemon.volume_control();
-    let mut request = GetVolumeWarningsRequest {
+    let request = GetVolumeWarningsRequest {
         services,
         images: Vec::new(),
     };
-    let first = client
-        .get_volume_warnings(request.clone())
-        .await?
-        .into_inner();
-    let lookups = first.images.into_iter().map(|image| async {
-        let paths = declared_volumes(daemon, &image, true).await?;
-        Some(ImageVolumes { image, paths })
-    });
-    request
-        .images
-        .extend(join_all(lookups).await.into_iter().flatten());
-    match request.images.is_empty() {
-        true => Ok(first.warnings),
-        false => Ok(client
-            .get_volume_warnings(request)
-            .await?
-            .into_inner()
-            .warnings),
-    }
+    let response = daemon.volume_control().get_volume_warnings(request).await?;
+    Ok(response.into_inner().warnings)
 }
 
 /// Selects the warnings of tasks to print: each message once, and only the first few.

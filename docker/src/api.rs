@@ -18,7 +18,6 @@ use swarm_proto::v1::{
 };
 
 use crate::cache::ResponseCache;
-use crate::declared_volumes::DeclaredVolumes;
 use crate::ended_task_cache::EndedTaskCache;
 use crate::event_log::EventLog;
 use crate::response::ApiError;
@@ -36,7 +35,6 @@ pub struct Api {
     placing: Arc<tokio::sync::Mutex<()>>,
     cache: Arc<ResponseCache>,
     ended_tasks: Arc<EndedTaskCache>,
-    declared_volumes: Arc<DeclaredVolumes>,
 }
 
 /// Static information about the engine.
@@ -70,7 +68,6 @@ impl Api {
             placing: Arc::default(),
             cache: Arc::default(),
             ended_tasks: Arc::default(),
-            declared_volumes: Arc::default(),
         }
     }
 
@@ -140,10 +137,6 @@ impl Api {
 
     pub(crate) fn ended_tasks(&self) -> &EndedTaskCache {
         &self.ended_tasks
-    }
-
-    pub(crate) fn declared_volumes(&self) -> &DeclaredVolumes {
-        &self.declared_volumes
     }
 
     pub(crate) fn info(&self) -> &EngineInfo {

@@ -9,7 +9,6 @@ mod api;
 mod builder;
 mod cache;
 pub mod cluster;
-mod declared_volumes;
 mod disk_usage;
 mod ended_task_cache;
 mod event_log;

@@ -278,8 +278,6 @@ pub async fn distribution(req: ApiRequest) -> ApiResult {
     let metadata = |key| metadata.get(key).and_then(|value| value.to_str().ok());
     let media_type = metadata(ResolvedImage::MEDIA_TYPE_KEY);
     let size = metadata(ResolvedImage::SIZE_KEY).and_then(|size| size.parse().ok());
-    let declared = req.api.declared_volumes();
-    declared.insert(&found.image, found.volumes);
     let digest = found
         .image
         .rsplit_once('@')

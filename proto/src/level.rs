@@ -39,7 +39,12 @@ pub use self::specs::has_volumes;
 ///   shutdowns; copies of nodes; typed causes; everything under [`DEPLOYMENTS`], [`REGIONS`],
 ///   [`BACKUPS`] and [`SITES`].
 /// - 14: everything under [`DATA`], [`FAILOVER`], [`RESTORES`], [`TOOLS`] and [`STANDBYS`].
-pub const LEVEL: u32 = 14;
+/// - 15: everything under [`KEPT_DATA`].
+pub const LEVEL: u32 = 15;
+
+/// First feature level that supports `Service::keeps_data`, kept volumes, a task's report of the
+/// `VOLUME`s that it has written to, and shared volumes that nodes create from the cluster's record.
+pub const KEPT_DATA: u32 = 15;
 
 /// First feature level that supports slots that are bound to directories, kept hostnames, last
 /// resorts, and a task's report of its mounts, its ports and its processes killed for memory.

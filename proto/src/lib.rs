@@ -54,7 +54,7 @@ pub use spec::{
     settings, signal, task_restart, template, validate,
 };
 pub use storage::{
-    directories, hostnames, image_volumes, lineage, standby, succession, volume_record,
+    data, directories, hostnames, image_volumes, lineage, standby, succession, volume_record,
     volume_state, volumes, writers,
 };
 pub use wire::assignments::{ChangesError, pack};

@@ -1,5 +1,6 @@
 //! Rules for volumes: their identity, lineage, owners, states and writers.
 
+pub mod data;
 pub mod directories;
 pub mod hostnames;
 pub mod image_volumes;

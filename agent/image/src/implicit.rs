@@ -142,6 +142,18 @@ impl<'a> Stack<'a> {
         Ok(found.map(|(_, stat)| stat))
     }
 
+    /// Returns the target of `path` in the merged view, if it is a symbolic link.
+    pub(crate) fn link_target(&self, path: &Path) -> io::Result<Option<PathBuf>> {
+        match self.find(path, self.layers.len())? {
+            Some((number, stat)) if tree::kind(&stat) == libc::S_IFLNK => {
+                let (parent, name) = tree::split(path);
+                let parent = tree::open_dir(&self.layers[number].files, parent)?;
+                Ok(Some(nix::fcntl::readlinkat(parent, name)?.into()))
+            }
+            _ => Ok(None),
+        }
+    }
+
     /// Returns the names in the directory `path` across all visible layers, including whiteouts.
     pub fn names(&mut self, path: &Path) -> io::Result<BTreeSet<PathBuf>> {
         let mut names = BTreeSet::new();

@@ -14,6 +14,7 @@
 //! Registries and archives are untrusted: their contents are verified by digest and limited in size.
 
 mod access;
+mod contents;
 mod credential_helper;
 mod error;
 #[cfg(feature = "testing")]

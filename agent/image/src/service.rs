@@ -172,6 +172,12 @@ impl ImageService {
         .await
     }
 
+    /// Whether the image has a regular file in or below the directory `path`.
+    pub async fn has_files(&self, image: ImageRecord, path: String) -> Result<bool, ImageError> {
+        let store = self.store.clone();
+        blocking(move || crate::contents::has_files(&store, &image.layers, path.as_ref())).await
+    }
+
     /// Returns the TCP ports that the image with this config digest declares with `EXPOSE`.
     pub async fn ports(&self, id: String) -> Result<Vec<u16>, ImageError> {
         let store = self.store.clone();

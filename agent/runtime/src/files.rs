@@ -3,5 +3,6 @@
 pub(crate) mod changes;
 pub(crate) mod copy;
 pub(crate) mod populate;
+pub mod seed;
 pub(crate) mod subpath;
 pub(crate) mod view;

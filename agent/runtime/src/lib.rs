@@ -50,6 +50,7 @@ use std::time::Duration;
 pub use container::{Container, ContainerConfig, ContainerFile, ContainerState, Exit, Fill};
 pub use error::RuntimeError;
 pub use fence::{Deadline, Fence};
+pub use files::seed;
 pub use logs::file::LogLimits;
 pub use logs::retained::{EndedContainer, LogRetention, RetainedLogs};
 pub use memory_controller::missing_memory_controller;
@@ -100,6 +101,11 @@ pub trait Runtime: Send + Sync + 'static {
     async fn image_volumes(&self, image: &str) -> Result<Vec<String>, RuntimeError> {
         let _ = image;
         Ok(Vec::new())
+    }
+
+    /// Whether an image on this node has a regular file in or below the directory `path`.
+    async fn image_has_files(&self, _image: &str, _path: &str) -> Result<bool, RuntimeError> {
+        Ok(false)
     }
 
     /// Returns the TCP ports that an image on this node declares with `EXPOSE`.

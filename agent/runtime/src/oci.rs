@@ -359,6 +359,11 @@ impl Runtime for OciRuntime {
         Ok(self.images.volumes(record.config).await?)
     }
 
+    async fn image_has_files(&self, image: &str, path: &str) -> Result<bool, RuntimeError> {
+        let (record, _) = self.images.pulled(image).await?;
+        Ok(self.images.has_files(record, path.to_owned()).await?)
+    }
+
     async fn image_ports(&self, image: &str) -> Result<Vec<u16>, RuntimeError> {
         let (record, _) = self.images.pulled(image).await?;
         Ok(self.images.ports(record.config).await?)

@@ -9,7 +9,9 @@
 
 use swarm_engine::ContainerError;
 use swarm_engine::tasks::volumes::TaskVolumes;
-use swarm_proto::v1::{BindVolumeRequest, BindVolumeResponse, Mount, Task, Volume, VolumeRole};
+use swarm_proto::v1::{
+    BindVolumeRequest, BindVolumeResponse, Mount, Task, Volume, VolumeRole, VolumeTakeover,
+};
 use swarm_sys::retry::pause;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
@@ -24,6 +26,8 @@ pub(crate) struct Binding<'a> {
     pub waiting: &'a Waiting,
     pub task: &'a Task,
     pub mount: &'a Mount,
+    /// Whether the mount is for a `VOLUME` of the image.
+    pub is_kept: bool,
 }
 
 impl Binding<'_> {
@@ -40,7 +44,13 @@ impl Binding<'_> {
             let local = self.settled_copy().await;
             let superseded = (local.as_ref()).filter(|copy| copy.role() == VolumeRole::Superseded);
             if (local.is_none() || superseded.is_some()) && !may_create {
-                if let (None, Some(old)) = (self.ask(None, false).await?, superseded) {
+                let consent = self.ask(self.request(None, false)).await?;
+                if let Some(known) = consent.as_ref().and_then(|it| it.definition.as_ref()) {
+                    let what = format!("volume {name} to be created");
+                    let defining = self.volumes.define(self.task, known);
+                    self.waiting.on(what, defining).await?;
+                }
+                if let (None, Some(old)) = (consent, superseded) {
                     return Err(format!(
                         "volume {name} has moved to node {}, and the copy on this node is outdated: run the task there",
                         old.moved_to
@@ -54,7 +64,7 @@ impl Binding<'_> {
             let what = format!("volume {name} to be created or mounted");
             let volume = self.waiting.on(what, ensuring).await?;
             let created = is_new_for(self.task, &volume, may_create);
-            match self.ask(Some(&volume), created).await? {
+            match self.ask(self.request(Some(&volume), created)).await? {
                 Some(response) if response.duplicate => {
                     pause(duplicates, &never).await;
                     duplicates += 1;
@@ -70,7 +80,35 @@ impl Binding<'_> {
     /// # Errors
     /// Fails if the task must be rejected.
     pub async fn directory(&self, is_empty: bool) -> Result<BindVolumeResponse, ContainerError> {
-        Ok(self.ask(None, is_empty).await?.unwrap_or_default())
+        let consent = self.ask(self.request(None, is_empty)).await?;
+        Ok(consent.unwrap_or_default())
+    }
+
+    /// Tells the managers that the mount's volume has taken the place of a kept one.
+    ///
+    /// # Errors
+    /// Fails if the task must not start.
+    pub async fn take_over(&self, takeover: VolumeTakeover) -> Result<(), ContainerError> {
+        let volume = self.volumes.find(&self.mount.source);
+        let request = BindVolumeRequest {
+            takeover: Some(takeover),
+            ..self.request(volume.as_ref(), false)
+        };
+        self.ask(request).await?;
+        Ok(())
+    }
+
+    fn request(&self, volume: Option<&Volume>, created: bool) -> BindVolumeRequest {
+        let kept_at = self.is_kept.then(|| self.mount.target.clone());
+        BindVolumeRequest {
+            task_id: self.task.id.clone(),
+            name: self.mount.source.clone(),
+            copy: volume.map(|volume| volume.to_copy(true, None)),
+            created,
+            takes_hostname: true,
+            kept_at: kept_at.unwrap_or_default(),
+            takeover: None,
+        }
     }
 
     /// Waits until no move or restore is about to replace the node's copy, and returns that copy.
@@ -96,24 +134,14 @@ impl Binding<'_> {
 
     /// Calls `BindVolume` until a manager decides. Returns `None` if the managers are too old to
     /// record volumes.
-    async fn ask(
-        &self,
-        volume: Option<&Volume>,
-        created: bool,
-    ) -> Result<Option<BindVolumeResponse>, String> {
+    async fn ask(&self, request: BindVolumeRequest) -> Result<Option<BindVolumeResponse>, String> {
         let name = &self.mount.source;
-        let request = BindVolumeRequest {
-            task_id: self.task.id.clone(),
-            name: name.clone(),
-            copy: volume.map(|volume| volume.to_copy(true, None)),
-            created,
-            takes_hostname: true,
-        };
         let asking = async {
             let never = CancellationToken::new();
             let mut attempt = 0;
             loop {
-                let status = match self.link.bind(request.clone()).await {
+                // The call's future is large, and each caller's would contain it.
+                let status = match Box::pin(self.link.bind(request.clone())).await {
                     Ok(response) => return Ok(Some(response)),
                     Err(status) => status,
                 };
@@ -137,7 +165,7 @@ impl Binding<'_> {
 
 /// Whether the task gets `volume` new and empty. That also holds if it was created for another task
 /// that starts at the same time (`was_absent`), or that ended before it mounted the volume.
-fn is_new_for(task: &Task, volume: &Volume, was_absent: bool) -> bool {
+pub(crate) fn is_new_for(task: &Task, volume: &Volume, was_absent: bool) -> bool {
     let is_by_task = !volume.created_for.is_empty() && volume.generation == 0;
     is_by_task && (volume.created_for == task.id || was_absent || volume.last_used_at.is_none())
 }

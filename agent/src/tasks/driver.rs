@@ -9,7 +9,9 @@ mod mount;
 mod prepare;
 mod replace;
 mod restart;
+mod seed;
 mod stop;
+mod written;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -44,6 +46,7 @@ use self::prepare::{create, pull, sandbox};
 use self::replace::Replacer;
 use super::fair_lock::FairLock;
 use super::fence::Fences;
+use super::first_write::WriteWatcher;
 use super::health;
 use super::machine::{Action, DesiredState, Event, Machine, Prepare, StepFailure};
 use super::restart::History;
@@ -80,6 +83,7 @@ pub(crate) struct Deps {
     pub link: ManagerLink,
     pub volumes: Arc<dyn TaskVolumes>,
     pub writers: Writers,
+    pub write_watcher: WriteWatcher,
     pub fences: Arc<Fences>,
     /// `None` if the node cannot have volumes.
     pub volume_link: Option<Arc<VolumeLink>>,
@@ -281,6 +285,7 @@ impl Driver {
                 let actions = self.machine.on(Event::Mounted {
                     warnings: mounted.warnings.clone(),
                     image_volumes: mounted.image_volumes.clone(),
+                    seeds: mounted.seeds.clone(),
                 });
                 self.kept_hostname.clone_from(&mounted.kept_hostname);
                 self.mounted = mounted;
@@ -336,7 +341,7 @@ impl Driver {
         let now = TaskView {
             task,
             env_template: expanded.and_then(|expanded| expanded.env.clone()),
-            image_volumes: self.machine.image_volumes().to_vec(),
+            image_volumes: self.machine.image_volumes(),
             status,
             running: self.machine.is_running(),
             started_at: self.started_at,
@@ -421,17 +426,10 @@ impl Driver {
             Action::Recreate => self.create(Start::Again),
             Action::AwaitWriters => self.await_writers(),
             Action::ConsiderRestart(state) => self.consider_restart(state),
-            Action::Start => self.step("start", async move {
-                Done::Event(match deps.runtime.start(&owner).await {
-                    Ok(pid) if deps.runtime.fence(&owner) != Fence::Absent => {
-                        Event::StartedFenced(pid)
-                    }
-                    Ok(pid) => Event::Started(pid),
-                    Err(error) => Event::StartFailed(runtime_failure("start-failed", &error)),
-                })
-            }),
+            Action::Start => self.start(),
             Action::Watch => {
                 self.watch_memory();
+                self.watch_writes();
                 let stop = self.stop.clone();
                 self.step("watch", async move {
                     tokio::select! {
@@ -576,15 +574,8 @@ impl Driver {
         let (deps, expanded) = (self.deps.clone(), self.expanded.clone());
         let (cancel, waiting) = (self.prepare.clone(), Waiting(self.notes.0.clone()));
         self.step("mount", async move {
-            let mounting = async {
-                mount_all(
-                    &deps,
-                    &expanded.map_err(invalid)?.task,
-                    &waiting,
-                    Start::First,
-                )
-                .await
-            };
+            let mounting =
+                async { mount_all(&deps, &expanded.map_err(invalid)?.task, &waiting).await };
             match cancel.run_until_cancelled(mounting).await {
                 None => Done::Event(Event::MountAbandoned),
                 Some(Ok(mounted)) => Done::Mounted(mounted),
@@ -606,6 +597,37 @@ impl Driver {
                     Err(failure) => Event::PrepareFailed(Prepare::Container, failure),
                 },
             )
+        });
+    }
+
+    fn start(&mut self) {
+        let (deps, task) = (self.deps.clone(), self.task());
+        let (seeds, waiting) = (self.machine.seeds().to_vec(), Waiting(self.notes.0.clone()));
+        self.step("start", async move {
+            if let Err(failure) = Box::pin(seed::run(&deps, &task, &seeds, &waiting)).await {
+                return Done::Event(Event::StartFailed(failure));
+            }
+            let owner = Owner::from(&*task);
+            Done::Event(match deps.runtime.start(&owner).await {
+                Ok(pid) if deps.runtime.fence(&owner) != Fence::Absent => Event::StartedFenced(pid),
+                Ok(pid) => Event::Started(pid),
+                Err(error) => Event::StartFailed(runtime_failure("start-failed", &error)),
+            })
+        });
+    }
+
+    fn watch_writes(&mut self) {
+        let mounts = self.machine.image_volumes();
+        if mounts.is_empty() {
+            return;
+        }
+        let (deps, task, running) = (self.deps.clone(), self.task(), self.running.clone());
+        let (others, notes) = (self.machine.warnings().to_vec(), self.notes.0.clone());
+        self.step("writes", async move {
+            let report = || drop(notes.send(Event::Wrote));
+            let watch = written::watch(&deps, &task, &mounts, &others, report);
+            running.run_until_cancelled(watch).await;
+            Done::Nothing
         });
     }
 
@@ -660,8 +682,9 @@ impl Driver {
             // Repeat the status, to learn whether a manager commits it.
             self.report(self.machine.status().clone());
         }
+        let mounts = self.machine.image_volumes();
         self.step("restart", async move {
-            let prepare = async { restart::prepare(&deps, &task, delay?, &waiting).await };
+            let prepare = async { restart::prepare(&deps, &task, &mounts, delay?, &waiting).await };
             let mounted = cancel.run_until_cancelled(prepare).await.flatten();
             mounted.map_or(Done::Event(Event::NoRestart), Done::Remounted)
         });

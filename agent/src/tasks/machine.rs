@@ -14,13 +14,14 @@
 //! unassigned. A container starts again only as [`restart`] describes.
 
 mod messages;
+mod mounts;
 mod restart;
 mod status;
 
 use swarm_proto::TaskId;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::task_restart::{CONTAINER_LOST, HOST_RESTARTED, RESTART_REQUESTED};
-use swarm_proto::v1::{PortConfig, Reason, TaskState, TaskStatus};
+use swarm_proto::v1::{KeptVolume, PortConfig, Reason, TaskState, TaskStatus};
 use swarm_proto::volume_state::WAITS_FOR_VOLUME;
 use swarm_proto::writers::WAITS_FOR_WRITER;
 use swarm_runtime::{ContainerState, Exit, Fence};
@@ -28,6 +29,7 @@ use swarm_runtime::{ContainerState, Exit, Fence};
 pub use self::messages::{Action, DesiredState, Event, Prepare, StepFailure};
 use self::status::{describe_last_check, fenced, reason, terminal};
 use crate::assignments::store::TaskRecord;
+use crate::tasks::image_volumes::Seed;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Image {
@@ -81,6 +83,8 @@ pub struct Machine {
     /// As in [`TaskRecord`].
     warnings: Vec<Reason>,
     image_volumes: Vec<String>,
+    kept_volumes: Vec<KeptVolume>,
+    seeds: Vec<Seed>,
     image: Image,
     net: SandboxStep,
     container: ContainerStep,
@@ -133,6 +137,8 @@ impl Machine {
             started: record.started,
             warnings: record.warnings.clone(),
             image_volumes: record.image_volumes.clone(),
+            kept_volumes: record.kept_volumes.clone(),
+            seeds: record.seeds.clone(),
             image: Image::Absent,
             // At agent startup, reconciliation has already removed the sandboxes of ended tasks.
             net: if fresh || ended {
@@ -222,19 +228,9 @@ impl Machine {
             started: self.started && !Bug::StartForgotten.enabled(),
             warnings: self.warnings.clone(),
             image_volumes: self.image_volumes.clone(),
+            kept_volumes: self.kept_volumes.clone(),
+            seeds: self.seeds.clone(),
         }
-    }
-
-    /// The warnings about the task's named volumes.
-    #[must_use]
-    pub fn warnings(&self) -> &[Reason] {
-        &self.warnings
-    }
-
-    /// The `VOLUME` paths of its image at which the task has anonymous volumes.
-    #[must_use]
-    pub fn image_volumes(&self) -> &[String] {
-        &self.image_volumes
     }
 
     /// Whether the task is completely removed.
@@ -339,7 +335,9 @@ impl Machine {
             Event::Mounted {
                 warnings,
                 image_volumes,
-            } => return self.mounted(warnings, image_volumes),
+                seeds,
+            } => return self.mounted(warnings, image_volumes, seeds),
+            Event::Wrote => return self.observe(|_| {}),
             Event::MountAbandoned => self.container = ContainerStep::Broken,
             Event::Created => self.container = ContainerStep::Created,
             Event::PrepareFailed(step, failure) => {
@@ -494,20 +492,6 @@ impl Machine {
         self.status.reason = Some(reason("not-healthy-yet", &self.id, &text));
         self.status.err = text;
         vec![Action::Report(self.status.clone())]
-    }
-
-    fn mounted(&mut self, warnings: Vec<Reason>, image_volumes: Vec<String>) -> Vec<Action> {
-        let was_waiting = self.status.reason.take().is_some();
-        let mut actions = Vec::new();
-        // A report also saves the record. An agent that restarts and finds the container does not
-        // repeat this step, so it needs these results.
-        if was_waiting || !warnings.is_empty() || !image_volumes.is_empty() {
-            actions.push(Action::Report(self.status.clone()));
-        }
-        (self.warnings, self.image_volumes) = (warnings, image_volumes);
-        self.container = ContainerStep::Mounted;
-        actions.extend(self.steps());
-        actions
     }
 
     fn report_running(&mut self) -> Vec<Action> {

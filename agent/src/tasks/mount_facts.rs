@@ -1,6 +1,7 @@
 //! Finds out what only this node knows about a task's writable mounts.
 
 use std::fs;
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
 use swarm_proto::v1::{Mount, MountFacts, MountType, Task};
@@ -15,7 +16,7 @@ pub(crate) enum Source {
     Directory {
         is_empty: bool,
     },
-    /// A local file, or nothing.
+    /// A local file, a directory of sockets, or nothing.
     Other,
 }
 
@@ -35,9 +36,28 @@ impl Source {
         if path.canonicalize().is_ok_and(|path| is_shared(&path)) {
             return Self::Shared;
         }
-        entries.map_or(Self::Other, |all| Self::Directory {
-            is_empty: all.flatten().all(|it| it.file_name() == "lost+found"),
-        })
+        let Ok(entries) = entries else {
+            return Self::Other;
+        };
+        let (mut is_empty, mut has_socket) = (true, false);
+        for entry in entries.flatten() {
+            let path = entry.path();
+            if entry.file_type().is_ok_and(|it| it.is_socket()) {
+                has_socket = true;
+            } else if path
+                .extension()
+                .is_some_and(|it| it == "pid" || it == "lock")
+            {
+                is_empty = false;
+            } else if entry.file_name() != "lost+found" {
+                return Self::Directory { is_empty: false };
+            }
+        }
+        if has_socket {
+            Self::Other
+        } else {
+            Self::Directory { is_empty }
+        }
     }
 }
 
@@ -56,14 +76,43 @@ pub(crate) async fn of(task: &Task, declared: &[String]) -> Option<MountFacts> {
             MountType::Bind => Some(Source::of(mount).await),
             _ => None,
         };
-        if source != Some(Source::Other) && mount.covers_any(declared) {
-            facts.over_volume.push(mount.target.clone());
-        }
-        match source {
-            Some(Source::Directory { .. }) => facts.local_directories.push(mount.target.clone()),
-            Some(Source::Shared) => facts.shared.push(mount.target.clone()),
-            Some(Source::Other) | None => {}
-        }
+        record(facts, mount, source, declared);
     }
     facts
+}
+
+/// Adds what is known about one writable mount. A volume has no `source`.
+pub(crate) fn record(
+    facts: &mut MountFacts,
+    mount: &Mount,
+    source: Option<Source>,
+    declared: &[String],
+) {
+    if source != Some(Source::Other) && mount.covers_any(declared) {
+        facts.over_volume.push(mount.target.clone());
+    }
+    match source {
+        Some(Source::Directory { .. }) => facts.local_directories.push(mount.target.clone()),
+        Some(Source::Shared) => facts.shared.push(mount.target.clone()),
+        Some(Source::Other) | None => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    #[test]
+    fn a_directory_of_sockets_is_no_data() {
+        let dir = tempfile::tempdir().unwrap();
+        let source = || Source::at(dir.path());
+        assert_eq!(source(), Source::Directory { is_empty: true });
+        UnixListener::bind(dir.path().join("db.sock")).unwrap();
+        fs::write(dir.path().join("db.pid"), "1").unwrap();
+        assert_eq!(source(), Source::Other);
+        fs::write(dir.path().join("rows"), "1").unwrap();
+        assert_eq!(source(), Source::Directory { is_empty: false });
+    }
 }

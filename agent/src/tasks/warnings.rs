@@ -2,8 +2,9 @@
 
 use swarm_engine::tasks::spec::container_spec;
 use swarm_engine::tasks::volumes::TaskVolumes;
+use swarm_proto::data::DirectoryRule;
 use swarm_proto::image_volumes;
-use swarm_proto::v1::{Mount, Reason, Task, TaskState, Volume};
+use swarm_proto::v1::{Mount, Reason, Task, TaskState, Volume, WrittenVolume};
 use swarm_proto::volume_record::{OPTIONS_DIFFER, is_built_in};
 use swarm_proto::volumes::UNMOUNTED_VOLUME;
 use swarm_proto::writers::bound_volume;
@@ -15,26 +16,30 @@ use crate::timing::RESOLVE_TIMEOUT;
 /// Maximum number of warnings in one status. Managers drop the reason of an oversized status.
 const JOINED_MAX: usize = 6;
 
-/// Returns the notes for the task's statuses. A running task has the warning about its image's
-/// `VOLUME`s without a mount, if there are any, and then the `others`. Both a ready and a running
-/// task report a bind mount over a `VOLUME`. The task's container must exist.
-pub(crate) async fn by_state(volumes: &dyn TaskVolumes, task: &Task, others: &[Reason]) -> Notes {
+/// Returns the notes for the task's statuses. A running task has the warning about the `written`
+/// `VOLUME`s that are not kept, if there are any, and then the `others`. The task's container must
+/// exist.
+pub(crate) async fn by_state(
+    volumes: &dyn TaskVolumes,
+    task: &Task,
+    others: &[Reason],
+    written: &[WrittenVolume],
+) -> Notes {
     let mounts = container_spec(task).map_or(&[][..], |spec| &spec.mounts);
     let declared = volumes.image_volumes(&task.into()).await;
-    let bound = bound_volume(declared.as_deref().unwrap_or_default(), mounts);
-    let facts = mount_facts::of(task, declared.as_deref().unwrap_or_default());
-    let facts = tokio::time::timeout(RESOLVE_TIMEOUT, facts)
-        .await
-        .unwrap_or_default();
-    let message = match declared {
-        Ok(declared) => image_volumes::warning(&declared, mounts),
-        Err(error) => Some(format!(
-            "cannot check whether the image has a VOLUME without a mount: {error}"
-        )),
-    };
-    let unmounted = message.map(|message| Reason {
+    let declared = declared.unwrap_or_default();
+    let bound = bound_volume(&declared, mounts);
+    let bound = bound.filter(|_| task.directory_rule() != DirectoryRule::All);
+    let facts = tokio::time::timeout(RESOLVE_TIMEOUT, mount_facts::of(task, &declared)).await;
+    let facts = facts.ok().and_then(|mut facts| {
+        if !written.is_empty() {
+            facts.get_or_insert_default().written = written.to_vec();
+        }
+        facts
+    });
+    let unmounted = image_volumes::loss(written).map(|text| Reason {
         code: UNMOUNTED_VOLUME.to_owned(),
-        message,
+        message: format!("{text}: {}", image_volumes::REMEDY),
         ..Reason::default()
     });
     // This warning goes first, because rebalancing looks for its code.

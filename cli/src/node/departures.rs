@@ -58,7 +58,10 @@ impl Departure<'_> {
                     && records.move_of(volume).is_none()
             })
         };
-        names.filter(is_held).collect()
+        let kept = records.volumes.iter();
+        let kept = kept.filter(|it| it.node_id == node.id && task.kept_path(it).is_some());
+        let kept = kept.map(|it| it.name().to_owned());
+        names.chain(kept).filter(is_held).collect()
     }
 }
 

@@ -19,7 +19,7 @@ pub async fn run(flags: Create, daemon: &Daemon) -> Result {
         .await?
         .into_inner();
     let service = response.service.unwrap_or_default();
-    service.spec.iter().for_each(|spec| findings.warn(spec));
+    findings.warn();
     for text in response.warnings {
         output::warn(&text);
     }

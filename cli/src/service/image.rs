@@ -1,9 +1,8 @@
-//! Pins an image to its digest before a service is created or updated, and warns about its volumes.
+//! Pins an image to its digest before a service is created or updated.
 
 use std::time::Duration;
 
 use swarm_proto::image::ImageRef;
-use swarm_proto::image_volumes;
 use swarm_proto::v1::{
     Cause, ContainerSpec, ListImagesRequest, PullPolicy, RegistryAuth, ResolveImageRequest,
     ResolveImageResponse, ServiceSpec,
@@ -21,8 +20,8 @@ use crate::{auth, output};
 /// Timeout for resolving a tag to a digest. If it expires, each node resolves the tag on its own.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Timeout for looking up the volumes of an image that is not being pinned.
-const VOLUMES_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for looking an image up in the cluster.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How a command treats the image of a service.
 #[derive(Clone, Copy)]
@@ -50,56 +49,27 @@ impl From<&Common> for Options {
 pub struct Findings {
     /// The warning that nodes may get different images, or none.
     warning: Option<String>,
-    /// The paths that the image declares with `VOLUME`, if they are known.
-    volumes: Vec<String>,
 }
 
 impl Findings {
-    /// Looks up the [`declared_volumes`] of an image.
-    pub async fn look_up(daemon: &Daemon, image: &str, registry: bool) -> Self {
-        let volumes = declared_volumes(daemon, image, registry).await;
-        Self {
-            warning: None,
-            volumes: volumes.unwrap_or_default(),
-        }
-    }
-
-    /// Prints the warnings for the service that uses the image.
-    pub fn warn(&self, spec: &ServiceSpec) {
+    /// Prints the warning.
+    pub fn warn(&self) {
         if let Some(text) = &self.warning {
             output::warn(text);
         }
-        let mounts = spec
-            .container()
-            .map_or(&[][..], |container| &container.mounts);
-        if let Some(text) = image_volumes::warning(&self.volumes, mounts) {
-            output::warn_once(&format!("service {}: {text}", spec.name()));
-        }
     }
 }
 
-/// Looks up the `VOLUME` paths of an image on this node or, if `registry` is set and the node does
-/// not have the image, in its registry.
-pub async fn declared_volumes(daemon: &Daemon, image: &str, registry: bool) -> Option<Vec<String>> {
-    match local_volumes(daemon, image).await {
-        None if registry => {
-            let found = resolve(daemon, None, image, auth::for_image(image), VOLUMES_TIMEOUT).await;
-            found.ok().map(|found| found.volumes)
-        }
-        found => found,
-    }
-}
-
-/// Returns the `VOLUME` paths of an image, or `None` if this node does not have it.
-async fn local_volumes(daemon: &Daemon, image: &str) -> Option<Vec<String>> {
+/// Whether this node has the image.
+async fn is_local(daemon: &Daemon, image: &str) -> bool {
     let request = ResolveImageRequest {
         image: image.to_owned(),
         auth: None,
         local: true,
         service: None,
     };
-    let found = timeout(VOLUMES_TIMEOUT, daemon.local().resolve_image(request)).await;
-    Some(found.ok()?.ok()?.into_inner().volumes)
+    let found = timeout(LOOKUP_TIMEOUT, daemon.local().resolve_image(request)).await;
+    matches!(found, Ok(Ok(_)))
 }
 
 /// Queries the image's registry through this node.
@@ -162,7 +132,7 @@ async fn is_on_no_node(daemon: &Daemon, image: &str) -> bool {
         return false;
     };
     let found = timeout(
-        VOLUMES_TIMEOUT,
+        LOOKUP_TIMEOUT,
         cluster.call(ApiRequest::get(&["images", image, "json"])),
     )
     .await;
@@ -201,9 +171,9 @@ pub async fn pin(daemon: &Daemon, spec: &mut ServiceSpec, options: Options) -> R
     let (image, policy) = (container.image.clone(), container.pull_policy());
     let queries = options.resolve
         && policy != PullPolicy::Never
-        && (policy != PullPolicy::Missing || local_volumes(daemon, &image).await.is_none());
+        && (policy != PullPolicy::Missing || !is_local(daemon, &image).await);
     if !queries || image.contains('@') {
-        return Ok(Findings::look_up(daemon, &image, queries).await);
+        return Ok(Findings::default());
     }
     match resolve_for_nodes(daemon, &service, container).await {
         Ok((found, warning)) => {
@@ -217,13 +187,10 @@ pub async fn pin(daemon: &Daemon, spec: &mut ServiceSpec, options: Options) -> R
             }
             Ok(Findings {
                 warning: warning.or(hides),
-                volumes: found.volumes,
             })
         }
         // Another user has pushed the tag, so the managers choose the image.
-        Err(error) if error.code() == Code::FailedPrecondition => {
-            Ok(Findings::look_up(daemon, &image, false).await)
-        }
+        Err(error) if error.code() == Code::FailedPrecondition => Ok(Findings::default()),
         Err(error) => {
             if let Some(text) = pushed_instead(daemon, &image).await {
                 output::warn(&text);
@@ -241,7 +208,6 @@ pub async fn pin(daemon: &Daemon, spec: &mut ServiceSpec, options: Options) -> R
                     "image {image} could not be accessed on a registry to record its digest. Each node will access {image} independently, \
                      possibly leading to different nodes running different versions of the image."
                 )),
-                ..Findings::look_up(daemon, &image, false).await
             })
         }
     }
@@ -254,7 +220,7 @@ async fn pushed_instead(daemon: &Daemon, image: &str) -> Option<String> {
         Some(format!("{}/{}", name.registry(), name.repository()))
     };
     let (wanted, mut client) = (repository(image)?, daemon.images());
-    let listed = timeout(VOLUMES_TIMEOUT, client.list_images(ListImagesRequest {})).await;
+    let listed = timeout(LOOKUP_TIMEOUT, client.list_images(ListImagesRequest {})).await;
     let mut images = listed.ok()?.ok()?.into_inner().images.into_iter();
     let found = images.find(|it| repository(&it.name).as_ref() == Some(&wanted))?;
     let reference = found.short_reference();

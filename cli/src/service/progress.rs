@@ -51,7 +51,7 @@ pub async fn warn_about_tasks(daemon: &Daemon, service: &Service) {
     }
 }
 
-/// Returns a task's warning that a `VOLUME` declared by the image has no mount, if there is one.
+/// Returns a task's warning that it has written to a `VOLUME` which is not kept, if there is one.
 async fn unmounted_volume(service: &Service, daemon: &Daemon) -> Option<String> {
     let request = swarm_proto::v1::ListTasksRequest {
         services: vec![service.id.clone()],

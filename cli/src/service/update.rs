@@ -72,7 +72,7 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
         Ok(new)
     })
     .await?;
-    service.spec.iter().for_each(|spec| findings.warn(spec));
+    findings.warn();
     volume_warnings::print(daemon, vec![service.id.clone()]).await;
     output::line(&flags.service)?;
     if flags.common.detach {

@@ -207,8 +207,6 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
         }
         if let Some(pushed) = pushed.get(spec.name()) {
             build::apply(spec, pushed);
-            let findings = image::Findings::look_up(daemon, &pushed.image, false).await;
-            findings.warn(spec);
         } else if let Some(build) = builds.get(spec.name()) {
             let name = &build.image;
             output::warn(&format!(
@@ -328,9 +326,6 @@ async fn pin(
         if flags.with_registry_auth {
             image::attach_credentials(spec);
         }
-        let pinned = spec.container().map_or("", |container| &container.image);
-        let findings = image::Findings::look_up(daemon, pinned, false).await;
-        findings.warn(spec);
         return Ok(());
     }
     let options = image::Options {
@@ -338,7 +333,7 @@ async fn pin(
         resolve: flags.resolve_image != "never",
         skip_flag: "--resolve-image never",
     };
-    image::pin(daemon, spec, options).await?.warn(spec);
+    image::pin(daemon, spec, options).await?.warn();
     Ok(())
 }
 

@@ -56,7 +56,7 @@ pub async fn pin(
             task: Some(hook.applied_to(&service).into()),
             ..ServiceSpec::default()
         };
-        image::pin(daemon, &mut alone, options).await?.warn(&alone);
+        image::pin(daemon, &mut alone, options).await?.warn();
         hook.image = alone
             .container()
             .map_or(name, |pinned| pinned.image.clone());

@@ -69,7 +69,7 @@ pub struct Selection<'a> {
     pub unknown: Vec<&'a str>,
 }
 
-/// Selects the volumes with these `names`, or, without names, all local volumes that no label
+/// Selects the volumes with these `names` and their slots' kept volumes, or, without names, all local volumes that no label
 /// excludes. A shared volume is read on one node only.
 pub fn select<'a>(
     names: &'a [String],
@@ -89,11 +89,19 @@ pub fn select<'a>(
             && (volume.bindings.is_empty()
                 || users.any(|name| is_excluded.get(name) != Some(&true)))
     };
+    let volumes = Vec::from_iter(volumes);
+    let is_named = |volume: &ClusterVolume| names.iter().any(|name| name == volume.name());
+    // No name in the service's spec selects a kept volume, so it follows the slot's other data.
+    let is_kept_with_named = |kept: &ClusterVolume| {
+        let named = volumes.iter().filter(|it| is_named(it));
+        let mut slots = named.flat_map(|it| &it.bindings);
+        kept.kept_for().is_some() && slots.any(|it| kept.is_bound_to(&it.service_name, it.slot))
+    };
     let mut chosen = Vec::new();
-    for volume in volumes.into_iter().filter(|it| !it.is_directory()) {
+    for &volume in volumes.iter().filter(|it| !it.is_directory()) {
         let is_wanted = match names.is_empty() {
             true => is_default(volume),
-            false => names.iter().any(|name| name == volume.name()),
+            false => is_named(volume) || is_kept_with_named(volume),
         };
         let node = node(&volume.node_id);
         // A lost volume that no slot waits for is not a failure of every later backup. A global

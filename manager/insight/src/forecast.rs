@@ -9,6 +9,7 @@ use swarm_manager::dry_run::{DryRun, healthy_agent};
 use swarm_manager::images::kept;
 use swarm_manager::orchestrator::view::{is_lost, is_wanted};
 use swarm_proto::actions::{create, update};
+use swarm_proto::data::DirectoryRule;
 use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::service_mode::Mode;
@@ -94,8 +95,9 @@ fn slots(state: &State) -> Slots {
             }
             _ => (KEPT.to_owned(), Cause::NotReplaced),
         };
-        let directories =
-            (task.written_mounts()).filter(|it| it.has_local_data(task.mount_facts()));
+        let directories = task
+            .written_mounts()
+            .filter(|it| DirectoryRule::All.holds(it, task.mount_facts()));
         *slot = SlotState {
             directories: directories
                 .filter_map(|it| task.volume_name_on(it, state.node(&task.node_id)?))

@@ -313,6 +313,7 @@ impl Adoption {
             endpoint: Some(endpoint),
             volume_claims: newest.volume_claims.clone(),
             binds_directories: newest.binds_directories,
+            keeps_data: newest.keeps_data,
             revision: 1,
             revised_at: newest.meta.and_then(|meta| meta.created_at),
             ..Service::default()

@@ -25,6 +25,7 @@ use crate::dispatcher::Relay;
 use crate::volumes::bind::{Bind, Verdict};
 use crate::volumes::copy::awaits_report;
 use crate::volumes::report::Report;
+use crate::volumes::{kept, uses};
 
 /// Number of locks among which the nodes are distributed.
 const LOCKS: usize = 256;
@@ -184,15 +185,21 @@ impl NodeVolumesApi for NodeVolumes {
             }
         };
         let state = self.control.consensus.store().state();
-        let kept_hostname = state
-            .task(&task_id)
-            .map(|it| it.kept_hostname.clone())
-            .unwrap_or_default();
-        Ok(Response::new(BindVolumeResponse {
+        let mut response = BindVolumeResponse {
             warning,
             duplicate,
-            kept_hostname,
-        }))
+            ..BindVolumeResponse::default()
+        };
+        if let Some((task, node)) = state.task(&task_id).zip(state.node(&node_id)) {
+            response.kept_hostname.clone_from(&task.kept_hostname);
+            response.kept = kept::describe(&state, task);
+            response.definition = bind.definition(&state, node).cloned();
+            if task.keeps_data && task.run == 0 {
+                let last = uses::last_run(&state, &task.service_id, task.slot, &node.id);
+                response.predecessor_id = last.map(|it| it.id.clone()).unwrap_or_default();
+            }
+        }
+        Ok(Response::new(response))
     }
 
     type WatchVolumesStream = BoxStream<'static, Result<VolumeAssignments, Status>>;

@@ -29,9 +29,10 @@ use super::{
     Control, bounded, dual_stack, error, expecting, found, ports, privileges, pull_rules, redact,
     references, revisions, routes, stale_read_after, validate, written,
 };
+use crate::deployments::services::unused_counter;
 use crate::orchestrator::convergence::history_mark;
 use crate::orchestrator::view::{is_good, is_lost, on_lost_node};
-use crate::volumes::{directories, overlap};
+use crate::volumes::{data_rule, overlap};
 
 /// The valid values of the `mode` filter.
 const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"];
@@ -118,6 +119,7 @@ impl Control {
             warnings.extend(ports::unreachable_port_warnings(&state, spec));
             warnings.extend(routes::review(&state, new.name(), Some(spec))?);
         }
+        warnings.extend(data_notice(&state, &new));
         let action = create(new);
         warnings.extend(self.review_certificates(&state, std::slice::from_ref(&action))?);
         self.check_volume_options(&state, std::slice::from_ref(&action))?;
@@ -173,6 +175,7 @@ impl Control {
         image.check(&state, &new)?;
         warnings.extend(image.warnings);
         warnings.extend(routes::review(&state, new.name(), new.spec.as_ref())?);
+        warnings.extend(data_notice(&state, &new));
         let action = update(new);
         warnings.extend(self.review_certificates(&state, std::slice::from_ref(&action))?);
         self.check_volume_options(&state, std::slice::from_ref(&action))?;
@@ -216,6 +219,13 @@ impl Control {
     }
 }
 
+/// Says what writing `new` changes about the data that the service keeps.
+pub(super) fn data_notice(state: &State, new: &Service) -> Option<String> {
+    let old = state.service(&new.id).map(|it| &**it);
+    let text = data_rule::announce(state, old, new)?;
+    Some(format!("service {}: {text}", new.name()))
+}
+
 /// Builds a new service, and the action that creates the ingress network if its ports need one.
 pub(super) fn creation(
     state: &State,
@@ -234,7 +244,8 @@ pub(super) fn creation(
         id,
         revision: revisions::first(state),
         protects_mounts: overlap::protects(state, None, &spec),
-        binds_directories: directories::binds(state, None, &spec),
+        binds_directories: data_rule::binds_directories(state, None, &spec),
+        keeps_data: data_rule::keeps_data(state, None, &spec),
         spec: Some(spec),
         ..Service::default()
     };
@@ -274,11 +285,17 @@ pub(super) fn change(
     ports::check(state, &old.id, old.spec.as_ref(), &spec)
         .map_err(error::in_field("endpoint.ports"))?;
     let network = ports::ingress_network(state, &spec);
-    let revision = revisions::next(state, &old, &spec);
     let only_scaled = revisions::is_scaled(&old, &spec);
+    let keeps_data =
+        old.keeps_data || (!only_scaled && data_rule::keeps_data(state, Some(&old), &spec));
+    if keeps_data && !old.keeps_data && data_rule::has_unkept_data(state, &old) {
+        spec.task.get_or_insert_default().force_update = unused_counter(&old);
+    }
+    let revision = revisions::next(state, &old, &spec);
     let new = Service {
         protects_mounts: overlap::protects(state, Some(&old), &spec),
-        binds_directories: directories::binds(state, Some(&old), &spec),
+        binds_directories: data_rule::binds_directories(state, Some(&old), &spec),
+        keeps_data,
         spec: Some(spec),
         revision,
         rolled_back: old.rolled_back && revision == old.revision,

@@ -8,7 +8,7 @@ use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::volume_control_server::{VolumeControl, VolumeControlServer};
 use swarm_proto::v1::{
     AdoptVolumeRequest, ClusterVolume, ForgetVolumeRequest, ForgetVolumeResponse,
-    GetBackupCredentialsRequest, GetVolumeWarningsRequest, GetVolumeWarningsResponse, ImageVolumes,
+    GetBackupCredentialsRequest, GetVolumeWarningsRequest, GetVolumeWarningsResponse,
     ListVolumesRequest, ListVolumesResponse, Object, ObjectKind, PlaceVolumeRequest,
     PlaceVolumeResponse, RecordBackupRequest, RecordBackupResponse, S3Credentials, Service,
     StoreAction, Transaction, object,
@@ -18,7 +18,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::page::Page;
 use super::{Control, bounded, error, found, rights, service, written};
-use crate::volumes::{admin, directories, lookup, options, overlap, restore, rivals, warnings};
+use crate::volumes::{admin, data_rule, kept, lookup, options, overlap, restore, rivals, warnings};
 
 /// Maximum attempts of a write that conflicts with concurrent changes to volume records.
 const ATTEMPTS: usize = 10;
@@ -26,10 +26,6 @@ const ATTEMPTS: usize = 10;
 const PAGE_SIZE: u32 = 1000;
 /// Maximum number of services in one request for warnings: as many as a stack can have.
 const SERVICES_MAX: usize = 10_000;
-/// Maximum number of `VOLUME` paths of one image that are examined for warnings.
-const PATHS_MAX: usize = 256;
-/// Maximum number of other services whose images are looked up for the warnings about one service.
-const RIVALS_MAX: usize = 8;
 
 impl Control {
     /// Returns the gRPC service for users' requests about volumes.
@@ -102,7 +98,7 @@ impl Control {
         let seen =
             self.in_scope(&after.map_or_else(|_| Arc::clone(state), |it| Arc::new(it.state)));
         written_services(actions)
-            .flat_map(|service| data_warnings(&seen, service, &[]))
+            .flat_map(|service| data_warnings(&seen, service))
             .collect()
     }
 
@@ -115,30 +111,20 @@ impl Control {
 }
 
 /// Returns the warnings about concurrent writers, and about data that a change or a move leaves behind.
-fn data_warnings(state: &State, service: &Service, images: &[ImageVolumes]) -> Vec<String> {
-    let declared = |service: &Service| {
-        let image = &service.container()?.image;
-        let known = images
-            .iter()
-            .take(SERVICES_MAX)
-            .find(|it| it.image == *image)?;
-        Some(&known.paths[..known.paths.len().min(PATHS_MAX)])
-    };
-    let (name, own) = (service.name(), declared(service));
-    let mut all = overlap::warnings(state, service, own);
+fn data_warnings(state: &State, service: &Service) -> Vec<String> {
+    let name = service.name();
+    let mut all = overlap::warnings(state, service);
     all.extend(warnings::replaced_volumes(state, service));
-    if let Some(rival) = rivals::find(state, service, declared) {
+    all.extend(kept::hidden(state, service));
+    if let Some(rival) = rivals::find(state, service) {
         all.push(format!("service {name}: {}: {}", rival.text, rival.remedy));
     }
-    if let Some(text) = directories::left_behind(state, service, own.unwrap_or_default()) {
-        let doubt = match own.is_none() && service.binds_directories {
-            true => ", unless that holds a VOLUME of the image",
-            false => "",
-        };
-        all.push(format!(
-            "service {name}: {text}{doubt}: {}",
-            directories::REMEDY
-        ));
+    let risks = [
+        data_rule::left_behind(state, service),
+        data_rule::discarded_volumes(state, service),
+    ];
+    for risk in risks.into_iter().flatten() {
+        all.push(format!("service {name}: {}: {}", risk.text, risk.remedy));
     }
     all
 }
@@ -200,29 +186,17 @@ impl VolumeControl for Control {
         }
         let state = self.seen_by(&request).state().await?;
         let mut ids = std::collections::BTreeSet::new();
-        let (mut warnings, mut images) = (Vec::new(), std::collections::BTreeSet::new());
+        let mut warnings = Vec::new();
         for reference in services {
             let id = (state.resolve(ObjectKind::Service, reference)).map_err(error::resolve)?;
             if let Some(service) = state.service(&id).filter(|_| ids.insert(id)) {
                 warnings.extend(warnings::of_service(&state, service));
                 let spec = service.spec.iter();
                 warnings.extend(spec.flat_map(|spec| super::binds::warnings(&state, spec)));
-                warnings.extend(data_warnings(&state, service, &request.get_ref().images));
-                let others = Vec::from_iter(
-                    rivals::sharing(&state, service)
-                        .map(|it| it.1)
-                        .take(RIVALS_MAX),
-                );
-                if overlap::depends_on_image(service)
-                    || service.binds_directories
-                    || !others.is_empty()
-                {
-                    let all = others.into_iter().chain([&**service]);
-                    images.extend(all.filter_map(|it| Some(it.container()?.image.clone())));
-                }
+                warnings.extend(data_warnings(&state, service));
             }
         }
-        let images = images.into_iter().collect();
+        let images = Vec::new();
         bounded(GetVolumeWarningsResponse { warnings, images }).map(Response::new)
     }
 

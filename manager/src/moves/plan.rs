@@ -174,6 +174,13 @@ impl<'a> Planner<'a> {
             return Err(format!("it is already on {host}"));
         }
         check_node(target)?;
+        let kept = set.volumes.iter().find(|it| it.kept_for().is_some());
+        if let Some(kept) = kept.filter(|_| target.feature_level() < level::KEPT_DATA) {
+            let name = kept.name();
+            return Err(format!(
+                "node {host} is too old to mount volume {name}: upgrade its swarmd"
+            ));
+        }
         let closed = match target.availability() {
             NodeAvailability::Active => None,
             NodeAvailability::Pause => Some("paused"),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use swarm_proto::image_volumes::kept_mount;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{ClusterVolume, Node, Service, Task, VolumeScope};
 use swarm_store::State;
@@ -73,7 +74,11 @@ impl<'a> Users<'a> {
     /// Records the local volumes that the task mounts on the node.
     fn add(&mut self, service: &'a Service, task: &Task) {
         let (state, node) = (self.state, self.node);
-        for mount in task.recorded_mounts() {
+        let of_service = state.volumes_of_service(service.name()).map(|it| &**it);
+        let kept = of_service.filter(|it| it.node_id == node.id && returns_to(state, task, it));
+        let kept = kept.filter_map(|it| Some(kept_mount(it.name(), task.kept_path(it)?)));
+        let kept = Vec::from_iter(kept);
+        for mount in task.recorded_mounts().chain(&kept) {
             let name = task.volume_name_on(mount, node).unwrap_or_default();
             let volumes = state.volumes_named(&name).filter(|volume| {
                 volume.node_id == node.id

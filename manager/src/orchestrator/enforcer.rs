@@ -137,7 +137,7 @@ pub(crate) fn is_kept_by_volumes(state: &State, task: &Task) -> bool {
 
 /// Whether the task must stop so that the move of one of its volumes can finish.
 pub(crate) fn blocks_volume_move(state: &State, task: &Task) -> bool {
-    task.named_volumes().next().is_some()
+    task.recorded_mounts().next().is_some()
         && is_live(task)
         && task.state() >= TaskState::Assigned
         && stopping_move(state, task, &task.node_id).is_some()

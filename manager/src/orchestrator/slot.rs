@@ -346,7 +346,7 @@ impl<'a> Pass<'a> {
             // An unassigned task has no container to wait for.
             waits |= runs_on || (old.state() >= TaskState::Assigned && self.occupies(old));
         } else {
-            waits |= slot.dirty.is_some() && self.protection == Protection::DependsOnImage;
+            waits |= slot.dirty.is_some() && self.protection == Protection::DependsOnNode;
         }
         let succession = self
             .failed_beside(slot)

@@ -62,6 +62,7 @@ pub fn next_task(service: &Service, slot: u64) -> Task {
         service_annotations: spec.and_then(|spec| Some(spec.annotations.clone()?.into())),
         slot,
         binds_directories: service.binds_directories,
+        keeps_data: service.keeps_data,
         spec: spec.and_then(|spec| spec.task.clone()),
         endpoint: endpoint.map(|endpoint| Endpoint {
             ports: endpoint.ports.clone(),
@@ -98,6 +99,9 @@ pub(crate) fn stopping_moves<'a>(
 /// Whether the task would mount the volume if it ran on the volume's node.
 #[must_use]
 pub fn mounts_volume(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
+    if task.kept_path(volume).is_some() {
+        return true;
+    }
     let is_mounted_on = |node: &Node| {
         let mut names =
             (task.recorded_mounts()).filter_map(|mount| task.volume_name_on(mount, node));

@@ -104,7 +104,10 @@ fn wish_of(state: &State, volume: &ClusterVolume, set: &MoveSet<'_>, node: &Node
         let former = volume.standby.as_ref().filter(|_| is_orphan && has_node);
         former.map_or(Wish::Off, |it| Wish::Every(it.every()))
     };
-    (of_mounts.min().or_else(own)).or_else(|| mounts.is_empty().then(unmounted))
+    let mut tasks = set.followers.iter().map(|it| &it.task);
+    let is_mounted = !mounts.is_empty() || tasks.any(|it| it.kept_path(volume).is_some());
+    let asked = of_mounts.min().or_else(own);
+    asked.or_else(|| (!is_mounted).then(unmounted))
 }
 
 struct Planner<'a> {

@@ -12,7 +12,7 @@ use swarm_proto::v1::{
 use swarm_store::State;
 use tonic::{Code, Status};
 
-use super::{bindings, lookup, record};
+use super::{bindings, kept, lookup, record};
 use crate::orchestrator::view::desire;
 use crate::scheduler::volume_affinity::copies::with_revive_advice;
 use crate::scheduler::volume_affinity::vacancies;
@@ -203,7 +203,10 @@ pub(crate) fn forget(
         true => record::save(state, volume),
         false => Some(known.removal()),
     };
-    Ok((action.into_iter().collect(), released))
+    let actions = action
+        .into_iter()
+        .chain(kept::release_with(state, &[known]));
+    Ok((actions.collect(), released))
 }
 
 /// Returns the actions that give up a node's volumes. They fit into one transaction, so with very

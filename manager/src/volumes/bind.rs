@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::directories::record_name;
+use swarm_proto::level;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::template::Input;
 use swarm_proto::v1::{
     BindVolumeRequest, ClusterVolume, Mount, Node, Reason, Rights, StoreAction, Task, TaskState,
-    VolumeScope,
+    VolumeDetails, VolumeScope, VolumeTakeover,
 };
 use swarm_proto::volume_record::{EMPTY_COPY, OPTIONS_DIFFER};
 use swarm_store::State;
@@ -15,8 +16,8 @@ use tonic::Status;
 
 use super::copy::{Quota, ReportedCopy, Standing, awaits_report};
 use super::history::History;
-use super::{bindings, claims, directories, hostnames, options, record, uses};
-use crate::scheduler::volume_affinity::mounts::{is_local_for, is_undefined};
+use super::{bindings, claims, directories, hostnames, kept, options, record, uses};
+use crate::scheduler::volume_affinity::mounts::{definitions, is_local_for, is_undefined};
 use crate::scheduler::volume_affinity::{copies, returns_to};
 
 /// Reason code of a task whose slot has changed to another existing volume.
@@ -35,6 +36,8 @@ pub(crate) struct Bind {
     copy: Option<ReportedCopy>,
     created: bool,
     takes_hostname: bool,
+    kept_at: String,
+    takeover: Option<VolumeTakeover>,
 }
 
 /// The result of a request that is not refused.
@@ -62,7 +65,29 @@ impl Bind {
             takes_hostname: request.takes_hostname,
             copy,
             created: request.created,
+            kept_at: request.kept_at,
+            takeover: request.takeover,
         })
+    }
+
+    /// Returns the settings with which `node` creates the volume, if the mount gives only the name of
+    /// a shared one.
+    pub(crate) fn definition<'a>(
+        &self,
+        state: &'a State,
+        node: &Node,
+    ) -> Option<&'a VolumeDetails> {
+        let task = state.task(&self.task_id)?;
+        let mount = uses::mounts_of(task, node, &self.name).next()?;
+        let mut known = definitions(state, &self.name)
+            .filter(|volume| is_undefined(mount, volume) && may_mount(task, mount, volume));
+        let first = known.next()?;
+        let own = known.find(|it| it.is_bound_to(task.service_name(), task.slot));
+        let is_supported = node.feature_level() >= level::KEPT_DATA && self.copy.is_none();
+        own.unwrap_or(first)
+            .details
+            .as_ref()
+            .filter(|_| is_supported)
     }
 
     /// Decides the request of `node`. `state` must include all earlier commits.
@@ -74,8 +99,12 @@ impl Bind {
         let task = task.ok_or_else(|| {
             Status::permission_denied("the task is not assigned to this node, or has been stopped")
         })?;
+        let kept = match self.kept_at.as_str() {
+            "" => None,
+            path => kept::mount(state, task, &self.name, path),
+        };
         let mount = uses::mounts_of(task, node, &self.name).next();
-        let mount = mount.ok_or_else(|| {
+        let mount = mount.or(kept.as_ref()).ok_or_else(|| {
             Status::permission_denied("the task does not mount the requested volume")
         })?;
         let name = &self.name;
@@ -87,6 +116,8 @@ impl Bind {
             name,
             creates: self.created || (self.copy.is_none() && !mount.may_be_local_directory()),
             takes_hostname: self.takes_hostname,
+            is_kept: kept.is_some(),
+            takeover: self.takeover.as_ref(),
         };
         if mount.may_be_local_directory() {
             return mounting.bind(directories::record_for(
@@ -99,7 +130,11 @@ impl Bind {
         }
         let Some(copy) = &self.copy else {
             mounting.check_moves(None)?;
-            mounting.previous_volume(None)?;
+            let bound = bindings::bound(state, name, &bindings::of(task), &node.id);
+            let is_shared = bound.is_some_and(|it| it.scope() == VolumeScope::Shared);
+            if !is_shared || self.definition(state, node).is_none() {
+                mounting.previous_volume(None)?;
+            }
             return Ok(Verdict::Granted(Vec::new(), None));
         };
         match copy.standing(state, node) {
@@ -137,6 +172,15 @@ impl Bind {
     }
 }
 
+/// Whether the user who deployed the task's service may mount a volume with options or a plugin.
+fn may_mount(task: &Task, mount: &Mount, volume: &ClusterVolume) -> bool {
+    let ownership = volume.details.as_ref().and_then(|it| it.ownership.as_ref());
+    let claims = task.volume_claims.iter();
+    claims
+        .filter(|claim| claim.source == mount.source)
+        .all(|claim| ownership.is_some_and(|it| it.check(&claim.limits).is_ok()))
+}
+
 /// A task that is about to mount a volume.
 struct Mounting<'a> {
     state: &'a State,
@@ -147,6 +191,9 @@ struct Mounting<'a> {
     /// Whether the node has created the volume for this task, or is about to.
     creates: bool,
     takes_hostname: bool,
+    /// Whether the task mounts the volume for a `VOLUME` of its image.
+    is_kept: bool,
+    takeover: Option<&'a VolumeTakeover>,
 }
 
 impl<'a> Mounting<'a> {
@@ -168,7 +215,12 @@ impl<'a> Mounting<'a> {
                 History::of(state, self.node).adopt(&mut volume);
             }
         }
-        if self.creates && volume.scope() == VolumeScope::Local && volume.created_beside.is_empty()
+        // Each node has its own kept volume of a global service, under the same name.
+        let is_own = self.is_kept && self.task.slot == 0;
+        if self.creates
+            && !is_own
+            && volume.scope() == VolumeScope::Local
+            && volume.created_beside.is_empty()
         {
             volume.created_beside = self.other_holders(&volume);
         }
@@ -183,7 +235,20 @@ impl<'a> Mounting<'a> {
         let intended = (self.task.run > 0).then(|| copies::intended(state, &volume));
         let intended = intended.flatten();
         if intended.is_none() && !self.mount.depends_on(Input::Task) {
+            if self.is_kept {
+                kept::take(state, self.task, &mut volume);
+            }
             bindings::add(state, &mut volume, slot);
+            if self.task.keeps_data && !self.is_kept {
+                let (task, mount) = (self.task, self.mount);
+                actions.extend(kept::replace(
+                    state,
+                    task,
+                    mount,
+                    &mut volume,
+                    self.takeover,
+                ));
+            }
             actions.extend(hostnames::keep(
                 state,
                 self.task,
@@ -239,6 +304,7 @@ impl<'a> Mounting<'a> {
             VolumeScope::Local if !is_local_for(self.task, bound) => None,
             VolumeScope::Local if !returns_to(self.state, self.task, bound) => None,
             VolumeScope::Local => Some(self.explain_local(bound, copy.is_some() && !self.creates)),
+            VolumeScope::Shared if copy.is_some_and(|it| it.scope() == VolumeScope::Shared) => None,
             VolumeScope::Shared if self.creates && is_undefined(self.mount, bound) => {
                 Some(format!(
                     "volume {name} is shared storage on {holder}, but {here} does not have it and would \

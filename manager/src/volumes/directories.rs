@@ -1,39 +1,19 @@
-//! Decides which bind mounts bind their slots to a node, and describes the data of the others.
+//! The records of the directories that hold slots.
 
 use std::collections::BTreeMap;
 
 use swarm_proto::actions::create;
-use swarm_proto::level;
+use swarm_proto::data::DirectoryRule;
 use swarm_proto::template::Input;
-use swarm_proto::v1::{
-    ClusterVolume, Mount, Node, Service, ServiceSpec, StoreAction, Task, VolumeDetails,
-};
+use swarm_proto::v1::{ClusterVolume, Node, StoreAction, Task, VolumeDetails};
 use swarm_proto::volume_record::volume_id;
 use swarm_store::State;
 use tonic::Status;
 
-use super::{bindings, hostnames, uses};
+use super::{bindings, hostnames};
 use crate::orchestrator::view::is_live;
 use crate::scheduler::volume_affinity::copies::is_inherited;
-use crate::scheduler::volume_affinity::{Affinity, affinity, next_task, vacancies};
-
-/// The remedy for [`left_behind`].
-pub const REMEDY: &str = "use a named volume, or add a constraint such as `node.hostname==NODE`; if all nodes have the same data there, add the mount option `consistency=shared` (in Compose, `consistency: shared` in the long syntax)";
-
-/// Returns `Service::binds_directories` for a service that gets `spec`. One that had a bind mount in
-/// an earlier release may rely on failing over.
-pub(crate) fn binds(state: &State, old: Option<&Service>, spec: &ServiceSpec) -> bool {
-    let has_any = |spec: &ServiceSpec| {
-        spec.task
-            .iter()
-            .flat_map(|it| it.mounts())
-            .any(Mount::may_be_local_directory)
-    };
-    old.is_some_and(|old| old.binds_directories)
-        || (has_any(spec)
-            && old.is_none_or(|old| !old.specs().any(has_any))
-            && state.feature_level() >= level::DATA)
-}
+use crate::scheduler::volume_affinity::vacancies;
 
 /// Returns the record of the directory at `path` on `node`, which may be new. Fails if the task's data
 /// was on an earlier node of that host, and the directory `is_empty` now.
@@ -87,20 +67,21 @@ pub(super) fn record_for(
     })
 }
 
-/// Returns new records for the directories over a `VOLUME` that these tasks use without one.
+/// Returns new records for the directories that these tasks use without one, if they hold a slot by
+/// the given rule.
 pub(super) fn unrecorded<'a>(
     state: &State,
-    tasks: impl Iterator<Item = &'a Task>,
+    tasks: impl Iterator<Item = (&'a Task, DirectoryRule)>,
 ) -> Vec<ClusterVolume> {
     let mut new = BTreeMap::new();
-    for task in tasks.filter(|it| is_live(it)) {
+    for (task, rule) in tasks.filter(|it| is_live(it.0)) {
         let node = state.node(&task.node_id).filter(|it| it.is_ready());
         let Some((node, facts)) = node.zip(task.mount_facts()) else {
             continue;
         };
         let mounts = task
             .written_mounts()
-            .filter(|it| facts.ties(it) && !it.depends_on(Input::Task));
+            .filter(|it| rule.holds(it, Some(facts)) && !it.depends_on(Input::Task));
         for path in mounts.filter_map(|it| task.volume_name_on(it, node)) {
             let slot = bindings::of(task);
             if bindings::bound(state, &path, &slot, &node.id).is_none()
@@ -121,26 +102,7 @@ pub(super) fn unrecorded<'a>(
 pub(crate) fn of_removed(state: &State, service_id: &str) -> Vec<StoreAction> {
     let tasks = state
         .tasks_of_service(service_id)
-        .map(|it| &**it)
-        .filter(|it| !it.binds_directories);
+        .filter(|it| it.directory_rule() != DirectoryRule::All)
+        .map(|it| (&**it, DirectoryRule::All));
     unrecorded(state, tasks).into_iter().map(create).collect()
-}
-
-/// Describes the data that a replica would leave behind if it moved to another node, unless it cannot
-/// move. `declared` are the `VOLUME` paths of the image.
-#[must_use]
-pub fn left_behind(state: &State, service: &Service, declared: &[String]) -> Option<String> {
-    let mounts = service.local_directories(state.tasks_of_service(&service.id).map(|it| &**it));
-    if mounts.is_empty() || uses::slot_count(service)? == 0 {
-        return None;
-    }
-    let task = next_task(service, 1);
-    let may_run_on = uses::may_run_on(&task);
-    let stays = state.nodes().filter(|it| may_run_on(it)).count() < 2
-        || (service.binds_directories
-            && state.node_older_than(level::DATA).is_none()
-            && mounts.iter().any(|it| it.covers_any(declared)))
-        || matches!(affinity(state, &task), Affinity::Node(holder) if holder.volumes.iter().any(|it| it.is_directory()));
-    let paths = Vec::from_iter(mounts.iter().map(|it| it.source.as_str())).join(", ");
-    (!stays).then(|| format!("a task that moves to another node leaves behind the data of the bind mount {paths:.500}"))
 }

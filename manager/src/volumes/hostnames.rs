@@ -12,8 +12,9 @@ use swarm_store::State;
 
 use super::bindings::BINDINGS_MAX;
 use super::copy::ReportedCopy;
+use super::uses::last_run;
 use super::{rivals, uses};
-use crate::orchestrator::view::{created_at, is_live};
+use crate::orchestrator::view::is_live;
 use crate::scheduler::volume_affinity::{mounts_volume, vacancies};
 
 /// Maximum length of a key: the name of a service and the number of a slot.
@@ -125,21 +126,15 @@ fn inherited<'a>(state: &State, task: &Task, volume: &'a ClusterVolume) -> Optio
             };
             (has_left && !is_unused()).then_some((name, hostname.as_str()))
         });
-    // In a renamed stack, each service succeeds its namesake.
-    let common_end = |name: &str| {
-        let pairs = name.bytes().rev().zip(task.service_name().bytes().rev());
-        pairs.take_while(|(one, other)| one == other).count()
-    };
-    Some(former.max_by_key(|it| common_end(it.0))?.1)
+    let closest = former.max_by_key(|it| likeness(it.0, task.service_name()));
+    Some(closest?.1)
 }
 
-/// Returns the slot's running task, or else the last that has run.
-fn last_run<'a>(state: &'a State, service_id: &str, slot: u64, node_id: &str) -> Option<&'a Task> {
-    let tasks = state.tasks_of_service(service_id).map(|task| &**task);
-    tasks
-        .filter(|it| it.slot == slot && (slot != 0 || it.node_id == node_id))
-        .filter(|it| it.running_since.is_some() || it.state() == TaskState::Starting)
-        .max_by_key(|it| (it.state() == TaskState::Running, created_at(it)))
+/// Returns the length of the common end of two service names. In a renamed stack, each service
+/// succeeds its namesake.
+pub(super) fn likeness(one: &str, other: &str) -> usize {
+    let pairs = one.bytes().rev().zip(other.bytes().rev());
+    pairs.take_while(|(one, other)| one == other).count()
 }
 
 /// Whether [`complete`] may have work.
@@ -244,8 +239,8 @@ fn is_intruder(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
     let has_entry = |service: &str| volume.slot_hostnames.contains_key(&key(service, task.slot));
     let service = state.service(&task.service_id);
     !has_entry(task.service_name())
-        && (service.and_then(|it| rivals::suspect(state, it)))
-            .is_some_and(|it| has_entry(it.name()))
+        && (service.and_then(|it| rivals::find(state, it)))
+            .is_some_and(|it| has_entry(it.service.name()))
 }
 
 #[cfg(test)]

@@ -2,15 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use swarm_proto::data::{Backing, DirectoryRule};
 use swarm_proto::level;
 use swarm_proto::template::Input;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    Mount, MountConsistency, MountType, Service, ServiceSpec, UpdateOrder, VolumeScope,
+    ImageVolumeKind, Mount, MountConsistency, MountType, Service, ServiceSpec, Task, UpdateOrder,
+    VolumeScope,
 };
 use swarm_store::State;
 
-use crate::scheduler::volume_affinity::mounts::{fixed_name, is_local_for, may_be_local};
+use crate::scheduler::volume_affinity::mounts::{fixed_name, is_local_for};
 use crate::scheduler::volume_affinity::next_task;
 
 /// What a service's mounts mean for its `start-first` updates.
@@ -18,8 +20,8 @@ use crate::scheduler::volume_affinity::next_task;
 pub(crate) enum Protection {
     /// The old and the new task overlap.
     None,
-    /// They overlap, unless the new task's node finds a bind mount over a `VOLUME` of the image.
-    DependsOnImage,
+    /// They overlap, unless the new task's node finds that a bind mount is data.
+    DependsOnNode,
     /// The old task stops first.
     StopFirst,
 }
@@ -77,13 +79,16 @@ pub(crate) fn protects(state: &State, old: Option<&Service>, spec: &ServiceSpec)
 }
 
 pub(crate) fn protection(state: &State, service: &Service) -> Protection {
+    if written_kept_path(state, service).is_some() {
+        return Protection::StopFirst;
+    }
     let mut protection = Protection::None;
     for mount in exposed(service) {
         match mount.consistency() {
             MountConsistency::Exclusive => return Protection::StopFirst,
             MountConsistency::Default if service.protects_mounts => match mount.r#type() {
-                MountType::Bind => protection = Protection::DependsOnImage,
-                _ if is_local_volume(state, service, mount) => return Protection::StopFirst,
+                MountType::Bind => protection = Protection::DependsOnNode,
+                _ if is_data(state, service, mount) => return Protection::StopFirst,
                 _ => {}
             },
             _ => {}
@@ -92,35 +97,62 @@ pub(crate) fn protection(state: &State, service: &Service) -> Protection {
     protection
 }
 
-/// Whether a slot's successive tasks get the same local volume from this volume mount.
-fn is_local_volume(state: &State, service: &Service, mount: &Mount) -> bool {
+/// Returns what the cluster knows about the source of one of the service's mounts.
+pub(super) fn backing(state: &State, service: &Service, mount: &Mount) -> Backing {
+    if mount.r#type() == MountType::Bind {
+        let tasks = state.tasks_of_service(&service.id).map(|it| &**it);
+        return Backing::reported(service.mount_facts(tasks), mount);
+    }
+    // An existing volume keeps its settings, whatever the mount says.
     let task = next_task(service, 1);
     let name = fixed_name(&task, mount).unwrap_or_default();
-    let mut known = state.volumes_named(&name).peekable();
-    !mount.depends_on(Input::Task)
-        && match known.peek() {
-            // An existing volume keeps its settings, whatever the mount says.
-            Some(_) => known.any(|volume| is_local_for(&task, volume)),
-            None => may_be_local(mount),
+    let known = || state.volumes_named(&name);
+    match known().next().map(|it| it.scope()) {
+        None => Backing::Unknown,
+        Some(_) if known().any(|it| is_local_for(&task, it)) => Backing::Local,
+        Some(VolumeScope::Ephemeral) => Backing::Other,
+        Some(_) => Backing::Shared,
+    }
+}
+
+fn is_data(state: &State, service: &Service, mount: &Mount) -> bool {
+    mount.is_data(backing(state, service, mount))
+}
+
+/// Whether the task's node has found that this bind mount allows only one writer.
+pub(crate) fn has_one_writer(task: &Task, mount: &Mount) -> bool {
+    match task.directory_rule() {
+        DirectoryRule::All => {
+            mount.is_undecided() && DirectoryRule::All.holds(mount, task.mount_facts())
         }
+        _ => task.bound_volume() == Some(&mount.target),
+    }
+}
+
+/// Returns a kept `VOLUME` with data, if the service starts first and only reads its other data.
+/// Otherwise its kept volumes have as many writers as that data.
+fn written_kept_path<'a>(state: &'a State, service: &Service) -> Option<&'a str> {
+    let spec = service.spec.as_ref().filter(|_| service.keeps_data)?;
+    let may_overlap = mounts(spec).any(|it| it.consistency() == MountConsistency::Overlap);
+    if may_overlap || !starts_first(spec).contains(&true) {
+        return None;
+    }
+    let tasks = state.tasks_of_service(&service.id);
+    let mut written = tasks.flat_map(|it| it.written_volumes());
+    Some(&written.find(|it| it.kind() == ImageVolumeKind::Kept)?.path)
 }
 
 /// Returns an undecided mount with data that a `start-first` update would give two writers.
-/// `declared` are the image's `VOLUME` paths; without them, the tasks' reports are used.
-fn at_risk<'a>(
-    state: &State,
-    service: &'a Service,
-    declared: Option<&[String]>,
-) -> Option<&'a Mount> {
-    let is_reported = |mount: &Mount| {
-        (state.tasks_of_service(&service.id)).any(|task| task.bound_volume() == Some(&mount.target))
-    };
+fn at_risk<'a>(state: &State, service: &'a Service) -> Option<&'a Mount> {
     exposed(service)
         .filter(|mount| mount.is_undecided())
-        .find(|mount| match (mount.r#type(), declared) {
-            (MountType::Bind, Some(declared)) => mount.covers_any(declared),
-            (MountType::Bind, None) => is_reported(mount),
-            _ => is_local_volume(state, service, mount),
+        .find(|mount| {
+            if mount.r#type() == MountType::Bind && service.directory_rule() != DirectoryRule::All {
+                let mut tasks = state.tasks_of_service(&service.id);
+                tasks.any(|task| has_one_writer(task, mount))
+            } else {
+                is_data(state, service, mount)
+            }
         })
 }
 
@@ -130,7 +162,7 @@ pub const CHOICE: &str = "set the update and rollback order to stop-first, or ad
 /// Describes how the updates of a service from an earlier release endanger its data, if they do.
 #[must_use]
 pub fn unprotected(state: &State, service: &Service) -> Option<String> {
-    let mount = (!service.protects_mounts).then(|| at_risk(state, service, None))??;
+    let mount = (!service.protects_mounts).then(|| at_risk(state, service))??;
     (protection(state, service) == Protection::None).then(|| two_writers(mount))
 }
 
@@ -155,17 +187,6 @@ pub(super) fn shared_by_replicas(spec: &ServiceSpec) -> impl Iterator<Item = &Mo
         })
 }
 
-/// Whether the [`warnings`] depend on the image's `VOLUME` paths.
-pub(crate) fn depends_on_image(service: &Service) -> bool {
-    exposed(service).any(|mount| mount.is_undecided() && mount.r#type() == MountType::Bind)
-        || service
-            .spec
-            .iter()
-            .flat_map(shared_by_replicas)
-            .next()
-            .is_some()
-}
-
 /// Returns a warning if the service's tasks must stop for its `pre_start` hooks.
 fn stopped_by_hooks(service: &Service) -> Option<String> {
     let spec = service.spec.as_ref()?;
@@ -179,29 +200,24 @@ fn stopped_by_hooks(service: &Service) -> Option<String> {
     ))
 }
 
-/// Returns the warnings about concurrent writers. `declared` are the image's `VOLUME` paths, if
-/// they are known.
-pub(crate) fn warnings(
-    state: &State,
-    service: &Service,
-    declared: Option<&[String]>,
-) -> Vec<String> {
-    let order = at_risk(state, service, declared).and_then(|mount| match service.protects_mounts {
-        true => Some(format!(
-            "start-first runs as stop-first, because the old and the new task would both write to {}: to allow the overlap, add the mount option `consistency=overlap`",
-            mount.source
-        )),
-        false => (protection(state, service) == Protection::None)
+/// Returns the warnings about concurrent writers.
+pub(crate) fn warnings(state: &State, service: &Service) -> Vec<String> {
+    let stops_first = |what: &str| {
+        format!(
+            "start-first runs as stop-first, because the old and the new task would both write to {what}: to allow the overlap, add the mount option `consistency=overlap`"
+        )
+    };
+    let order = match at_risk(state, service) {
+        Some(mount) if service.protects_mounts => Some(stops_first(&mount.source)),
+        Some(mount) => (protection(state, service) == Protection::None)
             .then(|| format!("{}: {CHOICE}", two_writers(mount))),
-    });
-    let shared = service
-        .spec
-        .iter()
-        .flat_map(shared_by_replicas)
-        .find(|mount| mount.covers_any(declared.unwrap_or_default()));
+        None => written_kept_path(state, service).map(stops_first),
+    };
+    let mut shared = service.spec.iter().flat_map(shared_by_replicas);
+    let shared = shared.find(|mount| is_data(state, service, mount));
     let shared = shared.map(|Mount { source, target, .. }| {
         format!(
-            "its replicas may share {source} at the image's VOLUME {target}, which can corrupt a database: give each its own with {source}-{{{{.Task.Slot}}}}, or confirm with the mount option `consistency=overlap`"
+            "its replicas may share {source} at {target}, which can corrupt a database: confirm that with the mount option `consistency=overlap`, or give each its own, which starts empty, with {source}-{{{{.Task.Slot}}}}"
         )
     });
     let texts = order

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::copy::{Quota, ReportedCopy, Standing, VOLUMES_MAX};
 use super::history::History;
-use super::{claims, cut_off, hostnames, record};
+use super::{claims, cut_off, hostnames, kept, record};
 
 /// Maximum number of copies, and of removed volumes, in one report.
 const ENTRIES_MAX: usize = 2 * VOLUMES_MAX;
@@ -134,6 +134,14 @@ impl Report {
             .chain(cut_off::bound_for(state, node).filter_map(|id| state.volume(id)));
         for volume in expected.filter(|volume| present.insert(&volume.id)) {
             actions.extend(self.handle_unlisted(state, node, &history, volume));
+        }
+        // A slot whose data the user has removed must not start with a part of it.
+        let removed = self.removed.iter().filter_map(|id| state.volume(id));
+        let gone = removed.filter(|it| it.node_id == node.id && actions.contains(&it.removal()));
+        let gone = Vec::from_iter(gone.map(|it| &**it));
+        let released = kept::release_with(state, &gone);
+        if !released.is_empty() {
+            outcome.transactions.push(released);
         }
         // This comes last: the scheduler relies on the task history until the flag is set.
         if holds_any && !node.volumes_recorded {

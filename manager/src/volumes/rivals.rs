@@ -1,17 +1,20 @@
-//! Finds two services that both write to the same data at a `VOLUME` of their images, as after a
-//! rename that has not removed the former service.
+//! Finds two services that both write to the same data by accident, as after a rename that has not
+//! removed the former service.
 
-use std::cmp::max_by_key;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use swarm_proto::data::Backing;
+use swarm_proto::defaults::STACK_LABEL;
+use swarm_proto::image::ImageRef;
 use swarm_proto::template::Input;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{Mount, Service, Task, TaskState, VolumeScope};
 use swarm_proto::writers::are_nested;
 use swarm_store::State;
 
-use super::uses;
+use super::{overlap, uses};
 use crate::orchestrator::view::is_live;
 use crate::scheduler::volume_affinity::next_task;
 
@@ -26,32 +29,11 @@ pub struct Rival<'a> {
     pub remedy: String,
 }
 
-/// Returns the first rival of `service`. `declared` gives the `VOLUME` paths of a service's image, if
-/// they are known.
-pub fn find<'a, 'b>(
-    state: &'a State,
-    service: &'a Service,
-    declared: impl Fn(&Service) -> Option<&'b [String]>,
-) -> Option<Rival<'a>> {
-    let is_volume = |service: &Service, mount: &Mount| {
-        let reported = || {
-            Some(
-                service
-                    .mount_facts(tasks(state, service))?
-                    .over_volume
-                    .contains(&mount.target),
-            )
-        };
-        declared(service)
-            .map(|paths| mount.covers_any(paths))
-            .or_else(reported)
-    };
+/// Returns the first rival of `service`.
+#[must_use]
+pub fn find<'a>(state: &'a State, service: &'a Service) -> Option<Rival<'a>> {
     let (own, other, _) = sharing(state, service).find(|(own, other, theirs)| {
-        match [is_volume(service, own), is_volume(other, theirs)] {
-            [Some(here), Some(there)] => here && there,
-            [Some(known), None] | [None, Some(known)] => known && own.target == theirs.target,
-            [None, None] => false,
-        }
+        Path::new(&own.target) == Path::new(&theirs.target) && is_double(state, service, other)
     })?;
     let (name, Mount { source, target, .. }) = (other.name(), own);
     let created_at = |it: &Service| {
@@ -59,28 +41,53 @@ pub fn find<'a, 'b>(
             .and_then(|it| it.created_at)
             .map_or(Duration::MAX, |at| since_epoch(&at))
     };
-    let newer = max_by_key(other, service, |it| created_at(it)).name();
+    let mut both = [other, service];
+    both.sort_by_key(|it| created_at(it));
+    let [older, newer] = both.map(Service::name);
     Some(Rival {
         remedy: format!(
-            "remove the newer service with `swarm service rm {newer}`; to rename one, then deploy with --prune; if both may write there at once, add the mount option `consistency=overlap`"
+            "remove the newer service with `swarm service rm {newer}`, because it lacks what {older} has stored under its hostname or in a VOLUME of its image; to rename one, then deploy with --prune; if both may write there at once, add the mount option `consistency=overlap`"
         ),
         service: other,
         text: format!(
-            "it and service {name} both write to {source} at the image's VOLUME {target}, which can corrupt a database"
+            "it and service {name} both write to {source} at {target}, which can corrupt a database"
         ),
     })
 }
 
-/// Returns a service that is a rival, or may turn out to be one once a task of `service` is ready.
-pub(super) fn suspect<'a>(state: &'a State, service: &'a Service) -> Option<&'a Service> {
-    let is_unknown = service.mount_facts(tasks(state, service)).is_none();
-    let alike = || sharing(state, service).find(|it| is_unknown && it.0.target == it.2.target);
-    (find(state, service, |_| None).map(|it| it.service)).or_else(|| Some(alike()?.1))
+/// Whether one service seems to be the other under a new name. Services that one file has described
+/// share their data on purpose, as do two programs such as an application and its cron.
+fn is_double(state: &State, one: &Service, other: &Service) -> bool {
+    let deployments = |service: &Service| {
+        let parts = state.stack_revisions();
+        let own = parts.filter(|part| part.services.iter().any(|it| it.id == service.id));
+        BTreeSet::from_iter(own.map(|part| (part.stack.as_str(), part.number)))
+    };
+    let (first, second) = (deployments(one), deployments(other));
+    if !first.is_disjoint(&second) {
+        return false;
+    }
+    let stack = one.labels().get(STACK_LABEL);
+    let has_left_file = stack.is_some()
+        && stack == other.labels().get(STACK_LABEL)
+        && !(first.is_empty() && second.is_empty());
+    has_left_file || program(one) == program(other)
+}
+
+/// Returns the repository of the service's image, its command and its arguments.
+fn program(service: &Service) -> Option<(String, &[String], &[String])> {
+    let container = service.container()?;
+    let image = ImageRef::parse(&container.image).ok()?;
+    Some((
+        image.repository().into_owned(),
+        &container.command,
+        &container.args,
+    ))
 }
 
 /// Returns each mount of `service` that another service can write to at the same time, with that
 /// service and its mount.
-pub(crate) fn sharing<'a>(
+fn sharing<'a>(
     state: &'a State,
     service: &'a Service,
 ) -> impl Iterator<Item = (&'a Mount, &'a Service, &'a Mount)> {
@@ -96,9 +103,12 @@ pub(crate) fn sharing<'a>(
     });
     pairs.filter(move |(own, other, _)| {
         let [here, there] = [service, other].map(|it| uses::may_run_on(&next_task(it, 1)));
-        keeps_running(state, service)
-            && keeps_running(state, other)
-            && (is_shared(state, service, own) || state.nodes().any(|it| here(it) && there(it)))
+        let backing = overlap::backing(state, service, own);
+        let is_shared = backing == Backing::Shared
+            || own.shared
+            || own.volume_scope() == Some(VolumeScope::Shared);
+        let may_meet = || own.is_data(backing) && state.nodes().any(|it| here(it) && there(it));
+        keeps_running(state, service) && keeps_running(state, other) && (is_shared || may_meet())
     })
 }
 
@@ -113,16 +123,6 @@ fn is_same_data(one: &Mount, other: &Mount) -> bool {
         && one.excludes_one_offs()
         && other.excludes_one_offs()
         && !one.depends_on(Input::Service)
-}
-
-fn is_shared(state: &State, service: &Service, mount: &Mount) -> bool {
-    let is_remote = || {
-        (service.mount_facts(tasks(state, service)))
-            .is_some_and(|it| !it.local_directories.contains(&mount.target))
-    };
-    mount.shared
-        || mount.volume_scope() == Some(VolumeScope::Shared)
-        || (mount.may_be_local_directory() && is_remote())
 }
 
 /// Whether the service is neither a job, nor scaled to 0, nor finished.

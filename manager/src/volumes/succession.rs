@@ -60,9 +60,7 @@ fn changed_at(service: &Service, source: &str) -> Option<Duration> {
 }
 
 fn is_data(mount: &Mount) -> bool {
-    mount.excludes_one_offs()
-        && !mount.depends_on(Input::Service)
-        && !(mount.is_of_host() && mount.is_undecided())
+    mount.excludes_one_offs() && !mount.depends_on(Input::Service) && !mount.is_of_host()
 }
 
 fn mounts(spec: Option<&TaskSpec>) -> impl Iterator<Item = &Mount> {

@@ -198,8 +198,14 @@ impl World {
             copy,
             created,
             takes_hostname: true,
+            ..BindVolumeRequest::default()
         };
-        let node = self.state.node(&self.state.task(task).unwrap().node_id);
+        self.ask(request)
+    }
+
+    pub(crate) fn ask(&mut self, request: BindVolumeRequest) -> Result<Option<Reason>, Status> {
+        let task = self.state.task(&request.task_id).unwrap();
+        let node = self.state.node(&task.node_id);
         match Bind::new(request)?.decide(&self.state, node.unwrap())? {
             Verdict::Granted(actions, warning) => {
                 self.write(actions);

@@ -66,7 +66,8 @@ fn is_relevant(event: &Event) -> bool {
             old: Some(old),
             new,
         } => {
-            new.iter().all(|new| new.revision != old.revision)
+            new.iter()
+                .all(|new| new.revision != old.revision || new.keeps_data != old.keeps_data)
                 && old.container().is_some_and(|it| !it.mounts.is_empty())
         }
         Event::ClusterVolume { new, .. } => new.iter().any(|it| it.is_directory()),
@@ -121,9 +122,10 @@ fn decide(state: &State) -> Vec<StoreAction> {
         .volumes_after("")
         .filter(|it| it.is_directory() || hostnames::is_incomplete(it));
     let services = state.services().filter(|it| it.binds_directories);
-    let tasks = services
-        .flat_map(|it| state.tasks_of_service(&it.id))
-        .map(|it| &**it);
+    let tasks = services.flat_map(|service| {
+        let tasks = state.tasks_of_service(&service.id);
+        tasks.map(|it| (&**it, service.directory_rule()))
+    });
     let all = known
         .map(|it| ClusterVolume::clone(it))
         .chain(directories::unrecorded(state, tasks));

@@ -1,7 +1,9 @@
 //! Determines which volumes a service's slots name, and on which nodes they may run.
 
-use swarm_proto::v1::{Mount, Node, Service, Task, service_mode};
+use swarm_proto::v1::{Mount, Node, Service, Task, TaskState, service_mode};
+use swarm_store::State;
 
+use crate::orchestrator::view::created_at;
 use crate::scheduler::constraint::Constraint;
 use crate::scheduler::platform_fits;
 
@@ -32,4 +34,18 @@ pub(crate) fn may_run_on(task: &Task) -> impl Fn(&Node) -> bool + use<> {
     move |node| {
         constraints.iter().all(|one| one.matches(node)) && platform_fits(node, &placement.platforms)
     }
+}
+
+/// Returns the slot's running task, or else the last that has run.
+pub(crate) fn last_run<'a>(
+    state: &'a State,
+    service_id: &str,
+    slot: u64,
+    node_id: &str,
+) -> Option<&'a Task> {
+    let tasks = state.tasks_of_service(service_id).map(|task| &**task);
+    tasks
+        .filter(|it| it.slot == slot && (slot != 0 || it.node_id == node_id))
+        .filter(|it| it.running_since.is_some() || it.state() == TaskState::Starting)
+        .max_by_key(|it| (it.state() == TaskState::Running, created_at(it)))
 }

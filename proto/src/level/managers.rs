@@ -7,8 +7,9 @@ use super::specs::{
     port_needs_level_2, sends_gelf, service_needs_level_5,
 };
 use super::{
-    BACKUPS, CAUSES, DATA, DEPLOYMENTS, DUAL_STACK, FAILOVER, IMAGES, NETWORKS, OPERATIONS,
-    OUTAGES, OWNERSHIP, PULL_POLICY, REGIONS, RESTORES, ROUTES, SITES, STANDBYS, TOOLS, VOLUMES,
+    BACKUPS, CAUSES, DATA, DEPLOYMENTS, DUAL_STACK, FAILOVER, IMAGES, KEPT_DATA, NETWORKS,
+    OPERATIONS, OUTAGES, OWNERSHIP, PULL_POLICY, REGIONS, RESTORES, ROUTES, SITES, STANDBYS, TOOLS,
+    VOLUMES,
 };
 use crate::names::is_attachment;
 use crate::v1::{Object, ServiceSpec, StoreAction, TaskStatus, Transaction, object, store_action};
@@ -231,8 +232,25 @@ fn uses_tools(object: &object::Object) -> bool {
     }
 }
 
+/// Whether the object uses a field that was introduced at feature level [`KEPT_DATA`].
+fn uses_kept_data(object: &object::Object) -> bool {
+    match object {
+        object::Object::Service(service) => service.keeps_data,
+        object::Object::Task(task) => {
+            task.keeps_data || task.status.iter().any(TaskStatus::has_written_volumes)
+        }
+        object::Object::ClusterVolume(volume) => {
+            volume.bindings.iter().any(|it| !it.kept_at.is_empty())
+        }
+        _ => false,
+    }
+}
+
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
+    if object.object.iter().any(uses_kept_data) {
+        return KEPT_DATA;
+    }
     if let Some(object::Object::ClusterVolume(volume)) = &object.object
         && (volume.standby.is_some() || !volume.standby_copies.is_empty())
     {
@@ -386,6 +404,11 @@ impl TaskStatus {
     pub fn has_observations(&self) -> bool {
         self.mounts.is_some() || self.listening != 0 || self.oom_kills > 0 || self.fenced
     }
+
+    /// Whether it has a field that was introduced at feature level [`KEPT_DATA`].
+    fn has_written_volumes(&self) -> bool {
+        self.mounts.iter().any(|it| !it.written.is_empty())
+    }
 }
 
 /// Removes the details of statuses that the oldest manager, which has `level`, would drop from its
@@ -418,6 +441,9 @@ pub fn omit_unsupported_details(transaction: &mut Transaction, level: impl FnOnc
             (status.mounts, status.listening, status.oom_kills) = (None, 0, 0);
             status.fenced = false;
         }
+        if status.has_written_volumes() && *level < KEPT_DATA {
+            status.mounts.get_or_insert_default().written.clear();
+        }
         if let Some(reason) = &mut status.reason {
             reason.diagnosis.take_if(|_| *level < CAUSES);
         }
@@ -448,6 +474,11 @@ fn of_action(action: &StoreAction) -> u32 {
         Some(Action::Remove(remove)) => {
             let removed = remove.r#ref.as_ref();
             removed.map_or(1, |removed| removed.kind().since())
+        }
+        Some(Action::TaskStatus(update))
+            if update.status.iter().any(TaskStatus::has_written_volumes) =>
+        {
+            KEPT_DATA
         }
         Some(Action::TaskStatus(update))
             if update.status.iter().any(TaskStatus::has_observations) =>

@@ -1,15 +1,13 @@
 //! The host directories in which bind mounts keep data. Pure.
 //!
-//! A local directory over a `VOLUME` of the image gets a volume record, whose name is its path.
+//! A directory that holds a slot gets a volume record, whose name is its path.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use crate::data::DirectoryRule;
 use crate::v1::{ClusterVolume, Mount, MountFacts, MountType, Service, Task};
 use crate::volume_record::is_built_in;
-
-/// Directories that unrelated services bind, often without `:ro`.
-const OF_HOST: [&str; 6] = ["/dev", "/etc", "/proc", "/sys", "/usr/share", "/var/log"];
 
 /// Returns the name of the record for a mount's source. A path has one spelling.
 #[must_use]
@@ -48,36 +46,6 @@ impl Mount {
     #[must_use]
     pub fn may_be_local_directory(&self) -> bool {
         self.r#type() == MountType::Bind && self.is_written() && !self.shared
-    }
-
-    /// Whether its source belongs to the operating system.
-    #[must_use]
-    pub fn is_of_host(&self) -> bool {
-        OF_HOST
-            .iter()
-            .any(|it| Path::new(&self.source).starts_with(it))
-    }
-
-    /// Whether it has data in a directory that only its node has. Without `facts`, that is a guess.
-    #[must_use]
-    pub fn has_local_data(&self, facts: Option<&MountFacts>) -> bool {
-        let is_data = !self.is_of_host() && self.source != "/";
-        self.may_be_local_directory()
-            && match facts {
-                Some(facts) => {
-                    facts.local_directories.contains(&self.target)
-                        && (is_data || facts.over_volume.contains(&self.target))
-                }
-                None => is_data && Path::new(&self.target).extension().is_none(),
-            }
-    }
-}
-
-impl MountFacts {
-    /// Whether the mount binds the slot of a service that [`Service::binds_directories`].
-    #[must_use]
-    pub fn ties(&self, mount: &Mount) -> bool {
-        mount.has_local_data(Some(self)) && self.over_volume.contains(&mount.target)
     }
 }
 
@@ -118,13 +86,13 @@ impl Service {
             .find_map(Task::mount_facts)
     }
 
-    /// Returns the mounts for which [`Mount::has_local_data`] is true.
+    /// Returns the bind mounts that are data, whether or not they hold the service's slots.
     pub fn local_directories<'a>(&self, tasks: impl IntoIterator<Item = &'a Task>) -> Vec<&Mount> {
         let mounts = self.task_spec().into_iter().flat_map(|it| it.mounts());
         let mut binds = Vec::from_iter(mounts.filter(|it| it.may_be_local_directory()));
         if !binds.is_empty() {
             let facts = self.mount_facts(tasks);
-            binds.retain(|it| it.has_local_data(facts));
+            binds.retain(|it| DirectoryRule::All.holds(it, facts));
         }
         binds
     }

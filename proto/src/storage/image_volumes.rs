@@ -1,9 +1,22 @@
 //! The paths that an image declares with `VOLUME`, for which a service has no mount. Pure.
+//!
+//! A slot that has data keeps them. Each *kept volume* is an ordinary local volume that is bound to the
+//! slot, and whose label gives its path.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
+use sha2::{Digest as _, Sha256};
+
+use crate::data::Backing;
 use crate::mount;
-use crate::v1::Mount;
+use crate::v1::{ClusterVolume, ImageVolumeKind, Mount, MountType, Task, WrittenVolume};
+
+/// The label of a kept volume. Its value is the path.
+pub const KEPT_LABEL: &str = "swarm.image-volume";
+
+/// Maximum number of `VOLUME` paths of a task's image without a mount.
+pub const PATHS_MAX: usize = 256;
 
 /// Number of paths that a warning lists.
 const LISTED_MAX: usize = 5;
@@ -17,20 +30,106 @@ const LISTED_MAX: usize = 5;
 pub fn unmounted(declared: &[String], mounts: &[Mount]) -> Vec<String> {
     let paths: BTreeSet<_> = (declared.iter())
         .filter_map(|path| mount::target(&format!("/{path}")))
-        .filter(|path| !mounts.iter().any(|mount| path.starts_with(&mount.target)))
+        .filter(|path| cover(path, mounts).is_none())
         .collect();
     (paths.iter().map(|path| path.display().to_string())).collect()
 }
 
-/// Returns the warning about the [`unmounted`] paths, if there are any.
+/// Returns the mount that holds all of `path`. An ephemeral one holds only its own target.
 #[must_use]
-pub fn warning(declared: &[String], mounts: &[Mount]) -> Option<String> {
-    let paths = unmounted(declared, mounts);
-    let listed = paths.iter().take(LISTED_MAX);
-    let listed: Vec<String> = listed.map(|path| format!("{path:.200}")).collect();
+pub fn cover<'a>(path: &Path, mounts: &'a [Mount]) -> Option<&'a Mount> {
+    let above = mounts.iter().filter(|it| {
+        let is_lasting = it.r#type() != MountType::Tmpfs && !it.source.is_empty();
+        path == Path::new(&it.target) || (is_lasting && path.starts_with(&it.target))
+    });
+    above.max_by_key(|it| Path::new(&it.target).components().count())
+}
+
+/// Returns the name of a new kept volume, such as "zoo.1.datalog-3fa2c1d0". It differs from that of
+/// an earlier service of the same name, whose volume may have passed to another.
+#[must_use]
+pub fn kept_name(task: &Task, path: &str) -> String {
+    let digest = Sha256::digest(format!("{} {path}", task.service_id));
+    let suffix = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
+    let words = path.split(|it: char| !it.is_ascii_alphanumeric());
+    let words = Vec::from_iter(words.filter(|it| !it.is_empty())).join("-");
+    let service = task.service_name();
+    match task.slot {
+        0 => format!("{service}.{words:.64}-{suffix:08x}"),
+        slot => format!("{service}.{slot}.{words:.64}-{suffix:08x}"),
+    }
+}
+
+/// Returns the mount of the kept volume `name`.
+#[must_use]
+pub fn kept_mount(name: &str, path: &str) -> Mount {
+    Mount {
+        r#type: MountType::Volume.into(),
+        source: name.to_owned(),
+        target: path.to_owned(),
+        volume_labels: [(KEPT_LABEL.to_owned(), path.to_owned())].into(),
+        ..Mount::default()
+    }
+}
+
+impl ClusterVolume {
+    /// Returns the path for which the volume was created, if it is a kept volume.
+    #[must_use]
+    pub fn kept_for(&self) -> Option<&str> {
+        let path = self.details.as_ref()?.labels.get(KEPT_LABEL)?;
+        Some(path)
+    }
+}
+
+impl Task {
+    /// Whether the task's slot keeps its image's `VOLUME`s if the mounts turn out to be data.
+    #[must_use]
+    pub fn may_keep_volumes(&self) -> bool {
+        let may_be_data = |mount: &Mount| match mount.r#type() {
+            MountType::Bind => true,
+            _ => mount.is_data(Backing::Unknown),
+        };
+        self.keeps_data && self.run == 0 && self.recorded_mounts().any(may_be_data)
+    }
+
+    /// Returns the path at which the task's slot keeps `volume` without naming it. A kept volume
+    /// that a named one is to cover counts until that has taken its files over.
+    #[must_use]
+    pub fn kept_path<'a>(&self, volume: &'a ClusterVolume) -> Option<&'a str> {
+        let mut bindings = volume.bindings.iter();
+        let binding =
+            bindings.find(|it| it.slot == self.slot && it.service_name == self.service_name())?;
+        let successor = Some(binding.kept_at.as_str()).filter(|it| !it.is_empty());
+        let path = successor.or(volume.kept_for())?;
+        let is_used = match cover(Path::new(path), self.spec.as_ref()?.mounts()) {
+            None => true,
+            Some(mount) => {
+                let is_named = mount.r#type() == MountType::Volume && !mount.source.is_empty();
+                is_named && successor.is_none()
+            }
+        };
+        let is_named = self.named_volumes().any(|it| it.source == volume.name());
+        (is_used && !is_named && self.may_keep_volumes()).then_some(path)
+    }
+
+    /// Returns the `VOLUME`s without a mount to which the task has written.
+    pub fn written_volumes(&self) -> impl Iterator<Item = &WrittenVolume> {
+        self.mount_facts().into_iter().flat_map(|it| &it.written)
+    }
+}
+
+/// The remedy for a [`loss`].
+pub const REMEDY: &str = "to keep it, mount a named volume there, which starts from these files; if it is not needed, mount an anonymous volume there";
+
+/// Describes what a task has written and its successor will lack, if there is any.
+pub fn loss<'a>(written: impl IntoIterator<Item = &'a WrittenVolume>) -> Option<String> {
+    let lost = written
+        .into_iter()
+        .filter(|it| it.kind() != ImageVolumeKind::Kept);
+    let listed = Vec::from_iter(lost.take(LISTED_MAX).map(|it| format!("{:.200}", it.path)));
     (!listed.is_empty()).then(|| {
         format!(
-            "the image has the VOLUME {} without a mount, so that data does not outlive the task: mount a named volume there to keep it",
+            "the image has the VOLUME {} without a mount, and the data that was written there does not outlive the task",
             listed.join(", ")
         )
     })
@@ -44,13 +143,35 @@ mod tests {
     fn only_a_mount_at_or_above_a_volume_covers_it() {
         let covers = |target: &str, path: &str| {
             let mount = Mount {
+                source: "/srv".to_owned(),
                 target: target.to_owned(),
                 ..Mount::default()
             };
-            warning(&[path.to_owned()], &[mount]).is_none()
+            unmounted(&[path.to_owned()], &[mount]).is_empty()
         };
         assert!(covers("/data/", "data") && covers("/var/lib", "/var/lib/db/"));
         assert!(!covers("/data/sub", "/data") && !covers("/dat", "/data"));
+        let declared = ["/db", "/db/data"].map(str::to_owned);
+        assert_eq!(unmounted(&declared, &[kept_mount("", "/db")]), ["/db/data"]);
+    }
+
+    #[test]
+    fn a_kept_name_is_valid_and_tells_paths_and_services_apart() {
+        let name = |service_id: &str, path: &str| {
+            let mut task = Task {
+                service_id: service_id.to_owned(),
+                slot: 1,
+                ..Task::default()
+            };
+            task.service_annotations.get_or_insert_default().name = "zoo".to_owned();
+            kept_name(&task, path)
+        };
+        let long = "/ü b".repeat(500);
+        let names = [("a", "/x/y"), ("a", "/x-y"), ("b", "/x/y"), ("a", &long)];
+        let names = names.map(|(service, path)| name(service, path));
+        assert!(names[0].starts_with("zoo.1.x-y-"), "{names:?}");
+        assert!(names.iter().all(|it| crate::names::is_container_name(it)));
+        assert_eq!(BTreeSet::from(names).len(), 4);
     }
 
     #[test]

@@ -266,7 +266,8 @@ impl Task {
         let mut names = self
             .recorded_mounts()
             .filter_map(|it| self.volume_name_on(it, node));
-        volume.is_bound_to(self.service_name(), self.slot) && names.any(|it| it == volume.name())
+        volume.is_bound_to(self.service_name(), self.slot)
+            && (names.any(|it| it == volume.name()) || self.kept_path(volume).is_some())
     }
 
     /// Returns the name of the task's service; empty for an attachment.

@@ -14,8 +14,8 @@ use crate::v1::{
 };
 use crate::volume_record::is_built_in;
 
-/// Reason code of a running task whose image has a `VOLUME` without a mount. Agents report it in
-/// the task status's existing `reason` field, so that older managers also store it.
+/// Reason code of a running task that has written to a `VOLUME` which its slot does not keep. Agents
+/// below feature level 15 report it for every `VOLUME` without a mount.
 pub const UNMOUNTED_VOLUME: &str = "unmounted-volume";
 
 /// Returns the names of the spec's named volumes, with templates unexpanded.

@@ -121,7 +121,7 @@ impl Task {
 }
 
 /// Returns the reason with which a node reports an undecided bind mount over one of the image's
-/// `declared` volumes. Managers do not read images.
+/// `declared` volumes. Only a task without [`crate::data::DirectoryRule::All`] needs it.
 #[must_use]
 pub fn bound_volume(declared: &[String], mounts: &[Mount]) -> Option<Reason> {
     let mut binds = mounts

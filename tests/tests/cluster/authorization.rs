@@ -233,20 +233,22 @@ fn a_worker_shows_a_team_only_its_own_networks() -> Result<()> {
 #[test]
 fn rebalancing_leaves_a_task_with_an_unmounted_volume_alone() -> Result<()> {
     let mut cluster = Cluster::up(2, 1)?;
+    crate::volumes::kept::import_store(&cluster, "1")?;
     User::root(&cluster, "h1").run(
         "swarm node update --availability pause h2
-        swarm service create -d --name cache --replicas 2 redis
-        swarm service create -d --name scratch --replicas 2 --mount type=tmpfs,target=/data redis",
+        create='swarm service create -d --no-resolve-image --replicas 2'
+        $create --name cache store:1 sh -c 'echo row >/log/rows; sleep 9999'
+        $create --name scratch store:1",
     )?;
     cluster.wait_running("h1", "cache", 2)?;
     cluster.wait_running("h1", "scratch", 2)?;
     User::root(&cluster, "h1").run("swarm node update --availability active h2")?;
     let check = |cluster: &Cluster| -> Result<()> {
         let plan = User::root(cluster, "h1")
-            .wait_for("swarm rebalance --dry-run | grep -B9 -A9 'scratch\\.'")?;
+            .wait_for("plan=$(swarm rebalance --dry-run); echo \"$plan\" | grep -c 'cache\\.' | grep -qx 0; echo \"$plan\" | grep -B9 -A9 'scratch\\.'")?;
         ensure!(!plan.contains("cache."), "{plan}");
         ensure!(
-            plan.contains("Skipping cache: the image has the VOLUME /data"),
+            plan.contains("Skipping cache: the image has the VOLUME /log"),
             "{plan}"
         );
         Ok(())

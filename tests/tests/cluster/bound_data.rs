@@ -6,7 +6,7 @@ use swarm_tests::cluster::Cluster;
 
 use crate::support::Commands as _;
 
-/// Logs the hostname of each task in the image's `VOLUME`.
+/// Logs the hostname of each task.
 const PROGRAM: &str = "hostname >>/data/log; trap exit TERM; sleep 9999 & wait";
 
 fn deploy(cluster: &Cluster, service: &str, source: &str, flags: &str) -> Result<String> {
@@ -99,36 +99,35 @@ fn a_database_in_a_bind_mount_waits_for_its_node_until_it_is_released() -> Resul
 }
 
 #[test]
-fn other_bind_mounts_fail_over_and_are_named_unless_they_are_shared() -> Result<()> {
+fn only_a_writable_local_directory_holds_its_slot_and_the_command_says_so() -> Result<()> {
     let mut cluster = on_worker(|cluster| {
-        for (name, rest, is_named) in [
-            ("shared", "/data,consistency=shared", false),
-            ("plain", "/uploads", true),
-            ("bound", "/data", false),
+        for (name, mount, stays) in [
+            ("shared", "src=/run/shared,consistency=shared", false),
+            ("read", "src=/run/read,readonly", false),
+            ("host", "src=/run/lock/host", false),
+            ("bound", "src=/run/bound", true),
         ] {
             let create = format!(
-                "service create -d --name {name} --mount type=bind,bind-create-src,src=/run/{name},dst={rest} redis"
+                "service create -d --name {name} --mount type=bind,bind-create-src,dst=/d,{mount} busybox sleep 9999"
             );
             let (_, warnings) = cluster.try_cli("h1", &create)?;
-            ensure!(
-                warnings.contains("leaves behind") == is_named,
-                "{name}: {warnings}"
-            );
+            let said = warnings
+                .lines()
+                .filter(|it| it.contains("stays on its node"));
+            let said = said.filter(|it| it.contains("consistency=shared")).count();
+            ensure!(said == usize::from(stays), "{name}: {warnings}");
             cluster.wait_running("h1", name, 1)?;
         }
         Ok(String::new())
     })?;
     for command in ["status", "whatif --down h2"] {
         let (_, text) = cluster.try_cli_merged("h1", command)?;
-        ensure!(
-            text.matches("behind the data").count() == 1 && text.contains("bind mount /run/plain"),
-            "{text}"
-        );
+        ensure!(!text.contains("behind the data"), "{text}");
     }
     cluster.kill("h2")?;
     cluster.wait_script(
         "h1",
-        "[ -d /run/shared -a -d /run/plain -a ! -d /run/bound ]",
+        "[ -d /run/shared -a -d /run/read -a -d /run/lock/host -a ! -d /run/bound ]",
     )?;
     cluster.cli("h1", "node rm --force h2")?;
     cluster.wait_script("h1", "[ -d /run/bound ]").map(drop)

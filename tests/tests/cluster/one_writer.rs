@@ -6,7 +6,7 @@ use swarm_tests::cluster::Cluster;
 
 use crate::support::Commands as _;
 
-/// A program that takes 3 s to stop, in an image with `VOLUME /data`. It logs its start and its end.
+/// A program that takes 3 s to stop. It logs its start and its end.
 const WRITER: &str = r#"--constraint node.hostname==h2 --update-monitor 1ms redis sh -c '
     trap "sleep 3; echo -n \> >>$DIR/log; exit" TERM; echo -n \< >>$DIR/log; sleep 9999 & wait'"#;
 
@@ -142,7 +142,7 @@ fn start_first_overlaps_only_where_that_is_safe_or_allowed() -> Result<()> {
         ),
         (
             "uploads",
-            "type=bind,bind-create-src,src=/run/b",
+            "type=bind,bind-create-src,src=/run/b,consistency=shared",
             "/d",
             "<<>",
         ),

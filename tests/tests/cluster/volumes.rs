@@ -1,5 +1,6 @@
 //! Volumes of services: a task runs where its data is.
 
+pub mod kept;
 mod lineage;
 mod moves;
 mod pauses;
@@ -75,7 +76,7 @@ fn a_database_keeps_its_data_and_its_clients_over_a_restart_of_its_node() -> Res
     cluster.cli("h1", "network create --driver overlay net")?;
     let args = format!(
         "--secret password --env POSTGRES_PASSWORD_FILE=/run/secrets/password \
-         --mount source=pgdata,target=/var/lib/postgresql/data \
+         --mount source=pgdata,target=/var/lib/postgresql \
          --health-cmd 'pg_isready -q -h 127.0.0.1' --health-interval 500ms \
          --health-start-period 5m --restart-delay 100ms --network net \
          --constraint node.role==worker {image}"

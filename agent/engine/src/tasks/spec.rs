@@ -38,10 +38,16 @@ pub fn image_volume_mount(path: &str) -> Mount {
     }
 }
 
+/// Returns the name of the anonymous volume that the task with this ID has at `target`.
+#[must_use]
+pub fn anonymous_name(task_id: &str, target: &str) -> String {
+    hex::encode(Sha256::digest(format!("{task_id} {target}")))
+}
+
 /// Returns the name of a mount's volume. An anonymous volume gets a name unique to the task.
 pub(crate) fn volume_name(task: &Task, mount: &Mount) -> String {
     match mount.source.as_str() {
-        "" => hex::encode(Sha256::digest(format!("{} {}", task.id, mount.target))),
+        "" => anonymous_name(&task.id, &mount.target),
         name => name.to_owned(),
     }
 }

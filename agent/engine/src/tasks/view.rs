@@ -5,12 +5,12 @@ use std::sync::Arc;
 use swarm_proto::id::docker_id;
 use swarm_proto::names::task_name;
 use swarm_proto::v1::{
-    Container, ContainerEndpoint, ContainerNetworking, ContainerPhase, ContainerProgress,
+    Container, ContainerEndpoint, ContainerNetworking, ContainerPhase, ContainerProgress, Mount,
     MountType, PublishMode, PublishedBinding, Task, TaskSpec, TaskState, TaskStatus,
 };
 
 use super::expanded::EnvTemplate;
-use super::spec::{image_volume_mount, labels, volume_name};
+use super::spec::{labels, volume_name};
 use crate::view::ContainerView;
 
 /// Maximum size in bytes of the environment that is kept for an ended task.
@@ -23,8 +23,8 @@ pub struct TaskView {
     pub task: Arc<Task>,
     /// The task's environment template, if its variables have placeholders.
     pub env_template: Option<Arc<EnvTemplate>>,
-    /// The `VOLUME` paths of its image at which the task has anonymous volumes.
-    pub image_volumes: Vec<String>,
+    /// The volumes that the task has for the `VOLUME`s of its image.
+    pub image_volumes: Vec<Mount>,
     /// The newest status.
     pub status: TaskStatus,
     /// Whether its container's main process is running.
@@ -168,8 +168,7 @@ pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
     let mut spec = task_spec.and_then(|spec| spec.container.clone())?;
     // Do not expose registry credentials.
     spec.pull_auth = None;
-    let implicit = view.image_volumes.iter();
-    (spec.mounts).extend(implicit.map(|path| image_volume_mount(path)));
+    spec.mounts.extend(view.image_volumes.iter().cloned());
     for mount in &mut spec.mounts {
         if mount.r#type() == MountType::Volume {
             mount.source = volume_name(task, mount);

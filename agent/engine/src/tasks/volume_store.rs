@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use swarm_proto::ContainerId;
-use swarm_proto::v1::{ContainerPhase, Mount, Task, TaskState, Volume};
+use swarm_proto::v1::{ContainerPhase, Mount, Task, TaskState, Volume, VolumeDetails};
 use swarm_proto::{rehearsal, standby};
 use swarm_runtime::RuntimeError;
 use swarm_sys::owner::Owner;
@@ -37,9 +37,21 @@ async fn find_or_create(
         options: mount.volume_options.clone(),
         anonymous: !is_named,
         ownership: (Volume::default().ownership_with(&[task])).filter(|_| is_named),
+        ..Volume::default()
+    };
+    create_for(shared, task, wanted).await
+}
+
+/// Returns the volume of that name, which is created for the task unless it exists.
+async fn create_for(
+    shared: &Shared,
+    task: &Task,
+    wanted: Volume,
+) -> Result<Volume, ContainerError> {
+    let wanted = Volume {
         created_for: task.id.clone(),
         rehearsal: task.isolated,
-        ..Volume::default()
+        ..wanted
     };
     if task.isolated {
         check_rehearsed(shared, &wanted)?;
@@ -101,6 +113,18 @@ impl TaskVolumes for Containers {
             .into());
         }
         shared.volumes.get(name)
+    }
+
+    async fn define(&self, task: &Task, known: &VolumeDetails) -> Result<(), ContainerError> {
+        let wanted = Volume {
+            name: known.name.clone(),
+            labels: known.labels.clone(),
+            driver: known.driver.clone(),
+            options: known.options.clone(),
+            ownership: known.ownership.clone(),
+            ..Volume::default()
+        };
+        create_for(self.shared(), task, wanted).await.map(drop)
     }
 
     async fn acquire(&self, task: &Task, volume: &Volume) -> Result<PathBuf, ContainerError> {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use swarm_proto::docker_paths;
-use swarm_proto::v1::{Mount, MountType, Task, Volume};
+use swarm_proto::v1::{Mount, MountType, Task, Volume, VolumeDetails};
 use swarm_runtime::RuntimeError;
 use swarm_sys::owner::Owner;
 
@@ -32,6 +32,15 @@ pub trait TaskVolumes: Send + Sync + 'static {
     /// # Errors
     /// Fails if access is denied or the volume cannot be created.
     async fn ensure(&self, task: &Task, mount: &Mount) -> Result<Volume, ContainerError>;
+
+    /// Creates a shared volume with the settings and the owners that it has on another node, unless it
+    /// exists.
+    ///
+    /// # Errors
+    /// Fails if the volume cannot be created.
+    async fn define(&self, _task: &Task, _known: &VolumeDetails) -> Result<(), ContainerError> {
+        Ok(())
+    }
 
     /// Mounts a volume from [`Self::ensure`], marks it as used by the task, and returns its path once
     /// its file system responds. That may take any time; the future may be dropped meanwhile.

@@ -325,7 +325,7 @@ async fn an_image_volume_is_kept_until_its_task_leaves_the_history() {
     let config = rig.runtime.state().containers["a"].config.clone();
     assert_eq!(config.spec.mounts[0].target, "/var/lib/db");
     assert_eq!(config.filled[0].volume, store.volumes()[0].path);
-    assert_eq!(agent.tasks()[0].image_volumes, ["/var/lib/db"]);
+    assert_eq!(agent.tasks()[0].image_volumes[0].target, "/var/lib/db");
 
     agent.stop().await;
     let _agent = rig.agent_with(&store, 2, Vec::new()).await;

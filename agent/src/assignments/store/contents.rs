@@ -6,11 +6,12 @@ use std::sync::Arc;
 use prost::Message;
 use swarm_network::NetworkView;
 use swarm_proto::v1::{
-    EndpointEntry, Network, Reason, ServiceEntry, SessionInfo, Task, TaskStatus,
+    EndpointEntry, KeptVolume, Network, Reason, ServiceEntry, SessionInfo, Task, TaskStatus,
 };
 use swarm_proto::{NetworkId, ServiceId, TaskId};
 
 use crate::assignments::state::AssignmentState;
+use crate::tasks::image_volumes::Seed;
 
 /// A task's persisted progress.
 #[derive(Clone, PartialEq, Message)]
@@ -27,6 +28,12 @@ pub struct TaskRecord {
     /// The `VOLUME` paths of its image at which the task has anonymous volumes.
     #[prost(string, repeated, tag = "4")]
     pub image_volumes: Vec<String>,
+    /// The volumes of its slot that the task has for further `VOLUME`s.
+    #[prost(message, repeated, tag = "5")]
+    pub kept_volumes: Vec<KeptVolume>,
+    /// The copies that precede the task's first start.
+    #[prost(message, repeated, tag = "6")]
+    pub seeds: Vec<Seed>,
 }
 
 /// A task found in the store.

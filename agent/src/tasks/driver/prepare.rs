@@ -193,7 +193,7 @@ pub(super) async fn create(
         return deps.runtime.recreate(&config).await.map_err(failed);
     }
     deps.runtime.create(&config).await.map_err(failed)?;
-    let reasons = warnings::by_state(&*deps.volumes, &task, &mounted.warnings).await;
+    let reasons = warnings::by_state(&*deps.volumes, &task, &mounted.warnings, &[]).await;
     deps.reporter.note(&TaskId::from(&task.id), reasons);
     Ok(())
 }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use swarm_proto::TaskId;
-use swarm_proto::v1::Task;
+use swarm_proto::v1::{Mount, Task};
 
 use super::Deps;
-use super::mount::{Mounted, Start, mount_all};
+use super::mount::{Mounted, mount_again};
 use crate::tasks::waiting::Waiting;
 
 /// Returns the task's mounts once `delay` has passed and the node has no leader. Returns `None` if
@@ -16,6 +16,7 @@ use crate::tasks::waiting::Waiting;
 pub(super) async fn prepare(
     deps: &Deps,
     task: &Task,
+    image_volumes: &[Mount],
     delay: Duration,
     waiting: &Waiting,
 ) -> Option<Mounted> {
@@ -27,7 +28,7 @@ pub(super) async fn prepare(
             .wait_for(|session| !session.has_leader())
             .await
             .ok()?;
-        let mounted = mount_all(deps, task, waiting, Start::Again).await;
+        let mounted = mount_again(deps, task, image_volumes, waiting).await;
         match &mounted {
             Ok(_) => tracing::warn!("no manager answers; restarting the task's container"),
             Err(failure) => tracing::warn!(

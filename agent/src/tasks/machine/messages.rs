@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use swarm_proto::TaskId;
 use swarm_proto::v1::{
-    Cause, HealthResult, Listening, PortConfig, Reason, RestartCondition, Task, TaskState,
+    Cause, HealthResult, Listening, Mount, PortConfig, Reason, RestartCondition, Task, TaskState,
     TaskStatus,
 };
 use swarm_runtime::Exit;
+
+use crate::tasks::image_volumes::Seed;
 
 /// The permanent failure of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,9 +95,13 @@ pub enum Event {
     Mounted {
         /// Warnings about the named volumes.
         warnings: Vec<Reason>,
-        /// The `VOLUME` paths of the image that got anonymous volumes.
-        image_volumes: Vec<String>,
+        /// The volumes for the `VOLUME`s of the image.
+        image_volumes: Vec<Mount>,
+        /// The copies that precede the start.
+        seeds: Vec<Seed>,
     },
+    /// The task has written to another `VOLUME` of its image, which the notes on its status show.
+    Wrote,
     /// Mounting was cancelled.
     MountAbandoned,
     /// The container has been created.

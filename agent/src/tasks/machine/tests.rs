@@ -121,6 +121,7 @@ impl Node {
             Action::Mount => Event::Mounted {
                 warnings: Vec::new(),
                 image_volumes: Vec::new(),
+                seeds: Vec::new(),
             },
             Action::Create | Action::Recreate if fail => {
                 Event::PrepareFailed(Prepare::Container, failure())

@@ -268,18 +268,24 @@ async fn services(engine: &Engine) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs docker"]
-async fn service_writes_warn_about_an_image_volume_without_a_mount() {
+async fn service_writes_say_once_that_a_directory_holds_the_service() {
     let engine = Engine::start().await;
     engine.init().await;
     (engine.runtime).change(|state| state.volumes = vec!["/data".to_owned()]);
-    let warns = async |command: &str| {
+    let warnings = async |command: &str| {
         let output = engine.output(&Vec::from_iter(command.split(' '))).await;
-        let errors = String::from_utf8_lossy(&output.stderr);
+        let errors = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "docker {command}: {errors}");
-        errors.contains("service db: the image has the VOLUME /data without a mount")
+        errors
     };
-    assert!(warns("service create -d --no-resolve-image --replicas 0 --name db postgres").await);
-    assert!(warns("service update -d --env-add A=1 db").await);
-    assert!(!warns("service update -d --mount-add src=data,dst=/data db").await);
+    let create = "service create -d --no-resolve-image --replicas 0 --name db postgres";
+    assert!(!warnings(create).await.contains("VOLUME"));
+    let said = warnings("service update -d --mount-add type=bind,src=/srv/db,dst=/d db").await;
+    assert!(
+        said.contains("service db: it now stays on its node"),
+        "{said}"
+    );
+    let said = warnings("service update -d --env-add A=1 db").await;
+    assert!(!said.contains("stays"), "{said}");
     engine.stop().await;
 }

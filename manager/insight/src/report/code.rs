@@ -139,12 +139,14 @@ codes! {
     VolumeMoving = "volume-moving", Note;
     /// The updates of a service from an earlier release run two writers on its data.
     WritersOverlap = "writers-overlap", Warning;
-    /// Two services write to the same data at a `VOLUME` of their images.
+    /// Two services write to the same data, and one seems to be the other under a new name.
     TwoWriters = "two-writers", Warning;
     /// A service has taken a volume over without the hostname under which its data was written.
     HostnameChanged = "hostname-changed", Note;
-    /// A task that moves would leave the data of a bind mount behind; a warning over a `VOLUME`.
-    BindLeftBehind = "bind-left-behind", Note;
+    /// A task that moves would leave the data of a bind mount behind.
+    BindLeftBehind = "bind-left-behind", Warning;
+    /// A task has written to a `VOLUME` of its image that does not outlive it.
+    VolumeNotKept = "volume-not-kept", Warning;
     /// The kernel has killed a process of a running or completed task for lack of memory; a note after an hour.
     OomKill = "oom-kill", Warning;
     /// The service's last task to stop was killed after its grace period, within the past day.
@@ -260,6 +262,7 @@ impl Code {
                 | Self::TwoWriters
                 | Self::HostnameChanged
                 | Self::BindLeftBehind
+                | Self::VolumeNotKept
                 | Self::OomKill
                 | Self::KilledAfterGrace
                 | Self::ReplicasOnOneNode

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use swarm_manager::volumes::{directories, hostnames, overlap, rivals};
-use swarm_proto::v1::{Service, Severity, Task};
+use swarm_manager::volumes::{data_rule, hostnames, overlap, rivals};
 use swarm_store::State;
 
 use super::code::Code;
@@ -21,7 +20,7 @@ pub(super) fn check(state: &State, found: &mut Findings) {
                 overlap::CHOICE,
             );
         }
-        if let Some(rival) = rivals::find(state, service, |_| None)
+        if let Some(rival) = rivals::find(state, service)
             && pairs.insert(BTreeSet::from([&service.id, &rival.service.id]))
         {
             let finding = found.add(
@@ -40,28 +39,17 @@ pub(super) fn check(state: &State, found: &mut Findings) {
                 advice,
             );
         }
-        left_behind(state, service, found);
-    }
-}
-
-fn left_behind(state: &State, service: &Service, found: &mut Findings) {
-    let Some(text) = directories::left_behind(state, service, &[]) else {
-        return;
-    };
-    let finding = found.add(
-        Code::BindLeftBehind,
-        objects::service(service),
-        text,
-        directories::REMEDY,
-    );
-    let has_database = |task: &Task| match task.mount_facts() {
-        Some(facts) => task.written_mounts().any(|it| facts.ties(it)),
-        None => task.bound_volume().is_some(),
-    };
-    if state
-        .tasks_of_service(&service.id)
-        .any(|it| has_database(it))
-    {
-        found[finding].raise(Severity::Warning);
+        let risks = [
+            (Code::BindLeftBehind, data_rule::left_behind(state, service)),
+            (
+                Code::VolumeNotKept,
+                data_rule::unkept_volumes(state, service),
+            ),
+        ];
+        for (code, risk) in risks {
+            if let Some(risk) = risk {
+                found.add(code, objects::service(service), risk.text, risk.remedy);
+            }
+        }
     }
 }

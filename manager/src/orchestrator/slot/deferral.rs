@@ -7,13 +7,13 @@
 use std::time::Duration;
 
 use swarm_proto::actions::update;
+use swarm_proto::data::{Backing, DirectoryRule};
 use swarm_proto::defaults::UPDATE_MONITOR;
 use swarm_proto::liveness::REJOIN_MAX;
 use swarm_proto::template::Input;
 use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::{
-    Listening, Mount, MountConsistency, MountFacts, MountType, Relief, Service, Task, TaskSpec,
-    TaskState,
+    Listening, Mount, MountConsistency, MountType, Relief, Service, Task, TaskSpec, TaskState,
 };
 use swarm_proto::{level, rollout};
 use swarm_store::State;
@@ -32,7 +32,9 @@ impl<'a> Pass<'a> {
         task.run == 0
             && is_good(task)
             && !specs.any(is_exclusive)
-            && task.written_mounts().all(|mount| is_private(task, mount))
+            && task
+                .written_mounts()
+                .all(|mount| is_private(task, mount, self.service.directory_rule()))
             && self.state.feature_level() >= level::FAILOVER
     }
 
@@ -124,16 +126,14 @@ fn listening(task: &Task) -> Listening {
 }
 
 /// Whether `mount` has neither the slot's data nor any that a task on another node could write to.
-fn is_private(task: &Task, mount: &Mount) -> bool {
+fn is_private(task: &Task, mount: &Mount, rule: DirectoryRule) -> bool {
     match mount.r#type() {
         MountType::Bind => {
-            let is_bound = |facts: &MountFacts| {
-                task.binds_directories && facts.over_volume.contains(&mount.target)
-            };
+            let facts = task.mount_facts();
             !mount.shared
                 && mount.consistency() != MountConsistency::Exclusive
-                && (task.mount_facts())
-                    .is_some_and(|it| !it.shared.contains(&mount.target) && !is_bound(it))
+                && [Backing::Local, Backing::Other].contains(&Backing::reported(facts, mount))
+                && !rule.holds(mount, facts)
         }
         _ => mount.depends_on(Input::Task),
     }

@@ -11,7 +11,7 @@ use crate::orchestrator::view::{
     WAITS_FOR_ROOM, has_no_place, is_good, is_pending_with, is_wanted, on_departing_node,
 };
 use crate::orchestrator::{dirty, enforcer};
-use crate::volumes::overlap::Protection;
+use crate::volumes::overlap::{Protection, has_one_writer};
 
 impl Pass<'_> {
     /// Returns the order in which `old` is replaced by `new`, which may not exist yet.
@@ -19,7 +19,7 @@ impl Pass<'_> {
         match self.protection {
             _ if new.is_some_and(|new| new.defers) => UpdateOrder::StartFirst,
             Protection::StopFirst => UpdateOrder::StopFirst,
-            Protection::DependsOnImage if new.is_some_and(|new| self.may_bind_volume(new)) => {
+            Protection::DependsOnNode if new.is_some_and(|new| self.may_bind_data(new)) => {
                 UpdateOrder::StopFirst
             }
             _ if self.is_dirty(old) && !on_departing_node(self.state, old) => self.order,
@@ -27,13 +27,13 @@ impl Pass<'_> {
         }
     }
 
-    /// Whether the task's node has reported a bind mount over a `VOLUME`, or is too old to do so.
-    fn may_bind_volume(&self, task: &Task) -> bool {
+    /// Whether the task's node has reported a bind mount with one writer, or is too old to do so.
+    fn may_bind_data(&self, task: &Task) -> bool {
         let node = self
             .state
             .node(&task.node_id)
             .and_then(|node| node.description.as_ref());
-        task.bound_volume().is_some()
+        task.written_mounts().any(|it| has_one_writer(task, it))
             || node.is_some_and(|known| is_older_than(known, level::OUTAGES))
     }
 
@@ -46,8 +46,8 @@ impl Pass<'_> {
     /// Whether `new` may be prepared, but not started, while `old` runs.
     pub(super) fn must_wait_for(&self, old: &Task, new: &Task) -> bool {
         self.order_for(old, Some(new)) == UpdateOrder::StopFirst
-            // The node reports on the image when it has prepared the task.
-            || (self.protection == Protection::DependsOnImage && new.state() < TaskState::Ready)
+            // The node reports on the mounts when it has prepared the task.
+            || (self.protection == Protection::DependsOnNode && new.state() < TaskState::Ready)
     }
 
     /// Whether the old task may be stopped: it has no node, the new task can take over, or the

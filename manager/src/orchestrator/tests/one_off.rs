@@ -119,7 +119,7 @@ fn a_hook_shares_a_writable_mount_only_with_the_overlap_option() {
         };
         let mut world = deployed(1, vec![mount]);
         let service = world.state.service("web").unwrap();
-        let warnings = overlap::warnings(&world.state, service, None).concat();
+        let warnings = overlap::warnings(&world.state, service).concat();
         assert_eq!(warnings.contains("stops all its tasks"), replicas == 0);
         let old = world.running("web").remove(0);
         world.set_image("web", "v2");

@@ -1,17 +1,19 @@
-//! Infers the location of a slot's volumes from its earlier tasks, for nodes that have no volume
-//! records: their agent, or a manager, is too old to keep them.
+//! Infers the location of a slot's data from its earlier tasks, while that data has no record: its
+//! node or a manager is too old to keep one, or the service did not keep that data so far.
 
 use std::time::Duration;
 
+use swarm_proto::image_volumes;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{Node, Task, TaskState};
 use swarm_store::State;
 
-use super::mounts::may_be_local;
+use super::mounts::{local_names, may_be_local};
 use crate::orchestrator::view::created_at;
 use crate::scheduler::HashMap;
+use crate::scheduler::filter::Needs;
 
-/// For each slot, the last task that started with local volumes, if its node has no records.
+/// For each slot, the last task that started with data, if that has no record.
 #[derive(Debug, Default)]
 pub(crate) struct History<'a>(HashMap<u64, (Duration, &'a Task, &'a Node)>);
 
@@ -21,9 +23,10 @@ impl<'a> History<'a> {
     pub(crate) fn of(state: &'a State, next: &Task) -> Self {
         let has_volumes = |task: &Task| task.slot != 0 && task.named_volumes().any(may_be_local);
         let mut slots = Self::default().0;
-        if !has_volumes(next) {
+        if !has_volumes(next) && !next.may_keep_volumes() {
             return Self(slots);
         }
+        let has_data = |task: &Task| task.slot != 0 && (has_volumes(task) || next.keeps_data);
         for task in state.tasks_of_service(&next.service_id) {
             // A task that was never healthy may also have written to its volumes.
             let has_begun = [TaskState::Starting, TaskState::Complete, TaskState::Failed];
@@ -32,7 +35,7 @@ impl<'a> History<'a> {
                 None if has_begun.contains(&task.state()) => created_at(task),
                 None => continue,
             };
-            let Some(node) = state.node(&task.node_id).filter(|_| has_volumes(task)) else {
+            let Some(node) = state.node(&task.node_id).filter(|_| has_data(task)) else {
                 continue;
             };
             let last = slots.entry(task.slot).or_insert((since, task, node));
@@ -40,7 +43,10 @@ impl<'a> History<'a> {
                 *last = (since, task, node);
             }
         }
-        slots.retain(|_, (_, _, node)| !node.volumes_recorded);
+        slots.retain(|_, (_, task, node)| {
+            (!node.volumes_recorded && has_volumes(task) && has_volumes(next))
+                || leaves_data(state, task, node, next)
+        });
         Self(slots)
     }
 
@@ -54,4 +60,30 @@ impl<'a> History<'a> {
         let last = self.0.get(&task.slot);
         last.is_some_and(|(_, last, _)| last.id == task.id)
     }
+}
+
+/// Whether `last` has data on `node` that `next` is the first task to keep: a directory, or what it
+/// has written to a `VOLUME` of its image.
+fn leaves_data(state: &State, last: &Task, node: &Node, next: &Task) -> bool {
+    let facts = last.mount_facts();
+    let has_directory = last.directory_rule() != next.directory_rule()
+        && last.written_mounts().any(|mount| {
+            next.directory_rule().holds(mount, facts)
+                && next.directories().any(|it| it.has_source(&mount.source))
+        });
+    let has_written = || {
+        let mut names = local_names(next).into_iter();
+        image_volumes::loss(last.written_volumes()).is_some()
+            && !last.may_keep_volumes()
+            && names.all(|name| state.volumes_named(&name).next().is_none())
+    };
+    // Only the node knows whether a directory is local, so a guess does not make a slot wait.
+    (has_directory || has_written())
+        && (facts.is_some() || node.is_ready())
+        && !is_ruled_out(next, node)
+}
+
+fn is_ruled_out(task: &Task, node: &Node) -> bool {
+    let constraints = Needs::of(task).constraints;
+    constraints.iter().any(|rule| !rule.matches(node))
 }

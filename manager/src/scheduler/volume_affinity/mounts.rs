@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::directories::record_name;
+use swarm_proto::level;
 use swarm_proto::template::{Field, Input, Placeholders, SPEC_MAX, Template};
 use swarm_proto::v1::{Cause, ClusterVolume, Mount, Task, TaskState, VolumeDetails, VolumeScope};
 use swarm_proto::volume_record::{SCOPE_LABEL, is_built_in};
@@ -85,13 +86,34 @@ pub(crate) fn lacks_plugin(task: &Task) -> bool {
     task.state() == TaskState::Rejected && task.diagnosis().cause() == Cause::VolumePluginMissing
 }
 
-/// Returns the IDs of the nodes that have a shared volume of each name; `None` if there is no name.
+/// Returns the shared volumes of this name whose settings let another node create its own.
+pub(crate) fn definitions<'a>(
+    state: &'a State,
+    name: &str,
+) -> impl Iterator<Item = &'a ClusterVolume> {
+    let named = state.volumes_named(name).map(|volume| &**volume);
+    named.filter(|it| it.scope() == VolumeScope::Shared && !it.details.iter().all(is_plain))
+}
+
+/// Returns the IDs of the nodes that have a shared volume of each name, or can create it; `None` if
+/// there is no name.
 pub(crate) fn shared_holders(state: &State, names: &[String]) -> Option<BTreeSet<String>> {
     let holders = names.iter().map(|name| {
-        (state.volumes_named(name))
-            .filter(|volume| volume.scope() == VolumeScope::Shared && !volume.missing)
-            .map(|volume| volume.node_id.clone())
-            .collect::<BTreeSet<_>>()
+        let mut nodes = BTreeSet::new();
+        if definitions(state, name).next().is_some() && state.feature_level() >= level::KEPT_DATA {
+            let able = state
+                .nodes()
+                .filter(|it| it.feature_level() >= level::KEPT_DATA);
+            nodes.extend(able.map(|it| it.id.clone()));
+        }
+        for volume in state.volumes_named(name).filter(|it| !it.missing) {
+            if volume.scope() == VolumeScope::Shared {
+                nodes.insert(volume.node_id.clone());
+            } else {
+                nodes.remove(&volume.node_id);
+            }
+        }
+        nodes
     });
     holders.reduce(|all, next| &all & &next)
 }

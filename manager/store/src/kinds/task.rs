@@ -33,6 +33,7 @@ impl Kind for Task {
             let service = service.ok_or_else(|| not_found("service", &self.service_id))?;
             share_spec(&mut self.spec, service);
             self.binds_directories = service.binds_directories;
+            self.keeps_data = service.keeps_data;
             let is_kept = draft.state.images_kept_for(&self).next().is_some();
             self.image_kept = is_kept;
             self.isolated = draft.state.is_rehearsal();

@@ -125,3 +125,22 @@ fn shared_and_ephemeral_volumes_tie_no_task_to_a_node() -> Result<()> {
     }
     cluster.wait_output("h1", "why h2", "local.1").map(drop)
 }
+
+#[test]
+fn a_mount_that_only_names_a_shared_volume_gets_it_on_any_node() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display();
+    let cluster = Cluster::up(2, 1)?;
+    let options = format!("-o type=none -o o=bind -o device={dir} --label swarm.scope=shared");
+    cluster.cli("h2", &format!("volume create {options} films"))?;
+    cluster.wait_output("h1", "volume ls --all-nodes", "films")?;
+    let said = cluster.script(
+        "h1",
+        "swarm service create -q --update-monitor 1ms --init --name app --constraint node.hostname==h2 --mount src=films,dst=/d busybox sleep 9999
+        swarm exec app sh -c 'echo film >/d/list'
+        swarm service update -q --constraint-rm node.hostname==h2 --constraint-add node.hostname==h1 app 2>&1",
+    )?;
+    ensure!(!said.contains("empty"), "{said}");
+    assert_eq!(cluster.sh("h1", "app.1", "cat /d/list")?, "film\n");
+    Ok(())
+}

@@ -3,18 +3,22 @@
 use anyhow::{Result, ensure};
 use swarm_tests::cluster::Cluster;
 
+use super::kept::import_store;
 use crate::support::Commands as _;
 
 #[test]
 fn the_volume_of_an_image_is_writable_and_kept_while_its_task_is_in_the_history() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
-    let create = "service create -d --name cache --read-only --init redis sleep 1000000";
+    import_store(&cluster, "1")?;
+    let create = "service create -d --name cache --read-only --no-resolve-image store:1";
     let (code, warning) = cluster.try_cli("h1", create)?;
-    ensure!(code == Some(0) && warning.contains("/data"), "{warning}");
+    ensure!(code == Some(0) && !warning.contains("VOLUME"), "{warning}");
     cluster.wait_running("h1", "cache", 1)?;
-    cluster.sh("h1", "cache.1", "echo first >/data/file")?;
+    cluster.script("h1", "! swarm status | grep volume-not-kept")?;
+    cluster.sh("h1", "cache.1", "echo first >/log/file")?;
+    cluster.wait_output("h1", "status", "the VOLUME /log without a mount")?;
     cluster.cli("h1", "service update -q --force --update-monitor 0s cache")?;
-    assert_eq!(cluster.sh("h1", "cache.1", "ls /data")?, "");
+    assert_eq!(cluster.sh("h1", "cache.1", "ls /log")?, "");
     assert_eq!(
         cluster.script("h1", "cat /var/lib/swarm/volumes/*/_data/file")?,
         "first"

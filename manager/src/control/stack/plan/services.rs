@@ -14,6 +14,7 @@ use super::{Planner, about_service, addresses, of_service};
 use crate::control::{dual_stack, pull_rules, routes, service};
 use crate::deployments::services::{needs_retry, unused_counter};
 use crate::orchestrator::displaces_tasks;
+use crate::volumes::data_rule;
 
 /// Maximum number of changed settings that a step lists with their values.
 const CHANGES_MAX: usize = 50;
@@ -55,6 +56,8 @@ impl Planner<'_> {
             if let Some(rollback) = self.rollback {
                 rollback.mark(None, &mut new, self.at);
             }
+            let notice = service::data_notice(&self.state, &new);
+            self.planned.warnings.extend(notice);
             let actions = network.into_iter();
             let actions = actions.chain([create(new)]);
             self.act(actions.collect()).map_err(named)?;
@@ -107,7 +110,8 @@ impl Planner<'_> {
         if is_retried && !self.is_undo {
             set_counter(&mut spec, unused_counter(&old));
             (new, network) = change(spec)?;
-            step.get_or_insert_with(|| retry_step(name)).replaces_tasks = true;
+            step.get_or_insert_with(|| plain_step(name, "retry after a failure"))
+                .replaces_tasks = true;
         }
         if let Some(rollback) = self.rollback {
             new.stale_tasks = stale_tasks;
@@ -122,6 +126,11 @@ impl Planner<'_> {
             {
                 new.volume_claims.push(claim.clone());
             }
+        }
+        let notice = service::data_notice(&self.state, &new);
+        self.planned.warnings.extend(notice);
+        if new.keeps_data && !old.keeps_data {
+            step.get_or_insert_with(|| plain_step(name, "keeps all its data"));
         }
         let Some(step) = step else {
             self.step(StackAction::Keep, kind, name, String::new());
@@ -172,12 +181,13 @@ fn set_counter(spec: &mut ServiceSpec, counter: u64) {
     }
 }
 
-fn retry_step(name: &str) -> StackStep {
+/// Describes an update that changes no setting.
+fn plain_step(name: &str, detail: &str) -> StackStep {
     StackStep {
         action: StackAction::Update.into(),
         kind: ObjectKind::Service.into(),
         name: name.to_owned(),
-        detail: "retry after a failure".to_owned(),
+        detail: detail.to_owned(),
         ..StackStep::default()
     }
 }
@@ -188,9 +198,11 @@ fn update_step(state: &State, id: &str, old: &ServiceSpec, new: &ServiceSpec) ->
         changes,
         replaces_tasks,
     } = Difference::between(old, new, state);
+    let service = state.service(id);
+    let has_unkept_data = service.is_some_and(|it| data_rule::has_unkept_data(state, it));
     let topics = topics(&changes).into_iter().map(|topic| match topic {
-        // A deployment forces an update for these two reasons only.
-        FORCED_UPDATES if old.routes != new.routes => "new tasks",
+        // A deployment forces an update for new routes, new data, or to keep a `VOLUME`.
+        FORCED_UPDATES if old.routes != new.routes || has_unkept_data => "new tasks",
         FORCED_UPDATES => "new data of its files",
         topic => topic,
     });

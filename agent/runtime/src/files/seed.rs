@@ -1,0 +1,202 @@
+//! Copies the files of one volume into another that has none. All functions block.
+//!
+//! A container may have mounted the target already, and has made its mount points there. So the
+//! files are copied to a scratch directory in the target, and then merged into it by renames. The
+//! next call completes an interrupted merge. Nothing in the target is deleted or replaced.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+use rustix::fs::{Mode, mkdirat, renameat, syncfs};
+use swarm_sys::{metadata, tree};
+
+use super::copy::copy;
+
+/// The scratch directory while the copy is incomplete.
+const COPYING: &str = ".swarm-copying";
+/// The scratch directory once the copy is on disk.
+const COPIED: &str = ".swarm-copied";
+
+/// Two tasks may mount one new volume at the same time.
+static SEEDING: Mutex<()> = Mutex::new(());
+
+/// A directory in a volume.
+#[derive(Clone, Debug)]
+pub struct Place {
+    /// The volume's directory on this node.
+    pub volume: PathBuf,
+    /// The directory within it. Symbolic links do not lead out of the volume.
+    pub path: PathBuf,
+}
+
+impl Place {
+    /// Returns the volume's root, and the path from there without symbolic links.
+    fn resolve(&self) -> io::Result<(OwnedFd, PathBuf)> {
+        let root = File::open(&self.volume).map_err(|err| tree::with_path(&self.volume, err))?;
+        let path = tree::resolve(&root, &self.path, |_| false)?;
+        Ok((root.into(), path))
+    }
+
+    /// Opens the directory. If it is missing, creates it with the owner and the mode of the volume's.
+    ///
+    /// # Errors
+    /// Fails if the volume is not writable.
+    pub fn create(&self) -> io::Result<File> {
+        let (root, path) = self.resolve()?;
+        let top = open(&root, Path::new(""))?.metadata()?;
+        tree::make_dirs(&root, &path, |made| {
+            let made = open(&root, made)?;
+            fchown(&made, Some(top.uid()), Some(top.gid()))?;
+            made.set_permissions(top.permissions())
+        })?;
+        open(&root, &path)
+    }
+
+    /// Whether it has a file with content. Mount points and an unfinished copy do not count.
+    ///
+    /// # Errors
+    /// Fails if the volume cannot be read.
+    pub fn has_data(&self) -> io::Result<bool> {
+        let (root, path) = self.resolve()?;
+        if tree::lstat(&root, &path.join(COPIED))?.is_some() {
+            return Ok(false);
+        }
+        let mut pending = vec![path];
+        while let Some(path) = pending.pop() {
+            let Some(stat) = tree::lstat(&root, &path)? else {
+                continue;
+            };
+            match tree::kind(&stat) {
+                libc::S_IFREG if stat.st_size > 0 => return Ok(true),
+                libc::S_IFDIR if !path.ends_with(COPYING) => {
+                    let names = tree::list(tree::open_dir(&root, &path)?)?;
+                    pending.extend(names.iter().map(|name| path.join(name)));
+                }
+                _ => {}
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Copies the contents, the owner and the mode of `from` to `to`. Returns false, and copies nothing,
+/// if `to` has data.
+///
+/// # Errors
+/// Fails if a file cannot be copied. `to` then has no data yet, and the next call tries again.
+pub fn copy_into(from: &Place, to: &Place) -> io::Result<bool> {
+    let _seeding = SEEDING.lock();
+    if to.has_data()? {
+        return Ok(false);
+    }
+    let (source, from) = from.resolve()?;
+    let found = tree::lstat(&source, &from)?;
+    if found.is_none_or(|it| tree::kind(&it) != libc::S_IFDIR) {
+        return Ok(true);
+    }
+    let target = to.create()?;
+    if tree::lstat(&target, Path::new(COPIED))?.is_none() {
+        remove(&target, COPYING)?;
+        mkdirat(&target, COPYING, Mode::RWXU)?;
+        let copied = copy(&source, &from, open(&target, Path::new(COPYING))?);
+        if let Err(error) = copied.and_then(|()| Ok(syncfs(&target)?)) {
+            // This frees the space. The next call tries again if it fails too.
+            let _ = remove(&target, COPYING);
+            return Err(error);
+        }
+        renameat(&target, COPYING, &target, COPIED)?;
+        target.sync_all()?;
+    }
+    merge(&open(&target, Path::new(COPIED))?, &target, 0)?;
+    syncfs(&target)?;
+    remove(&target, COPIED)?;
+    target.sync_all()?;
+    Ok(true)
+}
+
+fn open(root: &impl AsFd, path: &Path) -> io::Result<File> {
+    Ok(tree::open_dir(root, path)?.into())
+}
+
+fn remove(dir: &File, name: &str) -> io::Result<()> {
+    let dir = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd()));
+    tree::remove_tree(&dir.join(name))
+}
+
+/// Renames the entries of `from` into `to`, and into its directories of the same names.
+fn merge(from: &File, to: &File, depth: usize) -> io::Result<()> {
+    if depth > tree::DEPTH_MAX {
+        return Err(tree::too_deep());
+    }
+    metadata::copy(from, to, b"security.")?;
+    for name in tree::list(from)? {
+        let kind = |dir: &File| io::Result::Ok(tree::lstat(dir, &name)?.as_ref().map(tree::kind));
+        match (kind(from)?, kind(to)?) {
+            (_, None) => renameat(from, &name, to, &name)?,
+            (Some(libc::S_IFDIR), Some(libc::S_IFDIR)) => {
+                merge(&open(from, &name)?, &open(to, &name)?, depth + 1)?;
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    /// Creates a volume with these files, and returns its directory `path`.
+    fn volume(files: &[(&str, &str)], path: &str) -> (tempfile::TempDir, Place) {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, text) in files {
+            let file = dir.path().join(name);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, text).unwrap();
+        }
+        let (volume, path) = (dir.path().to_owned(), path.into());
+        (dir, Place { volume, path })
+    }
+
+    fn read(place: &Place, name: &str) -> Option<String> {
+        fs::read_to_string(place.volume.join(&place.path).join(name)).ok()
+    }
+
+    const FILES: [(&str, &str); 2] = [("log/1", "one"), ("top", "two")];
+
+    #[test]
+    fn files_are_merged_around_mount_points_and_an_unfinished_copy() {
+        let (_dir, from) = volume(&FILES, "");
+        let before = [("sub/log/mounted", ""), ("sub/.swarm-copying/top", "t")];
+        let (_dir, to) = volume(&before, "sub");
+        assert!(copy_into(&from, &to).unwrap());
+        for (name, text) in FILES.into_iter().chain([("log/mounted", "")]) {
+            assert_eq!(read(&to, name).as_deref(), Some(text));
+        }
+        assert_eq!(fs::read_dir(to.volume.join("sub")).unwrap().count(), 2);
+        assert!(from.has_data().unwrap());
+    }
+
+    #[test]
+    fn an_interrupted_merge_is_completed() {
+        let (_dir, from) = volume(&FILES, "");
+        let (_dir, to) = volume(&[("top", "two"), (".swarm-copied/log/1", "one")], "");
+        assert!(copy_into(&from, &to).unwrap());
+        assert_eq!(read(&to, "log/1").as_deref(), Some("one"));
+        assert!(to.has_data().unwrap());
+    }
+
+    #[test]
+    fn a_volume_with_data_is_left_alone() {
+        let (_dir, from) = volume(&FILES, "");
+        let (_dir, to) = volume(&[("deep/own", "rows")], "");
+        assert!(!copy_into(&from, &to).unwrap());
+        assert_eq!(read(&to, "top"), None);
+    }
+}

@@ -1,0 +1,138 @@
+//! The steps that let a task's new volumes start from the files of its slot's earlier ones.
+
+use std::io;
+
+use swarm_engine::tasks::spec::anonymous_name;
+use swarm_engine::tasks::volumes::TaskVolumes;
+use swarm_proto::image_volumes;
+use swarm_proto::v1::{KeptVolume, Mount, Reason, Task, VolumeTakeover};
+use swarm_proto::volume_record::EMPTY_COPY;
+use swarm_runtime::seed::{Place, copy_into};
+
+use super::Deps;
+use crate::tasks::binding::Binding;
+use crate::tasks::image_volumes::{Earlier, Seed, seeds};
+use crate::tasks::machine::StepFailure;
+use crate::tasks::waiting::Waiting;
+use crate::timing::TAKEOVER_TIMEOUT;
+
+/// Returns the volumes on this node in which the slot has had its `VOLUME`s so far.
+pub(super) fn earlier(
+    volumes: &dyn TaskVolumes,
+    own: &[KeptVolume],
+    predecessor_id: &str,
+    declared: &[String],
+) -> Vec<Earlier> {
+    let kept = own.iter().map(|it| Earlier {
+        name: it.name.clone(),
+        path: it.path.clone(),
+        is_kept: true,
+    });
+    let paths = image_volumes::unmounted(declared, &[]).into_iter();
+    let anonymous = paths.map(|path| Earlier {
+        name: anonymous_name(predecessor_id, &path),
+        path,
+        is_kept: false,
+    });
+    let all = kept.chain(anonymous);
+    all.filter(|it| volumes.find(&it.name).is_some()).collect()
+}
+
+/// Returns the copies that the task needs, and a warning for each volume that it hides without
+/// getting its files. `created` are the names of the volumes that are new.
+pub(super) async fn plan(
+    deps: &Deps,
+    task: &Task,
+    earlier: &[Earlier],
+    mounts: &[Mount],
+    created: &[String],
+) -> Result<(Vec<Seed>, Vec<Reason>), StepFailure> {
+    let (mut planned, mut warnings) = (Vec::new(), Vec::new());
+    for earlier in earlier {
+        for seed in seeds(earlier, mounts, |it| created.contains(&it.source)) {
+            // This also keeps an anonymous volume whose task leaves the history meanwhile.
+            let (from, to) = places(deps, task, &seed).await?;
+            let is_hidden = blocking(&seed, move || Ok(to.has_data()? && from.has_data()?));
+            let is_hidden = is_hidden.await?;
+            if is_hidden {
+                warnings.push(hidden(earlier, &seed));
+            }
+            if !is_hidden || seed.releases {
+                planned.push(seed);
+            }
+        }
+    }
+    Ok((planned, warnings))
+}
+
+fn hidden(earlier: &Earlier, seed: &Seed) -> Reason {
+    Reason {
+        code: EMPTY_COPY.to_owned(),
+        object: format!("volume {}", seed.to),
+        message: format!(
+            "volume {} already has data, so it does not get the files that were at {}: they stay in volume {}",
+            seed.to, earlier.path, earlier.name
+        ),
+        ..Reason::default()
+    }
+}
+
+/// Makes the copies. Afterwards the managers know which volumes have the slot's data.
+pub(super) async fn run(
+    deps: &Deps,
+    task: &Task,
+    seeds: &[Seed],
+    waiting: &Waiting,
+) -> Result<(), StepFailure> {
+    for seed in seeds {
+        let (from, to) = places(deps, task, seed).await?;
+        let is_complete = blocking(seed, move || copy_into(&from, &to)).await?;
+        let mount = task.named_volumes().find(|it| it.source == seed.to);
+        if let (true, Some(mount), Some(link)) = (seed.releases, mount, &deps.volume_link) {
+            let binding = Binding {
+                link,
+                volumes: &*deps.volumes,
+                waiting,
+                task,
+                mount,
+                is_kept: false,
+            };
+            let from = seed.from.clone();
+            let telling = binding.take_over(VolumeTakeover { from, is_complete });
+            match tokio::time::timeout(TAKEOVER_TIMEOUT, telling).await {
+                Ok(told) => told.map_err(|error| failure(seed, &error.message))?,
+                Err(_) => return Err(failure(seed, "no manager has confirmed it")),
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn places(deps: &Deps, task: &Task, seed: &Seed) -> Result<(Place, Place), StepFailure> {
+    let place = async |name: &str, path: &str| {
+        let volume = deps.volumes.find(name);
+        let volume = volume.ok_or_else(|| failure(seed, &format!("volume {name} is missing")))?;
+        let acquired = deps.volumes.acquire(task, &volume).await;
+        Ok(Place {
+            volume: acquired.map_err(|error| failure(seed, &error.message))?,
+            path: path.into(),
+        })
+    };
+    let from = place(&seed.from, &seed.from_path).await?;
+    Ok((from, place(&seed.to, &seed.to_path).await?))
+}
+
+async fn blocking(
+    seed: &Seed,
+    work: impl FnOnce() -> io::Result<bool> + Send + 'static,
+) -> Result<bool, StepFailure> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|error| Err(io::Error::other(error)))
+        .map_err(|error| failure(seed, &error.to_string()))
+}
+
+fn failure(seed: &Seed, why: &str) -> StepFailure {
+    let Seed { from, to, .. } = seed;
+    let text = format!("cannot start volume {to} from the files of volume {from}: {why}");
+    StepFailure::new("volume-unavailable", text)
+}

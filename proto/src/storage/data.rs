@@ -1,0 +1,243 @@
+//! Decides which mounts are data. Pure.
+//!
+//! A service that mounts no local data is stateless, and its storage is ephemeral. A service that
+//! mounts any keeps all of it: see [`crate::directories`] and [`crate::image_volumes`].
+
+use std::path::Path;
+
+use crate::template::Input;
+use crate::v1::{Mount, MountConsistency, MountFacts, MountType, Service, Task, VolumeScope};
+
+/// Directories that belong to the host, with all that is below them.
+const HOST_TREES: [&str; 21] = [
+    "/boot",
+    "/dev",
+    "/etc",
+    "/lib/modules",
+    "/proc",
+    "/run/containerd",
+    "/run/dbus",
+    "/run/docker",
+    "/run/lock",
+    "/run/log",
+    "/run/swarm",
+    "/run/systemd",
+    "/run/udev",
+    "/run/user",
+    "/sys",
+    "/tmp/.X11-unix",
+    "/usr/lib/modules",
+    "/usr/share",
+    "/var/lib/docker/containers",
+    "/var/log",
+    "/var/run",
+];
+
+/// Directories that belong to the host, but below which users keep data.
+const HOST_PARENTS: [&str; 10] = [
+    "/",
+    "/lib",
+    "/run",
+    "/tmp",
+    "/usr",
+    "/var",
+    "/var/lib",
+    "/var/lib/docker",
+    "/var/lib/docker/volumes",
+    "/var/tmp",
+];
+
+/// What is at the source of a mount.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Backing {
+    /// No node has looked yet.
+    Unknown,
+    /// A directory or a volume that only its node has.
+    Local,
+    /// Storage that other nodes reach too.
+    Shared,
+    /// A single file, a socket, or memory.
+    Other,
+}
+
+impl Backing {
+    /// Returns what a task's node has reported about one of its writable bind mounts.
+    #[must_use]
+    pub fn reported(facts: Option<&MountFacts>, mount: &Mount) -> Self {
+        match facts {
+            None => Self::Unknown,
+            Some(facts) if facts.local_directories.contains(&mount.target) => Self::Local,
+            Some(facts) if facts.shared.contains(&mount.target) => Self::Shared,
+            Some(_) => Self::Other,
+        }
+    }
+}
+
+impl From<VolumeScope> for Backing {
+    fn from(scope: VolumeScope) -> Self {
+        match scope {
+            VolumeScope::Local => Self::Local,
+            VolumeScope::Shared => Self::Shared,
+            VolumeScope::Ephemeral => Self::Other,
+        }
+    }
+}
+
+impl Mount {
+    /// Whether it is local data, which holds its slot on a node. For an unknown backing, that is
+    /// a guess.
+    #[must_use]
+    pub fn is_data(&self, backing: Backing) -> bool {
+        let backing = match backing {
+            Backing::Unknown => self.likely_backing(),
+            known => known,
+        };
+        let is_lasting = match self.r#type() {
+            MountType::Volume => !self.source.is_empty(),
+            MountType::Bind => self.may_be_local_directory() && !self.is_of_host(),
+            MountType::Tmpfs => false,
+        };
+        is_lasting && backing == Backing::Local && !self.depends_on(Input::Task)
+    }
+
+    fn likely_backing(&self) -> Backing {
+        let has_extension = |path: &str| Path::new(path).extension().is_some_and(|it| it != "d");
+        match self.r#type() {
+            MountType::Volume => self.volume_scope().map_or(Backing::Local, Backing::from),
+            MountType::Bind if !has_extension(&self.target) => Backing::Local,
+            MountType::Bind | MountType::Tmpfs => Backing::Other,
+        }
+    }
+
+    /// Whether its source belongs to the host, and the user has not claimed it for one writer.
+    #[must_use]
+    pub fn is_of_host(&self) -> bool {
+        let source = Path::new(&self.source);
+        let is_listed = HOST_TREES.iter().any(|it| source.starts_with(it))
+            || HOST_PARENTS.iter().any(|it| source == Path::new(it));
+        is_listed && self.consistency() != MountConsistency::Exclusive
+    }
+}
+
+/// Which of a service's directories hold its slots. That depends on the release that deployed it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DirectoryRule {
+    /// None do, as up to 0.4.0.
+    None,
+    /// Those over a `VOLUME` of the image, as in 0.5.0.
+    OverVolume,
+    /// All that are data.
+    All,
+}
+
+impl DirectoryRule {
+    fn new(binds_directories: bool, keeps_data: bool) -> Self {
+        match (binds_directories, keeps_data) {
+            (false, _) => Self::None,
+            (true, false) => Self::OverVolume,
+            (true, true) => Self::All,
+        }
+    }
+
+    /// Whether `mount` is a bind mount that holds its slot.
+    #[must_use]
+    pub fn holds(self, mount: &Mount, facts: Option<&MountFacts>) -> bool {
+        let backing = Backing::reported(facts, mount);
+        let is_over_volume = facts.is_some_and(|it| it.over_volume.contains(&mount.target));
+        mount.may_be_local_directory()
+            && match self {
+                Self::None => false,
+                Self::OverVolume => backing == Backing::Local && is_over_volume,
+                Self::All => mount.is_data(backing),
+            }
+    }
+}
+
+impl Service {
+    /// Returns the rule for the service's next tasks.
+    #[must_use]
+    pub fn directory_rule(&self) -> DirectoryRule {
+        DirectoryRule::new(self.binds_directories, self.keeps_data)
+    }
+}
+
+impl Task {
+    /// Returns the rule that its service had when the task was created.
+    #[must_use]
+    pub fn directory_rule(&self) -> DirectoryRule {
+        DirectoryRule::new(self.binds_directories, self.keeps_data)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bind(source: &str, target: &str) -> Mount {
+        Mount {
+            source: source.to_owned(),
+            target: target.to_owned(),
+            ..Mount::default()
+        }
+    }
+
+    #[test]
+    fn a_writable_local_directory_is_data_unless_it_is_the_hosts() {
+        for (source, is_data) in [
+            ("/srv/nats", true),
+            ("/var/lib/postgresql", true),
+            ("/tmp/db", true),
+            ("/run/media/disk", true),
+            ("/var/lib/docker/volumes/db/_data", true),
+            ("/", false),
+            ("/tmp/", false),
+            ("/var/log/nginx", false),
+            ("/run/dbus", false),
+            ("/var/run", false),
+            ("/var/lib/docker/volumes", false),
+        ] {
+            let mount = bind(source, "/d");
+            assert_eq!(mount.is_data(Backing::Local), is_data, "{source}");
+        }
+    }
+
+    #[test]
+    fn a_directory_that_is_read_only_or_shared_is_no_data() {
+        let changed = |change: fn(&mut Mount)| {
+            let mut mount = bind("/srv", "/d");
+            change(&mut mount);
+            mount.is_data(Backing::Local)
+        };
+        assert!(!changed(|it| it.read_only = true));
+        assert!(!changed(|it| it.shared = true));
+        assert!(!changed(|it| it.source = "/srv/{{.Task.ID}}".to_owned()));
+        assert!(changed(|it| {
+            it.source = "/etc/letsencrypt".to_owned();
+            it.set_consistency(MountConsistency::Exclusive);
+        }));
+        assert!(!bind("/srv", "/d").is_data(Backing::Shared));
+        assert!(!bind("/srv", "/d").is_data(Backing::Other));
+    }
+
+    #[test]
+    fn a_report_overrules_the_guess_from_the_name() {
+        let mount = bind("/srv/site.example", "/www/site.example");
+        assert!(!mount.is_data(Backing::Unknown));
+        assert!(mount.is_data(Backing::Local));
+        assert!(bind("/srv/conf", "/etc/app/conf.d").is_data(Backing::Unknown));
+    }
+
+    #[test]
+    fn earlier_releases_hold_a_slot_for_fewer_directories() {
+        let mounts = [bind("/srv/a", "/declared"), bind("/srv/b", "/other")];
+        let facts = MountFacts {
+            over_volume: vec!["/declared".to_owned()],
+            local_directories: vec!["/declared".to_owned(), "/other".to_owned()],
+            ..MountFacts::default()
+        };
+        let held = |rule: DirectoryRule| mounts.each_ref().map(|it| rule.holds(it, Some(&facts)));
+        assert_eq!(held(DirectoryRule::None), [false, false]);
+        assert_eq!(held(DirectoryRule::OverVolume), [true, false]);
+        assert_eq!(held(DirectoryRule::All), [true, true]);
+    }
+}

@@ -1,0 +1,136 @@
+//! A slot that has data keeps the `VOLUME`s of its image too.
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use swarm_tests::cluster::Cluster;
+
+use crate::support::Commands as _;
+
+/// Gives every host the image "store:VERSION". It has the empty `VOLUME /log`, and the `VOLUME /static`
+/// with a file that has its version.
+pub fn import_store(cluster: &Cluster, version: &str) -> Result<()> {
+    let script = format!(
+        "docker run --name base busybox sh -c 'mkdir /log /static; echo {version} >/static/version'
+        docker export base | docker import -c 'VOLUME /log /static' -c 'ENV PATH=/bin:/usr/bin' -c 'CMD [\"sleep\", \"9999\"]' -c 'STOPSIGNAL KILL' - store:{version}
+        docker rm base"
+    );
+    let hosts = cluster.hosts();
+    hosts
+        .iter()
+        .try_for_each(|host| cluster.script(host, &script).map(drop))
+}
+
+fn store(version: &str, volumes: &[&str]) -> Value {
+    json!({
+        "image": format!("store:{version}"),
+        "volumes": volumes,
+        "deploy": {"update_config": {"monitor": "100ms"}},
+    })
+}
+
+fn deploy(cluster: &Cluster, services: &Value) -> Result<String> {
+    let file = json!({"services": services, "volumes": {"rows": {}, "wal": {}}});
+    let flags = "--detach=false --resolve-image never --prune";
+    let script = format!("swarm stack deploy {flags} -c - app 2>&1 <<'END'\n{file}\nEND\n");
+    cluster.script("h1", &script)
+}
+
+/// Appends `word` to the service's log, which must then be `expected`.
+fn append(cluster: &Cluster, service: &str, word: &str, expected: &str) -> Result<()> {
+    let script = format!("swarm exec {service} sh -c 'echo -n {word} >>/log/all; cat /log/all'");
+    let found = cluster.wait_script("h1", &script)?;
+    ensure!(found == expected, "{found} instead of {expected}");
+    Ok(())
+}
+
+fn other_node(cluster: &Cluster, service: &str) -> Result<&'static str> {
+    let nodes = format!("swarm service ps --format '{{{{.Node}}}}' {service} | head -n 1");
+    let is_on_first = cluster.script("h1", &nodes)? == "h1";
+    Ok(if is_on_first { "h2" } else { "h1" })
+}
+
+#[test]
+fn a_kept_volume_follows_its_slot_through_updates_moves_renames_and_a_new_mount() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    import_store(&cluster, "1")?;
+    import_store(&cluster, "2")?;
+    let said = deploy(&cluster, &json!({"db": store("1", &["rows:/data"])}))?;
+    ensure!(!said.contains("VOLUME"), "{said}");
+    append(&cluster, "app_db", "a", "a")?;
+
+    deploy(&cluster, &json!({"db": store("2", &["rows:/data"])}))?;
+    append(&cluster, "app_db", "b", "ab")?;
+    assert_eq!(cluster.cli("h1", "exec app_db cat /static/version")?, "2\n");
+    cluster.script("h1", "! swarm status | grep volume-not-kept")?;
+
+    let target = other_node(&cluster, "app_db")?;
+    cluster.cli("h1", &format!("volume move app_rows {target}"))?;
+    append(&cluster, "app_db", "c", "abc")?;
+
+    cluster.cli("h1", "stack rm --detach=false app")?;
+    deploy(&cluster, &json!({"db": store("2", &["rows:/data"])}))?;
+    append(&cluster, "app_db", "d", "abcd")?;
+
+    deploy(&cluster, &json!({"new": store("2", &["rows:/data"])}))?;
+    append(&cluster, "app_new", "e", "abcde")?;
+
+    let both = json!({"new": store("2", &["rows:/data", "wal:/log"])});
+    deploy(&cluster, &both)?;
+    append(&cluster, "app_new", "f", "abcdef")?;
+    cluster.cli("h1", "service rollback app_new")?;
+    append(&cluster, "app_new", "g", "abcdefg")?;
+    deploy(&cluster, &both)?;
+    append(&cluster, "app_new", "h", "abcdefgh")?;
+
+    cluster.cli("h1", "exec app_new cp /log/all /static/copy")?;
+    cluster.wait_output("h1", "status", "the VOLUME /static without a mount")?;
+    Ok(())
+}
+
+#[test]
+fn the_advice_for_a_written_volume_keeps_its_files_and_a_restore_returns_the_rest() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display();
+    let mut cluster = Cluster::up(2, 1)?;
+    import_store(&cluster, "1")?;
+    cluster.cli("h1", "node update --availability pause h1")?;
+    let db = store("1", &["rows:/data"]);
+    deploy(&cluster, &json!({"cache": store("1", &[]), "db": db}))?;
+    cluster.cli("h1", "node update --availability active h1")?;
+    append(&cluster, "app_db", "x", "x")?;
+    append(&cluster, "app_cache", "a", "a")?;
+    cluster.wait_output("h1", "status", "mount a named volume there")?;
+
+    deploy(
+        &cluster,
+        &json!({"cache": store("1", &["wal:/log"]), "db": db}),
+    )?;
+    append(&cluster, "app_cache", "b", "ab")?;
+    cluster.script("h1", "! swarm status | grep volume-not-kept")?;
+
+    cluster.script("h1", &format!("swarm backup --volumes {dir}"))?;
+    cluster.kill("h2")?;
+    cluster.wait_output(
+        "h1",
+        "service ps --no-trunc app_db",
+        "its volumes are on h2",
+    )?;
+    cluster.script("h1", &format!("swarm node restore --yes h2 {dir}"))?;
+    append(&cluster, "app_db", "y", "xy")?;
+    append(&cluster, "app_cache", "c", "abc")
+}
+
+#[test]
+fn services_of_one_file_share_a_volume_without_a_finding() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    import_store(&cluster, "1")?;
+    let service = store("1", &["rows:/data"]);
+    let said = deploy(&cluster, &json!({"web": service, "cron": service}))?;
+    let (_, status) = cluster.try_cli_merged("h1", "status")?;
+    ensure!(
+        !format!("{said}{status}").contains("both write"),
+        "{said}{status}"
+    );
+    append(&cluster, "app_web", "a", "a")?;
+    append(&cluster, "app_cron", "b", "b")
+}
