@@ -88,6 +88,8 @@ pub struct Scheduler {
     mounted: Mounted,
     /// Whether a node or volume changed, or a node gained room, so that all pending groups must be retried.
     try_all: bool,
+    /// Whether a task waits because of other services, so that a change to one may let it run.
+    awaits_sharers: bool,
     /// Whether the last pass reached its work limit before it tried all groups of pending tasks.
     was_cut: bool,
     /// The services' resource usage as of the last [`Scheduler::measure`].
@@ -139,7 +141,18 @@ impl Scheduler {
                         self.node_changed(id, new.as_ref());
                     }
                 }
-                Event::Task { old, new } => self.task_changed(old.as_ref(), new.as_ref()),
+                Event::Task { old, new } => {
+                    // A node's report can show that a shared directory is not local.
+                    let has_facts = |it: &Arc<Task>| it.mount_facts().is_some();
+                    self.try_all |= self.awaits_sharers
+                        && new.iter().any(has_facts)
+                        && !old.iter().any(has_facts);
+                    self.task_changed(old.as_ref(), new.as_ref());
+                }
+                Event::Service { old, new } => {
+                    let [old, new] = [old, new].map(|it| it.as_ref().map(|it| &it.spec));
+                    self.try_all |= self.awaits_sharers && old != new;
+                }
                 Event::ClusterVolume { old, new } => {
                     self.try_all |= volume_differs(old.as_deref(), new.as_deref());
                 }
@@ -148,7 +161,6 @@ impl Scheduler {
                     self.try_all |= old != new;
                 }
                 Event::Cluster { .. }
-                | Event::Service { .. }
                 | Event::Network { .. }
                 | Event::Secret { .. }
                 | Event::Config { .. }

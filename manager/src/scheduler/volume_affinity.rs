@@ -5,13 +5,16 @@
 pub(crate) mod copies;
 mod history;
 pub(crate) mod mounts;
+pub mod reunion;
+pub(crate) mod sharers;
 pub(super) mod slot_nodes;
 pub(crate) mod vacancies;
 
 use std::sync::Arc;
 
 use swarm_proto::v1::{
-    Cause, ClaimedSlot, ClusterVolume, Endpoint, Node, NodeDescription, Service, Task, VolumeMove,
+    Cause, ClaimedSlot, ClusterVolume, Endpoint, Node, NodeDescription, Service, Task, TaskState,
+    VolumeMove,
 };
 use swarm_store::State;
 
@@ -48,7 +51,12 @@ pub struct Holder<'a> {
 /// Returns where the task must run, or why it waits. For a slot, pass its [`next_task`].
 #[must_use]
 pub fn affinity<'a>(state: &'a State, task: &Task) -> Affinity<'a> {
-    Affinities::of(state, task).get(task)
+    let own = Affinities::of(state, task).get(task);
+    // Finding a stack's services takes a scan, which only a task that waits for volumes is worth.
+    if task.state() == TaskState::Pending && task.diagnosis().cause().is_volume_affinity() {
+        return sharers::with_shared_data(state, task, own);
+    }
+    own
 }
 
 /// Returns a stand-in for the next task of a slot, with the service's current spec. For a global
@@ -288,37 +296,15 @@ impl<'a> Affinities<'a> {
             }
         }
         if let Some(other) = volumes.iter().find(|one| home(one) != home(first)) {
-            return Err(explain_split(self.state, first, other));
+            let pair = [first, other].map(|it| (it.name(), &*it.hostname));
+            return Err(reunion::split(
+                pair,
+                &reunion::advice(self.state, task, &volumes),
+            ));
         }
         let node = self.state.node(home(first));
         Ok(node.map(|node| Holder { node, volumes }))
     }
-}
-
-/// Explains that two volumes of one slot are on different nodes, with a move that can succeed.
-fn explain_split(state: &State, one: &ClusterVolume, other: &ClusterVolume) -> Unplaced {
-    // A directory cannot move.
-    let (stays, moves) = match other.is_directory() {
-        true => (other, one),
-        false => (one, other),
-    };
-    let (here, name, there) = (&stays.hostname, moves.name(), &moves.hostname);
-    let list = format!("{} on {here}, {name} on {there}", stays.name());
-    // A move takes all volumes of the task along, and overwrites none.
-    let namesakes = [(moves, stays), (stays, moves)]
-        .into_iter()
-        .filter_map(|(volume, beside)| {
-            let mut named = state.volumes_named(volume.name());
-            named.find(|it| it.node_id == beside.node_id && !it.is_directory())
-        });
-    let first = String::from_iter(namesakes.map(|it| {
-        let (name, host) = (it.name(), &it.hostname);
-        format!("save what you need from the other volume {name} on {host}, and run `swarm volume rm {name}` there; then ")
-    }));
-    let message = format!(
-        "its volumes are on different nodes ({list}): {first}run `swarm volume move {name} {here} --from {there}`, or abandon one with `swarm volume forget {name} --node {there}`"
-    );
-    Unplaced::new(Cause::VolumesSplit, &list, &message, "")
 }
 
 impl Holder<'_> {

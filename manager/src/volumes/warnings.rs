@@ -15,7 +15,10 @@ use swarm_store::{State, is_older_than};
 
 use super::{assignments, bindings, hostnames, options, record, uses};
 use crate::scheduler::volume_affinity::copies::is_lasting;
-use crate::scheduler::volume_affinity::{mounts_volume, next_task, returns_to, vacancies};
+use crate::scheduler::volume_affinity::mounts::is_undefined;
+use crate::scheduler::volume_affinity::{
+    Affinity, mounts_volume, next_task, returns_to, sharers, vacancies,
+};
 
 /// Maximum number of volume names and slots that are examined for one service.
 const SAMPLES_MAX: usize = 4096;
@@ -238,6 +241,7 @@ impl Copies<'_> {
         let (mount, known) = (named.mount, self.known(name));
         let is_local = match mount.volume_scope() {
             Some(scope) => scope == VolumeScope::Local,
+            None if known.iter().any(|one| is_undefined(mount, one)) => false,
             // Only the existing volumes show the scope of a plugin.
             None => {
                 is_built_in(&mount.volume_driver)
@@ -268,6 +272,10 @@ impl Copies<'_> {
             return None;
         }
         if !known.is_empty() && with.is_empty() {
+            let task = named.tasks.first()?;
+            if sharers::with_shared_data(self.state, task, Affinity::Free) != Affinity::Free {
+                return None;
+            }
             return Some(format!(
                 "volume {name} is on {}, where the service cannot use it now, so tasks get a new, \
                  empty volume of that name; to keep the data, change the constraints or run `swarm \

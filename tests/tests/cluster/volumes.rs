@@ -5,6 +5,7 @@ mod lineage;
 mod moves;
 mod pauses;
 mod records;
+mod sharing;
 mod spread;
 mod tasks;
 

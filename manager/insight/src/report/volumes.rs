@@ -3,11 +3,11 @@
 use swarm_manager::orchestrator::view::is_live;
 use swarm_manager::scheduler::volume_affinity::{
     Affinity, affinity, explain_dispute, has_departed, is_inherited, next_task, returns_to,
-    revive_advice, rivals,
+    reunion, revive_advice, rivals,
 };
 use swarm_manager::volumes::{SHARING_REMEDY, spread};
 use swarm_proto::v1::service_mode::Mode;
-use swarm_proto::v1::{ClusterVolume, Service, Severity, Task, VolumeScope};
+use swarm_proto::v1::{Cause, ClusterVolume, Service, Severity, Task, VolumeScope};
 use swarm_proto::volume_state::VolumeState;
 use swarm_store::State;
 
@@ -143,8 +143,11 @@ fn out_of_reach(state: &State, volume: &ClusterVolume, found: &mut Findings) -> 
 }
 
 /// Returns the finding for the volume that `task` is waiting for, raised to an error. Returns
-/// `None` if no volume of the task's slot is out of reach.
+/// `None` if no volume of the task's slot is out of reach or on another node than the rest.
 pub(super) fn awaited_by(state: &State, task: &Task, found: &mut Findings) -> Option<Handle> {
+    if let Some(finding) = split(state, task, found) {
+        return Some(finding);
+    }
     let mut volumes = Vec::from_iter(state.volumes_of_service(task.service_name()));
     volumes.retain(|volume| {
         let is_on_host =
@@ -177,6 +180,20 @@ pub(super) fn awaited_by(state: &State, task: &Task, found: &mut Findings) -> Op
         )),
     }
     Some(finding)
+}
+
+/// Returns the finding for a task whose volumes are on different nodes, and adds it if necessary.
+fn split(state: &State, task: &Task, found: &mut Findings) -> Option<Handle> {
+    let Affinity::Waits(why) = affinity(state, task) else {
+        return None;
+    };
+    let is_split = why.diagnosis.cause() == Cause::VolumesSplit;
+    let (text, advice) = why.message.split_once(": ").filter(|_| is_split)?;
+    let service = objects::service(state.service(&task.service_id)?);
+    let key = (Code::NoSuitableNode, format!("{} {text}", task.service_id));
+    Some(found.get_or_add(key, |found| {
+        found.add(Code::NoSuitableNode, service, text, advice)
+    }))
 }
 
 /// Returns the finding for a volume whose slots wait for an admin's choice, and adds it if necessary.
@@ -272,15 +289,15 @@ fn empty_copies(state: &State, service: &Service, found: &mut Findings) {
     let Affinity::Node(holder) = affinity(state, &task) else {
         return;
     };
-    for volume in holder.volumes.into_iter().filter(is_suspect) {
+    // The slot needs the originals of all its empty copies on one node.
+    let wanted = holder.volumes.iter().map(|&it| {
+        let original = original_of(state, it).filter(|it| state.node(&it.node_id).is_some());
+        original.unwrap_or(it)
+    });
+    let wanted = Vec::from_iter(wanted);
+    for &volume in &holder.volumes {
         let (name, host) = (volume.name(), &volume.hostname);
-        let original = state.volumes_named(name).find(|other| {
-            other.id != volume.id
-                && other.scope() == VolumeScope::Local
-                && !other.missing
-                && (other.created_beside.is_empty()
-                    || volume.created_beside.contains(&other.hostname))
-        });
+        let original = original_of(state, volume);
         let Some(there) = original.map(|original| &original.hostname) else {
             continue;
         };
@@ -291,24 +308,43 @@ fn empty_copies(state: &State, service: &Service, found: &mut Findings) {
             Some(record) => format!("run `swarm volume forget {}`", record.id),
             None => "remove it on that node".to_owned(),
         };
+        let otherwise = if !is_gone && original.is_some_and(|it| has_user(state, it)) {
+            format!(
+                "If separate copies are intended, run `swarm volume adopt {name} {host} --from {host}` instead"
+            )
+        } else {
+            format!("If the empty start was intended and {there}'s volume is obsolete, {removal}")
+        };
         // A new node may have the hostname of the removed one, so that `adopt` would choose the empty copy.
         let remedy = match is_gone {
             true if volume.is_directory() => {
                 "to use that data, stop the service and copy the directory".to_owned()
             }
             true => format!(
-                "to use that data, restore a backup with `swarm volume restore --replace`, or join the former {there} again and adopt its volume"
+                "using that data discards what was written on {host}, so first save what you need from there; then restore a backup with `swarm volume restore --replace`, or join the former {there} again and adopt its volume"
             ),
-            false => {
-                format!("to use that data, run `swarm volume adopt {name} {there} --from {host}`")
-            }
+            false => reunion::steps(state, &task, &wanted).map_or_else(
+                |obstacles| obstacles,
+                |steps| format!("to use that data: {steps}"),
+            ),
         };
-        let advice = format!(
-            "{remedy}; if the empty start was intended and {there}'s volume is obsolete, {removal}"
-        );
+        let advice = format!("{remedy}. {otherwise}");
         let finding = found.add(Code::EmptyCopy, objects::service(service), text, advice);
         found[finding].affects(objects::volume(volume));
     }
+}
+
+/// Returns the volume beside which `copy` was created empty, if it still exists.
+fn original_of<'a>(state: &'a State, copy: &ClusterVolume) -> Option<&'a ClusterVolume> {
+    let named = state.volumes_named(copy.name()).map(|it| &**it);
+    let originals = named.filter(|other| {
+        other.id != copy.id
+            && !copy.created_beside.is_empty()
+            && other.scope() == VolumeScope::Local
+            && !other.missing
+            && (other.created_beside.is_empty() || copy.created_beside.contains(&other.hostname))
+    });
+    originals.min_by_key(|it| (!has_user(state, it), !it.created_beside.is_empty()))
 }
 
 /// Notes a volume name under which the replicas of a service have different data.

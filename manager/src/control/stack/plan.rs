@@ -33,9 +33,10 @@ use tonic::Status;
 use self::rollback::Rollback;
 use super::super::references::Budget;
 use super::super::routes::{Needs, unprotected};
-use super::super::{error, ignored, validate};
+use super::super::{error, ignored, rights, validate};
 use crate::deployments::services::deployed;
 use crate::routing::Routing;
+use crate::scheduler::volume_affinity::sharers::warnings::of_deployment;
 
 /// Docker's label for the stack that an object belongs to.
 const NAMESPACE: &str = "com.docker.stack.namespace";
@@ -176,6 +177,11 @@ impl DesiredStack {
         };
         let unmet = Needs::of(&after).since(&Needs::of(state), is_written)?;
         planned.warnings.extend(unmet);
+        let [old, new] =
+            [Arc::clone(state), Arc::new(after.clone())].map(|it| rights::seen(it, &self.rights));
+        planned
+            .warnings
+            .extend(of_deployment(&old, &new, &self.stack));
         let [old, new] = [state, &after].map(|it| Routing::of(it.routes().map(|it| it.1)));
         planned
             .warnings

@@ -21,6 +21,7 @@ use crate::scheduler::generic::allow_devices;
 use crate::scheduler::load::{Load, Measured};
 use crate::scheduler::spread::{Candidate, SpreadTree};
 use crate::scheduler::volume_affinity::mounts::local_names;
+use crate::scheduler::volume_affinity::sharers::Stacks;
 use crate::timing::FAILURE_WINDOW;
 
 /// Maximum number of tasks decided per pass; the rest follow in the next.
@@ -71,6 +72,7 @@ impl Scheduler {
     /// tasks cannot be scheduled. `state` must be the result of the last observed change.
     pub fn decide(&mut self, state: &State, now: Duration) -> Vec<ActionGroup> {
         let all = std::mem::take(&mut self.try_all);
+        self.awaits_sharers &= !all;
         let mut keys = Vec::new();
         for (key, waiting) in &mut self.waiting {
             if std::mem::take(&mut waiting.fresh) || all {
@@ -88,7 +90,7 @@ impl Scheduler {
                 .any(|task| is_pending_with(task, WAITS_FOR_ROOM));
             Some((!has_claim, turn(queue.front()?)))
         });
-        let mut pass = Pass::default();
+        let (mut pass, mut stacks) = (Pass::default(), Stacks::new(state));
         self.was_cut = false;
         for key in keys {
             if pass.is_full() {
@@ -98,7 +100,7 @@ impl Scheduler {
                 }
                 continue;
             }
-            self.decide_group(&key, state, now, &mut pass);
+            self.decide_group(&key, state, &mut stacks, now, &mut pass);
             pass.visits += self.nodes.len();
         }
         pass.finish(state)

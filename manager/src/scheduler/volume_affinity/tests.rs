@@ -114,15 +114,15 @@ fn a_second_volume_elsewhere_blocks_a_slot_only_if_the_slot_is_bound_to_it() {
     );
     // Either namesake would make that move fail.
     world.add_volume("data", "n2", VolumeScope::Local);
-    let removal =
-        "data on n2, and run `swarm volume rm data` there; then run `swarm volume move logs";
+    let removal = "delete the data in data on n2, so first save what you need from there; then log in \
+        on n2, and run `swarm volume rm data` there; then run `swarm volume move logs";
     assert_waits(&mut world, "db", &[removal]);
     world.add_volume("logs", "n1", VolumeScope::Local);
-    assert_waits(
-        &mut world,
-        "db",
-        &["logs on n1, and run `swarm volume rm logs`", removal],
-    );
+    let removals = [
+        "on n1, and run `swarm volume rm logs`",
+        "on n2, and run `swarm volume rm data`",
+    ];
+    assert_waits(&mut world, "db", &removals);
 }
 
 #[test]

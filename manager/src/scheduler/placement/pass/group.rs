@@ -1,7 +1,9 @@
 //! Places one group of pending tasks, which have the same service and spec: first those that are
-//! tied to a node, then those that prefer the holder of a volume, and the rest by spreading.
+//! tied to a node by their own or their stack's data, then those that prefer the holder of a volume,
+//! and the rest by spreading.
 
 mod imported;
+mod parties;
 mod successors;
 
 use std::collections::BTreeMap;
@@ -22,6 +24,7 @@ use crate::scheduler::explain::{self, Tally, Unplaced};
 use crate::scheduler::filter::{Needs, Obstacle};
 use crate::scheduler::placement::predecessors::Predecessors;
 use crate::scheduler::placement::{GroupKey, Scheduler, is_free, waits};
+use crate::scheduler::volume_affinity::sharers::{Party, Stacks};
 use crate::scheduler::volume_affinity::{Affinities, Affinity, Holder, mounts, vacancies};
 
 type Tasks = Vec<Arc<Task>>;
@@ -46,14 +49,17 @@ struct Group<'a> {
     predecessors: Predecessors<'a>,
     /// The CPUs and memory that waiting successors need beyond their predecessors', by node index.
     promised: HashMap<u32, (i64, i64)>,
+    /// The party for which each task chooses a node, by task ID.
+    parties: HashMap<String, Party>,
     unplaced: Tasks,
 }
 
 impl Scheduler {
-    pub(super) fn decide_group(
+    pub(super) fn decide_group<'s>(
         &mut self,
         key: &GroupKey,
-        state: &State,
+        state: &'s State,
+        stacks: &mut Stacks<'s>,
         now: Duration,
         pass: &mut Pass,
     ) {
@@ -84,6 +90,7 @@ impl Scheduler {
             needs: Needs::of(first),
             predecessors: Predecessors::of(state, &key.0),
             promised: HashMap::default(),
+            parties: HashMap::default(),
             scheduler: self,
             key,
             state,
@@ -92,7 +99,7 @@ impl Scheduler {
             unplaced: Vec::new(),
         };
         group.discount_succeeded();
-        let free = group.place_tied(tasks, &affinities);
+        let free = group.place_tied(tasks, &affinities, stacks);
         let tied = group.unplaced.len();
         for (shared, tasks) in free {
             group.place_free(&shared, tasks);
@@ -116,24 +123,34 @@ impl Scheduler {
 
 impl Group<'_> {
     /// Handles the tasks that have at most one possible node, and returns the others.
-    fn place_tied(
+    fn place_tied<'s>(
         &mut self,
         tasks: Tasks,
-        affinities: &Affinities<'_>,
+        affinities: &Affinities<'s>,
+        stacks: &mut Stacks<'s>,
     ) -> BTreeMap<SharedNames, Tasks> {
         let mut free: BTreeMap<SharedNames, Tasks> = BTreeMap::new();
         for task in tasks {
-            let required = match affinities.get(&task) {
+            let (state, affinity) = (self.state, affinities.get(&task));
+            let sharing = stacks.sharing(&task, &affinity, &|it| self.scheduler.node_of(it));
+            let task = match sharing {
+                Some(sharing) => self.share(task, sharing),
+                None => Some(task),
+            };
+            let Some(task) = task else { continue };
+            let required = match affinity {
                 Affinity::Waits(why) => {
                     self.leave_pending(task, why);
                     continue;
                 }
                 _ if !is_free(&task) => {
-                    self.place_on(task, None);
+                    self.place_on(task, None, &|cause| cause);
                     continue;
                 }
                 Affinity::Node(holder) => {
-                    self.place_on(task, Some(&holder));
+                    self.place_on(task, Some(&holder), &|cause| {
+                        holder.explain(state, &cause.message)
+                    });
                     continue;
                 }
                 Affinity::Shared(names) => names,
@@ -149,7 +166,13 @@ impl Group<'_> {
     }
 
     /// Assigns the task to the holder of its volumes, or else to the node that it was created for.
-    fn place_on(&mut self, task: Arc<Task>, holder: Option<&Holder<'_>>) {
+    /// `explain` completes the reason why that node does not fit.
+    fn place_on(
+        &mut self,
+        task: Arc<Task>,
+        holder: Option<&Holder<'_>>,
+        explain: &dyn Fn(Unplaced) -> Unplaced,
+    ) {
         let id = holder.map_or(&task.node_id, |holder| &holder.node.id);
         let node = self.scheduler.index(id);
         let room = match self.room(node) {
@@ -163,16 +186,13 @@ impl Group<'_> {
         if room.is_err() && self.needs_room_of_predecessor(&task, node, despite_drain) {
             return self.wait_for_room(task);
         }
-        let error = match (room, holder) {
-            (Ok(_), _) if self.needs.invalid.is_none() => return self.assign(&task, node),
-            (Ok(_), _) => explain::unplaced(&self.needs, &Tally::new()),
-            (Err(obstacle), _) => {
-                let cause = explain::unplaced(&self.needs, &Tally::from([(obstacle, 1)]));
-                match holder {
-                    Some(holder) => holder.explain(self.state, &cause.message),
-                    None => cause,
-                }
-            }
+        let error = match room {
+            Ok(_) if self.needs.invalid.is_none() => return self.assign(&task, node),
+            Ok(_) => explain::unplaced(&self.needs, &Tally::new()),
+            Err(obstacle) => explain(explain::unplaced(
+                &self.needs,
+                &Tally::from([(obstacle, 1)]),
+            )),
         };
         self.leave_pending(task, error);
     }
@@ -214,7 +234,8 @@ impl Group<'_> {
             error.message = explain::with_shared_volumes(&error.message, &shared.required);
         }
         for task in tasks {
-            self.leave_pending(task, error.clone());
+            let error = self.explain_party(&task).unwrap_or_else(|| error.clone());
+            self.leave_pending(task, error);
         }
     }
 
@@ -292,11 +313,12 @@ impl Group<'_> {
     /// Spreads the tasks over the nodes that fit. Returns those for which no node has room.
     fn spread(&mut self, tasks: Tasks) -> Tasks {
         let tasks = self.place_imported(tasks);
+        let (tasks, mut rest) = self.place_founders(tasks);
         // The room that an old task has freed belongs to its own successor, not to another slot's.
         let (entitled, mut others): (Tasks, Tasks) = tasks.into_iter().partition(|task| {
             is_pending_with(task, WAITS_FOR_ROOM) && self.predecessors.get(task).is_none()
         });
-        let mut rest = self.place_on_best_nodes(entitled);
+        rest.extend(self.place_on_best_nodes(entitled));
         others.retain(|task| !self.place_successor(task));
         rest.extend(self.place_on_best_nodes(others));
         rest
