@@ -133,9 +133,8 @@ impl Site {
     }
 
     fn set_interval(&self, interval: &str, flags: &str) -> Result<()> {
-        let mount = format!(
-            "src=pgdata,dst=/var/lib/postgresql,volume-label=swarm.standby={interval}"
-        );
+        let mount =
+            format!("src=pgdata,dst=/var/lib/postgresql,volume-label=swarm.standby={interval}");
         self.script(&format!(
             "swarm service update -q --mount-add {mount} {flags} db"
         ))
