@@ -94,13 +94,16 @@ impl Console {
     }
 }
 
-/// Whether a report has no error or warning, and no note about `service`. A standing warning does not count.
+/// Whether a report has no error or warning other than the standing one, and no note about `service`.
 pub(super) fn is_healthy(status: &Value, service: &str) -> bool {
-    let findings = status["Findings"].as_array().into_iter().flatten();
-    let mut others = findings.filter(|finding| finding["Code"] != STANDING_WARNING);
-    others.all(|finding| {
-        let is_standing = STANDING_NOTES.iter().any(|code| finding["Code"] == *code);
-        let mut affected = finding["Affected"].as_array().into_iter().flatten();
-        finding["Severity"] == "note" && (is_standing || !affected.any(|it| it["Name"] == service))
-    })
+    let findings = || status["Findings"].as_array().into_iter().flatten();
+    let others = || findings().filter(|finding| finding["Code"] != STANDING_WARNING);
+    let has_only_standing = findings().any(|finding| finding["Code"] == STANDING_WARNING)
+        && others().all(|finding| finding["Severity"] == "note");
+    let mut affected = others()
+        .filter(|finding| !STANDING_NOTES.iter().any(|code| finding["Code"] == *code))
+        .filter_map(|finding| finding["Affected"].as_array())
+        .flatten();
+    (status["Healthy"] == true || has_only_standing)
+        && !affected.any(|object| object["Name"] == service)
 }
