@@ -34,7 +34,9 @@ pub(crate) fn mounts(task: &Task, declared: &[Declared], kept: &KeptVolumes) -> 
         }
         all.push(match kept.vacant.iter().find(|it| it.path == *path) {
             Some(vacant) => kept_mount(&vacant.name, path),
-            None if kept.may_create && !has_files => kept_mount(&kept_name(task, path), path),
+            None if kept.may_create && !has_files => {
+                kept_mount(&kept_name(task, &kept.series, path), path)
+            }
             None => image_volume_mount(path),
         });
     }
@@ -46,8 +48,6 @@ pub(crate) fn mounts(task: &Task, declared: &[Declared], kept: &KeptVolumes) -> 
 pub(crate) struct Earlier {
     pub name: String,
     pub path: String,
-    /// The slot is bound to it.
-    pub is_kept: bool,
 }
 
 /// A copy that must be made after the task's predecessor has exited, and before the task starts.
@@ -65,9 +65,9 @@ pub struct Seed {
     /// The directory in that volume.
     #[prost(string, tag = "4")]
     pub to_path: String,
-    /// Whether the slot then releases the earlier volume.
-    #[prost(bool, tag = "5")]
-    pub releases: bool,
+    /// The path of the `VOLUME`, if the mount covers all of it; otherwise empty.
+    #[prost(string, tag = "5")]
+    pub covered: String,
 }
 
 /// Returns the copies that give the task's `mounts` the files that they hide of `earlier`. A mount
@@ -94,7 +94,11 @@ pub(crate) fn seeds(
             from_path: text(from.to_owned()),
             to: mount.source.clone(),
             to_path: text(Path::new(&mount.sub_path).join(to).components().collect()),
-            releases: covers && earlier.is_kept,
+            covered: if covers {
+                earlier.path.clone()
+            } else {
+                String::new()
+            },
         })
     };
     let named = mounts.iter().filter(|it| {
@@ -144,6 +148,7 @@ mod tests {
             own: kept("own", "/log"),
             vacant: kept("left", "/wal"),
             may_create: true,
+            ..KeptVolumes::default()
         };
         assert_eq!(sources(&[], &[], &slot), ["own"]);
         let declared = [("/log", true), ("/wal", false)];
@@ -156,14 +161,15 @@ mod tests {
         let earlier = Earlier {
             name: "old".to_owned(),
             path: "/var/db".to_owned(),
-            is_kept: true,
         };
         let seed = |name: &str, target: &str, is_new: bool| {
             let all = seeds(&earlier, &[kept_mount(name, target)], |_| is_new);
             let seed = all.first()?;
             Some(format!(
                 "{}>{} {}",
-                seed.from_path, seed.to_path, seed.releases
+                seed.from_path,
+                seed.to_path,
+                !seed.covered.is_empty()
             ))
         };
         assert_eq!(seed("new", "/var/db/", false).as_deref(), Some("> true"));

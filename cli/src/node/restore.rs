@@ -184,7 +184,7 @@ async fn lost_directories(daemon: &Daemon, node_id: &str) -> Result<Vec<Failure>
         tasks.iter().any(|it| {
             (it.service_name(), it.slot) == (&slot.service_name, slot.slot)
                 && is_wanted(it)
-                && it.node_id.is_empty()
+                && (it.node_id.is_empty() || it.node_id == node_id)
                 && it.directories().next().is_some()
         })
     };

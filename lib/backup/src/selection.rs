@@ -69,8 +69,8 @@ pub struct Selection<'a> {
     pub unknown: Vec<&'a str>,
 }
 
-/// Selects the volumes with these `names` and their slots' kept volumes, or, without names, all local volumes that no label
-/// excludes. A shared volume is read on one node only.
+/// Selects the volumes with these `names` and their slots' kept volumes, or, without names, all local
+/// volumes that no label excludes. A shared volume is read on one node only.
 pub fn select<'a>(
     names: &'a [String],
     volumes: impl IntoIterator<Item = &'a ClusterVolume>,

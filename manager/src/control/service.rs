@@ -288,8 +288,9 @@ pub(super) fn change(
     let only_scaled = revisions::is_scaled(&old, &spec);
     let keeps_data =
         old.keeps_data || (!only_scaled && data_rule::keeps_data(state, Some(&old), &spec));
-    if keeps_data && !old.keeps_data && data_rule::has_unkept_data(state, &old) {
-        spec.task.get_or_insert_default().force_update = unused_counter(&old);
+    if keeps_data && !only_scaled && data_rule::has_unkept_data(state, &old) {
+        let task = spec.task.get_or_insert_default();
+        task.force_update = task.force_update.max(unused_counter(&old));
     }
     let revision = revisions::next(state, &old, &spec);
     let new = Service {

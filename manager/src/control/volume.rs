@@ -115,7 +115,7 @@ fn data_warnings(state: &State, service: &Service) -> Vec<String> {
     let name = service.name();
     let mut all = overlap::warnings(state, service);
     all.extend(warnings::replaced_volumes(state, service));
-    all.extend(kept::hidden(state, service));
+    all.extend(kept::dropped(state, service));
     if let Some(rival) = rivals::find(state, service) {
         all.push(format!("service {name}: {}: {}", rival.text, rival.remedy));
     }

@@ -14,6 +14,7 @@ use swarm_store::State;
 use super::users::{MoveSet, Users};
 use crate::scheduler::reservations::Reservations;
 use crate::scheduler::volume_affinity::mounts::is_plain;
+use crate::volumes::data_rule;
 use crate::volumes::spread::least_crowded;
 
 /// Maximum number of active moves in the cluster. Each writes its progress to the Raft log.
@@ -141,6 +142,16 @@ impl<'a> Planner<'a> {
                 0 => format!("it {reason}"),
                 _ => format!("it must move with volume {}, which {reason}", volume.name()),
             })?;
+        }
+        for follower in &set.followers {
+            if let Some(service) = self.state.service(&follower.task.service_id)
+                && data_rule::has_unkept_data(self.state, service)
+            {
+                let (name, remedy) = (service.name(), data_rule::deploy_again(self.state, service));
+                return Err(format!(
+                    "service {name} would lose what it has written to a VOLUME of its image: first {remedy}"
+                ));
+            }
         }
         set.objection.clone().map_or(Ok(()), Err)
     }

@@ -10,7 +10,7 @@ use swarm_store::State;
 use crate::orchestrator::view::is_live;
 use crate::scheduler::reservations::Follower;
 use crate::scheduler::volume_affinity::mounts::{fixed_name, is_plain};
-use crate::scheduler::volume_affinity::{next_task, returns_to};
+use crate::scheduler::volume_affinity::slots::{next_task, returns_to};
 
 /// Volumes by ID.
 type Volumes<'a> = BTreeMap<&'a str, &'a ClusterVolume>;
@@ -83,7 +83,8 @@ impl<'a> Users<'a> {
             let volumes = state.volumes_named(&name).filter(|volume| {
                 volume.node_id == node.id
                     && volume.scope() == VolumeScope::Local
-                    && (!volume.missing || returns_to(state, task, volume))
+                    && ((!volume.missing && !volume.is_directory())
+                        || returns_to(state, task, volume))
             });
             for volume in volumes {
                 let user = self.slots.entry((&service.id, task.slot)).or_insert(User {

@@ -15,6 +15,7 @@ use swarm_proto::v1::{
     Endpoint, HealthConfig, Mount, MountType, Node, NodeAvailability, OneOff, RestartCondition,
     RestartPolicy, Service, Task, TaskSpec, TaskState,
 };
+use swarm_proto::writers::are_nested;
 use swarm_store::State;
 
 use super::enforcer::{blocks_volume_move, constraints, may_stay};
@@ -106,11 +107,16 @@ fn place(state: &State, service: &Service, spec: &TaskSpec, now: Duration) -> (u
 
 /// Returns a mount that `one_off` must not use while `other` runs.
 pub(super) fn contested<'a>(one_off: &'a Task, other: &Task) -> Option<&'a Mount> {
+    // A new volume starts from the files of a `VOLUME` that it covers.
+    let takes_files = |own: &Mount| {
+        let mut written = other.written_volumes();
+        own.r#type() == MountType::Volume
+            && written.any(|it| are_nested(it.path.as_ref(), own.target.as_ref()))
+            && other.named_volumes().all(|it| it.source != own.source)
+    };
     one_off.written_mounts().find(|own| {
-        own.excludes_one_offs()
-            && other
-                .written_mounts()
-                .any(|mount| mount.has_source(&own.source))
+        let mut theirs = other.written_mounts();
+        own.excludes_one_offs() && (theirs.any(|it| it.has_source(&own.source)) || takes_files(own))
     })
 }
 

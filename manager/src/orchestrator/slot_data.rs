@@ -1,7 +1,8 @@
 //! Finds the slots that hold a replicated service's data, so that scaling keeps or refills them.
 //!
-//! Except in [`is_numbered`], only volumes whose name is not a template count. Each node has its own volume of such a name, so
-//! the slot's number decides which of them a task gets, although nothing in the spec shows that.
+//! Except in [`is_numbered`], only volumes whose name is not a template count. Each node has its own
+//! volume of such a name, so the slot's number decides which of them a task gets, although nothing in
+//! the spec shows that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -13,7 +13,7 @@ use super::explain;
 use super::filter::Needs;
 use super::placement::Scheduler;
 use super::volume_affinity::mounts::{known_undefined_shared, shared_holders};
-use super::volume_affinity::next_task;
+use super::volume_affinity::slots::next_task;
 use crate::orchestrator::view::is_live;
 
 /// A slot that must be able to run on the node to which its volumes move.

@@ -8,21 +8,20 @@ pub(crate) mod mounts;
 pub mod reunion;
 pub(crate) mod sharers;
 pub(super) mod slot_nodes;
+pub(crate) mod slots;
 pub(crate) mod vacancies;
 
 use std::sync::Arc;
 
-use swarm_proto::v1::{
-    Cause, ClaimedSlot, ClusterVolume, Endpoint, Node, NodeDescription, Service, Task, TaskState,
-    VolumeMove,
-};
+use swarm_proto::level;
+use swarm_proto::v1::{Cause, ClaimedSlot, ClusterVolume, Node, Task, TaskState, VolumeMove};
 use swarm_store::State;
 
 pub use self::copies::{explain_dispute, has_departed, is_inherited, revive_advice, rivals};
 pub(crate) use self::history::History;
+pub use self::slots::{mounts_volume, next_task, returns_to};
 use super::HashMap;
 use super::explain::Unplaced;
-use super::filter::Needs;
 use crate::orchestrator::view::{is_draining_gradually, is_lost};
 
 /// The restriction that a slot's volumes put on the placement of its task.
@@ -59,27 +58,6 @@ pub fn affinity<'a>(state: &'a State, task: &Task) -> Affinity<'a> {
     own
 }
 
-/// Returns a stand-in for the next task of a slot, with the service's current spec. For a global
-/// service, `slot` is 0 and the caller sets the node.
-#[must_use]
-pub fn next_task(service: &Service, slot: u64) -> Task {
-    let spec = service.spec.as_ref();
-    let endpoint = spec.and_then(|spec| spec.endpoint.as_ref());
-    Task {
-        service_id: service.id.clone(),
-        service_annotations: spec.and_then(|spec| Some(spec.annotations.clone()?.into())),
-        slot,
-        binds_directories: service.binds_directories,
-        keeps_data: service.keeps_data,
-        spec: spec.and_then(|spec| spec.task.clone()),
-        endpoint: endpoint.map(|endpoint| Endpoint {
-            ports: endpoint.ports.clone(),
-            ..Endpoint::default()
-        }),
-        ..Task::default()
-    }
-}
-
 /// Returns the move that forbids the task to run on this node, because the move stops the users of
 /// a volume that the task would mount there.
 pub(crate) fn stopping_move<'a>(
@@ -102,50 +80,6 @@ pub(crate) fn stopping_moves<'a>(
             .filter_map(|one| state.volume(&one.id));
         moving.stops_tasks() && volumes.any(|volume| mounts_volume(state, task, volume))
     })
-}
-
-/// Whether the task would mount the volume if it ran on the volume's node.
-#[must_use]
-pub fn mounts_volume(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
-    if task.kept_path(volume).is_some() {
-        return true;
-    }
-    let is_mounted_on = |node: &Node| {
-        let mut names =
-            (task.recorded_mounts()).filter_map(|mount| task.volume_name_on(mount, node));
-        names.any(|name| name == volume.name())
-    };
-    match state.node(&volume.node_id) {
-        Some(node) => is_mounted_on(node),
-        None => is_mounted_on(&Node {
-            id: volume.node_id.clone(),
-            description: Some(NodeDescription {
-                hostname: volume.hostname.clone(),
-                ..NodeDescription::default()
-            }),
-            ..Node::default()
-        }),
-    }
-}
-
-/// Whether the task's slot returns to the volume.
-///
-/// A service that was removed and created again inherits the volumes of its name, except on nodes
-/// that its constraints exclude: the user has asked for another place.
-#[must_use]
-pub fn returns_to(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
-    let binding = (volume.bindings.iter())
-        .find(|binding| binding.service_name == task.service_name() && binding.slot == task.slot);
-    binding.is_some_and(|binding| {
-        binding.service_id == task.service_id || !is_excluded(state, task, volume)
-    }) && mounts_volume(state, task, volume)
-}
-
-/// Whether the task's constraints exclude the volume's node.
-fn is_excluded(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
-    let constraints = Needs::of(task).constraints;
-    (state.node(&volume.node_id))
-        .is_some_and(|node| constraints.iter().any(|rule| !rule.matches(node)))
 }
 
 /// An index of one service's volumes by slot, to look up the [`Affinity`] of many tasks.
@@ -295,6 +229,16 @@ impl<'a> Affinities<'a> {
                 return Err(Unplaced::new(Cause::Other, "", &problem, &advice()));
             }
         }
+        let node = self.state.node(home(first));
+        let kept = volumes.iter().find(|it| task.kept_path(it).is_some());
+        if let Some(kept) = kept
+            && node.is_some_and(|it| it.is_ready() && it.feature_level() < level::KEPT_DATA)
+        {
+            let (name, host) = (kept.name(), &first.hostname);
+            let problem = format!("{host} is too old to mount volume {name}");
+            let advice = ": upgrade its swarmd";
+            return Err(Unplaced::new(Cause::Other, "", &problem, advice));
+        }
         if let Some(other) = volumes.iter().find(|one| home(one) != home(first)) {
             let pair = [first, other].map(|it| (it.name(), &*it.hostname));
             return Err(reunion::split(
@@ -302,7 +246,6 @@ impl<'a> Affinities<'a> {
                 &reunion::advice(self.state, task, &volumes),
             ));
         }
-        let node = self.state.node(home(first));
         Ok(node.map(|node| Holder { node, volumes }))
     }
 }

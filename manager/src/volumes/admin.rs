@@ -89,6 +89,23 @@ pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adopt
         (binding.chosen_in, binding.disputed) = (chosen_in, false);
     }
     adoption.actions.extend(record::save(state, to));
+    // No spec names a kept volume, so the user's choice for the slots' other data holds for it too.
+    if request.slots.is_empty() && target.kept_for().is_none() {
+        for (copy, slot) in kept::beside(state, target, &slots) {
+            let volume = VolumeRef {
+                r#ref: copy.id.clone(),
+                ..VolumeRef::default()
+            };
+            let request = AdoptVolumeRequest {
+                volume: Some(volume),
+                slots: vec![slot],
+                ..AdoptVolumeRequest::default()
+            };
+            let further = adopt(state, &request)?;
+            adoption.actions.extend(further.actions);
+            adoption.outdated.extend(further.outdated);
+        }
+    }
     Ok(adoption)
 }
 
@@ -160,6 +177,8 @@ fn chosen_slots(
         [] if !lookup::on_node(state, vec![target], &request.from)?.is_empty() => {
             Ok(target.bindings.clone())
         }
+        // It has come along with its slot's other data.
+        [] if target.kept_for().is_some() && !target.bindings.is_empty() => Ok(Vec::new()),
         [] => Err(Status::not_found(format!(
             "no slot uses another volume {name} on node {}",
             request.from

@@ -1,6 +1,7 @@
 //! Decides whether a task may mount a named volume or a directory, and binds the task's slot to it.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use swarm_proto::directories::record_name;
 use swarm_proto::level;
@@ -215,12 +216,7 @@ impl<'a> Mounting<'a> {
                 History::of(state, self.node).adopt(&mut volume);
             }
         }
-        // Each node has its own kept volume of a global service, under the same name.
-        let is_own = self.is_kept && self.task.slot == 0;
-        if self.creates
-            && !is_own
-            && volume.scope() == VolumeScope::Local
-            && volume.created_beside.is_empty()
+        if self.creates && volume.scope() == VolumeScope::Local && volume.created_beside.is_empty()
         {
             volume.created_beside = self.other_holders(&volume);
         }
@@ -383,6 +379,7 @@ impl<'a> Mounting<'a> {
         intended: Option<&ClusterVolume>,
     ) -> Option<Reason> {
         let (name, here) = (self.name, self.node.hostname());
+        let is_released = |it: &Arc<ClusterVolume>| it.bindings.is_empty() && !self.creates;
         let left = previous.filter(|old| is_local_for(self.task, old));
         let (code, message) = if let Some(left) = left {
             let holder = record::hostname(self.state, left);
@@ -423,6 +420,12 @@ impl<'a> Mounting<'a> {
                  that name on {holder}"
             );
             (EMPTY_COPY, message)
+        } else if self.is_kept && self.state.volume(&volume.id).is_some_and(is_released) {
+            let message = format!(
+                "uses volume {name} again, which lacks what was written to the mount that had replaced it at {}",
+                self.mount.target
+            );
+            (REBOUND, message)
         } else {
             (OPTIONS_DIFFER, self.explain_options(volume)?)
         };

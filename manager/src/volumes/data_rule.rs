@@ -3,15 +3,16 @@
 
 use swarm_proto::data::{Backing, DirectoryRule};
 use swarm_proto::v1::{ImageVolumeKind, Mount, MountType, Service, ServiceSpec, Task};
+use swarm_proto::volumes::UNMOUNTED_VOLUME;
 use swarm_proto::{image_volumes, level};
 use swarm_store::State;
 
-use super::uses;
+use super::{kept, uses};
 use crate::orchestrator::view::is_live;
 use crate::scheduler::volume_affinity::{Affinity, affinity, next_task};
 
 /// How a user declares that a directory is no local data.
-const SHARED: &str = "if all nodes have the same data there, add the mount option `consistency=shared` (in Compose, `consistency: shared` in the long syntax)";
+const SHARED: &str = "if all nodes have the same data there, add the mount option `consistency=shared` (in Compose, `consistency: shared` in the long syntax); a service without other data then keeps no VOLUME of its image";
 
 /// Data that a service may lose, and how to prevent that.
 #[derive(Debug)]
@@ -43,28 +44,47 @@ pub(crate) fn binds_directories(state: &State, old: Option<&Service>, spec: &Ser
 /// Returns `Service::keeps_data` for a service that is deployed with `spec`.
 pub(crate) fn keeps_data(state: &State, old: Option<&Service>, spec: &ServiceSpec) -> bool {
     let may_matter = |mount: &Mount| match mount.r#type() {
-        MountType::Bind => mount.is_data(Backing::Local) && binds_directories(state, old, spec),
-        _ => !mount.source.is_empty(),
+        MountType::Bind => mount.may_be_local_directory() && binds_directories(state, old, spec),
+        _ => mount.may_name_data(),
     };
     old.is_some_and(|old| old.keeps_data)
         || (mounts(spec).any(may_matter) && state.feature_level() >= level::KEPT_DATA)
 }
 
-/// Whether a task has written to a `VOLUME` that only its replacement would keep. Until then, moves
-/// and backups would leave that data out.
+/// Whether the task's slot has local data.
+fn has_data(state: &State, task: &Task) -> bool {
+    let mut directories = task.directories();
+    kept::of_slot(state, task).next().is_some()
+        || directories.any(|it| DirectoryRule::All.holds(it, task.mount_facts()))
+}
+
+/// Whether a task has written to a `VOLUME` that only its replacement would keep, because it started
+/// under an earlier release. Until then, moves and backups would leave that data out.
 pub(crate) fn has_unkept_data(state: &State, service: &Service) -> bool {
-    let has_data = |task: &Task| {
-        let mut volumes = task.named_volumes();
-        let mut directories = task.directories();
-        volumes.any(|it| it.is_data(Backing::Unknown))
-            || directories.any(|it| DirectoryRule::All.holds(it, task.mount_facts()))
-    };
     tasks(state, service).any(|task| {
         let mut written = task.written_volumes();
         is_live(task)
-            && !task.keeps_data
             && written.any(|it| it.kind() == ImageVolumeKind::Ephemeral)
-            && has_data(task)
+            && has_data(state, task)
+    })
+}
+
+/// Describes a `VOLUME` beside a slot's data that its node is too old to keep.
+fn on_older_node(state: &State, service: &Service) -> Option<Risk> {
+    let node = tasks(state, service).find_map(|task| {
+        let node = state.node(&task.node_id)?;
+        let is_concerned = node.feature_level() < level::KEPT_DATA
+            && is_live(task)
+            && task.reason()?.code == UNMOUNTED_VOLUME
+            && has_data(state, task);
+        is_concerned.then_some(node)
+    })?;
+    let host = node.hostname();
+    Some(Risk {
+        text: format!(
+            "its image has a VOLUME without a mount, and on {host} the data there does not outlive the task"
+        ),
+        remedy: format!("to keep it, upgrade {host}, and then deploy the service again"),
     })
 }
 
@@ -84,9 +104,7 @@ pub(crate) fn announce(state: &State, old: Option<&Service>, new: &Service) -> O
     let all = || new.spec.iter().flat_map(mounts);
     let held = all().filter(|it| new.directory_rule().holds(it, facts) && !was_held(it));
     let paths = Vec::from_iter(held.map(|it| it.source.as_str())).join(", ");
-    let has_volume =
-        all().any(|it| it.r#type() == MountType::Volume && it.is_data(Backing::Unknown));
-    if !paths.is_empty() && !has_volume && uses::slot_count(new).is_some() {
+    if !paths.is_empty() && uses::slot_count(new).is_some() {
         let doubt = match facts {
             Some(_) => "",
             None => ", if that is a local directory",
@@ -99,7 +117,8 @@ pub(crate) fn announce(state: &State, old: Option<&Service>, new: &Service) -> O
         let mut earlier = old.spec.iter().flat_map(mounts);
         !old.keeps_data && earlier.any(|it| it.is_data(Backing::Unknown))
     };
-    old.is_some_and(had_data).then(|| {
+    let is_kept = on_older_node(state, new).is_none();
+    (is_kept && old.is_some_and(had_data)).then(|| {
         "it now keeps all its data, including that in a VOLUME of its image without a mount"
             .to_owned()
     })
@@ -140,7 +159,9 @@ pub fn left_behind(state: &State, service: &Service) -> Option<Risk> {
 #[must_use]
 pub fn unkept_volumes(state: &State, service: &Service) -> Option<Risk> {
     let mut live = tasks(state, service).filter(|it| is_live(it));
-    let text = live.find_map(|it| image_volumes::loss(it.written_volumes()))?;
+    let Some(text) = live.find_map(|it| image_volumes::loss(it.written_volumes())) else {
+        return on_older_node(state, service);
+    };
     let remedy = if has_unkept_data(state, service) {
         format!("to keep it, {}", deploy_again(state, service))
     } else {
@@ -161,17 +182,16 @@ pub(crate) fn discarded_volumes(state: &State, service: &Service) -> Option<Risk
     let text = live.find_map(|task| {
         let written = task.written_volumes();
         image_volumes::loss(written.filter(|it| is_lost(&it.path, it.kind()) == Some(true)))
-    })?;
+    });
     let remedy = image_volumes::REMEDY.to_owned();
-    Some(Risk { text, remedy })
+    let risk = text.map(|text| Risk { text, remedy });
+    risk.or_else(|| on_older_node(state, service))
 }
 
 /// Says how a service of an earlier release comes under the rule.
-fn deploy_again(state: &State, service: &Service) -> String {
+pub(crate) fn deploy_again(state: &State, service: &Service) -> String {
     let name = service.name();
-    if service.keeps_data {
-        format!("run `swarm service update --force {name}`")
-    } else if state.feature_level() >= level::KEPT_DATA {
+    if state.feature_level() >= level::KEPT_DATA {
         format!("deploy it again, or run `swarm service update {name}`")
     } else {
         "upgrade all managers, and then deploy it again".to_owned()

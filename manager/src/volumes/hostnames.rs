@@ -239,7 +239,8 @@ fn is_intruder(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
     let has_entry = |service: &str| volume.slot_hostnames.contains_key(&key(service, task.slot));
     let service = state.service(&task.service_id);
     !has_entry(task.service_name())
-        && (service.and_then(|it| rivals::find(state, it)))
+        && service
+            .and_then(|it| rivals::find(state, it))
             .is_some_and(|it| has_entry(it.service.name()))
 }
 

@@ -1,21 +1,26 @@
 //! Decides which volumes a slot keeps for the `VOLUME`s of its image, and when it releases them.
 
+use std::cmp::Reverse;
 use std::path::Path;
 
 use swarm_proto::image_volumes::{PATHS_MAX, cover, kept_mount, kept_name};
 use swarm_proto::mount;
 use swarm_proto::v1::{
-    ClusterVolume, KeptVolume, KeptVolumes, Mount, MountType, Service, StoreAction, Task,
-    VolumeBinding, VolumeScope, VolumeTakeover,
+    ClaimedSlot, ClusterVolume, KeptVolume, KeptVolumes, Mount, MountType, Service, StoreAction,
+    Task, VolumeBinding, VolumeScope, VolumeTakeover,
 };
 use swarm_store::State;
 
-use super::{bindings, hostnames, record};
+use super::{bindings, hostnames, record, rivals, uses};
+use crate::orchestrator::view::has_ended;
 use crate::scheduler::volume_affinity::mounts::is_local_for;
-use crate::scheduler::volume_affinity::{returns_to, vacancies};
+use crate::scheduler::volume_affinity::{mounts_volume, next_task, returns_to};
 
 /// Returns the local volumes and directories to which the task's slot returns.
-fn of_slot<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a ClusterVolume> {
+pub(super) fn of_slot<'a>(
+    state: &'a State,
+    task: &'a Task,
+) -> impl Iterator<Item = &'a ClusterVolume> {
     let all = state.volumes_of_service(task.service_name());
     all.map(|it| &**it).filter(move |volume| {
         (task.slot != 0 || volume.node_id == task.node_id)
@@ -26,7 +31,9 @@ fn of_slot<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a Clu
 
 /// Returns what the task's node must know about the kept volumes; `None` if the slot has no data.
 pub(crate) fn describe(state: &State, task: &Task) -> Option<KeptVolumes> {
-    if !task.may_keep_volumes() {
+    // Nothing would keep such a one-off task from running beside the slot's own.
+    let is_bystander = task.is_one_off() && task.written_mounts().next().is_none();
+    if !task.may_keep_volumes() || is_bystander {
         return None;
     }
     let named = |volume: &ClusterVolume, path: &str| KeptVolume {
@@ -45,40 +52,53 @@ pub(crate) fn describe(state: &State, task: &Task) -> Option<KeptVolumes> {
     }
     let vacant = vacant(state, task, &data).into_iter();
     let vacant = vacant.filter_map(|it| Some(named(it, it.kept_for()?)));
+    let first_id = data.iter().map(|it| it.id.as_str()).min();
     // A one-off task of another image must not add volumes to the slot.
     let service = state.service(&task.service_id)?;
     let has_same_image = task.container()?.image == service.container()?.image;
     Some(KeptVolumes {
         may_create: !task.is_one_off() || has_same_image,
         vacant: vacant.take(PATHS_MAX).collect(),
+        series: format!("{} {}", task.service_id, first_id.unwrap_or_default()),
         own,
     })
 }
 
 /// Returns the kept volumes of the services from which the task has taken its `data` over, the most
 /// likely predecessor's first.
-fn vacant<'a>(state: &'a State, task: &Task, data: &[&ClusterVolume]) -> Vec<&'a ClusterVolume> {
-    let slots = data.iter().flat_map(|it| &it.bindings);
-    let mut former =
-        Vec::from_iter(slots.filter(|it| {
-            it.slot == task.slot && state.service_by_name(&it.service_name).is_none()
-        }));
-    former.sort_by_key(|it| hostnames::likeness(&it.service_name, task.service_name()));
-    let left = former.into_iter().rev().flat_map(|slot| {
-        let volumes = state.volumes_of_service(&slot.service_name);
-        volumes.map(|it| &**it).filter(move |volume| {
-            volume.kept_for().is_some()
-                && volume.node_id == task.node_id
-                && volume.is_bound_to(&slot.service_name, slot.slot)
-                && is_unused(state, volume)
-        })
-    });
-    left.collect()
+pub(super) fn vacant<'a>(
+    state: &'a State,
+    task: &Task,
+    data: &[&ClusterVolume],
+) -> Vec<&'a ClusterVolume> {
+    let mut found = Vec::new();
+    for volume in data {
+        let slots = volume.bindings.iter();
+        for slot in slots.filter(|it| it.slot == task.slot && has_left(state, task, it)) {
+            let likeness = hostnames::likeness(&slot.service_name, task.service_name());
+            let kept = state.volumes_of_service(&slot.service_name).filter(|kept| {
+                kept.kept_for().is_some()
+                    && kept.node_id == volume.node_id
+                    && kept.binding(&slot.claimed()).is_some()
+                    && kept.bindings.iter().all(|it| has_left(state, task, it))
+                    && task.may_inherit(kept)
+            });
+            found.extend(kept.map(|it| (Reverse(likeness), &**it)));
+        }
+    }
+    found.sort_by_key(|it| it.0);
+    found.into_iter().map(|it| it.1).collect()
 }
 
-fn is_unused(state: &State, volume: &ClusterVolume) -> bool {
-    let mut slots = volume.bindings.iter();
-    slots.all(|it| vacancies::user(state, &it.service_name, it.slot, volume).is_none())
+/// Whether the service of `slot` was removed, or was scaled to 0 for the task's to take its place.
+fn has_left(state: &State, task: &Task, slot: &VolumeBinding) -> bool {
+    state
+        .service_by_name(&slot.service_name)
+        .is_none_or(|former| {
+            let own = state.service(&task.service_id);
+            uses::slot_count(former) == Some(0)
+                && own.is_some_and(|own| rivals::is_double(state, own, former))
+        })
 }
 
 /// Returns the mount of the volume `name` at `path`, if the task may keep that volume there.
@@ -87,7 +107,7 @@ pub(super) fn mount(state: &State, task: &Task, name: &str, path: &str) -> Optio
     let mut known = kept.own.iter().chain(&kept.vacant);
     let is_known = known.any(|it| it.name == name && it.path == path);
     let is_new = kept.may_create
-        && name == kept_name(task, path)
+        && name == kept_name(task, &kept.series, path)
         && kept.own.len() < PATHS_MAX
         && kept.own.iter().all(|it| it.path != path);
     let is_free = cover(&mount::target(path)?, task.spec.as_ref()?.mounts()).is_none();
@@ -115,6 +135,15 @@ pub(super) fn replace(
     takeover: Option<&VolumeTakeover>,
 ) -> Vec<StoreAction> {
     let slot = bindings::of(task);
+    if let Some(takeover) = takeover
+        && takeover.is_complete
+        && volume.scope() == VolumeScope::Local
+        && mount.sub_path.is_empty()
+        && let Some(path) =
+            mount::target(&mount.target).filter(|it| it == Path::new(&takeover.path))
+    {
+        set_kept_at(volume, &slot, &path.to_string_lossy());
+    }
     let mut actions = Vec::new();
     for other in state.volumes_of_service(task.service_name()) {
         let Some(binding) = other.binding(&slot.claimed()) else {
@@ -124,16 +153,8 @@ pub(super) fn replace(
             continue;
         }
         let is_covered = |path: &str| Path::new(path).starts_with(&mount.target);
-        let takeover = takeover.filter(|it| it.from == other.name());
-        let path = other.kept_for().filter(|it| is_covered(it));
-        if let Some((takeover, path)) = takeover.zip(path) {
-            let succeeds = takeover.is_complete
-                && volume.scope() == VolumeScope::Local
-                && mount.sub_path.is_empty()
-                && Path::new(path) == Path::new(&mount.target);
-            if succeeds {
-                set_kept_at(volume, &slot, path);
-            }
+        let is_taken = takeover.is_some_and(|it| it.from == other.name());
+        if is_taken && other.kept_for().is_some_and(is_covered) {
             actions.extend(release(state, other, std::slice::from_ref(&slot)));
         } else if is_covered(&binding.kept_at) {
             let mut changed = ClusterVolume::clone(other);
@@ -149,6 +170,33 @@ fn set_kept_at(volume: &mut ClusterVolume, slot: &VolumeBinding, path: &str) {
     if let Some(binding) = all.find(|it| bindings::is_same_slot(it, slot)) {
         path.clone_into(&mut binding.kept_at);
     }
+}
+
+/// Returns each copy on the node of `data` that replaces a kept volume of one of these slots elsewhere.
+pub(super) fn beside<'a>(
+    state: &'a State,
+    data: &ClusterVolume,
+    slots: &[VolumeBinding],
+) -> Vec<(&'a ClusterVolume, ClaimedSlot)> {
+    let mut found = Vec::new();
+    for slot in slots
+        .iter()
+        .filter(|it| it.slot != 0)
+        .map(VolumeBinding::claimed)
+    {
+        for kept in state.volumes_of_service(&slot.service_name) {
+            if kept.kept_for().is_some()
+                && kept.node_id != data.node_id
+                && kept.binding(&slot).is_some()
+                && let Some(copy) = state
+                    .volumes_named(kept.name())
+                    .find(|it| it.node_id == data.node_id && !it.missing)
+            {
+                found.push((&**copy, slot.clone()));
+            }
+        }
+    }
+    found
 }
 
 /// Releases the kept volumes of the slots that have no data left on a node, once the volumes that are
@@ -168,9 +216,8 @@ pub(super) fn release_with(state: &State, gone: &[&ClusterVolume]) -> Vec<StoreA
         !data.any(|it| it.scope() == VolumeScope::Local && it.binding(&slot.claimed()).is_some())
     });
     // The user copies a directory to its next node, and its slot still needs the rest of its data.
-    let follows = |volume: &ClusterVolume| {
-        first.is_directory() && record::is_available(state, volume) && !is_empty(volume)
-    };
+    let follows =
+        |volume: &ClusterVolume| first.is_directory() && record::is_available(state, volume);
     staying()
         .filter(|it| it.kept_for().is_some() && !follows(it))
         .filter_map(|volume| release(state, volume, &slots))
@@ -185,28 +232,42 @@ fn release(state: &State, volume: &ClusterVolume, slots: &[VolumeBinding]) -> Op
     record::save(state, released)
 }
 
-/// Names each kept volume with files that a bind mount of the service hides.
-pub(crate) fn hidden(state: &State, service: &Service) -> Vec<String> {
+/// Names each kept volume that a running task has, and that its successor will lack. An
+/// ephemeral mount at its path says that the user knows.
+pub(crate) fn dropped(state: &State, service: &Service) -> Vec<String> {
     let name = service.name();
-    let describe = |volume: &ClusterVolume| {
-        let path = volume.kept_for()?;
-        let mount = cover(Path::new(path), service.task_spec()?.mounts())?;
-        (mount.r#type() == MountType::Bind && !is_empty(volume)).then(|| {
-            format!(
-                "service {name}: it gets {} at {}, and the data so far stays in volume {} on {}: to keep using it, remove that mount, or copy the data from that volume",
-                mount.source,
-                mount.target,
-                volume.name(),
-                volume.hostname
-            )
-        })
+    let describe = |task: &Task, volume: &ClusterVolume| {
+        let binding = volume.binding(&bindings::of(task).claimed())?;
+        let successor = Some(binding.kept_at.as_str()).filter(|it| !it.is_empty());
+        let path = task.kept_path(volume).or(successor)?;
+        if !mounts_volume(state, task, volume) {
+            return None;
+        }
+        let next = next_task(service, task.slot);
+        if next.kept_path(volume).is_some()
+            || next.named_volumes().any(|it| it.source == volume.name())
+        {
+            return None;
+        }
+        let cause = match cover(Path::new(path), service.task_spec()?.mounts()) {
+            None => "it no longer mounts local data, so its VOLUMEs start empty".to_owned(),
+            Some(mount) if mount.r#type() == MountType::Bind => {
+                format!("it gets {} at {}", mount.source, mount.target)
+            }
+            Some(_) => return None,
+        };
+        let (kept, host) = (volume.name(), &volume.hostname);
+        Some(format!(
+            "service {name}: {cause}, and the data so far stays in volume {kept} on {host}: to keep using it, mount that volume at {path}"
+        ))
+    };
+    let of_volume = |volume: &ClusterVolume| {
+        let tasks = state.tasks_on_node(&volume.node_id);
+        let mut own = tasks.filter(|it| it.service_id == service.id && !has_ended(it));
+        own.find_map(|task| describe(task, volume))
     };
     let volumes = state.volumes_of_service(name);
-    volumes.filter_map(|it| describe(it)).collect()
-}
-
-fn is_empty(volume: &ClusterVolume) -> bool {
-    volume.details.iter().all(|it| it.size_bytes == Some(0))
+    volumes.filter_map(|it| of_volume(it)).collect()
 }
 
 #[cfg(test)]

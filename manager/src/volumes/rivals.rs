@@ -57,21 +57,30 @@ pub fn find<'a>(state: &'a State, service: &'a Service) -> Option<Rival<'a>> {
 
 /// Whether one service seems to be the other under a new name. Services that one file has described
 /// share their data on purpose, as do two programs such as an application and its cron.
-fn is_double(state: &State, one: &Service, other: &Service) -> bool {
-    let deployments = |service: &Service| {
-        let parts = state.stack_revisions();
-        let own = parts.filter(|part| part.services.iter().any(|it| it.id == service.id));
-        BTreeSet::from_iter(own.map(|part| (part.stack.as_str(), part.number)))
-    };
-    let (first, second) = (deployments(one), deployments(other));
-    if !first.is_disjoint(&second) {
+pub(super) fn is_double(state: &State, one: &Service, other: &Service) -> bool {
+    if were_deployed_together(state, one, other) {
         return false;
     }
     let stack = one.labels().get(STACK_LABEL);
     let has_left_file = stack.is_some()
         && stack == other.labels().get(STACK_LABEL)
-        && !(first.is_empty() && second.is_empty());
+        && [one, other]
+            .iter()
+            .any(|it| !deployments(state, it).is_empty());
     has_left_file || program(one) == program(other)
+}
+
+/// Whether a stack's file has had both services.
+pub(crate) fn were_deployed_together(state: &State, one: &Service, other: &Service) -> bool {
+    !deployments(state, one).is_disjoint(&deployments(state, other))
+}
+
+/// Returns the stack and the number of each recorded deployment that had the service. It goes by name,
+/// because a rollback may create the service again.
+fn deployments<'a>(state: &'a State, service: &Service) -> BTreeSet<(&'a str, u64)> {
+    let parts = state.stack_revisions();
+    let own = parts.filter(|part| part.services.iter().any(|it| it.name == service.name()));
+    own.map(|part| (part.stack.as_str(), part.number)).collect()
 }
 
 /// Returns the repository of the service's image, its command and its arguments.

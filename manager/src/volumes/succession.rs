@@ -11,12 +11,14 @@ use super::overlap::shared_by_replicas;
 
 /// Returns the data that another service can name too, and that allows no overlap.
 pub(crate) fn sources(spec: Option<&TaskSpec>) -> impl Iterator<Item = &str> {
-    mounts(spec).filter(|it| is_data(it)).map(|it| &*it.source)
+    mounts(spec)
+        .filter(|it| has_one_writer(it))
+        .map(|it| &*it.source)
 }
 
 /// Whether `source` is among the [`sources`].
 pub(crate) fn writes(spec: Option<&TaskSpec>, source: &str) -> bool {
-    mounts(spec).any(|it| it.has_source(source) && is_data(it))
+    mounts(spec).any(|it| it.has_source(source) && has_one_writer(it))
 }
 
 /// Whether `service` has got `source` since `former` lost it, and it had one writer until then.
@@ -59,7 +61,8 @@ fn changed_at(service: &Service, source: &str) -> Option<Duration> {
     at.as_ref().map(since_epoch)
 }
 
-fn is_data(mount: &Mount) -> bool {
+/// Whether tasks of several services must not write to it at once, be it local or shared.
+fn has_one_writer(mount: &Mount) -> bool {
     mount.excludes_one_offs() && !mount.depends_on(Input::Service) && !mount.is_of_host()
 }
 

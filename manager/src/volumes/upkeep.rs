@@ -9,7 +9,7 @@ use swarm_proto::level;
 use swarm_proto::v1::{ClusterVolume, Node, StoreAction, Task, TaskState, VolumeBinding};
 use swarm_store::{Event, State};
 
-use super::{bindings, directories, hostnames, record};
+use super::{bindings, directories, hostnames, kept, record};
 use crate::leader::{Feed, LoopContext};
 use crate::orchestrator::view::{has_ended, is_live};
 use crate::scheduler::volume_affinity::{Affinities, mounts_volume};
@@ -97,9 +97,14 @@ fn bind_waiting(state: &State) -> Vec<StoreAction> {
         let affinities = indexes
             .entry(&task.service_id)
             .or_insert_with(|| Affinities::of(state, task));
-        for volume in affinities.taken_over(task) {
+        let mut volumes = affinities.taken_over(task);
+        if task.may_keep_volumes() {
+            volumes.extend(kept::vacant(state, task, &volumes));
+        }
+        for volume in volumes {
             if bindings::bound(state, volume.name(), &slot, &volume.node_id).is_none() {
                 let record = changed.entry(&volume.id).or_insert_with(|| volume.clone());
+                kept::take(state, task, record);
                 bindings::add(state, record, slot.clone());
             }
         }

@@ -2,6 +2,7 @@
 //! volumes, further empty copies, and volumes that a restored cluster waits for.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use swarm_proto::level;
 use swarm_proto::template::Input;
@@ -166,17 +167,32 @@ pub(crate) fn of_service(state: &State, service: &Service) -> Vec<String> {
 }
 
 /// Names each volume with data that the service's last task had where the next one gets other data, as
-/// after the volume was renamed.
+/// after the volume was renamed or got another target.
 pub(crate) fn replaced_volumes(state: &State, service: &Service) -> Vec<String> {
     let tasks = state.tasks_of_service(&service.id);
     let Some(last) = tasks.max_by_key(|it| it.running_since.as_ref().map(since_epoch)) else {
         return Vec::new();
     };
     let next = next_task(service, last.slot);
+    let is_at = |one: &Mount, other: &Mount| Path::new(&one.target) == Path::new(&other.target);
     let describe = |old: &Mount| {
         let name = last.volume_name_on(old, state.node(&last.node_id)?)?;
         let volume = bindings::bound(state, &name, &bindings::of(last), &last.node_id)?;
-        let new = next.written_mounts().find(|it| it.target == old.target)?;
+        let mut targets = next.named_volumes().filter(|it| it.source == old.source);
+        if old.is_written()
+            && let Some(moved) = targets.next()
+            && !next
+                .named_volumes()
+                .any(|it| it.source == old.source && is_at(it, old))
+        {
+            return Some(format!(
+                "service {}: volume {name} moves from {} to {}, so the program finds its files in another directory: unless its data directory changes likewise, it starts empty",
+                service.name(),
+                old.target,
+                moved.target
+            ));
+        }
+        let new = next.written_mounts().find(|it| is_at(it, old))?;
         let is_kept = mounts_volume(state, &next, volume)
             || new
                 .host_path()

@@ -9,10 +9,17 @@ use crate::template::Input;
 use crate::v1::{Mount, MountConsistency, MountFacts, MountType, Service, Task, VolumeScope};
 
 /// Directories that belong to the host, with all that is below them.
-const HOST_TREES: [&str; 21] = [
+const HOST_TREES: &[&str] = &[
     "/boot",
     "/dev",
-    "/etc",
+    "/etc/ca-certificates",
+    "/etc/default",
+    "/etc/docker",
+    "/etc/pki",
+    "/etc/ssh",
+    "/etc/ssl",
+    "/etc/swarm",
+    "/etc/systemd",
     "/lib/modules",
     "/proc",
     "/run/containerd",
@@ -27,19 +34,23 @@ const HOST_TREES: [&str; 21] = [
     "/sys",
     "/tmp/.X11-unix",
     "/usr/lib/modules",
-    "/usr/share",
+    "/usr/share/ca-certificates",
+    "/usr/share/fonts",
+    "/usr/share/zoneinfo",
     "/var/lib/docker/containers",
     "/var/log",
     "/var/run",
 ];
 
 /// Directories that belong to the host, but below which users keep data.
-const HOST_PARENTS: [&str; 10] = [
+const HOST_PARENTS: &[&str] = &[
     "/",
+    "/etc",
     "/lib",
     "/run",
     "/tmp",
     "/usr",
+    "/usr/share",
     "/var",
     "/var/lib",
     "/var/lib/docker",
@@ -92,12 +103,25 @@ impl Mount {
             Backing::Unknown => self.likely_backing(),
             known => known,
         };
+        let is_lasting = self.r#type() == MountType::Volume || self.is_written();
+        is_lasting && backing == Backing::Local && self.may_name_data()
+    }
+
+    /// Whether its source may be local data, of this service or of another that writes to it.
+    #[must_use]
+    pub fn may_name_data(&self) -> bool {
         let is_lasting = match self.r#type() {
             MountType::Volume => !self.source.is_empty(),
-            MountType::Bind => self.may_be_local_directory() && !self.is_of_host(),
+            MountType::Bind => !self.shared && !self.is_of_host(),
             MountType::Tmpfs => false,
         };
-        is_lasting && backing == Backing::Local && !self.depends_on(Input::Task)
+        is_lasting && !self.depends_on(Input::Task)
+    }
+
+    /// Whether it is data unless its node finds otherwise.
+    #[must_use]
+    pub fn may_be_data(&self) -> bool {
+        self.is_data(self.volume_scope().map_or(Backing::Local, Backing::from))
     }
 
     fn likely_backing(&self) -> Backing {
@@ -189,6 +213,8 @@ mod tests {
             ("/tmp/db", true),
             ("/run/media/disk", true),
             ("/var/lib/docker/volumes/db/_data", true),
+            ("/etc/letsencrypt", true),
+            ("/etc/ssl/certs", false),
             ("/", false),
             ("/tmp/", false),
             ("/var/log/nginx", false),
@@ -212,7 +238,7 @@ mod tests {
         assert!(!changed(|it| it.shared = true));
         assert!(!changed(|it| it.source = "/srv/{{.Task.ID}}".to_owned()));
         assert!(changed(|it| {
-            it.source = "/etc/letsencrypt".to_owned();
+            it.source = "/var/log/audit".to_owned();
             it.set_consistency(MountConsistency::Exclusive);
         }));
         assert!(!bind("/srv", "/d").is_data(Backing::Shared));

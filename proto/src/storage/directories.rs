@@ -127,7 +127,7 @@ impl ClusterVolume {
             false => format!("'{}'", path.replace('\'', r"'\''")),
         };
         format!(
-            "to run its service on another node, scale it to 0, copy the bound directory {path} there, add a constraint for that node, run `swarm volume forget {word} --node {host}`, and scale it up"
+            "to run its service on another node, scale it to 0, copy the bound directory {path} there, add a constraint for that node, run `swarm volume forget {word} --node {host}`, move its other volumes there if it has any, and scale it up"
         )
     }
 }

@@ -8,9 +8,10 @@ use std::path::Path;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::data::Backing;
 use crate::mount;
-use crate::v1::{ClusterVolume, ImageVolumeKind, Mount, MountType, Task, WrittenVolume};
+use crate::v1::{
+    ClusterVolume, ImageVolumeKind, Mount, MountType, Task, VolumeAccess, WrittenVolume,
+};
 
 /// The label of a kept volume. Its value is the path.
 pub const KEPT_LABEL: &str = "swarm.image-volume";
@@ -45,11 +46,11 @@ pub fn cover<'a>(path: &Path, mounts: &'a [Mount]) -> Option<&'a Mount> {
     above.max_by_key(|it| Path::new(&it.target).components().count())
 }
 
-/// Returns the name of a new kept volume, such as "zoo.1.datalog-3fa2c1d0". It differs from that of
-/// an earlier service of the same name, whose volume may have passed to another.
+/// Returns the name of a new kept volume, such as "zoo.1.datalog-3fa2c1d0". It differs for each
+/// `series`; see [`crate::v1::KeptVolumes`].
 #[must_use]
-pub fn kept_name(task: &Task, path: &str) -> String {
-    let digest = Sha256::digest(format!("{} {path}", task.service_id));
+pub fn kept_name(task: &Task, series: &str, path: &str) -> String {
+    let digest = Sha256::digest(format!("{series} {path}"));
     let suffix = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
     let words = path.split(|it: char| !it.is_ascii_alphanumeric());
     let words = Vec::from_iter(words.filter(|it| !it.is_empty())).join("-");
@@ -85,11 +86,18 @@ impl Task {
     /// Whether the task's slot keeps its image's `VOLUME`s if the mounts turn out to be data.
     #[must_use]
     pub fn may_keep_volumes(&self) -> bool {
-        let may_be_data = |mount: &Mount| match mount.r#type() {
-            MountType::Bind => true,
-            _ => mount.is_data(Backing::Unknown),
-        };
-        self.keeps_data && self.run == 0 && self.recorded_mounts().any(may_be_data)
+        self.keeps_data && self.run == 0 && self.recorded_mounts().any(Mount::may_be_data)
+    }
+
+    /// Whether the users who have given the task its volumes may also mount `volume`.
+    #[must_use]
+    pub fn may_inherit(&self, volume: &ClusterVolume) -> bool {
+        let ownership = volume.details.as_ref().and_then(|it| it.ownership.as_ref());
+        self.volume_claims.iter().all(|claim| match ownership {
+            Some(it) if it.access() == VolumeAccess::Owners => it.has_owner_within(&claim.limits),
+            Some(it) => it.check(&claim.limits).is_ok(),
+            None => claim.limits.is_empty(),
+        })
     }
 
     /// Returns the path at which the task's slot keeps `volume` without naming it. A kept volume
@@ -109,7 +117,8 @@ impl Task {
             }
         };
         let is_named = self.named_volumes().any(|it| it.source == volume.name());
-        (is_used && !is_named && self.may_keep_volumes()).then_some(path)
+        let is_allowed = binding.service_id == self.service_id || self.may_inherit(volume);
+        (is_used && is_allowed && !is_named && self.may_keep_volumes()).then_some(path)
     }
 
     /// Returns the `VOLUME`s without a mount to which the task has written.
@@ -156,19 +165,18 @@ mod tests {
     }
 
     #[test]
-    fn a_kept_name_is_valid_and_tells_paths_and_services_apart() {
-        let name = |service_id: &str, path: &str| {
+    fn a_kept_name_is_valid_and_tells_paths_and_series_apart() {
+        let name = |series: &str, path: &str| {
             let mut task = Task {
-                service_id: service_id.to_owned(),
                 slot: 1,
                 ..Task::default()
             };
             task.service_annotations.get_or_insert_default().name = "zoo".to_owned();
-            kept_name(&task, path)
+            kept_name(&task, series, path)
         };
         let long = "/ü b".repeat(500);
         let names = [("a", "/x/y"), ("a", "/x-y"), ("b", "/x/y"), ("a", &long)];
-        let names = names.map(|(service, path)| name(service, path));
+        let names = names.map(|(series, path)| name(series, path));
         assert!(names[0].starts_with("zoo.1.x-y-"), "{names:?}");
         assert!(names.iter().all(|it| crate::names::is_container_name(it)));
         assert_eq!(BTreeSet::from(names).len(), 4);

@@ -21,7 +21,7 @@ services:
     image: REGISTRY/postgres
     environment: {POSTGRES_PASSWORD_FILE: /run/secrets/password}
     secrets: [password]
-    volumes: ['data:/var/lib/postgresql/data']
+    volumes: ['data:/var/lib/postgresql']
     networks: {back: {aliases: [sql]}}
     deploy: {endpoint_mode: dnsrr, placement: {constraints: [node.labels.disk == ssd]}}
   tool:

@@ -59,8 +59,8 @@ struct Mounting<'a> {
     /// As the managers have last given them.
     kept: KeptVolumes,
     predecessor_id: String,
-    /// The names of the volumes that the task gets new.
-    created: Vec<String>,
+    /// The mounts whose volumes the task gets new.
+    created: Vec<Mount>,
 }
 
 /// Prepares the mounts of the task's spec, and a volume for each `VOLUME` without one.
@@ -99,8 +99,14 @@ pub(super) async fn mount_all(
     let implicit = image_volumes::mounts(task, &open, &mounting.kept);
     mounting.add_all(&implicit, true).await?;
 
-    let (own, predecessor) = (&mounting.kept.own, &mounting.predecessor_id);
-    let earlier = seed::earlier(&*deps.volumes, own, predecessor, &declared);
+    let (kept, predecessor) = (&mounting.kept, &mounting.predecessor_id);
+    let earlier = seed::earlier(
+        &*deps.volumes,
+        kept,
+        predecessor,
+        &declared,
+        &mounting.created,
+    );
     let all = [&spec.mounts[..], &implicit].concat();
     let (seeds, warnings) = seed::plan(deps, task, &earlier, &all, &mounting.created).await?;
     let mut mounted = mounting.mounted;
@@ -205,7 +211,7 @@ impl<'a> Mounting<'a> {
             self.warn(&volume.name, warning);
         }
         if is_new_for(self.task, &volume, false) {
-            self.created.push(volume.name.clone());
+            self.created.push(mount.clone());
         }
         let what = format!("volume {} to be mounted", volume.name);
         let acquiring = self.deps.volumes.acquire(self.task, &volume);

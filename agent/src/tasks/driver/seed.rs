@@ -5,7 +5,7 @@ use std::io;
 use swarm_engine::tasks::spec::anonymous_name;
 use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_proto::image_volumes;
-use swarm_proto::v1::{KeptVolume, Mount, Reason, Task, VolumeTakeover};
+use swarm_proto::v1::{KeptVolume, KeptVolumes, Mount, Reason, Task, VolumeTakeover};
 use swarm_proto::volume_record::EMPTY_COPY;
 use swarm_runtime::seed::{Place, copy_into};
 
@@ -16,40 +16,45 @@ use crate::tasks::machine::StepFailure;
 use crate::tasks::waiting::Waiting;
 use crate::timing::TAKEOVER_TIMEOUT;
 
-/// Returns the volumes on this node in which the slot has had its `VOLUME`s so far.
+/// Returns the volumes on this node in which the slot has had its `VOLUME`s so far. One that a renamed
+/// service has left counts only if one of the `new` mounts covers it.
 pub(super) fn earlier(
     volumes: &dyn TaskVolumes,
-    own: &[KeptVolume],
+    kept: &KeptVolumes,
     predecessor_id: &str,
     declared: &[String],
+    new: &[Mount],
 ) -> Vec<Earlier> {
-    let kept = own.iter().map(|it| Earlier {
-        name: it.name.clone(),
-        path: it.path.clone(),
-        is_kept: true,
-    });
-    let paths = image_volumes::unmounted(declared, &[]).into_iter();
-    let anonymous = paths.map(|path| Earlier {
-        name: anonymous_name(predecessor_id, &path),
-        path,
-        is_kept: false,
-    });
-    let all = kept.chain(anonymous);
-    all.filter(|it| volumes.find(&it.name).is_some()).collect()
+    let paths = image_volumes::unmounted(declared, &[]);
+    let earlier = |volume: &KeptVolume| Earlier {
+        name: volume.name.clone(),
+        path: volume.path.clone(),
+    };
+    let mut all = Vec::from_iter(kept.own.iter().map(earlier));
+    for path in paths {
+        if image_volumes::cover(path.as_ref(), new).is_some() {
+            let vacant = kept.vacant.iter().find(|it| it.path == path);
+            all.extend(vacant.map(earlier));
+        }
+        let name = anonymous_name(predecessor_id, &path);
+        all.push(earlier(&KeptVolume { name, path }));
+    }
+    all.retain(|it| volumes.find(&it.name).is_some());
+    all
 }
 
 /// Returns the copies that the task needs, and a warning for each volume that it hides without
-/// getting its files. `created` are the names of the volumes that are new.
+/// getting its files. `new` are the mounts whose volumes are new.
 pub(super) async fn plan(
     deps: &Deps,
     task: &Task,
     earlier: &[Earlier],
     mounts: &[Mount],
-    created: &[String],
+    new: &[Mount],
 ) -> Result<(Vec<Seed>, Vec<Reason>), StepFailure> {
     let (mut planned, mut warnings) = (Vec::new(), Vec::new());
     for earlier in earlier {
-        for seed in seeds(earlier, mounts, |it| created.contains(&it.source)) {
+        for seed in seeds(earlier, mounts, |it| new.contains(it)) {
             // This also keeps an anonymous volume whose task leaves the history meanwhile.
             let (from, to) = places(deps, task, &seed).await?;
             let is_hidden = blocking(&seed, move || Ok(to.has_data()? && from.has_data()?));
@@ -57,7 +62,7 @@ pub(super) async fn plan(
             if is_hidden {
                 warnings.push(hidden(earlier, &seed));
             }
-            if !is_hidden || seed.releases {
+            if !is_hidden || !seed.covered.is_empty() {
                 planned.push(seed);
             }
         }
@@ -88,7 +93,9 @@ pub(super) async fn run(
         let (from, to) = places(deps, task, seed).await?;
         let is_complete = blocking(seed, move || copy_into(&from, &to)).await?;
         let mount = task.named_volumes().find(|it| it.source == seed.to);
-        if let (true, Some(mount), Some(link)) = (seed.releases, mount, &deps.volume_link) {
+        if !seed.covered.is_empty()
+            && let Some((mount, link)) = mount.zip(deps.volume_link.as_deref())
+        {
             let binding = Binding {
                 link,
                 volumes: &*deps.volumes,
@@ -97,8 +104,11 @@ pub(super) async fn run(
                 mount,
                 is_kept: false,
             };
-            let from = seed.from.clone();
-            let telling = binding.take_over(VolumeTakeover { from, is_complete });
+            let telling = binding.take_over(VolumeTakeover {
+                from: seed.from.clone(),
+                path: seed.covered.clone(),
+                is_complete,
+            });
             match tokio::time::timeout(TAKEOVER_TIMEOUT, telling).await {
                 Ok(told) => told.map_err(|error| failure(seed, &error.message))?,
                 Err(_) => return Err(failure(seed, "no manager has confirmed it")),

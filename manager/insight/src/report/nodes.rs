@@ -324,8 +324,13 @@ pub(super) fn move_advice(state: &State, node: &Node) -> String {
     let name = node.hostname();
     let is_used = |it: &&ClusterVolume| it.is_directory() && volumes::has_user(state, it);
     if let Some(directory) = volumes::needed_on(state, &node.id).find(is_used) {
+        let mut others = volumes::needed_on(state, &node.id);
+        let movable = others.any(|it| !it.is_directory() && volumes::has_user(state, it));
+        let moves =
+            movable.then(|| format!("; `swarm volume ls --node {name}` lists the volumes to move"));
+        let moves = moves.unwrap_or_default();
         return format!(
-            "run `swarm node update --availability active {name}` to keep the tasks there; {}",
+            "run `swarm node update --availability active {name}` to keep the tasks there; {}{moves}",
             directory.release_advice()
         );
     }

@@ -28,7 +28,10 @@ pub(super) fn split([(one, here), (other, there)]: [(&str, &str); 2], advice: &s
 /// Like [`steps`], for a slot that waits. If there are none, says how it can start without some of the data.
 pub(super) fn advice(state: &State, task: &Task, wanted: &[&ClusterVolume]) -> String {
     steps(state, task, wanted).unwrap_or_else(|obstacles| {
-        let Some(first) = wanted.first() else {
+        // The slot stays with data that it can reach, and rather with what its spec names.
+        let is_closed = |it: &ClusterVolume| state.node(&it.node_id).is_none_or(|it| closed(it).is_some());
+        let first = wanted.iter().min_by_key(|it| (is_closed(it), it.kept_for().is_some()));
+        let Some(first) = first else {
             return obstacles;
         };
         let others = Vec::from_iter(wanted.iter().filter(|it| it.node_id != first.node_id));

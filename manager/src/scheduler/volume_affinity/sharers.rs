@@ -115,7 +115,8 @@ impl<'a> Stacks<'a> {
             services
         });
         let of_stack = services.get(stack).map_or(&[][..], Vec::as_slice);
-        (self.sharers.entry(stack.to_owned()))
+        self.sharers
+            .entry(stack.to_owned())
             .or_insert_with(|| Sharers::new(state, stack, of_stack))
     }
 }
@@ -126,11 +127,13 @@ pub(crate) fn with_shared_data<'a>(
     task: &Task,
     affinity: Affinity<'a>,
 ) -> Affinity<'a> {
-    let waits = (state.service(&task.service_id)).is_some_and(|it| is_sole(it, task));
+    let waits = state
+        .service(&task.service_id)
+        .is_some_and(|it| is_sole(it, task));
     match Stacks::new(state).sharing(task, &affinity, &as_stored) {
-        Some(Sharing::Joins(sites)) if waits => {
-            (sites.first()).map_or(affinity, |it| Affinity::Node(it.holder()))
-        }
+        Some(Sharing::Joins(sites)) if waits => sites
+            .first()
+            .map_or(affinity, |it| Affinity::Node(it.holder())),
         Some(Sharing::Split(why)) => Affinity::Waits(why),
         _ => affinity,
     }
@@ -164,12 +167,7 @@ fn all_mounts(task: &Task) -> impl Iterator<Item = &Mount> {
 
 /// Whether the mount alone does not rule out that it has local data which other tasks mount too.
 fn may_share(mount: &Mount) -> bool {
-    let may_be_local = match mount.r#type() {
-        MountType::Volume => mounts::may_be_local(mount),
-        MountType::Bind => !mount.shared && !mount.is_of_host() && !mount.has_source("/"),
-        MountType::Tmpfs => false,
-    };
-    may_be_local && !mount.depends_on(Input::Task)
+    mount.may_name_data() && mounts::may_be_local(mount)
 }
 
 /// A slot with local data.
@@ -281,7 +279,9 @@ impl<'a> Sharers<'a> {
         let names = self.names(service, task);
         let own = holder.map_or(&[][..], |it| &it.volumes);
         let may_run_on = may_run_on(task);
-        let open = (names.iter()).filter(|name| own.iter().all(|it| it.name() != *name));
+        let open = names
+            .iter()
+            .filter(|name| own.iter().all(|it| it.name() != *name));
         let mut found = Vec::from_iter(open.map(|it| self.sites(it, task, &may_run_on, assigned)));
         found.retain(|sites| !sites.is_empty());
         if found.is_empty() && holder.is_none() {
@@ -357,8 +357,10 @@ impl<'a> Sharers<'a> {
         while let Some(name) = open.pop() {
             for (at, member) in self.members_of(name) {
                 let (service, slot) = (member.service.name(), member.task.slot);
-                let has_copy =
-                    (self.state.volumes_named(name)).any(|it| it.is_bound_to(service, slot));
+                let has_copy = self
+                    .state
+                    .volumes_named(name)
+                    .any(|it| it.is_bound_to(service, slot));
                 if has_copy || party.insert(at, member).is_some() {
                     continue;
                 }
@@ -451,7 +453,8 @@ fn data_directories<'t>(state: &State, slots: impl Iterator<Item = &'t Task>) ->
     let mut paths: BTreeMap<String, (bool, bool)> = BTreeMap::new();
     for task in slots {
         for mount in task.directories().filter(|it| may_share(it)) {
-            let mut alike = (state.tasks_of_service(&task.service_id))
+            let mut alike = state
+                .tasks_of_service(&task.service_id)
                 .filter(|it| all_mounts(it).any(|other| other == mount));
             let facts = alike.find_map(|it| it.mount_facts());
             let verdict = (facts.is_some(), task.directory_rule().holds(mount, facts));

@@ -9,7 +9,8 @@ use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{ClusterVolume, Meta, Mount, Service, Task};
 use swarm_store::State;
 
-use super::{is_excluded, mounts, mounts_volume, next_task};
+use super::mounts;
+use super::slots::{is_excluded, mounts_volume, next_task};
 use crate::orchestrator::view::is_lost;
 use crate::scheduler::filter::Needs;
 
@@ -122,7 +123,9 @@ fn last_use(volume: &ClusterVolume) -> Duration {
 
 fn changed(state: &State, task: &Task) -> Duration {
     // A service that is only planned has no time yet.
-    (state.service(&task.service_id)).map_or(Duration::MAX, |it| time(it.revised_at))
+    state
+        .service(&task.service_id)
+        .map_or(Duration::MAX, |it| time(it.revised_at))
 }
 
 fn created(meta: Option<Meta>) -> Duration {

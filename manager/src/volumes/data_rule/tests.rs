@@ -2,7 +2,7 @@ use swarm_proto::v1::{MountFacts, TaskState, WrittenVolume};
 use swarm_store::testing::{create, update};
 
 use super::*;
-use crate::volumes::testing::{World, advertise, mounts, service, task};
+use crate::volumes::testing::{World, advertise, copy, mounts, service, task};
 
 /// Returns a cluster in which "db" runs on n2, as 0.5.0 has stored it.
 fn world(change: fn(&mut Service), facts: MountFacts) -> (World, Service) {
@@ -106,8 +106,31 @@ fn a_first_volume_is_created_where_the_task_has_written() {
 
 #[test]
 fn a_written_volume_beside_data_of_0_5_needs_only_a_deployment() {
-    let (world, old) = world(|_| {}, written());
+    let (mut world, old) = world(|_| {}, written());
+    assert!(!has_unkept_data(&world.state, &old), "it may be shared");
+    world.bind("t1", Some(copy("a", "data")), true).unwrap();
     assert!(has_unkept_data(&world.state, &old));
     let risk = unkept_volumes(&world.state, &old).unwrap();
     assert!(risk.remedy.contains("deploy it again"), "{risk:?}");
+}
+
+#[test]
+fn a_deployment_does_not_promise_what_an_older_node_cannot_keep() {
+    let (mut world, old) = world(|_| {}, MountFacts::default());
+    world.bind("t1", Some(copy("a", "data")), true).unwrap();
+    let mut running = Task::clone(world.state.task("t1").unwrap());
+    let status = running.status.get_or_insert_default();
+    status.reason.get_or_insert_default().code = UNMOUNTED_VOLUME.to_owned();
+    let new = deployed(&world.state, &old);
+    assert!(announce(&world.state, Some(&old), &new).is_some());
+    world.write([update(running), advertise("n2", level::DATA)]);
+    assert_eq!(announce(&world.state, Some(&old), &new), None);
+    for risk in [unkept_volumes, discarded_volumes] {
+        assert!(
+            risk(&world.state, &new)
+                .unwrap()
+                .remedy
+                .contains("upgrade n2")
+        );
+    }
 }

@@ -1,13 +1,16 @@
 use swarm_proto::image_volumes::KEPT_LABEL;
-use swarm_proto::v1::{BindVolumeRequest, ObjectKind, VolumeCopy, VolumeRef, VolumeReport};
+use swarm_proto::v1::{
+    AdoptVolumeRequest, BindVolumeRequest, ObjectKind, VolumeClaim, VolumeCopy, VolumeOwner,
+    VolumeRef, VolumeReport,
+};
 use swarm_store::testing::{create, remove, update};
 use tonic::{Code, Status};
 
 use super::*;
 use crate::moves::users::Users;
 use crate::scheduler::volume_affinity::{Affinity, affinity, next_task};
-use crate::volumes::admin;
 use crate::volumes::testing::{World, copy, mounts, pairs, service, task, with};
+use crate::volumes::{admin, warnings};
 
 fn keeping(name: &str) -> Service {
     Service {
@@ -28,9 +31,16 @@ impl World {
         let (mut world, db) = (Self::new(), keeping("db"));
         world.write([create(db.clone()), create(task("t1", &db, 1, "n1"))]);
         world.bind("t1", Some(copy("a", "data")), true).unwrap();
-        let name = kept_name(&next_task(&db, 1), "/log");
+        let name = world.new_name("db");
         world.keep("t1", &name).unwrap();
         world
+    }
+
+    /// Returns the name that a new kept volume of the service gets.
+    fn new_name(&self, service: &str) -> String {
+        let task = next_task(self.state.service_by_name(service).unwrap(), 1);
+        let series = describe(&self.state, &task).unwrap_or_default().series;
+        kept_name(&task, &series, "/log")
     }
 
     fn keep(&mut self, task: &str, name: &str) -> Result<(), Status> {
@@ -80,13 +90,12 @@ fn a_kept_volume_holds_its_slot_and_moves_with_its_data() {
 fn a_node_keeps_only_the_volume_of_a_slot_that_has_data() {
     let (mut world, db) = (World::new(), keeping("db"));
     world.write([create(db.clone()), create(task("t1", &db, 1, "n1"))]);
-    let name = kept_name(&next_task(&db, 1), "/log");
-    let refusal = world.keep("t1", &name).unwrap_err();
+    let refusal = world.keep("t1", &world.new_name("db")).unwrap_err();
     assert_eq!(refusal.code(), Code::PermissionDenied);
     world.bind("t1", Some(copy("a", "data")), true).unwrap();
     let refusal = world.keep("t1", "of_another_team").unwrap_err();
     assert_eq!(refusal.code(), Code::PermissionDenied);
-    world.keep("t1", &name).unwrap();
+    world.keep("t1", &world.new_name("db")).unwrap();
 }
 
 #[test]
@@ -115,6 +124,7 @@ fn a_named_volume_succeeds_the_kept_one_also_after_a_rollback() {
     assert_eq!(world.kept("db"), [name.as_str()], "until it is copied");
     let takeover = VolumeTakeover {
         from: name,
+        path: "/log".to_owned(),
         is_complete: true,
     };
     let request = BindVolumeRequest {
@@ -157,4 +167,93 @@ fn a_slot_whose_data_is_forgotten_or_removed_starts_afresh() {
     };
     world.send("n1", report);
     assert!(world.volume("log").bindings.is_empty());
+    world.bind("t1", Some(copy("b", "data")), true).unwrap();
+    assert_ne!(world.new_name("db"), world.volume("log").name());
+}
+
+#[test]
+fn another_team_gets_no_kept_volume_by_naming_its_service_alike() {
+    for (team, expected) in [("shop", 1), ("blog", 0)] {
+        let mut world = World::with_kept_log();
+        let mut log = world.volume("log");
+        let ownership = log
+            .details
+            .as_mut()
+            .unwrap()
+            .ownership
+            .get_or_insert_default();
+        ownership.owners.push(VolumeOwner {
+            service_id: "db-id".to_owned(),
+            labels: pairs(&[("team", "shop")]),
+        });
+        let mut other = keeping("db");
+        other.id = "other-id".to_owned();
+        other.volume_claims.push(VolumeClaim {
+            source: "data".to_owned(),
+            limits: pairs(&[("team", team)]),
+            inherited: false,
+        });
+        world.write([update(log), remove(ObjectKind::Service, "db-id")]);
+        world.write([create(other)]);
+        assert_eq!(world.kept("db").len(), expected, "{team}");
+    }
+}
+
+#[test]
+fn a_deployment_names_the_kept_volume_that_it_drops() {
+    let mut world = World::with_kept_log();
+    let said = |world: &World| dropped(&world.state, world.state.service("db-id").unwrap());
+    assert!(said(&world).is_empty());
+    world.change_mounts(Vec::clear);
+    assert!(said(&world).concat().contains(world.volume("log").name()));
+    world.change_mounts(|it| it.push(named("", "/log")));
+    assert!(said(&world).is_empty());
+}
+
+#[test]
+fn a_service_that_was_scaled_to_0_leaves_its_kept_volume_to_its_new_name() {
+    let (mut world, cache) = (World::with_kept_log(), keeping("cache"));
+    let mut db = Service::clone(world.state.service("db-id").unwrap());
+    db.spec.as_mut().unwrap().replicate(0, None);
+    let first = task("t2", &cache, 1, "n1");
+    world.write([update(db), create(cache), create(first)]);
+    world.bind("t2", Some(copy("a", "data")), false).unwrap();
+    world.keep("t2", world.volume("log").name()).unwrap();
+}
+
+#[test]
+fn a_volume_that_gets_another_target_is_named() {
+    let mut world = World::with_kept_log();
+    let db = world.change_mounts(|it| it[0].target = "/var".to_owned());
+    let said = warnings::replaced_volumes(&world.state, &db).concat();
+    assert!(
+        said.contains("volume data moves from /data to /var"),
+        "{said}"
+    );
+}
+
+#[test]
+fn adopting_another_copy_of_the_data_takes_the_kept_volume_along() {
+    let mut world = World::with_kept_log();
+    let name = world.volume("log").name().to_owned();
+    let other_log = VolumeCopy {
+        identity: "log2".to_owned(),
+        ..log_copy(&name)
+    };
+    world.report("n2", [copy("b", "data"), other_log]);
+    for name in ["data", &name] {
+        let request = AdoptVolumeRequest {
+            volume: Some(VolumeRef {
+                r#ref: name.to_owned(),
+                node: "n2".to_owned(),
+            }),
+            from: "n1".to_owned(),
+            ..AdoptVolumeRequest::default()
+        };
+        let actions = admin::adopt(&world.state, &request).unwrap().actions;
+        if !actions.is_empty() {
+            world.write(actions);
+        }
+        assert!(world.volume("log2").is_bound_to("db", 1));
+    }
 }

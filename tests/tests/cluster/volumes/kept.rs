@@ -84,6 +84,15 @@ fn a_kept_volume_follows_its_slot_through_updates_moves_renames_and_a_new_mount(
 
     cluster.cli("h1", "exec app_new cp /log/all /static/copy")?;
     cluster.wait_output("h1", "status", "the VOLUME /static without a mount")?;
+    cluster.cli(
+        "h1",
+        "service update --mount-add src=more,dst=/static app_new",
+    )?;
+    cluster.cli("h1", "service rollback app_new")?;
+    assert_eq!(
+        cluster.cli("h1", "exec app_new cat /static/copy")?,
+        "abcdefgh"
+    );
     Ok(())
 }
 
@@ -133,4 +142,41 @@ fn services_of_one_file_share_a_volume_without_a_finding() -> Result<()> {
     );
     append(&cluster, "app_web", "a", "a")?;
     append(&cluster, "app_cron", "b", "b")
+}
+
+#[test]
+fn a_hook_gets_a_first_volume_only_after_the_old_task_has_written_its_last() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    import_store(&cluster, "1")?;
+    let program = "trap 'echo -n z >>/log/all; exit' USR1; sleep 9999 & wait";
+    let mut cache = store("1", &[]);
+    (cache["command"], cache["stop_signal"]) = (json!(["sh", "-c", program]), json!("USR1"));
+    deploy(&cluster, &json!({"cache": cache}))?;
+    append(&cluster, "app_cache", "a", "a")?;
+    cluster.wait_output("h1", "status", "mount a named volume there")?;
+    cache["volumes"] = json!(["wal:/log"]);
+    cache["pre_start"] = json!([{"command": ["sh", "-c", "echo -n h >>/log/all"]}]);
+    deploy(&cluster, &json!({"cache": cache}))?;
+    append(&cluster, "app_cache", "b", "azhb")
+}
+
+#[test]
+fn a_forgotten_directory_lets_its_kept_volume_move() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    import_store(&cluster, "1")?;
+    for host in cluster.hosts() {
+        cluster.script(&host, "mkdir /run/db")?;
+    }
+    deploy(&cluster, &json!({"db": store("1", &["/run/db:/data"])}))?;
+    append(&cluster, "app_db", "a", "a")?;
+    let target = other_node(&cluster, "app_db")?;
+    let kept = "$(swarm volume ls --all-nodes | grep -o 'app_db.1.log-[0-9a-f]*')";
+    cluster.script(
+        "h1",
+        &format!(
+            "swarm service scale app_db=0; swarm service update -d --constraint-add node.hostname=={target} app_db
+            swarm volume forget -f /run/db; swarm volume move {kept} {target}; swarm service scale app_db=1"
+        ),
+    )?;
+    append(&cluster, "app_db", "b", "ab")
 }

@@ -9,7 +9,9 @@ use crate::support::Commands as _;
 /// Deploys the stack "s", whose services are given by name and further settings. Returns the output.
 fn deploy(cluster: &Cluster, flags: &str, services: &[(&str, &str)]) -> Result<String> {
     let common = format!("image: '{}', init: true, command: sleep 1000000", busybox());
-    let lines = (services.iter()).map(|(name, rest)| format!("  {name}: {{{common}, {rest}}}\n"));
+    let lines = services
+        .iter()
+        .map(|(name, rest)| format!("  {name}: {{{common}, {rest}}}\n"));
     let file = format!(
         "services:\n{}volumes: {{media: , certs: }}\n",
         String::from_iter(lines)

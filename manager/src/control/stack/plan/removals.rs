@@ -13,6 +13,7 @@ use super::services::with_names;
 use super::{DesiredStack, Planner, belongs};
 use crate::control::held;
 use crate::volumes::overlap::common_data;
+use crate::volumes::{data_rule, rivals};
 
 impl Planner<'_> {
     fn remove(
@@ -45,6 +46,7 @@ impl Planner<'_> {
             let spec = old.spec.clone().unwrap_or_default();
             let is_ours = belongs(spec.annotations.as_ref(), self.stack);
             if is_ours && wanted.should_remove(ObjectKind::Service, old.name()) {
+                self.check_rename(&old, wanted)?;
                 let before = Before::Service(with_names(&self.state, spec));
                 self.remove(ObjectKind::Service, &old.id, old.name(), before)?;
                 self.record_claims(&old);
@@ -54,7 +56,7 @@ impl Planner<'_> {
             {
                 let detail = "not in the file: --prune removes it".to_owned();
                 self.step(StackAction::Keep, ObjectKind::Service, old.name(), detail);
-                self.warn_of_rename(&spec, wanted);
+                self.warn_of_rename(&old, wanted);
             }
         }
         Ok(())
@@ -62,16 +64,43 @@ impl Planner<'_> {
 
     /// Warns if a service of the file writes to the data of one that is `kept` only for lack of
     /// `--prune`.
-    fn warn_of_rename(&mut self, kept: &ServiceSpec, wanted: &DesiredStack) {
-        for new in &wanted.services {
-            if let Some(source) = common_data(new, kept) {
-                self.planned.warnings.push(format!(
+    fn warn_of_rename(&mut self, kept: &Service, wanted: &DesiredStack) {
+        for (new, source) in self.successors(kept, wanted) {
+            self.planned.warnings.push(format!(
                     "service {}: {} is not in the file but keeps running, and both write to {source}, which can corrupt a database: to rename a service, remove the new one if it runs, and deploy with --prune",
                     new.name(),
                     kept.name()
                 ));
-            }
         }
+    }
+
+    /// Returns the services of the file that write to the data of `old`, and have not always done so.
+    fn successors<'a>(
+        &self,
+        old: &Service,
+        wanted: &'a DesiredStack,
+    ) -> Vec<(&'a ServiceSpec, &'a str)> {
+        let is_new = |spec: &&ServiceSpec| {
+            let known = self.state.service_by_name(spec.name());
+            known.is_none_or(|it| !rivals::were_deployed_together(&self.state, it, old))
+        };
+        let new = wanted.services.iter().filter(is_new);
+        new.filter_map(|it| Some((it, common_data(it, old.spec.as_ref()?)?)))
+            .collect()
+    }
+
+    /// Refuses to rename a service of an earlier release whose removal would delete a part of its data.
+    fn check_rename(&self, old: &Service, wanted: &DesiredStack) -> Result<(), Status> {
+        if wanted.is_undo
+            || !data_rule::has_unkept_data(&self.state, old)
+            || self.successors(old, wanted).is_empty()
+        {
+            return Ok(());
+        }
+        let name = old.name();
+        Err(Status::failed_precondition(format!(
+            "renaming service {name} would delete what it has written to a VOLUME of its image: first run `swarm service update {name}`, or remove it with `swarm service rm {name}`"
+        )))
     }
 
     /// Plans the removal of networks, secrets and configs. Runs last, once no service uses them.

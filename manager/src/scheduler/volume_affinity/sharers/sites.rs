@@ -100,7 +100,10 @@ impl<'a> Sharers<'a> {
         may_run_on: &dyn Fn(&Node) -> bool,
         assigned: Assigned<'_>,
     ) -> Vec<Site<'a>> {
-        let recorded = (self.state.volumes_named(name)).filter_map(|it| self.recorded(it));
+        let recorded = self
+            .state
+            .volumes_named(name)
+            .filter_map(|it| self.recorded(it));
         let others = self.members_of(name).map(|it| it.1).filter(|it| {
             it.service.id != task.service_id
                 || (it.task.slot != task.slot && replicas(it.service) > 1)
@@ -158,7 +161,8 @@ impl<'a> Sharers<'a> {
     /// Returns the site of a member's task that has a node, but no binding yet.
     fn coming(&self, name: &str, member: &Member<'a>, assigned: Assigned<'_>) -> Option<Site<'a>> {
         let (state, service) = (self.state, member.service);
-        let mut tasks = (state.all_tasks_of_service(&service.id))
+        let mut tasks = state
+            .all_tasks_of_service(&service.id)
             .filter(|it| is_live(it) && (it.slot == member.task.slot || replicas(service) <= 1));
         tasks.find_map(|task| {
             let node = state.node(&assigned(task)?)?;

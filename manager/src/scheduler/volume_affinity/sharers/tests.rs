@@ -16,7 +16,11 @@ fn add(world: &mut TestCluster, line: &str) {
     let (name, words) = line.split_once(' ').unwrap();
     world.service(name, 1, |service| {
         let spec = service.spec.as_mut().unwrap();
-        (spec.annotations.as_mut().unwrap().labels).insert(STACK_LABEL.into(), "s".into());
+        spec.annotations
+            .as_mut()
+            .unwrap()
+            .labels
+            .insert(STACK_LABEL.into(), "s".into());
         words.split(' ').for_each(|word| apply(service, word));
     });
 }

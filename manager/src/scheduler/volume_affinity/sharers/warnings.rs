@@ -24,7 +24,10 @@ pub(crate) fn of_deployment(before: &State, after: &State, stack: &str) -> Vec<S
         warnings.truncate(SHOWN_MAX);
     }
     let exists = |name: &String| after.volumes_named(name).next().is_some();
-    let with_data = (sharers.members.iter()).filter(|it| it.names.iter().any(exists));
+    let with_data = sharers
+        .members
+        .iter()
+        .filter(|it| it.names.iter().any(exists));
     let tasks = Vec::from_iter(with_data.map(|it| it.task.clone()));
     let waits = tasks.iter().filter_map(|task| {
         let own = Affinities::of(after, task).get(task);

@@ -67,7 +67,9 @@ impl Group<'_> {
     }
 
     fn is_sole(&self, task: &Task) -> bool {
-        (self.state.service(&task.service_id)).is_some_and(|it| is_sole(it, task))
+        self.state
+            .service(&task.service_id)
+            .is_some_and(|it| is_sole(it, task))
     }
 
     /// Assigns the tasks that choose a node for their party. Returns the other tasks, and those that

@@ -1,0 +1,72 @@
+//! Tells which volumes a slot's next task mounts, and to which it returns.
+
+use swarm_proto::v1::{ClusterVolume, Endpoint, Node, NodeDescription, Service, Task};
+use swarm_store::State;
+
+use crate::scheduler::filter::Needs;
+
+/// Returns a stand-in for the next task of a slot, with the service's current spec. For a global
+/// service, `slot` is 0 and the caller sets the node.
+#[must_use]
+pub fn next_task(service: &Service, slot: u64) -> Task {
+    let spec = service.spec.as_ref();
+    let endpoint = spec.and_then(|spec| spec.endpoint.as_ref());
+    Task {
+        service_id: service.id.clone(),
+        service_annotations: spec.and_then(|spec| Some(spec.annotations.clone()?.into())),
+        slot,
+        binds_directories: service.binds_directories,
+        keeps_data: service.keeps_data,
+        volume_claims: service.task_claims(),
+        spec: spec.and_then(|spec| spec.task.clone()),
+        endpoint: endpoint.map(|endpoint| Endpoint {
+            ports: endpoint.ports.clone(),
+            ..Endpoint::default()
+        }),
+        ..Task::default()
+    }
+}
+
+/// Whether the task would mount the volume if it ran on the volume's node.
+#[must_use]
+pub fn mounts_volume(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
+    if task.kept_path(volume).is_some() {
+        return true;
+    }
+    let is_mounted_on = |node: &Node| {
+        let mut names =
+            (task.recorded_mounts()).filter_map(|mount| task.volume_name_on(mount, node));
+        names.any(|name| name == volume.name())
+    };
+    match state.node(&volume.node_id) {
+        Some(node) => is_mounted_on(node),
+        None => is_mounted_on(&Node {
+            id: volume.node_id.clone(),
+            description: Some(NodeDescription {
+                hostname: volume.hostname.clone(),
+                ..NodeDescription::default()
+            }),
+            ..Node::default()
+        }),
+    }
+}
+
+/// Whether the task's slot returns to the volume.
+///
+/// A service that was removed and created again inherits the volumes of its name, except on nodes
+/// that its constraints exclude: the user has asked for another place.
+#[must_use]
+pub fn returns_to(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
+    let binding = (volume.bindings.iter())
+        .find(|binding| binding.service_name == task.service_name() && binding.slot == task.slot);
+    binding.is_some_and(|binding| {
+        binding.service_id == task.service_id || !is_excluded(state, task, volume)
+    }) && mounts_volume(state, task, volume)
+}
+
+/// Whether the task's constraints exclude the volume's node.
+pub(super) fn is_excluded(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
+    let constraints = Needs::of(task).constraints;
+    (state.node(&volume.node_id))
+        .is_some_and(|node| constraints.iter().any(|rule| !rule.matches(node)))
+}
