@@ -77,7 +77,7 @@ fn remedies(advice: &str) -> impl Iterator<Item = &str> {
     let ends = advice.match_indices([';', '.']).map(|it| it.0);
     let ends = ends
         .filter(|at| advice[at + 1..].starts_with(' ') && !advice[*at..].starts_with("; then "));
-    let parts = (ends.chain([advice.len()])).scan(0, |start, end| {
+    let parts = ends.chain([advice.len()]).scan(0, |start, end| {
         Some(&advice[std::mem::replace(start, end)..end])
     });
     let is_change = |command: &str| {
@@ -120,7 +120,8 @@ pub(super) fn remove_diverged(world: &World, host: &str) -> Result<()> {
 
 /// Gives up the data of lost disks that no backup has, with the commands in `text`.
 pub(super) fn forget_lost(world: &World, text: &str) {
-    let lines = (text.lines())
+    let lines = text
+        .lines()
         .filter(|it| it.contains("bound directory") || it.contains("which has no backup"));
     let advised = lines.flat_map(commands);
     for command in BTreeSet::from_iter(advised.filter(|it| it.starts_with("swarm volume forget"))) {

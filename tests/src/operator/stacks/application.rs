@@ -84,7 +84,10 @@ impl Application {
         kinds.shuffle(rng);
         kinds.truncate(rng.random_range(3..=4));
         let mut stores = Vec::from_iter(
-            (kinds.into_iter().enumerate()).map(|(index, it)| Store::draw(rng, index, it)),
+            kinds
+                .into_iter()
+                .enumerate()
+                .map(|(index, it)| Store::draw(rng, index, it)),
         );
         // A second writer of one volume or directory, as the cron of an application.
         let is_sole = |it: &&Store| matches!(it.storage, Named | Pair | Bind);
@@ -126,10 +129,14 @@ impl Application {
 
     /// Returns the commands that stop all services with a store's volume, and that start them again.
     pub(super) fn stop_and_start(&self, store: usize) -> [String; 2] {
-        let stores = (self.sharers(store)).map(|it| (self.service(it), self.stores[it].replicas));
+        let stores = self
+            .sharers(store)
+            .map(|it| (self.service(it), self.stores[it].replicas));
         let all = Vec::from_iter(stores.chain(self.sidecars_of(store).map(|it| (it.0, 1))));
         [0, 1].map(|factor| {
-            let scales = (all.iter()).map(|(name, count)| format!(" {name}={}", count * factor));
+            let scales = all
+                .iter()
+                .map(|(name, count)| format!(" {name}={}", count * factor));
             format!("swarm service scale{}", String::from_iter(scales))
         })
     }

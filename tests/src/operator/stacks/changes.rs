@@ -164,7 +164,10 @@ pub(super) fn rename_service(world: &World, rng: &mut StdRng) -> Result<()> {
 fn note_removal(world: &World, application: &Application, index: usize) {
     let (store, facts) = (&application.stores[index], &mut *world.facts.lock());
     for slot in facts.slots.iter().filter(|it| it.store == index) {
-        let private = (store.places(&slot.number).into_iter()).filter(|it| store.is_private(&it.1));
+        let private = store
+            .places(&slot.number)
+            .into_iter()
+            .filter(|it| store.is_private(&it.1));
         facts
             .losses
             .discarded

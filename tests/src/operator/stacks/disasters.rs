@@ -160,8 +160,9 @@ fn note_destruction(world: &World, hosts: &[&'static str]) {
     facts.losses.hosts.extend(hosts);
     for slot in &facts.slots {
         let last = world.ledger.lines(&slot.name()).pop().unwrap_or_default();
-        let has_arrived =
-            (writers.get(task_of(&last))).is_some_and(|it| hosts.contains(&&*it.host));
+        let has_arrived = writers
+            .get(task_of(&last))
+            .is_some_and(|it| hosts.contains(&&*it.host));
         if hosts.contains(&slot.host) || has_arrived || facts.is_relocating {
             let saved = facts.backed_up.get(&slot.name()).copied().unwrap_or(0);
             facts.losses.saved.insert(slot.name(), saved);

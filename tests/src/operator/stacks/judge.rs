@@ -102,7 +102,11 @@ impl Case<'_> {
 
     fn is_given_up(&self, absent: &Absent<'_>, holders: &[&Copy]) -> bool {
         let key = (self.slot.to_owned(), self.path.to_owned());
-        let is_discarded = (self.losses.discarded.get(&key)).is_some_and(|it| absent.index >= *it);
+        let is_discarded = self
+            .losses
+            .discarded
+            .get(&key)
+            .is_some_and(|it| absent.index >= *it);
         // The user has deployed a file with another volume, and was told which one has the data.
         let is_unmounted = absent.written_to != self.backing
             && matches!(absent.written_to, Backing::Volume(name)
@@ -113,7 +117,9 @@ impl Case<'_> {
         }
         let is_advised = self.losses.followed.iter().any(|text| {
             announces_loss(text)
-                && (sources.iter()).any(|(name, host)| names(text, name) && names(text, host))
+                && sources
+                    .iter()
+                    .any(|(name, host)| names(text, name) && names(text, host))
         });
         is_discarded || is_unmounted || is_advised || self.has_chosen
     }

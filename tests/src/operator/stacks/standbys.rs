@@ -169,8 +169,12 @@ fn check_instant(world: &World, slot: &Slot) -> Result<()> {
         anyhow::Ok(BTreeSet::from_iter(own.map(str::to_owned)))
     };
     let (data, wal) = (records(DATA)?, records(WAL)?);
-    let is_taken_back =
-        (world.facts.lock().losses.discarded).contains_key(&(slot.name(), DATA.to_owned()));
+    let is_taken_back = world
+        .facts
+        .lock()
+        .losses
+        .discarded
+        .contains_key(&(slot.name(), DATA.to_owned()));
     match is_taken_back || (wal.is_subset(&data) && data.len() <= wal.len() + 1) {
         true => Ok(()),
         false => Err(Rule::Torn

@@ -185,7 +185,9 @@ impl Store {
     /// anonymous volumes and the `VOLUME`s in which its image ships files.
     pub(super) fn places(&self, slot: &str) -> Vec<(String, Backing)> {
         let mut all = self.mounted(slot);
-        let has_data = (all.iter()).any(|it| matches!(it.1, Backing::Volume(_) | Backing::Bind(_)));
+        let has_data = all
+            .iter()
+            .any(|it| matches!(it.1, Backing::Volume(_) | Backing::Bind(_)));
         all.extend(self.unmounted().into_iter().map(|path| {
             if has_data && path != ASSETS {
                 (path, Backing::Kept)

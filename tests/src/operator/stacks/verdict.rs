@@ -217,7 +217,7 @@ fn is_doubled(world: &World, slot: &Slot) -> bool {
     // Two deployments at once can have that result too, and then say so.
     let service = format!("_s{}-", slot.store);
     let names_both = |line: &str| {
-        (line.split_once(": it and service "))
+        line.split_once(": it and service ")
             .is_some_and(|(one, rest)| one.contains(&service) && rest.contains(&service))
     };
     world.facts.lock().doubled.contains(&slot.store) || world.transcript().lines().any(names_both)
@@ -330,7 +330,8 @@ fn account_for(
         copies: &copies(world, slot, path)?,
         losses: &world.facts.lock().losses,
         transcript: &transcript,
-        has_chosen: (transcript.lines())
+        has_chosen: transcript
+            .lines()
             .any(|it| it.contains(&question) && it.contains("the backup")),
     };
     let broken = Vec::from_iter(
