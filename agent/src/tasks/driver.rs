@@ -6,6 +6,7 @@
 mod drain;
 mod images;
 mod mount;
+mod observe;
 mod prepare;
 mod replace;
 mod restart;
@@ -60,7 +61,6 @@ use crate::manager_link::ManagerLink;
 use crate::manager_link::volumes::VolumeLink;
 use crate::retained_logs::log_owner;
 use crate::session::reporter::Reporter;
-use crate::timing::OOM_REPORT_INTERVAL;
 
 /// Dependencies shared by all task loops.
 pub(crate) struct Deps {
@@ -613,50 +613,6 @@ impl Driver {
                 Ok(pid) => Event::Started(pid),
                 Err(error) => Event::StartFailed(runtime_failure("start-failed", &error)),
             })
-        });
-    }
-
-    fn watch_writes(&mut self) {
-        let mounts = self.machine.image_volumes();
-        if mounts.is_empty() {
-            return;
-        }
-        let (deps, task, running) = (self.deps.clone(), self.task(), self.running.clone());
-        let (others, notes) = (self.machine.warnings().to_vec(), self.notes.0.clone());
-        self.step("writes", async move {
-            let report = || drop(notes.send(Event::Wrote));
-            let watch = written::watch(&deps, &task, &mounts, &others, report);
-            running.run_until_cancelled(watch).await;
-            Done::Nothing
-        });
-    }
-
-    fn watch_memory(&mut self) {
-        let (deps, owner) = (self.deps.clone(), Owner::Task(self.id.clone()));
-        let (running, notes) = (self.running.clone(), self.notes.0.clone());
-        let mut known = self.machine.status().oom_kills;
-        let watch = async move {
-            while let Some(count) = deps.runtime.oom_kills(&owner, known).await {
-                known = count;
-                drop(notes.send(Event::OomKills(count)));
-                tokio::time::sleep(OOM_REPORT_INTERVAL).await;
-            }
-        };
-        self.step(
-            "memory",
-            running
-                .run_until_cancelled_owned(watch)
-                .map(|_| Done::Nothing),
-        );
-    }
-
-    fn watch_ports(&mut self) {
-        let (deps, task, running) = (self.deps.clone(), self.task(), self.running.clone());
-        let expected = self.machine.status().listening();
-        self.step("ports", async move {
-            let watch = health::listening::wait(&*deps.runtime, &*deps.dataplane, &task, expected);
-            (running.run_until_cancelled(watch).await)
-                .map_or(Done::Nothing, |it| Done::Event(Event::Listens(it)))
         });
     }
 

@@ -95,6 +95,9 @@ impl Watch {
 
     /// Watches the tree, and returns `None` if it has a file from after `since`. Blocks.
     fn search(mut self, root: PathBuf, since: SystemTime) -> Option<Self> {
+        let is_written = |meta: &fs::Metadata| {
+            meta.is_file() && meta.len() > 0 && meta.modified().is_ok_and(|at| at > since)
+        };
         let (mut pending, mut left) = (vec![root], ENTRIES_MAX);
         while let Some(dir) = pending.pop() {
             self.has_gaps |= self.add(&dir).is_none();
@@ -107,11 +110,7 @@ impl Watch {
                 left -= 1;
                 match entry.metadata() {
                     Ok(meta) if meta.is_dir() => pending.push(entry.path()),
-                    Ok(meta) if meta.is_file() && meta.len() > 0 => {
-                        if meta.modified().is_ok_and(|at| at > since) {
-                            return None;
-                        }
-                    }
+                    Ok(meta) if is_written(&meta) => return None,
                     _ => {}
                 }
             }

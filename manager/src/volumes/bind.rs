@@ -216,7 +216,12 @@ impl<'a> Mounting<'a> {
                 History::of(state, self.node).adopt(&mut volume);
             }
         }
-        if self.creates && volume.scope() == VolumeScope::Local && volume.created_beside.is_empty()
+        // A global service expects a directory of its own on each node.
+        let is_expected = volume.is_directory() && self.task.slot == 0;
+        if self.creates
+            && !is_expected
+            && volume.scope() == VolumeScope::Local
+            && volume.created_beside.is_empty()
         {
             volume.created_beside = self.other_holders(&volume);
         }
@@ -232,7 +237,7 @@ impl<'a> Mounting<'a> {
         let intended = intended.flatten();
         if intended.is_none() && !self.mount.depends_on(Input::Task) {
             if self.is_kept {
-                kept::take(state, self.task, &mut volume);
+                kept::take(state, &mut volume);
             }
             bindings::add(state, &mut volume, slot);
             if self.task.keeps_data && !self.is_kept {

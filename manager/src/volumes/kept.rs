@@ -1,10 +1,12 @@
 //! Decides which volumes a slot keeps for the `VOLUME`s of its image, and when it releases them.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use swarm_proto::image_volumes::{PATHS_MAX, cover, kept_mount, kept_name};
 use swarm_proto::mount;
+use swarm_proto::template::Input;
 use swarm_proto::v1::{
     ClaimedSlot, ClusterVolume, KeptVolume, KeptVolumes, Mount, MountType, Service, StoreAction,
     Task, VolumeBinding, VolumeScope, VolumeTakeover,
@@ -32,7 +34,7 @@ pub(super) fn of_slot<'a>(
 /// Returns what the task's node must know about the kept volumes; `None` if the slot has no data.
 pub(crate) fn describe(state: &State, task: &Task) -> Option<KeptVolumes> {
     // Nothing would keep such a one-off task from running beside the slot's own.
-    let is_bystander = task.is_one_off() && task.written_mounts().next().is_none();
+    let is_bystander = task.is_one_off() && !task.written_mounts().any(Mount::excludes_one_offs);
     if !task.may_keep_volumes() || is_bystander {
         return None;
     }
@@ -74,7 +76,7 @@ pub(super) fn vacant<'a>(
     let mut found = Vec::new();
     for volume in data {
         let slots = volume.bindings.iter();
-        for slot in slots.filter(|it| it.slot == task.slot && has_left(state, task, it)) {
+        for slot in slots.filter(|it| is_counterpart(it, task) && has_left(state, task, it)) {
             let likeness = hostnames::likeness(&slot.service_name, task.service_name());
             let kept = state.volumes_of_service(&slot.service_name).filter(|kept| {
                 kept.kept_for().is_some()
@@ -90,15 +92,24 @@ pub(super) fn vacant<'a>(
     found.into_iter().map(|it| it.1).collect()
 }
 
-/// Whether the service of `slot` was removed, or was scaled to 0 for the task's to take its place.
+/// Whether the task's slot may be the successor of `slot`. A global service's slot has no number.
+fn is_counterpart(slot: &VolumeBinding, task: &Task) -> bool {
+    slot.slot == task.slot || slot.slot == 0 || task.slot == 0
+}
+
+/// Returns the service of `slot`, unless it was removed, or created again in another mode.
+fn service_of<'a>(state: &'a State, slot: &VolumeBinding) -> Option<&'a Service> {
+    let service = state.service_by_name(&slot.service_name)?;
+    (uses::slot_count(service).is_none() == (slot.slot == 0)).then_some(service)
+}
+
+/// Whether the service of `slot` is gone, or was scaled to 0 for the task's to take its place.
 fn has_left(state: &State, task: &Task, slot: &VolumeBinding) -> bool {
-    state
-        .service_by_name(&slot.service_name)
-        .is_none_or(|former| {
-            let own = state.service(&task.service_id);
-            uses::slot_count(former) == Some(0)
-                && own.is_some_and(|own| rivals::is_double(state, own, former))
-        })
+    service_of(state, slot).is_none_or(|former| {
+        let own = state.service(&task.service_id);
+        uses::slot_count(former) == Some(0)
+            && own.is_some_and(|own| rivals::is_double(state, own, former))
+    })
 }
 
 /// Returns the mount of the volume `name` at `path`, if the task may keep that volume there.
@@ -114,14 +125,11 @@ pub(super) fn mount(state: &State, task: &Task, name: &str, path: &str) -> Optio
     (is_free && (is_known || is_new)).then(|| kept_mount(name, path))
 }
 
-/// Updates the slots of a kept volume that the task is about to bind. A service of the former name
+/// Updates the slots of a kept volume that a task is about to bind. A service of the former name
 /// must not find it again, or both would write to it.
-pub(super) fn take(state: &State, task: &Task, volume: &mut ClusterVolume) {
+pub(super) fn take(state: &State, volume: &mut ClusterVolume) {
     if volume.kept_for().is_some() {
-        let is_present = |slot: &VolumeBinding| state.service_by_name(&slot.service_name).is_some();
-        volume
-            .bindings
-            .retain(|it| it.slot != task.slot || is_present(it));
+        volume.bindings.retain(|it| service_of(state, it).is_some());
     }
 }
 
@@ -267,7 +275,26 @@ pub(crate) fn dropped(state: &State, service: &Service) -> Vec<String> {
         own.find_map(|task| describe(task, volume))
     };
     let volumes = state.volumes_of_service(name);
-    volumes.filter_map(|it| of_volume(it)).collect()
+    let dropped = volumes.filter_map(|it| of_volume(it));
+    dropped.chain(merged(state, service)).collect()
+}
+
+/// Warns if one named volume is to replace the kept volumes of several slots on a node.
+fn merged(state: &State, service: &Service) -> Option<String> {
+    let (name, mounts) = (service.name(), service.task_spec()?.mounts());
+    let mut seen = BTreeSet::new();
+    let (volume, mount) = state.volumes_of_service(name).find_map(|volume| {
+        let path = volume.kept_for()?;
+        let mount = cover(Path::new(path), mounts)?;
+        let is_shared = mount.r#type() == MountType::Volume
+            && mount.may_name_data()
+            && !mount.depends_on(Input::Slot);
+        (is_shared && !seen.insert((&volume.node_id, path))).then_some((volume, mount))
+    })?;
+    let (source, host) = (&mount.source, &volume.hostname);
+    Some(format!(
+        "service {name}: its replicas on {host} get one volume {source}, which starts from the files of only one; the others' data stays in their kept volumes: to keep using it, mount {source}-{{{{.Task.Slot}}}} instead"
+    ))
 }
 
 #[cfg(test)]

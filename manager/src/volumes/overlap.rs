@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use swarm_proto::data::{Backing, DirectoryRule};
+use swarm_proto::image_volumes::cover;
 use swarm_proto::level;
 use swarm_proto::template::Input;
 use swarm_proto::v1::service_mode::Mode;
@@ -129,17 +130,20 @@ pub(crate) fn has_one_writer(task: &Task, mount: &Mount) -> bool {
     }
 }
 
-/// Returns a kept `VOLUME` with data, if the service starts first and only reads its other data.
-/// Otherwise its kept volumes have as many writers as that data.
+/// Returns a `VOLUME` with data that the old and the new task of a `start-first` update would share.
+/// No mount option allows that, so it has one writer.
 fn written_kept_path<'a>(state: &'a State, service: &Service) -> Option<&'a str> {
     let spec = service.spec.as_ref().filter(|_| service.keeps_data)?;
-    let may_overlap = mounts(spec).any(|it| it.consistency() == MountConsistency::Overlap);
-    if may_overlap || !starts_first(spec).contains(&true) {
+    if !starts_first(spec).contains(&true) {
         return None;
     }
+    let mounts = service.task_spec()?.mounts();
+    let has_data = || mounts.iter().any(|it| is_data(state, service, it));
     let tasks = state.tasks_of_service(&service.id);
-    let mut written = tasks.flat_map(|it| it.written_volumes());
-    Some(&written.find(|it| it.kind() == ImageVolumeKind::Kept)?.path)
+    let written = tasks.flat_map(|it| it.written_volumes()).find(|it| {
+        it.kind() != ImageVolumeKind::Renewed && cover(it.path.as_ref(), mounts).is_none()
+    });
+    Some(&written.filter(|_| has_data())?.path)
 }
 
 /// Returns an undecided mount with data that a `start-first` update would give two writers.
@@ -202,19 +206,20 @@ fn stopped_by_hooks(service: &Service) -> Option<String> {
 
 /// Returns the warnings about concurrent writers.
 pub(crate) fn warnings(state: &State, service: &Service) -> Vec<String> {
-    let stops_first = |what: &str| {
+    let stops_first = |what: &str, remedy: &str| {
         format!(
-            "start-first runs as stop-first, because the old and the new task would both write to {what}: to allow the overlap, add the mount option `consistency=overlap`"
+            "start-first runs as stop-first, because the old and the new task would both write to {what}: to allow the overlap, {remedy} the mount option `consistency=overlap`"
         )
     };
     let order = match at_risk(state, service) {
-        Some(mount) if service.protects_mounts => Some(stops_first(&mount.source)),
+        Some(mount) if service.protects_mounts => Some(stops_first(&mount.source, "add")),
         Some(mount) => (protection(state, service) == Protection::None)
             .then(|| format!("{}: {CHOICE}", two_writers(mount))),
-        None => written_kept_path(state, service).map(stops_first),
+        None => written_kept_path(state, service)
+            .map(|path| stops_first(path, "mount a named volume there with")),
     };
-    let mut shared = service.spec.iter().flat_map(shared_by_replicas);
-    let shared = shared.find(|mount| is_data(state, service, mount));
+    let shared = service.spec.iter().flat_map(shared_by_replicas);
+    let shared = shared.filter(|mount| is_data(state, service, mount));
     let shared = shared.map(|Mount { source, target, .. }| {
         format!(
             "its replicas may share {source} at {target}, which can corrupt a database: confirm that with the mount option `consistency=overlap`, or give each its own, which starts empty, with {source}-{{{{.Task.Slot}}}}"

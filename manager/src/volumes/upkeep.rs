@@ -104,7 +104,7 @@ fn bind_waiting(state: &State) -> Vec<StoreAction> {
         for volume in volumes {
             if bindings::bound(state, volume.name(), &slot, &volume.node_id).is_none() {
                 let record = changed.entry(&volume.id).or_insert_with(|| volume.clone());
-                kept::take(state, task, record);
+                kept::take(state, record);
                 bindings::add(state, record, slot.clone());
             }
         }

@@ -26,11 +26,10 @@ pub(super) async fn watch(
     if task.run > 0 || task.is_one_off() {
         return;
     }
-    // A writable mount decides already whether two tasks may share the kept volumes.
-    let only_reads = task.written_mounts().next().is_none();
-    let watched = mounts
-        .iter()
-        .filter(|it| it.source.is_empty() || only_reads);
+    // A mount that allows one writer keeps two tasks from sharing the kept volumes anyway.
+    let mut volumes = task.named_volumes();
+    let is_alone = volumes.any(|it| it.is_undecided() && it.may_be_data());
+    let watched = mounts.iter().filter(|it| it.source.is_empty() || !is_alone);
     let mut writes = FuturesUnordered::from_iter(watched.map(|it| first_write(deps, task, it)));
     let mut written = Vec::new();
     while written.len() < REPORTED_MAX

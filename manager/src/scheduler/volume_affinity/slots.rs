@@ -34,8 +34,9 @@ pub fn mounts_volume(state: &State, task: &Task, volume: &ClusterVolume) -> bool
         return true;
     }
     let is_mounted_on = |node: &Node| {
-        let mut names =
-            (task.recorded_mounts()).filter_map(|mount| task.volume_name_on(mount, node));
+        let mut names = task
+            .recorded_mounts()
+            .filter_map(|mount| task.volume_name_on(mount, node));
         names.any(|name| name == volume.name())
     };
     match state.node(&volume.node_id) {
@@ -57,7 +58,9 @@ pub fn mounts_volume(state: &State, task: &Task, volume: &ClusterVolume) -> bool
 /// that its constraints exclude: the user has asked for another place.
 #[must_use]
 pub fn returns_to(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
-    let binding = (volume.bindings.iter())
+    let binding = volume
+        .bindings
+        .iter()
         .find(|binding| binding.service_name == task.service_name() && binding.slot == task.slot);
     binding.is_some_and(|binding| {
         binding.service_id == task.service_id || !is_excluded(state, task, volume)
@@ -67,6 +70,7 @@ pub fn returns_to(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
 /// Whether the task's constraints exclude the volume's node.
 pub(super) fn is_excluded(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
     let constraints = Needs::of(task).constraints;
-    (state.node(&volume.node_id))
+    state
+        .node(&volume.node_id)
         .is_some_and(|node| constraints.iter().any(|rule| !rule.matches(node)))
 }

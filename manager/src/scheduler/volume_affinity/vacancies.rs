@@ -6,7 +6,7 @@ use prost_types::Timestamp;
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::template::Input;
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{ClusterVolume, Meta, Mount, Service, Task};
+use swarm_proto::v1::{ClusterVolume, Meta, Mount, Service, Task, VolumeBinding};
 use swarm_store::State;
 
 use super::mounts;
@@ -56,9 +56,8 @@ pub(crate) fn taken_over_by<'a>(state: &'a State, task: &Task) -> Vec<&'a Cluste
         return Vec::new();
     }
     let is_left = |volume: &ClusterVolume| {
-        volume.bindings.iter().any(|it| {
-            it.slot == task.slot && user(state, &it.service_name, it.slot, volume).is_none()
-        }) && mounts::is_local_for(task, volume)
+        predecessors(state, task, volume).next().is_some()
+            && mounts::is_local_for(task, volume)
             && !is_excluded(state, task, volume)
     };
     let find = |mount| {
@@ -69,9 +68,11 @@ pub(crate) fn taken_over_by<'a>(state: &'a State, task: &Task) -> Vec<&'a Cluste
         let left = copies.iter().copied().filter(|it| is_left(it));
         let own = left.filter(|it| !is_stale(state, task, mount, it, &copies));
         let best = own.max_by_key(|it| {
+            let slots = predecessors(state, task, it);
             (
                 is_used(it) || is_recent(state, task, it),
                 !it.missing,
+                slots.map(|it| resemblance(state, task, it, &copies)).max(),
                 it.created_beside.is_empty(),
                 is_used(it),
                 last_use(it),
@@ -80,6 +81,51 @@ pub(crate) fn taken_over_by<'a>(state: &'a State, task: &Task) -> Vec<&'a Cluste
         best.or_else(|| out_of_reach(state, task, &name))
     };
     task.recorded_mounts().filter_map(find).collect()
+}
+
+/// Returns the volume's slots with the task's number that it may succeed: those that have left, and
+/// those of a service that still runs the same replicas, as after a rename without `--prune`.
+fn predecessors<'a>(
+    state: &'a State,
+    task: &'a Task,
+    volume: &'a ClusterVolume,
+) -> impl Iterator<Item = &'a VolumeBinding> {
+    let is_twin = |other: &Service| {
+        let specs = other.container().zip(task.container());
+        other.id != task.service_id
+            && has_replicas(Some(other))
+            && has_replicas(state.service(&task.service_id).map(|it| &**it))
+            && specs.is_some_and(|(old, new)| {
+                (&old.command, &old.args, &old.mounts) == (&new.command, &new.args, &new.mounts)
+            })
+    };
+    volume.bindings.iter().filter(move |it| {
+        it.slot == task.slot && user(state, &it.service_name, it.slot, volume).is_none_or(is_twin)
+    })
+}
+
+fn has_replicas(service: Option<&Service>) -> bool {
+    let mode = service.and_then(|it| it.spec.as_ref()?.replicated());
+    mode.is_some_and(|it| it.replicas > Some(1))
+}
+
+/// Ranks the services that had the task's slot number, such as a database and its sidecar. In a renamed
+/// stack, a service succeeds its namesake. Otherwise one with several replicas succeeds another such.
+fn resemblance(
+    state: &State,
+    task: &Task,
+    former: &VolumeBinding,
+    copies: &[&ClusterVolume],
+) -> [bool; 2] {
+    let labels = task.service_annotations.as_ref().map(|it| &it.labels);
+    let stack = labels.and_then(|it| it.get(STACK_LABEL));
+    let suffix = stack.and_then(|it| task.service_name().strip_prefix(it.as_str()));
+    let mut slots = copies.iter().flat_map(|it| &it.bindings);
+    [
+        suffix.is_some_and(|it| former.service_name.ends_with(it)),
+        has_replicas(state.service(&task.service_id).map(|it| &**it))
+            && slots.any(|it| it.service_name == former.service_name && it.slot != former.slot),
+    ]
 }
 
 /// Whether the task's service is new to the data, and so joins another of the `copies` instead of the one

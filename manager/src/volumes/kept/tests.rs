@@ -1,4 +1,5 @@
 use swarm_proto::image_volumes::KEPT_LABEL;
+use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     AdoptVolumeRequest, BindVolumeRequest, ObjectKind, VolumeClaim, VolumeCopy, VolumeOwner,
     VolumeRef, VolumeReport,
@@ -256,4 +257,35 @@ fn adopting_another_copy_of_the_data_takes_the_kept_volume_along() {
         }
         assert!(world.volume("log2").is_bound_to("db", 1));
     }
+}
+
+#[test]
+fn a_service_that_returns_in_another_mode_keeps_its_volume() {
+    let (mut world, mut global) = (World::with_kept_log(), keeping("db"));
+    global.id = "global-id".to_owned();
+    let mode = global.spec.as_mut().unwrap().mode.get_or_insert_default();
+    mode.mode = Some(Mode::Global(Default::default()));
+    world.write([remove(ObjectKind::Service, "db-id")]);
+    world.write([create(global.clone()), create(task("t2", &global, 0, "n1"))]);
+    world.bind("t2", Some(copy("a", "data")), false).unwrap();
+    world.keep("t2", world.volume("log").name()).unwrap();
+    let slots = world.volume("log").bindings.into_iter().map(|it| it.slot);
+    assert_eq!(Vec::from_iter(slots), [0]);
+}
+
+#[test]
+fn one_volume_for_the_kept_volumes_of_two_replicas_gets_a_warning() {
+    let mut world = World::with_kept_log();
+    let mut second = world.volume("log");
+    (second.id, second.bindings[0].slot) = ("second".to_owned(), 2);
+    second.details.as_mut().unwrap().name = "second".to_owned();
+    world.write([create(second)]);
+    let db = world.change_mounts(|it| it.push(named("wal", "/log")));
+    assert!(
+        dropped(&world.state, &db)
+            .concat()
+            .contains("wal-{{.Task.Slot}}")
+    );
+    let db = world.change_mounts(|it| it[1].source.push_str("-{{.Task.Slot}}"));
+    assert!(dropped(&world.state, &db).is_empty());
 }

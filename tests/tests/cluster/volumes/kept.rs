@@ -180,3 +180,28 @@ fn a_forgotten_directory_lets_its_kept_volume_move() -> Result<()> {
     )?;
     append(&cluster, "app_db", "b", "ab")
 }
+
+#[test]
+fn an_overlap_on_other_data_gives_a_written_volume_no_second_writer() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    import_store(&cluster, "1")?;
+    let program =
+        "trap 'sleep 1; echo -n z >>/log/all; exit' USR1; echo -n a >>/log/all; sleep 9999 & wait";
+    let mut db = store("1", &[]);
+    (db["command"], db["stop_signal"]) = (json!(["sh", "-c", program]), json!("USR1"));
+    db["volumes"] =
+        json!([{"type": "volume", "source": "rows", "target": "/data", "consistency": "overlap"}]);
+    db["deploy"]["update_config"]["order"] = json!("start-first");
+    deploy(&cluster, &json!({"db": db}))?;
+    cluster.wait_script(
+        "h1",
+        "swarm service update -d app_db 2>&1 | grep 'runs as stop-first'",
+    )?;
+    cluster.cli("h1", "service update --force app_db")?;
+    append(&cluster, "app_db", "", "aza")?;
+
+    db["volumes"] = json!([]);
+    let said = deploy(&cluster, &json!({"db": db}))?;
+    ensure!(said.contains("stays in volume app_db.1.log-"), "{said}");
+    Ok(())
+}

@@ -344,6 +344,28 @@ fn a_renamed_slot_keeps_its_data_whoever_else_uses_that_name() {
 }
 
 #[test]
+fn renamed_replicas_keep_their_copies_beside_a_sidecar_that_is_renamed_too() {
+    for is_pruned in [true, false] {
+        let mut world = TestCluster::with_volumes(3);
+        world.add_volume("data", "n2", VolumeScope::Local);
+        deploy(&mut world, &["db x3 data"]);
+        deploy(&mut world, &["sidecar data:ro id==n0"]);
+        assert_eq!(nodes(&world, "db"), "n2,n0,n1");
+        // The sidecar's only slot has read the oldest copy, which is that of slot 2.
+        world.change_volume("data@n0", |it| it.created_beside.clear());
+        for id in ["data@n1", "data@n2"] {
+            world.change_volume(id, |it| it.created_beside = vec!["n0".into()]);
+        }
+        leave(&mut world, "sidecar", &["data@n0", "data@n1", "data@n2"]);
+        if is_pruned {
+            leave(&mut world, "db", &[]);
+        }
+        deploy(&mut world, &["cache x3 data"]);
+        assert_eq!(nodes(&world, "cache"), "n2,n0,n1", "{is_pruned}");
+    }
+}
+
+#[test]
 fn a_new_service_joins_a_running_one_instead_of_a_stale_copy() {
     for (mount, seconds) in [("data:ro", 0), ("data", 7200)] {
         let mut world = deployed(&["old data"]);
