@@ -64,7 +64,7 @@ fn ensure_none_failed(clients: Vec<SteadyLoad>) -> Result<()> {
 fn a_silent_nodes_task_serves_until_its_successor_does() -> Result<()> {
     let cluster = cluster("")?;
     // It listens once its host has /run/gate/open.
-    let web = "--init -p 8080:80 -e 'NODE={{.Node.Hostname}}' --mount type=bind,bind-create-src,src=/run/gate,dst=/gate \
+    let web = "--init -p 8080:80 -e 'NODE={{.Node.Hostname}}' --mount type=bind,bind-create-src,src=/run/gate,dst=/gate,readonly \
         busybox sh -c 'echo $NODE >host; until [ -e /gate/open ]; do sleep 0.1; done; exec httpd -f'";
     cluster.script("h2", "mkdir /run/gate; touch /run/gate/open")?;
     cluster.script("h1", &on_h2("web", web))?;
