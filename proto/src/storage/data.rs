@@ -8,18 +8,26 @@ use std::path::Path;
 use crate::template::Input;
 use crate::v1::{Mount, MountConsistency, MountFacts, MountType, Service, Task, VolumeScope};
 
-/// Directories that belong to the host, with all that is below them.
+/// Paths that belong to the host, with all that is below them.
 const HOST_TREES: &[&str] = &[
     "/boot",
     "/dev",
     "/etc/ca-certificates",
     "/etc/default",
     "/etc/docker",
+    "/etc/group",
+    "/etc/hostname",
+    "/etc/hosts",
+    "/etc/localtime",
+    "/etc/machine-id",
+    "/etc/os-release",
+    "/etc/passwd",
     "/etc/pki",
     "/etc/ssh",
     "/etc/ssl",
     "/etc/swarm",
     "/etc/systemd",
+    "/etc/timezone",
     "/lib/modules",
     "/proc",
     "/run/containerd",
@@ -125,10 +133,13 @@ impl Mount {
     }
 
     fn likely_backing(&self) -> Backing {
-        let has_extension = |path: &str| Path::new(path).extension().is_some_and(|it| it != "d");
+        // As in "nginx.conf" and "Caddyfile", but not in "conf.d".
+        let target = Path::new(&self.target);
+        let is_file =
+            target.extension().is_some_and(|it| it != "d") || self.target.ends_with("file");
         match self.r#type() {
             MountType::Volume => self.volume_scope().map_or(Backing::Local, Backing::from),
-            MountType::Bind if !has_extension(&self.target) => Backing::Local,
+            MountType::Bind if !is_file => Backing::Local,
             MountType::Bind | MountType::Tmpfs => Backing::Other,
         }
     }
@@ -215,6 +226,7 @@ mod tests {
             ("/var/lib/docker/volumes/db/_data", true),
             ("/etc/letsencrypt", true),
             ("/etc/ssl/certs", false),
+            ("/etc/localtime", false),
             ("/", false),
             ("/tmp/", false),
             ("/var/log/nginx", false),
@@ -250,6 +262,7 @@ mod tests {
         let mount = bind("/srv/site.example", "/www/site.example");
         assert!(!mount.is_data(Backing::Unknown));
         assert!(mount.is_data(Backing::Local));
+        assert!(!bind("/srv/Caddyfile", "/etc/caddy/Caddyfile").is_data(Backing::Unknown));
         assert!(bind("/srv/conf", "/etc/app/conf.d").is_data(Backing::Unknown));
     }
 

@@ -1,4 +1,5 @@
 use swarm_proto::image_volumes::KEPT_LABEL;
+use swarm_proto::level;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     AdoptVolumeRequest, BindVolumeRequest, ObjectKind, VolumeClaim, VolumeCopy, VolumeOwner,
@@ -10,7 +11,7 @@ use tonic::{Code, Status};
 use super::*;
 use crate::moves::users::Users;
 use crate::scheduler::volume_affinity::{Affinity, affinity, next_task};
-use crate::volumes::testing::{World, copy, mounts, pairs, service, task, with};
+use crate::volumes::testing::{World, advertise, copy, mounts, pairs, service, task, with};
 use crate::volumes::{admin, warnings};
 
 fn keeping(name: &str) -> Service {
@@ -79,9 +80,15 @@ fn named(source: &str, target: &str) -> Mount {
 
 #[test]
 fn a_kept_volume_holds_its_slot_and_moves_with_its_data() {
-    let world = World::with_kept_log();
+    let mut world = World::with_kept_log();
+    let next = next_task(world.state.service_by_name("db").unwrap(), 1);
+    world.write([advertise("n1", level::DATA)]);
+    let is_too_old = |it: &str| it.contains("n1 is too old");
+    assert!(
+        matches!(affinity(&world.state, &next), Affinity::Waits(it) if is_too_old(&it.message))
+    );
+    world.write([advertise("n1", level::KEPT_DATA)]);
     let (state, data) = (&world.state, world.volume("a"));
-    let next = next_task(state.service_by_name("db").unwrap(), 1);
     assert!(matches!(affinity(state, &next), Affinity::Node(it) if it.volumes.len() == 2));
     let set = Users::of(state, state.node("n1").unwrap()).set_of(vec![&data]);
     assert_eq!(set.volumes.len(), 2);

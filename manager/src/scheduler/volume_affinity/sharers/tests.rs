@@ -121,7 +121,11 @@ fn services_that_new_data_connects_start_on_one_node() {
         // These share no data.
         (&["a one", "b two", "c ^a three"], "n0 n1 n2"),
         (
-            &["a /etc/x /srv:ro", "b /etc/x /srv:ro /a.yml", "c /a.yml"],
+            &[
+                "a /etc/ssl /srv:ro",
+                "b /etc/ssl /srv:ro /a.yml",
+                "c /a.yml",
+            ],
             "n0 n1 n2",
         ),
     ];
