@@ -420,6 +420,7 @@ impl Agent {
             ..crate::recovery_inventory::collect(
                 &held,
                 &self.status_cache,
+                &self.reporter,
                 &containers,
                 &*self.runtime,
             )

@@ -8,23 +8,32 @@ use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::network::RELAY_TABLE;
 use swarm_proto::v1::{
     Annotations, ClusterImage, Config, FileSpec, HeldNetwork, Holdings, ObjectKind, Secret, Task,
+    TaskStatus,
 };
 use swarm_runtime::{Container, ContainerState, Runtime};
 use swarm_sys::owner::Owner;
 
 use crate::assignments::state::AssignmentState;
+use crate::session::reporter::Reporter;
 use crate::tasks::status_cache::StatusCache;
 
 /// Collects the assignments, the latest statuses, and running containers' secrets and configs.
 pub(crate) fn collect(
     held: &AssignmentState,
     status_cache: &StatusCache,
+    reporter: &Reporter,
     containers: &[Container],
     runtime: &dyn Runtime,
 ) -> Holdings {
-    let tasks = held.tasks.iter().map(|(id, task)| Task {
-        status: status_cache.status(id).or_else(|| task.status.clone()),
-        ..Task::clone(task)
+    let tasks = held.tasks.iter().map(|(id, task)| {
+        let status = status_cache.status(id).map(|status| TaskStatus {
+            mounts: reporter.mount_facts(id),
+            ..status
+        });
+        Task {
+            status: status.or_else(|| task.status.clone()),
+            ..Task::clone(task)
+        }
     });
     let views = held.networks.values();
     let networks = views.filter(|view| view.network.id != RELAY_TABLE);

@@ -70,6 +70,11 @@ impl Reporter {
         self.queue.lock().notes.insert(task.clone(), notes);
     }
 
+    /// Returns what the task's statuses say about its mounts.
+    pub fn mount_facts(&self, task: &TaskId) -> Option<MountFacts> {
+        self.queue.lock().notes.get(task)?.mounts.clone()
+    }
+
     /// Drops the status of a task that is no longer in the managers' store.
     pub fn forget(&self, task: &TaskId) {
         self.queue.lock().forget(task);

@@ -384,6 +384,36 @@ fn claims_bind_the_slots_that_no_task_shows() {
 }
 
 #[test]
+fn a_slot_keeps_its_directory_and_the_volume_that_has_succeeded_a_kept_one() {
+    let made = adopted(three(|all| {
+        run_in_slots(all, [1, 2, 3]);
+        for held in all.iter_mut() {
+            let container = spec_of(held).container.get_or_insert_default();
+            container.mounts[0].set_type(MountType::Bind);
+            container.mounts[0].source = "/srv/db".to_owned();
+            let target = container.mounts[0].target.clone();
+            let task = &mut held.tasks[0];
+            (task.binds_directories, task.keeps_data) = (true, true);
+            let facts = task
+                .status
+                .get_or_insert_default()
+                .mounts
+                .get_or_insert_default();
+            facts.local_directories.push(target);
+        }
+        claim(&mut all[0], "web", 1, (0, 5));
+        let stored = all[0].volumes[0].claim.as_mut().unwrap();
+        stored
+            .kept_paths
+            .insert("web.1".to_owned(), "/wal".to_owned());
+    }));
+    assert_eq!(made.state.volumes_named("/srv/db").count(), 3);
+    let successor = made.state.volumes_named("data").next().unwrap();
+    assert_eq!(successor.bindings[0].kept_at, "/wal");
+    assert_eq!(successor.claim(Default::default()).kept_paths.len(), 1);
+}
+
+#[test]
 fn a_claim_does_not_take_the_slot_of_a_lost_node_without_an_admin() {
     let made = adopted(three(|all| {
         run_in_slots(all, [2, 3, 4]);

@@ -19,6 +19,7 @@ use swarm_store::State;
 use super::{Adoption, Source, Tables};
 use crate::scheduler::volume_affinity::next_task;
 use crate::volumes::copy::ReportedCopy;
+use crate::volumes::directories;
 
 /// The highest slot number below which gaps count as lost slots.
 const GAPS_MAX: u64 = 1000;
@@ -56,6 +57,8 @@ impl Need {
 struct Candidates {
     records: BTreeMap<String, ClusterVolume>,
     evidence: BTreeMap<Need, Vec<Evidence>>,
+    /// By volume ID.
+    claims: BTreeMap<String, SlotClaim>,
 }
 
 /// Returns the task's mounts of volumes that outlive it, and that only their node has.
@@ -115,6 +118,7 @@ impl Candidates {
                     ..Evidence::default()
                 });
             }
+            self.claims.insert(id.clone(), claim);
             self.records.insert(id, record);
         }
     }
@@ -207,7 +211,14 @@ impl Adoption {
             self.bind(need, evidence, &mut records);
         }
         let meta = self.state.cluster().and_then(|cluster| cluster.meta);
-        for (id, record) in records {
+        // No node reports a directory, and its task may stop before the leader has seen it.
+        let tasks = self.state.tasks().map(|it| (&**it, it.directory_rule()));
+        let bound = directories::unrecorded(&self.state, tasks).into_iter();
+        records.extend(bound.map(|it| (it.id.clone(), it)));
+        for (id, mut record) in records {
+            if let Some(claim) = found.claims.get(&id) {
+                record.restore_kept_paths(claim);
+            }
             if !(record.bindings.is_empty() && record.former_slots.is_empty()) {
                 let holder = record.hostname.clone();
                 let record = ClusterVolume { meta, ..record };

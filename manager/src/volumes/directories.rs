@@ -10,6 +10,7 @@ use swarm_proto::volume_record::volume_id;
 use swarm_store::State;
 use tonic::Status;
 
+use super::record::is_ready;
 use super::{bindings, hostnames};
 use crate::orchestrator::view::is_live;
 use crate::scheduler::volume_affinity::copies::is_inherited;
@@ -69,13 +70,13 @@ pub(super) fn record_for(
 
 /// Returns new records for the directories that these tasks use without one, if they hold a slot by
 /// the given rule.
-pub(super) fn unrecorded<'a>(
+pub(crate) fn unrecorded<'a>(
     state: &State,
     tasks: impl Iterator<Item = (&'a Task, DirectoryRule)>,
 ) -> Vec<ClusterVolume> {
     let mut new = BTreeMap::new();
     for (task, rule) in tasks.filter(|it| is_live(it.0)) {
-        let node = state.node(&task.node_id).filter(|it| it.is_ready());
+        let node = state.node(&task.node_id);
         let Some((node, facts)) = node.zip(task.mount_facts()) else {
             continue;
         };
@@ -102,7 +103,7 @@ pub(super) fn unrecorded<'a>(
 pub(crate) fn of_removed(state: &State, service_id: &str) -> Vec<StoreAction> {
     let tasks = state
         .tasks_of_service(service_id)
-        .filter(|it| it.directory_rule() != DirectoryRule::All)
+        .filter(|it| it.directory_rule() != DirectoryRule::All && is_ready(state, &it.node_id))
         .map(|it| (&**it, DirectoryRule::All));
     unrecorded(state, tasks).into_iter().map(create).collect()
 }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::actions::update;
+use swarm_proto::level;
 use swarm_proto::v1::{ClusterVolume, Node, StoreAction, VolumeReport};
 use swarm_store::State;
 use tonic::Status;
@@ -97,6 +98,12 @@ impl Report {
                         if !changed_others {
                             actions.extend(history.release_jobs(&volume));
                         }
+                    }
+                    if known.is_none_or(|it| it.epoch < state.epoch())
+                        && state.feature_level() >= level::KEPT_DATA
+                        && let Some(claim) = &copy.claim
+                    {
+                        volume.restore_kept_paths(claim);
                     }
                     let mut settled = settlement.into_actions(state);
                     let is_joint = !settled.is_empty();

@@ -129,6 +129,7 @@ fn decide(state: &State) -> Vec<StoreAction> {
     let services = state.services().filter(|it| it.binds_directories);
     let tasks = services.flat_map(|service| {
         let tasks = state.tasks_of_service(&service.id);
+        let tasks = tasks.filter(|it| record::is_ready(state, &it.node_id));
         tasks.map(|it| (&**it, service.directory_rule()))
     });
     let all = known

@@ -3,10 +3,14 @@
 //! A restore of an earlier state forks the history, so the order is partial: of two points on
 //! different branches, neither has seen the other. No clock is involved.
 
+use crate::mount;
 use crate::v1::{
     ClaimedSlot, Cluster, ClusterVolume, EarlierEpoch, HistoryPoint, SlotClaim, VolumeAncestor,
     VolumeAncestry, VolumeBinding, VolumeScope,
 };
+
+/// Maximum length of a path in a claim.
+const PATH_MAX: usize = 4096;
 
 /// Maximum number of earlier epochs that a cluster remembers.
 pub const EPOCHS_MAX: usize = 16;
@@ -146,16 +150,34 @@ impl ClusterVolume {
     #[must_use]
     pub fn claim(&self, as_of: HistoryPoint) -> SlotClaim {
         let settled = self.bindings.iter().filter(|binding| !binding.disputed);
+        let kept = settled.clone().filter(|it| !it.kept_at.is_empty());
         SlotClaim {
+            kept_paths: kept.map(|it| (it.key(), it.kept_at.clone())).collect(),
             slots: settled.map(VolumeBinding::claimed).collect(),
             as_of: Some(as_of),
             slot_hostnames: self.slot_hostnames.clone(),
             ..SlotClaim::default()
         }
     }
+
+    /// Gives the bindings the [`SlotClaim::kept_paths`] that a lost state had.
+    pub fn restore_kept_paths(&mut self, claim: &SlotClaim) {
+        for binding in self.bindings.iter_mut().filter(|it| it.kept_at.is_empty()) {
+            let path = claim.kept_paths.get(&binding.key());
+            if let Some(path) =
+                path.filter(|it| it.len() <= PATH_MAX && mount::target(it).is_some())
+            {
+                binding.kept_at.clone_from(path);
+            }
+        }
+    }
 }
 
 impl VolumeBinding {
+    fn key(&self) -> String {
+        format!("{}.{}", self.service_name, self.slot)
+    }
+
     /// Whether this is a binding of `slot`.
     #[must_use]
     pub fn is(&self, slot: &ClaimedSlot) -> bool {
@@ -190,6 +212,7 @@ impl SlotClaim {
         let epoch = |claim: &Self| claim.as_of.clone().map(|at| (at.cluster_id, at.epoch));
         self.slots == newer.slots
             && self.slot_hostnames == newer.slot_hostnames
+            && self.kept_paths == newer.kept_paths
             && self.signer == newer.signer
             && epoch(self) == epoch(newer)
     }
