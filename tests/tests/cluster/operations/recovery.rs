@@ -215,6 +215,26 @@ fn a_recovery_from_agents_keeps_certificates_and_images_and_starts_no_slot_empty
 }
 
 #[test]
+fn a_recovery_from_agents_keeps_a_slot_with_its_directory() -> Result<()> {
+    let mut cluster = Cluster::up(3, 1)?;
+    cluster.script(
+        "h1",
+        "swarm node update --availability pause h3
+        swarm service create -q --name db --update-monitor 1ms --constraint node.role==worker \
+            --mount type=bind,bind-create-src,src=/run/db,dst=/d --init busybox sleep 9999
+        swarm node update --availability active h3",
+    )?;
+    cluster.stop("h1")?;
+    // The recovery makes h2 a manager, which stops the task at once.
+    let accept = cluster.wait_script("h2", "swarm recover --from-agents | grep -- --accept")?;
+    cluster.wait_script("h3", &accept)?;
+    cluster.script("h2", "swarm recover; swarm recover --finish")?;
+    cluster.wait_ready_nodes("h2", 2)?;
+    cluster.wait_output("h2", "service ps --no-trunc db", "its volumes are on h2")?;
+    cluster.script("h3", "[ ! -e /run/db ]").map(drop)
+}
+
+#[test]
 fn a_backup_is_restored_on_three_new_hosts() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path().display();
