@@ -8,7 +8,7 @@ use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::network::RELAY_TABLE;
 use swarm_proto::v1::{
     Annotations, ClusterImage, Config, FileSpec, HeldNetwork, Holdings, ObjectKind, Secret, Task,
-    TaskStatus,
+    TaskStatus, VolumeCopy,
 };
 use swarm_runtime::{Container, ContainerState, Runtime};
 use swarm_sys::owner::Owner;
@@ -58,6 +58,12 @@ pub(crate) fn collect(
         }
     }
     holdings
+}
+
+/// Returns the copies that may be the data of a slot.
+pub(crate) fn volumes(mut copies: Vec<VolumeCopy>) -> Vec<VolumeCopy> {
+    copies.retain(|copy| copy.superseded || copy.claim.iter().any(|it| !it.slots.is_empty()));
+    copies
 }
 
 /// Describes the content of the pushed images of the node's tasks, as far as it has all of it.

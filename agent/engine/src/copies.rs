@@ -1,8 +1,10 @@
 //! The interface through which the cluster sees and changes this node's copies of volumes.
 
+pub mod records;
+
 use std::path::PathBuf;
 
-use swarm_proto::v1::{SlotClaim, Volume, VolumeReport, VolumeRole};
+use swarm_proto::v1::{PromotedCopy, SlotClaim, Volume, VolumeReport, VolumeRole};
 use tokio::sync::watch;
 
 /// The part of a copy's record that the managers decide.
@@ -76,6 +78,13 @@ pub trait VolumeCopies: Send + Sync + 'static {
     /// Turns a staged copy into an active volume. The caller has synced its data. A superseded
     /// volume of the same name is kept under another name.
     async fn promote(&self, name: &str) -> Result<(), String>;
+
+    /// Makes each of these standbys or volumes an active volume with a new identity, unless that has
+    /// been done. A volume that has one of the new names is kept under another.
+    ///
+    /// # Errors
+    /// Fails, and changes nothing, if [`records::plan_promotions`] refuses.
+    async fn promote_copies(&self, copies: &[PromotedCopy]) -> Result<(), String>;
 
     /// Deletes a staged copy.
     async fn discard(&self, name: &str) -> Result<(), String>;

@@ -19,6 +19,8 @@ pub(crate) struct VolumeLink {
     pub copies: Arc<dyn VolumeCopies>,
     /// Notified when a binding may replace reported details with its own, which lack the size.
     pub bound: Notify,
+    /// Notified after a promotion, whose slots wait for the report.
+    pub promoted: Notify,
     /// Write-locked from taking a report until its response, and read-locked during a binding. A
     /// report that arrived after a later binding would mark the bound volume as missing.
     order: RwLock<()>,
@@ -32,6 +34,7 @@ impl VolumeLink {
             manager,
             copies,
             bound: Notify::new(),
+            promoted: Notify::new(),
             order: RwLock::default(),
             renewing: Mutex::default(),
         }

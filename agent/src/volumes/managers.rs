@@ -1,4 +1,4 @@
-//! The requests to managers that moves and standbys need.
+//! The requests to managers that moves, standbys and promotions need.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -13,8 +13,8 @@ use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::node_volumes_client::NodeVolumesClient;
 use swarm_proto::v1::volume_transfers_client::VolumeTransfersClient;
 use swarm_proto::v1::{
-    MoveUpdate, StandbyReport, StandbyReportResponse, VolumeAssignments, VolumeMove,
-    WatchVolumesRequest,
+    FailRestoreRequest, MoveUpdate, StandbyReport, StandbyReportResponse, VolumeAssignments,
+    VolumeMove, WatchVolumesRequest,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -90,6 +90,25 @@ impl ManagerLink {
                     return None;
                 }
                 Err(status) => tracing::warn!(%status, "cannot update the move; retrying"),
+            }
+            sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Sends `failure` until a manager has answered it.
+    pub(super) async fn fail_promotion(&self, failure: FailRestoreRequest) {
+        let mut backoff = LINK_BACKOFF;
+        let send = |channel| async {
+            let mut client = VolumeTransfersClient::new(channel);
+            client.fail_promotion(failure.clone()).await
+        };
+        loop {
+            self.session().await;
+            match self.request(send).await {
+                Err(status) if !matches!(status.code(), Code::Aborted | Code::NotFound) => {
+                    tracing::warn!(%status, "cannot report a failed promotion; retrying");
+                }
+                _ => return,
             }
             sleep(backoff.next_delay()).await;
         }

@@ -23,8 +23,9 @@ pub(crate) async fn keep_reported(link: Arc<VolumeLink>, cancel: CancellationTok
                     Ok(known) => {
                         failures = 0;
                         tokio::select! {
-                            () = link.bound.notified() => sleep(VOLUME_REPORT_DELAY).await,
-                            () = differs_from(&link, &known) => {}
+                            biased;
+                            () = link.promoted.notified() => {}
+                            () = is_due(&link, &known) => {}
                         }
                     }
                     Err(status) if status.code() == Code::Unimplemented => {
@@ -55,6 +56,14 @@ async fn report(link: &VolumeLink) -> Result<VolumeReport, Status> {
     let renewed = link.renew_identities(&response.duplicates).await;
     renewed.map_err(Status::internal)?;
     Ok(report)
+}
+
+/// Waits until a binding or a change needs a report.
+async fn is_due(link: &VolumeLink, known: &VolumeReport) {
+    tokio::select! {
+        () = link.bound.notified() => sleep(VOLUME_REPORT_DELAY).await,
+        () = differs_from(link, known) => {}
+    }
 }
 
 /// Waits until the node's report is no longer `known`.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use swarm_proto::ContainerId;
-use swarm_proto::v1::{Volume, VolumeReport, VolumeRole};
+use swarm_proto::v1::{PromotedCopy, Volume, VolumeReport, VolumeRole};
 use swarm_runtime::ContainerState;
 use tokio::sync::watch;
 
@@ -56,6 +56,11 @@ impl VolumeCopies for Containers {
 
     async fn promote(&self, name: &str) -> Result<(), String> {
         let promoted = self.0.volumes.promote(name).await;
+        promoted.map_err(|error| error.message)
+    }
+
+    async fn promote_copies(&self, copies: &[PromotedCopy]) -> Result<(), String> {
+        let promoted = self.0.volumes.promote_copies(copies).await;
         promoted.map_err(|error| error.message)
     }
 

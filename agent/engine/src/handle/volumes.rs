@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use swarm_proto::v1::{Volume, VolumeRole};
+use swarm_proto::v1::{CopyOrigin, Volume, VolumeRole};
 use swarm_proto::volume_record::is_built_in;
 
 use super::{Containers, Result, uncancellable};
@@ -201,6 +201,10 @@ impl Containers {
             missing,
             volume: Volume {
                 identity: String::new(),
+                origin: volume.origin.map(|origin| CopyOrigin {
+                    identity: String::new(),
+                    ..origin
+                }),
                 ..volume
             },
         }

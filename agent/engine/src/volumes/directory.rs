@@ -182,6 +182,11 @@ impl VolumeDir {
         create_private(&self.path.join(LAST_USED))?.set_modified(SystemTime::now())
     }
 
+    /// Removes the file with the time of the last use. The caller then writes the record.
+    pub fn forget_use(&self) -> io::Result<()> {
+        existing(fs::remove_file(self.path.join(LAST_USED))).map(drop)
+    }
+
     /// Returns the containers for which the volume's plugin may have mounted it.
     pub fn plugin_mounts(&self) -> Vec<ContainerId> {
         let ids = names(&self.path.join(MOUNTS));

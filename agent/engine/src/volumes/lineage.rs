@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use swarm_proto::v1::{SlotClaim, Volume, VolumeAncestor};
+use swarm_proto::v1::{SlotClaim, Volume};
 
 use super::{Result, Volumes, rules};
 
@@ -37,22 +37,6 @@ impl Volumes {
             _ => Err(rules::no_such_volume(&sent.name)),
         })
         .await
-    }
-}
-
-/// Returns the record of a new volume that continues from a superseded or a standby copy.
-pub(super) fn descendant(copy: Volume) -> Volume {
-    let origin = VolumeAncestor {
-        volume_id: copy.id(),
-        serial: copy.serial,
-    };
-    let ancestry = copy.ancestry.clone().unwrap_or_default().through(origin);
-    Volume {
-        created_for: String::new(),
-        outdated: false,
-        serial: ancestry.first_serial,
-        ancestry: Some(ancestry),
-        ..rules::renewed(copy)
     }
 }
 

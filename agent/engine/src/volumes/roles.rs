@@ -6,10 +6,9 @@ use std::sync::Arc;
 use swarm_proto::ContainerId;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{Volume, VolumeRole};
-use swarm_proto::volume_record::RECOVERY;
 
-use super::{Ending, Result, Volumes, lineage, rules};
-use crate::copies::Assignment;
+use super::{Ending, Result, Volumes, rules};
+use crate::copies::{Assignment, records};
 use crate::error::ContainerError;
 
 impl Volumes {
@@ -19,25 +18,6 @@ impl Volumes {
         self.change(move |volumes| match volumes.get(&name)? {
             volume if volume.role() == VolumeRole::Superseded => Ok(()),
             volume => volumes.record(&rules::renewed(volume)),
-        })
-        .await
-    }
-
-    /// Turns a superseded or a standby copy into an ordinary volume with a new identity.
-    pub async fn revive(self: &Arc<Self>, name: &str) -> Result<()> {
-        let name = name.to_owned();
-        self.change(move |volumes| {
-            if volumes.revive_standby(&name)? {
-                return Ok(());
-            }
-            let volume = volumes.get(&name)?;
-            if volume.role() != VolumeRole::Superseded {
-                return Err(ContainerError::conflict(format!(
-                    "revive {name}: the volume is not a superseded copy: `swarm volume ls` marks those"
-                )));
-            }
-            volumes.check_not_staged("revive", &name)?;
-            volumes.record(&lineage::descendant(volume))
         })
         .await
     }
@@ -75,33 +55,28 @@ impl Volumes {
                     )));
                 }
             }
-            volumes.apply(&volume, assignment, false)
+            let assigned = Volume {
+                role: role.into(),
+                reserved_for: assignment.reserved_for,
+                moved_to: assignment.moved_to,
+                claim: assignment.claim.or_else(|| volume.claim.clone()),
+                thawed: false,
+                ..volume.clone()
+            };
+            volumes.update(&volume, &assigned)
         })
         .await
     }
 
-    fn apply(&self, volume: &Volume, assignment: Assignment, thawed: bool) -> Result<()> {
-        let assigned = Volume {
-            role: assignment.role.into(),
-            reserved_for: assignment.reserved_for,
-            moved_to: assignment.moved_to,
-            claim: assignment.claim.or_else(|| volume.claim.clone()),
-            thawed,
-            ..volume.clone()
-        };
-        match assigned == *volume {
-            true => Ok(()),
-            false => self.record(&assigned),
-        }
+    fn update(&self, old: &Volume, new: &Volume) -> Result<()> {
+        if old == new { Ok(()) } else { self.record(new) }
     }
 
-    /// Ends the reservations and moves of a swarm that the node has left. Deletes nothing, and
-    /// still protects the superseded copies that may be the last ones.
+    /// Ends the reservations and moves of a swarm that the node has left, as in [`records::left`].
+    /// Deletes nothing.
     ///
-    /// A frozen copy becomes usable, because it may be the only complete one. It is marked as thawed,
-    /// so that it cannot replace a newer copy when the node joins again. A staged copy may be
-    /// incomplete or authoritative, so it is kept until a user removes it. A standby becomes a
-    /// superseded copy.
+    /// A staged copy may be incomplete or authoritative, so it is kept until a user removes it. A
+    /// standby becomes a superseded copy.
     pub async fn leave_swarm(self: &Arc<Self>) -> Result<()> {
         for id in self.standby_ids() {
             if let Err(error) = self.end_standby(&id, Ending::Supersede).await {
@@ -110,16 +85,7 @@ impl Volumes {
         }
         self.change(|volumes| {
             for volume in volumes.present() {
-                let mut assignment = Assignment::default();
-                if volume.role() == VolumeRole::Superseded {
-                    assignment.role = VolumeRole::Superseded;
-                    assignment.moved_to.clone_from(&volume.moved_to);
-                    if !volume.reserved_for.is_empty() {
-                        RECOVERY.clone_into(&mut assignment.reserved_for);
-                    }
-                }
-                let thawed = volume.thawed || volume.role() == VolumeRole::Frozen;
-                volumes.apply(&volume, assignment, thawed)?;
+                volumes.update(&volume, &records::left(&volume))?;
             }
             volumes.receiving.lock().clear();
             Ok(())

@@ -6,17 +6,16 @@ use rand::Rng as _;
 use swarm_proto::ContainerId;
 use swarm_proto::id::docker_id;
 use swarm_proto::names::is_container_name;
-use swarm_proto::v1::{Volume, VolumeRole};
+use swarm_proto::v1::{CopyState, Volume, VolumeRole};
 use swarm_proto::volume_record::is_built_in;
 
+use crate::copies::records::{self, NAME_MAX};
 use crate::error::ContainerError;
 
 /// The built-in driver.
 pub(crate) const LOCAL: &str = "local";
 /// Label of anonymous volumes, which `docker volume prune` looks for.
 pub(super) const ANONYMOUS: &str = "com.docker.volume.anonymous";
-/// Maximum length of a volume name, which is also a directory name.
-const NAME_MAX: usize = 255;
 
 /// The kind of user that mounts a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,28 +52,7 @@ pub(super) fn random_hex() -> String {
 
 /// Returns the record with a new identity, and without the managers' decisions about the old one.
 pub(super) fn renewed(volume: Volume) -> Volume {
-    Volume {
-        identity: random_hex(),
-        generation: 0,
-        role: VolumeRole::Active.into(),
-        reserved_for: String::new(),
-        moved_to: String::new(),
-        thawed: false,
-        claim: volume.claim.and_then(|it| it.only_hostnames()),
-        ..volume
-    }
-}
-
-/// Returns the names under which a superseded copy may be kept, in order of preference.
-pub(super) fn superseded_names(volume: &Volume) -> impl Iterator<Item = String> {
-    (1_u64..).map(|attempt| {
-        let suffix = match attempt {
-            1 => format!(".superseded-{}", volume.generation),
-            _ => format!(".superseded-{}-{attempt}", volume.generation),
-        };
-        let room = NAME_MAX - suffix.len();
-        format!("{:.room$}{suffix}", volume.name)
-    })
+    records::renewed(volume, random_hex())
 }
 
 /// Checks that the volume's role allows this access.
@@ -86,9 +64,25 @@ pub(super) fn check_access(volume: &Volume, access: Access) -> Result<(), Contai
         | (VolumeRole::Superseded, Access::Standalone { read_only: true }) => Ok(()),
         (VolumeRole::Moving | VolumeRole::Frozen, _) => Err(moving("mount", volume)),
         (VolumeRole::Superseded, _) => Err(ContainerError::conflict(format!(
-            "mount {name}: the volume has moved to {}, and this copy is superseded: mount it read-only in a standalone container, make it a volume of its own with `swarm volume revive {name}`, or remove it with `swarm volume rm {name}`",
-            destination(volume)
+            "mount {name}: {}: mount it read-only in a standalone container, give it back to its slots with `swarm volume adopt {name} NODE` on a manager, make it a volume of its own with `swarm volume revive {name}`, or remove it with `swarm volume rm {name}`",
+            why_superseded(volume)
         ))),
+    }
+}
+
+fn why_superseded(copy: &Volume) -> String {
+    match copy.origin.as_ref().map(|it| (it.state(), &it.name)) {
+        Some((CopyState::Standby, of)) => {
+            format!("this copy is superseded, and was the standby of volume {of}")
+        }
+        Some((CopyState::Diverged, of)) => {
+            format!("this copy is superseded, and has diverged from volume {of}")
+        }
+        _ if !copy.moved_to.is_empty() => {
+            let node = destination(copy);
+            format!("the volume has moved to {node}, and this copy is superseded")
+        }
+        _ => "this copy is superseded".to_owned(),
     }
 }
 
@@ -161,8 +155,12 @@ mod tests {
             generation: u64::MAX,
             ..Volume::default()
         };
-        for name in superseded_names(&volume).take(3) {
-            assert_eq!(check_name(&name), Ok(()));
+        let mut taken = BTreeSet::new();
+        for _ in 0..3 {
+            let is_free = |name: &str| !taken.contains(name);
+            let kept = records::set_aside(&volume, records::Aside::Replaced, random_hex(), is_free);
+            assert_eq!(check_name(&kept.name), Ok(()));
+            assert!(taken.insert(kept.name));
         }
     }
 

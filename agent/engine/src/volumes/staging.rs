@@ -6,13 +6,13 @@ use std::io;
 use std::sync::Arc;
 
 use swarm_proto::v1::{Volume, VolumeRole};
-use swarm_proto::volume_record::RECOVERY;
 use swarm_sys::deletion;
 
 use super::directory::{self, VolumeDir, existing};
 use super::rules::{self, LOCAL};
 use super::{Result, STAGED, Volumes, cannot, lineage};
 use crate::copies::Staged;
+use crate::copies::records::{self, Aside};
 use crate::error::ContainerError;
 
 impl Volumes {
@@ -43,6 +43,7 @@ impl Volumes {
         }
         volume.set_role(VolumeRole::Active);
         volume.moved_to.clear();
+        volume.origin = None;
         let turn = self.standby_turn(&volume.id()).await;
         self.change(move |volumes| {
             let (name, _turn) = (&volume.name, turn);
@@ -127,7 +128,7 @@ impl Volumes {
             );
             // A repeated import replaces data that nothing has used.
             let is_outdated = !before.imported_from.is_empty() && before.last_used_at.is_none();
-            let former = volumes.kept_aside(&before, is_outdated);
+            let former = volumes.kept_aside(&before, replaced(is_outdated));
             let (kept, own) = (volumes.directory(&former.name), volumes.directory(&name));
             let exchanged = (staged.write(&former))
                 .and_then(|()| staged.rename(kept.path()))
@@ -203,17 +204,25 @@ impl Volumes {
             return Ok(());
         };
         let is_outdated = next.is_some_and(|it| it.identity == old.identity);
-        self.rename_aside(&old, is_outdated).map(drop)
+        self.rename_aside(&old, replaced(is_outdated)).map(drop)
     }
 
     /// Keeps a volume as a superseded copy under another name, and returns that.
-    pub(super) fn rename_aside(&self, old: &Volume, is_outdated: bool) -> Result<String> {
-        let (name, volume) = (&old.name, self.kept_aside(old, is_outdated));
-        // The identity changes first, so that no crash leaves it under two names.
+    pub(super) fn rename_aside(&self, old: &Volume, why: Aside) -> Result<String> {
+        let volume = self.kept_aside(old, why);
+        self.rename(&old.name, &volume).map(|()| volume.name)
+    }
+
+    /// Turns the volume `name` into the superseded copy `volume`, whose name is free or the same.
+    pub(super) fn rename(&self, name: &str, volume: &Volume) -> Result<()> {
+        // The record changes first: after a crash, the index forgets only a superseded copy's name.
         self.record(&Volume {
-            name: name.clone(),
+            name: name.to_owned(),
             ..volume.clone()
         })?;
+        if name == volume.name {
+            return Ok(());
+        }
         let renamed = (self.directory(name)).rename(self.directory(&volume.name).path());
         renamed.map_err(|error| cannot("cannot rename the superseded volume", name, error))?;
         {
@@ -222,10 +231,10 @@ impl Volumes {
                 taken.insert(volume.name.clone(), readers);
             }
         }
-        self.update_index(&volume);
+        self.update_index(volume);
         self.remove_from_index(name);
         self.measure_soon(&volume.name);
-        Ok(volume.name)
+        Ok(())
     }
 
     pub(super) fn is_unused_name(&self, name: &str) -> bool {
@@ -234,18 +243,9 @@ impl Volumes {
             && !self.staging_directory(name).path().exists()
     }
 
-    /// Returns the record under which a volume's data is kept once its name is needed: superseded,
-    /// with a free name and an identity of its own. Pruning keeps it unless it is `outdated`.
-    pub(super) fn kept_aside(&self, volume: &Volume, outdated: bool) -> Volume {
-        let is_free = |name: &String| self.is_unused_name(name);
-        Volume {
-            name: (rules::superseded_names(volume).find(is_free)).unwrap_or_default(),
-            role: VolumeRole::Superseded.into(),
-            moved_to: volume.moved_to.clone(),
-            reserved_for: if outdated { "" } else { RECOVERY }.to_owned(),
-            outdated,
-            ..rules::renewed(volume.clone())
-        }
+    fn kept_aside(&self, volume: &Volume, why: Aside) -> Volume {
+        let is_free = |name: &str| self.is_unused_name(name);
+        records::set_aside(volume, why, rules::random_hex(), is_free)
     }
 
     /// Returns the record of a volume whose data may be replaced.
@@ -286,5 +286,13 @@ impl Volumes {
             deletion::start(vec![trash]);
         }
         Ok(())
+    }
+}
+
+fn replaced(is_outdated: bool) -> Aside {
+    if is_outdated {
+        Aside::Outdated
+    } else {
+        Aside::Replaced
     }
 }

@@ -14,15 +14,14 @@ use std::{fs, io};
 
 use prost::Message as _;
 use swarm_proto::id::is_id;
-use swarm_proto::v1::{StandbyIndex, StoredStandby, Volume, VolumeRole};
-use swarm_proto::volume_record::RECOVERY;
+use swarm_proto::v1::{StandbyIndex, StoredStandby, Volume};
 use swarm_sys::deletion;
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 
 use super::directory::{self, DATA, VolumeDir, existing};
-use super::{Result, Volumes, cannot, lineage, rules};
-use crate::copies::Staged;
+use super::{Result, Volumes, cannot, rules};
+use crate::copies::{Staged, records};
 use crate::error::ContainerError;
 
 const STANDBY: &str = ".standby";
@@ -48,15 +47,6 @@ pub enum Ending {
     Delete,
     /// A superseded copy of the volume, which a restore can still use.
     Supersede,
-}
-
-/// The result of a promotion.
-#[derive(Debug, Default)]
-pub struct Promoted {
-    /// The ID of the new volume.
-    pub id: String,
-    /// The new names of the volumes that were in the way.
-    pub set_aside: Vec<String>,
 }
 
 impl Volumes {
@@ -140,73 +130,6 @@ impl Volumes {
         .await
     }
 
-    /// Makes volumes of the standby copies with these IDs, and returns the one called `name`. Succeeds
-    /// also if that has been done, and nothing has used the volume since.
-    pub async fn promote_standbys(
-        self: &Arc<Self>,
-        name: &str,
-        ids: &[String],
-    ) -> Result<Promoted> {
-        let (name, ids) = (name.to_owned(), ids.to_vec());
-        self.change(move |volumes| {
-            let set_aside = volumes.promote_all(&ids)?;
-            let is_heir = |it: &Volume| {
-                let origin = it.ancestry.as_ref().and_then(|it| it.ancestors.first());
-                origin.is_some_and(|it| ids.contains(&it.volume_id)) && it.last_used_at.is_none()
-            };
-            let gone = || ContainerError::not_found("its standby is gone; run the command again");
-            let id = volumes.read(&name)?.filter(is_heir).ok_or_else(gone)?.id();
-            Ok(Promoted { id, set_aside })
-        })
-        .await
-    }
-
-    /// Promotes the standby copy called `name`, unless the node has a volume of that name that is not
-    /// an older, superseded copy of the same volume. Returns whether it has.
-    pub(super) fn revive_standby(&self, name: &str) -> Result<bool> {
-        let (other, all) = (self.read(name)?, self.standbys()?);
-        let records = all
-            .iter()
-            .filter_map(|(id, copy)| Some((id, copy.volume.as_ref()?)));
-        let candidates = records.filter(|(_, it)| {
-            let is_older = |old: &Volume| {
-                old.role() == VolumeRole::Superseded
-                    && old.id() == it.id()
-                    && old.serial < it.serial
-            };
-            it.name == name && other.iter().all(is_older)
-        });
-        match &Vec::from_iter(candidates.map(|(id, _)| id.clone()))[..] {
-            [] => Ok(false),
-            only @ [_] => self.promote_all(only).map(|_| true),
-            _ => Err(ContainerError::conflict(format!(
-                "revive {name}: this node has several standbys of that name: use `swarm node restore`"
-            ))),
-        }
-    }
-
-    /// Returns the new names of the volumes that were in the way.
-    fn promote_all(&self, ids: &[String]) -> Result<Vec<String>> {
-        let mut group = self.standbys()?;
-        group.retain(|id, _| ids.contains(id));
-        let records = group.values().flat_map(|copy| &copy.volume);
-        let in_the_way = records.map(|it| self.in_the_way(&it.name));
-        let in_the_way = in_the_way.collect::<Result<Vec<_>>>()?;
-        let renamed = in_the_way
-            .iter()
-            .flatten()
-            .map(|it| self.rename_aside(it, false));
-        let set_aside = renamed.collect::<Result<_>>()?;
-        for (id, copy) in &group {
-            let volume = Volume {
-                last_used_at: None,
-                ..lineage::descendant(copy.volume.clone().unwrap_or_default())
-            };
-            self.expose(id, copy, &volume)?;
-        }
-        Ok(set_aside)
-    }
-
     /// Removes a standby copy.
     pub async fn end_standby(self: &Arc<Self>, id: &str, ending: Ending) -> Result<()> {
         self.revoke(id);
@@ -217,7 +140,9 @@ impl Volumes {
             match (all.remove(&id), ending) {
                 (Some(_), Ending::Delete) => volumes.write_standbys(all)?,
                 (Some(copy), Ending::Supersede) => {
-                    volumes.expose(&id, &copy, &volumes.as_superseded(&copy))?
+                    let is_free = |name: &str| volumes.is_unused_name(name);
+                    let kept = records::ended_standby(&copy, rules::random_hex(), is_free);
+                    volumes.expose(&id, &copy, &kept)?;
                 }
                 (None, _) => {}
             }
@@ -245,47 +170,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// Returns the volume that must give up this name to a promoted copy, such as the diverged
-    /// original of an earlier promotion.
-    fn in_the_way(&self, name: &str) -> Result<Option<Volume>> {
-        let Some(other) = self.read(name)? else {
-            return Ok(None);
-        };
-        let is_free = match other.role() {
-            VolumeRole::Superseded => true,
-            VolumeRole::Moving | VolumeRole::Frozen => false,
-            VolumeRole::Active => {
-                // One whose slots have gone on with other data is still reserved for their service.
-                let has_no_slot = other.claim.iter().any(|it| it.slots.is_empty());
-                (has_no_slot || matches!(&*other.reserved_for, "" | RECOVERY))
-                    && rules::is_plain(&other)
-                    && !self.taken.lock().contains_key(name)
-                    && !self.wanted.lock().contains_key(name)
-            }
-        };
-        is_free.then_some(Some(other)).ok_or_else(|| {
-            ContainerError::conflict(format!(
-                "this node has another volume {name}, which is in use; move or remove that first"
-            ))
-        })
-    }
-
-    /// Returns the record under which a copy is kept that no longer follows its volume.
-    fn as_superseded(&self, copy: &StoredStandby) -> Volume {
-        let volume = Volume {
-            role: VolumeRole::Superseded.into(),
-            reserved_for: RECOVERY.to_owned(),
-            last_used_at: copy.time,
-            ..copy.volume.clone().unwrap_or_default()
-        };
-        match self.is_unused_name(&volume.name) {
-            true => volume,
-            false => self.kept_aside(&volume, false),
-        }
-    }
-
     /// Turns the complete tree of a copy into `volume`, whose name is free.
-    fn expose(&self, id: &str, copy: &StoredStandby, volume: &Volume) -> Result<()> {
+    pub(super) fn expose(&self, id: &str, copy: &StoredStandby, volume: &Volume) -> Result<()> {
         self.revoke(id);
         let (from, to) = (self.tree(id, copy.in_inbox), self.directory(&volume.name));
         let renamed = (to.remove_remains())

@@ -12,8 +12,9 @@ use swarm_proto::v1::move_update::Update;
 use swarm_proto::v1::node_volumes_server::{NodeVolumes, NodeVolumesServer};
 use swarm_proto::v1::volume_transfers_server::{VolumeTransfers, VolumeTransfersServer};
 use swarm_proto::v1::{
-    AssignedVolume, BindVolumeRequest, BindVolumeResponse, MovePhase, MoveUpdate, RelayChunk,
-    StandbyReport, StandbyReportResponse, Volume, VolumeAssignments, VolumeMove, VolumeReport,
+    AssignedPromotion, AssignedVolume, BindVolumeRequest, BindVolumeResponse, FailRestoreRequest,
+    FailRestoreResponse, MovePhase, MoveUpdate, PromotedCopy, RelayChunk, StandbyReport,
+    StandbyReportResponse, Volume, VolumeAssignments, VolumeMove, VolumeReport,
     VolumeReportResponse, VolumeRole, WatchVolumesRequest,
 };
 use tokio::sync::{oneshot, watch};
@@ -52,6 +53,9 @@ pub struct Cluster {
     pub is_verified: bool,
     /// Number of connections made by `Pair`.
     pub pairs: usize,
+    pub promotions: Vec<AssignedPromotion>,
+    /// The calls of `FailPromotion`. The first one gets an error.
+    pub failures: Vec<FailRestoreRequest>,
 }
 
 impl Cluster {
@@ -147,6 +151,7 @@ impl NodeVolumes for Manager {
                 revision: cluster.revision,
                 volumes: vec![cluster.record],
                 moves: Vec::from_iter(Some(cluster.moving).filter(VolumeMove::is_active)),
+                promotions: cluster.promotions,
                 ..VolumeAssignments::default()
             })
         });
@@ -165,6 +170,17 @@ impl VolumeTransfers for Manager {
 
     async fn report_standbys(&self, _: Request<StandbyReport>) -> Reply<StandbyReportResponse> {
         Err(Status::unimplemented("the fake has no standbys"))
+    }
+
+    async fn fail_promotion(
+        &self,
+        request: Request<FailRestoreRequest>,
+    ) -> Reply<FailRestoreResponse> {
+        self.change(|cluster| cluster.failures.push(request.into_inner()));
+        if self.cluster.borrow().failures.len() == 1 {
+            return Err(Status::unavailable("no leader"));
+        }
+        Ok(Response::new(FailRestoreResponse {}))
     }
 
     async fn pair(&self, request: Request<Streaming<RelayChunk>>) -> Reply<Self::PairStream> {
@@ -187,6 +203,8 @@ pub struct Copies {
     volume: Mutex<Option<Volume>>,
     staged: Mutex<Option<Staged>>,
     changed: watch::Sender<()>,
+    /// The names for which `promote_copies` was called. It refuses "busy".
+    pub promoted: Mutex<Vec<String>>,
 }
 
 impl Copies {
@@ -196,6 +214,7 @@ impl Copies {
             volume: Mutex::default(),
             staged: Mutex::default(),
             changed: watch::Sender::new(()),
+            promoted: Mutex::default(),
         })
     }
 
@@ -278,6 +297,16 @@ impl VolumeCopies for Copies {
         let staged = self.staged.lock().take().unwrap();
         std::fs::rename(staged.data, self.data_dir(name)).unwrap();
         self.create(staged.volume);
+        Ok(())
+    }
+
+    async fn promote_copies(&self, copies: &[PromotedCopy]) -> Result<(), String> {
+        let name = &copies[0].name;
+        self.promoted.lock().push(name.clone());
+        self.changed.send_replace(());
+        if name == "busy" {
+            return Err("volume busy is in use".into());
+        }
         Ok(())
     }
 
