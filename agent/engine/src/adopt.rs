@@ -26,12 +26,16 @@ pub(crate) async fn adopt(
     containers: Vec<Container>,
 ) -> Result<(), ContainerError> {
     let mut found: BTreeMap<Owner, ContainerState> = BTreeMap::new();
-    let mut holders = BTreeSet::new();
+    let (mut holders, mut running) = (BTreeSet::new(), BTreeSet::new());
     for one in shared.runtime.list().await.map_err(runtime_error)? {
         let is_standalone = matches!(one.owner, Owner::Container(_));
+        let id = ContainerId::from(one.owner.as_str());
+        if matches!(one.state, ContainerState::Running { .. }) {
+            running.insert(id.clone());
+        }
         // A task holds its volumes until its container is removed.
-        if !is_standalone || matches!(one.state, ContainerState::Running { .. }) {
-            holders.insert(ContainerId::from(one.owner.as_str()));
+        if !is_standalone || running.contains(&id) {
+            holders.insert(id);
         }
         if is_standalone {
             found.insert(one.owner, one.state);
@@ -65,7 +69,7 @@ pub(crate) async fn adopt(
     }
     shared
         .volumes
-        .adopt_users(volume_users(shared, &containers, &holders));
+        .adopt_users(volume_users(shared, &containers, &holders), &running);
     deletion::start(shared.volumes.leftovers());
     let mut begun = Vec::new();
     for container in containers {

@@ -18,6 +18,7 @@ use tempfile::TempDir;
 use super::*;
 
 mod comeback;
+mod copies;
 mod references;
 
 /// The host state that survives a swarmd restart.

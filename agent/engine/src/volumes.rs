@@ -12,10 +12,12 @@ mod creation;
 mod directory;
 mod for_tasks;
 mod import;
+mod last_use;
 mod lineage;
 mod mount;
 mod plugins;
 mod promotion;
+mod rehearsal;
 mod remote;
 mod removal;
 mod report;
@@ -92,6 +94,8 @@ pub(crate) struct Volumes {
     adopted: Mutex<BTreeSet<ContainerId>>,
     /// The users in `taken` that are backups.
     backups: Mutex<BTreeSet<ContainerId>>,
+    /// The users in `taken` whose containers are known not to run.
+    stopped: Mutex<BTreeSet<ContainerId>>,
     /// The names that this process has staged since the node last left a swarm.
     receiving: Mutex<BTreeSet<String>>,
     /// Revokes the last lease on each standby copy, by volume ID.
@@ -132,6 +136,7 @@ impl Volumes {
             wanted: Mutex::default(),
             adopted: Mutex::default(),
             backups: Mutex::default(),
+            stopped: Mutex::default(),
             receiving: Mutex::default(),
             leases: Mutex::default(),
             locks: Locks::default(),

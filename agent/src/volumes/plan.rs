@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use swarm_engine::copies::Assignment;
+use swarm_engine::copies::{Assignment, records};
 use swarm_proto::v1::{
     AssignedVolume, MovePhase, MovedVolume, SlotClaim, TransferReceipt, Volume, VolumeAssignments,
     VolumeMove, VolumeRole,
@@ -65,6 +65,9 @@ fn assignment(
         reserved_for: record.reserved_for.clone(),
         ..present(copy)
     };
+    if records::has_diverged(copy) {
+        return None;
+    }
     // A superseded copy never returns: a record that names it is older than the move.
     if copy.role() == VolumeRole::Superseded {
         return Some(reserved);
@@ -82,6 +85,15 @@ fn assignment(
     let moving = moves.iter().find(|moving| moving.includes(&record.id));
     let is_stored =
         |claim: &SlotClaim| (copy.claim.as_ref()).is_some_and(|own| own.says_the_same(claim));
+    // Another swarm, or an earlier state, does not know that the volume has diverged.
+    let stays_protected = copy.reserved_for == RECOVERY
+        && record.reserved_for.is_empty()
+        && record.claim.iter().all(|claim| claim.slots.is_empty());
+    let reserved = if stays_protected {
+        present(copy)
+    } else {
+        reserved
+    };
     Some(Assignment {
         role: match moving.map(VolumeMove::phase) {
             None => VolumeRole::Active,
@@ -201,7 +213,7 @@ pub(super) fn staged_record(
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::{ClaimedSlot, HistoryPoint, VolumeAncestry};
+    use swarm_proto::v1::{ClaimedSlot, CopyState, HistoryPoint, VolumeAncestry};
     use swarm_proto::volume_record::volume_id;
 
     use super::*;
@@ -303,6 +315,33 @@ mod tests {
         };
         let steps = reassignments("me", &[copy(VolumeRole::Superseded)], &assignments);
         assert_eq!(steps, [("db".to_owned(), expected)]);
+
+        let mut diverged = copy(VolumeRole::Superseded);
+        (diverged.origin.get_or_insert_default()).set_state(CopyState::Diverged);
+        assert_eq!(reassignments("me", &[diverged], &assignments), []);
+    }
+
+    #[test]
+    fn a_volume_stays_reserved_for_recovery_until_a_slot_has_it() {
+        let copies = [Volume {
+            reserved_for: RECOVERY.into(),
+            ..copy(VolumeRole::Active)
+        }];
+        for (slots, reserved_for) in [(0, RECOVERY), (1, "")] {
+            let claim = SlotClaim {
+                slots: vec![ClaimedSlot::default(); slots],
+                ..SlotClaim::default()
+            };
+            let assignments = VolumeAssignments {
+                volumes: vec![AssignedVolume {
+                    claim: Some(claim),
+                    ..record("me", 1)
+                }],
+                ..VolumeAssignments::default()
+            };
+            let steps = reassignments("me", &copies, &assignments);
+            assert_eq!(steps[0].1.reserved_for, reserved_for);
+        }
     }
 
     #[test]

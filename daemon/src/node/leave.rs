@@ -182,10 +182,12 @@ impl Node {
                 "removing containers timed out after {CLEANUP_TIMEOUT:?}"
             )),
         }
-        if let Some(own) = &self.env.containers
-            && let Err(error) = own.remove_rehearsed_volumes().await
-        {
-            errors.push(error.to_string());
+        let mut warnings = Vec::new();
+        if let Some(own) = &self.env.containers {
+            match own.end_rehearsal().await {
+                Ok(kept) => warnings = kept,
+                Err(error) => errors.push(error.to_string()),
+            }
         }
         match tokio::time::timeout(CLEANUP_TIMEOUT, self.env.dataplane.teardown()).await {
             Ok(Ok(())) => {}
@@ -199,13 +201,14 @@ impl Node {
         {
             errors.push(error.to_string());
         }
-        (!errors.is_empty()).then(|| {
-            format!(
+        if !errors.is_empty() {
+            warnings.push(format!(
                 "containers or networks of the swarm are still on this node, and will be removed \
                  when swarmd starts again: {}",
                 errors.join("; ")
-            )
-        })
+            ));
+        }
+        (!warnings.is_empty()).then(|| warnings.join("; "))
     }
 
     /// Deletes the node's membership state. Images and the Raft logs under `kept-logs` remain.

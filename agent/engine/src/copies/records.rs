@@ -52,6 +52,12 @@ pub fn copy_of(copy: &Volume) -> String {
     )
 }
 
+/// Whether a superseded copy has writes that its volume lacks, so that no later copy outdates it.
+#[must_use]
+pub fn has_diverged(copy: &Volume) -> bool {
+    (copy.origin.iter()).any(|it| it.state() == CopyState::Diverged)
+}
+
 /// Returns the record under which a copy is kept once its name is needed: superseded, with a free
 /// name and an identity of its own. Its origin says what it is a copy of.
 #[must_use]
@@ -66,7 +72,7 @@ pub fn set_aside(
         Aside::GaveWay if was_written => CopyState::Diverged,
         _ => CopyState::Superseded,
     };
-    let outdated = why == Aside::Outdated;
+    let outdated = why == Aside::Outdated && !has_diverged(volume);
     Volume {
         name: free_name(volume, SET_ASIDE, is_free),
         role: VolumeRole::Superseded.into(),
@@ -143,7 +149,11 @@ pub fn descendant(copy: Volume, volume_id: String, identity: String) -> Volume {
 #[must_use]
 pub fn left(volume: &Volume) -> Volume {
     let is_superseded = volume.role() == VolumeRole::Superseded;
-    let is_protected = is_superseded && !volume.reserved_for.is_empty();
+    let is_protected = match &*volume.reserved_for {
+        "" => false,
+        RECOVERY => true,
+        _ => is_superseded || has_lost_slots(volume),
+    };
     let mut left = Volume {
         reserved_for: if is_protected { RECOVERY } else { "" }.to_owned(),
         thawed: volume.thawed || volume.role() == VolumeRole::Frozen,
@@ -154,6 +164,31 @@ pub fn left(volume: &Volume) -> Volume {
         left.moved_to.clear();
     }
     left
+}
+
+/// Returns the record of a rehearsal's volume that could not be deleted. Neither its name nor its
+/// record ties it to a slot or a backup, and pruning may remove it.
+pub(crate) fn rehearsed(
+    volume: &Volume,
+    identity: String,
+    is_free: impl Fn(&str) -> bool,
+) -> Volume {
+    Volume {
+        name: free_name(volume, ".rehearsal-", is_free),
+        role: VolumeRole::Superseded.into(),
+        outdated: true,
+        rehearsal: false,
+        claim: None,
+        ancestry: None,
+        restored_from: String::new(),
+        ..renewed(volume.clone(), identity)
+    }
+}
+
+/// Whether the managers have told a reserved volume that it has no slots. One whose slots have gone on
+/// with other data is still reserved for their service.
+fn has_lost_slots(volume: &Volume) -> bool {
+    volume.claim.iter().any(|it| it.slots.is_empty())
 }
 
 /// Returns the record of the volume that a standby follows. Another node has sent it.

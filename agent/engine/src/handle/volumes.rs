@@ -127,16 +127,28 @@ impl Containers {
         self.0.volumes.revive(name).await
     }
 
-    /// Removes the volumes that a rehearsal has created.
+    /// Removes the volumes of a rehearsal that the node has left, if any. Renames each one that cannot
+    /// be removed, so that no swarm takes it for its data, and returns a warning about it.
     ///
     /// # Errors
-    /// Returns the first error. The other volumes are still removed.
-    pub async fn remove_rehearsed_volumes(&self) -> Result<()> {
-        let mut result = Ok(());
-        for view in self.volumes().iter().filter(|it| it.volume.rehearsal) {
-            result = result.and(self.remove_volume(&view.volume.name, false).await);
+    /// Fails if a volume can be neither removed nor renamed.
+    pub async fn end_rehearsal(&self) -> Result<Vec<String>> {
+        let volumes = &self.0.volumes;
+        for Volume { name, identity, .. } in volumes.rehearsed()? {
+            // A staged copy may have the name of one of the host's own volumes.
+            if volumes
+                .find(&name)
+                .is_ok_and(|it| it.volume.identity == identity)
+                && let Err(error) = self.remove_volume(&name, false).await
+            {
+                tracing::info!(%error, "cannot remove a volume of the rehearsal");
+            }
         }
-        result
+        let kept = volumes.end_rehearsal().await?.into_iter();
+        let warnings = kept.map(|(name, kept)| format!(
+            "the rehearsal's volume {name} is in use or cannot be deleted, and is now called {kept}: remove the containers that mount it, and run `swarm volume rm {kept}`"
+        ));
+        Ok(warnings.collect())
     }
 
     /// Releases the volumes of a task whose container was removed while no agent was running.

@@ -58,6 +58,9 @@ async fn create_for(
     }
     shared.volumes.set_aside(&wanted.name).await?;
     let (volume, new) = shared.volumes.ensure(wanted).await?;
+    if !task.isolated {
+        shared.volumes.unmark(&volume.name).await?;
+    }
     if !new {
         return Ok(volume);
     }
@@ -154,6 +157,11 @@ impl TaskVolumes for Containers {
         ownership::derive(self.shared(), tasks).await;
         for task in tasks {
             retention::adopt(self.shared(), task).await;
+            for mount in task.named_volumes().filter(|_| !task.isolated) {
+                if let Err(error) = self.shared().volumes.unmark(&mount.source).await {
+                    tracing::warn!(%error, "cannot remove a rehearsal's mark from a volume");
+                }
+            }
         }
     }
 
@@ -162,6 +170,18 @@ impl TaskVolumes for Containers {
     }
 
     fn task_changed(&self, before: Option<&TaskView>, now: Option<&TaskView>) {
+        match now {
+            Some(now) if now.running => self
+                .shared()
+                .volumes
+                .note_start(&ContainerId::from(&now.task.id)),
+            Some(now) if before.is_some_and(|it| it.running) => {
+                self.shared()
+                    .volumes
+                    .note_end(&ContainerId::from(&now.task.id));
+            }
+            _ => {}
+        }
         let host = now.and_then(|view| view.task.spec.as_ref()?.host.as_ref());
         if host.is_some_and(|host| host.network_mode == "host") {
             self.shared().host_resolver_used.notify_one();

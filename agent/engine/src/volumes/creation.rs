@@ -55,7 +55,10 @@ impl Volumes {
                 Some(missing) => {
                     check_driver(&missing, &wanted)?;
                     tracing::warn!(volume = %name, "creating a missing volume again, with a new identity");
-                    lineage::emptied(missing)
+                    Volume {
+                        rehearsal: wanted.rehearsal,
+                        ..lineage::emptied(missing)
+                    }
                 }
                 None if is_named && wanted.driver.is_empty() && wanted.options.is_empty() => {
                     let found = self.plugins.find(&name).await;
@@ -95,6 +98,7 @@ impl Volumes {
                 "create {name}: the volume has just been received from a move or a backup: try again"
             )));
         }
+        self.note_rehearsal(&volume)?;
         let created = self.directory(name).create();
         created.map_err(|error| cannot("create", name, error))?;
         self.sizes.lock().remove(name);

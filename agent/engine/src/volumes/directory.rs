@@ -177,9 +177,9 @@ impl VolumeDir {
         existing(fs::remove_dir(&self.path)).map(drop)
     }
 
-    /// Sets the time of the last use to now. It is not synced, which would slow down every start.
-    pub fn touch(&self) -> io::Result<()> {
-        create_private(&self.path.join(LAST_USED))?.set_modified(SystemTime::now())
+    /// Sets the time of the last use. It is not synced, which would slow down every start.
+    pub fn set_last_use(&self, time: SystemTime) -> io::Result<()> {
+        create_private(&self.path.join(LAST_USED))?.set_modified(time)
     }
 
     /// Removes the file with the time of the last use. The caller then writes the record.
@@ -246,7 +246,7 @@ fn create_private(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
-fn sync(dir: &Path) -> io::Result<()> {
+pub(super) fn sync(dir: &Path) -> io::Result<()> {
     // The last ancestor of a relative path is empty.
     File::open(Path::new(".").join(dir))?.sync_all()
 }

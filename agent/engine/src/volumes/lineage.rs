@@ -40,8 +40,9 @@ impl Volumes {
     }
 }
 
-/// Updates the record of a volume that gets the data of `replacement`, if that is from a backup.
+/// Updates the record of a volume that gets the data of `replacement`.
 pub(super) fn inherit(volume: &mut Volume, replacement: Volume) {
+    volume.rehearsal = replacement.rehearsal;
     if !replacement.restored_from.is_empty() && replacement.restored_from != volume.id() {
         volume.restored_from = replacement.restored_from;
     }

@@ -17,7 +17,10 @@ impl Volumes {
         let name = name.to_owned();
         self.change(move |volumes| match volumes.get(&name)? {
             volume if volume.role() == VolumeRole::Superseded => Ok(()),
-            volume => volumes.record(&rules::renewed(volume)),
+            volume => volumes.record(&Volume {
+                reserved_for: records::left(&volume).reserved_for,
+                ..rules::renewed(volume)
+            }),
         })
         .await
     }

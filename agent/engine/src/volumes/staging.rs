@@ -49,6 +49,7 @@ impl Volumes {
             let (name, _turn) = (&volume.name, turn);
             let failed = |error| cannot("cannot receive volume", name, error);
             check(volumes, name)?;
+            volumes.note_rehearsal(&volume)?;
             let dir = volumes.staging_directory(name);
             match dir.read().map_err(failed)? {
                 Some(other) if other.identity != volume.identity => {
@@ -130,12 +131,22 @@ impl Volumes {
             let is_outdated = !before.imported_from.is_empty() && before.last_used_at.is_none();
             let former = volumes.kept_aside(&before, replaced(is_outdated));
             let (kept, own) = (volumes.directory(&former.name), volumes.directory(&name));
+            // No crash may leave a rehearsal's mark on real data.
+            if before.rehearsal && !volume.rehearsal {
+                volumes.record(&Volume {
+                    rehearsal: false,
+                    ..before.clone()
+                })?;
+            }
             let exchanged = (staged.write(&former))
                 .and_then(|()| staged.rename(kept.path()))
                 .and_then(|()| own.exchange_data(&kept));
             if let Err(error) = exchanged {
                 // `kept` still has the replacement, which must not pass for the former data.
                 volumes.delete(&kept).map_err(failed)?;
+                if before.rehearsal {
+                    volumes.record(&before)?;
+                }
                 volumes.changed.send_replace(());
                 return Err(failed(error));
             }
@@ -174,7 +185,7 @@ impl Volumes {
         .await
     }
 
-    fn delete_staged(&self, name: &str) -> Result<()> {
+    pub(super) fn delete_staged(&self, name: &str) -> Result<()> {
         self.receiving.lock().remove(name);
         let deleted = self.delete(&self.staging_directory(name));
         // Tasks wait for as long as a copy of their volume is staged.

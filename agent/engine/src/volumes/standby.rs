@@ -118,7 +118,9 @@ impl Volumes {
         self.change(move |volumes| {
             let mut all = volumes.standbys()?;
             for (lease, copy) in &copies {
-                rules::check_name(&copy.volume.clone().unwrap_or_default().name)?;
+                let volume = copy.volume.clone().unwrap_or_default();
+                rules::check_name(&volume.name)?;
+                volumes.note_rehearsal(&volume)?;
                 if lease.revoked.is_cancelled() {
                     let why = "the standby has been promoted or removed";
                     return Err(ContainerError::conflict(why));

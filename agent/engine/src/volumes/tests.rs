@@ -1,5 +1,7 @@
 //! Tests of the volume store on a real directory. Nothing here mounts a file system.
 
+mod copies;
+
 use std::fs;
 
 use futures::FutureExt as _;
@@ -443,7 +445,7 @@ async fn an_import_replaces_only_its_own_unused_data() {
     volumes.acquire_for_backup("db", &user).await.unwrap();
     volumes.release(&user).await;
     // A power cut may lose this file.
-    fs::remove_file(root.path().join("volumes/db/last-used")).unwrap();
+    volumes.directory("db").forget_use().unwrap();
     assert_eq!(volumes.import_outcome(&from_docker("a")), Ok(KeptUsed));
     assert!(volumes.finish_import(from_docker("a")).await.is_err());
     assert_eq!(row(&volumes, "db"), "second");

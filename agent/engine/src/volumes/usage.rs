@@ -4,6 +4,7 @@
 //! plugin gets one Mount and one Unmount request per container, as from Docker. Its mount point is
 //! bound to `_data`, so that every volume has its data at the same path.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,9 +108,10 @@ impl Volumes {
 
     /// Takes over the acquisitions of an earlier process, and undoes the mounts of containers that
     /// have ended since. Waits for no mount.
-    pub fn adopt_users(self: &Arc<Self>, users: Users) {
+    pub fn adopt_users(self: &Arc<Self>, users: Users, running: &BTreeSet<ContainerId>) {
         *self.adopted.lock() = users.values().flatten().cloned().collect();
         *self.taken.lock() = users;
+        self.adopt_last_uses(running);
         for volume in self.all().iter().filter(|volume| !is_plain(volume)) {
             self.start_unmounting(&volume.name);
         }
@@ -189,7 +191,11 @@ impl Volumes {
             });
             (mounted.await).map_err(|error| cannot("mount", name, error))??;
         }
-        let _ = self.note_use(name).await;
+        if access == Access::Backup {
+            self.changed.send_replace(());
+        } else {
+            let _ = self.note_use(name).await;
+        }
         undo.armed = false;
         self.size_wanted.notify_one();
         Ok(self.path(name))
@@ -251,11 +257,17 @@ impl Volumes {
     /// Ends a container's use of its volumes at once, and returns the work that follows from that.
     fn start_release(self: &Arc<Self>, container: &ContainerId) -> Vec<JoinHandle<()>> {
         let released = remove_user(&mut self.taken.lock(), container, |_| true);
-        self.backups.lock().remove(container);
+        let was_backup = self.backups.lock().remove(container);
+        let had_stopped = self.stopped.lock().remove(container);
         let mut work = Vec::new();
         for name in &released {
             self.measure_soon(name);
-            work.extend([self.start_unmounting(name), self.note_use(name)]);
+            work.push(self.start_unmounting(name));
+            if was_backup || had_stopped {
+                self.changed.send_replace(());
+            } else {
+                work.push(self.note_use(name));
+            }
         }
         work
     }
@@ -303,17 +315,6 @@ impl Volumes {
         }
         let removed = self.directory(name).remove_plugin_mount(container);
         removed.map_err(|error| cannot("unmount", name, error))
-    }
-
-    /// Sets the time of the volume's last use.
-    fn note_use(self: &Arc<Self>, name: &str) -> JoinHandle<()> {
-        let (volumes, name) = (self.clone(), name.to_owned());
-        tokio::task::spawn_blocking(move || {
-            if let Err(error) = volumes.directory(&name).touch() {
-                tracing::debug!(volume = %name, %error, "cannot record the last use of a volume");
-            }
-            volumes.changed.send_replace(());
-        })
     }
 }
 

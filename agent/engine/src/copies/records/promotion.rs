@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use swarm_proto::v1::{CopyState, PromotedCopy, StoredStandby, Volume, VolumeRole};
 use swarm_proto::volume_record::RECOVERY;
 
-use super::{copy_of, descendant, followed};
+use super::{copy_of, descendant, followed, has_lost_slots};
 use crate::volumes::is_plain;
 
 /// The copy that a promotion makes a volume of.
@@ -129,9 +129,8 @@ pub fn plan_promotions(
 /// # Errors
 /// Returns why it may not.
 pub fn check_gives_way(volume: &Volume, displaces: &str, is_used: bool) -> Result<(), Refusal> {
-    // One whose slots have gone on with other data is still reserved for their service.
     let is_needed = volume.role() == VolumeRole::Active
-        && !volume.claim.iter().any(|it| it.slots.is_empty())
+        && !has_lost_slots(volume)
         && !matches!(&*volume.reserved_for, "" | RECOVERY);
     if is_needed && volume.id() != displaces {
         return Err(Refusal::HasSlots(volume.name.clone()));
