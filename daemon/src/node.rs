@@ -25,7 +25,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
-use swarm_agent::backups::{Interruptible, LocalVolumes};
+use swarm_agent::backups::Interruptible;
 use swarm_agent::calls::CallReader;
 use swarm_agent::disk_consumers::DiskConsumers;
 use swarm_agent::meter::history::UsageHistory;
@@ -112,9 +112,7 @@ impl Node {
             data_dir: Pinned::new(&environment.data_dir),
             agent_store: Mutex::default(),
             claim: watch::Sender::default(),
-            backups: (environment.moves.local.as_ref())
-                .map(LocalVolumes::backups)
-                .unwrap_or_default(),
+            backups: environment.moves.backups.clone(),
             has_shut_down: AtomicBool::default(),
             reviewed: Mutex::default(),
             keys,

@@ -21,11 +21,12 @@ use tonic::{Code, Status};
 use super::local::{LocalVolumes, internal, status};
 use super::quiesce::while_quiet;
 use super::snapshot::{NoSnapshot, Purpose, Snapshot};
+use crate::volumes::NoCapture;
 
 /// The copies of a round.
 pub(crate) struct Capture {
     /// In the order in which they are sent.
-    pub copies: Vec<CapturedVolume>,
+    copies: Vec<CapturedVolume>,
     /// The instant that the copies show.
     time: SystemTime,
     /// How long the containers were paused.
@@ -33,10 +34,10 @@ pub(crate) struct Capture {
 }
 
 /// The copy of one volume.
-pub(crate) struct CapturedVolume {
+struct CapturedVolume {
     /// The volume's record, with the serial number of this copy.
-    pub record: Volume,
-    pub snapshot: Snapshot,
+    record: Volume,
+    snapshot: Snapshot,
 }
 
 impl CapturedVolume {
@@ -51,9 +52,6 @@ impl CapturedVolume {
     }
 }
 
-/// The snapshots that the next capture can continue, by volume ID. A volume that is cloned has none.
-pub(crate) type Reusable = BTreeMap<String, Snapshot>;
-
 impl Capture {
     /// Returns the message that announces the copies to the standby's node.
     pub fn round(&self) -> StandbyRound {
@@ -63,31 +61,18 @@ impl Capture {
         }
     }
 
-    /// Deletes the clones, and returns the other snapshots.
-    pub fn into_reusable(self) -> Reusable {
-        self.copies
-            .into_iter()
-            .filter(|copy| copy.snapshot.is_reusable())
-            .map(|copy| (copy.record.id(), copy.snapshot))
-            .collect()
+    /// Returns the snapshots, by volume ID.
+    pub fn into_snapshots(self) -> BTreeMap<String, Snapshot> {
+        let copies = self.copies.into_iter();
+        copies.map(|it| (it.record.id(), it.snapshot)).collect()
     }
 }
 
-/// Why there is no capture. The messages are for users.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum NoCapture {
-    /// Another try soon would pause the containers in vain.
-    #[error("{0}")]
-    TooSlow(String),
-    #[error("{0}")]
-    Failed(String),
-}
-
-/// Captures the volumes. `earlier` is what the last capture has left.
+/// Captures the volumes. `earlier` has the reusable snapshots of the last capture, by volume ID.
 pub(crate) async fn capture(
     local: &LocalVolumes,
     volumes: &[MovedVolume],
-    mut earlier: Reusable,
+    mut earlier: BTreeMap<String, Snapshot>,
 ) -> Result<Capture, NoCapture> {
     let captured = async {
         let mut snapshots = Vec::new();
@@ -123,10 +108,6 @@ pub(crate) async fn capture(
             if current(local, &record.name, &record.id())?.ancestry != record.ancestry {
                 return Err(Status::aborted("the volume was restored during the round"));
             }
-        }
-        for CapturedVolume { record, .. } in &capture.copies {
-            let noted = local.containers.note_round(record.clone()).await;
-            noted.map_err(status)?;
         }
         Ok(capture)
     };

@@ -1,10 +1,13 @@
 //! The loops that keep standby volumes current. See `docs/internals/standby-volumes.md`.
 //!
 //! For each standby that the node is assigned, it runs the loop of the `source` or of the `target`.
-//! `report` tells the managers the results, and ends the copies that they no longer need.
+//! `report` tells the managers the results, and ends the copies that they no longer need. They reach
+//! the disk only through a [`StandbyStore`].
 
+mod disk;
 mod report;
 mod source;
+mod store;
 mod target;
 
 use std::collections::BTreeMap;
@@ -18,9 +21,9 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
+pub use self::store::{NoCapture, Snapshots, StandbyStore, StandbyTrees};
 use super::attempt::Node;
 use super::managers::Assigned;
-use crate::backups::LocalVolumes;
 
 type Latest = watch::Receiver<Option<Arc<Assigned>>>;
 /// Why the last round failed, by group.
@@ -29,7 +32,7 @@ type Problems = watch::Sender<BTreeMap<String, String>>;
 /// What the loop of one side works with.
 struct Side {
     node: Arc<Node>,
-    local: LocalVolumes,
+    store: Arc<dyn StandbyStore>,
     /// Its group, volumes and nodes do not change.
     standby: watch::Receiver<AssignedStandby>,
     problems: Problems,
@@ -41,11 +44,15 @@ struct Running {
 }
 
 /// Follows the node's assignments.
-pub(super) async fn run(node: Arc<Node>, local: LocalVolumes, latest: Latest) -> Infallible {
+pub(super) async fn run(
+    node: Arc<Node>,
+    store: Arc<dyn StandbyStore>,
+    latest: Latest,
+) -> Infallible {
     let problems = Problems::default();
     tokio::select! {
-        never = supervise(&node, &local, latest.clone(), &problems) => never,
-        never = report::run(&node, &local.containers, latest, problems.subscribe()) => never,
+        never = supervise(&node, &store, latest.clone(), &problems) => never,
+        never = report::run(&node, &*store, latest, problems.subscribe()) => never,
     }
 }
 
@@ -57,7 +64,7 @@ fn assigned(latest: &mut Latest) -> Vec<AssignedStandby> {
 
 async fn supervise(
     node: &Arc<Node>,
-    local: &LocalVolumes,
+    store: &Arc<dyn StandbyStore>,
     mut latest: Latest,
     problems: &Problems,
 ) -> Infallible {
@@ -74,7 +81,7 @@ async fn supervise(
                 (&old.volumes, &old.source, &old.target)
                     == (&standby.volumes, &standby.source, &standby.target)
             });
-            let side = same.unwrap_or_else(|| start(node, local, &standby, problems));
+            let side = same.unwrap_or_else(|| start(node, store, &standby, problems));
             let update = |old: &mut _| std::mem::replace(old, standby.clone()) != standby;
             side.standby.send_if_modified(update);
             running.insert(group, side);
@@ -89,7 +96,7 @@ async fn supervise(
 
 fn start(
     node: &Arc<Node>,
-    local: &LocalVolumes,
+    store: &Arc<dyn StandbyStore>,
     standby: &AssignedStandby,
     problems: &Problems,
 ) -> Running {
@@ -100,7 +107,7 @@ fn start(
     let (standby, watched) = watch::channel(standby.clone());
     let side = Side {
         node: node.clone(),
-        local: local.clone(),
+        store: store.clone(),
         standby: watched,
         problems: problems.clone(),
     };

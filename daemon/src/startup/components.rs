@@ -106,7 +106,8 @@ impl Components {
             journal_max: swarm_insight::journal::BYTES_MAX,
             moves: MoveConfig {
                 port: file.volume_port,
-                local: Some(volumes.clone()),
+                standbys: Some(Arc::new(volumes.clone())),
+                backups: volumes.backups(),
                 ..MoveConfig::default()
             },
             runtime,

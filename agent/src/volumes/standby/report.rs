@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use swarm_engine::{Containers, Ending};
+use swarm_engine::Ending;
 use swarm_proto::v1::{
     AssignedStandby, HeldStandby, StandbyCopy, StandbyReport, StoredStandby, TransferEndpoint,
 };
@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use super::super::attempt::Node;
 use super::super::managers::Assigned;
 use super::super::port::Listener;
+use super::store::StandbyStore;
 use crate::manager_link::Session;
 use crate::timing::LINK_BACKOFF;
 
@@ -27,7 +28,7 @@ struct News {
 
 struct Reporter<'a> {
     node: &'a Node,
-    store: &'a Containers,
+    store: &'a dyn StandbyStore,
     /// Open while the node receives any standby.
     listener: Option<Arc<Listener>>,
     sent: News,
@@ -35,7 +36,7 @@ struct Reporter<'a> {
 
 pub(super) async fn run(
     node: &Node,
-    store: &Containers,
+    store: &dyn StandbyStore,
     mut latest: watch::Receiver<Option<Arc<Assigned>>>,
     mut problems: watch::Receiver<BTreeMap<String, String>>,
 ) -> Infallible {
@@ -90,7 +91,7 @@ impl Reporter<'_> {
         let (all, own) = (&assigned.assignments, self.node.identity.node_id());
         let incoming = all.standbys.iter().filter(|it| it.target == *own);
         let receiving = BTreeSet::from_iter(incoming.flat_map(|it| &it.volumes).map(|it| &it.id));
-        let copies = self.store.standbys().map_err(|error| error.message)?;
+        let copies = self.store.standbys()?;
         let mut incomplete = self.store.standby_ids();
         incomplete.retain(|id| !copies.contains_key(id));
         let news = News {
@@ -102,7 +103,7 @@ impl Reporter<'_> {
             standbys: all.standbys.clone(),
             listed: all.standby_ids.clone(),
         };
-        let mut ended = Vec::from_iter(incomplete.into_iter().map(|id| (id, Ending::Delete)));
+        let mut ended = BTreeMap::from_iter(incomplete.into_iter().map(|id| (id, Ending::Delete)));
         if news != self.sent {
             let response = self.node.managers.report_standbys(&news.report).await;
             let response = response.map_err(|status| status.message().to_owned())?;
@@ -114,11 +115,17 @@ impl Reporter<'_> {
                     .map(|id| (id, Ending::Supersede)),
             );
         }
+        // A copy that is newer than its volume is never obsolete, and no round replaces it.
+        let diverged = self
+            .store
+            .standbys()?
+            .into_iter()
+            .filter(|it| it.1.diverged);
+        ended.extend(diverged.map(|(id, _)| (id, Ending::Supersede)));
         let present = self.store.standby_ids();
-        ended.retain(|(id, _)| present.contains(id) && !receiving.contains(id));
+        ended.retain(|id, _| present.contains(id) && !receiving.contains(id));
         for (id, ending) in ended {
-            let ended = self.store.end_standby(&id, ending).await;
-            ended.map_err(|error| error.message)?;
+            self.store.end(&id, ending).await?;
         }
         self.sent = news;
         Ok(())

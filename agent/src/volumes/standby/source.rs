@@ -1,22 +1,21 @@
 //! The source's side of a standby: at each interval, captures the volumes and sends their differences.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use futures::future::select_all;
 use swarm_identity::net::BoxStream;
 use swarm_proto::backoff::Backoff;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::standby::INTERVAL_MIN;
-use swarm_proto::v1::{AssignedStandby, StandbyReply};
+use swarm_proto::v1::{AssignedStandby, StandbyReply, StandbyRound, Volume};
 use tokio::time::{Instant, sleep_until};
 
-use super::super::disk_transfer::send_copy;
 use super::super::link::Link;
 use super::super::transfer::TransferError;
 use super::super::wire;
 use super::Side;
-use crate::backups::capture::{Capture, NoCapture, Reusable, capture};
-use crate::backups::snapshot::Snapshot;
+use super::store::{NoCapture, Snapshots};
 
 /// The delays after failures that cost little. None exceeds the interval.
 const RETRY: Backoff = Backoff::new(INTERVAL_MIN, Duration::MAX);
@@ -64,7 +63,7 @@ impl Failure {
 
 pub(super) async fn run(side: &Side) -> Infallible {
     let (mut standby, mut failures) = (side.standby.clone(), 0_u32);
-    let mut snapshots = Reusable::new();
+    let mut snapshots = side.store.snapshots();
     loop {
         let reachable = standby.wait_for(|it| it.endpoint.is_some()).await;
         let Ok(current) = reachable.map(|it| it.clone()) else {
@@ -91,8 +90,8 @@ pub(super) async fn run(side: &Side) -> Infallible {
                 () = sleep_until(earliest.max(began + delay)) => break,
                 () = restored(side, &current, &origins, earliest) => break,
                 Ok(()) = standby.changed() => {}
-                problem = crowds_out(snapshots.values()) => {
-                    snapshots.clear();
+                problem = crowds_out(&*snapshots) => {
+                    snapshots = side.store.snapshots();
                     note(side, &current, Some(&problem));
                 }
             }
@@ -102,8 +101,8 @@ pub(super) async fn run(side: &Side) -> Infallible {
 
 /// Returns the numbers that a restore of the volumes raises; `None` if a volume is missing.
 fn first_serials(side: &Side, standby: &AssignedStandby) -> Option<Vec<u64>> {
-    let records = (standby.volumes.iter()).map(|it| side.local.containers.volume_record(&it.name));
-    let serials = records.map(|it| Some(it.ok()?.ancestry.unwrap_or_default().first_serial));
+    let records = (standby.volumes.iter()).map(|it| side.store.record(&it.name));
+    let serials = records.map(|it| Some(it?.ancestry.unwrap_or_default().first_serial));
     serials.collect()
 }
 
@@ -132,55 +131,80 @@ async fn restored(
 async fn round(
     side: &Side,
     standby: &AssignedStandby,
-    snapshots: &mut Reusable,
+    snapshots: &mut Box<dyn Snapshots>,
 ) -> Result<(), Failure> {
     let endpoint = standby.endpoint.clone().unwrap_or_default();
     let connected = Link::from(standby).connect(&side.node, &endpoint).await;
     let mut peer = connected.map_err(TransferError::connection)?;
     // No task is paused for a target that cannot take the result.
-    await_reply(&mut peer).await?;
-    let captured = capture(&side.local, &standby.volumes, std::mem::take(snapshots)).await?;
-    let in_use = captured.copies.iter().map(|copy| &copy.snapshot);
+    let held = await_reply(&mut peer).await?;
+    let (round, pause) = snapshots.capture(&standby.volumes).await?;
     let sent = tokio::select! {
-        sent = send(&captured, peer) => sent,
-        problem = crowds_out(in_use) => return Err(Failure::Other(problem)),
+        sent = send(side, &**snapshots, &round, &held, peer) => sent,
+        problem = crowds_out(&**snapshots) => {
+            *snapshots = side.store.snapshots();
+            return Err(Failure::Other(problem));
+        }
     };
-    let pause_ms = captured.pause.as_millis();
-    *snapshots = captured.into_reusable();
-    let sent_bytes = sent?;
+    snapshots.keep_reusable();
+    let (pause_ms, sent_bytes) = (pause.as_millis(), sent?);
     tracing::debug!(pause_ms, sent_bytes, "the round is complete");
     Ok(())
 }
 
-/// Returns the bytes of file data that were sent.
-async fn send(captured: &Capture, mut peer: BoxStream) -> Result<u64, TransferError> {
-    let announced = wire::write(&mut peer, &captured.round()).await;
-    announced.map_err(TransferError::connection)?;
+/// Returns the bytes of file data that were sent. `held` has the serial numbers of the target's copies.
+async fn send(
+    side: &Side,
+    snapshots: &dyn Snapshots,
+    round: &StandbyRound,
+    held: &BTreeMap<String, u64>,
+    mut peer: BoxStream,
+) -> Result<u64, TransferError> {
+    let is_rolled_back = |it: &&Volume| held.get(&it.id()) > Some(&it.standby_serial);
+    let rolled_back = round.volumes.iter().find(is_rolled_back);
+    if let Some(volume) = rolled_back.filter(|_| !Bug::RoundErasesRollback.enabled()) {
+        // Noting the round would erase the evidence. The target closes once it has acted on that.
+        announce(&mut peer, round).await?;
+        let _closed = await_reply(&mut peer).await;
+        let name = &volume.name;
+        return Err(format!(
+            "volume {name} is older than its standby, as after a rollback of its disk; rounds resume once the standby's node has set that copy aside"
+        )
+        .into());
+    }
+    for volume in &round.volumes {
+        side.store.note_round(volume.clone()).await?;
+    }
+    announce(&mut peer, round).await?;
     let mut sent_bytes = 0;
-    for copy in &captured.copies {
-        let sent = send_copy(copy.snapshot.tree(), peer).await;
-        let (pass, rest) = sent.map_err(|error| error.in_volume(&copy.record.name))?;
+    for volume in &round.volumes {
+        let sent = snapshots.send(&volume.id(), peer).await;
+        let (pass, rest) = sent.map_err(|error| error.in_volume(&volume.name))?;
         (sent_bytes, peer) = (pass.sent_bytes.saturating_add(sent_bytes), rest);
     }
-    await_reply(&mut peer).await.map(|()| sent_bytes)
+    await_reply(&mut peer).await.map(|_| sent_bytes)
 }
 
-async fn await_reply(peer: &mut BoxStream) -> Result<(), TransferError> {
-    let StandbyReply { failure } = wire::read(peer).await.map_err(TransferError::connection)?;
-    match failure.is_empty() {
-        true => Ok(()),
-        false => Err(format!("on the standby's node: {failure}").into()),
+async fn announce(peer: &mut BoxStream, round: &StandbyRound) -> Result<(), TransferError> {
+    let written = wire::write(peer, round).await;
+    written.map_err(TransferError::connection)
+}
+
+/// Returns the serial numbers in the reply. A target of release 0.5.0 sends none.
+async fn await_reply(peer: &mut BoxStream) -> Result<BTreeMap<String, u64>, TransferError> {
+    let reply: StandbyReply = wire::read(peer).await.map_err(TransferError::connection)?;
+    if reply.failure.is_empty() {
+        Ok(reply.serials)
+    } else {
+        Err(format!("on the standby's node: {}", reply.failure).into())
     }
 }
 
 /// Resolves when the containers need the space of the copies, with the message for users.
-fn crowds_out<'a>(snapshots: impl Iterator<Item = &'a Snapshot>) -> impl Future<Output = String> {
-    let each: Vec<_> = snapshots.map(|it| Box::pin(it.crowds_out())).collect();
+fn crowds_out(snapshots: &dyn Snapshots) -> impl Future<Output = String> + use<> {
+    let crowding = snapshots.crowds_out();
     async move {
-        if each.is_empty() {
-            return std::future::pending().await;
-        }
-        let (shortage, ..) = select_all(each).await;
+        let shortage = crowding.await;
         format!(
             "the volume's disk is nearly full, so the temporary copy for its standby was deleted: {shortage}"
         )

@@ -1,33 +1,33 @@
 //! The target's side of a standby: receives each round into the inboxes, commits it, and mirrors it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryFutureExt as _;
-use futures::future::select_all;
 use parking_lot::Mutex;
-use swarm_engine::{Containers, StandbyLease};
+use swarm_engine::Ending;
 use swarm_identity::net::BoxStream;
 use swarm_proto::backoff::Backoff;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::{AssignedStandby, MovedVolume, StandbyReply, StandbyRound, StoredStandby};
 use swarm_proto::v1::{Volume, VolumeRole};
 use swarm_proto::volume_record::is_built_in;
-use swarm_transfer::Control;
 use tokio::time::sleep;
 use tracing::Instrument as _;
 
 use super::super::link::Link;
 use super::super::transfer::Mode;
-use super::super::{disk_transfer, wire};
+use super::super::wire;
 use super::Side;
+use super::store::{StandbyStore, StandbyTrees};
 
 /// The delays after a failed pull. They grow long, because registries limit the number of pulls.
 const PULL_RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(900));
 
-type Leases = Vec<Arc<StandbyLease>>;
+/// Complete copies, by volume ID.
+type Copies = BTreeMap<String, StoredStandby>;
 
 struct Target<'a> {
     side: &'a Side,
@@ -93,84 +93,128 @@ impl Target<'_> {
 
     async fn round(&self, mut peer: BoxStream) -> Result<(), String> {
         let prepared = self.prepare().await;
-        let leases = reply(&mut peer, prepared).await?;
+        let held = prepared.iter().flat_map(|(_, held)| held);
+        let serials = held.filter_map(|(id, it)| Some((id.clone(), it.volume.as_ref()?.serial)));
+        let serials = serials.collect();
+        let (trees, held) = reply(&mut peer, prepared, serials).await?;
         let round: StandbyRound = wire::read(&mut peer).await.map_err(|it| it.to_string())?;
-        let leases = self.unless_rolled_back(&round, leases).await?;
-        let revoked = leases.iter().map(|it| Box::pin(it.revoked.cancelled()));
+        if is_rolled_back(&round, &held) {
+            self.mark_diverged(trees, held.clone()).await?;
+            self.keep_diverged(&held).await?;
+            return Err("the volume is older than its standby".to_owned());
+        }
         let (copies, mut peer) = tokio::select! {
-            received = self.receive(&round, &leases, peer) => received?,
-            _ = select_all(revoked) => return Err("the standby has been promoted or removed".to_owned()),
+            received = self.receive(&round, &*trees, &held, peer) => received?,
+            () = trees.revoked() => return Err("the standby has been promoted or removed".to_owned()),
         };
-        let committed = self.store().commit_standbys(copies).await;
-        let mirroring = self.mirror(leases);
-        reply(&mut peer, committed.map_err(|error| error.message)).await?;
+        let committed = trees.commit(copies).await;
+        let mirroring = self.mirror(trees);
+        reply(&mut peer, committed, BTreeMap::new()).await?;
         mirroring.await
     }
 
-    fn store(&self) -> &Containers {
-        &self.side.local.containers
+    fn ids(&self) -> Vec<String> {
+        let volumes = self.standby.volumes.iter();
+        volumes.map(|it| it.id.clone()).collect()
     }
 
-    /// Returns the leases, once no inbox holds the only complete copy.
-    async fn prepare(&self) -> Result<Leases, String> {
-        let mut leases = Vec::new();
-        for volume in &self.standby.volumes {
-            let lease = self.store().lease_standby(&volume.id).await;
-            leases.push(Arc::new(lease.map_err(|error| error.message)?));
+    /// Returns the group's complete copies.
+    fn held(&self) -> Result<Copies, String> {
+        let (mut copies, ids) = (self.side.store.standbys()?, self.ids());
+        copies.retain(|id, _| ids.contains(id));
+        Ok(copies)
+    }
+
+    /// Returns the trees for a round, and the copies in them. None of those has diverged.
+    async fn prepare(&self) -> Result<(Arc<dyn StandbyTrees>, Copies), String> {
+        loop {
+            let trees = self.side.store.lease(&self.ids()).await?;
+            let held = self.held()?;
+            if held.values().any(|it| it.diverged) {
+                drop(trees);
+                self.keep_diverged(&held).await?;
+                continue;
+            }
+            if let Err(error) = self.mirror(trees.clone()).await {
+                // The volume may have shrunk since, so that the mirror has room for the next round.
+                tracing::debug!(
+                    error,
+                    "cannot update the mirror, which gets the round itself"
+                );
+            }
+            return Ok((trees, self.held()?));
         }
-        self.mirror(leases.clone()).await.map(|()| leases)
     }
 
-    /// Promotes the copies if they are newer than the round, as after the source's disk was restored
-    /// from a snapshot. The managers then report them as diverged. Returns the leases for the round.
-    async fn unless_rolled_back(
+    /// Durably protects the copies from all later rounds, and gives up their trees.
+    async fn mark_diverged(
         &self,
-        round: &StandbyRound,
-        leases: Leases,
-    ) -> Result<Leases, String> {
-        let copies = self.store().standbys().map_err(|error| error.message)?;
-        let is_older = |sent: &&Volume| {
-            let stored = copies.get(&sent.id()).and_then(|it| it.volume.as_ref());
-            stored.is_some_and(|it| sent.standby_serial < it.serial)
-        };
-        let Some(older) = round.volumes.iter().find(is_older) else {
-            return Ok(leases);
-        };
-        tracing::warn!("the volume is older than its standby, which is kept as a diverged volume");
-        let ids = Vec::from_iter(leases.into_iter().map(|it| it.id.clone()));
-        self.in_step.lock().clear();
-        let promoted = self.store().promote_standbys(&older.name, &ids).await;
-        promoted.map_err(|error| error.message)?;
-        self.prepare().await
+        trees: Arc<dyn StandbyTrees>,
+        mut copies: Copies,
+    ) -> Result<(), String> {
+        if Bug::RoundErasesRollback.enabled() {
+            return Ok(());
+        }
+        copies.values_mut().for_each(|it| it.diverged = true);
+        trees.commit(copies).await
     }
 
-    /// Receives a pass into each inbox. Returns what to commit, and the connection.
+    /// Promotes copies that are newer than their volumes, or else sets them aside. The managers then
+    /// report them as diverged.
+    async fn keep_diverged(&self, copies: &Copies) -> Result<(), String> {
+        tracing::warn!("the volume is older than its standby, which is kept as a diverged copy");
+        self.in_step.lock().clear();
+        let (store, ids) = (&self.side.store, Vec::from_iter(copies.keys().cloned()));
+        let first = copies.values().find_map(|it| it.volume.as_ref());
+        let error = match store.promote(first.map_or("", |it| &it.name), &ids).await {
+            Ok(()) => return Ok(()),
+            Err(error) if Bug::RoundErasesRollback.enabled() => return Err(error),
+            Err(error) => error,
+        };
+        tracing::info!(error, "cannot promote the diverged copy; setting it aside");
+        for id in &ids {
+            store.end(id, Ending::Supersede).await?;
+        }
+        Ok(())
+    }
+
+    /// Receives a pass into the tree of each copy that is not its complete one. Returns what to
+    /// commit, and the connection.
     async fn receive(
         &self,
         round: &StandbyRound,
-        leases: &Leases,
+        trees: &dyn StandbyTrees,
+        held: &Copies,
         mut peer: BoxStream,
-    ) -> Result<(Vec<(Arc<StandbyLease>, StoredStandby)>, BoxStream), String> {
-        let mut copies = Vec::new();
-        for (at, (lease, wanted)) in leases.iter().zip(&self.standby.volumes).enumerate() {
+    ) -> Result<(Copies, BoxStream), String> {
+        let mut copies = Copies::new();
+        for (at, wanted @ MovedVolume { id, .. }) in self.standby.volumes.iter().enumerate() {
             let volume = stored_record(round.volumes.get(at), wanted)?;
-            let was_in_step = self.in_step.lock().remove(&lease.id);
+            let was_in_step = self.in_step.lock().remove(id);
+            let to_inbox =
+                !held.get(id).is_some_and(|it| it.in_inbox) || Bug::TornStandby.enabled();
+            let tree = if to_inbox {
+                trees.inbox(id)?
+            } else {
+                trees.mirror_as_inbox(id).await?
+            };
             let transfer = &self.side.node.transfer;
-            let received = transfer.receive(&lease.inbox, peer, Arc::new(|_, _| {}));
+            let received = transfer.receive(&tree, peer, Arc::new(|_, _| {}));
             let (Mode::Final, pass, rest) = received.await.map_err(|it| it.to_string())? else {
                 return Err("the source did not send a final pass".to_owned());
             };
             let is_in_step = was_in_step && (pass.changed_entries, pass.sent_bytes) == (0, 0);
             if is_in_step {
-                self.in_step.lock().insert(lease.id.clone());
+                self.in_step.lock().insert(id.clone());
             }
             let copy = StoredStandby {
                 volume: Some(volume),
                 time: round.time,
                 size_bytes: pass.total_bytes,
-                in_inbox: !is_in_step,
+                in_inbox: to_inbox && !is_in_step,
+                diverged: false,
             };
-            copies.push((lease.clone(), copy));
+            copies.insert(id.clone(), copy);
             peer = rest;
         }
         Ok((copies, peer))
@@ -178,12 +222,15 @@ impl Target<'_> {
 
     /// Starts to make the mirrors the complete trees. That goes on if the result is dropped, so
     /// that a move can then take the inboxes.
-    fn mirror(&self, leases: Leases) -> impl Future<Output = Result<(), String>> + use<> {
-        let (store, in_step) = (self.store().clone(), self.in_step.clone());
+    fn mirror(
+        &self,
+        trees: Arc<dyn StandbyTrees>,
+    ) -> impl Future<Output = Result<(), String>> + use<> {
+        let (store, in_step, ids) = (self.side.store.clone(), self.in_step.clone(), self.ids());
         let work = async move {
-            for lease in leases.into_iter().filter(|_| !Bug::TornStandby.enabled()) {
-                if mirror(&store, &lease).await? {
-                    in_step.lock().insert(lease.id.clone());
+            for id in ids.into_iter().filter(|_| !Bug::TornStandby.enabled()) {
+                if mirror(&*store, &*trees, &id).await? {
+                    in_step.lock().insert(id);
                 }
             }
             Ok(())
@@ -193,31 +240,38 @@ impl Target<'_> {
     }
 }
 
+/// Whether a copy is newer than any that the source remembers having sent, as after the source's disk
+/// was restored from a snapshot.
+fn is_rolled_back(round: &StandbyRound, held: &Copies) -> bool {
+    round.volumes.iter().any(|sent| {
+        let stored = held.get(&sent.id()).and_then(|it| it.volume.as_ref());
+        stored.is_some_and(|it| sent.standby_serial < it.serial)
+    })
+}
+
 /// Returns whether the mirror had to be updated.
-async fn mirror(store: &Containers, lease: &Arc<StandbyLease>) -> Result<bool, String> {
-    let mut copies = store.standbys().map_err(|error| error.message)?;
-    let Some(mut copy) = copies.remove(&lease.id).filter(|it| it.in_inbox) else {
+async fn mirror(
+    store: &dyn StandbyStore,
+    trees: &dyn StandbyTrees,
+    id: &str,
+) -> Result<bool, String> {
+    let Some(mut copy) = store.standbys()?.remove(id).filter(|it| it.in_inbox) else {
         return Ok(false);
     };
-    let control = Arc::new(Control::default());
-    let stop_if_revoked = async {
-        lease.revoked.cancelled().await;
-        control.stop();
-        std::future::pending::<Infallible>().await
-    };
-    tokio::select! {
-        done = disk_transfer::mirror(&lease.inbox, lease.mirror.clone(), control.clone()) => done?,
-        never = stop_if_revoked => match never {},
-    }
+    trees.update_mirror(id).await?;
     copy.in_inbox = false;
-    let committed = store.commit_standbys(vec![(lease.clone(), copy)]).await;
-    committed.map(|()| true).map_err(|error| error.message)
+    trees.commit([(id.to_owned(), copy)].into()).await?;
+    Ok(true)
 }
 
 /// Tells the source whether a step has succeeded, and returns its result.
-async fn reply<T>(peer: &mut BoxStream, result: Result<T, String>) -> Result<T, String> {
+async fn reply<T>(
+    peer: &mut BoxStream,
+    result: Result<T, String>,
+    serials: BTreeMap<String, u64>,
+) -> Result<T, String> {
     let failure = result.as_ref().err().cloned().unwrap_or_default();
-    let written = wire::write(peer, &StandbyReply { failure }).await;
+    let written = wire::write(peer, &StandbyReply { failure, serials }).await;
     written.map_err(|error| error.to_string()).and(result)
 }
 
