@@ -54,6 +54,7 @@ use crate::tasks::status_cache::StatusCache;
 use crate::tasks::supervisor::{Adopted, Runner, adopt, data_path_port};
 use crate::tasks::warnings;
 use crate::tasks::writers::Writers;
+use crate::volumes::directories::Directories;
 use crate::volumes::mover::{MoveConfig, follow_assignments};
 use crate::volumes::report::keep_reported;
 
@@ -134,6 +135,7 @@ pub struct Agent {
     runtime: Arc<dyn Runtime>,
     dataplane: Arc<dyn Dataplane>,
     volumes: Arc<dyn TaskVolumes>,
+    directories: Directories,
     attachments: Attachments,
     status_cache: Arc<StatusCache>,
     reporter: Arc<Reporter>,
@@ -297,7 +299,9 @@ impl Agent {
             cancel.clone(),
         );
         let addr = config.data_path_addr;
-        let mover = follow_assignments(deps.clone(), config.moves, addr, cancel.clone());
+        let directories = Directories::new(config.disk, config.threads, &config.data_dir);
+        let (moves, held) = (config.moves, directories.clone());
+        let mover = follow_assignments(deps.clone(), moves, held, addr, cancel.clone());
         let programmer = tables::run(
             config.dataplane.clone(),
             goal_watch.clone(),
@@ -338,6 +342,7 @@ impl Agent {
             runtime: config.runtime,
             dataplane: config.dataplane,
             volumes: config.volumes,
+            directories,
             attachments: config.attachments,
             status_cache,
             reporter,
@@ -409,14 +414,15 @@ impl Agent {
         );
         let served = self.dataplane.certificates().await.unwrap_or_default();
         let report = self.volumes.copies().map(|copies| copies.report());
-        let mut volumes = report.unwrap_or_default().copies;
-        volumes.retain(|copy| copy.claim.iter().any(|claim| !claim.slots.is_empty()));
+        let mut report = report.unwrap_or_default();
+        report.copies.extend(self.directories.read());
         Ok(Holdings {
             info,
             certificates: served.certificates,
             trusted_proxies: served.trusted_proxies,
             images: crate::recovery_inventory::images(&held, &*self.runtime).await,
-            volumes,
+            volumes: crate::recovery_inventory::volumes(report.copies),
+            standbys: report.standbys,
             ..crate::recovery_inventory::collect(
                 &held,
                 &self.status_cache,

@@ -4,15 +4,18 @@
 //! move, it runs the loop of the `source` or of the `target`. Those reach a volume's data only
 //! through [`Transfer`]. See `docs/internals/volume-transfer.md`.
 //!
-//! `standby` keeps copies on other nodes, and `report` tells the managers which volumes the node has.
+//! `standby` keeps copies on other nodes, `promotions` makes volumes of this node's copies, and
+//! `report` tells the managers which volumes the node has.
 
 mod attempt;
+pub(crate) mod directories;
 mod disk_transfer;
 mod link;
 mod managers;
 pub(crate) mod mover;
 mod plan;
 mod port;
+mod promotions;
 mod receiver;
 mod reconciler;
 pub(crate) mod report;
@@ -25,4 +28,5 @@ mod transfer;
 mod wire;
 
 pub use mover::MoveConfig;
+pub use standby::{NoCapture, Snapshots, StandbyStore, StandbyTrees};
 pub use transfer::{Capacity, Mode, Pass, Progress, Transfer, TransferError};

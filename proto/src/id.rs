@@ -317,6 +317,14 @@ id_type!(
     VolumeMoveId
 );
 id_type!(
+    /// The ID of a standby or a superseded copy on one node.
+    DataCopyId
+);
+id_type!(
+    /// The ID of a restore or a promotion of volumes.
+    VolumeRestoreId
+);
+id_type!(
     /// The ID of a host name's certificate.
     CertificateId
 );

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use crate::ports::overlap;
 use crate::v1::{
-    Certificate, Cluster, ClusterContainer, ClusterImage, ClusterVolume, Config, Meta, Network,
-    Node, NodeState, Object, ObjectKind, PortConfig, Secret, Service, StackRevision, StagedPart,
-    TakenPort, Task, TaskState, TaskStatus, VolumeMove, object,
+    Certificate, Cluster, ClusterContainer, ClusterImage, ClusterVolume, Config, DataCopy, Meta,
+    Network, Node, NodeState, Object, ObjectKind, PortConfig, Secret, Service, StackRevision,
+    StagedPart, TakenPort, Task, TaskState, TaskStatus, VolumeMove, VolumeRestore, object,
 };
 
 /// Calls the macro `$make` with every kind of object, in dependency order.
@@ -32,6 +32,8 @@ macro_rules! kinds {
             VolumeMove(VolumeMoveId) volume_move volume_moves since 9,
             Certificate(CertificateId) certificate certificates since 12,
             ClusterImage(ClusterImageId) image images since 12,
+            DataCopy(DataCopyId) copy copies since 15,
+            VolumeRestore(VolumeRestoreId) volume_restore volume_restores since 15,
         }
     };
 }

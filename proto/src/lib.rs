@@ -43,9 +43,9 @@ pub const FILE_DESCRIPTOR_SET: &[u8] =
     include_bytes!(concat!(env!("OUT_DIR"), "/swarm_descriptor.bin"));
 
 pub use id::{
-    CertificateId, ClusterContainerId, ClusterId, ClusterImageId, ConfigId, ContainerId, NetworkId,
-    NodeId, SecretId, ServiceId, SessionId, Siblings, StackRevisionId, StagedPartId, TaskId,
-    VolumeId, VolumeMoveId,
+    CertificateId, ClusterContainerId, ClusterId, ClusterImageId, ConfigId, ContainerId,
+    DataCopyId, NetworkId, NodeId, SecretId, ServiceId, SessionId, Siblings, StackRevisionId,
+    StagedPartId, TaskId, VolumeId, VolumeMoveId, VolumeRestoreId,
 };
 pub use kinds::KINDS;
 pub use spec::{
@@ -54,8 +54,8 @@ pub use spec::{
     settings, signal, task_restart, template, validate,
 };
 pub use storage::{
-    data, directories, hostnames, image_volumes, lineage, standby, succession, volume_record,
-    volume_state, volumes, writers,
+    data, directories, hostnames, image_volumes, lineage, restores, standby, succession,
+    volume_record, volume_state, volumes, writers,
 };
 pub use wire::assignments::{ChangesError, pack};
 pub use wire::shared::Shared;

@@ -5,6 +5,7 @@ pub mod directories;
 pub mod hostnames;
 pub mod image_volumes;
 pub mod lineage;
+pub mod restores;
 pub mod standby;
 pub mod succession;
 pub mod volume_record;

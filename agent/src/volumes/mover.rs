@@ -4,16 +4,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use swarm_identity::Identity;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::attempt::Node;
+use super::directories::Directories;
 use super::disk_transfer::DiskTransfer;
 use super::port::Port;
+use super::promotions;
 use super::reconciler::Reconciler;
-use super::standby;
+use super::standby::{self, StandbyStore};
 use super::transfer::Transfer;
-use crate::backups::LocalVolumes;
+use crate::backups::Interruptible;
 use crate::tasks::driver::Deps;
 
 /// How a node sends and receives volumes.
@@ -24,7 +26,9 @@ pub struct MoveConfig {
     /// The TCP port on which the node receives volumes; 0 for any free port.
     pub port: u16,
     /// Without it, the node neither sends nor receives standbys.
-    pub local: Option<LocalVolumes>,
+    pub standbys: Option<Arc<dyn StandbyStore>>,
+    /// The backups and captures in progress, which must end before the node stops.
+    pub backups: Interruptible,
 }
 
 impl Default for MoveConfig {
@@ -32,7 +36,8 @@ impl Default for MoveConfig {
         Self {
             transfer: Arc::new(DiskTransfer),
             port: 0,
-            local: None,
+            standbys: None,
+            backups: Interruptible::default(),
         }
     }
 }
@@ -42,35 +47,49 @@ impl Default for MoveConfig {
 pub(crate) async fn follow_assignments(
     deps: Arc<Deps>,
     moves: Option<(Arc<Identity>, MoveConfig)>,
+    directories: Directories,
     addr: IpAddr,
     cancel: CancellationToken,
 ) {
-    let Some(((identity, config), copies)) = moves.zip(deps.volumes.copies()) else {
+    let Some(((identity, config), link)) = moves.zip(deps.volume_link.as_ref()) else {
         return;
     };
     let node = Node {
         port: Port::new(identity.clone(), SocketAddr::new(addr, config.port)),
         identity,
         managers: deps.link.clone(),
-        copies,
+        copies: link.copies.clone(),
         transfer: config.transfer,
         runtime: deps.runtime.clone(),
         images: deps.images.clone(),
     };
     cancel
-        .run_until_cancelled(run(Arc::new(node), config.local))
+        .run_until_cancelled(run(
+            Arc::new(node),
+            config.standbys,
+            Some(directories),
+            &link.promoted,
+        ))
         .await;
 }
 
-pub(super) async fn run(node: Arc<Node>, local: Option<LocalVolumes>) {
+pub(super) async fn run(
+    node: Arc<Node>,
+    store: Option<Arc<dyn StandbyStore>>,
+    directories: Option<Directories>,
+    promoted: &Notify,
+) {
     let (publisher, assigned) = watch::channel(None);
     let (staged_ids, staged) = watch::channel(Default::default());
-    let standbys = local.map(|local| standby::run(node.clone(), local, assigned.clone()));
+    let standbys = store.map(|store| standby::run(node.clone(), store, assigned.clone()));
+    let directories = directories.map(|it| it.follow(assigned.clone()));
     tokio::select! {
         // The reconciler goes first, so that the first request names the staged copies.
         biased;
-        never = Reconciler::new(node.clone()).run(assigned, staged_ids) => match never {},
+        never = Reconciler::new(node.clone()).run(assigned.clone(), staged_ids) => match never {},
+        never = promotions::run(&node, assigned, promoted) => match never {},
         never = node.managers.watch_volumes(staged, publisher) => match never {},
         Some(never) = futures::future::OptionFuture::from(standbys) => match never {},
+        Some(never) = futures::future::OptionFuture::from(directories) => match never {},
     }
 }

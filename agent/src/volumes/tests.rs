@@ -9,10 +9,11 @@ use std::time::{Duration, SystemTime};
 use swarm_engine::copies::VolumeCopies as _;
 use swarm_identity::{Identity, KeyMaterial, NewKey, PeerIdentity, RootCa};
 use swarm_proto::v1::{
-    AssignedVolume, MovePhase, MovedVolume, NodeRole, SessionInfo, Volume, VolumeMove, VolumeRole,
+    AssignedPromotion, AssignedVolume, MovePhase, MovedVolume, NodeRole, PromotedCopy, SessionInfo,
+    Volume, VolumeMove, VolumeRole,
 };
 use swarm_runtime::fake::FakeRuntime;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::fakes::{Cluster, Copies, Manager, Plain};
@@ -28,6 +29,7 @@ struct Rig {
     session: watch::Sender<SessionState>,
     source: Arc<Copies>,
     target: Arc<Copies>,
+    promoted: Arc<Notify>,
     _server: AbortOnDropHandle<()>,
 }
 
@@ -72,6 +74,7 @@ impl Rig {
             }),
             source,
             target: Copies::new(),
+            promoted: Arc::default(),
             _server: server,
         }
     }
@@ -101,7 +104,9 @@ impl Rig {
             runtime: FakeRuntime::new(Arc::default()),
             images: Arc::default(),
         };
-        AbortOnDropHandle::new(tokio::spawn(super::mover::run(Arc::new(node), None)))
+        let promoted = self.promoted.clone();
+        let running = async move { super::mover::run(Arc::new(node), None, None, &promoted).await };
+        AbortOnDropHandle::new(tokio::spawn(running))
     }
 
     fn start_both(&self) -> [AbortOnDropHandle<()>; 2] {
@@ -216,4 +221,29 @@ async fn a_volume_of_the_same_name_on_the_target_fails_the_move() {
     let ended = rig.manager.until(|cluster| !cluster.moving.is_active());
     assert_eq!(ended.await.moving.message, "volume db exists");
     rig.source.until_role(VolumeRole::Active).await;
+}
+
+#[tokio::test]
+async fn each_promotion_runs_once_and_a_failure_is_sent_until_a_manager_answers() {
+    let promotion = |name: &str| AssignedPromotion {
+        id: format!("of-{name}"),
+        copies: vec![PromotedCopy {
+            name: name.into(),
+            ..PromotedCopy::default()
+        }],
+    };
+    let rig = Rig::new(|cluster| {
+        cluster.moving.set_phase(MovePhase::Cancelled);
+        cluster.promotions = vec![promotion("busy"), promotion("db")];
+    });
+    let rig = rig.await;
+    let _node = rig.start("target", &rig.target);
+    let reported = tokio::time::timeout(Duration::from_secs(60), rig.promoted.notified());
+    reported.await.unwrap();
+    (rig.manager).change(|cluster| cluster.promotions.push(promotion("logs")));
+    (rig.target.until(|copies| copies.promoted.lock().len() >= 3)).await;
+    assert_eq!(*rig.target.promoted.lock(), ["busy", "db", "logs"]);
+    let failures = rig.manager.until(|_| true).await.failures;
+    let failures = Vec::from_iter(failures.iter().map(|it| (&*it.id, &*it.message)));
+    assert_eq!(failures, [("of-busy", "volume busy is in use"); 2]);
 }

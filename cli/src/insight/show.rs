@@ -72,9 +72,13 @@ pub fn as_json(object: &Object) -> Value {
             "Labels": image.labels,
             "Nodes": image.holders().collect::<Vec<_>>(),
         }),
-        Some(object::Object::StackRevision(_) | object::Object::StagedPart(_)) | None => {
-            Value::Null
-        }
+        Some(
+            object::Object::StackRevision(_)
+            | object::Object::StagedPart(_)
+            | object::Object::DataCopy(_)
+            | object::Object::VolumeRestore(_),
+        )
+        | None => Value::Null,
     }
 }
 

@@ -6,14 +6,8 @@ use prost_types::Timestamp;
 pub use swarm_docker_api::time::human_duration as duration;
 pub use swarm_flag_values::{parse_cpus, parse_duration, parse_size};
 pub use swarm_proto::size::show as show_size;
-pub use swarm_proto::time::since_epoch;
 use swarm_proto::time::timestamp;
-
-/// Formats the time from `at` to `now`, e.g. "12 seconds ago". `now` counts from the Unix epoch.
-pub fn ago(at: Option<&Timestamp>, now: Duration) -> String {
-    let at = at.map_or(Duration::ZERO, since_epoch);
-    format!("{} ago", duration(now.saturating_sub(at)).to_lowercase())
-}
+pub use swarm_proto::time::{ago, since_epoch};
 
 /// Returns the current time since the Unix epoch.
 pub fn now() -> Duration {

@@ -1,32 +1,13 @@
 //! Timestamps and durations in Docker's formats.
 
 use prost_types::{Duration, Timestamp};
+pub use swarm_proto::time::human_duration;
 
 /// Formats a timestamp as "2026-11-23T17:11:05.72Z". Like Docker, uses year 1 for an unknown time.
 #[must_use]
 pub fn time(at: Option<&Timestamp>) -> String {
     let at = at.and_then(|at| jiff::Timestamp::new(at.seconds, at.nanos).ok());
     at.map_or_else(|| "0001-01-01T00:00:00Z".to_owned(), |at| at.to_string())
-}
-
-/// Formats a duration as Docker does: "About a minute", "3 weeks".
-#[must_use]
-pub fn human_duration(span: std::time::Duration) -> String {
-    let seconds = span.as_secs();
-    let (minutes, hours) = (seconds / 60, (seconds + 1800) / 3600);
-    match (seconds, minutes, hours) {
-        (0, ..) => "Less than a second".to_owned(),
-        (1, ..) => "1 second".to_owned(),
-        (..60, ..) => format!("{seconds} seconds"),
-        (_, 1, _) => "About a minute".to_owned(),
-        (_, ..60, _) => format!("{minutes} minutes"),
-        (_, _, 1) => "About an hour".to_owned(),
-        (_, _, ..48) => format!("{hours} hours"),
-        (_, _, ..336) => format!("{} days", hours / 24),
-        (_, _, ..1440) => format!("{} weeks", hours / 24 / 7),
-        (_, _, ..17520) => format!("{} months", hours / 24 / 30),
-        _ => format!("{} years", hours / 24 / 365),
-    }
 }
 
 /// Converts a duration to nanoseconds.

@@ -67,6 +67,7 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.VolumeTransfers/UpdateMove", Allowed::Node),
     ("/swarm.v1.VolumeTransfers/Pair", Allowed::Node),
     ("/swarm.v1.VolumeTransfers/ReportStandbys", Allowed::Node),
+    ("/swarm.v1.VolumeTransfers/FailPromotion", Allowed::Node),
     ("/swarm.v1.Relay/Open", Allowed::Node),
     ("/swarm.v1.Relay/Find", Allowed::Manager),
     ("/swarm.v1.Relay/Forward", Allowed::Manager),
@@ -323,6 +324,22 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ),
     (
         "/swarm.v1.VolumeControl/PlaceVolume",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.VolumeControl/PlanRestore",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.VolumeControl/StartRestores",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.VolumeControl/WatchRestore",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.VolumeControl/CancelRestore",
         Allowed::ManagerOrLocal(Admin),
     ),
     (

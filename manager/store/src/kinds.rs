@@ -5,6 +5,7 @@ mod certificate;
 mod cluster;
 mod cluster_container;
 mod cluster_image;
+mod data_copy;
 mod files;
 mod network;
 mod node;
@@ -13,6 +14,7 @@ mod stack;
 mod task;
 mod volume;
 mod volume_move;
+mod volume_restore;
 
 use std::borrow::Borrow;
 use std::ops::Bound;
@@ -20,9 +22,9 @@ use std::ops::Bound;
 pub use files::{files_of, uses};
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
-    Certificate, Cluster, ClusterContainer, ClusterImage, ClusterVolume, Config, Network, Node,
-    Object, ObjectKind, Rejection, Secret, Service, StackRevision, StagedPart, Task, VolumeMove,
-    object,
+    Certificate, Cluster, ClusterContainer, ClusterImage, ClusterVolume, Config, DataCopy, Network,
+    Node, Object, ObjectKind, Rejection, Secret, Service, StackRevision, StagedPart, Task,
+    VolumeMove, VolumeRestore, object,
 };
 #[cfg(test)]
 pub(crate) use task::holds_addresses;

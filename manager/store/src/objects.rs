@@ -8,12 +8,14 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use prost::Message as _;
 use swarm_proto::v1::{
-    Certificate, Cluster, ClusterContainer, ClusterImage, ClusterVolume, Config, Network, Node,
-    Object, ObjectKind, Secret, Service, StackRevision, StagedPart, Task, VolumeMove, object,
+    Certificate, Cluster, ClusterContainer, ClusterImage, ClusterVolume, Config, DataCopy, Network,
+    Node, Object, ObjectKind, Secret, Service, StackRevision, StagedPart, Task, VolumeMove,
+    VolumeRestore, object,
 };
 use swarm_proto::{
-    CertificateId, ClusterContainerId, ClusterId, ClusterImageId, ConfigId, NetworkId, NodeId,
-    SecretId, ServiceId, StackRevisionId, StagedPartId, TaskId, VolumeId, VolumeMoveId,
+    CertificateId, ClusterContainerId, ClusterId, ClusterImageId, ConfigId, DataCopyId, NetworkId,
+    NodeId, SecretId, ServiceId, StackRevisionId, StagedPartId, TaskId, VolumeId, VolumeMoveId,
+    VolumeRestoreId,
 };
 
 /// Access to the table that stores one kind of object.

@@ -6,7 +6,7 @@ use imbl::{OrdMap, OrdSet};
 use swarm_proto::level::LEVEL;
 use swarm_proto::settings::NetworkNames;
 use swarm_proto::v1::{Node, NodeDescription, NodeRole, ObjectKind};
-use swarm_proto::{KINDS, NetworkId, NodeId, ServiceId, TaskId, VolumeId};
+use swarm_proto::{DataCopyId, KINDS, NetworkId, NodeId, ServiceId, TaskId, VolumeId};
 
 use crate::allocator::{Ipam, Slot};
 use crate::objects::{AnyObject, Event, Objects, Table};
@@ -32,6 +32,8 @@ pub struct State {
     /// By the nodes of their superseded copies.
     pub(crate) volumes_by_superseded: OrdMap<NodeId, OrdSet<VolumeId>>,
     pub(crate) volumes_by_standby: OrdMap<NodeId, OrdSet<VolumeId>>,
+    pub(crate) copies_by_name: OrdMap<String, OrdSet<DataCopyId>>,
+    pub(crate) copies_by_node: OrdMap<NodeId, OrdSet<DataCopyId>>,
     /// By the service names of their bindings.
     pub(crate) volumes_by_service: OrdMap<String, OrdSet<VolumeId>>,
     pub(crate) ports: Ports,

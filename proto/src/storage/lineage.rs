@@ -156,6 +156,7 @@ impl ClusterVolume {
             slots: settled.map(VolumeBinding::claimed).collect(),
             as_of: Some(as_of),
             slot_hostnames: self.slot_hostnames.clone(),
+            hostname: self.hostname.clone(),
             ..SlotClaim::default()
         }
     }
@@ -213,6 +214,7 @@ impl SlotClaim {
         self.slots == newer.slots
             && self.slot_hostnames == newer.slot_hostnames
             && self.kept_paths == newer.kept_paths
+            && self.hostname == newer.hostname
             && self.signer == newer.signer
             && epoch(self) == epoch(newer)
     }

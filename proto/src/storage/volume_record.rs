@@ -183,6 +183,8 @@ impl Volume {
             }),
             claim: self.claim.clone(),
             serial: (self.role() == VolumeRole::Superseded).then_some(self.serial),
+            origin: self.origin.clone(),
+            outdated: self.outdated,
         }
     }
 }

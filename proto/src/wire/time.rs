@@ -33,3 +33,33 @@ pub fn span(given: Option<&prost_types::Duration>, absent: Duration) -> Duration
         Some(given) => Duration::try_from(*given).unwrap_or(Duration::ZERO),
     }
 }
+
+/// Formats a duration as Docker does: "About a minute", "3 weeks".
+#[must_use]
+pub fn human_duration(span: Duration) -> String {
+    let seconds = span.as_secs();
+    let (minutes, hours) = (seconds / 60, (seconds + 1800) / 3600);
+    match (seconds, minutes, hours) {
+        (0, ..) => "Less than a second".to_owned(),
+        (1, ..) => "1 second".to_owned(),
+        (..60, ..) => format!("{seconds} seconds"),
+        (_, 1, _) => "About a minute".to_owned(),
+        (_, ..60, _) => format!("{minutes} minutes"),
+        (_, _, 1) => "About an hour".to_owned(),
+        (_, _, ..48) => format!("{hours} hours"),
+        (_, _, ..336) => format!("{} days", hours / 24),
+        (_, _, ..1440) => format!("{} weeks", hours / 24 / 7),
+        (_, _, ..17520) => format!("{} months", hours / 24 / 30),
+        _ => format!("{} years", hours / 24 / 365),
+    }
+}
+
+/// Formats the time from `at` to `now`, e.g. "12 seconds ago". `now` counts from the Unix epoch.
+#[must_use]
+pub fn ago(at: Option<&Timestamp>, now: Duration) -> String {
+    let at = at.map_or(Duration::ZERO, since_epoch);
+    format!(
+        "{} ago",
+        human_duration(now.saturating_sub(at)).to_lowercase()
+    )
+}

@@ -2,8 +2,8 @@
 
 use swarm_proto::KINDS;
 use swarm_proto::v1::{
-    Annotations, Certificate, ClusterContainer, ClusterImage, Config, FileSpec, Object, ObjectKind,
-    Secret, StackRevision, StagedPart,
+    Annotations, Certificate, ClusterContainer, ClusterImage, Config, DataCopy, FileSpec, Object,
+    ObjectKind, Secret, StackRevision, StagedPart, VolumeRestore,
 };
 
 use super::*;
@@ -135,6 +135,18 @@ fn objects_of_every_kind_are_read_back() {
             name: "docker.io/library/shop:1".into(),
             digest: format!("sha256:{}", "a".repeat(64)),
             ..ClusterImage::default()
+        }
+        .into(),
+        DataCopy {
+            id: "dc".into(),
+            volume_name: "same".into(),
+            node_id: "n".into(),
+            ..DataCopy::default()
+        }
+        .into(),
+        VolumeRestore {
+            id: "vr".into(),
+            ..VolumeRestore::default()
         }
         .into(),
     ];
