@@ -1,6 +1,7 @@
 //! `swarm volume …`: commands for the volumes on this node, and for the cluster's records of all
 //! volumes.
 
+pub mod advice;
 mod all_nodes;
 pub mod backup;
 mod bindings;

@@ -37,6 +37,7 @@ pub(crate) mod privileges;
 mod pull_rules;
 mod redact;
 mod references;
+mod restores;
 mod revisions;
 mod rights;
 mod routes;

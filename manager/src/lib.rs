@@ -22,6 +22,7 @@ pub mod images;
 pub mod leader;
 mod moves;
 pub mod orchestrator;
+mod restores;
 mod routing;
 pub mod scheduler;
 mod standbys;
@@ -265,6 +266,7 @@ pub fn deciding_loops() -> Vec<LeaderLoop> {
         LeaderLoop::new("moves", moves::run::run),
         LeaderLoop::new("volumes", volumes::upkeep::run),
         LeaderLoop::new("standbys", standbys::run::run),
+        LeaderLoop::new("restores", restores::run::run),
         LeaderLoop::new("roles", orchestrator::roles::run),
         LeaderLoop::new("growth", orchestrator::subnet_growth::run),
         LeaderLoop::new("autoscaler", orchestrator::autoscale::run),

@@ -37,6 +37,7 @@ mod moves;
 pub mod node_down;
 pub(crate) mod one_off;
 mod reaper;
+pub(crate) mod renewal;
 mod replicated;
 mod restart;
 pub(crate) mod restored;

@@ -9,7 +9,7 @@
 pub(crate) mod admin;
 pub(crate) mod assignments;
 pub(crate) mod bind;
-mod bindings;
+pub(crate) mod bindings;
 mod claims;
 pub(crate) mod copy;
 mod cut_off;
@@ -17,14 +17,15 @@ pub mod data_rule;
 pub mod directories;
 mod history;
 pub mod hostnames;
+pub mod inventory;
 pub(crate) mod kept;
 pub(crate) mod lookup;
 pub(crate) mod options;
 pub mod overlap;
 pub(crate) mod record;
 pub(crate) mod report;
-pub(crate) mod restore;
 pub mod rivals;
+pub(crate) mod spares;
 pub mod spread;
 pub(crate) mod succession;
 #[cfg(test)]

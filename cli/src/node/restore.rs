@@ -2,7 +2,10 @@
 
 use serde_json::{Value, json};
 use swarm_backup::destination::Destination;
-use swarm_proto::v1::{ListMovesRequest, MoveRequest, Node, NodeRole, TaskState, VolumeBinding};
+use swarm_proto::v1::{
+    CopyState, Node, NodeRole, PlanRestoreRequest, RestoreScope, RestoreStep, RestoreStepKind,
+    TaskState, VolumeBinding, WantedData,
+};
 
 use crate::backup::location::{self, Access};
 use crate::daemon::Daemon;
@@ -12,13 +15,13 @@ use crate::passphrase::Passphrase;
 use crate::recovery::running::Running;
 use crate::tasks::is_wanted;
 use crate::volume::inventory;
-use crate::volume::locations::Locations;
-use crate::volume::restore::{Archive, Scope, Step, USE_STANDBY, explain, has_standby};
+use crate::volume::restore::{Archive, Plan};
 
 /// Restore the volumes of a lost node onto other nodes, and start their tasks
 ///
 /// Use this if a node with volumes is lost for good, and a manager still works. Each volume gets its
-/// newest data: a standby, a backup, or a copy that a move has left on another node.
+/// newest data: a standby, a backup, or a copy that a move has left on another node. If a newer copy is
+/// on a node that is down, the command shows both and asks; with --yes, it fails for that volume.
 #[derive(clap::Args, Debug)]
 pub struct Restore {
     /// Do not prompt for confirmation
@@ -35,7 +38,7 @@ pub struct Restore {
     passphrase: Passphrase,
     #[command(flatten)]
     access: Access,
-    /// Hostname or ID of a node that is down or removed, or has lost a volume with a standby
+    /// Hostname or ID of a node that is down or removed, or has lost a volume
     node: String,
     /// Directory or s3:// URL with the backups (default: that of the backup schedule)
     #[arg(value_hint = clap::ValueHint::DirPath)]
@@ -44,79 +47,16 @@ pub struct Restore {
 
 pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     let (name, id) = (&flags.node, lost_node(daemon, &flags.node).await?);
-    let has_backups = flags.location.is_some() || daemon.cluster().await?.backup_schedule.is_some();
-    let none = || Archive::empty(Destination::Directory("any known location".into()));
-    let (archive, unopened) = match has_backups {
-        false => (none(), None),
-        true => match open_backups(&flags, daemon).await {
-            Ok(archive) => (archive, None),
-            Err(failure)
-                if flags.location.is_none()
-                    && has_standby(&Locations::fetch(daemon, "").await?, &id) =>
-            {
-                (none(), Some(failure.reason()))
-            }
-            Err(failure) => return Err(failure),
-        },
-    };
-    let scope = Scope::Node(&id);
-    let survey = archive.survey(daemon, scope).await?;
-    let steps = survey.plan(scope);
-    let describe = |step| explain(step, &archive.destination);
-    let is_change = |step: &&Step<'_>| step.is_change();
-    if !has_backups
-        && !steps.iter().any(Step::is_change)
-        && !steps.iter().any(|it| match it {
-            Step::Lost(.., obstacle) => obstacle.is_some(),
-            other => matches!(other, Step::Diverged(..)),
-        })
-    {
-        return Err(location::NO_SCHEDULE.into());
-    }
-    let (problems, others): (Vec<_>, Vec<_>) = steps.iter().partition(|it| it.is_problem());
-    if let Some(newer) = steps
-        .iter()
-        .find_map(Step::newer_elsewhere)
-        .filter(|_| flags.location.is_none())
-    {
-        if let Some(why) = unopened {
-            return Err(format!(
-                "the backup {newer} is newer than the standby, but cannot be read: {why}; or {USE_STANDBY}"
-            ).into());
-        }
-        return Err(format!(
-            "a newer backup than those in {} was written to {newer}: run the command where that is, or name the location to use the older ones",
-            archive.destination.show("")
-        )
-        .into());
-    }
-    if let Some(why) = unopened {
-        output::warn(&format!("WARNING: going on without the backups: {why}"));
-    }
+    let (archive, mut plan) = plan(&flags, &id, daemon).await?;
     if flags.dry_run {
-        match flags.format.is_json(true) {
-            true => output::json(&others.into_iter().filter_map(as_json).collect())?,
-            false => output::lines(others.into_iter().map(describe))?,
-        }
-        let mut errors = archive.unplaceable(daemon, &survey, scope).await;
-        errors.extend(problems.into_iter().map(|step| describe(step).into()));
-        errors.extend(lost_directories(daemon, &id).await?);
-        return output::list::finish(&errors);
+        return dry_run(&flags, &plan, &id, daemon).await;
     }
-    if !flags.yes && others.iter().any(is_change) {
-        output::lines(steps.iter().map(describe))?;
-        let warning = format!(
-            "WARNING! The tasks continue without the changes since these backups and copies. If {name} returns, its volumes are kept and not used."
-        );
-        if !output::confirmed(&warning)? {
-            return Err("nothing was restored: answer y, or add --yes".into());
-        }
+    if !flags.yes && gives_data(&plan) {
+        confirm(name, &plan)?;
+        plan.accept_choices();
     }
-    cancel_moves(daemon, &steps).await?;
     let mut errors = archive.restore_images(daemon).await?;
-    let restored = archive
-        .restore_volumes(daemon, &survey, scope, None)
-        .await?;
+    let restored = archive.restore_volumes(&plan).await?;
     errors.extend(restored.errors);
     errors.extend(lost_directories(daemon, &id).await?);
     output::list::finish(&errors)?;
@@ -128,7 +68,7 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
                 .any(|slot| slot.service_name == it.name())
         })
         .await?;
-    if !others.iter().any(is_change) {
+    if !gives_data(&plan) {
         output::line("No volume was restored.")?;
     }
     let node = inventory::nodes(daemon).await?.remove(&id);
@@ -146,6 +86,111 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     ))
 }
 
+fn gives_data(plan: &Plan<'_>) -> bool {
+    let mut kinds = plan.steps.iter().map(RestoreStep::kind);
+    kinds.any(|it| matches!(it, RestoreStepKind::Change | RestoreStepKind::Choice))
+}
+
+/// Decides about the volumes of the node with this ID. Copies can do without the schedule's backups,
+/// unless one of those is newer.
+async fn plan<'a>(flags: &Restore, id: &str, daemon: &'a Daemon) -> Result<(Archive, Plan<'a>)> {
+    let is_named = flags.location.is_some();
+    let has_backups = is_named || daemon.cluster().await?.backup_schedule.is_some();
+    let none = || Archive::empty(Destination::Directory("any known location".into()));
+    let (archive, unopened) = if has_backups {
+        match open_backups(flags, daemon).await {
+            Ok(archive) => (archive, None),
+            Err(failure) if is_named => return Err(failure),
+            Err(failure) => (none(), Some(failure)),
+        }
+    } else {
+        (none(), None)
+    };
+    let request = PlanRestoreRequest {
+        scope: RestoreScope::Node.into(),
+        node: id.to_owned(),
+        ..PlanRestoreRequest::default()
+    };
+    let plan = archive.plan(daemon, request).await?;
+    if !gives_data(&plan) && (!has_backups || unopened.is_some()) {
+        let mut lines = Vec::from_iter(plan.steps.into_iter().map(|it| it.message));
+        lines.extend(
+            unopened
+                .unwrap_or_else(|| location::NO_SCHEDULE.into())
+                .lines(),
+        );
+        return Err(Failure::Lines(lines));
+    }
+    let why = unopened.map(|it| it.reason());
+    let mut steps = plan.steps.iter().filter(|_| !is_named);
+    if let Some(step) = steps.find(|it| !it.newer_backup.is_empty()) {
+        let (newer, copy) = (
+            &step.newer_backup,
+            step.data.clone().unwrap_or_default().source(),
+        );
+        return Err(match why {
+            Some(why) => format!(
+                "the backup {newer} is newer than the standby, but cannot be read: {why}; or use the older copy with `swarm volume adopt {} {}`",
+                copy.volume_name, copy.hostname
+            ),
+            None => format!(
+                "a newer backup than those in {} was written to {newer}: run the command where that is, or name the location to use the older ones",
+                archive.destination.show("")
+            ),
+        }
+        .into());
+    }
+    if let Some(why) = why {
+        output::warn(&format!("WARNING: going on without the backups: {why}"));
+    }
+    Ok((archive, plan))
+}
+
+async fn dry_run(flags: &Restore, plan: &Plan<'_>, id: &str, daemon: &Daemon) -> Result {
+    let (fine, problems): (Vec<_>, Vec<_>) = plan
+        .steps
+        .iter()
+        .partition(|it| matches!(it.kind(), RestoreStepKind::Change | RestoreStepKind::Note));
+    if flags.format.is_json(true) {
+        output::json(&plan.changes().filter_map(|it| as_json(plan, it)).collect())?;
+    } else {
+        output::lines(fine.iter().map(|it| &it.message))?;
+    }
+    let mut errors = plan.refusals().await?;
+    errors.extend(problems.iter().map(|it| it.message.as_str().into()));
+    errors.extend(lost_directories(daemon, id).await?);
+    output::list::finish(&errors)
+}
+
+fn confirm(name: &str, plan: &Plan<'_>) -> Result {
+    for step in &plan.steps {
+        output::line(&step.message)?;
+        if !step.newer_backup.is_empty() {
+            output::line(&format!(
+                "A newer backup was written to {}.",
+                step.newer_backup
+            ))?;
+        }
+    }
+    let has_choice = plan
+        .steps
+        .iter()
+        .any(|it| it.kind() == RestoreStepKind::Choice);
+    let choice = if has_choice {
+        " Where newer data may exist, they get the older data."
+    } else {
+        ""
+    };
+    let warning = format!(
+        "WARNING! The tasks continue without the changes since these backups and copies.{choice} If {name} returns, its volumes are kept and not used."
+    );
+    if output::confirmed(&warning)? {
+        Ok(())
+    } else {
+        Err("nothing was restored: answer y, or add --yes".into())
+    }
+}
+
 async fn open_backups(flags: &Restore, daemon: &Daemon) -> Result<Archive> {
     let destination = match &flags.location {
         Some(location) => location::open(location, &flags.access, Some(daemon)).await?,
@@ -157,22 +202,6 @@ async fn open_backups(flags: &Restore, daemon: &Daemon) -> Result<Archive> {
         archive.keys = flags.passphrase.for_reading()?;
     }
     Ok(archive)
-}
-
-/// Cancels the moves of the volumes that the steps replace. They would wait for the lost node.
-async fn cancel_moves(daemon: &Daemon, steps: &[Step<'_>]) -> Result {
-    let listed = daemon
-        .volume_moves()
-        .list_moves(ListMovesRequest {})
-        .await?;
-    for moving in listed.into_inner().moves {
-        let mut replaced = steps.iter().filter_map(Step::replaced);
-        if moving.is_active() && replaced.any(|it| moving.includes(&it.id)) {
-            let request = MoveRequest { id: moving.id };
-            daemon.volume_moves().cancel_move(request).await?;
-        }
-    }
-    Ok(())
 }
 
 /// Returns an error for each bind mount on the lost node that a replica waits for.
@@ -196,25 +225,26 @@ async fn lost_directories(daemon: &Daemon, node_id: &str) -> Result<Vec<Failure>
     Ok(errors.collect())
 }
 
-fn as_json(step: &Step<'_>) -> Option<Value> {
-    let slots = step.slots().iter();
-    let slots = Vec::from_iter(slots.map(|slot| VolumeBinding::from(slot.clone()).slot_name()));
-    match step {
-        Step::Restore(it) => Some(json!({
-            "Volume": it.backup.file.name,
-            "Backup": it.backup.path,
-            "CreatedAt": it.backup.file.time.to_string(),
+fn as_json(plan: &Plan<'_>, wanted: &WantedData) -> Option<Value> {
+    let (slots, source) = (wanted.slots.iter().cloned(), wanted.source());
+    let slots = Vec::from_iter(slots.map(|slot| VolumeBinding::from(slot).slot_name()));
+    let created_at = output::human::rfc3339(source.time.as_ref());
+    match plan.backup(wanted) {
+        Some(backup) => Some(json!({
+            "Volume": wanted.name,
+            "Backup": backup.path,
+            "CreatedAt": created_at,
             "Slots": slots,
         })),
-        Step::Revive(it) => Some(json!({
-            "Volume": it.lost.name(),
+        None if source.is_volume() => None,
+        None => Some(json!({
+            "Volume": wanted.name,
             "Backup": "",
-            "CopyOn": it.copy.hostname,
-            "Standby": it.copy.is_standby,
-            "CreatedAt": output::human::rfc3339(it.copy.time.as_ref()),
+            "CopyOn": source.hostname,
+            "Standby": source.state() == CopyState::Standby,
+            "CreatedAt": created_at,
             "Slots": slots,
         })),
-        _ => None,
     }
 }
 
@@ -241,16 +271,19 @@ async fn lost_node(daemon: &Daemon, name: &str) -> Result<String> {
         })
     };
     // A node that has lost only its data disk is Ready.
-    let known = Locations::fetch(daemon, "").await?;
+    let has_lost_one = |id: &str| {
+        let mut own = volumes.iter().filter(|it| it.node_id == id);
+        own.any(|it| it.missing && !it.bindings.is_empty())
+    };
     let lost = named
         .iter()
-        .filter(|(id, _)| nodes.get(*id).is_none_or(|it| !it.is_ready()) || has_standby(&known, id))
+        .filter(|(id, _)| nodes.get(*id).is_none_or(|it| !it.is_ready()) || has_lost_one(id))
         .min_by_key(|(id, _)| (!is_needed(id), !nodes.contains_key(*id)));
     match lost {
         Some((id, _)) => Ok((*id).clone()),
         None if named.is_empty() => Err(format!("node {name} not found").into()),
         None => Err(format!(
-            "node {name} is Ready: to move its volumes, run `swarm node drain --move-volumes {name}`; to restore missing ones, run `swarm volume restore --all`"
+            "node {name} is Ready: to move its volumes, run `swarm node drain --move-volumes {name}`"
         )
         .into()),
     }

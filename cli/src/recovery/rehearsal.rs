@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use swarm_proto::rehearsal::Rehearsal;
-use swarm_proto::v1::{Recovered, RunVerdict, Service, ServiceAssessment};
+use swarm_proto::v1::{
+    PlanRestoreRequest, Recovered, RestoreScope, RunVerdict, Service, ServiceAssessment,
+};
 
 use super::counted;
 use super::running::Running;
@@ -15,7 +17,7 @@ use crate::failure::{Failure, Result};
 use crate::judge::Judge;
 use crate::output::{self, human};
 use crate::volume::inventory;
-use crate::volume::restore::{Archive, Outcome, Scope, ago};
+use crate::volume::restore::{Archive, Outcome};
 
 pub(super) fn show_start(done: &Recovered, node_count: Option<usize>) -> Result {
     output::line(&format!(
@@ -38,10 +40,12 @@ pub(super) async fn run(
     began: Instant,
     mut errors: Vec<Failure>,
 ) -> Result {
-    let survey = archive.survey(daemon, Scope::Cluster).await?;
-    let mut outcome = archive
-        .restore_volumes(daemon, &survey, Scope::Cluster, None)
-        .await?;
+    let request = PlanRestoreRequest {
+        scope: RestoreScope::Cluster.into(),
+        ..PlanRestoreRequest::default()
+    };
+    let plan = archive.plan(daemon, request).await?;
+    let mut outcome = archive.restore_volumes(&plan).await?;
     // A single file, which has no inventory, promises no data.
     let is_whole = !archive.inventory.states.is_empty() || archive.inventory.cluster_file.is_some();
     if is_whole {
@@ -49,7 +53,7 @@ pub(super) async fn run(
     }
     let mut omitted = Vec::new();
     for backup in &outcome.unplaced {
-        let (destination, file) = (&archive.destination, &backup.file);
+        let (destination, copy) = (&archive.destination, &backup.copy);
         match verify::check(
             destination,
             &backup.path,
@@ -60,9 +64,9 @@ pub(super) async fn run(
         {
             Ok(()) => omitted.push(format!(
                 "volume {} of {}: it needs a host of its own; its backup from {} is intact",
-                file.name,
-                file.hostname,
-                ago(file.time)
+                copy.volume_name,
+                copy.hostname,
+                human::ago(copy.time.as_ref(), human::now())
             )),
             Err(why) => errors.push(format!("{}: {why}", destination.show(&backup.path)).into()),
         }
@@ -157,6 +161,14 @@ async fn skipped(
         .into_iter()
         .map(|(name, why)| (name.to_owned(), why))
         .collect())
+}
+
+/// Formats an age: "2 hours ago".
+fn ago(time: jiff::Timestamp) -> String {
+    human::ago(
+        Some(&std::time::SystemTime::from(time).into()),
+        human::now(),
+    )
 }
 
 fn section(title: &str, lines: &[String]) -> Result {

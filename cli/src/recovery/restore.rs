@@ -8,7 +8,8 @@ use swarm_backup::inventory::Inventory;
 use swarm_backup::layout::{CLUSTER_FILE, StateFile};
 use swarm_proto::rollout::is_scheduled;
 use swarm_proto::v1::{
-    HistoryPoint, Node, Recovered, RestoreRequest, RunState, Service, UpdateState, UpdateStatus,
+    HistoryPoint, Node, PlanRestoreRequest, Recovered, RestoreRequest, RestoreScope, RunState,
+    Service, UpdateState, UpdateStatus,
 };
 
 use super::running::Running;
@@ -20,7 +21,7 @@ use crate::failure::{Failure, Result};
 use crate::output::{self, DryRunFormat};
 use crate::passphrase::Passphrase;
 use crate::retry;
-use crate::volume::restore::{Archive, Scope};
+use crate::volume::restore::Archive;
 
 /// Restore a swarm from a backup, with this node as its manager; the node must not be in a swarm
 ///
@@ -247,10 +248,13 @@ async fn complete(
         let ready = hosts::ready(daemon).await?;
         hosts::forget(daemon, removable, false).await?;
         hosts::label(daemon, former).await?;
-        let survey = archive.survey(daemon, Scope::Cluster).await?;
-        let restored = archive
-            .restore_volumes(daemon, &survey, Scope::Cluster, None)
-            .await?;
+        let request = PlanRestoreRequest {
+            scope: RestoreScope::Cluster.into(),
+            keep_nodes: flags.keep_nodes,
+            ..PlanRestoreRequest::default()
+        };
+        let plan = archive.plan(daemon, request).await?;
+        let restored = archive.restore_volumes(&plan).await?;
         // A node that has joined meanwhile may be the one that was missing.
         if hosts::ready(daemon).await? <= ready {
             errors.extend(restored.errors);

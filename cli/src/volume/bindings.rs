@@ -3,11 +3,16 @@
 use std::time::Duration;
 
 use swarm_proto::v1::{
-    AdoptVolumeRequest, AssessedService, ClusterVolume, ForgetVolumeRequest, VolumeRef, VolumeScope,
+    AdoptVolumeRequest, AssessedService, ClusterVolume, ForgetVolumeRequest, PlanRestoreRequest,
+    RestoreScope, VolumeRef, VolumeScope, WantedData,
 };
 
-use super::inventory::{explained, node_reference, nodes, refers_to_node, slot_names, volumes};
+use super::advice;
+use super::inventory::{
+    explained, named, node_reference, nodes, refers_to_node, slot_names, volumes,
+};
 use super::locations::wait_for_record;
+use super::restore::{Restorer, agreed};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::judge::{self, Judge};
@@ -19,13 +24,16 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it waits for the tasks.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Make tasks use a node's volume instead of another one of the same name; deletes no data
+/// Make tasks use a node's volume, standby or superseded copy instead of another volume; deletes no data
+///
+/// If the tasks would lose newer data, the command shows both copies and asks, or fails. With --from, it
+/// only warns.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Adopt {
     /// Node whose volume is replaced; required if tasks use several other volumes of that name
     #[arg(long, value_name = "NODE")]
     from: Option<String>,
-    /// Volume name or ID
+    /// Name or ID of the volume or copy
     volume: String,
     /// Node whose volume the tasks use from now on
     node: String,
@@ -47,21 +55,50 @@ pub struct Forget {
 /// Binds the slots of the replaced volume to the adopted one, and waits until they run there.
 pub async fn adopt(flags: Adopt, daemon: &Daemon) -> Result {
     let node = node_reference(daemon, Some(flags.node)).await?;
-    // The volume may be so new that its node has not reported it yet. If it does not exist, the
-    // request below explains that.
-    let is_meant = |one: &ClusterVolume| refers_to_node(&node, &one.node_id, &one.hostname);
-    let recorded = wait_for_record(daemon, &flags.volume, is_meant);
-    let _ = tokio::time::timeout(REPORT_TIMEOUT, recorded).await;
-    let request = AdoptVolumeRequest {
-        volume: Some(VolumeRef {
-            r#ref: flags.volume,
-            node,
-        }),
-        from: node_reference(daemon, flags.from).await?,
-        slots: Vec::new(),
+    let from = node_reference(daemon, flags.from).await?;
+    let request = PlanRestoreRequest {
+        scope: RestoreScope::Copy.into(),
+        name: flags.volume.clone(),
+        node: node.clone(),
+        from: from.clone(),
+        ..PlanRestoreRequest::default()
     };
-    let adopted = daemon.volume_control().adopt_volume(request).await;
-    let adopted = adopted.map_err(explained)?.into_inner();
+    let restorer = Restorer::connect(daemon).await?;
+    let mut step = restorer.plan(request.clone()).await?.pop();
+    if step
+        .as_ref()
+        .and_then(|it| it.data.as_ref())
+        .is_none_or(|it| !it.source().is_volume())
+    {
+        // The volume may be so new that its node has not reported it yet. If it does not exist, the
+        // request below explains that.
+        let is_meant = |one: &ClusterVolume| refers_to_node(&node, &one.node_id, &one.hostname);
+        let recorded = wait_for_record(daemon, &flags.volume, is_meant);
+        let _ = tokio::time::timeout(REPORT_TIMEOUT, recorded).await;
+        step = restorer.plan(request).await?.pop();
+    }
+    let is_copy = |it: &WantedData| !it.source().is_volume() || it.source().name != it.name;
+    let adopted = match step.map(agreed).transpose()?.filter(is_copy) {
+        Some(copy) => {
+            let id = restorer.run(copy, None).await?;
+            let recorded = volumes(daemon, named(&id)).await?.pop();
+            recorded.ok_or("the volume has been removed meanwhile")?
+        }
+        None => {
+            let volume = Some(VolumeRef {
+                r#ref: flags.volume,
+                node,
+            });
+            let slots = Vec::new();
+            let request = AdoptVolumeRequest {
+                volume,
+                from,
+                slots,
+            };
+            let adopted = daemon.volume_control().adopt_volume(request).await;
+            adopted.map_err(explained)?.into_inner()
+        }
+    };
     let (name, host) = (adopted.name(), &adopted.hostname);
     output::line(&match slot_names(&adopted.bindings).as_str() {
         "" => format!("Adopted volume {name} on {host}."),
@@ -114,7 +151,16 @@ async fn affected(daemon: &Daemon, adopted: &ClusterVolume) -> Result<Vec<Assess
 
 /// Releases the volume's slots, after confirmation.
 pub async fn forget(flags: Forget, daemon: &Daemon) -> Result {
-    let name = &flags.volume;
+    let (name, node) = (&flags.volume, node_reference(daemon, flags.node).await?);
+    // Without the right to list them, the request below fails too.
+    let copies = advice::for_lost(daemon, name, &node)
+        .await
+        .unwrap_or_default();
+    for advice in copies {
+        output::warn(&format!(
+            "WARNING: volume {name} has a copy; to keep its data, {advice}"
+        ));
+    }
     let warning = format!(
         "WARNING! The tasks that use volume {name} will no longer return to it, and may start with an empty volume."
     );
@@ -124,7 +170,7 @@ pub async fn forget(flags: Forget, daemon: &Daemon) -> Result {
     let request = ForgetVolumeRequest {
         volume: Some(VolumeRef {
             r#ref: name.clone(),
-            node: node_reference(daemon, flags.node).await?,
+            node,
         }),
     };
     let forgotten = daemon.volume_control().forget_volume(request).await;

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use swarm_proto::all_pages;
 use swarm_proto::v1::{
-    ClusterVolume, ListMovesRequest, ListNodesRequest, ListVolumesRequest, Node, VolumeBinding,
-    VolumeMove,
+    ClusterVolume, DataCopy, ListMovesRequest, ListNodesRequest, ListVolumesRequest, Node,
+    VolumeBinding, VolumeMove,
 };
 use swarm_proto::volume_state::VolumeState;
+pub use swarm_restore::refers_to_node;
 use tonic::{Code, Status};
 
 use crate::daemon::Daemon;
@@ -68,6 +69,15 @@ pub async fn volumes(daemon: &Daemon, request: ListVolumesRequest) -> Result<Vec
     Ok(pages.into_iter().flat_map(|page| page.volumes).collect())
 }
 
+/// Fetches the standbys and superseded copies that match `request`, and that no record lists.
+pub async fn unlisted_copies(
+    daemon: &Daemon,
+    request: ListVolumesRequest,
+) -> Result<Vec<DataCopy>> {
+    let first = daemon.volume_control().list_volumes(request).await;
+    Ok(first.map_err(explained)?.into_inner().copies)
+}
+
 /// Returns the request for the volumes with this name, or with this ID or prefix of an ID.
 pub fn named(reference: &str) -> ListVolumesRequest {
     ListVolumesRequest {
@@ -101,14 +111,6 @@ pub async fn nodes(daemon: &Daemon) -> Result<BTreeMap<String, Node>> {
 /// Returns a node's hostname, or its ID if the node has been removed.
 pub fn hostname<'a>(nodes: &'a BTreeMap<String, Node>, id: &'a str) -> &'a str {
     nodes.get(id).map_or(id, Node::hostname)
-}
-
-/// Whether `reference` is the hostname of a node, its ID or a prefix of that ID.
-pub fn refers_to_node(reference: &str, id: &str, hostname: &str) -> bool {
-    /// A shorter prefix could be the hostname of another node.
-    const PREFIX_MIN: usize = 6;
-    let is_prefix = reference.len() >= PREFIX_MIN && id.starts_with(reference);
-    reference == hostname || reference == id || is_prefix
 }
 
 /// Replaces "self" with the ID of the node that the CLI is connected to. `None` becomes empty.

@@ -24,12 +24,26 @@ pub struct Locations {
 impl Locations {
     /// Fetches the nodes, and the volumes with this name; all volumes if it is empty.
     pub async fn fetch(daemon: &Daemon, name: &str) -> Result<Self> {
-        let mut known = Self::local(daemon).await?;
+        let mut known = Self::of_nodes(daemon).await?;
         if known.own.control_available {
-            known.nodes = inventory::nodes(daemon).await?;
             known.volumes = records(daemon, name).await?;
         }
         Ok(known)
+    }
+
+    /// Fetches only the nodes.
+    pub async fn of_nodes(daemon: &Daemon) -> Result<Self> {
+        let mut known = Self::local(daemon).await?;
+        if known.own.control_available {
+            known.nodes = inventory::nodes(daemon).await?;
+        }
+        Ok(known)
+    }
+
+    /// Whether all managers have this feature level.
+    pub fn managers_have(&self, level: u32) -> bool {
+        let mut managers = self.nodes.values().filter(|it| it.manager_status.is_some());
+        managers.all(|it| it.feature_level() >= level)
     }
 
     /// Like [`Self::fetch`], but needs no quorum if `node` is the connected node.

@@ -2,31 +2,23 @@
 
 mod archive;
 mod catalog;
-mod explain;
 mod images;
+mod operation;
 mod order;
-mod place;
-mod plan;
 mod reports;
 mod reruns;
-mod selection;
-mod slots;
-mod standbys;
-mod steps;
+mod unmanaged;
 mod upload;
 
-use std::io::{self, Read};
+use std::io::IsTerminal as _;
 
-use swarm_backup::destination::Destination;
-use swarm_proto::v1::{ClaimedSlot, ClusterVolume, RestoreVolumeRequest, VolumeBinding};
+use swarm_backup::layout::VolumeFile;
+use swarm_proto::v1::{PlanRestoreRequest, RestoreScope, RestoreStep, RestoreStepKind, WantedData};
 
-pub use self::archive::{Archive, Outcome, USE_STANDBY};
-pub use self::explain::{ago, step as explain};
+pub use self::archive::{Archive, Outcome, Plan};
+pub use self::operation::Restorer;
 use self::reruns::Restored;
-pub use self::selection::Scope;
-pub use self::standbys::any_on as has_standby;
-pub use self::steps::Step;
-use super::inventory::hostname;
+use self::upload::Upload;
 use super::locations::Locations;
 use crate::backup::location::{self, Access};
 use crate::daemon::Daemon;
@@ -37,7 +29,8 @@ use crate::passphrase::Passphrase;
 /// Restore a volume from a backup; slots that wait for a lost volume of that name then use it
 ///
 /// Use this if a volume's data is lost or damaged. If its whole node is lost, `swarm node restore`
-/// finds the newest data of all its volumes.
+/// finds the newest data of all its volumes. If a lost volume has a standby or a copy that is newer than
+/// the backup, the command shows both and asks, or fails.
 #[derive(clap::Args, Debug)]
 pub struct Restore {
     /// Restore the newest backup of each lost volume and pushed image in a directory or an s3:// URL
@@ -51,7 +44,8 @@ pub struct Restore {
     /// The node whose volume the restored one stands in for; required if several are lost
     #[arg(long, value_name = "NODE")]
     from: Option<String>,
-    /// Replace the data of an existing, unused volume; the old data is kept until you remove it
+    /// Use the backup in place of an existing, unused volume or a newer copy; that data is kept until you
+    /// remove it
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
@@ -67,18 +61,28 @@ pub struct Restore {
 }
 
 pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
-    let known = Locations::fetch(daemon, flags.volume.as_deref().unwrap_or_default()).await?;
+    let known = Locations::of_nodes(daemon).await?;
     let node = match &flags.node {
-        Some(node) => Some(known.resolve(daemon, node).await?),
-        None => None,
+        Some(node) => known.resolve(daemon, node).await?,
+        None => String::new(),
+    };
+    let request = PlanRestoreRequest {
+        node,
+        replace: flags.replace,
+        ..PlanRestoreRequest::default()
     };
     match &flags.all {
-        Some(location) => all(&flags, location, node.as_deref(), daemon).await,
-        None => one(&flags, known, node.as_deref(), daemon).await,
+        Some(location) => all(&flags, location, request, daemon).await,
+        None => one(&flags, request, daemon).await,
     }
 }
 
-async fn all(flags: &Restore, location: &str, node: Option<&str>, daemon: &Daemon) -> Result {
+async fn all(
+    flags: &Restore,
+    location: &str,
+    request: PlanRestoreRequest,
+    daemon: &Daemon,
+) -> Result {
     let destination = location::open(location, &flags.access, Some(daemon)).await?;
     let archive = Archive::open(destination, flags.passphrase.for_reading()?).await?;
     if archive.inventory.volumes.is_empty() && archive.inventory.images.is_empty() {
@@ -87,42 +91,13 @@ async fn all(flags: &Restore, location: &str, node: Option<&str>, daemon: &Daemo
             "backups of volumes",
         ));
     }
-    let scope = match flags.replace {
-        true => Scope::Replacing,
-        false => Scope::Missing,
-    };
     let mut errors = archive.restore_images(daemon).await?;
-    let survey = archive.survey(daemon, scope).await?;
-    errors.extend(
-        archive
-            .restore_volumes(daemon, &survey, scope, node)
-            .await?
-            .errors,
-    );
+    let plan = archive.plan(daemon, request).await?;
+    errors.extend(archive.restore_volumes(&plan).await?.errors);
     output::list::finish(&errors)
 }
 
-/// The file of a single backup.
-struct Source {
-    destination: Destination,
-    path: String,
-}
-
-impl Source {
-    async fn open(&self) -> io::Result<Box<dyn Read + Send>> {
-        self.destination.open(&self.path).await
-    }
-
-    /// Whether it can be read twice, unlike a pipe.
-    fn is_repeatable(&self) -> bool {
-        match &self.destination {
-            Destination::Directory(dir) => self.path != "stdin" && dir.join(&self.path).is_file(),
-            Destination::S3(_) => true,
-        }
-    }
-}
-
-async fn one(flags: &Restore, mut known: Locations, node: Option<&str>, daemon: &Daemon) -> Result {
+async fn one(flags: &Restore, request: PlanRestoreRequest, daemon: &Daemon) -> Result {
     let [name, shown] = [&flags.volume, &flags.file].map(|it| it.as_deref().unwrap_or_default());
     if shown == "-" && flags.passphrase.needs_stdin() {
         return Err("the backup is read from STDIN, so the passphrase cannot be: use --passphrase-file, or set SWARM_PASSPHRASE".into());
@@ -130,78 +105,52 @@ async fn one(flags: &Restore, mut known: Locations, node: Option<&str>, daemon: 
     let keys = flags.passphrase.for_reading()?;
     let file = if shown == "-" { "/dev/stdin" } else { shown };
     let (destination, path) = location::open_parent(file, &flags.access, Some(daemon)).await?;
-    let source = Source { destination, path };
-    let mut manifest = None;
-    if source.is_repeatable() {
-        // The upload reports an error.
-        let found = catalog::manifest(&source.destination, &source.path, &keys).await;
-        manifest = found.ok().filter(|it| it.name == name);
-    }
-    let manifest = manifest.unwrap_or_default();
-    let claim = manifest.lineage.unwrap_or_default().claim();
-    let claimed = claim.slots;
-    if known.own.control_available {
-        known.find_removed_services(daemon, &claimed).await?;
-    }
-    let origin = plan::origin(&known, name, &manifest.id, &claimed).filter(|_| !flags.replace);
-    let target = plan::one(&known, name, node, flags.from.as_deref().or(origin))?;
-    let mut node_id = target.node_id.clone();
-    let replaced = known
-        .named(name)
-        .find(|it| flags.replace && it.node_id == node_id && !it.missing);
-    if let Some(lost) = target.stands_in_for
-        && node.is_none()
-        && replaced.is_none()
-        && lost.hostname != hostname(&known.nodes, &node_id)
-    {
-        node_id = (slots::best_node(daemon, lost, &node_id).await?).unwrap_or(node_id);
-    }
-    let first = RestoreVolumeRequest {
-        name: name.to_owned(),
-        node_id: known.address(&node_id),
-        replace: flags.replace,
-        ..RestoreVolumeRequest::default()
+    let mut upload = Upload::open((&destination, &path), shown, &keys).await?;
+    let manifest = upload.manifest.take().unwrap_or_default();
+    let file = VolumeFile {
+        time: manifest.time.parse().unwrap_or_default(),
+        name: manifest.name,
+        id: manifest.id,
+        hostname: manifest.node,
     };
-    let restored = upload::send(daemon, first, source.open().await, shown, &keys).await?;
-    let slots = match target.stands_in_for.or(replaced) {
-        Some(former) => movable_slots(former, &restored.hostname),
-        None => free_slots(&known, name, claimed, manifest.node == restored.hostname),
-    };
-    slots::hand_over(
-        daemon,
-        &known,
-        (name, &restored),
-        &slots,
-        target.stands_in_for,
-    )
-    .await?;
-    let data = manifest.time.parse().ok().map(|time| Restored {
+    let request = PlanRestoreRequest {
+        scope: RestoreScope::Backup.into(),
+        backups: vec![catalog::describe(&file, shown.to_owned(), manifest.lineage)],
         name: name.to_owned(),
-        slots,
-        time,
-        index: claim.as_of.map_or(0, |at| at.index),
-    });
-    reruns::warn(daemon, data.as_slice()).await
+        from: flags.from.clone().unwrap_or_default(),
+        ..request
+    };
+    let restorer = Restorer::connect(daemon).await?;
+    let step = restorer.plan(request).await?.pop();
+    let mut wanted = agreed(step.ok_or("the managers have planned nothing")?)?;
+    if wanted.node_id.is_empty() && wanted.instead_of.is_empty() {
+        restorer.own_id().clone_into(&mut wanted.node_id);
+    }
+    let restored = Restored::of(&wanted).filter(|_| file.name == name);
+    restorer.run(wanted, Some(upload)).await?;
+    reruns::warn(daemon, restored.as_slice()).await
 }
 
-/// Returns the slots of `former` that can use a volume on `host`.
-fn movable_slots(former: &ClusterVolume, host: &str) -> Vec<ClaimedSlot> {
-    let slots = former.bindings.iter().map(VolumeBinding::claimed);
-    slots
-        .filter(|it| it.slot != 0 || former.hostname == host)
-        .collect()
-}
-
-/// Returns those of a backup's slots that have no volume of this name.
-fn free_slots(
-    known: &Locations,
-    name: &str,
-    mut slots: Vec<ClaimedSlot>,
-    is_same_host: bool,
-) -> Vec<ClaimedSlot> {
-    slots.retain(|slot| match slot.slot {
-        0 => is_same_host,
-        _ => known.named(name).all(|it| it.binding(slot).is_none()),
-    });
-    slots
+/// Returns the data of the only step of a plan, once the user knows what the slots lose with it. Without a
+/// terminal, newer data is given up only if the command says so.
+pub(super) fn agreed(step: RestoreStep) -> Result<WantedData> {
+    let can_ask = std::io::stdin().is_terminal();
+    match step.kind() {
+        RestoreStepKind::Change => {
+            for warning in &step.warnings {
+                output::warn(&format!("WARNING: {warning}"));
+            }
+        }
+        RestoreStepKind::Choice if can_ask => {
+            let question = format!(
+                "{}.\nWARNING! If you continue, the older data is used.",
+                step.message
+            );
+            if !output::confirmed(&question)? {
+                return Err("nothing was changed".into());
+            }
+        }
+        _ => return Err(step.message.into()),
+    }
+    Ok(step.data.unwrap_or_default())
 }

@@ -26,6 +26,6 @@ pub async fn run(flags: Revive, target: &Target) -> Result {
         "Volume {name} on {host} is now an ordinary volume. Later changes to the original are absent."
     ))?;
     output::line(&format!(
-        "To make tasks use it instead of another volume of that name, run on a manager: swarm volume adopt {name} {host}"
+        "To make tasks use it instead of another volume, run on a manager: swarm volume adopt {name} {host}"
     ))
 }

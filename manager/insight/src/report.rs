@@ -36,6 +36,7 @@ mod services;
 pub mod standbys;
 #[cfg(test)]
 mod tests;
+mod unused_data;
 mod updates;
 mod volumes;
 
@@ -70,6 +71,7 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     networks::check(state, &mut found);
     encryption::check(state, &mut found);
     volumes::check(state, &mut found);
+    unused_data::check(view, &mut found);
     let running = services::check(view, facts, &mut found);
     mounts::check(state, &mut found);
     failover::check(state, &mut found);

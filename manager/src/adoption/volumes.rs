@@ -20,6 +20,7 @@ use super::{Adoption, Source, Tables};
 use crate::scheduler::volume_affinity::next_task;
 use crate::volumes::copy::ReportedCopy;
 use crate::volumes::directories;
+use crate::volumes::spares::Spare;
 
 /// The highest slot number below which gaps count as lost slots.
 const GAPS_MAX: u64 = 1000;
@@ -59,6 +60,8 @@ struct Candidates {
     evidence: BTreeMap<Need, Vec<Evidence>>,
     /// By volume ID.
     claims: BTreeMap<String, SlotClaim>,
+    /// By the ID of a lost volume, a host that has a copy of it.
+    spare_hosts: BTreeMap<String, String>,
 }
 
 /// Returns the task's mounts of volumes that outlive it, and that only their node has.
@@ -90,9 +93,12 @@ fn absent_node(id: &str, hostname: &str) -> Node {
 
 impl Candidates {
     /// Adds the claims of the nodes' copies. Of the copies of one volume, the latest counts.
-    fn add_claims(&mut self, sources: &[Source<'_>]) {
+    fn add_claims(&mut self, state: &State, sources: &[Source<'_>]) {
         let mut copies: BTreeMap<String, (ClusterVolume, SlotClaim)> = BTreeMap::new();
         for source in sources {
+            let held = source.held.volumes.iter();
+            let stored = held.filter_map(|it| directories::stored(state, source.admitted, it));
+            copies.extend(stored.map(|it| (it.0.id.clone(), it)));
             let current = source.held.volumes.iter().filter(|copy| !copy.superseded);
             for copy in current.filter_map(|copy| ReportedCopy::new(copy.clone()).ok()) {
                 let (record, claim) = copy.into_first_record(source.admitted);
@@ -123,6 +129,52 @@ impl Candidates {
         }
     }
 
+    /// Adds the claims of the standbys and superseded copies whose volumes no node has.
+    fn add_spares(&mut self, sources: &[Source<'_>]) {
+        let mut spares = Vec::new();
+        for source in sources {
+            let superseded = source
+                .held
+                .volumes
+                .iter()
+                .filter(|it| it.superseded)
+                .cloned();
+            let standbys = source
+                .held
+                .standbys
+                .iter()
+                .cloned()
+                .filter_map(Spare::standby);
+            let all = standbys.chain(superseded.filter_map(Spare::superseded));
+            spares.extend(all.map(|spare| (spare, source.admitted.hostname())));
+        }
+        // Of the copies of one volume, the latest claim counts.
+        let index = |spare: &Spare| spare.claim()?.as_of.as_ref().map(|at| (at.epoch, at.index));
+        spares.sort_by_key(|(spare, _)| std::cmp::Reverse(index(spare)));
+        for (spare, host) in spares {
+            let (Some(claim), record) = (spare.claim(), spare.lost_volume()) else {
+                continue;
+            };
+            let mut known = self.records.values();
+            if known.any(|it| it.id == record.id || it.ancestry().includes(&record.id, 0)) {
+                continue;
+            }
+            for slot in claim.slots.iter().filter(|it| it.slot != 0) {
+                let need = Need::new(record.name(), &slot.service_name, slot.slot, "");
+                self.evidence.entry(need).or_default().push(Evidence {
+                    volume_id: record.id.clone(),
+                    ancestry: record.ancestry(),
+                    has_slot: true,
+                    as_of: claim.as_of.clone(),
+                    ..Evidence::default()
+                });
+            }
+            self.spare_hosts.insert(record.id.clone(), host.to_owned());
+            self.claims.insert(record.id.clone(), claim.clone());
+            self.records.insert(record.id.clone(), record);
+        }
+    }
+
     /// Presumes that a slot has its volumes on the lost `node`. Without `is_certain`, does so only for
     /// those that no other node claims.
     fn presume(&mut self, service: &Service, slot: u64, node: &Node, is_certain: bool) {
@@ -131,6 +183,17 @@ impl Candidates {
             let need = Need::new(&name, service.name(), slot, &node.id);
             let id = volume_id(&format!("presumed {} {name}", node.id));
             let known = self.evidence.entry(need).or_default();
+            // A copy has shown the volume's identity, and this is where the volume was.
+            let copied = known
+                .iter()
+                .find(|it| self.spare_hosts.contains_key(&it.volume_id));
+            if let Some(record) = copied.and_then(|it| self.records.get_mut(&it.volume_id)) {
+                if is_certain {
+                    (record.node_id, record.hostname) =
+                        (node.id.clone(), node.hostname().to_owned());
+                }
+                continue;
+            }
             if known.iter().any(|it| it.volume_id == id || !is_certain) {
                 continue;
             }
@@ -192,7 +255,10 @@ impl Candidates {
             let Some(node) = state.node(&task.node_id) else {
                 continue;
             };
-            for name in (task.named_volumes()).filter_map(|it| task.volume_name_on(it, node)) {
+            for name in task
+                .recorded_mounts()
+                .filter_map(|it| task.volume_name_on(it, node))
+            {
                 let need = Need::new(&name, task.service_name(), task.slot, &node.id);
                 self.evidence.remove(&need);
             }
@@ -200,21 +266,42 @@ impl Candidates {
     }
 }
 
+/// Adds the record of a directory that tasks use. Their slots leave the records that claims have given them.
+fn add_directory(records: &mut BTreeMap<String, ClusterVolume>, mut used: ClusterVolume) {
+    let path = used.name().to_owned();
+    for claimed in records.values_mut().filter(|it| it.name() == path) {
+        let is_same = claimed.node_id == used.node_id;
+        let is_idle = |it: &VolumeBinding| {
+            used.binding(&it.claimed()).is_none() || (it.slot == 0 && !is_same)
+        };
+        claimed.bindings.retain(is_idle);
+        if is_same {
+            used.bindings.append(&mut claimed.bindings);
+            used.former_slots.append(&mut claimed.former_slots);
+            claimed.slot_hostnames.append(&mut used.slot_hostnames);
+            used.slot_hostnames = std::mem::take(&mut claimed.slot_hostnames);
+        }
+    }
+    records.insert(used.id.clone(), used);
+}
+
 impl Adoption {
     pub(super) fn volumes(&mut self, sources: &[Source<'_>], tables: &Tables<'_>) {
         let mut found = Candidates::default();
-        found.add_claims(sources);
+        found.add_claims(&self.state, sources);
+        found.add_spares(sources);
         found.add_lost_slots(&self.state, tables);
         found.drop_started(&self.state);
         let mut records = found.records;
         for (need, evidence) in &found.evidence {
-            self.bind(need, evidence, &mut records);
+            self.bind(need, evidence, &mut records, &found.spare_hosts);
         }
         let meta = self.state.cluster().and_then(|cluster| cluster.meta);
-        // No node reports a directory, and its task may stop before the leader has seen it.
+        // A task may stop before the leader has seen its directory.
         let tasks = self.state.tasks().map(|it| (&**it, it.directory_rule()));
-        let bound = directories::unrecorded(&self.state, tasks).into_iter();
-        records.extend(bound.map(|it| (it.id.clone(), it)));
+        for used in directories::unrecorded(&self.state, tasks) {
+            add_directory(&mut records, used);
+        }
         for (id, mut record) in records {
             if let Some(claim) = found.claims.get(&id) {
                 record.restore_kept_paths(claim);
@@ -233,6 +320,7 @@ impl Adoption {
         need: &Need,
         evidence: &[Evidence],
         records: &mut BTreeMap<String, ClusterVolume>,
+        spare_hosts: &BTreeMap<String, String>,
     ) {
         let verdict = succession::decide(evidence);
         let mut choices = match &verdict {
@@ -263,6 +351,20 @@ impl Adoption {
             hosts.push(record.hostname.clone());
         }
         let (slot, name, hosts) = (need.shown_slot(), &need.volume, hosts.join(" and "));
+        if let Verdict::Lost(at) = verdict
+            && let Some(there) = spare_hosts.get(&evidence[at].volume_id)
+        {
+            let line = format!(
+                "volume {name} of {slot} was on {hosts}; {there} has a copy, which `swarm node restore {hosts}` gives to the slot"
+            );
+            // No task waits for it until its service is deployed again.
+            if service.is_some() {
+                self.without_data.insert(line);
+            } else {
+                self.lost.insert(line);
+            }
+            return;
+        }
         self.without_data.extend(match verdict {
             Verdict::Lost(_) => Some(format!("{slot}: volume {name} was on {hosts}")),
             Verdict::Diverged(_) => Some(format!(

@@ -14,7 +14,8 @@ use tonic::{Code, Response, Status};
 use super::filter::{NameMatch, check, passes};
 use super::page::Page;
 use super::references::{Budget, check_new_data};
-use super::{Control, bounded, error, expecting, found, redact, service, validate, written};
+use super::{Control, bounded, error, expecting, found, redact, validate, written};
+use crate::orchestrator::renewal::with_new_tasks;
 
 /// Maximum attempts of an update that conflicts with concurrent changes to the services.
 const ATTEMPTS: usize = 10;
@@ -141,7 +142,7 @@ macro_rules! verbs {
                         self.check_rights(&state, &actions)?;
                         check_new_data(&state, kind, &id, &spec, &mut budget)?;
                         let users = state.services().filter(|user| is_replaced(user.spec.as_ref(), kind, &id));
-                        let replaced = users.map(|user| service::with_new_tasks(user));
+                        let replaced = users.map(|user| with_new_tasks(user));
                         actions.extend(replaced.map(update));
                     }
                     let warnings = self.review_certificates(&state, &actions)?;

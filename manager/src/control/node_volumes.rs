@@ -144,6 +144,13 @@ impl NodeVolumesApi for NodeVolumes {
     ) -> Result<Response<VolumeReportResponse>, Status> {
         let node_id = node_of(&request)?;
         let report = Report::new(request.into_inner())?;
+        let spares = |state: &State, node: &Node| {
+            let pass = report.decide_spares(state, node);
+            Ok((pass.transactions, pass.has_more))
+        };
+        while report.concerns_spares(&self.control.consensus.store().state(), &node_id)
+            && self.write_for(&node_id, spares).await?
+        {}
         let decide = |state: &State, node: &Node| {
             let mut outcome = report.decide(state, node);
             Ok((std::mem::take(&mut outcome.transactions), outcome))

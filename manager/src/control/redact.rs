@@ -84,11 +84,20 @@ pub(super) fn object(changed: &mut Object) {
             (found.failure.iter_mut()).for_each(|failure| acme(&mut failure.config));
             (found.order.iter_mut()).for_each(|order| order.key_pem.clear());
         }
+        Some(object::Object::VolumeRestore(found)) => {
+            // Like the location of a backup, its path is for admins.
+            found.message.clear();
+            for wanted in found.volumes.iter_mut().flat_map(|it| &mut it.wanted) {
+                wanted.source.take_if(|source| source.is_backup());
+                wanted.passed_over.clear();
+            }
+        }
         Some(object::Object::ClusterImage(found)) => found.blobs.clear(),
         Some(
             object::Object::Network(_)
             | object::Object::ClusterContainer(_)
-            | object::Object::VolumeMove(_),
+            | object::Object::VolumeMove(_)
+            | object::Object::DataCopy(_),
         )
         | None => {}
         // Internal objects are never sent to clients.

@@ -14,9 +14,10 @@ use swarm_proto::v1::{
 use swarm_store::State;
 use tonic::Status;
 
-use super::service::{service_id, with_new_tasks};
+use super::service::service_id;
 use super::{Control, error, found, redact, validate, written};
 use crate::orchestrator::one_off::{RUNS_MAX, new_task, other_writer};
+use crate::orchestrator::renewal::with_new_tasks;
 use crate::orchestrator::view::is_live;
 
 impl Control {

@@ -31,6 +31,7 @@ use super::{
 };
 use crate::deployments::services::unused_counter;
 use crate::orchestrator::convergence::history_mark;
+use crate::orchestrator::renewal::is_paused;
 use crate::orchestrator::view::{is_good, is_lost, on_lost_node};
 use crate::volumes::{data_rule, overlap};
 
@@ -362,28 +363,6 @@ pub(super) fn service_id(state: &State, reference: &str) -> Result<String, Statu
 pub(super) fn shown(mut service: Service) -> Service {
     redact::service(&mut service);
     service
-}
-
-/// Builds an update that replaces all tasks of the service. The update is conditional on the
-/// service's version and adds no entry to the service's spec history.
-pub(super) fn with_new_tasks(old: &Service) -> Service {
-    let mut spec = old.spec.clone();
-    if let Some(spec) = &mut spec {
-        spec.task.get_or_insert_default().force_update += 1;
-    }
-    let status = old.update_status.clone();
-    Service {
-        spec,
-        previous_spec: None,
-        history: Vec::new(),
-        meta: expecting(old.version()),
-        update_status: status.filter(|status| !is_paused(status.state())),
-        ..old.clone()
-    }
-}
-
-fn is_paused(state: UpdateState) -> bool {
-    matches!(state, UpdateState::Paused | UpdateState::RollbackPaused)
 }
 
 /// Returns the service's mode as a value of the `mode` filter.

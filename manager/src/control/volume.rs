@@ -2,23 +2,25 @@
 
 use std::sync::Arc;
 
-use swarm_proto::actions::update;
 use swarm_proto::metadata::{with_field, with_object};
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::volume_control_server::{VolumeControl, VolumeControlServer};
 use swarm_proto::v1::{
-    AdoptVolumeRequest, ClusterVolume, ForgetVolumeRequest, ForgetVolumeResponse,
-    GetBackupCredentialsRequest, GetVolumeWarningsRequest, GetVolumeWarningsResponse,
-    ListVolumesRequest, ListVolumesResponse, Object, ObjectKind, PlaceVolumeRequest,
-    PlaceVolumeResponse, RecordBackupRequest, RecordBackupResponse, S3Credentials, Service,
-    StoreAction, Transaction, object,
+    AdoptVolumeRequest, ClusterVolume, DataCopy, FailRestoreRequest, FailRestoreResponse,
+    ForgetVolumeRequest, ForgetVolumeResponse, GetBackupCredentialsRequest,
+    GetVolumeWarningsRequest, GetVolumeWarningsResponse, ListVolumesRequest, ListVolumesResponse,
+    Object, ObjectKind, PlaceVolumeRequest, PlaceVolumeResponse, PlanRestoreRequest,
+    RecordBackupRequest, RecordBackupResponse, S3Credentials, Service, StartRestoresRequest,
+    StartRestoresResponse, StoreAction, Transaction, WatchRestoreRequest, object,
 };
 use swarm_store::State;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::page::Page;
-use super::{Control, bounded, error, found, rights, service, written};
-use crate::volumes::{admin, data_rule, kept, lookup, options, overlap, restore, rivals, warnings};
+use super::restores::{Steps, Versions};
+use super::{Control, bounded, error, found, rights, written};
+use crate::restores::place;
+use crate::volumes::{admin, data_rule, kept, lookup, options, overlap, rivals, spares, warnings};
 
 /// Maximum attempts of a write that conflicts with concurrent changes to volume records.
 const ATTEMPTS: usize = 10;
@@ -153,7 +155,25 @@ fn shown(mut volume: ClusterVolume) -> ClusterVolume {
     volume
 }
 
+/// Returns the copies that match the request, and that no record lists.
+fn unlisted_copies(state: &State, request: &ListVolumesRequest) -> Vec<DataCopy> {
+    let (name, node) = (&request.r#ref, &request.node);
+    let matching = spares::unlisted(state).filter(|it| {
+        (name.is_empty() || [&it.name, &it.volume_name].contains(&name))
+            && (node.is_empty() || swarm_restore::refers_to_node(node, &it.node_id, &it.hostname))
+    });
+    let count = if request.page_token.is_empty() {
+        PAGE_SIZE
+    } else {
+        0
+    };
+    matching.take(count as usize).cloned().collect()
+}
+
 impl VolumeControl for Control {
+    type PlanRestoreStream = Steps;
+    type WatchRestoreStream = Versions;
+
     async fn list_volumes(
         &self,
         request: Request<ListVolumesRequest>,
@@ -170,6 +190,7 @@ impl VolumeControl for Control {
         Ok(Response::new(ListVolumesResponse {
             volumes,
             next_page_token,
+            copies: unlisted_copies(&state, &request),
         }))
     }
 
@@ -205,12 +226,9 @@ impl VolumeControl for Control {
         request: Request<AdoptVolumeRequest>,
     ) -> Result<Response<ClusterVolume>, Status> {
         let decide = |state: &State| {
-            let mut adoption = admin::adopt(state, request.get_ref())?;
-            for id in &adoption.outdated {
-                let renewed = service::with_new_tasks(&found(state.service(id), "service", id)?);
-                (adoption.actions).push(update(renewed));
-            }
-            Ok((vec![adoption.actions], adoption.id))
+            let adoption = admin::adopt(state, request.get_ref())?;
+            let id = adoption.id.clone();
+            Ok((vec![adoption.into_actions(state)], id))
         };
         let control = self.changed_by(&request);
         let id = control.write_decided(|| async {}, decide).await?;
@@ -226,9 +244,52 @@ impl VolumeControl for Control {
         let state = self.seen_by(&request).state().await?;
         let request = request.into_inner();
         let lost = found(state.volume(&request.id), "volume", &request.id)?;
-        let chosen = restore::place(&state, &lost, &request.preferred_node_id, (self.clock)());
+        let chosen = place::for_lost(&state, &lost, &request.preferred_node_id, (self.clock)());
         let node_id = chosen.unwrap_or_default();
         Ok(Response::new(PlaceVolumeResponse { node_id }))
+    }
+
+    async fn plan_restore(
+        &self,
+        request: Request<Streaming<PlanRestoreRequest>>,
+    ) -> Result<Response<Steps>, Status> {
+        let control = self.seen_by(&request);
+        control
+            .plan_restores(request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
+    async fn start_restores(
+        &self,
+        request: Request<StartRestoresRequest>,
+    ) -> Result<Response<StartRestoresResponse>, Status> {
+        let control = self.changed_by(&request);
+        control
+            .begin_restores(request.get_ref())
+            .await
+            .map(Response::new)
+    }
+
+    async fn watch_restore(
+        &self,
+        request: Request<WatchRestoreRequest>,
+    ) -> Result<Response<Versions>, Status> {
+        let control = self.seen_by(&request);
+        control
+            .follow_restore(&request.get_ref().id)
+            .await
+            .map(Response::new)
+    }
+
+    async fn cancel_restore(
+        &self,
+        request: Request<FailRestoreRequest>,
+    ) -> Result<Response<FailRestoreResponse>, Status> {
+        self.changed_by(&request)
+            .fail_restore(request.get_ref(), None)
+            .await?;
+        Ok(Response::new(FailRestoreResponse {}))
     }
 
     async fn record_backup(

@@ -11,11 +11,11 @@ use swarm_proto::v1::move_update::Update;
 use swarm_proto::v1::volume_moves_server::{VolumeMoves, VolumeMovesServer};
 use swarm_proto::v1::volume_transfers_server::{VolumeTransfers, VolumeTransfersServer};
 use swarm_proto::v1::{
-    EvacuateVolumesRequest, EvacuateVolumesResponse, ListMovesRequest, ListMovesResponse,
-    MovePhase, MoveRequest, MoveUpdate, MoveVolumeRequest, Node, ObjectKind, RelayChunk,
-    StandbyReport, StandbyReportResponse, StoreAction, VolumeMove,
+    EvacuateVolumesRequest, EvacuateVolumesResponse, FailRestoreRequest, FailRestoreResponse,
+    ListMovesRequest, ListMovesResponse, MovePhase, MoveRequest, MoveUpdate, MoveVolumeRequest,
+    Node, ObjectKind, RelayChunk, StandbyReport, StandbyReportResponse, StoreAction, VolumeMove,
 };
-use swarm_store::{State, WatchError};
+use swarm_store::State;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::attachment::node_of;
@@ -135,17 +135,8 @@ impl Control {
 
     /// Waits until the move has another version than `seen`, and returns it.
     async fn changed_move(&self, id: &str, seen: u64) -> Result<VolumeMove, Status> {
-        loop {
-            let (state, mut watch) = self.consensus.store().watch();
-            let moving = state.volume_move(id);
-            if moving.is_none_or(|moving| moving.version() != seen) {
-                return found(moving, "move", id);
-            }
-            let changed = self.stopping.run_until_cancelled(watch.next()).await;
-            if matches!(changed, None | Some(Err(WatchError::Closed))) {
-                return Err(Status::unavailable("this manager is stopping"));
-            }
-        }
+        let state = self.state_when(|it| it.volume_move(id).is_none_or(|it| it.version() != seen));
+        found(state.await?.volume_move(id), "move", id)
     }
 }
 
@@ -260,6 +251,17 @@ impl VolumeTransfers for MoveAgents {
         };
         let written = self.control.write_decided(|| async {}, decide).await;
         written.map(Response::new)
+    }
+
+    async fn fail_promotion(
+        &self,
+        request: Request<FailRestoreRequest>,
+    ) -> Result<Response<FailRestoreResponse>, Status> {
+        let node = node_of(&request)?;
+        self.control
+            .fail_restore(request.get_ref(), Some(&node))
+            .await?;
+        Ok(Response::new(FailRestoreResponse {}))
     }
 
     async fn pair(

@@ -21,7 +21,9 @@ use tokio::time::Instant;
 use super::decide;
 use super::enforcer::blocks_volume_move;
 use super::throttle::Throttle;
-use super::view::{WAITS_FOR_ROOM, is_good, is_lost, is_pending_with, on_departing_node};
+use super::view::{
+    WAITS_FOR_ROOM, awaited_writer, is_good, is_lost, is_pending_with, on_departing_node,
+};
 use crate::leader::{ActionGroup, Feed, LoopContext, YieldBudget, sleep_until, weight};
 use crate::timing::{RETRY, TIMER_MAX};
 
@@ -249,6 +251,8 @@ impl WorkQueue {
                 | Event::ClusterContainer { .. }
                 | Event::ClusterVolume { .. }
                 | Event::StackRevision { .. }
+                | Event::DataCopy { .. }
+                | Event::VolumeRestore { .. }
                 | Event::Certificate { .. }
                 | Event::ClusterImage { .. }
                 | Event::StagedPart { .. } => {}
@@ -313,6 +317,7 @@ fn task_differs(old: Option<&Task>, new: Option<&Task>) -> bool {
                 .then(|| task.status.as_ref().map(|it| it.listening)),
             milestone,
             waits,
+            awaited_writer(task).map(str::to_owned),
             [NO_SUITABLE_NODE, WAITS_FOR_ROOM].map(|code| is_pending_with(task, code)),
             is_good(task),
         )
@@ -335,6 +340,7 @@ fn is_normal_progress(state: &State, old: Option<&Task>, new: Option<&Task>) -> 
         && !(new.moving || new.stranded || old.defers)
         && new.desired_state() == TaskState::Running
         && !is_terminal(new.state())
+        && awaited_writer(new).is_none()
         && (is_good(new) || !is_good(old));
     let updating = service.update_status.as_ref().is_some_and(|status| {
         status.spec_version == service.spec_version

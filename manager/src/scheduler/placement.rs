@@ -160,7 +160,10 @@ impl Scheduler {
                     let [old, new] = [old, new].map(|moving| Some(moving.as_ref()?.phase));
                     self.try_all |= old != new;
                 }
+                // A waiting task's advice names the copies.
+                Event::DataCopy { .. } => self.try_all = true,
                 Event::Cluster { .. }
+                | Event::VolumeRestore { .. }
                 | Event::Network { .. }
                 | Event::Secret { .. }
                 | Event::Config { .. }
@@ -425,6 +428,7 @@ fn volume_differs(old: Option<&ClusterVolume>, new: Option<&ClusterVolume>) -> b
         || old.bindings != new.bindings
         || old.scope() != new.scope()
         || old.superseded.len() != new.superseded.len()
+        || (new.presumed && old.standby_copies != new.standby_copies)
 }
 
 /// Whether the queue entry is the current version of a pending task.

@@ -17,12 +17,13 @@ use swarm_proto::level;
 use swarm_proto::v1::{Cause, ClaimedSlot, ClusterVolume, Node, Task, TaskState, VolumeMove};
 use swarm_store::State;
 
-pub use self::copies::{explain_dispute, has_departed, is_inherited, revive_advice, rivals};
+pub use self::copies::{explain_dispute, has_departed, is_inherited, rivals};
 pub(crate) use self::history::History;
 pub use self::slots::{mounts_volume, next_task, returns_to};
 use super::HashMap;
 use super::explain::Unplaced;
 use crate::orchestrator::view::{is_draining_gradually, is_lost};
+use crate::volumes::inventory;
 
 /// The restriction that a slot's volumes put on the placement of its task.
 #[derive(Clone, Debug, PartialEq)]
@@ -283,7 +284,7 @@ impl Holder<'_> {
             }
             Some(volume) if volume.is_directory() => volume.release_advice(),
             Some(volume) if is_lost(self.node) => {
-                format!("start {host} again, {}", replace_advice(state, volume))
+                format!("start {host} again, or {}", replace_advice(state, volume))
             }
             Some(volume) => match state.active_move_of(&volume.id) {
                 Some(moving) => return noting(describe(state, moving)),
@@ -303,10 +304,10 @@ fn replace_advice(state: &State, volume: &ClusterVolume) -> String {
         return volume.release_advice();
     }
     let (name, host) = (volume.name(), &volume.hostname);
-    let advice = format!(
-        "restore volume {name} with `swarm volume restore`, use another copy with `swarm volume adopt {name} NODE`, or start empty with `swarm volume forget {name} --node {host}`"
-    );
-    copies::with_revive_advice(advice, state, volume)
+    format!(
+        "{}, or start empty with `swarm volume forget {name} --node {host}`",
+        inventory::advice(state, volume, None)
+    )
 }
 
 fn describe(state: &State, moving: &VolumeMove) -> String {

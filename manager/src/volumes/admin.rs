@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use swarm_proto::actions::update;
 use swarm_proto::level;
 use swarm_proto::names::is_service_name;
 use swarm_proto::v1::{
@@ -12,9 +13,9 @@ use swarm_proto::v1::{
 use swarm_store::State;
 use tonic::{Code, Status};
 
-use super::{bindings, kept, lookup, record};
-use crate::orchestrator::view::desire;
-use crate::scheduler::volume_affinity::copies::with_revive_advice;
+use super::{bindings, inventory, kept, lookup, record};
+use crate::orchestrator::renewal::with_new_tasks;
+use crate::orchestrator::view::{self, desire};
 use crate::scheduler::volume_affinity::vacancies;
 
 /// The changes that make slots use another volume.
@@ -27,20 +28,39 @@ pub(crate) struct Adoption {
     pub(crate) outdated: BTreeSet<String>,
 }
 
+impl Adoption {
+    /// Adds the changes for a volume of another name. They may concern the same tasks.
+    pub(crate) fn include(&mut self, other: Self) {
+        for action in other.actions {
+            if !self.actions.contains(&action) {
+                self.actions.push(action);
+            }
+        }
+        self.outdated.extend(other.outdated);
+    }
+
+    /// Returns one transaction, which also replaces the tasks that use a former volume.
+    pub(crate) fn into_actions(mut self, state: &State) -> Vec<StoreAction> {
+        let services = self.outdated.iter().filter_map(|id| state.service(id));
+        self.actions
+            .extend(services.map(|it| update(with_new_tasks(it))));
+        self.actions
+    }
+}
+
 /// Moves the bindings of one volume to another of the same name.
 pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adoption, Status> {
     let wanted = request.volume.clone().unwrap_or_default();
     let target = lookup::resolve(state, &wanted, "NODE", |one| {
         record::is_available(state, one)
     });
-    let target = target.map_err(|status| suggest_revive(state, &wanted.r#ref, status))?;
+    let target = target.map_err(|status| suggest_copy(state, &wanted.r#ref, status))?;
     let (name, host) = (target.name(), record::hostname(state, target));
     if is_lost(state, target) {
-        let message = format!(
-            "cannot adopt volume {name} on {host}: it is missing, or its node has been removed"
-        );
-        let message = with_revive_advice(message, state, target);
-        return Err(Status::failed_precondition(message));
+        return Err(Status::failed_precondition(format!(
+            "cannot adopt volume {name} on {host}: it is missing, or its node has been removed; {}",
+            inventory::advice(state, target, None)
+        )));
     }
     let mut slots = chosen_slots(state, request, target)?;
     slots.extend(followers(state, &slots, target));
@@ -66,7 +86,12 @@ pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adopt
             check_not_moving(state, known)?;
             match bindings::task_on(state, &slot, known) {
                 // It must not go on with the former volume when its node returns.
-                Some(task) if task.stranded => {
+                Some(task)
+                    if task.stranded
+                        || state
+                            .node(&task.node_id)
+                            .is_some_and(|it| view::is_lost(it)) =>
+                {
                     adoption.actions.push(desire(task, TaskState::Shutdown));
                 }
                 task => (adoption.outdated).extend(task.map(|task| task.service_id.clone())),
@@ -101,9 +126,7 @@ pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adopt
                 slots: vec![slot],
                 ..AdoptVolumeRequest::default()
             };
-            let further = adopt(state, &request)?;
-            adoption.actions.extend(further.actions);
-            adoption.outdated.extend(further.outdated);
+            adoption.include(adopt(state, &request)?);
         }
     }
     Ok(adoption)
@@ -190,15 +213,16 @@ fn chosen_slots(
     }
 }
 
-/// Extends the error for a volume that was not found, if a superseded copy has that name.
-fn suggest_revive(state: &State, name: &str, status: Status) -> Status {
-    let mut named = state.volumes_named(name);
-    match named.find(|volume| !volume.superseded.is_empty()) {
-        Some(volume) if status.code() == Code::NotFound => Status::not_found(with_revive_advice(
-            status.message().to_owned(),
-            state,
-            volume,
-        )),
+/// Extends the error for a volume that was not found, if a lost volume of that name has copies.
+fn suggest_copy(state: &State, name: &str, status: Status) -> Status {
+    let mut lost = state
+        .volumes_named(name)
+        .filter(|it| !record::is_available(state, it));
+    match lost.find(|it| !it.superseded.is_empty() || !it.standby_copies.is_empty()) {
+        Some(volume) if status.code() == Code::NotFound => {
+            let advice = inventory::advice(state, volume, None);
+            Status::not_found(format!("{}; {advice}", status.message()))
+        }
         _ => status,
     }
 }
@@ -367,12 +391,17 @@ mod tests {
     }
 
     #[test]
-    fn adopting_a_superseded_copy_says_how_to_revive_it() {
+    fn adopting_a_superseded_copy_says_how_to_use_it() {
         let mut world = World::with_moved_database();
         world.report("n2", []);
         for node in ["n1", "n2"] {
             let error = adopt_on(&world, node).unwrap_err();
-            assert!(error.message().contains("volume revive data"), "{error}");
+            assert!(
+                error
+                    .message()
+                    .contains("use the copy of data on n1 with `swarm node restore n2`"),
+                "{error}"
+            );
         }
     }
 

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::v1::{
-    AssignedImage, AssignedStandby, AssignedVolume, ClusterVolume, MovedVolume, Node, PullPolicy,
-    Service, VolumeAssignments, VolumeMove, VolumeScope,
+    AssignedImage, AssignedPromotion, AssignedStandby, AssignedVolume, ClusterVolume, MovedVolume,
+    Node, PromotedCopy, PullPolicy, RestorePhase, Service, VolumeAssignments, VolumeCopy,
+    VolumeDetails, VolumeMove, VolumeScope, WantedData,
 };
 use swarm_proto::volume_record::RECOVERY;
 use swarm_store::{Event, State};
@@ -51,11 +52,51 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
         images: images(state, arriving.flat_map(|moving| volumes_of(state, moving))),
         moves,
         standbys: standbys(state, node_id),
+        promotions: promotions(state, node_id),
+        directories: directories(state, node_id),
         standby_ids: (state.volumes_with_standby_on(node_id))
             .filter(|it| it.standby_copies.iter().any(|copy| copy.node_id == node_id))
             .map(|it| it.id.clone())
             .collect(),
     }
+}
+
+/// Returns the claims of the node's directories. Only a recovery reads them, so they are not signed.
+fn directories(state: &State, node_id: &str) -> Vec<VolumeCopy> {
+    let held = state.volumes_on_node(node_id);
+    let held = held.filter(|it| it.is_directory() && !it.bindings.is_empty());
+    held.map(|directory| VolumeCopy {
+        details: Some(VolumeDetails {
+            name: directory.name().to_owned(),
+            ..VolumeDetails::default()
+        }),
+        claim: claims::current(state).map(|it| directory.claim(it.point_of(directory))),
+        ..VolumeCopy::default()
+    })
+    .collect()
+}
+
+/// Returns the copies that the node is to make volumes of.
+fn promotions(state: &State, node_id: &str) -> Vec<AssignedPromotion> {
+    let due = state.volume_restores().filter(|it| {
+        it.phase() == RestorePhase::Promoting && it.node_id == node_id && it.epoch == state.epoch()
+    });
+    let copy = |wanted: &WantedData| {
+        let source = wanted.source();
+        let is_volume = source.is_volume() && source.name == wanted.name;
+        (!is_volume).then(|| PromotedCopy {
+            name: wanted.name.clone(),
+            volume_id: source.volume_id,
+            local_name: source.name,
+            local_id: source.local_id,
+            displaces: wanted.instead_of.clone(),
+        })
+    };
+    let assigned = due.map(|it| AssignedPromotion {
+        id: it.id.clone(),
+        copies: it.wanted().filter_map(copy).collect(),
+    });
+    assigned.filter(|it| !it.copies.is_empty()).collect()
 }
 
 /// Returns the standbys that the node sends or receives.
@@ -212,6 +253,9 @@ pub(crate) fn affected_nodes<'a>(state: &'a State, events: &'a [Event]) -> BTree
             }
             Event::VolumeMove { old, new } => {
                 nodes.extend(old.iter().chain(new).flat_map(|moving| ends(moving)));
+            }
+            Event::VolumeRestore { new, .. } => {
+                nodes.extend(new.iter().map(|it| it.node_id.as_str()))
             }
             Event::Service { old, new } => {
                 let service = new.as_ref().or(old.as_ref()).into_iter();

@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::copy::{Quota, ReportedCopy, Standing, awaits_report};
 use super::history::History;
-use super::{bindings, claims, directories, hostnames, kept, options, record, uses};
+use super::{bindings, claims, directories, hostnames, inventory, kept, options, record, uses};
 use crate::scheduler::volume_affinity::mounts::{definitions, is_local_for, is_undefined};
 use crate::scheduler::volume_affinity::{copies, returns_to};
 
@@ -240,15 +240,12 @@ impl<'a> Mounting<'a> {
                 kept::take(state, &mut volume);
             }
             bindings::add(state, &mut volume, slot);
-            if self.task.keeps_data && !self.is_kept {
+            if self.task.keeps_data
+                && !self.is_kept
+                && let Some(takeover) = self.takeover
+            {
                 let (task, mount) = (self.task, self.mount);
-                actions.extend(kept::replace(
-                    state,
-                    task,
-                    mount,
-                    &mut volume,
-                    self.takeover,
-                ));
+                actions.extend(kept::replace(state, task, mount, &mut volume, takeover));
             }
             actions.extend(hostnames::keep(
                 state,
@@ -329,30 +326,26 @@ impl<'a> Mounting<'a> {
         if bound.is_directory() {
             return format!("the task's data is on {holder}: {}", bound.release_advice());
         }
-        let restore = "restore it with `swarm volume restore`".to_owned();
+        let restore = || inventory::advice(self.state, bound, None);
         let (cause, remedy) = if bound.node_id == self.node.id && has_other {
             (
                 format!("on {here} was replaced by another of that name"),
-                restore,
+                restore(),
             )
         } else if bound.node_id == self.node.id || bound.missing {
-            (format!("is missing on {holder}"), restore)
+            (format!("is missing on {holder}"), restore())
         } else if record::is_ready(self.state, &bound.node_id) {
             let remedy = format!("move it with `swarm volume move {name} {here} --from {holder}`");
             (format!("is on {holder}"), remedy)
         } else {
-            let remedy = format!("bring that node back, {restore}");
+            let remedy = format!("bring that node back, or {}", restore());
             (format!("is on {holder}, which is unavailable"), remedy)
         };
         let alternative = match has_other {
             true => format!("use the one on {here} with `swarm volume adopt {name} {here}`"),
             false => format!("start empty after `swarm volume forget {name} --node {holder}`"),
         };
-        let message = format!("the task's volume {name} {cause}: {remedy}, or {alternative}");
-        match record::is_available(self.state, bound) {
-            true => message,
-            false => copies::with_revive_advice(message, self.state, bound),
-        }
+        format!("the task's volume {name} {cause}: {remedy}, or {alternative}")
     }
 
     /// Returns the hostnames of the nodes with other lasting volumes of the same name.
@@ -399,25 +392,19 @@ impl<'a> Mounting<'a> {
             (code, message)
         } else if self.creates && !volume.created_beside.is_empty() {
             let others = volume.created_beside.join(", ");
+            let mut earlier = kept::covered(self.state, self.task, self.mount);
+            let new = earlier.next().map_or("a new, empty", |_| "a new");
             let message = match self.task.slot == 1 || self.task.run > 0 {
                 true => format!(
-                    "got a new, empty volume {name} on {here}, although {others} already had a \
+                    "got {new} volume {name} on {here}, although {others} already had a \
                      volume of that name"
                 ),
                 false => format!(
-                    "got a new, empty volume {name} on {here}: each node has its own, and data is \
+                    "got {new} volume {name} on {here}: each node has its own, and data is \
                      not shared with {others}; {SHARING_REMEDY}"
                 ),
             };
-            let revivable = (self.state.volumes_named(name))
-                .find(|old| !old.superseded.is_empty() && !record::is_available(self.state, old));
-            match revivable {
-                Some(old) => (
-                    EMPTY_COPY,
-                    copies::with_revive_advice(message, self.state, old),
-                ),
-                None => (EMPTY_COPY, message),
-            }
+            (EMPTY_COPY, message)
         } else if let Some(intended) = intended {
             let holder = record::hostname(self.state, intended);
             let message = format!(
@@ -425,6 +412,11 @@ impl<'a> Mounting<'a> {
                  that name on {holder}"
             );
             (EMPTY_COPY, message)
+        } else if self.is_kept
+            && let Some(message) =
+                kept::shortfall(self.state, self.task, self.mount, volume, self.creates)
+        {
+            (if self.creates { EMPTY_COPY } else { REBOUND }, message)
         } else if self.is_kept && self.state.volume(&volume.id).is_some_and(is_released) {
             let message = format!(
                 "uses volume {name} again, which lacks what was written to the mount that had replaced it at {}",

@@ -22,7 +22,7 @@ pub(super) fn of(task: &Task) -> VolumeBinding {
 }
 
 /// Returns the binding of a slot whose service need not exist.
-pub(super) fn of_slot(state: &State, slot: ClaimedSlot) -> VolumeBinding {
+pub(crate) fn of_slot(state: &State, slot: ClaimedSlot) -> VolumeBinding {
     let service = state.service_by_name(&slot.service_name);
     VolumeBinding {
         service_id: service.map(|it| it.id.clone()).unwrap_or_default(),
@@ -50,7 +50,7 @@ pub(super) fn is_same_slot(a: &VolumeBinding, b: &VolumeBinding) -> bool {
 
 /// Returns the volume called `name` to which the slot is bound. `node_id` identifies
 /// the slot of a global service.
-pub(super) fn bound<'a>(
+pub(crate) fn bound<'a>(
     state: &'a State,
     name: &str,
     slot: &VolumeBinding,

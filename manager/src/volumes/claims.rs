@@ -80,6 +80,21 @@ impl Settlement {
         (self.stops).extend(task.map(|task| desire(task, TaskState::Shutdown)));
     }
 
+    /// Gives the slot to `volume`, and stops its task on `holder`.
+    fn take_over(
+        &mut self,
+        state: &State,
+        slot: VolumeBinding,
+        holder: &ClusterVolume,
+        volume: &mut ClusterVolume,
+    ) {
+        self.stop(state, &slot, holder);
+        let other = self.other(holder, volume);
+        other.bindings.retain(|held| !held.is(&slot.claimed()));
+        note_former(other, slot.claimed());
+        bindings::add(state, volume, slot);
+    }
+
     /// Returns the changeable record of `known`, whose name `volume` has on its node.
     fn other(&mut self, known: &ClusterVolume, volume: &ClusterVolume) -> &mut ClusterVolume {
         let other = (self.others.entry(known.id.clone())).or_insert_with(|| known.clone());
@@ -99,7 +114,7 @@ pub(super) fn settle(
     let claim = claim.filter(|it| it.as_of.is_some() || !it.slots.is_empty());
     let mut settlement = Settlement::default();
     let known = state.volume(&volume.id);
-    let is_first = known.is_none_or(|known| known.epoch < state.epoch());
+    let is_first = known.is_none_or(|known| known.epoch < state.epoch() || known.presumed);
     let applies = is_first && volume.scope() == VolumeScope::Local;
     let Some(cluster) = applies.then(|| current(state)).flatten() else {
         return settlement;
@@ -121,27 +136,73 @@ pub(super) fn settle(
             }
             continue;
         };
-        let outcome = match as_of {
-            _ if holder.presumed => Outcome::TakesOver,
-            Some(as_of) => judge(state, cluster, volume, holder, &slot, as_of),
-            None => Outcome::Displaced,
-        };
-        if outcome != Outcome::Displaced {
-            settlement.stop(state, &binding, holder);
-            let other = settlement.other(holder, volume);
-            for held in other.bindings.iter_mut().filter(|held| held.is(&slot)) {
-                held.disputed = true;
+        match judge(state, cluster, volume, holder, &slot, (claim, as_of)) {
+            Outcome::TakesOver => settlement.take_over(state, binding, holder, volume),
+            Outcome::Disputes => {
+                settlement.stop(state, &binding, holder);
+                let other = settlement.other(holder, volume);
+                for held in other.bindings.iter_mut().filter(|held| held.is(&slot)) {
+                    held.disputed = true;
+                }
+                note_former(volume, slot);
             }
-            if outcome == Outcome::TakesOver {
-                other.bindings.retain(|held| !held.is(&slot));
-                note_former(other, slot);
-                bindings::add(state, volume, binding);
-                continue;
-            }
+            Outcome::Displaced => note_former(volume, slot),
         }
-        note_former(volume, slot);
     }
     settlement
+}
+
+/// Applies the claim of a copy whose volume has no record, and is presumed lost. The claim only makes
+/// slots wait, so it needs no signature for those that have no data.
+pub(super) fn settle_lost(
+    state: &State,
+    lost: &mut ClusterVolume,
+    claim: &SlotClaim,
+) -> Settlement {
+    let mut settlement = Settlement::default();
+    // A state that has seen the claim has since released its slots.
+    let is_unseen = |it: &&Cluster| claim.as_of.iter().any(|at| !it.has_seen(at));
+    let Some(cluster) = current(state).filter(is_unseen) else {
+        return settlement;
+    };
+    let claimed = (Some(claim), unseen(cluster, &lost.id, claim));
+    for slot in claim.slots.iter().filter(|it| it.slot != 0) {
+        let binding = bindings::of_slot(state, slot.clone());
+        match bindings::bound(state, lost.name(), &binding, &lost.node_id) {
+            None if has_started(state, &binding) => {}
+            None => bindings::add(state, lost, binding),
+            Some(holder) => {
+                if judge(state, cluster, lost, holder, slot, claimed) == Outcome::TakesOver {
+                    settlement.take_over(state, binding, holder, lost);
+                }
+            }
+        }
+    }
+    settlement
+}
+
+/// Whether the slot has a task that is running on data whose node has yet to report it.
+fn has_started(state: &State, slot: &VolumeBinding) -> bool {
+    let started = [TaskState::Starting, TaskState::Running];
+    let mut tasks = state.tasks_of_service(&slot.service_id);
+    tasks.any(|it| it.slot == slot.slot && started.contains(&it.state()))
+}
+
+/// Whether a copy of `presumed` shows that its slots have left `volume` for it.
+fn has_succeeded(
+    state: &State,
+    presumed: &ClusterVolume,
+    volume: &ClusterVolume,
+    claim: Option<&SlotClaim>,
+) -> bool {
+    let own = claim.and_then(|it| it.as_of.as_ref());
+    let copies = state.copies_named(presumed.name());
+    let claims = copies
+        .filter(|it| it.volume_id == presumed.id)
+        .flat_map(|it| &it.claim);
+    let mut points = claims.flat_map(|it| &it.as_of);
+    presumed.ancestry().includes(&volume.id, 0)
+        || points.any(|at| own.is_some_and(|own| at.has_seen(own) && !own.has_seen(at)))
 }
 
 /// What becomes of a copy that claims a slot which is bound to another volume.
@@ -152,14 +213,21 @@ enum Outcome {
     Displaced,
 }
 
+/// `as_of` is the point of the claim, if a manager has signed it and the state does not include it.
 fn judge(
     state: &State,
     cluster: &Cluster,
     volume: &ClusterVolume,
     holder: &ClusterVolume,
     slot: &ClaimedSlot,
-    as_of: &HistoryPoint,
+    (claim, as_of): (Option<&SlotClaim>, Option<&HistoryPoint>),
 ) -> Outcome {
+    if holder.presumed && !has_succeeded(state, holder, volume, claim) {
+        return Outcome::TakesOver;
+    }
+    let Some(as_of) = as_of.filter(|_| !holder.presumed) else {
+        return Outcome::Displaced;
+    };
     let mut records = vec![holder];
     records.extend(copies::rivals(state, holder, slot).filter(|rival| rival.id != volume.id));
     let mut evidence = Evidence::of_records(cluster, &records, slot, |it| {

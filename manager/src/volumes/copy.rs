@@ -21,13 +21,13 @@ use crate::orchestrator::view::is_lost;
 /// Maximum number of volumes that reports can record for one node.
 pub(super) const VOLUMES_MAX: usize = 10_000;
 /// Maximum total size in bytes of the descriptions that reports can record for one node.
-const NODE_BYTES: usize = 16 << 20;
+pub(super) const NODE_BYTES: usize = 16 << 20;
 /// Maximum recorded size in bytes of each of a volume's options, labels and owners.
 const FIELD_BYTES: usize = 16 << 10;
 /// Maximum length in bytes of an identity or a driver's name.
 const TEXT_MAX: usize = 255;
 /// Maximum generation, far enough from `u64::MAX` that moves cannot overflow it.
-const GENERATION_MAX: u64 = 1 << 32;
+pub(super) const GENERATION_MAX: u64 = 1 << 32;
 /// Maximum number of superseded copies in one record.
 const SUPERSEDED_MAX: usize = 64;
 /// Minimum change in bytes that causes a size to be stored. The change must also be at least 10 %.
@@ -39,7 +39,7 @@ pub(crate) struct ReportedCopy {
     /// The ID of the volume's record.
     pub(super) id: String,
     pub(super) generation: u64,
-    superseded: bool,
+    pub(super) superseded: bool,
     frozen: bool,
     /// As in `VolumeCopy`.
     serial: Option<u64>,
@@ -155,7 +155,9 @@ impl ReportedCopy {
         }
         let mut volume = ClusterVolume::clone(known);
         let is_holder = known.node_id == node.id;
-        if self.generation > known.generation && known.epoch < state.epoch() {
+        if known.presumed {
+            volume.generation = self.generation;
+        } else if self.generation > known.generation && known.epoch < state.epoch() {
             // The state was restored, perhaps from before a move. Any former holder knows the
             // identity, so the recorded node gets the chance to show that it still has the volume.
             let may_report = state.node(&known.node_id).is_some_and(|one| !is_lost(one));
@@ -189,7 +191,8 @@ impl ReportedCopy {
     /// Confirms the record that names `node` as the holder, unless the copy was frozen before the
     /// state was restored.
     fn confirm(&self, state: &State, node: &Node, mut volume: ClusterVolume) -> Standing {
-        if !self.frozen || volume.epoch >= state.epoch() {
+        let was_presumed = std::mem::take(&mut volume.presumed);
+        if !self.frozen || (volume.epoch >= state.epoch() && !was_presumed) {
             volume.missing = false;
             volume.epoch = state.epoch();
             volume.superseded.retain(|copy| copy.node_id != node.id);
@@ -315,7 +318,7 @@ fn size(volume: &ClusterVolume) -> usize {
 }
 
 /// Subtracts `amount` from `room`, if it fits.
-fn take(room: &mut usize, amount: usize) -> bool {
+pub(super) fn take(room: &mut usize, amount: usize) -> bool {
     let rest = room.checked_sub(amount);
     *room = rest.unwrap_or(*room);
     rest.is_some()
@@ -326,7 +329,7 @@ fn truncate(pairs: &mut BTreeMap<String, String>) {
     pairs.retain(|key, value| take(&mut room, key.len() + value.len() + 8));
 }
 
-fn is_valid_claim(claim: &SlotClaim) -> bool {
+pub(super) fn is_valid_claim(claim: &SlotClaim) -> bool {
     claim.slots.len() <= bindings::BINDINGS_MAX
         && (claim.slots.iter()).all(|slot| slot.service_name.len() <= TEXT_MAX)
         && (claim.as_of.iter()).all(|at| at.earlier_epochs.len() <= EPOCHS_MAX)
@@ -337,7 +340,7 @@ pub(crate) fn is_valid_time(time: &Timestamp) -> bool {
     (0..253_402_300_800).contains(&time.seconds) && (0..1_000_000_000).contains(&time.nanos)
 }
 
-fn size_to_store(stored: Option<u64>, measured: Option<u64>) -> Option<u64> {
+pub(super) fn size_to_store(stored: Option<u64>, measured: Option<u64>) -> Option<u64> {
     match (stored, measured) {
         (Some(old), Some(new)) if old.abs_diff(new) < SIZE_STEP.max(old / 10) => stored,
         _ => measured.or(stored),

@@ -47,7 +47,7 @@ pub(super) fn batches(actions: impl IntoIterator<Item = StoreAction>) -> Vec<Vec
 }
 
 /// Whether the node is a member of the cluster and Ready.
-pub(super) fn is_ready(state: &State, node_id: &str) -> bool {
+pub(crate) fn is_ready(state: &State, node_id: &str) -> bool {
     state.node(node_id).is_some_and(|node| node.is_ready())
 }
 

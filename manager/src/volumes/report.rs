@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::copy::{Quota, ReportedCopy, Standing, VOLUMES_MAX};
 use super::history::History;
+use super::spares::{self, Held, Pass, Spare};
 use super::{claims, cut_off, hostnames, kept, record};
 
 /// Maximum number of copies, and of removed volumes, in one report.
@@ -23,6 +24,8 @@ const ENTRIES_MAX: usize = 2 * VOLUMES_MAX;
 pub(crate) struct Report {
     /// Each has its own ID and name. Named volumes come first, so they get the node's quota.
     copies: Vec<ReportedCopy>,
+    /// The superseded ones among those, and the standbys.
+    spares: Vec<Spare>,
     removed: BTreeSet<String>,
     /// Whether an unlisted volume is absent from the node.
     is_complete: bool,
@@ -45,12 +48,22 @@ impl Report {
     /// Validates a report. Skips invalid and repeated copies, so that they do not keep the node's
     /// other volumes from being recorded.
     pub(crate) fn new(report: VolumeReport) -> Result<Self, Status> {
-        let entries = report.copies.len().max(report.removed.len());
+        let entries = report
+            .copies
+            .len()
+            .max(report.removed.len())
+            .max(report.standbys.len());
         if entries > ENTRIES_MAX {
             return Err(Status::invalid_argument(format!(
                 "the report lists {entries} volumes, more than the limit of {ENTRIES_MAX}"
             )));
         }
+        let superseded = report.copies.iter().filter(|it| it.superseded).cloned();
+        let standbys = report.standbys.into_iter().filter_map(Spare::standby);
+        let spares = superseded
+            .filter_map(Spare::superseded)
+            .chain(standbys)
+            .collect();
         let listed = report.copies.len();
         let (mut ids, mut names) = (BTreeSet::new(), BTreeSet::new());
         let mut copies: Vec<ReportedCopy> = (report.copies.into_iter())
@@ -64,9 +77,29 @@ impl Report {
         }
         Ok(Self {
             copies,
+            spares,
             removed: report.removed.into_iter().collect(),
             is_complete: !report.truncated && skipped == 0,
         })
+    }
+
+    /// Whether [`Self::decide_spares`] may have anything to do. Most nodes have no such copies.
+    pub(crate) fn concerns_spares(&self, state: &State, node_id: &str) -> bool {
+        !self.spares.is_empty()
+            || state
+                .data_copies()
+                .any(|it| it.node_id == node_id || !record::is_ready(state, &it.node_id))
+    }
+
+    /// Decides how the report of `node` changes its stored copies. That comes before [`Self::decide`], so
+    /// that no stale volume is confirmed for a slot whose newer copy is on the same node.
+    pub(crate) fn decide_spares(&self, state: &State, node: &Node) -> Pass {
+        let held = Held {
+            spares: &self.spares,
+            volumes: self.copies.iter().filter(|it| !it.superseded).collect(),
+            is_complete: self.is_complete,
+        };
+        spares::decide(state, node, &held)
     }
 
     /// Decides how the report of `node` changes the records.
@@ -146,7 +179,8 @@ impl Report {
         let removed = self.removed.iter().filter_map(|id| state.volume(id));
         let gone = removed.filter(|it| it.node_id == node.id && actions.contains(&it.removal()));
         let gone = Vec::from_iter(gone.map(|it| &**it));
-        let released = kept::release_with(state, &gone);
+        let mut released = kept::release_with(state, &gone);
+        released.extend(gone.iter().flat_map(|it| spares::release(state, it)));
         if !released.is_empty() {
             outcome.transactions.push(released);
         }

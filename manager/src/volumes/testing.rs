@@ -176,8 +176,19 @@ impl World {
     }
 
     pub(crate) fn send(&mut self, node: &str, report: VolumeReport) -> Outcome {
-        let node = self.state.node(node).unwrap();
-        let outcome = Report::new(report).unwrap().decide(&self.state, node);
+        let (node, report) = (
+            Node::clone(self.state.node(node).unwrap()),
+            Report::new(report).unwrap(),
+        );
+        let mut has_more = true;
+        while has_more {
+            let pass = report.decide_spares(&self.state, &node);
+            has_more = pass.has_more;
+            pass.transactions
+                .into_iter()
+                .for_each(|actions| self.write(actions));
+        }
+        let outcome = report.decide(&self.state, &node);
         for actions in &outcome.transactions {
             self.write(actions.clone());
         }
@@ -235,5 +246,24 @@ impl World {
         let (founder, now) = (host("m", "m"), Duration::from_secs(1000));
         let restored = (self.state).begin_epoch(&founder, "m:2377", |_| forget_nodes, now);
         self.state = restored.unwrap();
+    }
+}
+
+/// The report of a node that has only this standby.
+pub(crate) fn with_standby(standby: VolumeCopy) -> VolumeReport {
+    VolumeReport {
+        standbys: vec![standby],
+        ..VolumeReport::default()
+    }
+}
+
+impl World {
+    /// Returns the copy of the volume "data" with this identity and the claim that its node is assigned.
+    pub(crate) fn claiming(&self, identity: &str) -> VolumeCopy {
+        let cluster = self.state.cluster().unwrap();
+        VolumeCopy {
+            claim: super::claims::signed(cluster, &self.volume(identity)),
+            ..copy(identity, "data")
+        }
     }
 }

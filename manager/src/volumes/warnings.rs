@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use swarm_proto::level;
 use swarm_proto::template::Input;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
@@ -12,6 +11,7 @@ use swarm_proto::v1::{
     VolumeScope,
 };
 use swarm_proto::volume_record::is_built_in;
+use swarm_proto::{level, standby};
 use swarm_store::{State, is_older_than};
 
 use super::{assignments, bindings, hostnames, options, record, uses};
@@ -162,17 +162,40 @@ pub(crate) fn of_service(state: &State, service: &Service) -> Vec<String> {
     let hostnames = hostnames::unused(state, service).into_iter();
     (warnings.take(LINES_MAX))
         .chain(hostnames.map(|(text, advice)| format!("{text}: {advice}")))
+        .chain(misplaced_standby_label(service))
         .map(|warning| format!("service {}: {warning}", service.name()))
         .collect()
+}
+
+/// Warns if the service or its containers have the label that counts only on a volume or a mount.
+fn misplaced_standby_label(service: &Service) -> Option<String> {
+    let label = standby::LABEL;
+    let of_container = service.container().map(|it| &it.labels);
+    let mut all = [service.labels()].into_iter().chain(of_container);
+    all.any(|labels| labels.contains_key(label)).then(|| {
+        format!(
+            "the label {label} has no effect on a service or a container: put it on the volume, \
+             or on the mount with volume-label={label}=INTERVAL"
+        )
+    })
 }
 
 /// Names each volume with data that the service's last task had where the next one gets other data, as
 /// after the volume was renamed or got another target.
 pub(crate) fn replaced_volumes(state: &State, service: &Service) -> Vec<String> {
-    let tasks = state.tasks_of_service(&service.id);
-    let Some(last) = tasks.max_by_key(|it| it.running_since.as_ref().map(since_epoch)) else {
+    let mut tasks = Vec::from_iter(state.tasks_of_service(&service.id));
+    tasks.sort_by_key(|it| it.running_since.as_ref().map(since_epoch));
+    let mut seen = BTreeSet::new();
+    let slots = tasks.into_iter().rev().filter(|it| seen.insert(it.slot));
+    // Replicas differ if the new volumes of some start from their earlier files.
+    let mut lines = slots.map(|last| replaced_in_slot(state, service, last));
+    lines.find(|it| !it.is_empty()).unwrap_or_default()
+}
+
+fn replaced_in_slot(state: &State, service: &Service, last: &Task) -> Vec<String> {
+    if last.named_volumes().next().is_none() {
         return Vec::new();
-    };
+    }
     let next = next_task(service, last.slot);
     let is_at = |one: &Mount, other: &Mount| Path::new(&one.target) == Path::new(&other.target);
     let describe = |old: &Mount| {

@@ -9,8 +9,8 @@ use swarm_backup::destination::Destination;
 use swarm_backup::encryption::OpenError;
 use swarm_backup::inventory::Stored;
 use swarm_backup::layout::{VolumeFile, is_from_the_future};
-use swarm_backup::manifest::Manifest;
-use swarm_proto::v1::{SlotClaim, VolumeAncestry};
+use swarm_backup::manifest::{Lineage, Manifest};
+use swarm_proto::v1::{CopyState, DataCopy, SlotClaim, VolumeAncestry};
 
 use crate::failure::Result;
 use crate::keys::Keys;
@@ -21,19 +21,39 @@ const FILES_MAX: usize = 64;
 /// How many of those may have their own key, which takes a second to derive.
 const KEYS_MAX: usize = 4;
 
-/// A backup of a volume. One of an earlier release, or an unreadable one, has only its file name.
-#[derive(Clone, Debug, Default)]
+/// A backup of a volume in a destination.
+#[derive(Clone, Debug)]
 pub struct Backup {
-    pub file: VolumeFile,
     /// Within the destination.
     pub path: String,
-    /// Its date in seconds, or less than any such if that is in the future.
-    pub rank: i64,
-    pub serial: u64,
-    pub ancestry: VolumeAncestry,
-    pub claim: SlotClaim,
-    /// Why it cannot be read, if it cannot.
-    pub problem: Option<String>,
+    /// One of an earlier release, or an unreadable one, has only what its file name says.
+    pub copy: DataCopy,
+}
+
+/// Describes the backup of `file`, which users know as `shown`.
+pub fn describe(file: &VolumeFile, shown: String, lineage: Option<Lineage>) -> DataCopy {
+    let lineage = lineage.unwrap_or_default();
+    let claim = lineage.claim();
+    DataCopy {
+        state: CopyState::Backup.into(),
+        volume_id: file.id.clone(),
+        volume_name: file.name.clone(),
+        hostname: file.hostname.clone(),
+        name: shown,
+        serial: Some(lineage.serial).filter(|it| *it > 0),
+        ancestry: Some(VolumeAncestry {
+            slot_hostnames: BTreeMap::new(),
+            ..lineage.ancestry()
+        }),
+        claim: Some(SlotClaim {
+            slots: claim.slots,
+            as_of: claim.as_of,
+            ..SlotClaim::default()
+        }),
+        time: Some(std::time::SystemTime::from(file.time).into()),
+        misdated: is_from_the_future(file.time, Timestamp::now()),
+        ..DataCopy::default()
+    }
 }
 
 /// Reads the backups among `files`, which are newest first within a name, and keeps that order.
@@ -43,7 +63,6 @@ pub async fn read(
     keys: &Arc<Keys>,
 ) -> Result<Vec<Backup>> {
     let (mut backups, mut series) = (Vec::new(), BTreeMap::<_, (usize, usize)>::new());
-    let now = Timestamp::now();
     for stored in files {
         let (read, derived) = series.entry(&stored.file.id).or_default();
         if *read >= FILES_MAX || *derived >= KEYS_MAX {
@@ -62,30 +81,20 @@ pub async fn read(
         };
         (*read, *derived) = (*read + 1, *derived + keys.archives.derivations() - before);
         let problem = found.as_ref().err().map(ToString::to_string);
-        let lineage = found.ok().and_then(|it| it.lineage).unwrap_or_default();
-        let date = stored.file.time;
+        let lineage = found.ok().and_then(|it| it.lineage);
         backups.push(Backup {
-            file: stored.file.clone(),
             path: stored.path.clone(),
-            rank: match is_from_the_future(date, now) {
-                true => i64::MIN + date.as_second(),
-                false => date.as_second(),
+            copy: DataCopy {
+                problem: problem.unwrap_or_default(),
+                ..describe(&stored.file, destination.show(&stored.path), lineage)
             },
-            serial: lineage.serial,
-            ancestry: lineage.ancestry(),
-            claim: lineage.claim(),
-            problem,
         });
     }
     Ok(backups)
 }
 
 /// Returns the manifest of an encrypted backup.
-pub async fn manifest(
-    destination: &Destination,
-    path: &str,
-    keys: &Arc<Keys>,
-) -> io::Result<Manifest> {
+async fn manifest(destination: &Destination, path: &str, keys: &Arc<Keys>) -> io::Result<Manifest> {
     let (file, keys) = (destination.open(path).await?, Arc::clone(keys));
     let damaged = || io::Error::other("it is damaged, or has another passphrase");
     let read = move || match keys.archives.open(file) {

@@ -8,9 +8,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_proto::v1::{ListTasksRequest, ObjectKind, TaskState};
+use swarm_proto::v1::{ListTasksRequest, ObjectKind, TaskState, WantedData};
 
-use super::steps::Restoration;
 use crate::daemon::Daemon;
 use crate::judge::{Judge, whole};
 use crate::retry;
@@ -25,12 +24,16 @@ type Replica<'a> = (u64, Option<&'a str>);
 pub(super) struct Order<'a>(BTreeMap<&'a str, Vec<Replica<'a>>>);
 
 impl<'a> Order<'a> {
-    pub(super) fn of(all: impl Iterator<Item = &'a Restoration<'a>>) -> Self {
+    pub(super) fn of(all: impl Iterator<Item = &'a WantedData>) -> Self {
         let mut all = Vec::from_iter(all);
         // The index orders the backups of one second.
         all.sort_by_key(|it| {
-            let as_of = it.backup.claim.as_of.as_ref();
-            Reverse((it.backup.file.time, as_of.map(|point| point.index)))
+            let backup = it.source();
+            let as_of = backup.claim.and_then(|it| it.as_of);
+            Reverse((
+                backup.time.map(|at| at.seconds),
+                as_of.map(|point| point.index),
+            ))
         });
         let mut services = BTreeMap::<_, Vec<_>>::new();
         for (service, replica) in all.into_iter().flat_map(replicas) {
@@ -43,7 +46,7 @@ impl<'a> Order<'a> {
     }
 
     /// Whether the volume belongs to a replica outside the newest majority.
-    pub(super) fn is_late(&self, wanted: &Restoration<'_>) -> bool {
+    pub(super) fn is_late(&self, wanted: &WantedData) -> bool {
         replicas(wanted).any(|(service, replica)| {
             (self.0.get(service)).is_some_and(|all| all[majority(all)..].contains(&replica))
         })
@@ -86,32 +89,28 @@ fn majority(all: &[Replica<'_>]) -> usize {
     all.len() / 2 + 1
 }
 
-fn replicas<'a>(wanted: &'a Restoration<'a>) -> impl Iterator<Item = (&'a str, Replica<'a>)> {
-    let host = |slot| wanted.host.filter(|_| slot == 0);
+fn replicas(wanted: &WantedData) -> impl Iterator<Item = (&str, Replica<'_>)> {
+    let host = |slot| (slot == 0).then_some(wanted.host.as_str());
     (wanted.slots.iter()).map(move |it| (&*it.service_name, (it.slot, host(it.slot))))
 }
 
 #[cfg(test)]
 mod tests {
-    use swarm_proto::v1::ClaimedSlot;
+    use swarm_proto::v1::{ClaimedSlot, DataCopy};
 
-    use super::super::catalog::Backup;
     use super::*;
 
     /// Returns the late ones of slots 1, 2, …, whose backups are from these seconds.
     fn late(seconds: &[i64]) -> Vec<u64> {
-        let backups = Vec::from_iter(seconds.iter().map(|second| {
-            let mut backup = Backup::default();
-            backup.file.time = jiff::Timestamp::from_second(*second).unwrap();
-            backup
-        }));
-        let all = Vec::from_iter(backups.iter().zip(1..).map(|(backup, slot)| {
+        let all = Vec::from_iter(seconds.iter().zip(1..).map(|(&seconds, slot)| {
             let service_name = "etcd".to_owned();
-            Restoration {
-                backup,
+            WantedData {
+                source: Some(DataCopy {
+                    time: Some(prost_types::Timestamp { seconds, nanos: 0 }),
+                    ..DataCopy::default()
+                }),
                 slots: vec![ClaimedSlot { service_name, slot }],
-                instead_of: None,
-                host: None,
+                ..WantedData::default()
             }
         }));
         let order = Order::of(all.iter());

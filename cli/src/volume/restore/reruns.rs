@@ -3,7 +3,7 @@
 use prost_types::Timestamp;
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::rollout::is_scheduled;
-use swarm_proto::v1::{ClaimedSlot, ListTasksRequest, Service, Task, TaskState};
+use swarm_proto::v1::{ClaimedSlot, ListTasksRequest, Service, Task, TaskState, WantedData};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -18,6 +18,28 @@ pub struct Restored {
     pub time: jiff::Timestamp,
     /// The cluster's log index at that time; 0 if it is unknown.
     pub index: u64,
+}
+
+impl Restored {
+    /// Returns `None` if the time of the data is unknown.
+    pub fn of(wanted: &WantedData) -> Option<Self> {
+        let source = wanted.source();
+        // The claim of a copy is as old as the last change of its slots.
+        let as_of = source
+            .claim
+            .iter()
+            .flat_map(|it| &it.as_of)
+            .find(|_| source.is_backup());
+        Some(Self {
+            name: wanted.name.clone(),
+            slots: wanted.slots.clone(),
+            time: jiff::Timestamp::from_second(
+                source.time.filter(|_| !source.is_volume())?.seconds,
+            )
+            .ok()?,
+            index: as_of.map_or(0, |at| at.index),
+        })
+    }
 }
 
 /// Prints a warning for each service with such a job or hook.

@@ -3,14 +3,16 @@
 use std::io::{self, Read};
 use std::sync::Arc;
 
+use swarm_backup::destination::Destination;
 use swarm_backup::encryption::OpenError;
-use swarm_proto::v1::{RestoreVolumeRequest, RestoredVolume};
+use swarm_backup::manifest::Manifest;
+use swarm_proto::v1::{RestoreVolumeRequest, RestoredVolume, WantedData};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::daemon::Daemon;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::keys::Keys;
 use crate::output::meter::Meter;
 
@@ -18,51 +20,123 @@ use crate::output::meter::Meter;
 const CHUNK: usize = 256 << 10;
 /// Messages in flight: enough to decrypt while others are being sent.
 const QUEUE: usize = 4;
+/// How many bytes of an archive are read at most to find its manifest.
+const MANIFEST_REACH: usize = 16 << 20;
 
-/// Sends the backup `file`, which messages call `shown`. `first` says where to restore it.
-pub(super) async fn send(
-    daemon: &Daemon,
-    first: RestoreVolumeRequest,
-    file: io::Result<Box<dyn Read + Send>>,
-    shown: &str,
-    keys: &Arc<Keys>,
-) -> Result<RestoredVolume> {
-    let failed = |error: OpenError| format!("cannot read {shown}: {error}");
-    let (file, keys) = (
-        file.map_err(|error| failed(error.into()))?,
-        Arc::clone(keys),
-    );
-    let archive = tokio::task::spawn_blocking(move || keys.archives.open(file)).await;
-    let archive = archive
-        .map_err(|error| error.to_string())?
-        .map_err(failed)?;
+/// A backup whose header has been decrypted.
+pub struct Upload {
+    archive: Box<dyn Read + Send>,
+    /// What messages call it.
+    shown: String,
+    /// Absent if the archive is invalid, which the node then explains.
+    pub(super) manifest: Option<Manifest>,
+}
 
-    let (sender, messages) = mpsc::channel(QUEUE);
-    let (report, mut read_error) = oneshot::channel();
-    // Not a thread of the runtime, which would wait at exit for a read from a stalled pipe.
-    let reading = std::thread::Builder::new().spawn(move || {
-        if let Err(error) = read(archive, &sender) {
-            // Report before the messages end, so that the error is here when the node responds.
-            let _ = report.send(error);
+/// Keeps what is read, so that a pipe can be read again from its start.
+struct Recorder<R> {
+    inner: R,
+    seen: Vec<u8>,
+    error: Option<io::Error>,
+}
+
+impl<R: Read> Read for Recorder<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.seen.len() > MANIFEST_REACH {
+            return Ok(0);
         }
-    });
-    reading.map_err(|error| failed(error.into()))?;
-    let (progress, mut sent) = tokio::sync::watch::channel(0);
-    let messages = ReceiverStream::new(messages).map(move |message: RestoreVolumeRequest| {
-        progress.send_modify(|sent| *sent += message.data.len() as u64);
-        message
-    });
-    let (mut client, mut meter) = (daemon.volume_backups(), Meter::new("Sent"));
-    let mut call = std::pin::pin!(client.restore_volume(tokio_stream::once(first).chain(messages)));
-    let response = loop {
-        tokio::select! {
-            response = &mut call => break response,
-            Ok(()) = sent.changed() => meter.show(*sent.borrow(), 0),
+        match self.inner.read(buffer) {
+            Ok(length) => {
+                self.seen.extend_from_slice(&buffer[..length]);
+                Ok(length)
+            }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => Err(error),
+            Err(error) => Err(self.error.insert(error).kind().into()),
         }
-    };
-    match read_error.try_recv() {
-        Ok(error) => Err(failed(error.into()).into()),
-        Err(_) => Ok(response?.into_inner()),
+    }
+}
+
+fn unreadable(shown: &str, error: impl Into<OpenError>) -> Failure {
+    format!("cannot read {shown}: {}", error.into()).into()
+}
+
+impl Upload {
+    /// Opens the backup at `path`, and reads its manifest.
+    pub(super) async fn open(
+        (destination, path): (&Destination, &str),
+        shown: &str,
+        keys: &Arc<Keys>,
+    ) -> Result<Self> {
+        let file = destination
+            .open(path)
+            .await
+            .map_err(|it| unreadable(shown, it))?;
+        let (keys, name) = (Arc::clone(keys), shown.to_owned());
+        let open = move || -> std::result::Result<Self, OpenError> {
+            let mut recorder = Recorder {
+                inner: keys.archives.open(file)?,
+                seen: Vec::new(),
+                error: None,
+            };
+            let manifest = Manifest::read(&mut recorder)
+                .ok()
+                .map(|(manifest, _)| manifest);
+            if let Some(error) = recorder.error {
+                return Err(error.into());
+            }
+            Ok(Self {
+                archive: Box::new(io::Cursor::new(recorder.seen).chain(recorder.inner)),
+                shown: name,
+                manifest,
+            })
+        };
+        let opened = tokio::task::spawn_blocking(open).await;
+        opened
+            .map_err(|error| error.to_string())?
+            .map_err(|it| unreadable(shown, it))
+    }
+
+    /// Sends the archive to the node with this ID; empty for the connected one.
+    pub(super) async fn send(
+        self,
+        daemon: &Daemon,
+        wanted: &WantedData,
+        node_id: String,
+    ) -> Result<RestoredVolume> {
+        let Self { archive, shown, .. } = self;
+        let first = RestoreVolumeRequest {
+            name: wanted.name.clone(),
+            node_id,
+            replace: wanted.replace,
+            ..RestoreVolumeRequest::default()
+        };
+        let (sender, messages) = mpsc::channel(QUEUE);
+        let (report, mut read_error) = oneshot::channel();
+        // Not a thread of the runtime, which would wait at exit for a read from a stalled pipe.
+        let reading = std::thread::Builder::new().spawn(move || {
+            if let Err(error) = read(archive, &sender) {
+                // Report before the messages end, so that the error is here when the node responds.
+                let _ = report.send(error);
+            }
+        });
+        reading.map_err(|error| unreadable(&shown, error))?;
+        let (progress, mut sent) = tokio::sync::watch::channel(0);
+        let messages = ReceiverStream::new(messages).map(move |message: RestoreVolumeRequest| {
+            progress.send_modify(|sent| *sent += message.data.len() as u64);
+            message
+        });
+        let (mut client, mut meter) = (daemon.volume_backups(), Meter::new("Sent"));
+        let mut call =
+            std::pin::pin!(client.restore_volume(tokio_stream::once(first).chain(messages)));
+        let response = loop {
+            tokio::select! {
+                response = &mut call => break response,
+                Ok(()) = sent.changed() => meter.show(*sent.borrow(), 0),
+            }
+        };
+        match read_error.try_recv() {
+            Ok(error) => Err(unreadable(&shown, error)),
+            Err(_) => Ok(response?.into_inner()),
+        }
     }
 }
 

@@ -16,7 +16,11 @@ use crate::display;
 use crate::why::ending;
 
 /// Internal object kinds, which are not journalled.
-const INTERNAL_KINDS: [ObjectKind; 2] = [ObjectKind::StackRevision, ObjectKind::StagedPart];
+const INTERNAL_KINDS: [ObjectKind; 3] = [
+    ObjectKind::StackRevision,
+    ObjectKind::StagedPart,
+    ObjectKind::DataCopy,
+];
 /// Maximum number of changed settings that one entry lists.
 const CHANGES_SHOWN: usize = 50;
 
@@ -43,6 +47,10 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
         }
         (Event::VolumeMove { old, new }, ..) => {
             let (action, detail) = volumes::of_move(state, old.as_deref(), new.as_deref())?;
+            (action.to_owned(), detail)
+        }
+        (Event::VolumeRestore { old, new }, ..) => {
+            let (action, detail) = volumes::of_restore(old.as_deref(), new.as_deref())?;
             (action.to_owned(), detail)
         }
         (
@@ -181,6 +189,8 @@ pub(crate) fn name(state: &State, subject: &AnyObject) -> String {
         AnyObject::ClusterContainer(container) => container.name.clone(),
         AnyObject::ClusterVolume(volume) => volume.name().to_owned(),
         AnyObject::VolumeMove(moving) => moving.names(),
+        AnyObject::DataCopy(copy) => copy.volume_name.clone(),
+        AnyObject::VolumeRestore(restore) => restore.names(),
         AnyObject::Certificate(certificate) => certificate.host.clone(),
         AnyObject::ClusterImage(image) => image.short_name().to_owned(),
         AnyObject::Cluster(_) => "the cluster".to_owned(),
@@ -199,6 +209,8 @@ fn meta(subject: &AnyObject) -> Option<&Meta> {
         AnyObject::ClusterContainer(container) => container.meta.as_ref(),
         AnyObject::ClusterVolume(volume) => volume.meta.as_ref(),
         AnyObject::VolumeMove(moving) => moving.meta.as_ref(),
+        AnyObject::DataCopy(copy) => copy.meta.as_ref(),
+        AnyObject::VolumeRestore(restore) => restore.meta.as_ref(),
         AnyObject::Certificate(certificate) => certificate.meta.as_ref(),
         AnyObject::ClusterImage(image) => image.meta.as_ref(),
         AnyObject::Cluster(cluster) => cluster.meta.as_ref(),

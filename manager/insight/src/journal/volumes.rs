@@ -5,7 +5,8 @@
 
 use swarm_proto::settings::Settings;
 use swarm_proto::v1::{
-    ClusterVolume, MovePhase, VolumeAccess, VolumeBinding, VolumeDetails, VolumeMove, VolumeScope,
+    ClusterVolume, MovePhase, RestorePhase, VolumeAccess, VolumeBinding, VolumeDetails, VolumeMove,
+    VolumeRestore, VolumeScope,
 };
 use swarm_store::State;
 
@@ -168,6 +169,23 @@ pub(super) fn of_move(
         detail.push_str(&format!(": {}", new.message));
     }
     Some((action, detail))
+}
+
+/// Describes the start and the end of a restore.
+pub(super) fn of_restore(
+    old: Option<&VolumeRestore>,
+    new: Option<&VolumeRestore>,
+) -> Option<(&'static str, String)> {
+    let new = new.filter(|new| old.is_none_or(|old| old.phase != new.phase))?;
+    let host = &new.hostname;
+    Some(match new.phase() {
+        RestorePhase::Receiving => ("start", format!("from a backup, on {host}")),
+        RestorePhase::Promoting => ("start", format!("from a copy on {host}")),
+        RestorePhase::Relocating => return None,
+        RestorePhase::Complete => ("complete", format!("on {host}")),
+        // The message may name the backup's location, which only admins see.
+        RestorePhase::Failed => ("fail", format!("on {host}")),
+    })
 }
 
 #[cfg(test)]

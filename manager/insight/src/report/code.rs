@@ -135,6 +135,8 @@ codes! {
     EmptyCopy = "empty-volume-copy", Warning;
     /// A volume has returned after its slots went to a copy of it.
     Diverged = "diverged", Warning;
+    /// A restore or a promotion waits for its data or its node.
+    VolumeRestoring = "volume-restoring", Note;
     /// A task is stopped while its volume moves; a warning after 5 s.
     VolumeMoving = "volume-moving", Note;
     /// The updates of a service from an earlier release run two writers on its data.

@@ -14,7 +14,6 @@ use swarm_store::{State, is_older_than};
 
 use super::code::Code;
 use super::findings::{Findings, Handle};
-use super::standbys;
 use super::{objects, volumes};
 use crate::display;
 use crate::facts::Facts;
@@ -196,11 +195,14 @@ fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
             display::short_list(&paths, NAMES_SHOWN)
         ),
     };
-    // A superseded copy is the remedy that the user is least likely to know of.
-    let Some(example) = needed
-        .iter()
-        .min_by_key(|one| (one.is_directory(), one.superseded.is_empty()))
-    else {
+    // A copy is the remedy that the user is least likely to know of.
+    let Some(example) = needed.iter().min_by_key(|one| {
+        (
+            one.is_directory(),
+            one.standby_copies.is_empty(),
+            one.superseded.is_empty(),
+        )
+    }) else {
         return remove;
     };
     if needed.iter().all(|it| it.is_directory()) {
@@ -221,16 +223,15 @@ fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
         .filter(|it| !it.is_directory())
         .map(|one| one.name().to_owned())
         .collect();
-    let others = match standbys::newest(state, example) {
-        Some(copy) => format!(
-            "which promotes the standby of {} on {}",
-            example.name(),
-            copy.hostname
-        ),
-        None => format!("or {}", volumes::replace_advice(state, example)),
+    let replace = volumes::replace_advice(state, example);
+    let restore = format!("`swarm node restore {}`", node.hostname());
+    let replace = if replace.contains(&restore) {
+        replace.replace(&restore, &format!("`swarm node restore {reference}`"))
+    } else {
+        format!("run `swarm node restore {reference}`, or {replace}")
     };
     format!(
-        "take these steps: (1) replace its volumes ({}): run `swarm node restore {reference}`, {others}{bound}; (2) {remove}; adding `--force` gives up the data of the volumes not replaced, and their tasks start empty",
+        "take these steps: (1) replace its volumes ({}): {replace}{bound}; (2) {remove}; adding `--force` gives up the data of the volumes not replaced, and their tasks start empty",
         display::short_list(&names, NAMES_SHOWN),
     )
 }

@@ -3,9 +3,9 @@
 use swarm_manager::orchestrator::view::is_live;
 use swarm_manager::scheduler::volume_affinity::{
     Affinity, affinity, explain_dispute, has_departed, is_inherited, next_task, returns_to,
-    reunion, revive_advice, rivals,
+    reunion, rivals,
 };
-use swarm_manager::volumes::{SHARING_REMEDY, spread};
+use swarm_manager::volumes::{SHARING_REMEDY, inventory, spread};
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{Cause, ClusterVolume, Service, Severity, Task, VolumeScope};
 use swarm_proto::volume_state::VolumeState;
@@ -13,7 +13,7 @@ use swarm_store::State;
 
 use super::code::Code;
 use super::findings::{Findings, Handle};
-use super::{objects, standbys};
+use super::objects;
 
 /// Returns the state of a volume's authoritative copy.
 pub(crate) fn state_of(state: &State, volume: &ClusterVolume) -> VolumeState {
@@ -38,33 +38,9 @@ pub(super) fn has_user(state: &State, volume: &ClusterVolume) -> bool {
     })
 }
 
-/// Lists the ways to replace a volume whose data is out of reach, without starting empty.
+/// Says how to replace a volume whose data is out of reach, without starting empty.
 pub(super) fn replace_advice(state: &State, volume: &ClusterVolume) -> String {
-    if volume.is_directory() {
-        return volume.release_advice();
-    }
-    let name = volume.name();
-    let mut ways = vec!["restore the volume with `swarm volume restore`".to_owned()];
-    if let Some(copy) = standbys::newest(state, volume) {
-        let (there, host) = (&copy.hostname, &volume.hostname);
-        ways.insert(
-            0,
-            format!("promote the standby of {name} on {there} with `swarm node restore {host}`"),
-        );
-    }
-    let is_usable = |other: &ClusterVolume| {
-        matches!(
-            state_of(state, other),
-            VolumeState::InUse | VolumeState::Unused
-        )
-    };
-    if state.volumes_named(name).any(|other| is_usable(other)) {
-        ways.push(format!(
-            "use another copy with `swarm volume adopt {name} NODE`"
-        ));
-    }
-    let revival = revive_advice(state, volume);
-    Vec::from_iter([ways.join(", or ")].into_iter().chain(revival)).join("; ")
+    inventory::advice(state, volume, None)
 }
 
 /// Reports the volumes that are out of reach or in doubt. Volumes on a down node belong to that
@@ -79,7 +55,6 @@ pub(super) fn check(state: &State, found: &mut Findings) {
     for service in state.services() {
         empty_copies(state, service, found);
         separate_copies(state, service, found);
-        diverged_copies(state, service, found);
         gathered_replicas(state, service, found);
     }
 }
@@ -103,9 +78,7 @@ fn out_of_reach(state: &State, volume: &ClusterVolume, found: &mut Findings) -> 
         VolumeState::NodeRemoved => {
             let key = (Code::NodeRemoved, volume.node_id.clone());
             let text = format!("there are volumes on {host}, which is no longer in the cluster");
-            let advice = format!(
-                "restore the volumes with `swarm node restore {host}` or `swarm volume restore`, or join {host} again"
-            );
+            let advice = format!("{}; or join {host} again", replace_advice(state, volume));
             found.get_or_add(key, |found| {
                 found.add_general(Code::NodeRemoved, format!("node {host}"), text, advice)
             })
@@ -117,20 +90,11 @@ fn out_of_reach(state: &State, volume: &ClusterVolume, found: &mut Findings) -> 
                 ),
                 false => format!("is missing on {host}: the node no longer reports it"),
             };
-            let advice = match has_departed(volume) {
-                true => format!(
-                    "start or join the node with the newer copy; if there is none, {}",
-                    replace_advice(state, volume)
-                ),
-                false if standbys::newest(state, volume).is_some() => {
-                    format!(
-                        "check the data disk of {host}, or {}",
-                        replace_advice(state, volume)
-                    )
-                }
-                false => format!(
-                    "check the data disk of {host}, or restore the volume with `swarm volume restore`"
-                ),
+            let replace = replace_advice(state, volume);
+            let advice = if has_departed(volume) {
+                format!("start or join the node with the newer copy; if there is none, {replace}")
+            } else {
+                format!("check the data disk of {host}, or {replace}")
             };
             found.get_or_add((Code::Missing, volume.id.clone()), |found| {
                 found.add(Code::Missing, objects::volume(volume), text, advice)
@@ -233,43 +197,6 @@ fn gathered_replicas(state: &State, service: &Service, found: &mut Findings) {
         text,
         advice,
     );
-}
-
-/// Reports each diverged copy of a service's volumes.
-fn diverged_copies(state: &State, service: &Service, found: &mut Findings) {
-    let pairs = (state.volumes_of_service(service.name()))
-        .flat_map(|used| state.volumes_named(used.name()).map(move |it| (used, it)));
-    for (used, idle) in pairs.filter(|(used, idle)| has_diverged(state, idle, used)) {
-        let (name, host, there) = (used.name(), &used.hostname, &idle.hostname);
-        let text = format!("uses {name} on {host}, but {there} has a diverged copy of that volume");
-        // The volumes of one slot must be on one node.
-        let together = state.volumes_of_service(service.name()).filter(|other| {
-            let mut copies = state.volumes_named(other.name());
-            other
-                .bindings
-                .iter()
-                .any(|slot| used.binding(&slot.claimed()).is_some())
-                && other.node_id == used.node_id
-                && copies.any(|it| it.node_id == idle.node_id && has_diverged(state, it, other))
-        });
-        let adopt =
-            together.map(|it| format!("`swarm volume adopt {} {there} --from {host}`", it.name()));
-        let adopt = Vec::from_iter(adopt).join(" and ");
-        let advice = format!(
-            "each copy may have changes that the other lacks; to use the one on {there}, run {adopt}; otherwise save what you need from it, and run `swarm volume rm {name}` on {there}"
-        );
-        let finding = found.add(Code::Diverged, objects::service(service), text, advice);
-        found[finding].affects(objects::volume(idle));
-    }
-}
-
-/// Whether `idle` is an available copy that has diverged from `used`.
-fn has_diverged(state: &State, idle: &ClusterVolume, used: &ClusterVolume) -> bool {
-    idle.has_diverged_from(used)
-        && matches!(
-            state_of(state, idle),
-            VolumeState::InUse | VolumeState::Unused
-        )
 }
 
 /// Reports each volume of a job or single-replica service that was created empty while another
@@ -379,40 +306,5 @@ fn separate_copies(state: &State, service: &Service, found: &mut Findings) {
             SHARING_REMEDY,
         );
         found[finding].set_severity(Severity::Note);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use swarm_proto::v1::VolumeBinding;
-    use swarm_store::testing::{create, node, transaction};
-
-    use super::*;
-    use crate::testing::{state_with, volume};
-
-    #[test]
-    fn every_diverged_copy_is_named() {
-        let copies = ["h2", "h3"].map(|host| {
-            let mut copy = volume(host);
-            copy.former_slots = Vec::from_iter(copy.bindings.iter().map(VolumeBinding::claimed));
-            copy.bindings.clear();
-            create(copy)
-        });
-        let state = state_with([volume("h1")]);
-        let added = transaction(
-            [create(node("h3", "192.168.2.3"))]
-                .into_iter()
-                .chain(copies),
-        );
-        let state = state.apply(state.index() + 1, &added).unwrap().state;
-        let state = crate::testing::settled(state);
-        let mut found = Findings::default();
-        diverged_copies(&state, state.service("db").unwrap(), &mut found);
-        let advice = Vec::from_iter(found.finish().into_iter().map(|it| it.advice));
-        assert_eq!(advice.len(), 2, "{advice:?}");
-        for host in ["h2", "h3"] {
-            let adopt = format!("adopt data {host} --from h1");
-            assert!(advice.iter().any(|it| it.contains(&adopt)), "{advice:?}");
-        }
     }
 }

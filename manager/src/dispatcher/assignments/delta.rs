@@ -184,6 +184,8 @@ impl Delta {
                 | Event::ClusterContainer { .. }
                 | Event::ClusterVolume { .. }
                 | Event::VolumeMove { .. }
+                | Event::DataCopy { .. }
+                | Event::VolumeRestore { .. }
                 | Event::StackRevision { .. }
                 | Event::Certificate { .. }
                 | Event::ClusterImage { .. }

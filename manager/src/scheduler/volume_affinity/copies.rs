@@ -1,10 +1,10 @@
 //! Tells apart the volumes that have the same name on different nodes.
 
-use prost_types::Timestamp;
 use swarm_proto::v1::{Cause, ClaimedSlot, ClusterVolume, VolumeBinding, VolumeScope};
 use swarm_store::State;
 
 use crate::scheduler::explain::Unplaced;
+use crate::volumes::inventory;
 
 /// Whether the volume's data is on its node only, and outlives a task that mounts it by name. That
 /// includes an anonymous volume, which such a mount turns into a named one.
@@ -63,32 +63,11 @@ pub(crate) fn explain_departure(state: &State, volume: &ClusterVolume) -> Unplac
     let problem = format!(
         "volume {name} may have moved from {host} to another node, which the restored state does not show"
     );
-    let advice = ": start or join the node with the newer copy, or run `swarm volume restore`";
-    let advice = with_revive_advice(advice.to_owned(), state, volume);
+    let advice = format!(
+        ": start or join the node with the newer copy; if there is none, {}",
+        inventory::advice(state, volume, None)
+    );
     Unplaced::new(Cause::Other, "", &problem, &advice)
-}
-
-/// Says how to return to the volume's latest superseded copy on a member of the cluster, if it has one.
-#[must_use]
-pub fn revive_advice(state: &State, volume: &ClusterVolume) -> Option<String> {
-    let copies = (volume.superseded.iter()).filter(|it| state.node(&it.node_id).is_some());
-    let copy = copies.max_by_key(|copy| copy.generation)?;
-    let (name, host) = (volume.name(), &copy.hostname);
-    let age =
-        (copy.last_used_at).map(|at| format!(" (last used {})", Timestamp { nanos: 0, ..at }));
-    Some(format!(
-        "to use the copy that a move has left{}, run `swarm volume revive {name}` on {host}, then \
-         `swarm volume adopt {name} {host}`",
-        age.unwrap_or_default()
-    ))
-}
-
-/// Appends [`revive_advice`] to a message.
-pub(crate) fn with_revive_advice(message: String, state: &State, volume: &ClusterVolume) -> String {
-    match revive_advice(state, volume) {
-        Some(advice) => format!("{message}; {advice}"),
-        None => message,
-    }
 }
 
 /// Whether a global service's slot on the node takes over `volume`: it belongs to an earlier node of

@@ -30,6 +30,22 @@ fn an_empty_copy_is_predicted_and_then_stated() {
 }
 
 #[test]
+fn a_standby_label_has_an_effect_only_on_a_mount() {
+    let world = World::with_database();
+    let label = pairs(&[(standby::LABEL, "1m")]);
+    let [mut on_mount, mut on_service, mut on_container] = ["db"; 3].map(|it| service(it, "data"));
+    mounts(&mut on_mount)[0].volume_labels = label.clone();
+    assert_eq!(warnings(&world, &on_mount), "");
+    let spec = on_service.spec.as_mut().unwrap();
+    spec.annotations.as_mut().unwrap().labels = label.clone();
+    let task = on_container.spec.as_mut().unwrap().task.as_mut().unwrap();
+    task.container.as_mut().unwrap().labels = label;
+    for misplaced in [on_service, on_container] {
+        assert!(warnings(&world, &misplaced).contains("volume-label=swarm.standby="));
+    }
+}
+
+#[test]
 fn conflicting_options_are_refused_only_if_new_and_on_an_eligible_node() {
     let mut world = World::new();
     let existing = with(copy("a", "data-1"), |all| {

@@ -14,6 +14,7 @@ use super::{Planner, about_service, addresses, of_service};
 use crate::control::{dual_stack, pull_rules, routes, service};
 use crate::deployments::services::{needs_retry, unused_counter};
 use crate::orchestrator::displaces_tasks;
+use crate::orchestrator::renewal::with_new_tasks;
 use crate::volumes::data_rule;
 
 /// Maximum number of changed settings that a step lists with their values.
@@ -153,7 +154,7 @@ impl Planner<'_> {
     pub(super) fn renew_others(&mut self) -> Result<(), Status> {
         for id in std::mem::take(&mut self.renewed) {
             if let Some(old) = self.state.service(&id) {
-                let new = service::with_new_tasks(old);
+                let new = with_new_tasks(old);
                 if let Some(spec) = &new.spec {
                     let state = &self.state;
                     let checked = self

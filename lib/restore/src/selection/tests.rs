@@ -1,52 +1,19 @@
-use swarm_backup::destination::Destination;
-use swarm_backup::layout::VolumeFile;
-use swarm_proto::v1::{Meta, SlotClaim, SupersededCopy, Version, VolumeAncestor, VolumeAncestry};
+use std::time::Duration;
+
+use swarm_proto::v1::{
+    BackupRecord, Cluster, Meta, PlanRestoreRequest, RestoreScope, RestoreStep, RestoreStepKind,
+    StandbyCopy, SupersededCopy, Version, VolumeAncestor, VolumeAncestry,
+};
 
 use super::*;
-use crate::volume::restore::explain;
-use crate::volume::restore::plan::tests::cluster as locations;
+use crate::testing::{Known, at, claiming, legacy, restored, set_aside};
+use crate::{Wording, advice};
 
-/// A cluster that was restored from the state at index 10.
-fn restored() -> Cluster {
-    Cluster {
-        epoch: 100,
-        earlier_epochs: Cluster::default().epochs_until(10),
-        ..Cluster::default()
-    }
-}
-
-/// The backup of "db" on `host`, as an earlier release wrote it.
-fn legacy(host: &str) -> Backup {
-    Backup {
-        file: VolumeFile {
-            name: "db".to_owned(),
-            id: format!("db-{host}"),
-            hostname: host.to_owned(),
-            ..VolumeFile::default()
-        },
-        path: host.to_owned(),
-        ..Backup::default()
-    }
-}
-
-/// The backup of the volume that `slot` of "db" used at `index`, before the restore.
-fn claiming(host: &str, slot: u64, index: u64) -> Backup {
-    let service_name = "db".to_owned();
-    Backup {
-        path: format!("{host}@{index}"),
-        serial: index,
-        claim: SlotClaim {
-            slots: vec![ClaimedSlot { service_name, slot }],
-            as_of: Some(Cluster::default().point(index)),
-            ..SlotClaim::default()
-        },
-        ..legacy(host)
-    }
-}
+const CLUSTER: Scope<'_> = Scope::Cluster { keeps_nodes: false };
 
 /// Gives slots 1, 2, … to the volumes on these hosts.
-fn replicas(hosts: &[&str]) -> Locations {
-    let mut known = locations(hosts);
+fn replicas(hosts: &[&str]) -> Known {
+    let mut known = Known::on(hosts);
     for (slot, volume) in (1..).zip(&mut known.volumes) {
         volume.bindings[0].slot = slot;
     }
@@ -54,8 +21,8 @@ fn replicas(hosts: &[&str]) -> Locations {
 }
 
 /// The only volume is on `host`, was created since the restore, and has no backup.
-fn with_new_volume(host: &str, origin: &str) -> Locations {
-    let mut known = locations(&[host]);
+fn with_new_volume(host: &str, origin: &str) -> Known {
+    let mut known = Known::on(&[host]);
     let volume = &mut known.volumes[0];
     (volume.id, volume.epoch) = ("new".to_owned(), 100);
     volume.meta = Some(Meta {
@@ -66,25 +33,38 @@ fn with_new_volume(host: &str, origin: &str) -> Locations {
     known
 }
 
-fn shown(known: &Locations, backups: &[Backup], scope: Scope<'_>) -> Vec<String> {
-    let cluster = restored();
-    let steps = plan(known, &cluster, backups, scope).into_iter();
-    let shown = steps.map(|step| match step {
-        Step::Restore(it) => {
-            let slots = Vec::from_iter(it.slots.iter().map(|slot| slot.slot));
-            let former = it.instead_of.map_or("-", |it| &it.hostname);
-            format!("{} for {slots:?} of {former}", it.backup.path)
-        }
-        Step::Adopt(volume, _) => format!("adopt {}", volume.hostname),
-        Step::Skip(backup, why) => format!("skip {}: {why:?}", backup.path),
-        Step::Lost(volume, ..) => format!("lost {}", volume.hostname),
-        Step::Unreadable(backup) => format!("unreadable {}", backup.path),
-        Step::Revive(it) => format!("revive {}", it.copy.hostname),
-        Step::Kept(_) => "kept".to_owned(),
-        Step::Diverged(_, choices, _) => format!("{} choices", choices.len()),
-        Step::NoHost(.., host) => format!("no host {host}"),
-    });
+fn shown(known: &Known, backups: &[DataCopy], scope: Scope<'_>) -> Vec<String> {
+    let inventory = known.inventory();
+    let shown = select(&inventory, backups, scope)
+        .into_iter()
+        .map(|step| match step {
+            Step::Give(it) if it.needs_choice => format!("ask about {}", it.newer[0].hostname),
+            Step::Give(it) if it.source.is_backup() => {
+                let slots = Vec::from_iter(it.slots.iter().map(|slot| slot.slot));
+                let former = it.instead_of.map_or("-", |it| &it.hostname);
+                format!("{} for {slots:?} of {former}", it.source.name)
+            }
+            Step::Give(it) if it.source.is_volume() => format!("adopt {}", it.source.hostname),
+            Step::Give(it) => format!("revive {}", it.source.hostname),
+            Step::Skip(backup, why) => format!("skip {}: {why:?}", backup.name),
+            Step::Lost(volume, ..) => format!("lost {}", volume.hostname),
+            Step::Unreadable(backup) => format!("unreadable {}", backup.name),
+            Step::Kept(_) => "kept".to_owned(),
+            Step::Diverged(_, choices, _) => format!("{} choices", choices.len()),
+            Step::NoHost(.., host) => format!("no host {host}"),
+        });
     shown.collect()
+}
+
+/// Returns the first step for the loss of `host`.
+fn first_step(known: &Known, backups: &[DataCopy], host: &str) -> RestoreStep {
+    let request = PlanRestoreRequest {
+        scope: RestoreScope::Node.into(),
+        node: format!("id-{host}"),
+        backups: backups.to_vec(),
+        ..PlanRestoreRequest::default()
+    };
+    crate::plan(&known.inventory(), &request, Duration::from_secs(1060)).remove(0)
 }
 
 #[test]
@@ -99,15 +79,11 @@ fn the_highest_serial_number_wins_whatever_the_dates_are() {
 #[test]
 fn a_slot_follows_a_restore_that_the_state_does_not_show() {
     let mut newer = claiming("h5", 1, 20);
-    newer.ancestry = VolumeAncestry::default().through(VolumeAncestor {
+    newer.ancestry = Some(VolumeAncestry::default().through(VolumeAncestor {
         volume_id: "db-h4".to_owned(),
         serial: 9,
-    });
-    let steps = shown(
-        &replicas(&["h4"]),
-        &[newer, claiming("h4", 1, 9)],
-        Scope::Cluster,
-    );
+    }));
+    let steps = shown(&replicas(&["h4"]), &[newer, claiming("h4", 1, 9)], CLUSTER);
     assert_eq!(steps, ["h5@20 for [1] of h4"]);
 }
 
@@ -115,7 +91,7 @@ fn a_slot_follows_a_restore_that_the_state_does_not_show() {
 fn an_empty_volume_never_displaces_a_backup() {
     let known = with_new_volume("h1", "");
     for backup in [claiming("h4", 1, 20), claiming("h4", 1, 5), legacy("h1")] {
-        let (path, backups) = (backup.path.clone(), [backup]);
+        let (path, backups) = (backup.name.clone(), [backup]);
         assert_eq!(shown(&known, &backups, Scope::Missing), ["2 choices"]);
         assert_eq!(
             shown(&known, &backups, Scope::Replacing),
@@ -126,17 +102,14 @@ fn an_empty_volume_never_displaces_a_backup() {
 
 #[test]
 fn a_volume_that_is_newer_than_the_state_gets_its_slot_and_a_removed_one_stays_away() {
-    let mut known = locations(&[]);
+    let mut known = Known::on(&[]);
     known.removed_services.insert("db".to_owned());
     assert_eq!(
-        shown(&known, &[claiming("h4", 1, 20)], Scope::Cluster),
+        shown(&known, &[claiming("h4", 1, 20)], CLUSTER),
         ["h4@20 for [1] of -"]
     );
     let earlier = [claiming("h4", 1, 5)];
-    assert_eq!(
-        shown(&known, &earlier, Scope::Cluster),
-        ["skip h4@5: Removed"]
-    );
+    assert_eq!(shown(&known, &earlier, CLUSTER), ["skip h4@5: Removed"]);
     assert_eq!(
         shown(&known, &earlier, Scope::Missing),
         ["h4@5 for [1] of -"]
@@ -145,13 +118,13 @@ fn a_volume_that_is_newer_than_the_state_gets_its_slot_and_a_removed_one_stays_a
 
 #[test]
 fn a_global_slot_returns_to_its_host_only() {
-    let mut known = locations(&["h2", "h4"]);
+    let mut known = Known::on(&["h2", "h4"]);
     for volume in &mut known.volumes {
         (volume.bindings[0].slot, volume.node_id) = (0, format!("former-{}", volume.hostname));
     }
     let backups = [claiming("h2", 0, 9), claiming("h4", 0, 9)];
     assert_eq!(
-        shown(&known, &backups, Scope::Cluster),
+        shown(&known, &backups, CLUSTER),
         ["h2@9 for [0] of h2", "no host h4"]
     );
 }
@@ -195,7 +168,7 @@ fn an_available_volume_stands_for_one_backup_only() {
 
 #[test]
 fn the_volume_of_a_removed_service_is_neither_restored_nor_missed() {
-    let mut known = locations(&["h3"]);
+    let mut known = Known::on(&["h3"]);
     known.removed_services.insert("db".to_owned());
     assert_eq!(
         shown(&known, &[legacy("h3")], Scope::Missing),
@@ -205,9 +178,10 @@ fn the_volume_of_a_removed_service_is_neither_restored_nor_missed() {
 }
 
 /// The backup that the restored cluster has taken of its new volume.
-fn of_new_volume(host: &str) -> Backup {
+fn of_new_volume(host: &str) -> DataCopy {
     let mut backup = claiming(host, 1, 102);
-    (backup.file.id, backup.claim.as_of) = ("new".to_owned(), Some(restored().point(102)));
+    backup.volume_id = "new".to_owned();
+    backup.claim.as_mut().unwrap().as_of = Some(restored().point(102));
     backup
 }
 
@@ -219,7 +193,7 @@ fn a_backup_of_the_empty_volume_does_not_displace_the_earlier_one() {
         legacy("h1"),
         legacy("h4"),
     ] {
-        let expected = format!("{} for [1] of h1", earlier.path);
+        let expected = format!("{} for [1] of h1", earlier.name);
         let (known, backups) = (with_new_volume("h1", ""), [of_new_volume("h1"), earlier]);
         assert_eq!(shown(&known, &backups, Scope::Missing), ["2 choices"]);
         assert_eq!(shown(&known, &backups, Scope::Replacing), [expected]);
@@ -234,7 +208,7 @@ fn the_backup_of_a_test_restore_does_not_displace_the_live_volume() {
         ..Cluster::default()
     };
     let mut copy = claiming("h5", 1, 201);
-    copy.claim.as_of = Some(test_cluster.point(201));
+    copy.claim.as_mut().unwrap().as_of = Some(test_cluster.point(201));
     let backups = [copy, of_new_volume("h3")];
     let known = with_new_volume("h3", "");
     assert_eq!(shown(&known, &backups, Scope::Node("id-h3")), ["2 choices"]);
@@ -243,11 +217,11 @@ fn the_backup_of_a_test_restore_does_not_displace_the_live_volume() {
 #[test]
 fn an_unreadable_newest_backup_is_not_passed_over() {
     let mut unreadable = legacy("h4");
-    (unreadable.file.id, unreadable.problem) = ("successor".to_owned(), Some(String::new()));
+    (unreadable.volume_id, unreadable.problem) = ("successor".to_owned(), "damaged".to_owned());
     let steps = shown(
         &replicas(&["h4"]),
         &[unreadable, claiming("h4", 1, 9)],
-        Scope::Cluster,
+        CLUSTER,
     );
     assert_eq!(steps, ["h4@9 for [1] of h4", "unreadable h4"]);
 }
@@ -256,8 +230,8 @@ fn an_unreadable_newest_backup_is_not_passed_over() {
 fn an_unreadable_backup_that_nothing_needs_is_skipped() {
     let archived = |id: &str| {
         let mut backup = legacy("h4");
-        (backup.file.id, backup.rank) = (id.to_owned(), -1);
-        backup.problem = Some("archived".to_owned());
+        (backup.volume_id, backup.time) = (id.to_owned(), at(0));
+        backup.problem = "archived".to_owned();
         backup
     };
     for id in ["db-h4", "predecessor"] {
@@ -267,13 +241,13 @@ fn an_unreadable_backup_that_nothing_needs_is_skipped() {
             ["skip h4: Unreadable", "h4@9 for [1] of h4"]
         );
     }
-    let steps = shown(&locations(&[]), &[archived("removed")], Scope::Cluster);
+    let steps = shown(&Known::on(&[]), &[archived("removed")], CLUSTER);
     assert_eq!(steps, ["skip h4: Unreadable"]);
 }
 
 #[test]
-fn a_superseded_copy_is_used_unless_a_later_backup_exists_or_its_node_is_down() {
-    let plan = |host: &str, serial, backups: &[Backup]| {
+fn a_superseded_copy_is_used_unless_a_later_backup_exists_and_awaited_if_its_node_is_down() {
+    let plan = |host: &str, serial, backups: &[DataCopy]| {
         let mut known = replicas(&["h4"]);
         known.volumes[0].superseded.push(SupersededCopy {
             node_id: format!("id-{host}"),
@@ -286,35 +260,43 @@ fn a_superseded_copy_is_used_unless_a_later_backup_exists_or_its_node_is_down() 
     let backups = [claiming("h4", 1, 9)];
     assert_eq!(plan("h2", Some(0), &[]), ["revive h2"]);
     assert_eq!(plan("h2", Some(9), &backups), ["revive h2"]);
-    for (host, serial) in [("h2", Some(8)), ("h2", None), ("h3", Some(9))] {
+    for (host, serial) in [("h2", Some(8)), ("h2", None), ("h3", Some(8))] {
         assert_eq!(plan(host, serial, &backups), ["h4@9 for [1] of h4", "kept"]);
     }
+    assert_eq!(plan("h3", Some(9), &backups), ["ask about h3"]);
     // An earlier release reports no number, but the backup is from the copy's host.
     let mut earlier = claiming("h4", 1, 9);
-    earlier.file.hostname = "h2".to_owned();
+    earlier.hostname = "h2".to_owned();
     assert_eq!(plan("h2", None, &[earlier]), ["revive h2"]);
 }
 
 #[test]
 fn a_diverged_copy_is_a_choice_if_its_successor_is_lost_without_a_backup() {
     let mut known = with_new_volume("h3", "db-h2");
-    let mut returned = locations(&["h2"]).volumes.remove(0);
+    let mut returned = Known::on(&["h2"]).volumes.remove(0);
     returned.bindings.clear();
     known.volumes.push(returned);
-    let plan = |backups: &[Backup]| shown(&known, backups, Scope::Node("id-h3"));
+    let plan = |backups: &[DataCopy]| shown(&known, backups, Scope::Node("id-h3"));
     assert_eq!(plan(&[]), ["1 choices"]);
     assert_eq!(plan(&[claiming("h2", 1, 9)]), ["2 choices"]);
     let mut own = of_new_volume("h3");
-    own.ancestry = known.volumes[0].ancestry();
+    own.ancestry = Some(known.volumes[0].ancestry());
     assert_eq!(plan(&[own]), ["h3@102 for [1] of h3", "kept"]);
 }
 
 #[test]
 fn the_backup_of_another_cluster_is_no_evidence() {
     let mut other = claiming("h5", 1, 50);
-    other.claim.as_of.as_mut().unwrap().cluster_id = "other".to_owned();
+    other
+        .claim
+        .as_mut()
+        .unwrap()
+        .as_of
+        .as_mut()
+        .unwrap()
+        .cluster_id = "other".to_owned();
     let backups = [other, claiming("h4", 1, 9)];
-    for scope in [Scope::Cluster, Scope::Missing] {
+    for scope in [CLUSTER, Scope::Missing] {
         assert_eq!(
             shown(&replicas(&["h4"]), &backups, scope),
             ["skip h5@50: Foreign", "h4@9 for [1] of h4"]
@@ -339,7 +321,7 @@ fn the_copy_of_the_last_move_wins_whatever_the_clocks_say() {
 }
 
 /// The lost volumes "db" and "wal" of one slot, with standbys of this serial number on h2.
-fn with_standbys(serial: u64) -> Locations {
+fn with_standbys(serial: u64) -> Known {
     let mut known = replicas(&["h3"]);
     known.volumes[0].standby_copies.push(StandbyCopy {
         node_id: "id-h2".to_owned(),
@@ -358,7 +340,7 @@ fn with_standbys(serial: u64) -> Locations {
 fn standbys_are_promoted_together_unless_each_volume_has_a_newer_backup() {
     let steps = |db, wal| {
         let mut of_wal = claiming("h3", 1, wal);
-        (of_wal.file.name, of_wal.file.id) = ("wal".to_owned(), "wal-h3".to_owned());
+        (of_wal.volume_name, of_wal.volume_id) = ("wal".to_owned(), "wal-h3".to_owned());
         let backups = [claiming("h3", 1, db), of_wal];
         shown(&with_standbys(7), &backups, Scope::Node("id-h3")).join(", ")
     };
@@ -372,12 +354,11 @@ fn standbys_are_promoted_together_unless_each_volume_has_a_newer_backup() {
 
 #[test]
 fn the_advice_for_a_standby_that_cannot_be_promoted_fits_the_cause() {
-    let advice = |change: fn(&mut Locations)| {
-        let (mut known, cluster) = (with_standbys(7), restored());
+    let advice = |change: fn(&mut Known)| {
+        let mut known = with_standbys(7);
+        known.volumes.truncate(1);
         change(&mut known);
-        let steps = plan(&known, &cluster, &[], Scope::Node("id-h3"));
-        let lost = steps.iter().find(|it| matches!(it, Step::Lost(..)));
-        explain(lost.unwrap(), &Destination::Directory("backups".into()))
+        first_step(&known, &[], "h3").message
     };
     let down = advice(|known| known.nodes.get_mut("id-h2").unwrap().status = None);
     assert!(down.contains("start h2, which has its standby"), "{down}");
@@ -423,7 +404,7 @@ fn a_standby_that_has_fallen_behind_does_not_displace_a_backup() {
     known.volumes[0].standby_copies[0].time = Some(Default::default());
     let steps = |seconds| {
         let mut backup = claiming("h3", 1, 8);
-        backup.file.time = jiff::Timestamp::from_second(seconds).unwrap();
+        backup.time = at(seconds);
         shown(&known, &[backup], Scope::Node("id-h3")).join(", ")
     };
     assert_eq!(steps(5), "revive h2, revive h2");
@@ -436,10 +417,140 @@ fn newer_backups_that_cannot_be_read_are_not_passed_over_for_standbys() {
     let backups = Vec::from_iter(known.volumes.iter_mut().map(|volume| {
         volume.standby_copies[0].time = Some(Default::default());
         let mut backup = legacy("h3");
-        (backup.file.name, backup.file.id) = (volume.name().to_owned(), volume.id.clone());
-        (backup.rank, backup.problem) = (5, Some("another passphrase".to_owned()));
+        (backup.volume_name, backup.volume_id) = (volume.name().to_owned(), volume.id.clone());
+        (backup.time, backup.problem) = (at(5), "another passphrase".to_owned());
         backup
     }));
     let steps = shown(&known, &backups, Scope::Node("id-h3")).join(", ");
     assert_eq!(steps, "h3 for [1] of h3, kept, h3 for [1] of h3, kept");
+}
+
+#[test]
+fn a_choice_gives_exact_times_and_begins_with_the_latest() {
+    let mut known = with_new_volume("h3", "db-h2");
+    let mut returned = Known::on(&["h2"]).volumes.remove(0);
+    returned.bindings.clear();
+    returned.details.as_mut().unwrap().last_used_at = at(20);
+    known.volumes.push(returned);
+    let text = first_step(&known, &[claiming("h2", 1, 9)], "h3").message;
+    let positions = ["(1970-01-01T00:00:20Z)", "(1970-01-01T00:00:01Z)"].map(|it| text.find(it));
+    assert!(positions[0].is_some() && positions.is_sorted(), "{text}");
+}
+
+#[test]
+fn a_renamed_standby_outranks_the_copy_that_has_its_name() {
+    let mut known = replicas(&["h4"]);
+    known.volumes[0].superseded.push(SupersededCopy {
+        node_id: "id-h2".to_owned(),
+        hostname: "h2".to_owned(),
+        serial: Some(3),
+        ..SupersededCopy::default()
+    });
+    known.stored.push(set_aside("h2", "h4", 12));
+    for backups in [vec![], vec![claiming("h4", 1, 9)]] {
+        let source = first_step(&known, &backups, "h4").data.unwrap().source();
+        assert_eq!(source.name, "db.superseded-0");
+    }
+}
+
+#[test]
+fn a_newer_standby_on_a_node_that_is_down_is_given_up_only_by_choice() {
+    let (known, backups) = (
+        replicas(&["h4"]).with_standby("h3", 12),
+        [claiming("h4", 1, 9)],
+    );
+    let kept = Scope::Cluster { keeps_nodes: true };
+    for scope in [Scope::Node("id-h4"), Scope::Missing, kept] {
+        assert_eq!(shown(&known, &backups, scope), ["ask about h3"]);
+    }
+    // `swarm restore` has been told how many nodes there are, and removes the others.
+    assert_eq!(shown(&known, &backups, CLUSTER), ["h4@9 for [1] of h4"]);
+    let step = first_step(&known, &backups, "h4");
+    assert_eq!(step.kind(), RestoreStepKind::Choice);
+    for part in [
+        "the backup db of h4 from 17 minutes ago",
+        "the standby of db on h3 from 48 seconds ago",
+        "start h3",
+        "`swarm volume restore --replace --from h4 db h4@9`",
+    ] {
+        assert!(step.message.contains(part), "{}", step.message);
+    }
+    let later = [claiming("h4", 1, 13)];
+    assert_eq!(
+        shown(&known, &later, Scope::Missing),
+        ["h4@13 for [1] of h4", "kept"]
+    );
+}
+
+#[test]
+fn a_copy_of_unknown_origin_is_a_choice_if_it_may_be_newer() {
+    let mut known = replicas(&["h4"]);
+    known.volumes[0].details.as_mut().unwrap().created_at = at(0);
+    known.stored.push(DataCopy {
+        volume_id: String::new(),
+        state: CopyState::Superseded.into(),
+        created_at: at(0),
+        ..set_aside("h2", "h4", 12)
+    });
+    let step = first_step(&known, &[claiming("h4", 1, 9)], "h4");
+    let adopt = "`swarm volume adopt db.superseded-0 h2 --from h4`";
+    assert!(
+        step.kind() == RestoreStepKind::Choice && step.message.contains(adopt),
+        "{step:?}"
+    );
+}
+
+#[test]
+fn the_standby_of_a_removed_service_is_promoted() {
+    let mut known = replicas(&["h3"]).with_standby("h2", 12);
+    known.removed_services.insert("db".to_owned());
+    for backups in [vec![], vec![claiming("h3", 1, 9)]] {
+        assert_eq!(shown(&known, &backups, Scope::Node("id-h3")), ["revive h2"]);
+    }
+}
+
+#[test]
+fn a_volume_that_is_restored_for_a_renamed_service_is_not_called_skipped() {
+    for former in ["a", "z"] {
+        let mut known = replicas(&["h3"]);
+        let service_name = former.to_owned();
+        known.removed_services.insert(service_name.clone());
+        known.volumes[0].bindings.push(
+            ClaimedSlot {
+                service_name,
+                slot: 1,
+            }
+            .into(),
+        );
+        let steps = shown(&known, &[claiming("h3", 1, 9)], Scope::Missing);
+        assert_eq!(steps, ["h3@9 for [1] of h3"]);
+    }
+}
+
+#[test]
+fn the_advice_recommends_what_the_plan_would_do() {
+    let advise = |host, backed_up| {
+        let mut known = replicas(&["h4"]).with_standby(host, 12);
+        known.volumes[0].last_backup = Some(BackupRecord {
+            time: at(backed_up),
+            location: "/secret/path".to_owned(),
+            ..BackupRecord::default()
+        });
+        let inventory = &known.inventory();
+        let text = advice(
+            &Wording {
+                inventory,
+                now: None,
+            },
+            &known.volumes[0],
+        );
+        assert!(!text.contains("secret"), "{text}");
+        text
+    };
+    assert_eq!(
+        advise("h2", 5),
+        "promote the standby of db on h2 from 1970-01-01T00:16:52Z with `swarm node restore h4`"
+    );
+    assert!(advise("h2", 2000).starts_with("restore the backup of db from 1970-01-01T00:33:20Z"));
+    assert!(advise("h3", 5).starts_with("start h3, which has its standby"));
 }

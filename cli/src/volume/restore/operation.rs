@@ -1,0 +1,317 @@
+//! Asks the managers for a plan, starts its restores, and follows them.
+
+use std::time::Duration;
+
+use swarm_proto::level;
+use swarm_proto::v1::{
+    FailRestoreRequest, PlanRestoreRequest, RestorePhase, RestoreStart, RestoreStep,
+    RestoredVolume, StartRestoresRequest, VolumeRestore, WantedData, WatchRestoreRequest,
+};
+use swarm_restore::slot_names;
+use tokio_stream::StreamExt as _;
+
+use super::unmanaged;
+use super::upload::Upload;
+use crate::daemon::Daemon;
+use crate::failure::{Failure, Result};
+use crate::volume::locations::Locations;
+use crate::volume::moves;
+use crate::{output, retry};
+
+/// How long to wait for a node to report a volume that it has made, or is to make of a copy.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of backups in one message of a catalogue.
+const CATALOGUE_CHUNK: usize = 200;
+/// Number of volumes in one request. Promotions that belong together are started together within it.
+const START_CHUNK: usize = 200;
+
+/// Runs restores through the connected node.
+pub struct Restorer<'a> {
+    daemon: &'a Daemon,
+    known: Locations,
+}
+
+impl<'a> Restorer<'a> {
+    pub async fn connect(daemon: &'a Daemon) -> Result<Self> {
+        let known = Locations::of_nodes(daemon).await?;
+        Ok(Self { daemon, known })
+    }
+
+    pub(super) fn daemon(&self) -> &'a Daemon {
+        self.daemon
+    }
+
+    pub fn own_id(&self) -> &str {
+        &self.known.own.node_id
+    }
+
+    /// Whether the managers store restores. Otherwise [`unmanaged`] stands in for them.
+    fn is_managed(&self) -> bool {
+        self.known.own.control_available && self.known.managers_have(level::COPIES)
+    }
+
+    /// Decides which data the slots in the request's scope get.
+    pub async fn plan(&self, mut request: PlanRestoreRequest) -> Result<Vec<RestoreStep>> {
+        if !self.is_managed() {
+            return unmanaged::plan(self.daemon, &request).await;
+        }
+        let backups = std::mem::take(&mut request.backups);
+        let catalogue = backups
+            .chunks(CATALOGUE_CHUNK)
+            .map(|some| PlanRestoreRequest {
+                backups: some.to_vec(),
+                ..PlanRestoreRequest::default()
+            });
+        let messages = Vec::from_iter([request].into_iter().chain(catalogue));
+        retry::across_failover(async || {
+            let mut client = self.daemon.volume_control();
+            let steps = client
+                .plan_restore(tokio_stream::iter(messages.clone()))
+                .await?;
+            Ok(steps
+                .into_inner()
+                .collect::<std::result::Result<_, _>>()
+                .await?)
+        })
+        .await
+    }
+
+    /// Chooses the nodes and starts the restores, in this order. The result for a volume is `None` if it
+    /// can only be started by [`Self::start`], once those before it have ended.
+    pub(super) async fn start_all(
+        &self,
+        volumes: &[WantedData],
+        dry_run: bool,
+    ) -> Result<Vec<Option<RestoreStart>>> {
+        if !self.is_managed() {
+            return Ok(vec![None; volumes.len()]);
+        }
+        let mut results = Vec::new();
+        for some in volumes.chunks(START_CHUNK) {
+            let request = StartRestoresRequest {
+                volumes: some.to_vec(),
+                preferred_node_id: self.own_id().to_owned(),
+                dry_run,
+            };
+            let call = async || {
+                Ok(self
+                    .daemon
+                    .volume_control()
+                    .start_restores(request.clone())
+                    .await?)
+            };
+            results.extend(retry::across_failover(call).await?.into_inner().results);
+        }
+        Ok(results.into_iter().map(Some).collect())
+    }
+
+    /// Starts the restore of one volume, unless `started` has. `all` includes it.
+    pub(super) async fn start(
+        &self,
+        wanted: &WantedData,
+        started: Option<RestoreStart>,
+        all: &[WantedData],
+    ) -> Result<RestoreStart> {
+        match started {
+            Some(started) => Ok(started),
+            None => unmanaged::start(self.daemon, wanted, all).await,
+        }
+    }
+
+    /// Restores one volume, and returns its ID. A backup needs `upload`.
+    pub async fn run(&self, wanted: WantedData, upload: Option<Upload>) -> Result<String> {
+        let all = [wanted];
+        let started = self.start_all(&all, false).await?.pop().flatten();
+        let started = self.start(&all[0], started, &all).await?;
+        let restore = started.restore.ok_or(started.refusal)?;
+        let id = self.complete(&restore, &all[0].name, upload).await?;
+        self.relocate(&restore, &id).await?;
+        Ok(id)
+    }
+
+    /// Sends the data if it is a backup, waits until the slots have the volume `name`, and reports that.
+    /// Returns the volume's ID.
+    pub(super) async fn complete(
+        &self,
+        restore: &VolumeRestore,
+        name: &str,
+        upload: Option<Upload>,
+    ) -> Result<String> {
+        let wanted = restore.wanted().find(|it| it.name == name);
+        let wanted = wanted.ok_or("the managers have started another restore")?;
+        let node = self.known.nodes.get(&restore.node_id);
+        let is_assigned =
+            self.is_managed() && node.is_none_or(|it| it.feature_level() >= level::COPIES);
+        let made = match upload {
+            Some(upload) => Some(self.send(restore, wanted, upload).await?),
+            None if is_assigned => None,
+            None => {
+                let promoted = unmanaged::promote(self.daemon, &self.known, restore, wanted).await;
+                Some(self.or_cancel(restore, promoted).await?)
+            }
+        };
+        let (host, was_sent) = (&restore.hostname, wanted.source().is_backup());
+        let mut made = made.unwrap_or_default();
+        let handed_over = if !restore.id.is_empty() {
+            self.await_hand_over(restore, name, &mut made).await
+        } else if self.is_managed() {
+            Ok(())
+        } else {
+            unmanaged::hand_over(self.daemon, wanted, &made).await
+        };
+        handed_over.map_err(|failure| -> Failure {
+            let why = failure.reason();
+            if was_sent {
+                format!("volume {name} is on {host}, but no slot uses it: {why}").into()
+            } else {
+                format!("volume {name} was not restored: {why}").into()
+            }
+        })?;
+        self.report(wanted, host, &made).await?;
+        Ok(made.id)
+    }
+
+    /// Uploads a backup. Stops as soon as the restore fails.
+    async fn send(
+        &self,
+        restore: &VolumeRestore,
+        wanted: &WantedData,
+        upload: Upload,
+    ) -> Result<RestoredVolume> {
+        let sending = upload.send(self.daemon, wanted, self.known.address(&restore.node_id));
+        let failure = async {
+            let ended = self.watch(restore, |it| !it.is_pending()).await.ok()?;
+            (ended.phase() == RestorePhase::Failed).then_some(ended.message)
+        };
+        tokio::select! {
+            biased;
+            sent = sending => self.or_cancel(restore, sent).await,
+            Some(why) = failure, if !restore.id.is_empty() => {
+                Err(format!("volume {} was not restored: {why}", wanted.name).into())
+            }
+        }
+    }
+
+    /// Ends the restore if the client's part of it has failed.
+    pub(super) async fn or_cancel<T>(
+        &self,
+        restore: &VolumeRestore,
+        result: Result<T>,
+    ) -> Result<T> {
+        if result.is_err() && !restore.id.is_empty() {
+            let request = FailRestoreRequest {
+                id: restore.id.clone(),
+                message: "its data could not be sent".to_owned(),
+            };
+            // Otherwise it waits for the same command, and `swarm status` says so.
+            let _ = self.daemon.volume_control().cancel_restore(request).await;
+        }
+        result
+    }
+
+    /// Returns the first version of the restore that passes `test`, or its last one.
+    async fn watch(
+        &self,
+        restore: &VolumeRestore,
+        test: impl Fn(&VolumeRestore) -> bool,
+    ) -> Result<VolumeRestore> {
+        retry::across_failover(async || {
+            let request = WatchRestoreRequest {
+                id: restore.id.clone(),
+            };
+            let versions = self.daemon.volume_control().watch_restore(request).await?;
+            let mut versions = versions.into_inner();
+            while let Some(version) = versions.message().await? {
+                if test(&version) || !version.is_active() {
+                    return Ok(version);
+                }
+            }
+            Err(tonic::Status::unavailable("the manager has stopped").into())
+        })
+        .await
+    }
+
+    /// Completes `made` with what the managers have recorded.
+    async fn await_hand_over(
+        &self,
+        restore: &VolumeRestore,
+        name: &str,
+        made: &mut RestoredVolume,
+    ) -> Result {
+        let watched = self.watch(restore, |it| !it.is_pending());
+        let ended = tokio::time::timeout(HAND_OVER_TIMEOUT, watched).await;
+        let ended = ended.map_err(|_| {
+            let host = &restore.hostname;
+            format!("{host} has not reported it yet; the slots get it when that node does, and `swarm status` shows that")
+        })??;
+        let mut volumes = ended.volumes.iter();
+        let own = volumes.find(|it| it.wanted.iter().any(|it| it.name == name));
+        let own = own
+            .filter(|it| !it.volume_id.is_empty())
+            .ok_or(ended.message.as_str())?;
+        made.id.clone_from(&own.volume_id);
+        if made.set_aside.is_empty() && !own.kept_as.is_empty() {
+            made.set_aside.push(own.kept_as.clone());
+        }
+        Ok(())
+    }
+
+    async fn report(&self, wanted: &WantedData, host: &str, made: &RestoredVolume) -> Result {
+        let (own, name) = (&self.known.own, &wanted.name);
+        for kept in &made.set_aside {
+            output::line(&format!(
+                "The unused volume that had its name on {host} is kept as {kept} until `swarm volume rm` removes that there."
+            ))?;
+        }
+        if wanted.source().id != made.id {
+            let host = if made.hostname.is_empty() {
+                host
+            } else {
+                &made.hostname
+            };
+            output::line(&format!("Volume {name} restored on {host}."))?;
+        }
+        if made.replaced {
+            output::line(
+                "Its former data is kept as a superseded volume until `swarm volume rm` removes that.",
+            )?;
+        } else if !own.control_available && !own.node_id.is_empty() {
+            output::line(&format!(
+                "If a service waits for this volume, run on a manager: swarm volume adopt {name} {host}"
+            ))?;
+        }
+        if wanted.slots.is_empty() || !own.control_available {
+            return Ok(());
+        }
+        let services =
+            retry::across_failover(async || self.daemon.services(Default::default()).await);
+        let services = services.await?;
+        let (present, absent): (Vec<_>, Vec<_>) = wanted
+            .slots
+            .iter()
+            .cloned()
+            .partition(|slot| services.iter().any(|it| it.name() == slot.service_name));
+        output::line(&if present.is_empty() {
+            format!(
+                "The service of {} does not exist; it uses the volume when it is created.",
+                slot_names(&absent)
+            )
+        } else {
+            format!("It is now used by {}.", slot_names(&present))
+        })
+    }
+
+    /// Follows the move of a promoted volume whose slots cannot run on its node.
+    pub(super) async fn relocate(&self, restore: &VolumeRestore, volume_id: &str) -> Result {
+        if restore.destination.is_empty() {
+            return Ok(());
+        }
+        if !restore.id.is_empty() {
+            let ended = self.watch(restore, |it| !it.is_active()).await?;
+            if ended.phase() == RestorePhase::Failed {
+                return Err(format!("volume {}: {}", restore.names(), ended.message).into());
+            }
+        }
+        moves::move_to(self.daemon, volume_id, &restore.destination).await
+    }
+}

@@ -1,0 +1,88 @@
+//! Recommends what [`crate::plan`] would do about a lost volume.
+
+use swarm_proto::v1::{ClusterVolume, CopyState, DataCopy};
+
+use crate::selection::{Scope, select};
+use crate::standbys::newest_spare;
+use crate::steps::{Giving, Step};
+use crate::wording::Wording;
+
+/// Describes the last backup that the cluster has recorded for a volume. Its location is left out,
+/// because only admins may see it.
+#[must_use]
+pub fn last_backup(volume: &ClusterVolume) -> Option<DataCopy> {
+    Some(DataCopy {
+        state: CopyState::Backup.into(),
+        volume_id: volume.id.clone(),
+        volume_name: volume.name().to_owned(),
+        hostname: volume.hostname.clone(),
+        name: "FILE".to_owned(),
+        time: Some(volume.last_backup.as_ref()?.time?),
+        ..DataCopy::default()
+    })
+}
+
+/// Says how the slots of `lost` get their newest data, without starting empty.
+#[must_use]
+pub fn advice(words: &Wording<'_>, lost: &ClusterVolume) -> String {
+    let inventory = words.inventory;
+    let backups = Vec::from_iter(inventory.volumes().filter_map(last_backup));
+    let steps = select(inventory, &backups, Scope::Node(&lost.node_id));
+    let is_about_it = |step: &&Step<'_>| match step {
+        Step::Give(Giving { instead_of: it, .. }) | Step::Diverged(_, _, it) => {
+            it.is_some_and(|it| it.id == lost.id)
+        }
+        _ => false,
+    };
+    let (name, host) = (lost.name(), &lost.hostname);
+    let from_backup = format!("restore volume {name} with `swarm volume restore`");
+    let once_usable = |copy: &DataCopy| match words.obstacle(copy) {
+        Some(obstacle) => format!(
+            "{obstacle}, and then use {} with `swarm node restore {host}`",
+            words.copy(copy)
+        ),
+        None => format!(
+            "use {} with {}",
+            words.copy(copy),
+            words.command(copy, Some(lost))
+        ),
+    };
+    match steps.iter().find(is_about_it) {
+        Some(Step::Give(given)) => match given.newer.first().filter(|_| given.needs_choice) {
+            Some(newer) => format!(
+                "{}; {} is older",
+                once_usable(newer),
+                words.copy(given.source)
+            ),
+            None => recommend(words, given, lost),
+        },
+        Some(Step::Diverged(_, choices, _)) => {
+            format!("choose {}", words.offers(choices, Some(lost)))
+        }
+        _ => match newest_spare(inventory, lost) {
+            Some(copy) => format!("{}, or {from_backup}", once_usable(copy)),
+            None => from_backup,
+        },
+    }
+}
+
+fn recommend(words: &Wording<'_>, given: &Giving<'_>, lost: &ClusterVolume) -> String {
+    let (name, host) = (lost.name(), &lost.hostname);
+    let (copy, command) = (
+        words.copy(given.source),
+        format!("`swarm node restore {host}`"),
+    );
+    match given.source.state() {
+        CopyState::Standby => format!("promote {copy} with {command}"),
+        CopyState::Backup => {
+            let age = words.age(given.source);
+            let older = newest_spare(words.inventory, lost);
+            let older = older.map(|it| format!(" ({} is older)", words.copy(it)));
+            format!(
+                "restore the backup of {name}{age} with {command} or `swarm volume restore`{}",
+                older.unwrap_or_default()
+            )
+        }
+        _ => format!("use {copy} with {command}"),
+    }
+}

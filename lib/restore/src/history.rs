@@ -1,0 +1,180 @@
+//! Orders copies by their positions in the history of their data.
+//!
+//! Serial numbers and ancestry choose data. A clock only decides whether the user is asked.
+
+use swarm_proto::bug_injection::Bug;
+use swarm_proto::v1::{ClusterVolume, CopyReach, CopyState, DataCopy};
+
+use crate::inventory::Inventory;
+
+/// Returns the copy's time in seconds, or less than any such if that lies in the future.
+pub(crate) fn date(copy: &DataCopy) -> i64 {
+    let seconds = copy.time.map_or(0, |at| at.seconds);
+    if copy.misdated {
+        i64::MIN.saturating_add(seconds)
+    } else {
+        seconds
+    }
+}
+
+/// Orders the copies of one volume that have the same serial number. What a move has left has the writes
+/// that followed the last backup or round.
+pub(crate) fn tier(copy: &DataCopy) -> u64 {
+    match copy.state() {
+        CopyState::Backup => 0,
+        CopyState::Restored => copy.generation,
+        CopyState::Standby => 1,
+        CopyState::Superseded | CopyState::Diverged | CopyState::Volume => {
+            copy.generation.saturating_add(2)
+        }
+    }
+}
+
+/// Whether the copy can stand in for its volume: it has the volume's data as of an earlier time.
+pub(crate) fn is_spare(copy: &DataCopy) -> bool {
+    let is_earlier_data = matches!(
+        copy.state(),
+        CopyState::Standby | CopyState::Superseded | CopyState::Restored
+    );
+    is_earlier_data && !copy.obsolete && copy.reach() != CopyReach::Gone
+}
+
+/// Whether the copy has the data that `volume` had before a restore replaced it.
+pub(crate) fn predates_restore(copy: &DataCopy, volume: &ClusterVolume) -> bool {
+    let first = volume.ancestry().first_serial;
+    copy.volume_id == volume.id && copy.serial.is_some_and(|serial| serial < first)
+}
+
+/// Whether a clock says that `copy` is later than `other`. A standby of unknown age may be.
+fn is_later_by_clock(copy: &DataCopy, other: &DataCopy) -> bool {
+    match copy.time {
+        Some(_) => date(copy) > date(other),
+        None => copy.state() == CopyState::Standby,
+    }
+}
+
+/// Whether `copy` may have writes that `other`, a copy of the same volume, lacks.
+fn is_later(copy: &DataCopy, other: &DataCopy) -> bool {
+    match (copy.serial, other.serial) {
+        (Some(own), Some(theirs)) => (own, tier(copy)) > (theirs, tier(other)),
+        _ => is_later_by_clock(copy, other),
+    }
+}
+
+/// Returns the copies on members of the cluster that may have writes which slots would lose with
+/// `source`. `holder` is the volume that they are bound to; it is among the results if it is available.
+#[must_use]
+pub fn newer_than<'a>(
+    inventory: &'a Inventory,
+    name: &str,
+    holder: Option<&ClusterVolume>,
+    source: &DataCopy,
+) -> Vec<&'a DataCopy> {
+    let is_whole_volume =
+        matches!(source.state(), CopyState::Volume | CopyState::Diverged) && source.is_volume();
+    let is_newer = |copy: &&DataCopy| {
+        if copy.key() == source.key() {
+            return false;
+        }
+        if holder.is_some_and(|it| it.id == copy.id) {
+            return copy.is_available();
+        }
+        if !is_spare(copy)
+            || holder.is_some_and(|it| predates_restore(copy, it))
+            || Bug::NewerCopyIgnored.enabled()
+        {
+            return false;
+        }
+        if !copy.volume_id.is_empty() && copy.volume_id == source.volume_id {
+            return !is_whole_volume && is_later(copy, source);
+        }
+        let Some(holder) = holder else {
+            return false;
+        };
+        if copy.volume_id != holder.id {
+            return is_presumably_of(copy, holder) && is_later_by_clock(copy, source);
+        }
+        if source.ancestry().includes(&holder.id, 0) {
+            return false;
+        }
+        let is_of_ancestor = !is_whole_volume && holder.ancestry().includes(&source.volume_id, 0);
+        is_of_ancestor || is_later_by_clock(copy, source)
+    };
+    let mut newer: Vec<_> = inventory
+        .copies_named(name)
+        .iter()
+        .filter(is_newer)
+        .collect();
+    newer.sort_by_key(|it| std::cmp::Reverse((it.serial.is_none(), it.serial, tier(it))));
+    newer
+}
+
+/// Whether release 0.5.0 has renamed the copy, and it was created with the volume.
+fn is_presumably_of(copy: &DataCopy, volume: &ClusterVolume) -> bool {
+    let created_at = volume.details.as_ref().and_then(|it| it.created_at);
+    copy.volume_id.is_empty() && copy.created_at.is_some() && copy.created_at == created_at
+}
+
+/// Why a copy that no slot uses is worth reporting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unserved {
+    /// It has writes that the data in use lacks, or may have.
+    PassedOver,
+    /// A restore has replaced it in its volume, or its origin is unknown.
+    SetAside,
+}
+
+/// Returns the standbys and superseded copies that have writes of the slots of `used` which that lacks.
+#[must_use]
+pub fn unserved<'a>(
+    inventory: &'a Inventory,
+    used: &ClusterVolume,
+) -> Vec<(&'a DataCopy, Unserved)> {
+    let copies = inventory.copies_named(used.name()).iter();
+    let kept = copies.filter(|it| !it.is_volume() && !it.obsolete && it.reach() != CopyReach::Gone);
+    kept.filter_map(|copy| Some((copy, why_unserved(inventory, used, copy)?)))
+        .collect()
+}
+
+fn why_unserved(inventory: &Inventory, used: &ClusterVolume, copy: &DataCopy) -> Option<Unserved> {
+    let has_diverged = copy.state() == CopyState::Diverged;
+    if copy.volume_id.is_empty() {
+        return Some(Unserved::SetAside);
+    }
+    if copy.volume_id == used.id {
+        let was_replaced = predates_restore(copy, used) && copy.name != copy.volume_name;
+        return if has_diverged {
+            Some(Unserved::PassedOver)
+        } else {
+            (was_replaced && !copy.name.is_empty()).then_some(Unserved::SetAside)
+        };
+    }
+    // Its own volume has at least the same writes, or is still awaited by slots.
+    let mut named = inventory.named(used.name()).iter();
+    let own = named.find(|it| it.id == copy.volume_id);
+    if own.is_some_and(|it| inventory.is_available(it) || !it.bindings.is_empty()) {
+        return None;
+    }
+    let ancestry = used.ancestry();
+    let mut ancestors = ancestry.ancestors.iter();
+    let is_passed_over = match ancestors.find(|it| it.volume_id == copy.volume_id) {
+        Some(_) if has_diverged => true,
+        Some(origin) => {
+            let mut details = used.details.iter();
+            let is_from_backup = details.any(|it| it.restored_from == copy.volume_id);
+            let has_more = is_from_backup && copy.state() == CopyState::Superseded;
+            copy.serial.is_some_and(|serial| {
+                serial > origin.serial || (serial == origin.serial && has_more)
+            })
+        }
+        None => {
+            let mut slots = copy.claim.iter().flat_map(|it| &it.slots);
+            slots.any(|slot| slot.slot != 0 && used.binding(slot).is_some())
+                || copy.ancestry().includes(&used.id, 0)
+        }
+    };
+    is_passed_over.then_some(Unserved::PassedOver)
+}
+
+#[cfg(test)]
+mod tests;

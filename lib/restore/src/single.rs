@@ -1,0 +1,238 @@
+//! Decides which slots get a backup or a copy that the user has named, and what they would lose.
+
+use swarm_proto::restores::original_name;
+use swarm_proto::v1::{
+    ClaimedSlot, ClusterVolume, CopyReach, CopyState, DataCopy, PlanRestoreRequest, VolumeBinding,
+};
+
+use crate::history::newer_than;
+use crate::inventory::{Inventory, refers_to_node};
+use crate::steps::Giving;
+use crate::wording::slot_names;
+
+fn hostnames(volumes: &[&ClusterVolume]) -> String {
+    let names: Vec<&str> = volumes.iter().map(|one| one.hostname.as_str()).collect();
+    names.join(", ")
+}
+
+fn slots_of(volume: &ClusterVolume) -> Vec<ClaimedSlot> {
+    volume.bindings.iter().map(VolumeBinding::claimed).collect()
+}
+
+fn claimed(copy: &DataCopy) -> impl Iterator<Item = &ClaimedSlot> {
+    copy.claim.iter().flat_map(|it| &it.slots)
+}
+
+/// Returns those of a copy's slots that have no volume of its name.
+fn free_slots(inventory: &Inventory, copy: &DataCopy) -> Vec<ClaimedSlot> {
+    let named = inventory.named(&copy.volume_name);
+    let is_free =
+        |slot: &&ClaimedSlot| slot.slot == 0 || named.iter().all(|it| it.binding(slot).is_none());
+    claimed(copy).filter(is_free).cloned().collect()
+}
+
+/// Returns the one among `volumes` that `copy` is of, or else one that has its slots.
+fn origin<'a>(volumes: &[&'a ClusterVolume], copy: &DataCopy) -> Option<&'a ClusterVolume> {
+    let has_slot =
+        |one: &&&ClusterVolume| claimed(copy).any(|it| it.slot != 0 && one.binding(it).is_some());
+    let own = volumes.iter().find(|one| one.id == copy.volume_id);
+    own.or_else(|| volumes.iter().find(has_slot)).copied()
+}
+
+/// Returns the volumes with this name, or those on the node that the user has named.
+fn named_on<'a>(
+    inventory: &'a Inventory,
+    name: &str,
+    from: &str,
+) -> Result<Vec<&'a ClusterVolume>, String> {
+    let mut all = Vec::from_iter(inventory.named(name));
+    if !from.is_empty() {
+        all.retain(|one| refers_to_node(from, &one.node_id, &one.hostname));
+        if all.is_empty() {
+            return Err(format!(
+                "this node knows of no volume {name} on node {from}"
+            ));
+        }
+    }
+    Ok(all)
+}
+
+/// Plans the restore of one backup. Errors are messages for the user.
+pub(crate) fn backup<'a>(
+    inventory: &'a Inventory,
+    backup: &'a DataCopy,
+    request: &'a PlanRestoreRequest,
+) -> Result<Giving<'a>, String> {
+    let (name, has_from) = (request.name.as_str(), !request.from.is_empty());
+    let is_own_name = backup.volume_name == name;
+    let mut all = named_on(inventory, name, &request.from)?;
+    let mut lost = all.clone();
+    lost.retain(|one| !inventory.is_available(one) && !one.bindings.is_empty());
+    if let Some(origin) = origin(&lost, backup).filter(|_| is_own_name && !request.replace) {
+        all.retain(|one| has_from || one.node_id == origin.node_id);
+    }
+    let is_up = |volume: &&ClusterVolume| inventory.is_ready(&volume.node_id);
+    let node_id = match &all[..] {
+        _ if !request.node.is_empty() => Some(&*request.node),
+        [holder] if is_up(holder) => Some(&*holder.node_id),
+        several if several.iter().any(is_up) => {
+            let nodes = hostnames(several);
+            return Err(format!(
+                "several nodes have a volume {name}: choose with --node ({nodes})"
+            ));
+        }
+        _ => None,
+    };
+    let is_there = |one: &ClusterVolume| node_id == Some(&one.node_id) && !one.missing;
+    let replaced = inventory
+        .named(name)
+        .iter()
+        .find(|it| request.replace && is_there(it));
+    let host = node_id
+        .and_then(|id| inventory.nodes.get(id))
+        .map(|it| it.hostname());
+    // Replacing a volume that has slots concerns no other volume, unless the user says so.
+    let has_slots = all
+        .iter()
+        .any(|one| is_there(one) && !one.bindings.is_empty());
+    all.retain(|one| {
+        // A global service's slot stays on its host.
+        let has_host = host.map_or_else(
+            || inventory.has_host(&one.hostname),
+            |it| it == one.hostname,
+        );
+        let can_follow = one.bindings.iter().any(|it| it.slot != 0 || has_host);
+        let is_lost = !has_slots && !inventory.is_available(one);
+        (is_lost || has_from) && !is_there(one) && can_follow
+    });
+    if all.iter().any(|one| host == Some(&one.hostname)) {
+        all.retain(|one| host == Some(&one.hostname));
+    }
+    if all.len() > 1 {
+        let nodes = hostnames(&all);
+        return Err(format!(
+            "slots wait for several volumes named {name}: choose the one to restore with --from ({nodes})"
+        ));
+    }
+    let instead_of = all.pop().or(replaced);
+    let slots = match instead_of {
+        Some(former) => slots_of(former),
+        None if is_own_name => free_slots(inventory, backup),
+        None => Vec::new(),
+    };
+    let mut newer = newer_than(inventory, name, instead_of, backup);
+    newer.retain(|_| !slots.is_empty());
+    // An intact volume is given up only through --replace or --from.
+    let is_chosen = request.replace || instead_of.is_some_and(|it| inventory.is_available(it));
+    Ok(Giving {
+        name,
+        slots,
+        instead_of,
+        node_id,
+        needs_choice: !is_chosen && !newer.is_empty(),
+        newer,
+        ..Giving::of(backup)
+    })
+}
+
+/// Returns the copy on the request's node that has its name or ID. A volume comes before a copy with the
+/// same name.
+fn find<'a>(inventory: &'a Inventory, request: &PlanRestoreRequest) -> Option<&'a DataCopy> {
+    let name = &request.name;
+    let matching = inventory.copies().filter(|it| {
+        let is_named = it.name == *name || (it.name.is_empty() && it.volume_name == *name);
+        (is_named || it.id == *name)
+            && it.reach() != CopyReach::Gone
+            && refers_to_node(&request.node, &it.node_id, &it.hostname)
+    });
+    matching.max_by_key(|it| {
+        let is_restored = it.state() == CopyState::Restored;
+        (it.is_available(), it.is_volume(), is_restored, it.serial)
+    })
+}
+
+/// Plans the use of one copy. Returns `None` if there is no such copy, or if it is a volume and it is
+/// unclear whose slots it takes.
+pub(crate) fn copy<'a>(
+    inventory: &'a Inventory,
+    request: &'a PlanRestoreRequest,
+) -> Result<Option<Giving<'a>>, String> {
+    let Some(source) = find(inventory, request) else {
+        return Ok(None);
+    };
+    // `volume revive` leaves a renamed copy under that name, which no slot mounts.
+    let is_unbound = inventory
+        .named(&source.name)
+        .iter()
+        .all(|it| it.bindings.is_empty());
+    let revived = original_name(&source.name).filter(|_| source.is_volume() && is_unbound);
+    let name = revived.unwrap_or(&source.volume_name);
+    let is_ready_for_use = source.is_volume() && revived.is_none();
+    let mut holders = match named_on(inventory, name, &request.from) {
+        Err(_) if is_ready_for_use => return Ok(None),
+        found => found?,
+    };
+    holders.retain(|it| it.id != source.id && it.bindings.iter().any(|it| it.slot != 0));
+    let holder = match (&holders[..], origin(&holders, source)) {
+        ([only], _) => Some(*only),
+        _ if is_ready_for_use => return Ok(None),
+        ([], _) => None,
+        (_, Some(origin)) => Some(origin),
+        (several, None) => {
+            let nodes = hostnames(several);
+            return Err(format!(
+                "slots use several volumes named {name}: choose the node with --from ({nodes})"
+            ));
+        }
+    };
+    if !is_ready_for_use {
+        check_name_is_free(inventory, (name, source), holder)?;
+    }
+    let mut newer = newer_than(inventory, name, holder, source);
+    let leaves_intact = is_ready_for_use && holder.is_some_and(|it| inventory.is_available(it));
+    if leaves_intact {
+        newer.retain(|it| it.is_volume() && source.state() == CopyState::Diverged);
+    }
+    Ok(Some(Giving {
+        name,
+        slots: holder.map_or_else(|| free_slots(inventory, source), slots_of),
+        instead_of: holder,
+        node_id: Some(&source.node_id),
+        needs_choice: request.from.is_empty() && !leaves_intact && !newer.is_empty(),
+        newer,
+        ..Giving::of(source)
+    }))
+}
+
+/// Checks that `source` can become the volume `name` on its node, in place of `holder`.
+fn check_name_is_free(
+    inventory: &Inventory,
+    (name, source): (&str, &DataCopy),
+    holder: Option<&ClusterVolume>,
+) -> Result<(), String> {
+    let host = &source.hostname;
+    if !source.is_available() {
+        return Err(format!(
+            "node {host} is not Ready: start it, and run the command again"
+        ));
+    }
+    let mut named = inventory.named(name).iter();
+    let Some(other) = named.find(|it| it.node_id == source.node_id && !it.missing) else {
+        return Ok(());
+    };
+    let slots = slot_names(&slots_of(other));
+    if !other.bindings.is_empty() && holder.is_none_or(|it| it.id != other.id) {
+        return Err(format!(
+            "{slots} uses another volume {name} on {host}: first move that with `swarm volume move {name} NODE --from {host}`"
+        ));
+    }
+    if other.details.iter().any(|it| it.in_use) && !other.bindings.is_empty() {
+        return Err(format!(
+            "the copy needs the name of volume {name} on {host}, which {slots} uses: first scale its service to 0"
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,223 @@
+//! Findings about copies that have writes which no slot serves, and about restores that wait.
+
+use std::collections::BTreeSet;
+
+use swarm_manager::volumes::inventory;
+use swarm_proto::v1::service_mode::Mode;
+use swarm_proto::v1::{
+    ClusterVolume, CopyState, DataCopy, RestorePhase, Service, Severity, VolumeRestore,
+};
+use swarm_restore::{Unserved, Wording, unserved};
+use swarm_store::State;
+
+use super::code::Code;
+use super::findings::Findings;
+use super::objects;
+use crate::view::View;
+
+pub(super) fn check(view: &View<'_>, found: &mut Findings) {
+    let state = view.state;
+    let unbound = state.volumes_after("").filter(|it| it.bindings.is_empty());
+    let names = state.data_copies().map(|it| it.volume_name.as_str());
+    let names: BTreeSet<&str> = names.chain(unbound.map(|it| it.name())).collect();
+    let is_used = |name: &&str| state.volumes_named(name).any(|it| !it.bindings.is_empty());
+    for name in names.into_iter().filter(is_used) {
+        let inventory = &inventory::named(state, name);
+        let words = Wording {
+            inventory,
+            now: Some(view.now),
+        };
+        let mut reported = BTreeSet::new();
+        for used in inventory.named(name) {
+            let mut slots = used.bindings.iter();
+            let Some(service) = slots.find_map(|it| state.service_by_name(&it.service_name)) else {
+                continue;
+            };
+            let idle = inventory.named(name).iter();
+            let idle = idle.filter(|it| {
+                it.bindings.is_empty() && inventory.is_available(it) && it.has_diverged_from(used)
+            });
+            for idle in idle {
+                diverged(state, &words, service, (used, idle), found);
+            }
+            for (copy, why) in unserved(inventory, used) {
+                if reported.insert(&copy.id) {
+                    passed_over(&words, service, (used, copy), why, found);
+                }
+            }
+        }
+    }
+    for restore in state.volume_restores().filter(|it| it.is_pending()) {
+        waiting(state, restore, found);
+    }
+}
+
+/// Reports a volume that has gone on from the same data as the one that the slots use.
+fn diverged(
+    state: &State,
+    words: &Wording<'_>,
+    service: &Service,
+    (used, idle): (&ClusterVolume, &ClusterVolume),
+    found: &mut Findings,
+) {
+    let (name, host, there) = (used.name(), &used.hostname, &idle.hostname);
+    let age = |volume| {
+        let copy = words.inventory.copy_of(volume);
+        copy.map_or_else(|| format!("volume {name}"), |it| words.dated(it))
+    };
+    let text = format!("uses {name} on {host}, but {there} has a diverged copy of that volume");
+    // The volumes of one slot must be on one node.
+    let together = state.volumes_of_service(service.name()).filter(|other| {
+        let mut copies = state.volumes_named(other.name());
+        let mut slots = other.bindings.iter();
+        slots.any(|slot| used.binding(&slot.claimed()).is_some())
+            && other.node_id == used.node_id
+            && copies
+                .any(|it| it.node_id == idle.node_id && !it.missing && it.has_diverged_from(other))
+    });
+    let names = Vec::from_iter(together.map(|it| it.name()));
+    let adopt = names
+        .iter()
+        .map(|name| format!("`swarm volume adopt {name} {there} --from {host}`"));
+    let go_back = format!(
+        "To use {} instead, and stop serving all that was written to {}, run {}",
+        age(idle),
+        age(used),
+        Vec::from_iter(adopt).join(" and ")
+    );
+    let advice = if words.inventory.is_available(used) {
+        format!(
+            "each copy may have changes that the other lacks. To keep the data in use, save what you need from the copy, and run `swarm volume rm {}` on {there}; `swarm volume move {name} {there} --from {host}` then returns the service to {there}. {go_back}",
+            names.join(" ")
+        )
+    } else {
+        format!(
+            "each copy may have changes that the other lacks, and the one on {host} is out of reach: {}. {go_back}",
+            inventory::advice(state, used, words.now)
+        )
+    };
+    let finding = found.add(Code::Diverged, objects::service(service), text, advice);
+    found[finding].affects(objects::volume(idle));
+}
+
+/// Reports a standby or a superseded copy that has writes which the data in use lacks.
+fn passed_over(
+    words: &Wording<'_>,
+    service: &Service,
+    (used, copy): (&ClusterVolume, &DataCopy),
+    why: Unserved,
+    found: &mut Findings,
+) {
+    let (name, host, there) = (used.name(), &used.hostname, &copy.hostname);
+    let shown = words.dated(copy);
+    let text = match (why, copy.state()) {
+        (Unserved::SetAside, _) => format!("uses {name} on {host}; {shown} is not used"),
+        (_, CopyState::Diverged) => format!(
+            "uses {name} on {host}, but {there} has a diverged copy of that volume: {shown}"
+        ),
+        _ => format!("uses {name} on {host}, which lacks changes that are in {shown}"),
+    };
+    let mut steps = Vec::new();
+    if !copy.is_available() {
+        steps.push(format!("start {there}"));
+    }
+    if copy.node_id == used.node_id {
+        steps.push(format!("run `swarm service scale {}=0`", service.name()));
+    }
+    steps.push(format!("run {}", words.command(copy, Some(used))));
+    if let Mode::Replicated(mode) = service.mode()
+        && copy.node_id == used.node_id
+    {
+        let replicas = mode.replicas.unwrap_or(1).max(1);
+        steps.push(format!(
+            "run `swarm service scale {}={replicas}`",
+            service.name()
+        ));
+    }
+    let own = words
+        .inventory
+        .named(name)
+        .iter()
+        .find(|it| it.id == copy.volume_id && it.id != used.id);
+    let remove = match own.filter(|_| copy.name.is_empty()) {
+        // A standby becomes a volume on its node once its own volume has no record.
+        Some(lost) => format!(
+            "`swarm volume forget {}`, and then remove the copy with `swarm volume rm` on {there}",
+            lost.id
+        ),
+        None if copy.name.is_empty() => {
+            format!("`swarm volume ls` on {there}, and remove the copy with `swarm volume rm`")
+        }
+        None => format!("`swarm volume rm {}` on {there}", copy.name),
+    };
+    let advice = format!(
+        "to keep the data in use, save what you need from the copy, and run {remove}. To use the copy instead, and stop serving all that was written since, {}",
+        steps.join(", then ")
+    );
+    let finding = found.add(Code::Diverged, objects::service(service), text, advice);
+    found[finding].affects(objects::volume(used));
+    if why == Unserved::SetAside {
+        found[finding].set_severity(Severity::Note);
+    }
+}
+
+/// Notes a restore that waits for its client or its node.
+fn waiting(state: &State, restore: &VolumeRestore, found: &mut Findings) {
+    let (subject, host) = (format!("volume {}", restore.names()), &restore.hostname);
+    let is_ready = state.node(&restore.node_id).is_some_and(|it| it.is_ready());
+    let (text, advice) = match restore.phase() {
+        RestorePhase::Receiving => (
+            format!("its restore on {host} waits for the backup's data"),
+            "if the command has been interrupted, run it again".to_owned(),
+        ),
+        _ if is_ready => (
+            format!("its copy on {host} is being promoted"),
+            "wait; if that node is older than 0.6.0, run the command again".to_owned(),
+        ),
+        _ => (
+            format!("its promotion waits for {host}"),
+            format!("start {host}, or run the restore again to choose other data"),
+        ),
+    };
+    found.add_general(Code::VolumeRestoring, subject, text, advice);
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::VolumeBinding;
+    use swarm_store::testing::{create, node, transaction};
+
+    use super::*;
+    use crate::testing::{NOW, state_with, volume};
+
+    #[test]
+    fn every_diverged_copy_is_named() {
+        let copies = ["h2", "h3"].map(|host| {
+            let mut copy = volume(host);
+            copy.former_slots = Vec::from_iter(copy.bindings.iter().map(VolumeBinding::claimed));
+            copy.bindings.clear();
+            create(copy)
+        });
+        let state = state_with([volume("h1")]);
+        let added = transaction(
+            [create(node("h3", "192.168.2.3"))]
+                .into_iter()
+                .chain(copies),
+        );
+        let state = state.apply(state.index() + 1, &added).unwrap().state;
+        let state = crate::testing::settled(state);
+        let mut found = Findings::default();
+        check(&View::new(&state, NOW), &mut found);
+        let advice = Vec::from_iter(found.finish().into_iter().map(|it| it.advice));
+        assert_eq!(advice.len(), 2, "{advice:?}");
+        for host in ["h2", "h3"] {
+            let adopt = format!("adopt data {host} --from h1");
+            let fail_back = format!("swarm volume move data {host}");
+            let is_first = |it: &String| {
+                it.find(&fail_back)
+                    .is_some_and(|at| Some(at) < it.find(&adopt))
+            };
+            assert!(advice.iter().any(is_first), "{advice:?}");
+        }
+    }
+}
