@@ -58,7 +58,10 @@ impl Node {
 
     /// Makes this node the manager that collects the other nodes' inventories, and returns the
     /// address and token that they need for `swarm recover --accept`. Idempotent.
-    pub(crate) async fn gather(&self, at: NodeAddresses) -> Result<Recovered, Status> {
+    ///
+    /// # Errors
+    /// Fails if the node has a Raft log, or a manager still responds.
+    pub async fn gather(&self, at: NodeAddresses) -> Result<Recovered, Status> {
         if self.context().await.is_err() {
             let NodeAddresses {
                 advertise_addr,
@@ -138,7 +141,11 @@ impl Node {
         Ok(())
     }
 
-    pub(crate) async fn accept(&self, request: AcceptRequest) -> Result<Adopted, Status> {
+    /// Sends this node's inventory to the manager that collects them, and trusts it from then on.
+    ///
+    /// # Errors
+    /// Fails if the node has a Raft log or a session, or that manager refuses.
+    pub async fn accept(&self, request: AcceptRequest) -> Result<Adopted, Status> {
         let token: JoinToken = request
             .token
             .parse()
@@ -199,7 +206,11 @@ impl Node {
         })
     }
 
-    pub(crate) async fn adopt(&self, request: AdoptRequest) -> Result<Adopted, Status> {
+    /// Builds the cluster's state from the collected inventories.
+    ///
+    /// # Errors
+    /// Fails if an inventory is missing, or a finding has not been shown yet.
+    pub async fn adopt(&self, request: AdoptRequest) -> Result<Adopted, Status> {
         let state = self.raft().await?.store().state();
         let context = self.context().await?;
         let excluded = &Exclusions {

@@ -18,7 +18,10 @@ use crate::quorum_recovery;
 impl Node {
     /// Creates a cluster with this node as its only manager. `before` is the state read from the
     /// backup.
-    pub(crate) async fn restore(
+    ///
+    /// # Errors
+    /// Fails if the node is in a swarm, or a manager of the backup still responds.
+    pub async fn restore(
         &self,
         before: State,
         request: RestoreRequest,

@@ -17,21 +17,28 @@ mod enabled {
 
     use crate::{Args, runner};
 
+    /// The bugs that only the scenario of restores can find.
+    const OF_RESTORES: [Bug; 6] = [
+        Bug::TornStandby,
+        Bug::AsideLosesOrigin,
+        Bug::CopyClaimsNothing,
+        Bug::NewerCopyIgnored,
+        Bug::PremiseCheckedOnce,
+        Bug::RoundErasesRollback,
+    ];
+
     /// Injects each bug and runs seeds until one catches it.
     pub fn run(args: &Args) -> ExitCode {
         let mut args = args.clone();
         let only = args.only.clone().or_else(|| args.bug.clone());
         let baseline = Mutex::default();
         let chosen = |name: &str| only.as_deref().is_none_or(|only| only == name);
-        // The simulation has no standbys.
-        let exhibits: Vec<_> = ALL
-            .iter()
-            .filter(|it| chosen(it.name) && it.bug != Bug::TornStandby)
-            .collect();
+        let exhibits: Vec<_> = ALL.iter().filter(|it| chosen(it.name)).collect();
         let mut caught = 0;
         for exhibit in &exhibits {
             let began = Instant::now();
             args.bug = Some(exhibit.name.to_owned());
+            args.restores = OF_RESTORES.contains(&exhibit.bug);
             let seeds = args.seeds.unwrap_or(1000);
             match runner::until_caught(&args, args.first, seeds, &baseline) {
                 Some((seed, reason)) => {

@@ -58,6 +58,10 @@ pub struct Checker {
     /// Index of the first replica when the checker began to follow it. The reference log has no
     /// entries up to this index.
     origin: Option<u64>,
+    /// The cluster's ID and epoch. A recovery changes one of them, and begins another log.
+    history: Option<(String, u64)>,
+    /// Whether there has been such a recovery.
+    has_forked: bool,
     leaders: BTreeMap<u64, HostId>,
     materials: BTreeMap<HostId, (NodeId, KeyMaterial)>,
     initialized: bool,
@@ -173,6 +177,11 @@ pub fn ended(host: HostId, why: String) {
 /// Returns the hosts whose manager is running.
 pub fn serving() -> Vec<HostId> {
     with(|checker| checker.replicas.keys().copied().collect())
+}
+
+/// Forgets the log of the only manager, which is lost.
+pub fn lose_state() {
+    with(Checker::fork);
 }
 
 /// Stops following a host whose process has ended.
@@ -354,9 +363,26 @@ impl Checker {
         self.violation.get_or_insert(reason);
     }
 
+    /// Forgets the log of the managers that are lost.
+    fn fork(&mut self) {
+        *self = Self {
+            has_forked: true,
+            initialized: true,
+            start_first: std::mem::take(&mut self.start_first),
+            violation: self.violation.take(),
+            counts: self.counts,
+            ..Self::default()
+        };
+    }
+
     fn begin(&mut self, host: HostId, raft: &Arc<RaftNode>) {
         let store = Arc::clone(raft.store());
         let (state, watch) = store.watch();
+        let history = state.cluster().map(|it| (it.id.clone(), it.epoch));
+        if history.is_some() && self.history.is_some() && history != self.history {
+            self.fork();
+        }
+        self.history = history.or(self.history.take());
         self.origin.get_or_insert(state.index());
         self.compare_whole(host, &state);
         let replica = Replica {
@@ -414,8 +440,8 @@ impl Checker {
 
     /// Checks that an agent's assignment revision never decreases.
     fn check_revision(&mut self, host: HostId, node_id: &NodeId, revision: u64) {
-        // The agent has no assignments yet.
-        if revision == 0 {
+        // The agent has no assignments yet, or may have those of another log.
+        if revision == 0 || self.has_forked {
             return;
         }
         match self.revisions.get_mut(node_id) {
@@ -531,6 +557,9 @@ impl Checker {
             return;
         }
         self.counts.entries += 1;
+        if self.history.is_none() {
+            self.history = change.state.cluster().map(|it| (it.id.clone(), it.epoch));
+        }
         for event in change.events.iter() {
             if let Err(reason) = check_event(event, index).and(check_failover(&change.state, event))
             {

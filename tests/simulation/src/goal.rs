@@ -24,6 +24,14 @@ fn live<'a>(tasks: impl Iterator<Item = &'a Arc<Task>>) -> impl Iterator<Item = 
 
 /// Describes the first difference from the desired state, or returns `None` if converged.
 pub fn missing(state: &State, machines: &[Arc<Machine>]) -> Option<String> {
+    tasks_missing(state, machines)
+        .or_else(|| ledger::unsettled(state))
+        .or_else(|| images::ledger::unsettled(state))
+        .or_else(|| certificates::ledger::unsettled(state))
+}
+
+/// Like [`missing`], for the nodes and the services alone.
+pub fn tasks_missing(state: &State, machines: &[Arc<Machine>]) -> Option<String> {
     if let Some(node) = scenario::stale(state).first() {
         return Some(format!(
             "node {}, whose machine is gone, is still there",
@@ -50,9 +58,7 @@ pub fn missing(state: &State, machines: &[Arc<Machine>]) -> Option<String> {
             task.id
         ));
     }
-    ledger::unsettled(state)
-        .or_else(|| images::ledger::unsettled(state))
-        .or_else(|| certificates::ledger::unsettled(state))
+    None
 }
 
 /// Returns the number of live tasks that a rolling update has yet to replace.

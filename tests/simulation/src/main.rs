@@ -78,6 +78,9 @@ struct Args {
     /// Number of workers (default: derived from the seed).
     #[arg(long)]
     agents: Option<usize>,
+    /// Run the scenario of backups, standbys and restores, on one, two or four nodes.
+    #[arg(long)]
+    restores: bool,
     /// Duration of fault injection, in simulated seconds.
     #[arg(long, default_value_t = FAULT_SECONDS)]
     trouble: u64,
@@ -99,6 +102,9 @@ impl Args {
     /// Returns the arguments that affect a seed's outcome, for child processes and replays.
     fn seed_args(&self) -> Vec<String> {
         let mut words = Vec::new();
+        if self.restores {
+            words.push("--restores".to_owned());
+        }
         if self.managers != 0 {
             words.extend(["--managers".to_owned(), self.managers.to_string()]);
         }
@@ -196,6 +202,7 @@ fn simulate(args: &Args, seed: u64) -> bool {
         managers: args.managers,
         agents: args.agents.unwrap_or(usize::MAX),
         fault_duration: args.trouble * SECOND,
+        restores: args.restores,
     };
     plan::make(&mut sim, seed, size);
     sim.run_until(args.trouble * SECOND + 600 * SECOND);
@@ -224,6 +231,9 @@ fn simulate(args: &Args, seed: u64) -> bool {
         certificates::ledger::count(),
         updates::ledger::count(),
     );
+    if args.restores {
+        eprintln!("  {:?}", volumes::content::counts());
+    }
     world::with(|world| eprintln!("  {:?}", world.fabric.regions));
     let failovers = failover::counts().without_quorum;
     println!("pairs {}", pairs::covered());

@@ -28,10 +28,11 @@ use crate::images::store::SimImages;
 use crate::machine::Machine;
 use crate::net::ip_of;
 use crate::rng::Rng;
-use crate::scenario::{machine_of, manager_addrs, with};
+use crate::scenario::{Recovery, machine_of, manager_addrs, with};
 use crate::seams::SimNet;
 use crate::sim::Sim;
 use crate::units::{HostId, MILLI, NODE_MEMORY, SECOND};
+use crate::volumes::standbys::SimStandbys;
 use crate::volumes::transfer::SimTransfer;
 use crate::world::{self, after};
 use crate::{check, nodes};
@@ -136,8 +137,8 @@ impl Machine {
             journal_max: 0,
             moves: MoveConfig {
                 transfer: SimTransfer::shared(self.seed, Arc::clone(&self.volumes)),
-                port: 0,
-                local: None,
+                standbys: Some(SimStandbys::shared(Arc::clone(&self.volumes))),
+                ..MoveConfig::default()
             },
             runtime: SimRuntime::shared(self.seed, self.host, Arc::clone(&self.runtime), images),
             attachments: Default::default(),
@@ -185,7 +186,9 @@ impl Machine {
         let api = Arc::new(Api::new(services.clone(), None, Default::default()));
         let managers = ReceiverStream::new(tunnels).map(|tunnel| Ok(Client::new(tunnel)));
         tokio::spawn(swarm_docker::serve(managers, api));
-        tokio::spawn(push::run(services, self.rng("pushes")));
+        if !with(|scenario| scenario.restores) {
+            tokio::spawn(push::run(services, self.rng("pushes")));
+        }
         nodes::register(self.host, Arc::clone(&node));
         let guard = node.lock().await;
         node.resume(guard).await.context("resuming")?;
@@ -221,6 +224,9 @@ impl Machine {
         }
         while node.with_membership(|_| ()).is_none() {
             self.volumes.leave_cluster();
+            if with(|scenario| scenario.recovery == Recovery::State) {
+                return;
+            }
             let entered = if begin == EntryMode::Init && !check::initialized() {
                 let request = InitRequest {
                     advertise_addr: addr.clone(),
@@ -230,8 +236,10 @@ impl Machine {
                 };
                 node.init(request).await.map(|_| ())
             } else {
+                let may_manage = with(|scenario| scenario.first_managers > 1);
                 let request = JoinClusterRequest {
-                    token: check::token(begin != EntryMode::Worker).unwrap_or_default(),
+                    token: check::token(begin != EntryMode::Worker && may_manage)
+                        .unwrap_or_default(),
                     remotes: manager_addrs(self.host),
                     advertise_addr: addr.clone(),
                     ..Default::default()
@@ -258,7 +266,7 @@ impl Machine {
 fn begin(host: HostId) -> EntryMode {
     let first_managers = with(|scenario| scenario.first_managers);
     match host {
-        0 => EntryMode::Init,
+        0 if !check::initialized() => EntryMode::Init,
         host if host < first_managers => EntryMode::Manager,
         _ => EntryMode::Worker,
     }

@@ -130,7 +130,10 @@ pub fn many(args: &Args, first: u64, count: u64) -> ExitCode {
     });
     let (ran, simulated, failed, covered) =
         all.into_inner().unwrap_or_else(PoisonError::into_inner);
-    println!("{}", pairs::summary(&plan::paired_kinds(), &covered));
+    println!(
+        "{}",
+        pairs::summary(&plan::paired_kinds(args.restores), &covered)
+    );
     let took = began.elapsed().as_secs_f64().max(0.001);
     println!(
         "{ran} seeds in {took:.0} s: {:.0} seeds per hour, {:.0} simulated hours per hour",
@@ -142,7 +145,7 @@ pub fn many(args: &Args, first: u64, count: u64) -> ExitCode {
         ran - failed.len() as u64,
         failed.len()
     );
-    let is_vacuous = ran >= FAILOVER_SEEDS && failovers.into_inner() == 0;
+    let is_vacuous = !args.restores && ran >= FAILOVER_SEEDS && failovers.into_inner() == 0;
     if is_vacuous {
         println!("FAILED: no seed had a backend to skip without a quorum, so failover is untested");
     }
@@ -154,27 +157,28 @@ pub fn many(args: &Args, first: u64, count: u64) -> ExitCode {
 }
 
 /// Runs seeds until one fails with the bug in `args` and passes without it. Returns the lowest such
-/// seed among those started, with its failure. `baseline` caches the results without a bug.
+/// seed among those started, with its failure. `baseline` caches the results without a bug, by
+/// seed and scenario.
 #[cfg(feature = "museum")]
 pub fn until_caught(
     args: &Args,
     first: u64,
     count: u64,
-    baseline: &Mutex<BTreeMap<u64, bool>>,
+    baseline: &Mutex<BTreeMap<(u64, bool), bool>>,
 ) -> Option<(u64, String)> {
     let without = Args {
         bug: None,
         ..args.clone()
     };
     let passes = |seed: u64| {
-        let known = |baseline: &Mutex<BTreeMap<u64, bool>>| {
+        let known = |baseline: &Mutex<BTreeMap<(u64, bool), bool>>| {
             let baseline = baseline.lock().unwrap_or_else(PoisonError::into_inner);
-            baseline.get(&seed).copied()
+            baseline.get(&(seed, args.restores)).copied()
         };
         known(baseline).unwrap_or_else(|| {
             let passes = child(&without, seed).failure.is_none();
             let mut baseline = baseline.lock().unwrap_or_else(PoisonError::into_inner);
-            baseline.insert(seed, passes);
+            baseline.insert((seed, args.restores), passes);
             passes
         })
     };

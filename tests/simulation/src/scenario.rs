@@ -51,6 +51,17 @@ pub(crate) enum Fault {
     LoseLog,
 }
 
+/// How far the user has got with a cluster that has lost its only manager.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Recovery {
+    /// There is nothing to recover.
+    Done,
+    /// No manager has a state yet. No fault begins, and no node joins.
+    State,
+    /// The volumes are being restored. No node leaves.
+    Volumes,
+}
+
 /// The hosts, settings and progress of a scenario.
 pub(crate) struct Scenario {
     pub(crate) machines: Vec<Arc<Machine>>,
@@ -65,8 +76,14 @@ pub(crate) struct Scenario {
     pub(crate) next: FinalCheck,
     /// The running node that the administrator client should remove.
     pub(crate) node_to_remove: Option<String>,
-    pub(crate) fault_duration: u64,
+    /// Mean time between two faults.
+    pub(crate) fault_pause: u64,
     pub(crate) client_pause: u64,
+    /// Whether services are deployed with the label for a standby.
+    pub(crate) wants_standbys: bool,
+    /// Whether it is the scenario of restores.
+    pub(crate) restores: bool,
+    pub(crate) recovery: Recovery,
     /// Weights of the faults in this seed.
     pub(crate) weights: Vec<(Fault, u64)>,
     pub(crate) faults: u64,

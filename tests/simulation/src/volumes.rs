@@ -2,6 +2,9 @@
 //!
 //! A volume's data is a list of numbered records, to which running tasks append.
 
+pub mod backups;
+pub mod content;
 pub mod ledger;
+pub mod standbys;
 pub mod store;
 pub mod transfer;

@@ -6,6 +6,7 @@
 
 mod networks;
 mod nodes;
+pub mod restores;
 mod secrets;
 mod services;
 mod sites;

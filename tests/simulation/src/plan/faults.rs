@@ -6,7 +6,7 @@ use std::sync::Arc;
 use swarm_store::Consensus as _;
 
 use crate::process::{start_later, stop};
-use crate::scenario::{Fault, Scenario, healing, machine_of, managers, stale, with};
+use crate::scenario::{Fault, Recovery, Scenario, healing, machine_of, managers, stale, with};
 use crate::sim::{STEP_COST_MAX, Sim};
 use crate::units::{HostId, MICRO, MILLI, SECOND};
 use crate::volumes::ledger;
@@ -47,8 +47,8 @@ pub(super) const FAULTS: [(Fault, u64); 17] = [
 
 /// Returns whether this host may lose its Raft log. No cluster survives losing a majority of logs,
 /// so the previously affected manager must have been replaced by a voter first.
-fn may_lose(sim: &Sim, host: HostId) -> bool {
-    if !sim.is_up(host) || nodes::node(host).is_none() {
+pub fn may_lose(host: HostId) -> bool {
+    if nodes::node(host).is_none() || with(|scenario| scenario.recovery != Recovery::Done) {
         return false;
     }
     let managers = managers();
@@ -76,17 +76,17 @@ fn may_lose(sim: &Sim, host: HostId) -> bool {
 }
 
 /// Returns whether the host can suffer the fault now, in a way that the cluster must survive.
-fn is_possible(sim: &Sim, fault: Fault, host: HostId) -> bool {
+fn is_possible(fault: Fault, host: HostId) -> bool {
     match fault {
-        Fault::Replace | Fault::Leave => may_lose(sim, host),
-        Fault::LoseLog => managers().contains(&host) && may_lose(sim, host),
+        Fault::Replace | Fault::Leave => may_lose(host),
+        Fault::LoseLog => managers().contains(&host) && may_lose(host),
         Fault::RemoveWorker => !managers().contains(&host),
-        _ => true,
+        _ => with(|scenario| scenario.recovery != Recovery::State),
     }
 }
 
 /// Replaces a machine with an empty one at the same address.
-fn replace(sim: &mut Sim, host: HostId, pause: u64) {
+pub fn replace(sim: &mut Sim, host: HostId, pause: u64) {
     sim.crash(host, true);
     check::gone(host);
     machine_of(host).wipe();
@@ -190,7 +190,7 @@ fn end_container(sim: &mut Sim, host: HostId) {
 pub(super) fn inject_faults(sim: &mut Sim) {
     if !healing() {
         inject_fault(sim, None);
-        let pause = with(|scenario| scenario.rng.around(1200 * MILLI));
+        let pause = with(|scenario| scenario.rng.around(scenario.fault_pause));
         after(pause, inject_faults);
     }
 }
@@ -223,7 +223,7 @@ fn inject_fault(sim: &mut Sim, victim: Option<HostId>) {
         host = leader;
     }
     let host = victim.unwrap_or(host);
-    if !is_possible(sim, fault, host) {
+    if !is_possible(fault, host) {
         return;
     }
     let machine = machine_of(host);

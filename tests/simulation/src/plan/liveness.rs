@@ -33,6 +33,11 @@ const HANG_DURATION: u64 = 10 * SECOND;
 
 /// Ends all faults and starts waiting for convergence.
 pub(super) fn heal(sim: &mut Sim) {
+    end_faults(sim);
+    check_convergence(sim);
+}
+
+pub(super) fn end_faults(sim: &mut Sim) {
     tracing::info!("ending all faults");
     with(|scenario| {
         scenario.healing = true;
@@ -57,7 +62,6 @@ pub(super) fn heal(sim: &mut Sim) {
         sim.resume(machine.host);
         start(sim, machine.host);
     }
-    check_convergence(sim);
 }
 
 /// Extends the time limit whenever fewer tasks are outdated than ever before.

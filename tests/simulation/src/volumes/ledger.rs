@@ -2,16 +2,22 @@
 //!
 //! Only local volumes have records. A slot's claim to its records ends when a user gives up their
 //! volume: by removing it, forgetting it, or removing its node by force.
+//!
+//! Restores take records from slots and volumes, so their scenario leaves the judgement to `content`.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::Arc;
 
 use swarm_engine::copies::VolumeCopies as _;
-use swarm_proto::v1::{ClusterVolume, MovePhase, Volume, VolumeMove, VolumeRole, VolumeScope};
+use swarm_proto::v1::{
+    ClaimedSlot, ClusterVolume, MovePhase, Volume, VolumeMove, VolumeRole, VolumeScope,
+};
 use swarm_store::{Change, Event, State};
 use tokio::sync::watch;
 
+use super::content;
 use super::store::{SimCopy, SimVolumes, User};
 use crate::units::HostId;
 
@@ -33,8 +39,8 @@ pub struct Counts {
 }
 
 /// One volume of one slot.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Claim {
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Claim {
     /// Without a final number, in which the names of a renamed service differ.
     service: String,
     slot: u64,
@@ -45,12 +51,33 @@ struct Claim {
 
 impl Claim {
     fn new(host: HostId, user: &User, volume: &str) -> Self {
-        Self {
-            service: user.service.trim_end_matches(char::is_numeric).to_owned(),
+        let slot = ClaimedSlot {
+            service_name: user.service.clone(),
             slot: user.slot,
+        };
+        Self {
             host: (user.slot == 0).then_some(host),
+            ..Self::of(&slot, volume)
+        }
+    }
+
+    /// Identifies a volume of a replica's slot.
+    pub fn of(slot: &ClaimedSlot, volume: &str) -> Self {
+        Self {
+            service: slot
+                .service_name
+                .trim_end_matches(char::is_numeric)
+                .to_owned(),
+            slot: slot.slot,
+            host: None,
             volume: volume.to_owned(),
         }
+    }
+}
+
+impl fmt::Display for Claim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{} ({})", self.service, self.slot, self.volume)
     }
 }
 
@@ -85,6 +112,8 @@ struct Ledger {
     created_at: BTreeMap<String, u64>,
     /// The source and target of a move that has just changed its phase.
     advanced: Option<[HostId; 2]>,
+    /// Whether `content` judges the records.
+    by_content: bool,
     counts: Counts,
 }
 
@@ -98,6 +127,11 @@ pub fn register(store: Arc<SimVolumes>) {
         ledger.changes.push(store.changes());
         ledger.stores.push(store);
     });
+}
+
+/// Leaves the judgement of the records to `content`.
+pub fn judge_by_content() {
+    LEDGER.with_borrow_mut(|ledger| ledger.by_content = true);
 }
 
 /// Returns the statistics so far.
@@ -130,6 +164,9 @@ pub fn write_all() -> Result<(), String> {
 /// Follows a committed entry, and checks the volume records that it changes.
 pub fn follow(change: &Change) -> Result<(), String> {
     LEDGER.with_borrow_mut(|ledger| {
+        if ledger.by_content {
+            content::follow(change);
+        }
         (change.events.iter()).try_for_each(|event| ledger.follow(change, event))
     })
 }
@@ -137,7 +174,7 @@ pub fn follow(change: &Change) -> Result<(), String> {
 /// Checks the host's copies if its last step has changed them.
 pub fn check_step(host: HostId) -> Result<(), String> {
     LEDGER.with_borrow_mut(|ledger| match ledger.changes.get_mut(host) {
-        Some(changes) if changes.has_changed().unwrap_or(false) => {
+        Some(changes) if !ledger.by_content && changes.has_changed().unwrap_or(false) => {
             changes.mark_unchanged();
             ledger.check_writable()
         }
@@ -166,6 +203,7 @@ pub fn replaced(host: HostId) {
 
 /// Records that a user asks the managers to forget a volume.
 pub fn forgetting(id: &str) {
+    content::may_release(id);
     LEDGER.with_borrow_mut(|ledger| {
         ledger.histories.entry(id.into()).or_default().may_release = true;
     });
@@ -210,7 +248,8 @@ fn unsettled_on(state: &State, store: &SimVolumes) -> Option<String> {
     })
 }
 
-fn host_named(hostname: &str) -> Option<HostId> {
+/// Returns the host that has this hostname.
+pub fn host_named(hostname: &str) -> Option<HostId> {
     hostname.strip_prefix('h')?.parse().ok()
 }
 
@@ -237,6 +276,7 @@ impl Ledger {
         let Some(user) = contents.users.get(task) else {
             return Ok(());
         };
+        let mut started = Vec::new();
         for name in &user.volumes {
             let (claim, copy) = (Claim::new(host, user, name), &contents.copies[name]);
             let writer = contents.users.iter().find(|(id, other)| {
@@ -250,7 +290,9 @@ impl Ledger {
                     user.service, user.slot
                 ));
             }
-            if let Some((_, records)) = self.claims.get(&claim)
+            if self.by_content {
+                started.push((claim, copy.clone()));
+            } else if let Some((_, records)) = self.claims.get(&claim)
                 && self.acts_for_slot(task, &copy.volume.id())
             {
                 self.counts.returns += 1;
@@ -263,7 +305,8 @@ impl Ledger {
                 }
             }
         }
-        Ok(())
+        drop(contents);
+        (started.into_iter()).try_for_each(|(claim, copy)| content::check_start(task, claim, &copy))
     }
 
     fn write(&mut self, host: HostId, task: &str) -> Result<(), String> {
@@ -279,8 +322,8 @@ impl Ledger {
             };
             let (id, generation) = (copy.volume.id(), copy.volume.generation);
             let history = self.histories.entry(id.clone()).or_default();
-            if !history.forked && (!accepts_writes(copy) || history.generation != Some(generation))
-            {
+            let is_current = accepts_writes(copy) && history.generation == Some(generation);
+            if !is_current && !history.forked && !self.by_content {
                 return Err(format!(
                     "task {task} writes to volume {name} on h{host}, which is {:?} and of \
                      generation {generation}; the recorded generation is {:?}",
@@ -292,7 +335,9 @@ impl Ledger {
             let record = self.counts.records;
             copy.records.push(record);
             history.records.push(record);
-            if self.acts_for_slot(task, &id) {
+            if self.by_content {
+                content::written(task, &Claim::new(host, user, name), &id, record);
+            } else if self.acts_for_slot(task, &id) {
                 let claim = self.claims.entry(Claim::new(host, user, name));
                 claim.or_insert((id, Vec::new())).1.push(record);
             }
@@ -312,7 +357,7 @@ impl Ledger {
                 old: Some(old),
                 new: Some(new),
             } if old.phase != new.phase => self.advance(&change.state, new),
-            Event::ClusterVolume { old, new } => {
+            Event::ClusterVolume { old, new } if !self.by_content => {
                 if let Some(old) = old {
                     self.release(change, old, new.as_deref());
                 }
@@ -399,7 +444,7 @@ impl Ledger {
         for store in &self.stores {
             for (name, copy) in &store.contents().copies {
                 if accepts_writes(copy)
-                    && !copy.thawed
+                    && !copy.volume.thawed
                     && let Some(other) = holders.insert(copy.volume.identity.clone(), store.host)
                     && !(self.histories.get(&copy.volume.id())).is_some_and(|it| it.forked)
                 {

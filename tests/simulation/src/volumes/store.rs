@@ -9,14 +9,20 @@ use std::time::SystemTime;
 
 use parking_lot::{Mutex, MutexGuard};
 use swarm_disk::memory::FaultInjector as _;
-use swarm_engine::ContainerError;
+use swarm_engine::copies::records::{self, Aside, Source};
 use swarm_engine::copies::{Assignment, Staged, VolumeCopies};
 use swarm_engine::tasks::volumes::TaskVolumes;
-use swarm_proto::v1::{Mount, Task, TransferReceipt, Volume, VolumeReport, VolumeRole};
+use swarm_engine::{ContainerError, Ending};
+use swarm_proto::standby;
+use swarm_proto::v1::{
+    Mount, PromotedCopy, StoredStandby, Task, TransferReceipt, Volume, VolumeReport, VolumeRole,
+};
 use swarm_runtime::ContainerState;
 use swarm_runtime::fake::FakeRuntime;
 use tokio::sync::watch;
 
+use super::standbys::SimStandby;
+use crate::check;
 use crate::rng::Rng;
 use crate::seams::DiskFaults;
 use crate::units::HostId;
@@ -30,8 +36,6 @@ pub struct SimCopy {
     pub records: Vec<u64>,
     /// The receipt of a staged copy.
     pub receipt: Option<TransferReceipt>,
-    /// Whether it is usable only because its node left the cluster during a move.
-    pub thawed: bool,
 }
 
 /// A task that has acquired volumes.
@@ -54,12 +58,19 @@ pub struct Contents {
     pub staged: BTreeMap<String, SimCopy>,
     /// The tasks that have acquired volumes, by ID.
     pub users: BTreeMap<String, User>,
+    /// The standby copies, by volume ID.
+    pub standbys: BTreeMap<String, SimStandby>,
+    /// The names of the volumes that standalone containers use.
+    pub pinned: BTreeSet<String>,
+    /// Whether the volumes of the standbys are so large that the disk has room for only one tree of each.
+    pub is_crowded: bool,
     /// IDs of removed volumes, until the managers have recorded the removal.
     removed: BTreeSet<String>,
 }
 
 impl Contents {
-    fn copy(&mut self, name: &str) -> Result<&mut SimCopy, String> {
+    /// Returns the volume of this name.
+    pub fn copy(&mut self, name: &str) -> Result<&mut SimCopy, String> {
         (self.copies.get_mut(name)).ok_or_else(|| format!("no such volume: {name}"))
     }
 
@@ -73,24 +84,47 @@ impl Contents {
         users.filter_map(move |(task, user)| user.volumes.contains(name).then_some(task))
     }
 
+    /// Returns whether a container uses the volume.
+    pub fn is_used(&self, name: &str) -> bool {
+        self.pinned.contains(name) || self.users_of(name).next().is_some()
+    }
+
+    /// Returns whether no volume or staged copy has this name.
+    pub fn is_free(&self, name: &str) -> bool {
+        !self.copies.contains_key(name) && !self.staged.contains_key(name)
+    }
+
+    /// Adds a volume.
+    pub fn insert(&mut self, volume: Volume, records: Vec<u64>) {
+        let (name, receipt) = (volume.name.clone(), None);
+        let copy = SimCopy {
+            volume,
+            records,
+            receipt,
+        };
+        self.copies.insert(name, copy);
+    }
+
+    /// Gives the volume the serial number of a new backup or round, and returns it.
+    pub fn numbered(&mut self, name: &str) -> Result<SimCopy, String> {
+        let copy = self.copy(name)?;
+        let as_of = copy.volume.claim.as_ref().and_then(|it| it.as_of.as_ref());
+        copy.volume.serial = (copy.volume.serial + 1).max(as_of.map_or(0, |it| it.index));
+        Ok(copy.clone())
+    }
+
+    /// Returns the entries of the complete standbys, by volume ID.
+    pub fn stored_standbys(&self) -> BTreeMap<String, StoredStandby> {
+        let all = self.standbys.iter();
+        all.filter_map(|(id, it)| Some((id.clone(), it.stored.clone()?)))
+            .collect()
+    }
+
     /// Fails if a volume that is not superseded has this name.
-    fn check_vacant(&self, name: &str) -> Result<(), String> {
+    pub fn check_vacant(&self, name: &str) -> Result<(), String> {
         match self.copies.get(name).map(|copy| copy.volume.role()) {
             None | Some(VolumeRole::Superseded) => Ok(()),
             Some(_) => Err(format!("this node already has a volume {name}")),
-        }
-    }
-
-    /// Frees the name of a superseded copy by renaming the copy.
-    fn set_aside(&mut self, name: &str) {
-        if self.check_vacant(name).is_ok()
-            && let Some(mut copy) = self.copies.remove(name)
-        {
-            copy.volume.name = format!("{name}.superseded-{}", copy.volume.generation);
-            while self.copies.contains_key(&copy.volume.name) {
-                copy.volume.name.push_str("-2");
-            }
-            self.copies.insert(copy.volume.name.clone(), copy);
         }
     }
 }
@@ -158,11 +192,42 @@ impl SimVolumes {
     /// Ends the reservations and moves of the cluster that the node has left.
     pub fn leave_cluster(&self) {
         self.reopen();
-        for copy in self.contents().copies.values_mut() {
-            if copy.volume.role() != VolumeRole::Superseded {
-                copy.thawed |= copy.volume.role() != VolumeRole::Active;
-                assign(&mut copy.volume, Assignment::default());
-            }
+        let contents = &mut *self.contents();
+        for id in Vec::from_iter(contents.standbys.keys().cloned()) {
+            self.end_standby(contents, &id, Ending::Supersede);
+        }
+        for copy in contents.copies.values_mut() {
+            copy.volume = records::left(&copy.volume);
+        }
+    }
+
+    /// Removes a standby copy from `contents`.
+    pub fn end_standby(&self, contents: &mut Contents, id: &str, ending: Ending) {
+        let standby = contents.standbys.remove(id).unwrap_or_default();
+        let Some((stored, data)) = standby.complete() else {
+            return;
+        };
+        if ending == Ending::Supersede {
+            let is_free = |name: &str| contents.is_free(name);
+            let volume = records::ended_standby(stored, self.new_identity(), is_free);
+            contents.insert(volume, data.clone());
+        } else if stored.diverged {
+            check::report_violation(format!("h{} deletes a diverged standby", self.host));
+        }
+    }
+
+    /// Frees the name of a superseded copy by renaming the copy.
+    pub fn set_superseded_aside(&self, contents: &mut Contents, name: &str, why: Aside) {
+        if contents.check_vacant(name).is_ok() {
+            self.set_aside(contents, name, why);
+        }
+    }
+
+    fn set_aside(&self, contents: &mut Contents, name: &str, why: Aside) {
+        if let Some(copy) = contents.copies.remove(name) {
+            let is_free = |name: &str| contents.is_free(name);
+            let volume = records::set_aside(&copy.volume, why, self.new_identity(), is_free);
+            contents.insert(volume, copy.records);
         }
     }
 
@@ -181,7 +246,7 @@ impl SimVolumes {
         let mut contents = self.contents();
         let role = contents.copies.get(name)?.volume.role();
         let is_moving = matches!(role, VolumeRole::Moving | VolumeRole::Frozen);
-        if is_moving || contents.users_of(name).next().is_some() {
+        if is_moving || contents.is_used(name) {
             return None;
         }
         let volume = contents.copies.remove(name)?.volume;
@@ -192,7 +257,8 @@ impl SimVolumes {
         Some(volume)
     }
 
-    fn new_identity(&self) -> String {
+    /// Returns a string that no machine has returned before.
+    pub fn new_identity(&self) -> String {
         format!("h{}-{}", self.host, self.identities.fetch_add(1, Relaxed))
     }
 }
@@ -202,6 +268,7 @@ fn assign(volume: &mut Volume, assignment: Assignment) {
     volume.reserved_for = assignment.reserved_for;
     volume.moved_to = assignment.moved_to;
     volume.claim = assignment.claim.or(volume.claim.take());
+    volume.thawed = false;
 }
 
 fn staged(volume: &Volume) -> Staged {
@@ -219,9 +286,10 @@ impl TaskVolumes for SimVolumes {
     }
 
     async fn ensure(&self, task: &Task, mount: &Mount) -> Result<Volume, ContainerError> {
-        let name = &mount.source;
+        let (name, mut labels) = (&mount.source, mount.volume_labels.clone());
+        labels.remove(standby::LABEL);
         self.change(|contents| {
-            contents.set_aside(name);
+            self.set_superseded_aside(contents, name, Aside::Replaced);
             if contents.staged.contains_key(name) {
                 return Err(format!("this node is receiving volume {name}"));
             }
@@ -233,7 +301,7 @@ impl TaskVolumes for SimVolumes {
                         name: name.clone(),
                         identity: self.new_identity(),
                         driver: "local".to_owned(),
-                        labels: mount.volume_labels.clone(),
+                        labels,
                         options: mount.volume_options.clone(),
                         created_at: Some(SystemTime::now().into()),
                         created_for: task.id.clone(),
@@ -268,7 +336,13 @@ impl TaskVolumes for SimVolumes {
     }
 
     async fn release(&self, task: &Task) {
-        if self.contents().users.remove(&task.id).is_some() {
+        let mut contents = self.contents();
+        if let Some(user) = contents.users.remove(&task.id) {
+            for name in &user.volumes {
+                if let Ok(copy) = contents.copy(name) {
+                    copy.volume.last_used_at = Some(SystemTime::now().into());
+                }
+            }
             self.changed.send_replace(());
         }
     }
@@ -287,14 +361,16 @@ impl VolumeCopies for SimVolumes {
 
     fn report(&self) -> VolumeReport {
         let contents = self.contents();
-        let copies = contents.copies.iter().map(|(name, copy)| {
-            let in_use = contents.users_of(name).next().is_some();
-            copy.volume.to_copy(in_use, None)
-        });
+        let copies = contents
+            .copies
+            .iter()
+            .map(|(name, copy)| copy.volume.to_copy(contents.is_used(name), None));
+        let standbys = contents.stored_standbys();
         VolumeReport {
             copies: copies.collect(),
             removed: contents.removed.iter().cloned().collect(),
             truncated: false,
+            standbys: standbys.values().map(records::reported_standby).collect(),
         }
     }
 
@@ -314,9 +390,7 @@ impl VolumeCopies for SimVolumes {
         self.change(|contents| {
             let volume = &mut contents.copy(name)?.volume;
             if volume.role() != VolumeRole::Superseded {
-                (volume.identity, volume.generation) = (self.new_identity(), 0);
-                volume.claim = None;
-                assign(volume, Assignment::default());
+                *volume = records::renewed(volume.clone(), self.new_identity());
             }
             Ok(())
         })
@@ -339,9 +413,7 @@ impl VolumeCopies for SimVolumes {
             {
                 return Err(format!("volume {name} is in use by task {task}"));
             }
-            let copy = contents.copy(name)?;
-            copy.thawed = false;
-            assign(&mut copy.volume, assignment);
+            assign(&mut contents.copy(name)?.volume, assignment);
             Ok(())
         })
         .await
@@ -354,6 +426,7 @@ impl VolumeCopies for SimVolumes {
     async fn stage(&self, mut volume: Volume) -> Result<Staged, String> {
         volume.set_role(VolumeRole::Active);
         volume.moved_to.clear();
+        volume.origin = None;
         self.change(|contents| {
             let name = &volume.name;
             contents.check_vacant(name)?;
@@ -377,9 +450,42 @@ impl VolumeCopies for SimVolumes {
             contents.check_vacant(name)?;
             let copy = std::mem::take(contents.staged_copy(name)?);
             contents.staged.remove(name);
-            contents.set_aside(name);
+            let old = contents.copies.get(name).map(|it| &it.volume.identity);
+            let why = if old == Some(&copy.volume.identity) {
+                Aside::Outdated
+            } else {
+                Aside::Replaced
+            };
+            self.set_aside(contents, name, why);
             contents.removed.remove(&copy.volume.id());
             contents.copies.insert(name.to_owned(), copy);
+            Ok(())
+        })
+        .await
+    }
+
+    async fn promote_copies(&self, copies: &[PromotedCopy]) -> Result<(), String> {
+        self.change(|contents| {
+            let revived = copies.iter().filter(|it| !it.local_name.is_empty());
+            if let Some(name) =
+                (revived.map(|it| &it.name)).find(|it| contents.staged.contains_key(*it))
+            {
+                return Err(format!("this node is receiving volume {name}"));
+            }
+            let volumes = Vec::from_iter(contents.copies.values().map(|it| it.volume.clone()));
+            let (standbys, is_used) = (contents.stored_standbys(), |it: &str| contents.is_used(it));
+            let plan = records::plan_promotions(copies, &volumes, &standbys, is_used);
+            for promotion in plan.map_err(|refusal| refusal.to_string())? {
+                let data = match &promotion.source {
+                    Source::Standby(_) => (contents.standbys.remove(&promotion.volume_id))
+                        .and_then(|it| Some(it.complete()?.1.clone())),
+                    Source::Volume(it) => contents.copies.remove(&it.name).map(|it| it.records),
+                };
+                self.set_aside(contents, &promotion.name, Aside::GaveWay);
+                let volume = promotion.record(self.new_identity());
+                contents.insert(volume, data.expect("the plan names an existing copy"));
+                contents.removed.extend(promotion.removed_id());
+            }
             Ok(())
         })
         .await

@@ -1,4 +1,5 @@
-//! Sends the records of a simulated volume over the connection between the two nodes of a move.
+//! Sends the records of a simulated volume over the connection between the two nodes of a move or
+//! a standby.
 
 use std::io;
 use std::path::Path;
@@ -11,6 +12,7 @@ use swarm_identity::net::BoxStream;
 use swarm_proto::v1::TransferReceipt;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use super::standbys;
 use super::store::SimVolumes;
 use crate::rng::Rng;
 use crate::units::MILLI;
@@ -72,6 +74,34 @@ fn pass(total: usize, changed: u64) -> Pass {
     }
 }
 
+/// Sends one pass, and hands the connection back.
+pub async fn send_records(
+    records: &[u64],
+    mode: Mode,
+    mut peer: BoxStream,
+) -> Result<(Pass, BoxStream), TransferError> {
+    let exchange = async {
+        peer.write_u8(u8::from(mode == Mode::Final)).await?;
+        write_numbers(&mut peer, records).await?;
+        peer.read_u64().await
+    };
+    let changed = exchange.await.map_err(lost)?;
+    Ok((pass(records.len(), changed), peer))
+}
+
+async fn read_pass(peer: &mut BoxStream) -> Result<(Mode, Vec<u64>), TransferError> {
+    let mode = match peer.read_u8().await.map_err(lost)? {
+        0 => Mode::Live,
+        _ => Mode::Final,
+    };
+    Ok((mode, read_numbers(peer).await.map_err(lost)?))
+}
+
+async fn confirm(peer: &mut BoxStream, pass: Pass) -> Result<(), TransferError> {
+    peer.write_u64(pass.changed_entries).await.map_err(lost)?;
+    peer.flush().await.map_err(lost)
+}
+
 #[async_trait::async_trait]
 impl Transfer for SimTransfer {
     async fn measure(&self, data: &Path) -> Result<u64, String> {
@@ -89,16 +119,9 @@ impl Transfer for SimTransfer {
         &self,
         data: &Path,
         mode: Mode,
-        mut peer: BoxStream,
+        peer: BoxStream,
     ) -> Result<(Pass, BoxStream), TransferError> {
-        let records = self.read(data)?;
-        let exchange = async {
-            peer.write_u8(u8::from(mode == Mode::Final)).await?;
-            write_numbers(&mut peer, &records).await?;
-            peer.read_u64().await
-        };
-        let changed = exchange.await.map_err(lost)?;
-        Ok((pass(records.len(), changed), peer))
+        send_records(&self.read(data)?, mode, peer).await
     }
 
     async fn receive(
@@ -107,6 +130,12 @@ impl Transfer for SimTransfer {
         mut peer: BoxStream,
         progress: Progress,
     ) -> Result<(Mode, Pass, BoxStream), TransferError> {
+        if let Some(tree) = standbys::tree_at(&staged.data) {
+            let (mode, records) = read_pass(&mut peer).await?;
+            let total = records.len();
+            let pass = pass(total, standbys::receive(&self.store, tree, records).await?);
+            return confirm(&mut peer, pass).await.map(|()| (mode, pass, peer));
+        }
         let name = &staged.volume.name;
         let invalidating = self.store.change(|contents| {
             let copy = contents.staged_copy(name)?;
@@ -114,11 +143,7 @@ impl Transfer for SimTransfer {
             Ok(copy.records.clone())
         });
         let present = invalidating.await?;
-        let mode = match peer.read_u8().await.map_err(lost)? {
-            0 => Mode::Live,
-            _ => Mode::Final,
-        };
-        let records = read_numbers(&mut peer).await.map_err(lost)?;
+        let (mode, records) = read_pass(&mut peer).await?;
         let pairs = present.iter().zip(&records);
         let mut done = pairs.take_while(|(old, new)| old == new).count();
         let pass = pass(records.len(), (records.len() - done) as u64);
@@ -132,9 +157,7 @@ impl Transfer for SimTransfer {
                 break;
             }
         }
-        peer.write_u64(pass.changed_entries).await.map_err(lost)?;
-        peer.flush().await.map_err(lost)?;
-        Ok((mode, pass, peer))
+        confirm(&mut peer, pass).await.map(|()| (mode, pass, peer))
     }
 
     async fn write_receipt(

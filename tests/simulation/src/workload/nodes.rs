@@ -68,7 +68,7 @@ impl Client {
     }
 
     /// Removes the running worker that the scenario selected, if any.
-    async fn remove_worker(&mut self, nodes: &[Node]) {
+    pub(super) async fn remove_worker(&mut self, nodes: &[Node]) {
         let Some(id) = scenario::node_to_remove() else {
             return;
         };
@@ -98,7 +98,7 @@ impl Client {
     }
 
     /// Sets all nodes to active, and returns whether any was not.
-    async fn activate(&mut self, nodes: &[Node]) -> bool {
+    pub(super) async fn activate(&mut self, nodes: &[Node]) -> bool {
         let mut open = false;
         for node in nodes {
             let spec = node.spec.clone().unwrap_or_default();

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use swarm_engine::copies::VolumeCopies as _;
+use swarm_proto::standby;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::volume_control_client::VolumeControlClient;
@@ -12,38 +13,41 @@ use swarm_proto::v1::{
     ForgetVolumeRequest, GlobalMode, Mount, MountType, MoveRequest, MoveVolumeRequest,
     NodeAvailability, RemoveServiceRequest, ReplicatedMode, RestartPolicy, ServiceMode,
     ServiceSpec, StackHead, TaskSpec, UndoStackRequest, UpdateServiceRequest, VolumeRef,
+    VolumeRole,
 };
 use swarm_store::State;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use super::spec::duration;
-use super::{Client, DONE, REQUEST_TIMEOUT, marked};
+use super::{Client, DONE, Outcome, REQUEST_TIMEOUT, marked};
 use crate::units::{HostId, MILLI, SECOND};
-use crate::volumes::ledger;
+use crate::volumes::{content, ledger};
 use crate::{check, pairs, scenario, world};
 
 /// A service's name, its maximum number of replicas (0 for a global service) and its volumes.
-type Template = (&'static str, u64, &'static [&'static str]);
+pub(super) type Template = (&'static str, u64, &'static [&'static str]);
 
 /// A volume on a file server.
 const SHARED: &str = "uploads";
 /// The volume of the global service. It is never moved, because its slot could not follow.
 const PER_NODE: &str = "spool";
 /// The service with two volumes.
-const DB: Template = ("db", 1, &["db-data", "db-log"]);
+pub(super) const DB: Template = ("db", 1, &["db-data", "db-log"]);
+/// The service with a volume for each slot.
+pub(super) const SHARDS: Template = ("shards", 3, &["shard-{{.Task.Slot}}"]);
 /// The services that are created and removed at random, always under these names.
 const SERVICES: [Template; 5] = [
     DB,
     ("db-reader", 2, &["db-data"]),
-    ("shards", 3, &["shard-{{.Task.Slot}}"]),
+    SHARDS,
     ("web", 2, &[SHARED]),
     ("collector", 0, &[PER_NODE]),
 ];
 /// The stack whose only service is renamed.
-const STACK: &str = "mail";
+pub(super) const STACK: &str = "mail";
 /// The names of that service. The ledger ignores their last digit.
-const NAMES: [&str; 3] = ["mail_queue1", "mail_queue2", "mail_queue3"];
+pub(super) const NAMES: [&str; 3] = ["mail_queue1", "mail_queue2", "mail_queue3"];
 /// The service whose volume must move once the faults have ended.
 const LAST: Template = ("last", 1, &["last"]);
 /// Largest cluster that runs the global service.
@@ -99,7 +103,7 @@ impl Client {
             world::sleep(self.rng.around(PAUSE)).await;
             if let Some(state) = check::newest() {
                 let operation = self.rng.weighted(&operations);
-                if self.operate(operation, &state).await.is_some() {
+                if self.operate(operation, &SERVICES, &state).await.is_some() {
                     pairs::begin(operation);
                 }
             }
@@ -119,14 +123,19 @@ impl Client {
     }
 
     /// Performs one operation on objects from `state`. Returns `None` if there are none.
-    async fn operate(&mut self, operation: Operation, state: &State) -> Option<()> {
+    pub(super) async fn operate(
+        &mut self,
+        operation: Operation,
+        services: &[Template],
+        state: &State,
+    ) -> Option<()> {
         match operation {
             Operation::Deploy => {
-                let template = *self.rng.pick(&SERVICES)?;
+                let template = *self.rng.pick(services)?;
                 self.deploy(template, state).await;
             }
             Operation::RemoveService | Operation::Recreate => {
-                let template = *self.rng.pick(&SERVICES)?;
+                let template = *self.rng.pick(services)?;
                 // The name of a missing service may be the prefix of another one's ID.
                 let r#ref = state.service_by_name(template.0)?.id.clone();
                 let request = RemoveServiceRequest { r#ref };
@@ -137,15 +146,8 @@ impl Client {
                 }
             }
             Operation::Rename => {
-                let head = StackHead {
-                    name: STACK.to_owned(),
-                    prune: true,
-                    ..StackHead::default()
-                };
                 let name = *self.rng.pick(&NAMES)?;
-                let service = self.draw((name, 2, &["queue-{{.Task.Slot}}"]));
-                self.send(vec![Part::Head(head), Part::Service(service)])
-                    .await;
+                self.deploy_stack_with(name).await;
             }
             Operation::Undo => {
                 let request = UndoStackRequest {
@@ -196,6 +198,18 @@ impl Client {
         Some(())
     }
 
+    /// Deploys [`STACK`] with its service under this name.
+    pub(super) async fn deploy_stack_with(&mut self, name: &'static str) -> bool {
+        let head = StackHead {
+            name: STACK.to_owned(),
+            prune: true,
+            ..StackHead::default()
+        };
+        let service = self.draw((name, 2, &["queue-{{.Task.Slot}}"]));
+        let sent = self.send(vec![Part::Head(head), Part::Service(service)]);
+        matches!(sent.await, Outcome::Done(()))
+    }
+
     /// Takes the next step towards moving the volume of [`LAST`], or reports that it has moved.
     async fn move_last(&mut self, state: &State) {
         if state.service_by_name(LAST.0).is_none() {
@@ -216,7 +230,7 @@ impl Client {
 
     /// Brings the volumes of [`DB`] to one node. While the service did not exist, each could move
     /// on its own, and its task then waits for the user.
-    async fn reunite(&mut self, state: &State) {
+    pub(super) async fn reunite(&mut self, state: &State) {
         let (service, _, names) = DB;
         let bound = |name| (state.volumes_named(name)).find(|one| one.is_bound_to(service, 1));
         let (Some(data), Some(log)) = (bound(names[0]), bound(names[1])) else {
@@ -263,7 +277,11 @@ impl Client {
     }
 
     /// Creates the service, or scales it and possibly replaces its tasks.
-    async fn deploy(&mut self, template @ (name, replicas_max, _): Template, state: &State) {
+    pub(super) async fn deploy(
+        &mut self,
+        template @ (name, replicas_max, _): Template,
+        state: &State,
+    ) {
         if replicas_max == 0 && scenario::machines() > GLOBAL_MAX {
             return;
         }
@@ -293,14 +311,14 @@ impl Client {
         }
     }
 
-    async fn move_to(&mut self, volume: &ClusterVolume, target: String) {
+    pub(super) async fn move_to(&mut self, volume: &ClusterVolume, target: String) {
         let volume = by_id(volume.id.clone());
         let request = MoveVolumeRequest { volume, target };
         self.write_on_channel(async |to| VolumeMovesClient::new(to).move_volume(request).await)
             .await;
     }
 
-    async fn forget(&mut self, volume: &ClusterVolume) {
+    pub(super) async fn forget(&mut self, volume: &ClusterVolume) {
         ledger::forgetting(&volume.id);
         let volume = by_id(volume.id.clone());
         let request = ForgetVolumeRequest { volume };
@@ -315,7 +333,7 @@ impl Client {
     }
 
     /// Like [`Self::write`], for a service other than `Control`.
-    async fn write_on_channel<T, F>(&mut self, call: impl FnOnce(Channel) -> F)
+    pub(super) async fn write_on_channel<T, F>(&mut self, call: impl FnOnce(Channel) -> F)
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -340,6 +358,9 @@ fn mount(name: &str) -> Mount {
             .map(|(key, value)| (key.into(), value.into()))
             .into();
     }
+    if scenario::with(|scenario| scenario.wants_standbys) {
+        mount.volume_labels = [(standby::LABEL.to_owned(), "2s".to_owned())].into();
+    }
     mount
 }
 
@@ -356,6 +377,9 @@ fn remove_volume(host: HostId, name: String) {
             if let Some(removed) = store.remove(&name) {
                 tracing::info!(volume = name, "a user has removed a volume");
                 ledger::destroyed(host, &removed);
+                if removed.role() != VolumeRole::Superseded {
+                    content::may_release(&removed.id());
+                }
             }
         });
     });

@@ -1,0 +1,136 @@
+//! Runs the commands that waiting tasks recommend.
+
+use std::collections::BTreeMap;
+
+use swarm_proto::v1::{PlanRestoreRequest, RestorePhase, Task, TaskState};
+use swarm_store::State;
+
+use super::super::Client;
+use super::commands::{Ending, for_copy, for_file};
+use crate::units::SECOND;
+use crate::volumes::{backups, content};
+use crate::{check, world};
+
+/// How long a task waits before the user acts, in nanoseconds. Most outages are shorter.
+const PATIENCE: u64 = 8 * SECOND;
+
+/// Returns the words of each `swarm ...` command in a message.
+fn commands(message: &str) -> Vec<Vec<&str>> {
+    let quoted = message.split('`').skip(1).step_by(2);
+    let commands = quoted.filter_map(|it| it.strip_prefix("swarm "));
+    commands.map(|it| it.split(' ').collect()).collect()
+}
+
+/// Returns why a task waits.
+fn message(task: &Task) -> Option<&str> {
+    let waits = task.state() < TaskState::Running && task.desired_state() <= TaskState::Running;
+    let status = task.status.as_ref().filter(|_| waits)?;
+    Some(&*status.err).filter(|it| it.contains('`'))
+}
+
+impl Client {
+    pub(super) async fn follow_advice(mut self) {
+        let mut since = BTreeMap::<String, u64>::new();
+        loop {
+            world::sleep(SECOND).await;
+            let Some(state) = check::newest() else {
+                continue;
+            };
+            since.retain(|id, _| state.task(id).is_some_and(|it| message(it).is_some()));
+            for task in state.tasks().filter(|it| message(it).is_some()) {
+                since.entry(task.id.clone()).or_insert_with(world::now);
+            }
+            // A promotion must end without the user.
+            let mut restores = state.volume_restores();
+            if restores.any(|it| it.phase() == RestorePhase::Promoting) {
+                continue;
+            }
+            let longest = since.iter_mut().min_by_key(|(_, at)| **at);
+            let Some((id, at)) = longest.filter(|(_, at)| world::now() > **at + PATIENCE) else {
+                continue;
+            };
+            *at = world::now() - PATIENCE / 2;
+            let advice = state
+                .task(id)
+                .and_then(|it| message(it))
+                .unwrap_or_default();
+            tracing::info!(advice, "the user follows a task's advice");
+            for command in commands(advice) {
+                if self.run_command(&command, &state).await.is_some() {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Returns `None` if the command has started nothing, so that the user tries the next.
+    async fn run_command(&mut self, command: &[&str], state: &State) -> Option<()> {
+        let on = |name: &str, host: &str| {
+            let mut named = state.volumes_after("").filter(|it| it.name() == name);
+            named.find(|it| it.hostname == host && !it.bindings.is_empty())
+        };
+        let request = match *command {
+            ["node", "restore", host] => {
+                let restores = self.restore_node(host, Ending::Watches).await;
+                return restores.first().map(drop);
+            }
+            ["volume", "restore", ref rest @ ..] => return self.restore_files(rest, state).await,
+            ["volume", "adopt", _, "NODE", ..] => return None,
+            ["volume", "adopt", name, host] => for_copy(name, host),
+            ["volume", "adopt", name, host, "--from", from] => PlanRestoreRequest {
+                from: from.to_owned(),
+                ..for_copy(name, host)
+            },
+            ["volume", "move", name, "NODE", "--from", host] => {
+                let others = state
+                    .nodes()
+                    .filter(|it| it.is_ready() && it.hostname() != host);
+                let target = self.rng.pick(&Vec::from_iter(others))?.id.clone();
+                self.move_to(on(name, host)?, target).await;
+                return None;
+            }
+            ["volume", "forget", name, "--node", host] => {
+                // The user starts empty only if nothing else is left, so other advice has to work.
+                self.forget(on(name, host).filter(|it| !content::survives(it))?)
+                    .await;
+                return Some(());
+            }
+            _ => return None,
+        };
+        self.restore(request, Ending::Watches)
+            .await
+            .first()
+            .map(drop)
+    }
+
+    /// Runs `volume restore` with these arguments. Without a file, takes the newest of each lost volume.
+    async fn restore_files(&mut self, arguments: &[&str], state: &State) -> Option<()> {
+        let (from, name) = match *arguments {
+            ["--replace", "--from", from, name, _] => (from, Some(name)),
+            [name, _] => ("", Some(name)),
+            _ => ("", None),
+        };
+        let mut started = None;
+        let awaited = state.volumes_after("").filter(|it| {
+            let is_meant = name.map_or(!content::is_reachable(state, it), |name| it.name() == name);
+            is_meant && !it.bindings.is_empty()
+        });
+        for volume in awaited {
+            let mut all = backups::all().into_iter().map(|it| it.entry);
+            let Some(newest) = all.find(|it| it.volume_name == volume.name()) else {
+                continue;
+            };
+            let request = PlanRestoreRequest {
+                replace: !from.is_empty(),
+                from: from.to_owned(),
+                ..for_file(newest)
+            };
+            started = started.or(self
+                .restore(request, Ending::Watches)
+                .await
+                .first()
+                .map(drop));
+        }
+        started
+    }
+}
