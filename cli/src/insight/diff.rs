@@ -125,6 +125,7 @@ fn name(object: &Object) -> String {
             format!("{} on {}", volume.name(), volume.hostname)
         }
         Some(object::Object::VolumeMove(moving)) => moving.names(),
+        Some(object::Object::VolumeRestore(restore)) => restore.names(),
         Some(object::Object::Certificate(certificate)) => certificate.host.clone(),
         Some(object::Object::ClusterImage(image)) => image.short_name().to_owned(),
         _ => String::new(),

@@ -79,6 +79,10 @@ pub fn newer_than<'a>(
         if holder.is_some_and(|it| it.id == copy.id) {
             return copy.is_available();
         }
+        // After a rollback of the volume's disk, its serial numbers say nothing about this copy.
+        if copy.state() == CopyState::Diverged && holder.is_some_and(|it| it.id == copy.volume_id) {
+            return copy.reach() != CopyReach::Gone && is_later_by_clock(copy, source);
+        }
         if !is_spare(copy)
             || holder.is_some_and(|it| predates_restore(copy, it))
             || Bug::NewerCopyIgnored.enabled()
@@ -163,9 +167,11 @@ fn why_unserved(inventory: &Inventory, used: &ClusterVolume, copy: &DataCopy) ->
             let mut details = used.details.iter();
             let is_from_backup = details.any(|it| it.restored_from == copy.volume_id);
             let has_more = is_from_backup && copy.state() == CopyState::Superseded;
-            copy.serial.is_some_and(|serial| {
-                serial > origin.serial || (serial == origin.serial && has_more)
-            })
+            match copy.serial {
+                Some(serial) => serial > origin.serial || (serial == origin.serial && has_more),
+                // Only the record of its volume had the number of a standby whose node is away.
+                None => copy.state() == CopyState::Standby && !copy.is_available(),
+            }
         }
         None => {
             let mut slots = copy.claim.iter().flat_map(|it| &it.slots);

@@ -91,7 +91,10 @@ impl<'a> Giving<'a> {
     /// Returns the backup that is newer than the source, and is not used.
     pub fn newer_backup(&self) -> Option<&'a DataCopy> {
         self.backup
-            .filter(|it| self.source.time.is_some() && date(it) > date(self.source))
+            .filter(|it| match (it.serial, self.source.serial) {
+                (Some(backup), Some(source)) => backup > source,
+                _ => self.source.time.is_some() && date(it) > date(self.source),
+            })
     }
 }
 

@@ -410,7 +410,7 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
             true => swarm_proto::KINDS
                 .iter()
                 .copied()
-                .filter(|kind| *kind != ObjectKind::Task)
+                .filter(|kind| ![ObjectKind::Task, ObjectKind::DataCopy].contains(kind))
                 .collect(),
             false => request.kinds().collect(),
         };

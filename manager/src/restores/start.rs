@@ -50,6 +50,12 @@ pub(crate) fn decide(
     let mut indexes = Vec::new();
     for wanted in &request.volumes {
         let planned = plan(state, &assumed, wanted, &request.preferred_node_id, now);
+        let planned = planned.and_then(|new| {
+            if restores.iter().any(|it| it.competes_with(&new)) {
+                return Err(name_taken(wanted));
+            }
+            Ok(new)
+        });
         indexes.push(planned.map(|new| {
             assume(&mut assumed, wanted, final_node(&new));
             join(state, &mut restores, new)
@@ -145,7 +151,10 @@ fn plan(
         now: Some(now),
     };
     let target = place(assumed, &wanted, preferred, now);
-    let target = target.map_err(|why| explain(&words, &wanted, why))?;
+    let target = target.map_err(|why| match why {
+        NoNode::NameTaken => name_taken(&wanted),
+        NoNode::CannotRun => cannot_run(&words, &wanted),
+    })?;
     let node_id = if source.is_backup() {
         &target
     } else {
@@ -202,25 +211,25 @@ fn plan(
     })
 }
 
-fn explain(words: &Wording<'_>, wanted: &WantedData, why: NoNode) -> Box<RestoreStart> {
-    let source = wanted.source();
-    let refusal = match why {
-        NoNode::NameTaken => format!(
-            "cannot restore volume {} of {}: no available node is without a volume of that name; join another node, and run the command again",
-            wanted.name, source.hostname
-        ),
-        NoNode::CannotRun => format!(
-            "cannot restore {}: no node can run {}; change the service's constraints, or add or label a node, and run the command again; to restore it anyway, run {}",
-            words.copy(&source),
-            slot_names(&wanted.slots),
-            words.command(&source, None)
-        ),
-    };
+fn name_taken(wanted: &WantedData) -> Box<RestoreStart> {
+    let (name, host) = (&wanted.name, wanted.source().hostname);
     Box::new(RestoreStart {
         restore: None,
-        refusal,
-        lacks_node: why == NoNode::NameTaken,
+        refusal: format!(
+            "cannot restore volume {name} of {host}: no available node is without a volume of that name; join another node, and run the command again"
+        ),
+        lacks_node: true,
     })
+}
+
+fn cannot_run(words: &Wording<'_>, wanted: &WantedData) -> Box<RestoreStart> {
+    let source = wanted.source();
+    refuse(format!(
+        "cannot restore {}: no node can run {}; change the service's constraints, or add or label a node, and run the command again; to restore it anyway, run {}",
+        words.copy(&source),
+        slot_names(&wanted.slots),
+        words.command(&source, None)
+    ))
 }
 
 /// Changes `state` as if the slots had the data on this node.

@@ -1,9 +1,9 @@
 use std::time::Duration;
 
 use swarm_proto::v1::{
-    CopyState, DataCopy, NodeState, PlanRestoreRequest, RestorePhase, RestoreScope, RestoreStart,
-    StandbyCopy, StartRestoresRequest, TaskState, VolumeAncestor, VolumeAncestry, VolumeCopy,
-    VolumeRestore, WantedData,
+    ClaimedSlot, CopyState, DataCopy, NodeState, PlanRestoreRequest, RestorePhase, RestoreScope,
+    RestoreStart, StandbyCopy, StartRestoresRequest, TaskState, VolumeAncestor, VolumeAncestry,
+    VolumeCopy, VolumeRestore, WantedData,
 };
 use swarm_proto::volume_record::volume_id;
 use swarm_store::testing::{observe, update};
@@ -198,7 +198,7 @@ fn the_volumes_of_one_request_spread_and_those_of_one_slot_stay_together() {
                 hostname: host.to_owned(),
                 ..backup(1).remove(0)
             }),
-            slots: vec![swarm_proto::v1::ClaimedSlot {
+            slots: vec![ClaimedSlot {
                 service_name: "later".to_owned(),
                 slot,
             }],
@@ -230,4 +230,25 @@ fn the_volumes_of_one_request_spread_and_those_of_one_slot_stay_together() {
         ("b1", "n4", 1),
     ];
     assert_eq!(place(&pairs), ["n1", "n2", "n2", "n1"]);
+}
+
+#[test]
+fn one_of_two_volumes_that_need_the_same_name_on_a_node_is_refused() {
+    let wanted = |slot| WantedData {
+        slots: vec![ClaimedSlot {
+            service_name: "later".to_owned(),
+            slot,
+        }],
+        node_id: "n2".to_owned(),
+        instead_of: String::new(),
+        ..plan(&after_loss(), backup(9))
+    };
+    let request = StartRestoresRequest {
+        volumes: vec![wanted(1), wanted(2)],
+        ..StartRestoresRequest::default()
+    };
+    let mut world = World::new();
+    let (actions, results) = start::decide(&world.state, &request, NOW).unwrap();
+    world.write(actions);
+    assert!(results[0].restore.is_some() && results[1].lacks_node);
 }

@@ -182,7 +182,8 @@ pub(crate) struct Pass {
 /// Makes the stored copies of `node` say what it has reported.
 pub(super) fn decide(state: &State, node: &Node, held: &Held<'_>) -> Pass {
     let mut pass = Pass::default();
-    if state.allows(level::COPIES).is_err() {
+    // A rehearsal must not use what its host has kept from another swarm.
+    if state.allows(level::COPIES).is_err() || state.is_rehearsal() {
         return pass;
     }
     // The latest claim of a name is judged first.
@@ -253,7 +254,7 @@ fn restore_record(state: &State, spare: &Spare, held: &Held<'_>) -> Option<Vec<S
     let is_succeeded = recorded.any(|it| it.ancestry().includes(id, 0))
         || reported
             .any(|it| it.id == *id || it.details.ancestry.iter().any(|it| it.includes(id, 0)));
-    if is_succeeded || state.is_rehearsal() {
+    if is_succeeded {
         return None;
     }
     let mut volume = spare.lost_volume();

@@ -32,6 +32,11 @@ fn a_copy_is_reported_while_it_has_writes_that_the_slot_lacks() {
     assert_eq!(judge(Some(9), set_aside("h3", "h4", 12)), reported);
     assert_eq!(judge(Some(9), standby(8)), None);
     assert_eq!(judge(None, standby(8)), reported);
+    let unnumbered = DataCopy {
+        serial: None,
+        ..set_aside("h3", "h4", 12)
+    };
+    assert_eq!(judge(Some(9), unnumbered), reported);
     let moved = DataCopy {
         state: CopyState::Superseded.into(),
         ..standby(9)

@@ -353,6 +353,45 @@ fn standbys_are_promoted_together_unless_each_volume_has_a_newer_backup() {
 }
 
 #[test]
+fn a_promotion_names_the_newer_backup_that_it_passes_over_whatever_the_clocks_say() {
+    let message = |serial, seconds| {
+        let backup = DataCopy {
+            time: at(seconds),
+            ..claiming("h3", 1, serial)
+        };
+        first_step(&with_standbys(7), &[backup], "h3").message
+    };
+    assert!(
+        message(8, 1007).contains("is newer"),
+        "{}",
+        message(8, 1007)
+    );
+    assert!(
+        !message(6, 1050).contains("is newer"),
+        "{}",
+        message(6, 1050)
+    );
+}
+
+#[test]
+fn a_later_copy_that_a_rollback_has_left_is_given_up_only_by_choice() {
+    let first = |seconds| {
+        let mut known = replicas(&["h3"]);
+        known.stored.push(DataCopy {
+            state: CopyState::Diverged.into(),
+            ..set_aside("h2", "h3", 12)
+        });
+        let backup = DataCopy {
+            time: at(seconds),
+            ..claiming("h3", 1, 9)
+        };
+        shown(&known, &[backup], Scope::Node("id-h3")).remove(0)
+    };
+    assert_eq!(first(1009), "ask about h2");
+    assert_eq!(first(1050), "h3@9 for [1] of h3");
+}
+
+#[test]
 fn the_advice_for_a_standby_that_cannot_be_promoted_fits_the_cause() {
     let advice = |change: fn(&mut Known)| {
         let mut known = with_standbys(7);
