@@ -1,4 +1,4 @@
-//! The loops that keep standby volumes current. See `docs/internals/standby-volumes.md`.
+//! The loops that keep standby volumes current. See `docs/internals/volume-transfer.md`.
 //!
 //! For each standby that the node is assigned, it runs the loop of the `source` or of the `target`.
 //! `report` tells the managers the results, and ends the copies that they no longer need. They reach
