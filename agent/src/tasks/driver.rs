@@ -619,10 +619,13 @@ impl Driver {
     fn await_writers(&mut self) {
         let (deps, task) = (self.deps.clone(), self.task());
         let (cancel, notes) = (self.prepare.clone(), self.notes.0.clone());
+        let seeds = self.machine.seeds().iter();
+        let sources = seeds.flat_map(|it| seed::writers(&deps, it));
+        let sources = Vec::from_iter(sources.map(|it| TaskId::from(&it.task.id)));
         self.step("writers", async move {
             let notify = |other: &TaskId| drop(notes.send(Event::WaitingForWriter(other.clone())));
-            let admitted =
-                cancel.run_until_cancelled(deps.writers.admit(&task, &*deps.volumes, notify));
+            let admitting = deps.writers.admit(&task, &sources, &*deps.volumes, notify);
+            let admitted = cancel.run_until_cancelled(admitting);
             admitted
                 .await
                 .map_or(Done::Nothing, |()| Done::Event(Event::Admitted))

@@ -321,12 +321,13 @@ impl Machine {
             // The sandbox of an adopted task existed before the attempt.
             Event::SandboxAbandoned => self.net = SandboxStep::Unknown,
             Event::WaitingForVolume(text) if self.container == ContainerStep::Mounting => {
-                return self.report_waiting(WAITS_FOR_VOLUME, &text);
+                return self.report_waiting(reason(WAITS_FOR_VOLUME, &self.id, &text));
             }
             Event::WaitingForWriter(task) if self.writers == Wait::Pending => {
                 let text =
                     format!("waiting for task {task} to exit, which writes to the same data");
-                return self.report_waiting(WAITS_FOR_WRITER, &text);
+                // The managers stop that task, if this one is to replace it.
+                return self.report_waiting(reason(WAITS_FOR_WRITER, &task, &text));
             }
             Event::WaitingForVolume(_) | Event::WaitingForWriter(_) => return Vec::new(),
             Event::Admitted => (self.writers, self.status.reason) = (Wait::Over, None),
@@ -479,8 +480,8 @@ impl Machine {
         self.steps()
     }
 
-    fn report_waiting(&mut self, code: &str, text: &str) -> Vec<Action> {
-        let waiting = Some(reason(code, &self.id, text));
+    fn report_waiting(&mut self, reason: Reason) -> Vec<Action> {
+        let waiting = Some(reason);
         if self.status.reason == waiting {
             return Vec::new();
         }
@@ -573,7 +574,7 @@ impl Machine {
     }
 
     fn start(&mut self, actions: &mut Vec<Action>) {
-        if self.target.writes && self.writers != Wait::Over {
+        if self.touches_data() && self.writers != Wait::Over {
             if std::mem::replace(&mut self.writers, Wait::Pending) == Wait::NotBegun {
                 actions.push(Action::AwaitWriters);
             }

@@ -7,6 +7,8 @@
 //!
 //! A task that is stopping also precedes the tasks of other slots and services, as after a rename.
 //! Services that have shared the data, or will, do not wait for each other.
+//!
+//! A task that starts a volume from another task's files waits for that task, whatever the mounts allow.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -65,15 +67,22 @@ impl State {
             .collect()
     }
 
-    /// Returns a task that must exit before `new` starts.
-    fn predecessor(&self, new: &Task, places: &Places) -> Option<&TaskId> {
-        let found = self
-            .admitted
-            .iter()
-            .find(|(_, old)| self.blocks(old, new, places));
+    /// Returns a task that must exit before `new` starts. `sources` have the files that it copies.
+    fn predecessor(&self, new: &Task, places: &Places, sources: &[TaskId]) -> Option<&TaskId> {
+        let found = self.admitted.iter().find(|(id, old)| {
+            self.blocks(old, new, places) || (sources.contains(id) && self.yields(old, new))
+        });
         found
             .map(|(id, _)| id)
             .filter(|_| !Bug::SecondWriter.enabled())
+    }
+
+    /// Whether `old` is stopping, or the managers stop it once `new` waits for it.
+    fn yields(&self, old: &Task, new: &Task) -> bool {
+        let is_replaced = (&old.service_id, old.slot) == (&new.service_id, new.slot)
+            && !old.is_one_off()
+            && !new.is_one_off();
+        old.id != new.id && (is_replaced || !self.is_wanted(old))
     }
 
     fn blocks(&self, old: &Task, new: &Task, places: &Places) -> bool {
@@ -172,11 +181,12 @@ impl Writers {
             .send_modify(|state| drop(state.admitted.insert((&task.id).into(), task)));
     }
 
-    /// Waits until the task's predecessors have exited, and registers it. `on_wait` gets the one
-    /// that it waits for.
+    /// Waits until the task's predecessors have exited, and registers it. `sources` are the tasks
+    /// whose files it copies. `on_wait` gets the one that it waits for.
     pub async fn admit(
         &self,
         task: &Arc<Task>,
+        sources: &[TaskId],
         volumes: &dyn TaskVolumes,
         on_wait: impl Fn(&TaskId),
     ) {
@@ -186,7 +196,7 @@ impl Writers {
             let places = places(task, &others, volumes).await;
             let (mut predecessor, mut is_stale) = (None, false);
             self.0.send_if_modified(|state| {
-                predecessor = state.predecessor(task, &places).cloned();
+                predecessor = state.predecessor(task, &places, sources).cloned();
                 is_stale = state.candidates(task) != others;
                 if predecessor.is_none() && !is_stale {
                     state.admitted.insert((&task.id).into(), task.clone());
@@ -312,7 +322,9 @@ mod tests {
             awaited.borrow_mut().push(id.clone());
             writers.release(id);
         };
-        writers.admit(&task("new").into(), &volumes, on_wait).await;
+        writers
+            .admit(&task("new").into(), &[], &volumes, on_wait)
+            .await;
         assert_eq!(awaited.take(), [TaskId::from("rival")]);
     }
 
@@ -328,6 +340,22 @@ mod tests {
         assert!(!blocks(true, |old| old.slot = 2));
         assert!(!blocks(false, |old| mount(old).read_only = true));
         assert!(!blocks(false, |old| mount(old).source = "other".into()));
+    }
+
+    #[test]
+    fn a_task_waits_for_the_one_whose_files_it_copies_if_that_will_stop() {
+        let waits = |sources: &[TaskId], change: fn(&mut Task)| {
+            let (mut state, mut old) = (State::default(), task("old"));
+            change(&mut old);
+            state.admitted.insert("old".into(), old.clone().into());
+            state.assigned.insert("old".into(), old.into());
+            state.assigned.insert("new".into(), task("new").into());
+            let found = state.predecessor(&task("new"), &Places::new(), sources);
+            found.is_some()
+        };
+        assert!(!waits(&[], |_| {}));
+        assert!(waits(&["old".into()], |_| {}));
+        assert!(!waits(&["old".into()], |old| old.slot = 2));
     }
 
     fn rename(task: &mut Task) {
@@ -371,7 +399,7 @@ mod tests {
                 writers.release(&"former".into());
                 writers.set_assigned(&Tasks::unit("new".into(), task("new").into()));
                 let state = writers.0.borrow();
-                let found = state.predecessor(&task("new"), &Places::new());
+                let found = state.predecessor(&task("new"), &Places::new(), &[]);
                 assert_eq!(found.is_some(), is_blocked, "{source}");
             }
         }

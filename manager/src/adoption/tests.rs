@@ -414,6 +414,19 @@ fn a_slot_keeps_its_directory_and_the_volume_that_has_succeeded_a_kept_one() {
 }
 
 #[test]
+fn an_idle_slot_keeps_the_directory_that_it_has_used_last() {
+    let made = adopted(three(|all| {
+        for (held, index) in all.iter_mut().zip([5, 6]) {
+            claim(held, "idle", 1, (0, index));
+            held.volumes[0].identity.clear();
+            held.volumes[0].details.as_mut().unwrap().name = "/srv/db".to_owned();
+        }
+    }));
+    assert_eq!(bindings(&made), ["idle.1 h2"]);
+    assert_eq!(made.state.volumes_named("/srv/db").count(), 1);
+}
+
+#[test]
 fn a_claim_does_not_take_the_slot_of_a_lost_node_without_an_admin() {
     let made = adopted(three(|all| {
         run_in_slots(all, [2, 3, 4]);

@@ -125,8 +125,11 @@ fn waiting(state: &State, step: HookStep, task: &Task) -> Hold {
 
 /// Whether the service's tasks must stop, or stay stopped, for the hook.
 fn excludes_old_tasks(state: &State, hook: &Task) -> bool {
-    let tasks = state.tasks_of_service(&hook.service_id);
-    let mut running = tasks.filter(|task| may_be_running(state, task)).peekable();
+    let tasks = || state.tasks_of_service(&hook.service_id);
+    let mut running = tasks().filter(|it| may_be_running(state, it)).peekable();
+    if running.peek().is_some() {
+        return running.any(|task| contested(hook, task).is_some());
+    }
     hook.written_mounts().any(Mount::excludes_one_offs)
-        && (running.peek().is_none() || running.any(|task| contested(hook, task).is_some()))
+        || tasks().any(|task| contested(hook, task).is_some())
 }

@@ -116,7 +116,7 @@ pub(super) fn contested<'a>(one_off: &'a Task, other: &Task) -> Option<&'a Mount
     };
     one_off.written_mounts().find(|own| {
         let mut theirs = other.written_mounts();
-        own.excludes_one_offs() && (theirs.any(|it| it.has_source(&own.source)) || takes_files(own))
+        (own.excludes_one_offs() && theirs.any(|it| it.has_source(&own.source))) || takes_files(own)
     })
 }
 

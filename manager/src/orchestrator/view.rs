@@ -11,6 +11,7 @@ use swarm_proto::v1::{
     Departure, Node, NodeAvailability, NodeState, Relief, Service, StoreAction, Task, TaskSpec,
     TaskState, TaskStatus, TaskStatusUpdate, UpdateStatus, store_action,
 };
+use swarm_proto::writers::WAITS_FOR_WRITER;
 use swarm_store::State;
 
 /// Reason code of a task that gets a node once the previous task of its slot has stopped.
@@ -106,6 +107,12 @@ pub(crate) fn has_no_place(task: &Task) -> bool {
     let reason = task.reason();
     let held = [RESTART_DELAYED, WAITS_FOR_SERVICE];
     task.node_id.is_empty() && reason.is_some_and(|reason| !held.contains(&reason.code.as_str()))
+}
+
+/// Returns the ID of the task for whose exit this one waits on its node, such as to copy its files.
+pub(crate) fn awaited_writer(task: &Task) -> Option<&str> {
+    let reason = task.reason().filter(|it| it.code == WAITS_FOR_WRITER)?;
+    reason.object.strip_prefix("task ")
 }
 
 /// Whether the scheduler has left the task pending with this reason code.

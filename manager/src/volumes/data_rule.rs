@@ -7,7 +7,7 @@ use swarm_proto::volumes::UNMOUNTED_VOLUME;
 use swarm_proto::{image_volumes, level};
 use swarm_store::State;
 
-use super::{kept, uses};
+use super::{bindings, kept, uses};
 use crate::orchestrator::view::is_live;
 use crate::scheduler::volume_affinity::{Affinity, affinity, next_task};
 
@@ -159,15 +159,54 @@ pub fn left_behind(state: &State, service: &Service) -> Option<Risk> {
 #[must_use]
 pub fn unkept_volumes(state: &State, service: &Service) -> Option<Risk> {
     let mut live = tasks(state, service).filter(|it| is_live(it));
-    let Some(text) = live.find_map(|it| image_volumes::loss(it.written_volumes())) else {
+    let lost = live.find_map(|it| Some((it, image_volumes::loss(it.written_volumes())?)));
+    let Some((task, text)) = lost else {
         return on_older_node(state, service);
     };
     let remedy = if has_unkept_data(state, service) {
         format!("to keep it, {}", deploy_again(state, service))
     } else {
-        image_volumes::REMEDY.to_owned()
+        mount_remedy(state, task)
     };
     Some(Risk { text, remedy })
+}
+
+/// Says how to keep what the task has written to a `VOLUME`. Files that its slot has kept there earlier
+/// would take precedence.
+fn mount_remedy(state: &State, task: &Task) -> String {
+    let mut volumes = state.volumes_of_service(task.service_name());
+    let earlier = volumes.find(|volume| {
+        let binding = volume.binding(&bindings::of(task).claimed());
+        let is_kept_at = |path: &str| {
+            binding.is_some_and(|it| it.kept_at == path || volume.kept_for() == Some(path))
+        };
+        task.written_volumes()
+            .any(|it| it.kind() != ImageVolumeKind::Kept && is_kept_at(&it.path))
+    });
+    match earlier {
+        Some(it) => format!(
+            "{}; the slot's earlier files are in volume {name}, and a named volume starts from those unless you first run `swarm volume forget {name} --node {}`",
+            image_volumes::REMEDY,
+            it.hostname,
+            name = it.name()
+        ),
+        None => image_volumes::REMEDY.to_owned(),
+    }
+}
+
+/// Describes the written `VOLUME`s whose files stay behind, because the slot's data is on another node.
+fn stranded_files(state: &State, service: &Service, task: &Task) -> Option<Risk> {
+    let text = image_volumes::loss(task.written_volumes())?;
+    let Affinity::Node(holder) = affinity(state, &next_task(service, task.slot)) else {
+        return None;
+    };
+    let (here, there) = (state.hostname_of(&task.node_id), holder.node.hostname());
+    (holder.node.id != task.node_id).then(|| Risk {
+        text,
+        remedy: format!(
+            "the next task runs on {there}, where the slot's other data is, so these files stay in an anonymous volume on {here}; copy them while the task is in the service's history"
+        ),
+    })
 }
 
 /// Describes the written `VOLUME`s that the service's next task will neither keep nor take over.
@@ -179,12 +218,15 @@ pub(crate) fn discarded_volumes(state: &State, service: &Service) -> Option<Risk
         Some(cover.is_none() && !is_kept)
     };
     let mut live = tasks(state, service).filter(|it| is_live(it));
-    let text = live.find_map(|task| {
+    let risk = live.find_map(|task| {
         let written = task.written_volumes();
-        image_volumes::loss(written.filter(|it| is_lost(&it.path, it.kind()) == Some(true)))
+        let lost = written.filter(|it| is_lost(&it.path, it.kind()) == Some(true));
+        let risk = image_volumes::loss(lost).map(|text| Risk {
+            text,
+            remedy: mount_remedy(state, task),
+        });
+        risk.or_else(|| stranded_files(state, service, task))
     });
-    let remedy = image_volumes::REMEDY.to_owned();
-    let risk = text.map(|text| Risk { text, remedy });
     risk.or_else(|| on_older_node(state, service))
 }
 

@@ -4,17 +4,24 @@ use std::collections::BTreeMap;
 
 use swarm_proto::actions::create;
 use swarm_proto::data::DirectoryRule;
+use swarm_proto::directories::record_name;
 use swarm_proto::template::Input;
-use swarm_proto::v1::{ClusterVolume, Node, StoreAction, Task, VolumeDetails};
+use swarm_proto::v1::{
+    ClusterVolume, Node, SlotClaim, StoreAction, Task, VolumeCopy, VolumeDetails,
+};
 use swarm_proto::volume_record::volume_id;
 use swarm_store::State;
 use tonic::Status;
 
+use super::copy::is_valid_claim;
 use super::record::is_ready;
 use super::{bindings, hostnames};
 use crate::orchestrator::view::is_live;
 use crate::scheduler::volume_affinity::copies::is_inherited;
 use crate::scheduler::volume_affinity::vacancies;
+
+/// Maximum length in bytes of a directory's path.
+const PATH_MAX: usize = 4096;
 
 /// Returns the record of the directory at `path` on `node`, which may be new. Fails if the task's data
 /// was on an earlier node of that host, and the directory `is_empty` now.
@@ -49,23 +56,52 @@ pub(super) fn record_for(
             )));
         }
         Some(old) if !is_empty => old,
-        _ => ClusterVolume {
-            id: volume_id(&format!("directory {} {path}", task.id)),
-            details: Some(VolumeDetails {
-                name: path.to_owned(),
-                driver: "bind".to_owned(),
-                in_use: true,
-                ..VolumeDetails::default()
-            }),
-            ..ClusterVolume::default()
-        },
+        _ => new_record(&task.id, path),
     };
-    Ok(ClusterVolume {
+    Ok(on_node(state, node, record))
+}
+
+/// `origin` is the ID of the task or the node that has shown the directory.
+fn new_record(origin: &str, path: &str) -> ClusterVolume {
+    ClusterVolume {
+        id: volume_id(&format!("directory {origin} {path}")),
+        details: Some(VolumeDetails {
+            name: path.to_owned(),
+            driver: "bind".to_owned(),
+            in_use: true,
+            ..VolumeDetails::default()
+        }),
+        ..ClusterVolume::default()
+    }
+}
+
+fn on_node(state: &State, node: &Node, record: ClusterVolume) -> ClusterVolume {
+    ClusterVolume {
         node_id: node.id.clone(),
-        hostname: host.to_owned(),
+        hostname: node.hostname().to_owned(),
         epoch: state.epoch(),
         ..record
-    })
+    }
+}
+
+/// Returns a new record and the unverified claim, if `copy` is a directory that `node` has stored for
+/// `recover --from-agents`.
+pub(crate) fn stored(
+    state: &State,
+    node: &Node,
+    copy: &VolumeCopy,
+) -> Option<(ClusterVolume, SlotClaim)> {
+    let path = record_name(copy.details.as_ref()?.name.clone());
+    let is_valid = path.starts_with('/') && path.len() <= PATH_MAX;
+    let claim = copy
+        .claim
+        .clone()
+        .filter(|it| is_valid && is_valid_claim(it))?;
+    let record = ClusterVolume {
+        slot_hostnames: hostnames::valid(&claim.slot_hostnames),
+        ..new_record(&node.id, &path)
+    };
+    Some((on_node(state, node, record), claim))
 }
 
 /// Returns new records for the directories that these tasks use without one, if they hold a slot by

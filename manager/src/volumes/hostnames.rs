@@ -3,6 +3,7 @@
 //! The hostname is recorded with the data, so it also outlasts the service, a move and a restore.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use swarm_proto::actions::update;
 use swarm_proto::hostnames::is_default;
@@ -225,12 +226,15 @@ pub(super) fn learn(state: &State, volume: &mut ClusterVolume, copy: &ReportedCo
         _ => return,
     };
     if !stored.is_empty() && state.feature_level() >= level::DATA {
-        let valid = stored
-            .clone()
-            .into_iter()
-            .filter(|it| it.0.len() <= KEY_MAX && is_default(&it.1));
-        volume.slot_hostnames = valid.take(BINDINGS_MAX).collect();
+        volume.slot_hostnames = valid(stored);
     }
+}
+
+/// Returns the valid ones of the hostnames that a node has stored.
+pub(super) fn valid(stored: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let all = stored.clone().into_iter();
+    let valid = all.filter(|it| it.0.len() <= KEY_MAX && is_default(&it.1));
+    valid.take(BINDINGS_MAX).collect()
 }
 
 /// Whether the task's service has joined another on its database, as in a rename without `--prune`. It

@@ -13,7 +13,7 @@ use swarm_proto::v1::{
 };
 use swarm_store::State;
 
-use super::{bindings, hostnames, record, rivals, uses};
+use super::{bindings, hostnames, options, record, rivals, uses};
 use crate::orchestrator::view::has_ended;
 use crate::scheduler::volume_affinity::mounts::is_local_for;
 use crate::scheduler::volume_affinity::{mounts_volume, next_task, returns_to};
@@ -33,9 +33,7 @@ pub(super) fn of_slot<'a>(
 
 /// Returns what the task's node must know about the kept volumes; `None` if the slot has no data.
 pub(crate) fn describe(state: &State, task: &Task) -> Option<KeptVolumes> {
-    // Nothing would keep such a one-off task from running beside the slot's own.
-    let is_bystander = task.is_one_off() && !task.written_mounts().any(Mount::excludes_one_offs);
-    if !task.may_keep_volumes() || is_bystander {
+    if !task.may_keep_volumes() {
         return None;
     }
     let named = |volume: &ClusterVolume, path: &str| KeptVolume {
@@ -51,6 +49,15 @@ pub(crate) fn describe(state: &State, task: &Task) -> Option<KeptVolumes> {
     }
     if own.is_empty() && data.is_empty() {
         return None;
+    }
+    // Nothing would keep such a one-off task from running beside the slot's own, so it mounts none.
+    if task.is_one_off() && !task.written_mounts().any(Mount::excludes_one_offs) {
+        let mounts = task.spec.as_ref()?.mounts();
+        own.retain(|it| cover(it.path.as_ref(), mounts).is_some());
+        return Some(KeptVolumes {
+            own,
+            ..KeptVolumes::default()
+        });
     }
     let vacant = vacant(state, task, &data).into_iter();
     let vacant = vacant.filter_map(|it| Some(named(it, it.kept_for()?)));
@@ -133,18 +140,17 @@ pub(super) fn take(state: &State, volume: &mut ClusterVolume) {
     }
 }
 
-/// Returns the updates for the volumes that the slot has kept at or below the target of `mount`.
-/// `volume` is the record of that mount, and is bound already.
+/// Releases the slot from the volume whose files `volume` has taken, and returns the update of that.
+/// `volume` is the record of `mount`, and is bound already.
 pub(super) fn replace(
     state: &State,
     task: &Task,
     mount: &Mount,
     volume: &mut ClusterVolume,
-    takeover: Option<&VolumeTakeover>,
-) -> Vec<StoreAction> {
+    takeover: &VolumeTakeover,
+) -> Option<StoreAction> {
     let slot = bindings::of(task);
-    if let Some(takeover) = takeover
-        && takeover.is_complete
+    if takeover.is_complete
         && volume.scope() == VolumeScope::Local
         && mount.sub_path.is_empty()
         && let Some(path) =
@@ -152,25 +158,52 @@ pub(super) fn replace(
     {
         set_kept_at(volume, &slot, &path.to_string_lossy());
     }
-    let mut actions = Vec::new();
-    for other in state.volumes_of_service(task.service_name()) {
-        let Some(binding) = other.binding(&slot.claimed()) else {
-            continue;
-        };
-        if other.id == volume.id || other.node_id != volume.node_id {
-            continue;
-        }
-        let is_covered = |path: &str| Path::new(path).starts_with(&mount.target);
-        let is_taken = takeover.is_some_and(|it| it.from == other.name());
-        if is_taken && other.kept_for().is_some_and(is_covered) {
-            actions.extend(release(state, other, std::slice::from_ref(&slot)));
-        } else if is_covered(&binding.kept_at) {
-            let mut changed = ClusterVolume::clone(other);
-            set_kept_at(&mut changed, &slot, "");
-            actions.extend(record::save(state, changed));
-        }
+    let earlier = covered(state, task, mount)
+        .find(|it| it.name() == takeover.from && it.node_id == volume.node_id)?;
+    if earlier.kept_for().is_some() {
+        return release(state, earlier, &[slot]);
     }
-    actions
+    let mut changed = earlier.clone();
+    set_kept_at(&mut changed, &slot, "");
+    record::save(state, changed)
+}
+
+/// Returns the volumes that the slot keeps at or below the target of `mount`, which is to take their files.
+pub(super) fn covered<'a>(
+    state: &'a State,
+    task: &'a Task,
+    mount: &'a Mount,
+) -> impl Iterator<Item = &'a ClusterVolume> {
+    of_slot(state, task).filter(move |volume| {
+        let path = task.kept_path(volume);
+        path.is_some_and(|it| Path::new(it).starts_with(&mount.target))
+    })
+}
+
+/// Explains what a kept volume lacks that a task is about to mount. `is_new` means that it is empty.
+pub(super) fn shortfall(
+    state: &State,
+    task: &Task,
+    mount: &Mount,
+    volume: &ClusterVolume,
+    is_new: bool,
+) -> Option<String> {
+    let (name, path) = (volume.name(), &mount.target);
+    let last = uses::last_run(state, &task.service_id, task.slot, &task.node_id);
+    let Some(last) = last else {
+        let is_restored = |it: &&ClusterVolume| it.details.iter().any(options::is_restored);
+        let restored = of_slot(state, task).find(is_restored).filter(|_| is_new)?;
+        return Some(format!(
+            "got a new, empty volume {name} at {path}, although its volume {} was restored: if the backup has the slot's volume for that path, scale the service to 0, and run `swarm volume restore --replace {name} FILE`",
+            restored.name()
+        ));
+    };
+    let replaced = cover(path.as_ref(), last.spec.as_ref()?.mounts())?;
+    let node = state.node(&last.node_id)?;
+    let source = last.volume_name_on(replaced, node)?;
+    (replaced.is_written() && source != name).then(|| {
+        format!("uses volume {name} at {path}, which lacks what was written there to {source}")
+    })
 }
 
 fn set_kept_at(volume: &mut ClusterVolume, slot: &VolumeBinding, path: &str) {

@@ -13,6 +13,8 @@ use swarm_proto::v1::{
 };
 use swarm_store::State;
 
+use super::kept;
+use crate::orchestrator::view::is_live;
 use crate::scheduler::volume_affinity::mounts::{fixed_name, is_local_for};
 use crate::scheduler::volume_affinity::next_task;
 
@@ -146,6 +148,16 @@ fn written_kept_path<'a>(state: &'a State, service: &Service) -> Option<&'a str>
     Some(&written.filter(|_| has_data())?.path)
 }
 
+/// Returns a `VOLUME` whose files a new volume takes, so that a `start-first` update must stop the old task.
+fn copied_path<'a>(state: &'a State, service: &Service) -> Option<&'a str> {
+    let spec = service.spec.as_ref().filter(|it| starts_first(it)[0])?;
+    let is_named = |it: &Mount| it.r#type() == MountType::Volume && !it.source.is_empty();
+    let live = state.tasks_of_service(&service.id).filter(|it| is_live(it));
+    let mut paths = live.flat_map(|it| it.written_volumes()).map(|it| &*it.path);
+    let mounts = spec.task.as_ref()?.mounts();
+    paths.find(|it| cover(it.as_ref(), mounts).is_some_and(is_named))
+}
+
 /// Returns an undecided mount with data that a `start-first` update would give two writers.
 fn at_risk<'a>(state: &State, service: &'a Service) -> Option<&'a Mount> {
     exposed(service)
@@ -218,11 +230,22 @@ pub(crate) fn warnings(state: &State, service: &Service) -> Vec<String> {
         None => written_kept_path(state, service)
             .map(|path| stops_first(path, "mount a named volume there with")),
     };
+    let order = order.or_else(|| {
+        let path = copied_path(state, service)?;
+        Some(format!(
+            "this update runs as stop-first, because the new volume starts from the files at {path}"
+        ))
+    });
     let shared = service.spec.iter().flat_map(shared_by_replicas);
     let shared = shared.filter(|mount| is_data(state, service, mount));
-    let shared = shared.map(|Mount { source, target, .. }| {
+    let first = next_task(service, 1);
+    let shared = shared.map(|mount @ Mount { source, target, .. }| {
+        let has_files = kept::covered(state, &first, mount).next().is_some()
+            || kept::of_slot(state, &first)
+                .any(|it| it.bindings.iter().any(|slot| slot.kept_at == *target));
+        let start = if has_files { "" } else { ", which starts empty," };
         format!(
-            "its replicas may share {source} at {target}, which can corrupt a database: confirm that with the mount option `consistency=overlap`, or give each its own, which starts empty, with {source}-{{{{.Task.Slot}}}}"
+            "its replicas may share {source} at {target}, which can corrupt a database: confirm that with the mount option `consistency=overlap`, or give each its own{start} with {source}-{{{{.Task.Slot}}}}"
         )
     });
     let texts = order

@@ -10,7 +10,8 @@ use sha2::{Digest as _, Sha256};
 
 use crate::mount;
 use crate::v1::{
-    ClusterVolume, ImageVolumeKind, Mount, MountType, Task, VolumeAccess, WrittenVolume,
+    ClusterVolume, ImageVolumeKind, Mount, MountType, Node, NodeDescription, Task, VolumeAccess,
+    WrittenVolume,
 };
 
 /// The label of a kept volume. Its value is the path.
@@ -100,8 +101,8 @@ impl Task {
         })
     }
 
-    /// Returns the path at which the task's slot keeps `volume` without naming it. A kept volume
-    /// that a named one is to cover counts until that has taken its files over.
+    /// Returns the path at which the task's slot keeps `volume` without naming it. That is a kept
+    /// volume or its successor. If a named volume covers it, it counts until that has taken its files.
     #[must_use]
     pub fn kept_path<'a>(&self, volume: &'a ClusterVolume) -> Option<&'a str> {
         let mut bindings = volume.bindings.iter();
@@ -109,14 +110,19 @@ impl Task {
             bindings.find(|it| it.slot == self.slot && it.service_name == self.service_name())?;
         let successor = Some(binding.kept_at.as_str()).filter(|it| !it.is_empty());
         let path = successor.or(volume.kept_for())?;
-        let is_used = match cover(Path::new(path), self.spec.as_ref()?.mounts()) {
-            None => true,
-            Some(mount) => {
-                let is_named = mount.r#type() == MountType::Volume && !mount.source.is_empty();
-                is_named && successor.is_none()
-            }
+        let is_used = cover(Path::new(path), self.spec.as_ref()?.mounts())
+            .is_none_or(|it| it.r#type() == MountType::Volume && !it.source.is_empty());
+        let node = Node {
+            id: volume.node_id.clone(),
+            description: Some(NodeDescription {
+                hostname: volume.hostname.clone(),
+                ..NodeDescription::default()
+            }),
+            ..Node::default()
         };
-        let is_named = self.named_volumes().any(|it| it.source == volume.name());
+        let is_named = self
+            .named_volumes()
+            .any(|it| self.volume_name_on(it, &node).as_deref() == Some(volume.name()));
         let is_allowed = binding.service_id == self.service_id || self.may_inherit(volume);
         (is_used && is_allowed && !is_named && self.may_keep_volumes()).then_some(path)
     }

@@ -3,6 +3,7 @@
 use std::io;
 
 use swarm_engine::tasks::spec::anonymous_name;
+use swarm_engine::tasks::view::TaskView;
 use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_proto::image_volumes;
 use swarm_proto::v1::{KeptVolume, KeptVolumes, Mount, Reason, Task, VolumeTakeover};
@@ -58,11 +59,9 @@ pub(super) async fn plan(
             // This also keeps an anonymous volume whose task leaves the history meanwhile.
             let (from, to) = places(deps, task, &seed).await?;
             let is_hidden = blocking(&seed, move || Ok(to.has_data()? && from.has_data()?));
-            let is_hidden = is_hidden.await?;
-            if is_hidden {
+            if is_hidden.await? {
                 warnings.push(hidden(earlier, &seed));
-            }
-            if !is_hidden || !seed.covered.is_empty() {
+            } else {
                 planned.push(seed);
             }
         }
@@ -82,7 +81,21 @@ fn hidden(earlier: &Earlier, seed: &Seed) -> Reason {
     }
 }
 
-/// Makes the copies. Afterwards the managers know which volumes have the slot's data.
+/// Returns the node's tasks that can write to the volume from which `seed` copies.
+pub(super) fn writers(deps: &Deps, seed: &Seed) -> Vec<TaskView> {
+    let mut all = deps.status_cache.all();
+    all.retain(|view| {
+        let mut mounts = view.task.written_mounts().chain(&view.image_volumes);
+        mounts.any(|it| match it.source.as_str() {
+            "" => anonymous_name(&view.task.id, &it.target) == seed.from,
+            name => name == seed.from,
+        })
+    });
+    all
+}
+
+/// Makes the copies. Afterwards the managers know which volumes have the slot's data. A slot stays bound
+/// to files that were not copied.
 pub(super) async fn run(
     deps: &Deps,
     task: &Task,
@@ -90,8 +103,16 @@ pub(super) async fn run(
     waiting: &Waiting,
 ) -> Result<(), StepFailure> {
     for seed in seeds {
+        // A one-off task may run beside the slot's own, whose successor then makes the copy.
+        if task.is_one_off() && writers(deps, seed).iter().any(|it| it.running) {
+            continue;
+        }
         let (from, to) = places(deps, task, seed).await?;
+        let source = from.clone();
         let is_complete = blocking(seed, move || copy_into(&from, &to)).await?;
+        if !is_complete && blocking(seed, move || source.has_data()).await? {
+            continue;
+        }
         let mount = task.named_volumes().find(|it| it.source == seed.to);
         if !seed.covered.is_empty()
             && let Some((mount, link)) = mount.zip(deps.volume_link.as_deref())

@@ -34,6 +34,11 @@ impl Machine {
         }
     }
 
+    /// Whether the task may have to wait for another writer, or another task for this one.
+    pub(super) fn touches_data(&self) -> bool {
+        self.target.writes || !self.seeds().is_empty() || !self.image_volumes().is_empty()
+    }
+
     pub(super) fn mounted(
         &mut self,
         warnings: Vec<Reason>,

@@ -8,7 +8,8 @@ use swarm_store::is_older_than;
 
 use super::Pass;
 use crate::orchestrator::view::{
-    WAITS_FOR_ROOM, has_no_place, is_good, is_pending_with, is_wanted, on_departing_node,
+    WAITS_FOR_ROOM, awaited_writer, has_no_place, is_good, is_pending_with, is_wanted,
+    on_departing_node,
 };
 use crate::orchestrator::{dirty, enforcer};
 use crate::volumes::overlap::{Protection, has_one_writer};
@@ -17,6 +18,7 @@ impl Pass<'_> {
     /// Returns the order in which `old` is replaced by `new`, which may not exist yet.
     pub(super) fn order_for(&self, old: &Task, new: Option<&Task>) -> UpdateOrder {
         match self.protection {
+            _ if new.and_then(awaited_writer) == Some(&old.id) => UpdateOrder::StopFirst,
             _ if new.is_some_and(|new| new.defers) => UpdateOrder::StartFirst,
             Protection::StopFirst => UpdateOrder::StopFirst,
             Protection::DependsOnNode if new.is_some_and(|new| self.may_bind_data(new)) => {

@@ -7,6 +7,8 @@ use swarm_proto::v1::{
     NodeState, Service, SilenceAction, SilencePolicy, TaskState, UpdateOrder, UpdateState,
     UpdateStatus,
 };
+use swarm_proto::writers::WAITS_FOR_WRITER;
+use swarm_store::testing::update;
 
 use crate::orchestrator::view::has_ended;
 use crate::test_cluster::volumes::{mount, mounts};
@@ -337,4 +339,33 @@ fn a_paused_update_does_not_return_a_drained_node_to_the_former_writer() {
     world.set_availability("n1", NodeAvailability::Active);
     world.settle_for(60);
     assert_eq!(writers(&world, "rows"), ["new"]);
+}
+
+#[test]
+fn a_start_first_update_stops_the_task_whose_files_the_new_one_waits_for() {
+    let mut world = TestCluster::with_volumes(1);
+    world.service("db", 1, start_first);
+    world.settle_volumes();
+    let old = world.running("db").remove(0);
+    revise(&mut world, "db", &["wal"], |service| {
+        mount(service, "wal").set_consistency(MountConsistency::Overlap);
+    });
+    world.managers();
+    for (awaited, expected) in [
+        ("other", TaskState::Running),
+        (&old.id, TaskState::Shutdown),
+    ] {
+        let mut new = world
+            .tasks("db")
+            .into_iter()
+            .find(|it| it.id != old.id)
+            .unwrap();
+        let status = new.status.get_or_insert_default();
+        status.set_state(TaskState::Ready);
+        let reason = status.reason.get_or_insert_default();
+        (reason.code, reason.object) = (WAITS_FOR_WRITER.to_owned(), format!("task {awaited}"));
+        world.write([update(new)]);
+        world.managers();
+        assert_eq!(world.state.task(&old.id).unwrap().desired_state(), expected);
+    }
 }

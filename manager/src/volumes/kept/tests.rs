@@ -2,9 +2,10 @@ use swarm_proto::image_volumes::KEPT_LABEL;
 use swarm_proto::level;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    AdoptVolumeRequest, BindVolumeRequest, ObjectKind, VolumeClaim, VolumeCopy, VolumeOwner,
-    VolumeRef, VolumeReport,
+    AdoptVolumeRequest, BindVolumeRequest, ObjectKind, TaskState, VolumeClaim, VolumeCopy,
+    VolumeOwner, VolumeRef, VolumeReport, WrittenVolume,
 };
+use swarm_proto::volume_record::volume_id;
 use swarm_store::testing::{create, remove, update};
 use tonic::{Code, Status};
 
@@ -12,7 +13,7 @@ use super::*;
 use crate::moves::users::Users;
 use crate::scheduler::volume_affinity::{Affinity, affinity, next_task};
 use crate::volumes::testing::{World, advertise, copy, mounts, pairs, service, task, with};
-use crate::volumes::{admin, warnings};
+use crate::volumes::{admin, data_rule, warnings};
 
 fn keeping(name: &str) -> Service {
     Service {
@@ -46,14 +47,49 @@ impl World {
     }
 
     fn keep(&mut self, task: &str, name: &str) -> Result<(), Status> {
+        self.keep_new(task, name, false).map(drop)
+    }
+
+    fn keep_new(&mut self, task: &str, name: &str, created: bool) -> Result<String, Status> {
         let request = BindVolumeRequest {
             task_id: task.to_owned(),
+            created,
             name: name.to_owned(),
             copy: Some(log_copy(name)),
             kept_at: "/log".to_owned(),
             ..BindVolumeRequest::default()
         };
-        self.ask(request).map(drop)
+        Ok(self.ask(request)?.unwrap_or_default().message)
+    }
+
+    /// Says that the task's volume `to` has taken the files at "/log" from the volume `from`.
+    fn take_over(&mut self, task: &str, from: &str, to: &str) {
+        let takeover = VolumeTakeover {
+            from: from.to_owned(),
+            path: "/log".to_owned(),
+            is_complete: true,
+        };
+        let request = BindVolumeRequest {
+            task_id: task.to_owned(),
+            name: to.to_owned(),
+            copy: Some(copy(to, to)),
+            takeover: Some(takeover),
+            ..BindVolumeRequest::default()
+        };
+        self.ask(request).unwrap();
+    }
+
+    /// Starts a task, with the ephemeral `VOLUME`s to which it has `written`.
+    fn run(&mut self, id: &str, written: &[&str]) {
+        let mut task = Task::clone(self.state.task(id).unwrap());
+        let status = task.status.get_or_insert_default();
+        status.set_state(TaskState::Starting);
+        let facts = status.mounts.get_or_insert_default();
+        for path in written {
+            let path = (*path).to_owned();
+            facts.written.push(WrittenVolume { path, kind: 0 });
+        }
+        self.write([update(task)]);
     }
 
     /// Returns the names of the volumes that the service's next task has beyond its mounts.
@@ -128,21 +164,9 @@ fn a_named_volume_succeeds_the_kept_one_also_after_a_rollback() {
     let name = world.volume("log").name().to_owned();
     let db = world.change_mounts(|it| it.push(named("wal", "/log")));
     world.write([create(task("t2", &db, 1, "n1"))]);
-    world.bind("t2", Some(copy("w", "wal")), true).unwrap();
+    world.bind("t2", Some(copy("wal", "wal")), true).unwrap();
     assert_eq!(world.kept("db"), [name.as_str()], "until it is copied");
-    let takeover = VolumeTakeover {
-        from: name,
-        path: "/log".to_owned(),
-        is_complete: true,
-    };
-    let request = BindVolumeRequest {
-        task_id: "t2".to_owned(),
-        name: "wal".to_owned(),
-        copy: Some(copy("w", "wal")),
-        takeover: Some(takeover),
-        ..BindVolumeRequest::default()
-    };
-    world.ask(request).unwrap();
+    world.take_over("t2", &name, "wal");
     assert!(world.kept("db").is_empty());
     world.change_mounts(|it| it.truncate(1));
     assert_eq!(world.kept("db"), ["wal"]);
@@ -295,4 +319,71 @@ fn one_volume_for_the_kept_volumes_of_two_replicas_gets_a_warning() {
     );
     let db = world.change_mounts(|it| it[1].source.push_str("-{{.Task.Slot}}"));
     assert!(dropped(&world.state, &db).is_empty());
+}
+
+#[test]
+fn a_successor_passes_the_files_on_to_a_later_volume() {
+    let mut world = World::with_kept_log();
+    let db = world.change_mounts(|it| it.push(named("wal", "/log")));
+    world.write([create(task("t2", &db, 1, "n1"))]);
+    world.take_over("t2", world.volume("log").name(), "wal");
+    let db = world.change_mounts(|it| it[1].source.push_str("-{{.Task.Slot}}"));
+    world.write([create(task("t3", &db, 1, "n1"))]);
+    let new = copy("wal-1", "wal-1");
+    world.bind("t3", Some(new), true).unwrap();
+    assert_eq!(world.kept("db"), ["wal"], "until it is copied");
+    world.take_over("t3", "wal", "wal-1");
+    assert!(world.kept("db").is_empty());
+    world.change_mounts(|it| it.truncate(1));
+    assert_eq!(world.kept("db"), ["wal-1"]);
+}
+
+#[test]
+fn a_slot_that_returns_to_files_which_no_volume_has_taken_is_warned() {
+    let mut world = World::with_kept_log();
+    let db = world.change_mounts(|it| it.push(named("wal", "/log")));
+    world.write([create(task("t2", &db, 1, "n1"))]);
+    world.run("t2", &[]);
+    let db = world.change_mounts(|it| it.truncate(1));
+    world.write([create(task("t3", &db, 1, "n1"))]);
+    let said = world.keep_new("t3", world.volume("log").name(), false);
+    assert!(said.unwrap().contains("lacks what was written"));
+}
+
+#[test]
+fn a_volume_that_starts_from_kept_files_is_not_called_empty() {
+    let mut world = World::with_kept_log();
+    world.report("n2", [copy("other", "wal")]);
+    let db = world.change_mounts(|it| it.push(named("wal", "/log")));
+    world.write([create(task("t2", &db, 1, "n1"))]);
+    let said = world.bind("t2", Some(copy("wal", "wal")), true);
+    let said = said.unwrap().unwrap().message;
+    assert!(said.starts_with("got a new volume wal on n1"), "{said}");
+}
+
+#[test]
+fn a_restored_slot_that_starts_without_its_kept_volume_is_warned() {
+    for (restored_from, is_warned) in [(volume_id("lost"), true), (String::new(), false)] {
+        let (mut world, db) = (World::new(), keeping("db"));
+        world.write([create(db.clone()), create(task("t1", &db, 1, "n1"))]);
+        let data = with(copy("a", "data"), |it| it.restored_from = restored_from);
+        world.bind("t1", Some(data), false).unwrap();
+        let said = world.keep_new("t1", &world.new_name("db"), true).unwrap();
+        assert_eq!(said.contains("volume data was restored"), is_warned);
+    }
+}
+
+#[test]
+fn no_advice_promises_the_files_of_a_task_that_has_left_its_kept_volume() {
+    let mut world = World::with_kept_log();
+    let name = world.volume("log").name().to_owned();
+    let db = world.change_mounts(Vec::clear);
+    world.write([create(task("t2", &db, 1, "n2"))]);
+    world.write([advertise("n1", level::KEPT_DATA)]);
+    world.run("t2", &["/log"]);
+    let remedy = data_rule::unkept_volumes(&world.state, &db).unwrap().remedy;
+    assert!(remedy.contains(&format!("forget {name} --node n1")));
+    let db = world.change_mounts(|it| it.push(named("wal", "/log")));
+    let risk = data_rule::discarded_volumes(&world.state, &db).unwrap();
+    assert!(risk.remedy.contains("stay in an anonymous volume on n2"));
 }

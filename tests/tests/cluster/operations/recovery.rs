@@ -222,7 +222,9 @@ fn a_recovery_from_agents_keeps_a_slot_with_its_directory() -> Result<()> {
         "swarm node update --availability pause h3
         swarm service create -q --name db --update-monitor 1ms --constraint node.role==worker \
             --mount type=bind,bind-create-src,src=/run/db,dst=/d --init busybox sleep 9999
-        swarm node update --availability active h3",
+        swarm service create -q --name idle --update-monitor 1ms --constraint node.hostname==h2 \
+            --mount type=bind,bind-create-src,src=/run/idle,dst=/d --init busybox sleep 9999
+        swarm service scale idle=0; swarm node update --availability active h3",
     )?;
     cluster.stop("h1")?;
     // The recovery makes h2 a manager, which stops the task at once.
@@ -231,6 +233,7 @@ fn a_recovery_from_agents_keeps_a_slot_with_its_directory() -> Result<()> {
     cluster.script("h2", "swarm recover; swarm recover --finish")?;
     cluster.wait_ready_nodes("h2", 2)?;
     cluster.wait_output("h2", "service ps --no-trunc db", "its volumes are on h2")?;
+    cluster.script("h2", "swarm volume ls --all-nodes | grep '/run/idle *h2 .*idle.1'")?;
     cluster.script("h3", "[ ! -e /run/db ]").map(drop)
 }
 

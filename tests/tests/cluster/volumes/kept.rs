@@ -29,7 +29,8 @@ fn store(version: &str, volumes: &[&str]) -> Value {
 }
 
 fn deploy(cluster: &Cluster, services: &Value) -> Result<String> {
-    let file = json!({"services": services, "volumes": {"rows": {}, "wal": {}}});
+    let file =
+        json!({"services": services, "volumes": {"rows": {}, "wal": {}, "more": {}, "hook": {}}});
     let flags = "--detach=false --resolve-image never --prune";
     let script = format!("swarm stack deploy {flags} -c - app 2>&1 <<'END'\n{file}\nEND\n");
     cluster.script("h1", &script)
@@ -204,4 +205,50 @@ fn an_overlap_on_other_data_gives_a_written_volume_no_second_writer() -> Result<
     let said = deploy(&cluster, &json!({"db": db}))?;
     ensure!(said.contains("stays in volume app_db.1.log-"), "{said}");
     Ok(())
+}
+
+#[test]
+fn a_volume_that_allows_an_overlap_gets_the_last_write_of_the_old_task() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    import_store(&cluster, "1")?;
+    let program =
+        "trap 'sleep 1; echo -n z >>/log/all; exit' USR1; echo -n a >>/log/all; sleep 9999 & wait";
+    let shared = |source: &str, target: &str| json!({"type": "volume", "source": source, "target": target, "consistency": "overlap"});
+    let mut cache = store("1", &[]);
+    (cache["command"], cache["stop_signal"]) = (json!(["sh", "-c", program]), json!("USR1"));
+    cache["deploy"]["update_config"]["order"] = json!("start-first");
+    let mut db = cache.clone();
+    db["volumes"] = json!([shared("rows", "/data")]);
+    let mut all = json!({"db": db, "hooked": db, "cache": cache});
+    deploy(&cluster, &all)?;
+    cluster.wait_script(
+        "h1",
+        "swarm service update -d app_hooked 2>&1 | grep 'runs as stop-first'",
+    )?;
+    all["db"]["volumes"] = json!([shared("rows", "/data"), shared("wal", "/log")]);
+    all["hooked"]["volumes"] = json!([shared("rows", "/data"), shared("hook", "/log")]);
+    all["hooked"]["pre_start"] = json!([{"command": ["sh", "-c", "echo -n h >>/log/all"]}]);
+    all["cache"]["volumes"] = json!([shared("more", "/log")]);
+    deploy(&cluster, &all)?;
+    append(&cluster, "app_db", "", "aza")?;
+    append(&cluster, "app_hooked", "", "azha")?;
+    append(&cluster, "app_cache", "", "aza")
+}
+
+#[test]
+fn replicas_that_have_got_one_volume_return_to_their_own_files() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    import_store(&cluster, "1")?;
+    let mut db = store("1", &["rows:/data"]);
+    db["deploy"]["replicas"] = json!(2);
+    deploy(&cluster, &json!({"db": db}))?;
+    append(&cluster, "app_db.1", "1", "1")?;
+    append(&cluster, "app_db.2", "2", "2")?;
+    db["volumes"] = json!(["rows:/data", "wal:/log"]);
+    let said = deploy(&cluster, &json!({"db": db}))?;
+    ensure!(said.contains("mount app_wal-{{.Task.Slot}}"), "{said}");
+    let mount = "--mount-add 'src=app_wal-{{.Task.Slot}},dst=/log'";
+    cluster.script("h1", &format!("swarm service update {mount} app_db"))?;
+    append(&cluster, "app_db.1", "", "1")?;
+    append(&cluster, "app_db.2", "", "2")
 }
