@@ -23,10 +23,11 @@ done; wait"#;
 /// The service whose tasks only wait for the stores' messages.
 pub(super) const SUBSCRIBERS: &str = "waiting_client";
 
-/// Subscribes at each store, and connects again only when a connection ends.
+/// Subscribes at each store, and connects again only when a connection ends. Only an attempt to connect has a
+/// timeout: TCP would repeat one that began in an outage up to a minute after its end.
 const SUBSCRIBER: &str = r#"trap exit TERM
 for store in $STORES; do
-  while sleep 0.5; do nc $store 6379 -e sh -c "echo SUBSCRIBE news; cat >>/$store.news" 2>/dev/null; done &
+  while sleep 0.5; do nc -w 2 $store 6379 -e sh -c "echo SUBSCRIBE news; cat >>/$store.news" 2>/dev/null; done &
 done; wait"#;
 
 /// A service that mounts the data of stores and writes nothing, as one that serves or backs up their files.
