@@ -209,6 +209,9 @@ fn simulate(args: &Args, seed: u64) -> bool {
     if !sim.is_done() && sim.failure().is_none() {
         sim.fail("the scenario did not complete in time".to_owned());
     }
+    if args.restores && sim.failure().is_some() {
+        volumes::content::log_copies();
+    }
     let simulated = world::now();
     let (hash, traced) = world::with(|world| world.trace_hash());
     let real = (libc_seam::real_nanos() - began).max(1);

@@ -1,15 +1,20 @@
 //! The user's backups of volumes and of the state. They are in memory, and no fault damages them.
 
 use std::cell::RefCell;
-use std::time::SystemTime;
+use std::cmp::Reverse;
+use std::time::{Duration, SystemTime};
 
 use swarm_engine::copies::records::{self, Aside};
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{CopyState, DataCopy, Volume, VolumeAncestor, VolumeRole};
 use swarm_store::State;
 
 use super::content;
 use super::store::{SimCopy, SimVolumes};
 use crate::world;
+
+/// How far in the future the CLI believes the date of a backup.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(300);
 
 /// A backup of a volume.
 #[derive(Clone, Debug)]
@@ -35,6 +40,18 @@ thread_local! {
 /// Returns the backups of volumes, newest first.
 pub fn all() -> Vec<Backup> {
     DIRECTORY.with_borrow(|it| it.volumes.iter().rev().cloned().collect())
+}
+
+/// Returns what the CLI reads from the backups of volumes, in its order.
+pub fn catalogue() -> Vec<DataCopy> {
+    let latest = since_epoch(&(SystemTime::now() + CLOCK_SKEW_MAX).into());
+    let date = |entry: &DataCopy| since_epoch(&entry.time.unwrap_or_default());
+    let mut entries = Vec::from_iter(all().into_iter().map(|it| it.entry));
+    for entry in &mut entries {
+        entry.misdated = date(entry) > latest;
+    }
+    entries.sort_by_key(|it| (it.misdated, Reverse(date(it).as_secs())));
+    entries
 }
 
 /// Backs up the state.

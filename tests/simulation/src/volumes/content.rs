@@ -104,6 +104,44 @@ pub fn counts() -> Counts {
     JUDGE.with_borrow(|judge| judge.counts)
 }
 
+/// Logs all copies, and what the managers know of them.
+pub fn log_copies() {
+    for Holder { place, records } in holders() {
+        tracing::info!(?place, last = records.last(), "a copy survives");
+    }
+    let Some(state) = check::newest() else {
+        return;
+    };
+    for it in state.volumes_after("") {
+        let slots = Vec::from_iter(it.bindings.iter().map(|it| (it.slot_name(), it.disputed)));
+        let (name, from) = (it.name(), it.ancestry().ancestors);
+        tracing::info!(
+            name,
+            it.id,
+            it.hostname,
+            ?slots,
+            it.missing,
+            it.presumed,
+            ?from,
+            "a volume is recorded"
+        );
+    }
+    for it in state.data_copies() {
+        let (state, slots) = (it.state(), it.claim.as_ref().map(|it| it.slots.len()));
+        tracing::info!(
+            it.volume_name,
+            it.volume_id,
+            it.hostname,
+            it.local_id,
+            ?state,
+            it.serial,
+            slots,
+            it.obsolete,
+            "a copy is recorded"
+        );
+    }
+}
+
 /// Checks that a task's volume has what its slot is owed. The caller has locked no store.
 pub fn check_start(task: &str, claim: Claim, copy: &SimCopy) -> Result<(), String> {
     let state = check::newest();
@@ -236,8 +274,14 @@ pub fn check_whole(host: HostId, standby: &SimStandby) -> Result<(), String> {
     ))
 }
 
-/// Checks a standby whose entry has changed. `before` is what it had.
-pub fn check_committed(host: HostId, before: Vec<u64>, standby: &SimStandby) -> Result<(), String> {
+/// Checks a standby whose entry has changed. `before` is what it had, and `group` has the IDs of
+/// all volumes in its rounds.
+pub fn check_committed(
+    host: HostId,
+    group: &[String],
+    before: Vec<u64>,
+    standby: &SimStandby,
+) -> Result<(), String> {
     check_whole(host, standby)?;
     let Some((stored, records)) = standby.complete() else {
         return Ok(());
@@ -247,7 +291,8 @@ pub fn check_committed(host: HostId, before: Vec<u64>, standby: &SimStandby) -> 
     JUDGE.with_borrow_mut(|judge| {
         judge.counts.rounds += u64::from(*records != before);
         judge.counts.diverged += u64::from(stored.diverged);
-        if stored.diverged && !judge.rollbacks.contains_key(&volume.id()) {
+        // A standby diverges together with the others of its task.
+        if stored.diverged && !group.iter().any(|id| judge.rollbacks.contains_key(id)) {
             return Err(format!(
                 "the standby of volume {name} on h{host} counts as diverged without a rollback"
             ));

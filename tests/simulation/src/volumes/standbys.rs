@@ -320,8 +320,13 @@ impl StandbyTrees for SimTrees {
                 let standby = self.leased(contents, &id)?;
                 let before = standby.complete().map(|(_, records)| records.clone());
                 standby.stored = Some(copy);
-                content::check_committed(self.store.host, before.unwrap_or_default(), standby)
-                    .unwrap_or_else(check::report_violation);
+                content::check_committed(
+                    self.store.host,
+                    &self.ids,
+                    before.unwrap_or_default(),
+                    standby,
+                )
+                .unwrap_or_else(check::report_violation);
             }
             Ok(())
         });

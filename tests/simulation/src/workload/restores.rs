@@ -33,6 +33,9 @@ const POLL_INTERVAL: u64 = 100 * MILLI;
 /// Time limit for each step after the faults have ended, in nanoseconds.
 const SETTLE_LIMIT: u64 = 90 * SECOND;
 
+/// How long a command is repeated after the loss of a manager.
+const ELECTION_SECONDS: u64 = 10;
+
 /// What the user does, besides the operations on volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
@@ -183,9 +186,17 @@ impl User {
         let Some(host) = nodes::lose_for_good(volume, SETTLE_LIMIT).await else {
             return Ok(());
         };
-        let restores = client
-            .restore_node(&format!("h{host}"), Ending::Killed)
-            .await;
+        let mut restores = Vec::new();
+        // The node may have been the leader.
+        for _ in 0..ELECTION_SECONDS {
+            restores = client
+                .restore_node(&format!("h{host}"), Ending::Killed)
+                .await;
+            if !restores.is_empty() {
+                break;
+            }
+            world::sleep(SECOND).await;
+        }
         let promotion = restores
             .iter()
             .find(|it| it.names().contains(volume.name()));

@@ -230,7 +230,7 @@ impl Client {
 
     /// Brings the volumes of [`DB`] to one node. While the service did not exist, each could move
     /// on its own, and its task then waits for the user.
-    pub(super) async fn reunite(&mut self, state: &State) {
+    async fn reunite(&mut self, state: &State) {
         let (service, _, names) = DB;
         let bound = |name| (state.volumes_named(name)).find(|one| one.is_bound_to(service, 1));
         let (Some(data), Some(log)) = (bound(names[0]), bound(names[1])) else {
@@ -370,7 +370,7 @@ fn by_id(r#ref: String) -> Option<VolumeRef> {
 }
 
 /// Runs `swarm volume rm` on the host.
-fn remove_volume(host: HostId, name: String) {
+pub(super) fn remove_volume(host: HostId, name: String) {
     let store = Arc::clone(&scenario::machine_of(host).volumes);
     world::after(0, move |sim| {
         sim.spawn(host, async move {

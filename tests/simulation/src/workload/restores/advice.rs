@@ -6,8 +6,10 @@ use swarm_proto::v1::{PlanRestoreRequest, RestorePhase, Task, TaskState};
 use swarm_store::State;
 
 use super::super::Client;
+use super::super::volumes::remove_volume;
 use super::commands::{Ending, for_copy, for_file};
 use crate::units::SECOND;
+use crate::volumes::ledger::host_named;
 use crate::volumes::{backups, content};
 use crate::{check, world};
 
@@ -56,15 +58,15 @@ impl Client {
                 .unwrap_or_default();
             tracing::info!(advice, "the user follows a task's advice");
             for command in commands(advice) {
-                if self.run_command(&command, &state).await.is_some() {
+                if self.run_command(&command, advice, &state).await.is_some() {
                     break;
                 }
             }
         }
     }
 
-    /// Returns `None` if the command has started nothing, so that the user tries the next.
-    async fn run_command(&mut self, command: &[&str], state: &State) -> Option<()> {
+    /// Returns `None` if the user goes on to the next command.
+    async fn run_command(&mut self, command: &[&str], advice: &str, state: &State) -> Option<()> {
         let on = |name: &str, host: &str| {
             let mut named = state.volumes_after("").filter(|it| it.name() == name);
             named.find(|it| it.hostname == host && !it.bindings.is_empty())
@@ -87,6 +89,16 @@ impl Client {
                     .filter(|it| it.is_ready() && it.hostname() != host);
                 let target = self.rng.pick(&Vec::from_iter(others))?.id.clone();
                 self.move_to(on(name, host)?, target).await;
+                return None;
+            }
+            ["volume", "move", name, target, "--from", host] => {
+                self.move_to(on(name, host)?, target.to_owned()).await;
+                return None;
+            }
+            ["volume", "rm", name] => {
+                let (before, _) = advice.split_once(&format!("`swarm volume rm {name}`"))?;
+                let host = before.rsplit_once("log in on ")?.1.split(',').next()?;
+                remove_volume(host_named(host)?, name.to_owned());
                 return None;
             }
             ["volume", "forget", name, "--node", host] => {

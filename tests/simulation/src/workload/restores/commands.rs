@@ -37,7 +37,7 @@ pub(super) enum Ending {
 pub(super) fn with_catalogue(scope: RestoreScope) -> PlanRestoreRequest {
     PlanRestoreRequest {
         scope: scope.into(),
-        backups: backups::all().into_iter().map(|it| it.entry).collect(),
+        backups: backups::catalogue(),
         location: "/backups".to_owned(),
         keep_nodes: true,
         ..PlanRestoreRequest::default()

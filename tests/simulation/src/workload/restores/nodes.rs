@@ -128,8 +128,9 @@ impl Client {
         let state = check::newest()?;
         let record = Arc::clone(state.volume(&volume.id)?);
         let essence = |it: &Volume| (it.id(), it.generation, it.role(), it.ancestry.clone());
-        let is_same =
-            essence(&store.contents().copies.get(&name)?.volume) == essence(&snapshot.volume);
+        let present = store.contents().copies.get(&name)?.clone();
+        let is_same = essence(&present.volume) == essence(&snapshot.volume)
+            && present.records.starts_with(&snapshot.records);
         if !is_same || snapshot.volume.role() != VolumeRole::Active || nodes::node(host).is_none() {
             return None;
         }
@@ -184,7 +185,6 @@ impl Client {
             if scenario::healing() || self.rng.once_in(3) {
                 self.activate(&nodes).await;
             }
-            self.reunite(&state).await;
             for host in 0..scenario::machines() as HostId {
                 let since = last_ready.entry(host).or_insert_with(world::now);
                 if node_id(host).is_none() || is_ready(&state, host) {
