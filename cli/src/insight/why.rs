@@ -2,12 +2,15 @@
 
 use serde_json::json;
 use swarm_proto::v1::{ExplainRequest, Explanation, ObjectKind};
+use swarm_restore::{Inventory, Wording};
 use swarm_text::escape;
+use tonic::Code;
 
 use super::events::is_json;
 use crate::daemon::Daemon;
-use crate::failure::Result;
-use crate::output::{self, Text};
+use crate::failure::{Failure, Result};
+use crate::output::{self, Text, human};
+use crate::volume::inventory;
 
 /// Explain the state of a stack, service, task, node, network or volume
 #[derive(clap::Args, Debug)]
@@ -34,11 +37,37 @@ pub async fn run(flags: Why, daemon: &Daemon) -> Result {
         stack,
     };
     let mut insight = daemon.insight().max_decoding_message_size(usize::MAX);
-    let explanation = insight.explain(request).await?.into_inner();
+    let explanation = match insight.explain(request).await {
+        Err(status) if status.code() == Code::NotFound && !stack => {
+            return Err(with_copies(status.into(), kind, name, daemon).await);
+        }
+        explained => explained?.into_inner(),
+    };
     match is_json(flags.format.as_deref())? {
         true => output::json(&as_json(&explanation)),
         false => output::print(&text(&explanation)),
     }
+}
+
+/// Adds the copies that are left of a volume with this name, or that have the name themselves.
+async fn with_copies(not_found: Failure, kind: ObjectKind, name: &str, daemon: &Daemon) -> Failure {
+    if name.is_empty() || !matches!(kind, ObjectKind::Unspecified | ObjectKind::ClusterVolume) {
+        return not_found;
+    }
+    let copies = inventory::unlisted_copies(daemon, inventory::named(name)).await;
+    let copies = copies.unwrap_or_default();
+    if copies.is_empty() {
+        return not_found;
+    }
+    let words = Wording {
+        inventory: &Inventory::default(),
+        now: Some(human::now()),
+    };
+    let lines = copies.iter().map(|it| {
+        let (shown, command) = (words.copy(it), words.command(it, None));
+        format!("There is {shown}; {command} gives it back to its slots.").into()
+    });
+    Failure::Several([not_found].into_iter().chain(lines).collect())
 }
 
 /// Parses a kind other than "stack". The error lists only the kinds that can be explained.

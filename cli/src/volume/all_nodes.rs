@@ -1,10 +1,13 @@
 //! `swarm volume ls` and `swarm volume inspect` with `--all-nodes` or `--node`.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use prost_types::Timestamp;
+use serde_json::Value;
 use swarm_proto::v1::{
-    ClusterVolume, ListServicesRequest, ListVolumesRequest, VolumeBinding, VolumeDetails,
+    ClusterVolume, DataCopy, ListServicesRequest, ListVolumesRequest, VolumeBinding, VolumeDetails,
     VolumeScope,
 };
 use swarm_proto::volume_state::VolumeState;
@@ -57,11 +60,16 @@ impl Nodes {
 
 /// The authoritative, a superseded or a standby copy of a volume.
 struct VolumeCopy<'a> {
-    volume: &'a ClusterVolume,
+    /// The record that lists the copy, or else one that describes it.
+    volume: Cow<'a, ClusterVolume>,
+    /// Present if no record lists the copy.
+    unlisted: Option<&'a DataCopy>,
     node_id: &'a str,
     hostname: &'a str,
     size: Option<u64>,
     state: VolumeState,
+    /// When its data was last written.
+    time: Option<Timestamp>,
 }
 
 impl VolumeCopy<'_> {
@@ -83,29 +91,72 @@ fn copies(inventory: &Inventory) -> Vec<VolumeCopy<'_>> {
     let mut all = Vec::new();
     for volume in &inventory.volumes {
         all.push(VolumeCopy {
-            volume,
+            volume: Cow::Borrowed(volume),
+            unlisted: None,
+            time: volume.details.as_ref().and_then(|it| it.last_used_at),
             node_id: &volume.node_id,
             hostname: &volume.hostname,
             size: (volume.details.as_ref()).and_then(|details| details.size_bytes),
             state: inventory.state(volume),
         });
         all.extend(volume.superseded.iter().map(|old| VolumeCopy {
-            volume,
+            volume: Cow::Borrowed(volume),
+            unlisted: None,
+            time: old.last_used_at,
             node_id: &old.node_id,
             hostname: &old.hostname,
             size: old.size_bytes,
             state: VolumeState::Superseded,
         }));
         all.extend(volume.standby_copies.iter().map(|copy| VolumeCopy {
-            volume,
+            volume: Cow::Borrowed(volume),
+            unlisted: None,
+            time: copy.time,
             node_id: &copy.node_id,
             hostname: &copy.hostname,
             size: Some(copy.size_bytes),
             state: VolumeState::Standby,
         }));
     }
-    all.sort_by_key(|copy| (copy.volume.name(), copy.hostname));
+    all.extend(inventory.unlisted.iter().map(|it| unlisted(inventory, it)));
+    all.sort_by(|a, b| (a.volume.name(), a.hostname).cmp(&(b.volume.name(), b.hostname)));
     all
+}
+
+/// Describes a copy that no record lists, under the name that its node has for it.
+fn unlisted<'a>(inventory: &Inventory, copy: &'a DataCopy) -> VolumeCopy<'a> {
+    let (name, state) = if copy.name.is_empty() {
+        (&copy.volume_name, VolumeState::Standby)
+    } else {
+        (&copy.name, VolumeState::Superseded)
+    };
+    let origin = inventory.volumes.iter().find(|it| it.id == copy.volume_id);
+    let labels = origin.and_then(|it| Some(it.details.as_ref()?.labels.clone()));
+    let record = ClusterVolume {
+        id: copy.id.clone(),
+        node_id: copy.node_id.clone(),
+        hostname: copy.hostname.clone(),
+        generation: copy.generation,
+        details: Some(VolumeDetails {
+            name: name.clone(),
+            driver: "local".to_owned(),
+            labels: labels.unwrap_or_default(),
+            created_at: copy.created_at,
+            last_used_at: copy.time,
+            size_bytes: copy.size_bytes,
+            ..VolumeDetails::default()
+        }),
+        ..ClusterVolume::default()
+    };
+    VolumeCopy {
+        volume: Cow::Owned(record),
+        unlisted: Some(copy),
+        node_id: &copy.node_id,
+        hostname: &copy.hostname,
+        size: copy.size_bytes,
+        state,
+        time: copy.time,
+    }
 }
 
 /// Returns the copies on `node`, or all copies if `node` is empty. The node may be a former member.
@@ -148,7 +199,10 @@ fn matches(copy: &VolumeCopy<'_>, filters: &ParsedFilters) -> bool {
     filters.any("dangling", |value| matches!(value, "true" | "1") == dangles)
         && filters.any("driver", |driver| details.driver == driver)
         && filters.any("id", |prefix| copy.volume.id.starts_with(prefix))
-        && filters.any("name", |part| details.name.contains(part))
+        && filters.any("name", |part| {
+            details.name.contains(part)
+                || (copy.unlisted).is_some_and(|it| it.volume_name.contains(part))
+        })
         && filters.any("node", |node| copy.is_on(node))
         && filters.any("scope", |scope| copy.volume.scope().word() == scope)
         && filters.any("service", |service| {
@@ -192,13 +246,8 @@ fn row(
     now: Duration,
 ) -> Row {
     let details = copy.volume.details.clone().unwrap_or_default();
-    let last_used = match (copy.state, &details.last_used_at) {
-        (VolumeState::Superseded, _) => String::new(),
-        (VolumeState::Standby, _) => {
-            let mut copies = copy.volume.standby_copies.iter();
-            let own = copies.find(|it| it.node_id == copy.node_id);
-            human::ago(own.and_then(|it| it.time.as_ref()), now)
-        }
+    let last_used = match (copy.state, &copy.time) {
+        (VolumeState::Superseded | VolumeState::Standby, None) => String::new(),
         (VolumeState::InUse | VolumeState::Moving, _) if details.in_use => "now".to_owned(),
         (_, Some(at)) => human::ago(Some(at), now),
         (_, None) => "never".to_owned(),
@@ -210,7 +259,7 @@ fn row(
         .collect();
     let state = match copy.state {
         VolumeState::Superseded | VolumeState::Standby => copy.state.word().to_owned(),
-        _ => inventory.state_text(copy.volume),
+        _ => inventory.state_text(&copy.volume),
     };
     let size = copy.size.map(human::show_bytes);
     Row::new([
@@ -275,14 +324,27 @@ pub async fn inspect(
                 "Error response from daemon: get {reference}: no such volume {place}"
             )));
         }
-        let mut seen = BTreeSet::new();
-        for copy in copies.iter().filter(|copy| seen.insert(&copy.volume.id)) {
-            let mut record = json::volume(copy.volume);
-            record["State"] = inventory.state_text(copy.volume).into();
-            found.push(record);
-        }
+        found.extend(inspected(&inventory, copies));
     }
     list::inspected(format, &found, &missing)
+}
+
+/// Converts the records that list the copies, and then the copies that none lists.
+fn inspected(inventory: &Inventory, mut copies: Vec<VolumeCopy<'_>>) -> Vec<Value> {
+    let mut seen = BTreeSet::new();
+    copies.retain(|copy| seen.insert(copy.volume.id.clone()));
+    copies.sort_by_key(|copy| copy.unlisted.is_some());
+    let convert = |copy: &VolumeCopy<'_>| {
+        let mut record = json::volume(&copy.volume);
+        if let Some(it) = copy.unlisted {
+            record["State"] = copy.state.word().into();
+            record["CopyOf"] = serde_json::json!({"Name": it.volume_name, "ID": it.volume_id});
+        } else {
+            record["State"] = inventory.state_text(&copy.volume).into();
+        }
+        record
+    };
+    copies.iter().map(convert).collect()
 }
 
 /// If `failure` says that this node has no volume `name`, appends the nodes that have one. Only a
@@ -375,6 +437,49 @@ mod tests {
         let all = [SUPERSEDED, CURRENT, REMOVED].concat();
         assert_eq!(listed("", &[]).unwrap(), all);
         assert_eq!(listed("h1", &[]).unwrap(), SUPERSEDED);
+    }
+
+    #[test]
+    fn each_copy_is_listed_with_its_own_name_and_time() {
+        let at = |seconds| {
+            Some(Timestamp {
+                seconds,
+                ..Timestamp::default()
+            })
+        };
+        let mut moved = volume("data", "h2");
+        moved.superseded.push(SupersededCopy {
+            hostname: "h1".to_owned(),
+            last_used_at: at(0),
+            ..SupersededCopy::default()
+        });
+        let mut all = inventory(vec![moved]);
+        let copies = [("data.superseded-1", "h1"), ("", "h0")].map(|(name, host)| DataCopy {
+            id: format!("copy-{host}"),
+            name: name.to_owned(),
+            volume_name: "data".to_owned(),
+            hostname: host.to_owned(),
+            time: at(300),
+            size_bytes: Some(2_000_000),
+            ..DataCopy::default()
+        });
+        all.unlisted = copies.into();
+        let filters = parse_filters(&["name=data".to_owned()]).unwrap();
+        let mut copies = copies_on(&all, "").unwrap();
+        copies.retain(|it| matches(it, &filters));
+        let row = |it| row(it, &all, &BTreeSet::new(), Duration::from_secs(600));
+        let format = "{{.Name}} {{.Node}} {{.Size}} {{.State}} {{.LastUsed}}";
+        assert_eq!(
+            list::rendered(format, COLUMNS, &Vec::from_iter(copies.iter().map(row))),
+            "data h0 2MB standby 5 minutes ago\n\
+             data h1 N/A superseded 10 minutes ago\n\
+             data h2 N/A in use now\n\
+             data.superseded-1 h1 2MB superseded 5 minutes ago\n"
+        );
+        let records = inspected(&all, copies);
+        let states = Vec::from_iter(records.iter().map(|it| &it["State"]));
+        assert_eq!(states, ["in use", "standby", "superseded"]);
+        assert_eq!(records[2]["CopyOf"]["Name"], "data");
     }
 
     #[test]

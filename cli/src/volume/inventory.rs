@@ -21,6 +21,8 @@ const SLOTS_SHOWN: usize = 3;
 #[derive(Debug, Default)]
 pub struct Inventory {
     pub volumes: Vec<ClusterVolume>,
+    /// The standbys and superseded copies that no record lists.
+    pub unlisted: Vec<DataCopy>,
     /// By ID.
     pub nodes: BTreeMap<String, Node>,
     pub moves: Vec<VolumeMove>,
@@ -29,8 +31,10 @@ pub struct Inventory {
 impl Inventory {
     /// Fetches the volumes that match `request`.
     pub async fn fetch(daemon: &Daemon, request: ListVolumesRequest) -> Result<Self> {
+        let (volumes, unlisted) = volumes_and_copies(daemon, request).await?;
         Ok(Self {
-            volumes: volumes(daemon, request).await?,
+            volumes,
+            unlisted,
             nodes: nodes(daemon).await?,
             moves: match active_moves(daemon).await {
                 // A user who may list volumes but not moves still gets the other states.
@@ -64,9 +68,20 @@ impl Inventory {
 
 /// Fetches all pages of the volumes that match `request`.
 pub async fn volumes(daemon: &Daemon, request: ListVolumesRequest) -> Result<Vec<ClusterVolume>> {
+    Ok(volumes_and_copies(daemon, request).await?.0)
+}
+
+async fn volumes_and_copies(
+    daemon: &Daemon,
+    request: ListVolumesRequest,
+) -> Result<(Vec<ClusterVolume>, Vec<DataCopy>)> {
     let pages = all_pages!(daemon.volume_control(), list_volumes, request).await;
-    let pages = pages.map_err(explained)?;
-    Ok(pages.into_iter().flat_map(|page| page.volumes).collect())
+    let (mut volumes, mut copies) = (Vec::new(), Vec::new());
+    for page in pages.map_err(explained)? {
+        volumes.extend(page.volumes);
+        copies.extend(page.copies);
+    }
+    Ok((volumes, copies))
 }
 
 /// Fetches the standbys and superseded copies that match `request`, and that no record lists.
@@ -195,7 +210,7 @@ pub mod tests {
         Inventory {
             volumes,
             nodes: nodes.map(|node| (node.id.clone(), node)).collect(),
-            moves: Vec::new(),
+            ..Inventory::default()
         }
     }
 

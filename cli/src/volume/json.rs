@@ -26,6 +26,7 @@ pub fn volume(volume: &ClusterVolume) -> Value {
             "NodeID": copy.node_id,
             "Generation": copy.generation,
             "Size": copy.size_bytes,
+            "LastUsedAt": copy.last_used_at.as_ref().map(|at| time(Some(at))),
         })
     });
     let standbys = volume.standby_copies.iter().map(|copy| {

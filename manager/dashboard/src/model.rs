@@ -16,9 +16,9 @@ use swarm_proto::cron::CronSchedule;
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    Annotations, ClusterVolume, FileReference, FileSpec, Finding, JobRun, Meta, Network, Node,
-    PublishMode, Report, RunState, Service, ServiceSpec, ServiceUsage, Severity, Task, TaskState,
-    UpdateState,
+    Annotations, ClusterVolume, DataCopy, FileReference, FileSpec, Finding, JobRun, Meta, Network,
+    Node, PublishMode, Report, RunState, Service, ServiceSpec, ServiceUsage, Severity, Task,
+    TaskState, UpdateState,
 };
 use swarm_proto::{NodeId, task_state};
 use swarm_store::State;
@@ -62,6 +62,11 @@ pub fn model(
     }
     for found in state.volumes_after("") {
         put("volumes", &found.id, volume(state, found));
+    }
+    for found in state.data_copies() {
+        if let Some(value) = copy(state, found) {
+            put("copies", &found.id, value);
+        }
     }
     for found in state.secrets_after("") {
         put("secrets", &found.id, file(found.meta, found.spec.as_ref()));
@@ -273,6 +278,30 @@ fn volume(state: &State, volume: &ClusterVolume) -> Value {
     })
 }
 
+/// Describes a copy on a member of the cluster, unless it is a standby that its volume lists.
+fn copy(state: &State, copy: &DataCopy) -> Option<Value> {
+    state.node(&copy.node_id)?;
+    let (name, word) = if copy.name.is_empty() {
+        let volume = state.volume(&copy.volume_id);
+        let mut listed = volume.iter().flat_map(|it| &it.standby_copies);
+        if listed.any(|it| it.node_id == copy.node_id) {
+            return None;
+        }
+        (&copy.volume_name, "standby")
+    } else {
+        (&copy.name, "superseded")
+    };
+    Some(json!({
+        "name": name,
+        "volume": copy.volume_name,
+        "node": copy.node_id,
+        "hostname": copy.hostname,
+        "state": word,
+        "size": copy.size_bytes,
+        "time": seconds(copy.time),
+    }))
+}
+
 /// Describes a secret or config, without its data.
 fn file(meta: Option<Meta>, spec: Option<&FileSpec>) -> Value {
     json!({
@@ -318,4 +347,32 @@ pub fn since(task: &Task) -> i64 {
         TaskState::Running => task.running_since,
         _ => task.status.as_ref().and_then(|status| status.timestamp),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_store::testing::{self, create, transaction};
+
+    use super::*;
+
+    #[test]
+    fn a_copy_without_a_volume_is_in_the_model() {
+        let copy = DataCopy {
+            id: "copy".to_owned(),
+            volume_name: "data".to_owned(),
+            name: "data.superseded-1".to_owned(),
+            node_id: "n1".to_owned(),
+            ..DataCopy::default()
+        };
+        let made = [
+            create(testing::cluster("c")),
+            create(testing::node("n1", "192.0.2.1")),
+            create(copy),
+        ];
+        let state = State::default().apply(1, &transaction(made)).unwrap().state;
+        let model = model(&state, Duration::ZERO, None, None);
+        let shown: Value = serde_json::from_str(&model[&("copies", "copy".to_owned())]).unwrap();
+        let expected = ["data.superseded-1", "data", "superseded"];
+        assert_eq!(["name", "volume", "state"].map(|it| &shown[it]), expected);
+    }
 }

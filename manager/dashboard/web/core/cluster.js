@@ -15,6 +15,7 @@ import { ApiError, get, messageOf, session } from "/core/api.js";
  * @typedef {Named & {driver: string, subnets: string[], features: string[]}} Network
  * @typedef {Named & {node: string, hostname: string, scope: string, state: string, size: number | null, services: string[],
  *   standby: {node: string, hostname: string, time: number} | null}} Volume
+ * @typedef {Named & {volume: string, node: string, hostname: string, state: string, size: number | null, time: number}} Copy
  * @typedef {Named & {created: number, updated: number}} File
  * @typedef {{id: string, code: string, severity: "note" | "warning" | "error", subject: string, text: string, advice: string,
  *   details: string[], affected: (Named & {kind: string})[]}} Finding
@@ -52,6 +53,8 @@ export const user = { name: "", role: "read" };
  */
 export const may = (role) => user.role === "admin" || user.role === role;
 
+/** @type {Map<string, Copy>} */
+const copies = new Map();
 /** @type {Map<string, Finding>} */
 const findings = new Map();
 /** @type {Map<string, Finding[]>} */
@@ -92,6 +95,9 @@ export function find(section, reference) {
 /** Returns the section for a kind of object in the API, such as "service". @param {string} kind */
 export const sectionOf = (kind) => SECTIONS.find((section) => section === `${kind}s`);
 
+/** Returns the superseded copies of volumes, and the standbys that no volume lists, sorted by name. */
+export const allCopies = () => [...copies.values()].sort((a, b) => collator.compare(a.name, b.name));
+
 /** Returns all findings, most severe first. */
 export const allFindings = () => [...findings.values()].sort((a, b) => collator.compare(a.id, b.id));
 
@@ -122,6 +128,7 @@ function apply(message) {
   for (const { stack } of [cluster.services, cluster.networks, cluster.secrets, cluster.configs].flatMap((map) => [...map.values()])) {
     if (stack) cluster.stacks.set(stack, { id: stack, name: stack });
   }
+  merge(copies, message.copies, message.whole);
   merge(findings, message.findings, message.whole);
   findingsByObject.clear();
   for (const finding of findings.values()) {

@@ -1,6 +1,6 @@
 // Networks, volumes, secrets and configs: their lists, and the page of each.
 import { url } from "/core/api.js";
-import { all, find, findingsOf } from "/core/cluster.js";
+import { all, allCopies, find, findingsOf } from "/core/cluster.js";
 import { bytes, capitalized } from "/core/format.js";
 import { html } from "/core/preact.js";
 import { Card, Page, facts, joined, link, notFound, pending, tags, time, usePolled } from "/parts/basics.js";
@@ -9,7 +9,7 @@ import { Diagnosis, badge, findingList, marked, tone } from "/parts/health.js";
 import { Settings } from "/parts/settings.js";
 import { filterField, filtered, table, unlessFiltered } from "/parts/table.js";
 
-/** @import { File, Named, Network, Service, Volume } from "/core/cluster.js" */
+/** @import { Copy, File, Named, Network, Service, Volume } from "/core/cluster.js" */
 /** @import { Content } from "/core/preact.js" */
 /** @typedef {"networks" | "volumes" | "secrets" | "configs"} Resource */
 
@@ -22,7 +22,7 @@ function users(section, object) {
   return joined(services.map((service) => link("services", service.id)));
 }
 
-/** @param {Volume} volume */
+/** @param {Volume | Copy} volume */
 const size = (volume) => (volume.size === null ? "–" : bytes(volume.size));
 
 /** @param {Volume} volume */
@@ -46,6 +46,15 @@ export const volumeTable = (volumes, none) => table(volumes, [
   { title: "Used by", wide: true, cell: (volume) => users("volumes", volume) },
 ], none);
 
+/** @param {Copy[]} copies */
+const copiesCard = (copies) => copies.length > 0 && html`<${Card} title="Other copies">${table(copies, [
+  { title: "Copy", order: (copy) => copy.name, cell: (copy) => copy.name },
+  { title: "Node", order: (copy) => copy.hostname, cell: (copy) => link("nodes", copy.node, copy.hostname) },
+  { title: "State", order: (copy) => copy.state, cell: (copy) => capitalized(copy.state) },
+  { title: "Size", order: (copy) => -(copy.size ?? 0), cell: size },
+  { title: "Last used", order: (copy) => -copy.time, cell: (copy) => (copy.time ? time(copy.time) : "–") },
+], "")}<//>`;
+
 /** @param {"secrets" | "configs"} section @param {File[]} files @param {string} none */
 export const fileTable = (section, files, none) => table(files, [
   { title: "Name", order: (file) => file.name, cell: (file) => link(section, file.id) },
@@ -56,15 +65,16 @@ export const fileTable = (section, files, none) => table(files, [
 /**
  * @template {Resource} S
  * @param {S} section @param {(rows: import("/core/cluster.js").Objects[S][], none: string) => Content} list
+ * @param {Content} [more]
  */
-function listPage(section, list) {
+function listPage(section, list, more) {
   const rows = filtered(all(section), (object) => [object.name]);
   return html`<${Page} title=${capitalized(section)} actions=${filterField(`Filter ${section}`)}>
-    <div class="card">${list(rows, unlessFiltered(`No ${section}.`))}</div><//>`;
+    <div class="card">${list(rows, unlessFiltered(`No ${section}.`))}</div>${more}<//>`;
 }
 
 export const NetworksPage = () => listPage("networks", networkTable);
-export const VolumesPage = () => listPage("volumes", volumeTable);
+export const VolumesPage = () => listPage("volumes", volumeTable, copiesCard(filtered(allCopies(), (copy) => [copy.name, copy.volume])));
 export const SecretsPage = () => listPage("secrets", (rows, none) => fileTable("secrets", rows, none));
 export const ConfigsPage = () => listPage("configs", (rows, none) => fileTable("configs", rows, none));
 
@@ -93,7 +103,8 @@ export function VolumePage({ name }) {
   const volume = find("volumes", name);
   if (!volume) return notFound(`The volume ${name}`);
   const node = link("nodes", volume.node, volume.hostname);
-  return resourcePage("volumes", volume, [["State", capitalized(volume.state)], ["Node", node], ["Scope", volume.scope], ["Size", size(volume)], ["Standby", standby(volume)]]);
+  return resourcePage("volumes", volume, [["State", capitalized(volume.state)], ["Node", node], ["Scope", volume.scope], ["Size", size(volume)], ["Standby", standby(volume)]],
+    copiesCard(allCopies().filter((copy) => copy.volume === volume.name)));
 }
 
 /** @param {File} file @returns {[string, Content][]} */

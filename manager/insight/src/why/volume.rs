@@ -1,8 +1,11 @@
 //! Explains a volume: where its data is, which slots return to it, and its other copies.
 
+use swarm_manager::volumes::inventory;
 use swarm_proto::v1::{
-    ClusterVolume, Explanation, Finding, ObjectKind, VolumeBinding, VolumeScope,
+    ClusterVolume, DataCopy, Explanation, ExplanationPart, Finding, ObjectKind, VolumeBinding,
+    VolumeScope,
 };
+use swarm_restore::{Inventory, Wording};
 
 use super::{Explained, bad, good, headline};
 use crate::display;
@@ -101,6 +104,14 @@ pub(super) fn explain(
         let text = display::short_list(names, NAMES_SHOWN);
         explanation.parts.push(good(*subject, text));
     }
+    let inventory = &inventory::named(view.state, name);
+    explanation
+        .parts
+        .extend(other_copies(view, inventory, volume));
+    if !volume.bindings.is_empty() && !volume.is_directory() && !inventory.is_available(volume) {
+        let advice = inventory::advice(view.state, volume, Some(view.now));
+        explanation.parts.push(good("newest data", advice));
+    }
     explanation.summary = match cause {
         Some(cause) => headline(name, &volume.id, cause),
         None => format!("{name} is on {host}, and {state}"),
@@ -109,10 +120,42 @@ pub(super) fn explain(
     explained
 }
 
+/// Lists the standbys and superseded copies of the volume, and those of its name without a record.
+fn other_copies(
+    view: &View<'_>,
+    inventory: &Inventory,
+    volume: &ClusterVolume,
+) -> Option<ExplanationPart> {
+    let (state, now) = (view.state, Some(view.now));
+    let copies = inventory.copies_named(volume.name()).iter().filter(|it| {
+        !it.is_volume()
+            && state.node(&it.node_id).is_some()
+            && (it.volume_id == volume.id || state.volume(&it.volume_id).is_none())
+    });
+    let line = |copy: &DataCopy| {
+        let kind = if copy.name.is_empty() {
+            "standby"
+        } else {
+            "superseded"
+        };
+        let size = copy.size_bytes.and_then(|it| i64::try_from(it).ok());
+        let size = size.map(|it| format!(", {}", swarm_proto::size::show(it)));
+        let shown = Wording { inventory, now }.copy(copy);
+        format!("{kind}{}: {shown}", size.unwrap_or_default())
+    };
+    let lines = Vec::from_iter(copies.map(line));
+    (!lines.is_empty()).then(|| ExplanationPart {
+        lines: lines.iter().take(VOLUMES_SHOWN).cloned().collect(),
+        ..good("other copies", lines.len().to_string())
+    })
+}
+
 #[cfg(test)]
 mod tests {
+    use swarm_proto::time::timestamp;
     use swarm_proto::v1::Severity;
     use swarm_store::State;
+    use swarm_store::testing::{create, transaction};
 
     use super::*;
     use crate::forecast::survives_any_node;
@@ -144,6 +187,38 @@ mod tests {
         assert!(db.advice[0].starts_with("restore the volume"), "{db:?}");
         let data = why(&state, ObjectKind::ClusterVolume, "data-h3");
         assert_eq!((data.well, data.code.as_str()), (false, "node-removed"));
+    }
+
+    #[test]
+    fn a_copy_that_no_record_lists_is_shown_and_recommended() {
+        let copy = DataCopy {
+            id: "copy".to_owned(),
+            state: swarm_proto::v1::CopyState::Standby.into(),
+            volume_id: "data-h3".to_owned(),
+            volume_name: "data".to_owned(),
+            node_id: "h2".to_owned(),
+            hostname: "h2".to_owned(),
+            name: "data.superseded-1".to_owned(),
+            local_id: "renamed".to_owned(),
+            serial: Some(1),
+            time: Some(timestamp(NOW - std::time::Duration::from_secs(300))),
+            size_bytes: Some(2 << 20),
+            ..DataCopy::default()
+        };
+        let state = state_with([volume("h3")]);
+        let applied = state.apply(state.index() + 1, &transaction([create(copy)]));
+        let parts = why(
+            &applied.unwrap().state,
+            ObjectKind::ClusterVolume,
+            "data-h3",
+        )
+        .parts;
+        let part = |subject| parts.iter().find(|it| it.subject == subject).unwrap();
+        let shown = "the standby of data on h2 from 5 minutes ago (kept as data.superseded-1)";
+        let line = format!("superseded, 2MiB: {shown}");
+        assert_eq!(part("other copies").lines, [line]);
+        let advice = format!("promote {shown} with `swarm node restore h3`");
+        assert_eq!(part("newest data").text, advice);
     }
 
     #[test]
