@@ -115,11 +115,16 @@ fn as_json(response: &ForecastResponse) -> Value {
     json!({"Quorum": response.quorum, "Services": Value::from_iter(services)})
 }
 
-fn line(task: &TaskForecast) -> String {
+fn line(task: &TaskForecast, has_quorum: bool) -> String {
     let name = &task.name;
+    let first = if has_quorum {
+        ""
+    } else {
+        "the swarm has been recovered, and then "
+    };
     match (task.from.as_str(), task.to.as_str()) {
         (_, "") if !task.standbys.is_empty() => format!(
-            "{name} would wait for its volumes, until `swarm node restore {}` promotes the standby of {}; any other volume would need a backup",
+            "{name} would wait for its volumes, until {first}`swarm node restore {}` promotes the standby of {}; any other volume would need a backup",
             task.standbys[0].node,
             Vec::from_iter(task.standbys.iter().map(super::standbys::describe)).join(", and of ")
         ),
@@ -153,7 +158,7 @@ fn text(response: &ForecastResponse) -> Text {
             service.name
         ));
         for task in service.tasks.iter().take(TASKS_SHOWN) {
-            text.line(&format!("    {}", line(task)));
+            text.line(&format!("    {}", line(task, response.quorum.is_empty())));
         }
         if service.tasks.len() > TASKS_SHOWN {
             text.line(&format!(
@@ -171,6 +176,15 @@ fn text(response: &ForecastResponse) -> Text {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn without_a_quorum_a_promotion_is_the_second_step() {
+        let mut task = TaskForecast::default();
+        task.standbys.push(Default::default());
+        assert!(line(&task, true).contains("until `swarm node restore"));
+        let second = "until the swarm has been recovered, and then `swarm node restore";
+        assert!(line(&task, false).contains(second));
+    }
 
     #[test]
     fn new_nodes_are_read() {

@@ -1,5 +1,7 @@
 //! `swarm whatif`: runs the real orchestrator and scheduler on a copy of the state. Pure.
 
+mod recovery;
+
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,13 +18,12 @@ use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{
     Cause, ForecastResponse, Node, NodeDescription, NodeObservation, NodeSpec, NodeState,
-    NodeStatus, ReplicatedMode, Resources, Service, ServiceForecast, ServiceMode, StoreAction,
-    Task, TaskForecast, TaskState,
+    NodeStatus, ReplicatedMode, Resources, Service, ServiceForecast, ServiceMode, StandbyAge,
+    StoreAction, Task, TaskForecast, TaskState,
 };
 use swarm_store::State;
 
 use crate::display;
-use crate::report::standbys;
 
 /// Maximum number of tasks simulated, which bounds the load on the manager.
 const TASKS_MAX: u64 = 20_000;
@@ -37,6 +38,9 @@ const NAMES_SHOWN: usize = 3;
 const KEPT: &str = "its node is down";
 /// Why a task may not start whose image no other node can supply.
 const NEEDS_LOGIN: &str = "it can start only if the registry still accepts the stored login, because no other node can supply its image";
+/// Why a task cannot start whose pushed image is only on lost nodes.
+const NEEDS_PUSH: &str =
+    "all nodes that keep its image would be lost: it would have to be pushed again";
 
 /// A hypothetical change to the cluster.
 #[derive(Clone, Debug, PartialEq)]
@@ -67,6 +71,8 @@ struct SlotState {
     cause: Cause,
     /// The bound directories with data on its node.
     directories: Vec<String>,
+    /// The standbys whose promotion would let it run.
+    standbys: Vec<StandbyAge>,
 }
 
 /// The placement of each replica, keyed by service ID and then by slot number or, for a global
@@ -108,6 +114,7 @@ fn slots(state: &State) -> Slots {
             runs,
             waits,
             cause,
+            standbys: Vec::new(),
         };
     }
     slots
@@ -144,7 +151,18 @@ pub fn forecast(
         Change::Service { replicas, .. } => replicas.unwrap_or_default(),
         _ => 0,
     });
-    Baseline::new(state, now, added.fold(0, u64::saturating_add))?.forecast(changes)
+    let baseline = Baseline::new(state, now, added.fold(0, u64::saturating_add))?;
+    let mut outcome = baseline.simulate(changes)?;
+    recovery::add(&mut outcome, now)?;
+    Ok(baseline.describe(outcome))
+}
+
+/// The cluster after some changes.
+struct Outcome {
+    dry_run: DryRun,
+    slots: Slots,
+    /// The result of [`quorum`].
+    quorum: Option<String>,
 }
 
 /// The cluster after pending scheduling and updates have finished. Forecasts start from it, so that
@@ -152,8 +170,6 @@ pub fn forecast(
 struct Baseline {
     dry_run: DryRun,
     slots: Slots,
-    /// The real time. That of the dry run is later.
-    now: Duration,
 }
 
 impl Baseline {
@@ -168,14 +184,22 @@ impl Baseline {
         let mut dry_run = DryRun::new(state.clone(), now);
         dry_run.settle_for(SPAN, &instant_agent)?;
         let slots = slots(dry_run.state());
-        Ok(Self {
-            dry_run,
-            slots,
-            now,
-        })
+        Ok(Self { dry_run, slots })
     }
 
+    /// Returns the effect on tasks, without the ways to recover.
     fn forecast(&self, changes: &[Change]) -> Result<ForecastResponse, String> {
+        Ok(self.describe(self.simulate(changes)?))
+    }
+
+    fn describe(&self, outcome: Outcome) -> ForecastResponse {
+        ForecastResponse {
+            services: compare(outcome.dry_run.state(), &self.slots, &outcome.slots),
+            quorum: outcome.quorum.unwrap_or_default(),
+        }
+    }
+
+    fn simulate(&self, changes: &[Change]) -> Result<Outcome, String> {
         let mut dry_run = self.dry_run.fork();
         let lost = changes.iter().filter_map(|change| match change {
             Change::Down(id) => Some(id.as_str()),
@@ -195,13 +219,29 @@ impl Baseline {
             if slot.runs && lacks_image(&before, after, &slot.task) == Some(true) {
                 (slot.runs, slot.cause) = (false, Cause::RegistryDenied);
                 NEEDS_LOGIN.clone_into(&mut slot.waits);
+            } else if slot.runs && lacks_pushed_image(&before, after, &slot.task) == Some(true) {
+                (slot.runs, slot.cause) = (false, Cause::PushedImageUnavailable);
+                NEEDS_PUSH.clone_into(&mut slot.waits);
             }
         }
-        Ok(ForecastResponse {
-            services: compare(after, self.now, &self.slots, &placed),
-            quorum: quorum.unwrap_or_default(),
+        Ok(Outcome {
+            dry_run,
+            slots: placed,
+            quorum,
         })
     }
+}
+
+/// Whether the task is new in `after`, and only lost nodes keep or run its pushed image.
+fn lacks_pushed_image(before: &State, after: &State, id: &str) -> Option<bool> {
+    let task = after.task(id).filter(|_| before.task(id).is_none())?;
+    let named = &task.container().filter(|it| it.image_in_cluster)?.image;
+    let image = before.images().find(|it| it.has_reference(named))?;
+    let users = before.tasks_of_service(&task.service_id).filter(|it| {
+        it.state() == TaskState::Running && it.container().is_some_and(|it| it.image == *named)
+    });
+    let mut sources = image.holders().chain(users.map(|it| it.node_id.as_str()));
+    Some(sources.all(|id| after.node(id).is_none_or(|it| is_lost(it))))
 }
 
 /// Whether the task is new in `after`, and the cluster cannot supply an image that it has run before.
@@ -219,7 +259,7 @@ fn instant_agent(task: &Task) -> Option<TaskState> {
     Some(next.max(task.desired_state().min(TaskState::Running)))
 }
 
-fn compare(state: &State, time: Duration, before: &Slots, after: &Slots) -> Vec<ServiceForecast> {
+fn compare(state: &State, before: &Slots, after: &Slots) -> Vec<ServiceForecast> {
     let none = BTreeMap::new();
     let mut services = Vec::new();
     for service in state.services() {
@@ -238,11 +278,7 @@ fn compare(state: &State, time: Duration, before: &Slots, after: &Slots) -> Vec<
             }
             let left = then.filter(|then| now.runs && then.node != now.node);
             tasks.push(TaskForecast {
-                standbys: (state.volumes_of_service(service.name()))
-                    .filter(|it| !now.runs && it.is_bound_to(service.name(), key.0))
-                    .filter(|it| it.missing || state.node(&it.node_id).is_none_or(|it| is_lost(it)))
-                    .filter_map(|it| standbys::age(state, it, time))
-                    .collect(),
+                standbys: now.standbys.clone(),
                 left_behind: left
                     .map(|then| then.directories.clone())
                     .unwrap_or_default(),
@@ -552,6 +588,33 @@ mod tests {
         );
         // A forecast does not modify the state.
         assert!(state.tasks().all(|task| task.state() == TaskState::Running));
+    }
+
+    #[test]
+    fn a_task_does_not_move_without_its_pushed_image() {
+        let digest = format!("sha256:{}", "a".repeat(64));
+        let mut dry_run = DryRun::new(running(0, 0), NOW);
+        let mut web = Service::clone(dry_run.state().service("web").unwrap());
+        let spec = web.spec.get_or_insert_default();
+        spec.mode = None;
+        let container = (spec.task.get_or_insert_default().container).get_or_insert_default();
+        (container.image, container.image_in_cluster) = (format!("web:1@{digest}"), true);
+        dry_run.write([update(web)]).unwrap();
+        dry_run.settle(&healthy_agent).unwrap();
+        let host = dry_run.state().tasks().next().unwrap().node_id.clone();
+        let keeper = if host == "h1" { "h2" } else { "h1" };
+        let mut image = swarm_proto::v1::ClusterImage {
+            id: "image".to_owned(),
+            name: "docker.io/library/web:1".to_owned(),
+            digest,
+            ..Default::default()
+        };
+        image.copies.entry(keeper.to_owned()).or_default().stored = true;
+        dry_run.write([create(image)]).unwrap();
+        let down = [host, keeper.to_owned()].map(Change::Down);
+        let after = |down| forecast(dry_run.state(), NOW, down).unwrap().services[0].clone();
+        assert_eq!(after(&down[..1]).running_after, 1);
+        assert_eq!(after(&down).tasks[0].waits, NEEDS_PUSH);
     }
 
     #[test]

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use swarm_manager::volumes::excluding_service;
-use swarm_proto::v1::{ClusterVolume, Severity, Standby, StandbyAge, StandbyCopy};
+use swarm_manager::volumes::{excluding_service, inventory};
+use swarm_proto::v1::{ClusterVolume, CopyState, Severity, Standby, StandbyAge, StandbyCopy};
+use swarm_restore::Wording;
 use swarm_store::State;
 
 use super::code::Code;
@@ -19,22 +20,49 @@ fn is_ready(state: &State, node_id: &str) -> bool {
 /// Returns the standby copy that a restore could promote.
 #[must_use]
 pub fn newest<'a>(state: &State, volume: &'a ClusterVolume) -> Option<&'a StandbyCopy> {
-    let named = state.volumes_named(volume.name()).map(|it| &**it);
-    let copy = volume.newest_standby(|id| is_ready(state, id), named);
-    copy.filter(|_| !volume.bindings.is_empty())
+    if volume.standby_copies.is_empty() || volume.bindings.is_empty() {
+        return None;
+    }
+    let inventory = &inventory::named(state, volume.name());
+    let words = Wording {
+        inventory,
+        now: None,
+    };
+    let is_usable = |listed: &&StandbyCopy| {
+        inventory.copies_named(volume.name()).iter().any(|it| {
+            (&it.volume_id, &it.node_id) == (&volume.id, &listed.node_id)
+                && it.state() == CopyState::Standby
+                && !it.obsolete
+                && words.obstacle(it).is_none()
+        })
+    };
+    let usable = volume.valid_standbys().filter(is_usable);
+    usable.max_by_key(|it| it.serial)
 }
 
 /// Returns the age of the copy that a restore could promote.
-pub(crate) fn age(state: &State, volume: &ClusterVolume, now: Duration) -> Option<StandbyAge> {
-    newest(state, volume).map(|copy| StandbyAge {
+fn age(state: &State, volume: &ClusterVolume, now: Duration) -> Option<StandbyAge> {
+    let copy = newest(state, volume)?;
+    let node = (copy.node_id.as_str(), copy.hostname.as_str());
+    Some(describe(state, volume, node, copy.age(now)))
+}
+
+/// Describes the volume's standby on the node with this ID and hostname.
+pub(crate) fn describe(
+    state: &State,
+    volume: &ClusterVolume,
+    (node_id, hostname): (&str, &str),
+    age: Duration,
+) -> StandbyAge {
+    StandbyAge {
         volume: volume.name().to_owned(),
         node: volume.hostname.clone(),
-        standby_node: copy.hostname.clone(),
-        age_seconds: copy.age(now).as_secs(),
-        pinned_service: (state.node(&copy.node_id))
+        standby_node: hostname.to_owned(),
+        age_seconds: age.as_secs(),
+        pinned_service: (state.node(node_id))
             .and_then(|node| excluding_service(state, volume, node))
             .map_or_else(String::new, |service| service.name().to_owned()),
-    })
+    }
 }
 
 /// Returns the ages of all standbys, oldest first.
