@@ -3,11 +3,13 @@
 use swarm_proto::v1::{
     ClusterVolume, GetNodeRequest, ListImagesRequest, RemoveNodeRequest, VolumeScope,
 };
+use swarm_restore::{Wording, newest_spare};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
-use crate::output::list;
+use crate::output::{human, list};
+use crate::volume::advice;
 use crate::volume::inventory::{self, slot_names};
 
 /// Remove one or more nodes from the swarm
@@ -26,16 +28,23 @@ pub struct Rm {
 pub async fn run(flags: Rm, daemon: &Daemon) -> Result {
     list::each(&flags.nodes, async |name| {
         // The lists are only for the warnings, so a manager that cannot provide them is no obstacle.
-        let volumes = inventory::volumes(daemon, inventory::on_node(name)).await;
-        let images = only_on(daemon, name).await;
+        let id = node_id(daemon, name).await.unwrap_or_default();
+        let volumes = inventory::volumes(daemon, Default::default()).await;
+        let inventory = &advice::inventory(daemon).await.unwrap_or_default();
+        let images = only_on(daemon, &id).await;
         let request = RemoveNodeRequest {
             r#ref: name.into(),
             force: flags.force,
         };
         daemon.control().remove_node(request).await?;
-        let volumes = volumes.unwrap_or_default().into_iter();
-        for text in volumes.filter_map(|volume| warning(volume, flags.force)) {
-            output::warn(&text);
+        let words = Wording {
+            inventory,
+            now: Some(human::now()),
+        };
+        for volume in volumes.unwrap_or_default() {
+            if let Some(text) = warning(&words, &volume, &id, flags.force) {
+                output::warn(&text);
+            }
         }
         for image in images.unwrap_or_default() {
             output::warn(&format!(
@@ -47,66 +56,133 @@ pub async fn run(flags: Rm, daemon: &Daemon) -> Result {
     .await
 }
 
-/// Returns the pushed images in use that no other node keeps.
-async fn only_on(daemon: &Daemon, node: &str) -> Result<Vec<String>> {
+async fn node_id(daemon: &Daemon, node: &str) -> Result<String> {
     let request = GetNodeRequest {
         r#ref: node.to_owned(),
     };
-    let id = daemon.control().get_node(request).await?.into_inner().id;
+    Ok(daemon.control().get_node(request).await?.into_inner().id)
+}
+
+/// Returns the pushed images in use that only the node with this ID keeps.
+async fn only_on(daemon: &Daemon, id: &str) -> Result<Vec<String>> {
     let images = daemon.images().list_images(ListImagesRequest {}).await?;
     let images = images.into_inner().images.into_iter();
-    let last = images.filter(|it| it.unused_since.is_none() && it.holders().eq([&*id]));
+    let last = images.filter(|it| it.unused_since.is_none() && it.holders().eq([id]));
     Ok(last.map(|it| it.short_name().to_owned()).collect())
 }
 
-/// Says what happens to the slots of a volume whose node was removed; `None` if it has none.
-fn warning(volume: ClusterVolume, force: bool) -> Option<String> {
+/// Says what the removal of the node with this ID means for the slots of a volume, if anything. `words`
+/// describes the cluster before it.
+fn warning(words: &Wording<'_>, volume: &ClusterVolume, id: &str, force: bool) -> Option<String> {
     if volume.bindings.is_empty() || volume.scope() != VolumeScope::Local {
         return None;
     }
     let (name, host) = (volume.name(), &volume.hostname);
     let slots = slot_names(&volume.bindings);
-    let standby = volume.valid_standbys().max_by_key(|it| it.serial);
-    let standby = standby.map(|it| match force {
-        true => format!(
-            "; its standby stays on {} as a superseded copy",
-            it.hostname
-        ),
-        false => format!(
-            "; `swarm node restore {host}` promotes its standby on {}",
-            it.hostname
-        ),
-    });
-    let consequence = match force {
-        false if volume.bindings.iter().all(|binding| binding.slot == 0) => format!(
-            "on a new node called {host}, {slots} will wait for volume {name}: restore it there, or give up the data with `swarm volume forget {name} --node {host}`"
-        ),
-        true => format!("gave up volume {name} on {host}: {slots} will start without its data"),
-        false => format!(
-            "{slots} will keep waiting for volume {name} on {host}: join that host again, or give up the data with `swarm volume forget {name} --node {host}`"
-        ),
-    };
-    Some(consequence + &standby.unwrap_or_default())
+    let newest = newest_spare(words.inventory, volume);
+    if volume.node_id != id {
+        let copy = newest.filter(|it| it.node_id == id && !words.inventory.is_available(volume))?;
+        return Some(format!(
+            "the node had the newest copy of the lost volume that {slots} needs: {}; to use it, join that host again",
+            words.copy(copy)
+        ));
+    }
+    let forget = format!("give up the data with `swarm volume forget {name} --node {host}`");
+    let newest = newest.filter(|it| it.node_id != id);
+    Some(if force {
+        let kept = newest.map(|copy| {
+            format!(
+                "; {} stays. To give it back, follow `swarm status`, or run {} unless the task has started on {}",
+                words.copy(copy),
+                words.command(copy, None),
+                copy.hostname
+            )
+        });
+        format!(
+            "gave up volume {name} on {host}: {slots} will start without its data{}",
+            kept.unwrap_or_default()
+        )
+    } else if volume.bindings.iter().all(|binding| binding.slot == 0) {
+        format!(
+            "on a new node called {host}, {slots} will wait for volume {name}: restore it there, or {forget}"
+        )
+    } else {
+        let has_data = newest.is_some() || volume.last_backup.is_some();
+        let advice = has_data.then(|| format!("{}; or ", swarm_restore::advice(words, volume)));
+        format!(
+            "{slots} will keep waiting for volume {name} on {host}: {}join that host again, or {forget}",
+            advice.unwrap_or_default()
+        )
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use swarm_proto::v1::{StandbyCopy, SupersededCopy};
+    use swarm_restore::Inventory;
+
     use super::*;
-    use crate::volume::inventory::tests::volume;
+    use crate::volume::inventory::tests::{inventory, volume};
+
+    /// Returns the warning for the removal of `host`. Only h1 and h2 are Ready.
+    fn removing(host: &str, volume: &ClusterVolume, force: bool) -> Option<String> {
+        let (nodes, volumes) = (inventory(Vec::new()).nodes, vec![volume.clone()]);
+        let inventory = &Inventory::new(Default::default(), nodes, volumes, Vec::new(), [].into());
+        let now = Some(Duration::from_secs(300));
+        warning(
+            &Wording { inventory, now },
+            volume,
+            &format!("id-{host}"),
+            force,
+        )
+    }
 
     #[test]
     fn only_a_volume_that_ties_a_slot_gets_a_warning() {
         let mut data = volume("data", "h2");
-        let forced = warning(data.clone(), true).unwrap();
+        let forced = removing("h2", &data, true).unwrap();
         assert!(
             forced.starts_with("gave up volume data on h2: db.1"),
             "{forced}"
         );
-        let plain = warning(data.clone(), false).unwrap();
+        let plain = removing("h2", &data, false).unwrap();
         assert!(plain.starts_with("db.1 will keep waiting"), "{plain}");
         data.details
             .get_or_insert_default()
             .set_scope(VolumeScope::Shared);
-        assert_eq!(warning(data, true), None);
+        assert_eq!(removing("h2", &data, true), None);
+    }
+
+    #[test]
+    fn the_newest_copy_is_named_with_its_age() {
+        let mut data = volume("data", "h3");
+        data.standby_copies.push(StandbyCopy {
+            node_id: "id-h1".to_owned(),
+            hostname: "h1".to_owned(),
+            ..StandbyCopy::default()
+        });
+        data.superseded.push(SupersededCopy {
+            node_id: "id-h2".to_owned(),
+            hostname: "h2".to_owned(),
+            serial: Some(1),
+            last_used_at: Some(Default::default()),
+            ..SupersededCopy::default()
+        });
+        for (host, force, expected) in [
+            ("h3", false, " with `swarm node restore h3`"),
+            (
+                "h3",
+                true,
+                " stays. To give it back, follow `swarm status`, or run `swarm volume adopt data h2`",
+            ),
+            ("h2", true, "; to use it, join that host again"),
+        ] {
+            let text = removing(host, &data, force).unwrap();
+            let expected = format!("the copy of data on h2 from 5 minutes ago{expected}");
+            assert!(text.contains(&expected), "{text}");
+        }
+        assert_eq!(removing("h1", &data, true), None);
     }
 }
