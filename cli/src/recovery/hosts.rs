@@ -1,5 +1,7 @@
 //! Waits for the hosts of a restored cluster, and lets the new ones take the places of their namesakes.
 
+use std::time::Duration;
+
 use swarm_proto::level::RESTORES;
 use swarm_proto::v1::{Node, NodeRole, NodeSpec, NodeState, ObjectKind, RemoveNodeRequest};
 
@@ -7,6 +9,9 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::volume::inventory;
 use crate::{node, output, retry};
+
+/// How long a promoted node may take to join the managers.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the number of Ready nodes.
 pub(super) async fn ready(daemon: &Daemon) -> Result<usize> {
@@ -116,10 +121,11 @@ fn labels_of(node: &Node) -> impl Iterator<Item = (&String, &String)> {
     (node.spec.iter().flat_map(|it| &it.annotations)).flat_map(|it| &it.labels)
 }
 
-/// Promotes the Ready nodes whose namesakes were managers.
+/// Promotes the Ready nodes whose namesakes were managers, and waits until they are. A change of role
+/// renews a node's certificate and connections, so no volume is sent meanwhile.
 pub(super) async fn promote(daemon: &Daemon, former: &[Node]) -> Result {
     let is_manager = |spec: &NodeSpec| spec.desired_role() == NodeRole::Manager;
-    let nodes = inventory::nodes(daemon).await?;
+    let (nodes, mut awaited) = (inventory::nodes(daemon).await?, Vec::new());
     for node in nodes
         .values()
         .filter(|it| it.is_ready() && namesake(former, it).is_some_and(is_manager))
@@ -139,6 +145,21 @@ pub(super) async fn promote(daemon: &Daemon, former: &[Node]) -> Result {
         if retry::across_failover(async || node::change(daemon, &node.id, promoted).await).await? {
             output::line(&format!("Node {} promoted to a manager.", node.hostname()))?;
         }
+        awaited.push(&node.id);
     }
-    Ok(())
+    let pending = async || {
+        let nodes = inventory::nodes(daemon).await?;
+        let has_joined = |it: &Node| {
+            it.role() == NodeRole::Manager && it.manager_status.is_some() && it.is_ready()
+        };
+        let late = awaited.iter().filter_map(|id| nodes.get(*id));
+        let late = late.filter(|it| !has_joined(it));
+        Ok(Vec::from_iter(late.map(|it| {
+            format!("Waiting for {} to join the managers.", it.hostname())
+        })))
+    };
+    let joined =
+        retry::across_failover(async || daemon.follow(&[ObjectKind::Node], false, &pending).await);
+    let waited = tokio::time::timeout(PROMOTION_TIMEOUT, joined).await;
+    waited.map_err(|_| "a promoted node has not joined the managers: see `swarm status`, check that they reach each other on TCP port 2377, and run this again")?
 }

@@ -248,6 +248,8 @@ async fn complete(
         let ready = hosts::ready(daemon).await?;
         hosts::forget(daemon, removable, false).await?;
         hosts::label(daemon, former).await?;
+        // Constraints may name labels and roles, so both come before the choice of the volumes' nodes.
+        let promoted = hosts::promote(daemon, former).await;
         let request = PlanRestoreRequest {
             scope: RestoreScope::Cluster.into(),
             keep_nodes: flags.keep_nodes,
@@ -258,10 +260,10 @@ async fn complete(
         // A node that has joined meanwhile may be the one that was missing.
         if hosts::ready(daemon).await? <= ready {
             errors.extend(restored.errors);
+            errors.extend(promoted.err());
             break;
         }
     }
-    errors.extend(hosts::promote(daemon, former).await.err());
     output::list::finish(&errors)?;
     flags.running.wait(daemon, |_| true).await?;
     // Only now is it certain that no service depends on the containers of a late survivor.
