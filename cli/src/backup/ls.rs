@@ -6,6 +6,7 @@ use swarm_backup::destination::Destination;
 use swarm_backup::inventory::{self, Inventory};
 
 use super::location::{self, Access};
+use super::record::unseen::Records;
 use crate::daemon::Daemon;
 use crate::engine::Target;
 use crate::failure::Result;
@@ -45,6 +46,23 @@ impl Place {
             opened => opened,
         }
     }
+
+    /// Whether the user has left the place to the schedule.
+    pub fn is_default(&self) -> bool {
+        self.location.is_none()
+    }
+
+    /// Returns the cluster's records of the last backups. A named place needs no cluster.
+    pub async fn records(&self, target: &Target) -> Result<Records> {
+        match Records::fetch(target).await {
+            Err(failure) if self.is_default() => Err(format!(
+                "cannot tell whether these are all backups: {}",
+                failure.reason()
+            )
+            .into()),
+            fetched => Ok(fetched.unwrap_or_default()),
+        }
+    }
 }
 
 /// List the backups in a directory or an S3 bucket
@@ -58,12 +76,23 @@ pub struct Ls {
 
 pub async fn run(flags: Ls, target: &Target) -> Result {
     let destination = flags.place.open(target).await?;
+    let records = flags.place.records(target).await.unwrap_or_else(|failure| {
+        output::warn(&format!("WARNING: {}", failure.reason()));
+        Records::default()
+    });
+    let warn_of_unseen = |all: &Inventory| {
+        for unseen in records.unseen(&destination, all) {
+            output::warn(&format!("WARNING: {}", unseen.describe(human::now())));
+        }
+    };
     if let Destination::Directory(dir) = &destination
         && let Err(error) = std::fs::read_dir(dir)
     {
+        warn_of_unseen(&Inventory::default());
         return Err(format!("cannot list {} on this host: {error}", dir.display()).into());
     }
     let all = inventory::read(&destination).await?;
+    warn_of_unseen(&all);
     for path in all.archived() {
         output::warn(&format!(
             "WARNING: {path} is archived, and cannot be restored until it is retrieved"

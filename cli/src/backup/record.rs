@@ -1,14 +1,13 @@
 //! The managers' records of the last backups, which `swarm status` shows.
 
+pub(super) mod unseen;
+
 use std::time::{Duration, SystemTime};
 
 use swarm_backup::destination::Destination;
-use swarm_backup::layout::VOLUMES;
 use swarm_proto::v1::{BackupRecord, RecordBackupRequest};
 
 use crate::daemon::Daemon;
-use crate::engine::Target;
-use crate::volume::inventory;
 
 /// How long to wait for the managers. A backup is often taken because they have no quorum.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,23 +42,4 @@ fn location(destination: &Destination, path: &str) -> String {
             format!("{}:{}", host.display(), file.display())
         }
     }
-}
-
-/// Returns the paths in `destination` of the recorded backups; none if no manager responds.
-pub async fn recorded_in(destination: &Destination, target: &Target) -> Vec<String> {
-    let fetch = async {
-        let daemon = Daemon::connect(target).await.ok()?;
-        let state = daemon.cluster().await.ok()?.last_backup;
-        let volumes = inventory::volumes(&daemon, Default::default()).await.ok()?;
-        let volumes =
-            (volumes.into_iter()).map(|it| (format!("{VOLUMES}/{}/", it.name()), it.last_backup));
-        Some(Vec::from_iter(volumes.chain([(String::new(), state)])))
-    };
-    let records = tokio::time::timeout(TIMEOUT, fetch).await.ok().flatten();
-    let paths = records.into_iter().flatten().filter_map(|(dir, record)| {
-        let recorded = record?.location;
-        let path = dir + recorded.split('?').next()?.rsplit('/').next()?;
-        (location(destination, &path) == recorded).then_some(path)
-    });
-    paths.collect()
 }

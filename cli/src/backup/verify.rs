@@ -11,11 +11,11 @@ use swarm_backup::manifest::{Manifest, ManifestError, decompressed};
 
 use super::location::lacks_backups;
 use super::ls::Place;
-use super::record::recorded_in;
+use super::record::unseen::Records;
 use crate::engine::Target;
 use crate::failure::Result;
 use crate::keys::Keys;
-use crate::output::{self, JsonFlag, list};
+use crate::output::{self, JsonFlag, human, list};
 use crate::passphrase::Passphrase;
 
 /// Decrypt and read every backup in a directory or an S3 bucket; exit with 1 if one is damaged
@@ -40,20 +40,29 @@ pub enum Kind {
 pub async fn run(flags: Verify, target: &Target) -> Result {
     let mut destination = flags.place.open(target).await?;
     let named = split_off_file(&mut destination);
-    let (files, missing) = if let Some(name) = named.clone() {
+    let (mut errors, mut results, mut records) = (Vec::new(), Vec::new(), Records::default());
+    let (files, unseen) = if let Some(name) = named.clone() {
         (vec![(name, Kind::State)], Vec::new())
     } else {
-        // Before the listing, which then has every recorded backup or a later one.
-        let mut missing = recorded_in(&destination, target).await;
+        match flags.place.records(target).await {
+            Ok(fetched) => records = fetched,
+            Err(failure) => errors.push(failure.reason()),
+        }
         let all = inventory::read(&destination).await?;
-        missing.retain(|path| all.lacks(path));
-        (files(all), missing)
+        let unseen = records.unseen(&destination, &all);
+        (files(all), unseen)
     };
     if files.is_empty() {
-        return Err(lacks_backups(&destination, "backups"));
+        let what = if unseen.is_empty() && errors.is_empty() {
+            "backups"
+        } else {
+            "file of the cluster's backups"
+        };
+        errors.insert(0, lacks_backups(&destination, what).reason());
+        errors.extend(unseen.iter().map(|it| it.describe(human::now())));
+        return list::finish(&errors);
     }
     let keys = flags.passphrase.for_reading()?;
-    let (mut errors, mut results) = (Vec::new(), Vec::new());
     let mut report = |path: String, error: Option<String>| -> Result {
         let shown = destination.show(&path);
         match &error {
@@ -71,13 +80,24 @@ pub async fn run(flags: Verify, target: &Target) -> Result {
             report(path, error)?;
         }
     }
-    for path in missing {
+    for path in unseen.iter().filter_map(|it| it.vanished.clone()) {
         let why =
             "the file is missing, but `swarm status` counts it as the last backup; take a new one";
         report(path, Some(why.to_owned()))?;
     }
+    let is_scheduled = flags.place.is_default() || records.is_scheduled(&destination);
+    let mut unchecked = Vec::new();
+    for elsewhere in unseen.iter().filter(|it| it.vanished.is_none()) {
+        let text = format!("not checked: {}", elsewhere.describe(human::now()));
+        if is_scheduled && elsewhere.is_needed {
+            errors.push(text);
+        } else {
+            output::warn(&format!("WARNING: {text}"));
+        }
+        unchecked.push(elsewhere.as_json());
+    }
     if flags.format.is_set() {
-        output::json(&json!({"Backups": results}))?;
+        output::json(&json!({"Backups": results, "Unchecked": unchecked}))?;
     }
     list::finish(&errors)
 }

@@ -72,7 +72,11 @@ fn a_workers_volume_is_backed_up_and_replaced_from_a_manager() -> Result<()> {
     ensure_row(&cluster)?;
     let volumes = cluster.script("h2", "swarm volume ls -q")?;
     ensure!(volumes == "data\ndata.superseded-0", "{volumes}");
-    Ok(())
+    let listed = "swarm volume ls --node h2 | grep -E '^data.superseded-0 +h2 .* superseded'
+        swarm volume inspect --all-nodes data.superseded-0 | grep CopyOf
+        swarm why volume data | grep 'kept as data.superseded-0'
+        (swarm why volume data.superseded-0 2>&1 || true) | grep 'volume adopt'";
+    cluster.wait_script("h1", listed).map(drop)
 }
 
 #[test]
@@ -134,5 +138,44 @@ fn a_command_that_hangs_holds_up_no_other_volume() -> Result<()> {
         "h1",
         "swarmd --shutdown; ! ls /var/lib/swarm/volumes/aa/_data/lock",
     )?;
+    Ok(())
+}
+
+#[test]
+fn backups_on_another_manager_are_named_and_a_restore_promotes_it_first() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display();
+    let cluster = Cluster::up(2, 2)?;
+    let flags = "--replicas 2 --replicas-max-per-node 1 --constraint node.role==manager --mount src=kv{{.Task.Slot}},dst=/data --init";
+    cluster.create_service("h1", "kv", 2, &format!("{flags} {} sleep 9999", busybox()))?;
+
+    // Each manager keeps the other's volume, in a directory of its own.
+    cluster.script("h1", "swarm backup --every 1h --volumes /var/lib/swarm/own")?;
+    let elsewhere = "of volume kv. on h1, from .* is elsewhere: h2:/var/lib/swarm/own/volumes/";
+    cluster.wait_script(
+        "h1",
+        &format!("swarm backup ls 2>&1 | grep '{elsewhere}'; swarm backup ls -q | grep ^volumes/"),
+    )?;
+    cluster.script_fails(
+        "h1",
+        "swarm backup verify",
+        "not checked: the last backup of volume kv",
+    )?;
+    cluster.script(
+        "h1",
+        &format!(
+            "(swarm backup verify {dir} 2>&1 || true) | grep '{elsewhere}'
+            swarm backup --off; swarm backup --volumes {dir}"
+        ),
+    )?;
+    drop(cluster);
+
+    let cluster = Cluster::unformed(2)?;
+    let state = format!("swarm restore --forget-nodes {dir}/cluster.backup");
+    let join = cluster.script("h1", &format!("{state} | grep 'swarm join --token'"))?;
+    cluster.script("h2", &join)?;
+    let log = cluster.script("h1", &format!("swarm restore --timeout 30s {dir}"))?;
+    let (promoted, restored) = (log.find("h2 promoted"), log.find("Volume kv"));
+    ensure!(promoted.is_some() && promoted < restored, "{log}");
     Ok(())
 }
