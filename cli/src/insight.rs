@@ -45,7 +45,7 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
 }
 
 /// The object kinds that the command line accepts.
-const KINDS: [ObjectKind; 12] = [
+const KINDS: [ObjectKind; 13] = [
     ObjectKind::Service,
     ObjectKind::Task,
     ObjectKind::Node,
@@ -55,6 +55,7 @@ const KINDS: [ObjectKind; 12] = [
     ObjectKind::ClusterContainer,
     ObjectKind::ClusterVolume,
     ObjectKind::VolumeMove,
+    ObjectKind::VolumeRestore,
     ObjectKind::Certificate,
     ObjectKind::ClusterImage,
     ObjectKind::Cluster,

@@ -27,7 +27,7 @@ pub struct Show {
     #[arg(short, long)]
     format: Option<String>,
     /// Object type ("service", "task", "node", "network", "secret", "config", "volume",
-    /// "volume_move", "certificate", "image")
+    /// "volume_move", "volume_restore", "certificate", "image")
     kind: String,
     /// ID of the object, or its name at that time
     #[arg(value_name = "NAME")]
@@ -64,6 +64,12 @@ pub fn as_json(object: &Object) -> Value {
         Some(object::Object::Cluster(found)) => cluster(found),
         Some(object::Object::ClusterVolume(found)) => volume::json::volume(found),
         Some(object::Object::VolumeMove(found)) => volume::json::volume_move(found),
+        Some(object::Object::VolumeRestore(restore)) => json!({
+            "ID": restore.id,
+            "Volumes": restore.wanted().map(|it| &it.name).collect::<Vec<_>>(),
+            "Node": restore.hostname,
+            "Phase": restore.phase().as_str_name().trim_start_matches("RESTORE_PHASE_").to_lowercase(),
+        }),
         Some(object::Object::Certificate(found)) => certificate(found),
         Some(object::Object::ClusterImage(image)) => json!({
             "ID": image.id,
@@ -75,8 +81,7 @@ pub fn as_json(object: &Object) -> Value {
         Some(
             object::Object::StackRevision(_)
             | object::Object::StagedPart(_)
-            | object::Object::DataCopy(_)
-            | object::Object::VolumeRestore(_),
+            | object::Object::DataCopy(_),
         )
         | None => Value::Null,
     }

@@ -20,9 +20,9 @@ A locked manager also appears unreachable: run `swarm unlock` on it instead.";
 const RETAINED_LOG_WARNING: &str = "WARNING! This node will become the only manager, with the state in the retained log. Nodes that join it will lose all changes made after that log ends.";
 const NOT_RECOVERED_NOTE: &str = "Agents do not store the following, so configure them again: swarm settings including autolock, client certificates, update policies, autoscaling ranges,
 and objects without a task (idle services, jobs, unused networks, secrets and configs). Redeploying the stacks restores most of them.
-A recreated service whose volumes were on a lost node starts empty: restore them first.
+A recreated service whose volumes were on a lost node starts empty, unless a node has a copy of them: restore them first.
 No certificate is ordered until you name the CA with `swarm cluster update --acme-directory URL`.";
-const WITHOUT_DATA_ERROR: &str = "The swarm is recovered, but the slots listed as without data wait for their volumes. Join their hosts again, restore the volumes with `swarm volume restore`, choose a copy with `swarm volume adopt NAME NODE`, or start empty with `swarm volume forget NAME --node NODE`.";
+const WITHOUT_DATA_ERROR: &str = "The swarm is recovered, but the slots listed as without data wait for their volumes. Join their hosts again, restore the volumes with `swarm node restore NODE` or `swarm volume restore`, choose a copy with `swarm volume adopt NAME NODE`, or start empty with `swarm volume forget NAME --node NODE`.";
 
 /// Recover a swarm that has lost its quorum: show each manager's state, then continue with this
 /// manager alone

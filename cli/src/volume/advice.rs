@@ -10,18 +10,23 @@ use crate::output::human;
 
 /// Fetches all volumes and their copies.
 pub async fn inventory(daemon: &Daemon) -> Result<Inventory> {
+    with_copies_of(daemon, "").await
+}
+
+/// The managers list a limited number of the copies that have no record, so those of `name` are asked for.
+async fn with_copies_of(daemon: &Daemon, name: &str) -> Result<Inventory> {
     Ok(Inventory::new(
         daemon.cluster().await?,
         inventory::nodes(daemon).await?,
         inventory::volumes(daemon, Default::default()).await?,
-        inventory::unlisted_copies(daemon, Default::default()).await?,
+        inventory::unlisted_copies(daemon, inventory::named(name)).await?,
         Default::default(),
     ))
 }
 
 /// Returns the advice for each lost volume with this name that has slots and a copy. `node` may be empty.
 pub async fn for_lost(daemon: &Daemon, name: &str, node: &str) -> Result<Vec<String>> {
-    let inventory = &inventory(daemon).await?;
+    let inventory = &with_copies_of(daemon, name).await?;
     let words = Wording {
         inventory,
         now: Some(human::now()),

@@ -9,8 +9,10 @@ mod restart;
 use std::time::Duration;
 
 use swarm_proto::v1::{
-    EvacuateVolumesRequest, MovePhase, MoveRequest, MoveVolumeRequest, VolumeMove, VolumeRef,
+    EvacuateVolumesRequest, MovePhase, MoveRequest, MoveVolumeRequest, ObjectKind, VolumeMove,
+    VolumeRef,
 };
+use tonic::Code;
 
 use self::progress::Display;
 use super::inventory::{self, explained, hostname, node_reference, refers_to_node};
@@ -23,6 +25,8 @@ use crate::{output, retry};
 const RESTART_TIMEOUT: Duration = Duration::from_secs(600);
 /// The exit status of a process that SIGINT has ended.
 const EXIT_INTERRUPTED: u8 = 130;
+/// How long a node may take to report that it has removed a volume.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Move a volume, and the tasks that use it, to another node
 #[derive(clap::Args, Clone, Debug)]
@@ -64,7 +68,14 @@ pub async fn run(flags: Move, daemon: &Daemon) -> Result {
         volume: Some(volume),
         target: node_reference(daemon, flags.node).await?,
     };
-    let started = daemon.volume_moves().move_volume(request).await;
+    let mut started = daemon.volume_moves().move_volume(request.clone()).await;
+    if started
+        .as_ref()
+        .is_err_and(|it| it.code() == Code::FailedPrecondition)
+        && has_made_way(daemon, &request).await
+    {
+        started = daemon.volume_moves().move_volume(request).await;
+    }
     let started = started.map_err(explained)?.into_inner();
     let mut display = Display::new(nodes, flags.quiet);
     display.announce(&started)?;
@@ -81,6 +92,25 @@ pub async fn run(flags: Move, daemon: &Daemon) -> Result {
             .await
     };
     until_interrupted(wait, name).await
+}
+
+/// Waits briefly for the target's unused volume of that name to lose its record. A fail-back has just
+/// removed it, and its node may not have reported that yet.
+async fn has_made_way(daemon: &Daemon, request: &MoveVolumeRequest) -> bool {
+    let name = request.volume.as_ref().map_or("", |it| &it.r#ref);
+    let pending = async || {
+        let named = inventory::volumes(daemon, inventory::named(name)).await?;
+        let in_the_way = named.into_iter().filter(|it| {
+            it.bindings.is_empty()
+                && inventory::refers_to_node(&request.target, &it.node_id, &it.hostname)
+        });
+        Ok(Vec::from_iter(in_the_way.map(|it| it.id)))
+    };
+    let gone = daemon.follow(&[ObjectKind::ClusterVolume], true, pending);
+    matches!(
+        tokio::time::timeout(REMOVAL_TIMEOUT, gone).await,
+        Ok(Ok(()))
+    )
 }
 
 /// Moves the volume with this ID to a node, unless it is there or has gone along with another.

@@ -132,16 +132,22 @@ async fn one(flags: &Restore, request: PlanRestoreRequest, daemon: &Daemon) -> R
 }
 
 /// Returns the data of the only step of a plan, once the user knows what the slots lose with it. Without a
-/// terminal, newer data is given up only if the command says so.
+/// terminal, newer data is given up only if the command's flags say so.
 pub(super) fn agreed(step: RestoreStep) -> Result<WantedData> {
-    let can_ask = std::io::stdin().is_terminal();
+    let wanted = step.data.clone().unwrap_or_default();
+    if !step.newer_backup.is_empty() && !wanted.replace {
+        let (name, location) = (&wanted.name, &step.newer_backup);
+        output::warn(&format!(
+            "WARNING: a newer backup of {name} was written to {location}"
+        ));
+    }
     match step.kind() {
         RestoreStepKind::Change => {
             for warning in &step.warnings {
                 output::warn(&format!("WARNING: {warning}"));
             }
         }
-        RestoreStepKind::Choice if can_ask => {
+        RestoreStepKind::Choice if std::io::stdin().is_terminal() => {
             let question = format!(
                 "{}.\nWARNING! If you continue, the older data is used.",
                 step.message
@@ -152,5 +158,5 @@ pub(super) fn agreed(step: RestoreStep) -> Result<WantedData> {
         }
         _ => return Err(step.message.into()),
     }
-    Ok(step.data.unwrap_or_default())
+    Ok(wanted)
 }

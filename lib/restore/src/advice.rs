@@ -2,6 +2,7 @@
 
 use swarm_proto::v1::{ClusterVolume, CopyState, DataCopy};
 
+use crate::history::is_spare;
 use crate::selection::{Scope, select};
 use crate::standbys::newest_spare;
 use crate::steps::{Giving, Step};
@@ -35,17 +36,19 @@ pub fn advice(words: &Wording<'_>, lost: &ClusterVolume) -> String {
         _ => false,
     };
     let (name, host) = (lost.name(), &lost.hostname);
-    let from_backup = format!("restore volume {name} with `swarm volume restore`");
-    let once_usable = |copy: &DataCopy| match words.obstacle(copy) {
-        Some(obstacle) => format!(
-            "{obstacle}, and then use {} with `swarm node restore {host}`",
-            words.copy(copy)
-        ),
-        None => format!(
-            "use {} with {}",
-            words.copy(copy),
+    let from_backup = "restore the volume with `swarm volume restore`";
+    let once_usable = |copy: &DataCopy| {
+        let command = if is_spare(copy) && copy.volume_id == lost.id {
+            format!("`swarm node restore {host}`{}", by_hand(copy))
+        } else {
             words.command(copy, Some(lost))
-        ),
+        };
+        let obstacle = words.obstacle(copy).map(|it| format!("{it}, and then "));
+        format!(
+            "{}use {} with {command}",
+            obstacle.unwrap_or_default(),
+            words.copy(copy)
+        )
     };
     match steps.iter().find(is_about_it) {
         Some(Step::Give(given)) => match given.newer.first().filter(|_| given.needs_choice) {
@@ -60,8 +63,10 @@ pub fn advice(words: &Wording<'_>, lost: &ClusterVolume) -> String {
             format!("choose {}", words.offers(choices, Some(lost)))
         }
         _ => match newest_spare(inventory, lost) {
-            Some(copy) => format!("{}, or {from_backup}", once_usable(copy)),
-            None => from_backup,
+            Some(copy) => once_usable(copy),
+            None => {
+                format!("{from_backup}, or use another copy with `swarm volume adopt {name} NODE`")
+            }
         },
     }
 }
@@ -83,6 +88,17 @@ fn recommend(words: &Wording<'_>, given: &Giving<'_>, lost: &ClusterVolume) -> S
                 older.unwrap_or_default()
             )
         }
-        _ => format!("use {copy} with {command}"),
+        _ => format!("use {copy} with {command}{}", by_hand(given.source)),
     }
+}
+
+/// Gives the steps for what a move has left, which also work with a node that is too old for a restore.
+fn by_hand(copy: &DataCopy) -> String {
+    let (name, host) = (&copy.volume_name, &copy.hostname);
+    if copy.state() != CopyState::Superseded || copy.name != *name {
+        return String::new();
+    }
+    format!(
+        "; for this volume alone, restore a later backup with `swarm volume restore`, or run `swarm volume revive {name}` on {host} and then `swarm volume adopt {name} {host}`"
+    )
 }

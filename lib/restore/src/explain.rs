@@ -2,6 +2,7 @@
 
 use swarm_proto::v1::{ClaimedSlot, ClusterVolume, CopyState, DataCopy};
 
+use crate::history::is_spare;
 use crate::standbys::surviving_companion;
 use crate::steps::{Giving, Skip, Step};
 use crate::wording::{Wording, exact, restore_command, slot_names};
@@ -87,7 +88,7 @@ fn choice(words: &Wording<'_>, given: &Giving<'_>) -> String {
     let Some(newer) = given.newer.first() else {
         return change(words, given);
     };
-    let lost = holder.filter(|it| it.id == newer.volume_id && it.id != newer.id);
+    let lost = holder.filter(|it| it.id == newer.volume_id && is_spare(newer));
     let use_newer = match (words.obstacle(newer), lost) {
         _ if holder.is_some_and(|it| it.id == newer.id) => "change nothing".to_owned(),
         (Some(remedy), Some(lost)) => {

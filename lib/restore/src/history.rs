@@ -3,7 +3,7 @@
 //! Serial numbers and ancestry choose data. A clock only decides whether the user is asked.
 
 use swarm_proto::bug_injection::Bug;
-use swarm_proto::v1::{ClusterVolume, CopyReach, CopyState, DataCopy};
+use swarm_proto::v1::{ClusterVolume, CopyReach, CopyState, DataCopy, VolumeAncestry};
 
 use crate::inventory::Inventory;
 
@@ -83,6 +83,10 @@ pub fn newer_than<'a>(
         if copy.state() == CopyState::Diverged && holder.is_some_and(|it| it.id == copy.volume_id) {
             return copy.reach() != CopyReach::Gone && is_later_by_clock(copy, source);
         }
+        // A volume has all that its backups and copies have.
+        if copy.id == source.volume_id && copy.id == copy.volume_id {
+            return copy.reach() != CopyReach::Gone;
+        }
         if !is_spare(copy)
             || holder.is_some_and(|it| predates_restore(copy, it))
             || Bug::NewerCopyIgnored.enabled()
@@ -98,8 +102,9 @@ pub fn newer_than<'a>(
         if copy.volume_id != holder.id {
             return is_presumably_of(copy, holder) && is_later_by_clock(copy, source);
         }
-        if source.ancestry().includes(&holder.id, 0) {
-            return false;
+        if let Some(has_more) = exceeds_origin(copy, &source.ancestry(), false) {
+            // Using a volume, if only to look at it, says nothing about the age of its data.
+            return has_more && (is_whole_volume || is_later_by_clock(copy, source));
         }
         let is_of_ancestor = !is_whole_volume && holder.ancestry().includes(&source.volume_id, 0);
         is_of_ancestor || is_later_by_clock(copy, source)
@@ -111,6 +116,23 @@ pub fn newer_than<'a>(
         .collect();
     newer.sort_by_key(|it| std::cmp::Reverse((it.serial.is_none(), it.serial, tier(it))));
     newer
+}
+
+/// Whether `copy` has more than the backup or copy of its volume from which other data stems. Returns
+/// `None` if that data has no such ancestor.
+fn exceeds_origin(
+    copy: &DataCopy,
+    of_other: &VolumeAncestry,
+    is_from_backup: bool,
+) -> Option<bool> {
+    let mut ancestors = of_other.ancestors.iter();
+    let origin = ancestors.find(|it| it.volume_id == copy.volume_id)?;
+    let wins_tie = is_from_backup && copy.state() == CopyState::Superseded;
+    Some(match copy.serial {
+        Some(serial) => serial > origin.serial || (serial == origin.serial && wins_tie),
+        // Only the record of its volume had the number of a standby whose node is away.
+        None => copy.state() == CopyState::Standby && !copy.is_available(),
+    })
 }
 
 /// Whether release 0.5.0 has renamed the copy, and it was created with the volume.
@@ -143,7 +165,13 @@ pub fn unserved<'a>(
 fn why_unserved(inventory: &Inventory, used: &ClusterVolume, copy: &DataCopy) -> Option<Unserved> {
     let has_diverged = copy.state() == CopyState::Diverged;
     if copy.volume_id.is_empty() {
-        return Some(Unserved::SetAside);
+        let mut others = inventory
+            .named(used.name())
+            .iter()
+            .filter(|it| it.id != used.id);
+        let is_of_its_slots =
+            is_presumably_of(copy, used) || others.all(|it| it.bindings.is_empty());
+        return is_of_its_slots.then_some(Unserved::SetAside);
     }
     if copy.volume_id == used.id {
         let was_replaced = predates_restore(copy, used) && copy.name != copy.volume_name;
@@ -154,25 +182,16 @@ fn why_unserved(inventory: &Inventory, used: &ClusterVolume, copy: &DataCopy) ->
         };
     }
     // Its own volume has at least the same writes, or is still awaited by slots.
-    let mut named = inventory.named(used.name()).iter();
-    let own = named.find(|it| it.id == copy.volume_id);
+    let own = inventory.record(used.name(), &copy.volume_id);
     if own.is_some_and(|it| inventory.is_available(it) || !it.bindings.is_empty()) {
         return None;
     }
-    let ancestry = used.ancestry();
-    let mut ancestors = ancestry.ancestors.iter();
-    let is_passed_over = match ancestors.find(|it| it.volume_id == copy.volume_id) {
-        Some(_) if has_diverged => true,
-        Some(origin) => {
-            let mut details = used.details.iter();
-            let is_from_backup = details.any(|it| it.restored_from == copy.volume_id);
-            let has_more = is_from_backup && copy.state() == CopyState::Superseded;
-            match copy.serial {
-                Some(serial) => serial > origin.serial || (serial == origin.serial && has_more),
-                // Only the record of its volume had the number of a standby whose node is away.
-                None => copy.state() == CopyState::Standby && !copy.is_available(),
-            }
-        }
+    let is_from_backup = used
+        .details
+        .iter()
+        .any(|it| it.restored_from == copy.volume_id);
+    let is_passed_over = match exceeds_origin(copy, &used.ancestry(), is_from_backup) {
+        Some(has_more) => has_more || has_diverged,
         None => {
             let mut slots = copy.claim.iter().flat_map(|it| &it.slots);
             slots.any(|slot| slot.slot != 0 && used.binding(slot).is_some())

@@ -16,6 +16,8 @@ pub struct Inventory {
     pub(crate) removed_services: BTreeSet<String>,
     /// By name.
     volumes: BTreeMap<String, Vec<ClusterVolume>>,
+    /// By ID, the index of each among those of its name.
+    indexes: BTreeMap<String, usize>,
     /// By the name of their volume.
     copies: BTreeMap<String, Vec<DataCopy>>,
 }
@@ -48,7 +50,9 @@ impl Inventory {
         };
         for volume in volumes.into_iter().filter(|it| !it.is_directory()) {
             let named = inventory.volumes.entry(volume.name().to_owned());
-            named.or_default().push(volume);
+            let named = named.or_default();
+            inventory.indexes.insert(volume.id.clone(), named.len());
+            named.push(volume);
         }
         let mut spares: BTreeMap<String, DataCopy> =
             stored.into_iter().map(|it| (it.id.clone(), it)).collect();
@@ -90,6 +94,25 @@ impl Inventory {
     #[must_use]
     pub fn named(&self, name: &str) -> &[ClusterVolume] {
         self.volumes.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the record with this name and ID.
+    pub(crate) fn record(&self, name: &str, id: &str) -> Option<&ClusterVolume> {
+        let found = self.named(name).get(*self.indexes.get(id)?);
+        found.filter(|it| it.id == id)
+    }
+
+    /// Returns the IDs under which records know the lost node with this ID. One that was presumed from a
+    /// copy has only the node's hostname.
+    pub(crate) fn aliases<'a>(&'a self, node_id: &'a str) -> BTreeSet<&'a str> {
+        let own = self.volumes().find(|it| it.node_id == node_id);
+        let same = self.volumes().filter(|it| {
+            own.is_some_and(|own| own.hostname == it.hostname && (own.presumed || it.presumed))
+                && !self.is_ready(&it.node_id)
+        });
+        same.map(|it| it.node_id.as_str())
+            .chain([node_id])
+            .collect()
     }
 
     /// Returns all copies on nodes.

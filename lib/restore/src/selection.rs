@@ -57,10 +57,15 @@ pub(crate) fn select<'a>(
         names.entry(volume.name()).or_default();
     }
     let needed = standbys::needed(inventory, backups);
+    let node_ids = match scope {
+        Scope::Node(id) => inventory.aliases(id),
+        _ => BTreeSet::new(),
+    };
     let namesakes = names.into_iter().map(|(name, backups)| Namesakes {
         inventory,
         scope,
         needed: &needed,
+        node_ids: &node_ids,
         name,
         records: inventory.named(name),
         backups,
@@ -88,6 +93,8 @@ struct Namesakes<'a, 'b> {
     scope: Scope<'a>,
     /// The result of [`standbys::needed`].
     needed: &'b BTreeSet<&'a str>,
+    /// The IDs of the node in [`Scope::Node`].
+    node_ids: &'b BTreeSet<&'a str>,
     name: &'a str,
     records: &'a [ClusterVolume],
     backups: Vec<&'a DataCopy>,
@@ -271,7 +278,7 @@ impl<'a> Namesakes<'a, '_> {
     }
 
     fn record(&self, id: &str) -> Option<&'a ClusterVolume> {
-        self.records.iter().find(|it| it.id == id)
+        self.inventory.record(self.name, id)
     }
 
     fn is_available(&self, volume: &ClusterVolume) -> bool {
@@ -285,7 +292,7 @@ impl<'a> Namesakes<'a, '_> {
 
     fn is_in_scope(&self, volume: Option<&ClusterVolume>) -> bool {
         match self.scope {
-            Scope::Node(id) => volume.is_some_and(|it| it.node_id == id),
+            Scope::Node(_) => volume.is_some_and(|it| self.node_ids.contains(&*it.node_id)),
             Scope::Missing | Scope::Replacing | Scope::Cluster { .. } => true,
         }
     }

@@ -5,10 +5,10 @@ use swarm_proto::v1::{
     ClaimedSlot, ClusterVolume, CopyReach, CopyState, DataCopy, PlanRestoreRequest, VolumeBinding,
 };
 
-use crate::history::newer_than;
+use crate::history::{newer_than, tier};
 use crate::inventory::{Inventory, refers_to_node};
 use crate::steps::Giving;
-use crate::wording::slot_names;
+use crate::wording::{Wording, listed_name, slot_names};
 
 fn hostnames(volumes: &[&ClusterVolume]) -> String {
     let names: Vec<&str> = volumes.iter().map(|one| one.hostname.as_str()).collect();
@@ -135,20 +135,42 @@ pub(crate) fn backup<'a>(
     })
 }
 
-/// Returns the copy on the request's node that has its name or ID. A volume comes before a copy with the
-/// same name.
-fn find<'a>(inventory: &'a Inventory, request: &PlanRestoreRequest) -> Option<&'a DataCopy> {
+/// Returns the copy on the request's node that has its name or ID. A volume comes before the copies with
+/// its name, and of the copies of one volume, the newest counts.
+fn find<'a>(
+    inventory: &'a Inventory,
+    request: &PlanRestoreRequest,
+) -> Result<Option<&'a DataCopy>, String> {
     let name = &request.name;
-    let matching = inventory.copies().filter(|it| {
-        let is_named = it.name == *name || (it.name.is_empty() && it.volume_name == *name);
-        (is_named || it.id == *name)
+    let matching = Vec::from_iter(inventory.copies().filter(|it| {
+        (listed_name(it) == name || it.id == *name)
             && it.reach() != CopyReach::Gone
             && refers_to_node(&request.node, &it.node_id, &it.hostname)
-    });
-    matching.max_by_key(|it| {
+    }));
+    let best = matching.iter().copied().max_by_key(|it| {
         let is_restored = it.state() == CopyState::Restored;
-        (it.is_available(), it.is_volume(), is_restored, it.serial)
-    })
+        (
+            it.is_available(),
+            it.is_volume(),
+            is_restored,
+            it.serial,
+            tier(it),
+        )
+    });
+    let is_ambiguous = best.is_some_and(|best| {
+        !best.is_volume() && matching.iter().any(|it| it.volume_id != best.volume_id)
+    });
+    if is_ambiguous {
+        let offers = Wording {
+            inventory,
+            now: None,
+        }
+        .offers(&matching, None);
+        return Err(format!(
+            "that node has copies of several volumes named {name}: choose {offers}"
+        ));
+    }
+    Ok(best)
 }
 
 /// Plans the use of one copy. Returns `None` if there is no such copy, or if it is a volume and it is
@@ -157,7 +179,7 @@ pub(crate) fn copy<'a>(
     inventory: &'a Inventory,
     request: &'a PlanRestoreRequest,
 ) -> Result<Option<Giving<'a>>, String> {
-    let Some(source) = find(inventory, request) else {
+    let Some(source) = find(inventory, request)? else {
         return Ok(None);
     };
     // `volume revive` leaves a renamed copy under that name, which no slot mounts.
@@ -198,7 +220,7 @@ pub(crate) fn copy<'a>(
         slots: holder.map_or_else(|| free_slots(inventory, source), slots_of),
         instead_of: holder,
         node_id: Some(&source.node_id),
-        needs_choice: request.from.is_empty() && !leaves_intact && !newer.is_empty(),
+        needs_choice: request.from.is_empty() && !newer.is_empty(),
         newer,
         ..Giving::of(source)
     }))

@@ -24,6 +24,15 @@ pub fn slot_names(slots: &[ClaimedSlot]) -> String {
     }
 }
 
+/// Returns the name under which `swarm volume ls` lists a copy on a node.
+pub(crate) fn listed_name(copy: &DataCopy) -> &str {
+    if copy.name.is_empty() {
+        &copy.volume_name
+    } else {
+        &copy.name
+    }
+}
+
 /// Formats a time to the second: "2027-01-04T09:14:05Z".
 pub(crate) fn exact(time: Timestamp) -> String {
     Timestamp { nanos: 0, ..time }.to_string()
@@ -85,7 +94,10 @@ impl Wording<'_> {
         } else if copy.name.is_empty() || copy.name == *name {
             format!("the {kind} of {name} on {host}{age}")
         } else {
-            format!("the {kind} of {name} on {host}{age}, kept as {}", copy.name)
+            format!(
+                "the {kind} of {name} on {host}{age} (kept as {})",
+                copy.name
+            )
         }
     }
 
@@ -122,11 +134,13 @@ impl Wording<'_> {
             };
         }
         let mut others = self.inventory.copies_named(name).iter();
-        let is_hidden = others.any(|it| it.node_id == copy.node_id && it.name == *name);
-        let reference = match &*copy.name {
-            "" if is_hidden => &copy.id,
-            "" => name,
-            own => own,
+        let is_ambiguous = others.any(|it| {
+            it.node_id == copy.node_id && it.id != copy.id && listed_name(it) == listed_name(copy)
+        });
+        let reference = if is_ambiguous && !copy.is_volume() {
+            &copy.id
+        } else {
+            listed_name(copy)
         };
         match holder
             .map(|it| &it.hostname)

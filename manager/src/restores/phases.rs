@@ -3,8 +3,9 @@
 use swarm_proto::actions::{create, update};
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::id::{is_id, random_id};
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
-    AdoptVolumeRequest, ClusterVolume, RestorePhase, RestoredData, StoreAction, VolumeMove,
+    AdoptVolumeRequest, ClusterVolume, Meta, RestorePhase, RestoredData, StoreAction, VolumeMove,
     VolumeRef, VolumeRestore, WantedData,
 };
 use swarm_store::State;
@@ -129,12 +130,29 @@ fn check(
     if is_given_up && volume.is_none() && restore.phase() == RestorePhase::Receiving {
         return Err("its slots have stopped waiting for it".to_owned());
     }
+    if wanted.replace && volume.is_none() && has_resumed(state, restore, wanted) {
+        return Err("its service has been started again".to_owned());
+    }
     let id = volume.map(|it| it.id.as_str());
     let objection = premise::objection(state, wanted, &restore.node_id, id);
     match objection.filter(|_| !Bug::PremiseCheckedOnce.enabled()) {
         Some(why) => Err(why),
         None => Ok(()),
     }
+}
+
+/// Whether a task that is younger than the restore runs on the volume whose data was to be replaced.
+fn has_resumed(state: &State, restore: &VolumeRestore, wanted: &WantedData) -> bool {
+    let created = |meta: Option<Meta>| meta.and_then(|it| it.created_at).map(|at| since_epoch(&at));
+    let former = state.volume(&wanted.instead_of);
+    former.is_some_and(|former| {
+        former.node_id == restore.node_id
+            && former.details.iter().any(|it| it.in_use)
+            && state.tasks_on_node(&restore.node_id).any(|task| {
+                former.is_bound_to(task.service_name(), task.slot)
+                    && created(task.meta) > created(restore.meta)
+            })
+    })
 }
 
 /// Starts the moves to the destination. The volumes of one task move together, so all must be back first.

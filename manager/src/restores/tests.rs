@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use swarm_proto::level::LEVEL;
 use swarm_proto::v1::{
     ClaimedSlot, CopyState, DataCopy, NodeState, PlanRestoreRequest, RestorePhase, RestoreScope,
     RestoreStart, StandbyCopy, StartRestoresRequest, TaskState, VolumeAncestor, VolumeAncestry,
@@ -9,7 +10,7 @@ use swarm_proto::volume_record::volume_id;
 use swarm_store::testing::{observe, update};
 
 use super::{run, start};
-use crate::volumes::testing::{World, copy, with};
+use crate::volumes::testing::{World, advertise, copy, with};
 use crate::volumes::{assignments, inventory};
 
 const NOW: Duration = Duration::from_secs(1000);
@@ -17,6 +18,7 @@ const NOW: Duration = Duration::from_secs(1000);
 /// db.1 has the volume "a" on n1, which is down.
 fn after_loss() -> World {
     let mut world = World::with_database();
+    world.write(["n2", "n3"].map(|id| advertise(id, LEVEL)));
     world.write([observe("n1", NodeState::Down)]);
     world
 }
@@ -73,7 +75,8 @@ fn begin(world: &mut World, wanted: WantedData) -> RestoreStart {
 
 fn plan_and_begin(world: &mut World, backups: Vec<DataCopy>) -> VolumeRestore {
     let wanted = plan(world, backups);
-    begin(world, wanted).restore.unwrap()
+    let started = begin(world, wanted);
+    started.restore.expect(&started.refusal)
 }
 
 /// Runs the leader's loop, and returns the restore as it is then.

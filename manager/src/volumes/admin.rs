@@ -391,17 +391,12 @@ mod tests {
     }
 
     #[test]
-    fn adopting_a_superseded_copy_says_how_to_use_it() {
+    fn adopting_a_superseded_copy_says_how_to_revive_it() {
         let mut world = World::with_moved_database();
         world.report("n2", []);
         for node in ["n1", "n2"] {
             let error = adopt_on(&world, node).unwrap_err();
-            assert!(
-                error
-                    .message()
-                    .contains("use the copy of data on n1 with `swarm node restore n2`"),
-                "{error}"
-            );
+            assert!(error.message().contains("volume revive data"), "{error}");
         }
     }
 

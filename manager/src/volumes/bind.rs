@@ -404,7 +404,20 @@ impl<'a> Mounting<'a> {
                      not shared with {others}; {SHARING_REMEDY}"
                 ),
             };
-            (EMPTY_COPY, message)
+            let mut lost = self
+                .state
+                .volumes_named(name)
+                .filter(|it| !record::is_available(self.state, it));
+            match lost.find(|it| !it.superseded.is_empty() || !it.standby_copies.is_empty()) {
+                Some(lost) => {
+                    let advice = inventory::advice(self.state, lost, None);
+                    (
+                        EMPTY_COPY,
+                        format!("{message}; for the data of {}, {advice}", lost.hostname),
+                    )
+                }
+                None => (EMPTY_COPY, message),
+            }
         } else if let Some(intended) = intended {
             let holder = record::hostname(self.state, intended);
             let message = format!(

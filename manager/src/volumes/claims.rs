@@ -267,10 +267,12 @@ fn dispute_released(
     }
 }
 
-/// Returns the slots that a recovery has presumed on the host of a copy without a claim.
+/// Returns the slots that a recovery has presumed on the host of a copy without a claim. Those of a
+/// volume that has left a copy keep waiting for that.
 fn presumed_slots(state: &State, volume: &ClusterVolume) -> Vec<ClaimedSlot> {
+    let has_copy = |id: &str| (state.copies_named(volume.name())).any(|it| it.volume_id == id);
     let presumed = (state.volumes_named(volume.name()))
-        .filter(|other| other.presumed && other.hostname == volume.hostname);
+        .filter(|it| it.presumed && it.hostname == volume.hostname && !has_copy(&it.id));
     let bindings = presumed.flat_map(|other| &other.bindings);
     bindings.map(VolumeBinding::claimed).collect()
 }

@@ -50,7 +50,14 @@ fn around(state: &State, volume: &ClusterVolume) -> Inventory {
     let mut volumes: BTreeMap<&str, &ClusterVolume> = own.map(|it| (&*it.id, it)).collect();
     let names: BTreeSet<&str> = volumes.values().map(|it| it.name()).collect();
     let copies = names.iter().flat_map(|name| state.copies_named(name));
-    let copies: Vec<&DataCopy> = copies.map(|it| &**it).collect();
+    let is_of_other_slots = |copy: &DataCopy| {
+        let own = state.volume(&copy.volume_id);
+        own.is_some_and(|it| !it.bindings.is_empty() && !volumes.contains_key(&*it.id))
+    };
+    let copies: Vec<&DataCopy> = copies
+        .map(|it| &**it)
+        .filter(|it| !is_of_other_slots(it))
+        .collect();
     let stored = copies.iter().map(|it| it.node_id.as_str());
     let hosts: BTreeSet<&str> = stored
         .chain(volumes.values().flat_map(|it| nodes_of(it)))

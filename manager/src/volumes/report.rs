@@ -85,10 +85,7 @@ impl Report {
 
     /// Whether [`Self::decide_spares`] may have anything to do. Most nodes have no such copies.
     pub(crate) fn concerns_spares(&self, state: &State, node_id: &str) -> bool {
-        !self.spares.is_empty()
-            || state
-                .data_copies()
-                .any(|it| it.node_id == node_id || !record::is_ready(state, &it.node_id))
+        !self.spares.is_empty() || state.copies_on_node(node_id).next().is_some()
     }
 
     /// Decides how the report of `node` changes its stored copies. That comes before [`Self::decide`], so

@@ -3,7 +3,7 @@
 //! A copy does not depend on its volume's record. If a state has lost that record, the copy's claim brings
 //! it back as a lost volume, so that its slots wait for the copy instead of starting empty.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
 use swarm_proto::actions::{create, update};
@@ -192,6 +192,8 @@ pub(super) fn decide(state: &State, node: &Node, held: &Held<'_>) -> Pass {
         std::cmp::Reverse(it.claim.as_of.as_ref().map(|at| (at.epoch, at.index)))
     });
     let (mut listed, mut judged, mut actions) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+    // The entries of an earlier node of this host. Another host may have its name, so only these go.
+    let mut relisted = BTreeMap::new();
     let mut room = NODE_BYTES;
     for spare in spares {
         let mut copy = spare.on(node);
@@ -206,6 +208,10 @@ pub(super) fn decide(state: &State, node: &Node, held: &Held<'_>) -> Pass {
         );
         let mut same = earlier.iter().filter(|it| it.generation == copy.generation);
         copy.obsolete |= same.any(|it| it.obsolete && !it.volume_id.is_empty());
+        let former = earlier.iter().filter(|it| {
+            it.node_id != node.id && (!it.volume_id.is_empty() || it.local_id == copy.local_id)
+        });
+        relisted.extend(former.map(|&it| (&it.id, it)));
         let is_news = earlier.is_empty() && state.volume(&copy.volume_id).is_none();
         let restored = is_news
             .then(|| restore_record(state, spare, held))
@@ -220,10 +226,10 @@ pub(super) fn decide(state: &State, node: &Node, held: &Held<'_>) -> Pass {
         }
     }
     if held.is_complete && !pass.has_more {
-        let nodes = state.nodes().filter(|it| it.hostname() == node.hostname());
-        let known = nodes.flat_map(|it| state.copies_on_node(&it.id));
-        let gone = known.filter(|it| is_same_host(state, it, node) && !listed.contains(&it.id));
-        actions.extend(gone.map(|it| it.removal()));
+        let gone = state
+            .copies_on_node(&node.id)
+            .filter(|it| !listed.contains(&it.id));
+        actions.extend(gone.chain(relisted.into_values()).map(|it| it.removal()));
     }
     pass.transactions.extend(record::batches(actions));
     pass

@@ -15,6 +15,7 @@ mod clones;
 mod cluster_socket;
 mod containers;
 mod control_characters;
+mod copies;
 mod cp;
 mod dashboard;
 mod data_compatibility;

@@ -7,8 +7,8 @@ use swarm_backup::destination::Destination;
 use swarm_backup::inventory::{self, Inventory};
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
-    BackupRecord, ClaimedSlot, PlanRestoreRequest, RestoreScope, RestoreStep, RestoreStepKind,
-    VolumeRestore, WantedData,
+    BackupRecord, ClaimedSlot, ClusterVolume, PlanRestoreRequest, RestoreScope, RestoreStep,
+    RestoreStepKind, VolumeRestore, WantedData,
 };
 use swarm_restore::Wording;
 
@@ -138,11 +138,10 @@ impl Archive {
         reports::wait(daemon, &names.chain(lost.map(|it| it.name())).collect()).await?;
         let mut files = self.inventory.volumes.clone();
         if request.scope() == RestoreScope::Node {
-            files.retain(|it| {
-                known
-                    .named(&it.file.name)
-                    .any(|one| one.node_id == request.node)
-            });
+            // The managers may know the host under several IDs.
+            let own = known.volumes.iter().find(|it| it.node_id == request.node);
+            let is_there = |it: &ClusterVolume| own.is_some_and(|own| own.hostname == it.hostname);
+            files.retain(|it| known.named(&it.file.name).any(is_there));
         }
         let backups = catalog::read(&self.destination, &files, &self.keys).await?;
         let request = PlanRestoreRequest {

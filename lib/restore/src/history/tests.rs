@@ -1,4 +1,4 @@
-use swarm_proto::v1::{VolumeAncestor, VolumeAncestry};
+use swarm_proto::v1::VolumeAncestor;
 
 use super::*;
 use crate::testing::{Known, set_aside};

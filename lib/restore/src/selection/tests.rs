@@ -593,3 +593,15 @@ fn the_advice_recommends_what_the_plan_would_do() {
     assert!(advise("h2", 2000).starts_with("restore the backup of db from 1970-01-01T00:33:20Z"));
     assert!(advise("h3", 5).starts_with("start h3, which has its standby"));
 }
+
+#[test]
+fn a_lost_node_includes_the_volumes_that_were_presumed_on_its_host() {
+    let mut known = with_standbys(7);
+    (known.volumes[1].presumed, known.volumes[1].node_id) = (true, "derived".to_owned());
+    for id in ["id-h3", "derived"] {
+        assert_eq!(
+            shown(&known, &[], Scope::Node(id)),
+            ["revive h2", "revive h2"]
+        );
+    }
+}

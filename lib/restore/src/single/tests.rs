@@ -1,5 +1,7 @@
+use swarm_proto::v1::{VolumeAncestor, VolumeAncestry};
+
 use super::*;
-use crate::testing::{Known, claiming, legacy, set_aside};
+use crate::testing::{Known, at, claiming, legacy, set_aside};
 
 fn request(name: &str, node: &str, from: &str) -> PlanRestoreRequest {
     PlanRestoreRequest {
@@ -106,5 +108,87 @@ fn a_copy_cannot_take_the_name_of_a_mounted_volume() {
         copy(&inventory, &request)
             .unwrap_err()
             .contains("scale its service to 0")
+    );
+}
+
+/// The slot has gone on with a volume on h4, which stems from the one on h2 at serial number 5.
+fn after_promotion() -> Known {
+    let mut known = Known::on(&["h4", "h2"]);
+    let origin = VolumeAncestor {
+        volume_id: "db-h2".to_owned(),
+        serial: 5,
+    };
+    known.volumes[0].details.as_mut().unwrap().ancestry =
+        Some(VolumeAncestry::default().through(origin));
+    known.volumes[1].bindings.clear();
+    known
+}
+
+#[test]
+fn a_diverged_original_is_newer_than_its_backups_also_while_its_node_is_down() {
+    for node_id in ["id-h2", "id-h3"] {
+        let mut known = after_promotion();
+        known.volumes[1].node_id = node_id.to_owned();
+        let (inventory, request, file) = (
+            known.inventory(),
+            request("db", "", ""),
+            claiming("h2", 1, 3),
+        );
+        assert!(backup(&inventory, &file, &request).unwrap().needs_choice);
+    }
+}
+
+#[test]
+fn a_diverged_original_replaces_the_volume_in_use_only_if_that_is_named() {
+    let mut known = after_promotion();
+    known.volumes[0].node_id = "id-h1".to_owned();
+    for (from, expected) in [("", true), ("h4", false)] {
+        let (inventory, request) = (known.inventory(), request("db", "h2", from));
+        assert_eq!(
+            copy(&inventory, &request).unwrap().unwrap().needs_choice,
+            expected
+        );
+    }
+}
+
+#[test]
+fn looking_at_a_restored_backup_does_not_make_it_newer_than_the_standby() {
+    let mut known = Known::on(&["h4", "h1"]).with_standby("h2", 12);
+    let origin = VolumeAncestor {
+        volume_id: "db-h4".to_owned(),
+        serial: 9,
+    };
+    let restored = known.volumes[1].details.as_mut().unwrap();
+    restored.ancestry = Some(VolumeAncestry::default().through(origin));
+    restored.last_used_at = at(9999);
+    known.volumes[1].bindings.clear();
+    let (inventory, request) = (known.inventory(), request("db", "h1", ""));
+    assert!(copy(&inventory, &request).unwrap().unwrap().needs_choice);
+}
+
+#[test]
+fn standbys_of_two_volumes_on_one_node_are_told_apart_by_their_ids() {
+    let mut known = Known::on(&["h1"]).with_standby("h2", 20);
+    known.stored.push(DataCopy {
+        name: String::new(),
+        local_id: String::new(),
+        ..set_aside("h2", "h4", 12)
+    });
+    let inventory = &known.inventory();
+    let command = Wording {
+        inventory,
+        now: None,
+    }
+    .command(&known.stored[0], known.volumes.first());
+    assert_eq!(command, "`swarm volume adopt aside-h2 h2 --from h1`");
+    let (by_id, by_name) = (request("aside-h2", "h2", "h1"), request("db", "h2", "h1"));
+    assert_eq!(
+        copy(inventory, &by_id).unwrap().unwrap().source.volume_id,
+        "db-h4"
+    );
+    assert!(
+        copy(inventory, &by_name)
+            .unwrap_err()
+            .contains("adopt aside-h2 h2")
     );
 }

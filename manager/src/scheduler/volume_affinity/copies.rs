@@ -1,5 +1,6 @@
 //! Tells apart the volumes that have the same name on different nodes.
 
+use prost_types::Timestamp;
 use swarm_proto::v1::{Cause, ClaimedSlot, ClusterVolume, VolumeBinding, VolumeScope};
 use swarm_store::State;
 
@@ -111,6 +112,19 @@ pub fn explain_dispute(
     let (name, host) = (volume.name(), &volume.hostname);
     let adopt = |host: &str| format!("`swarm volume adopt {name} {host}`");
     let others: Vec<&str> = (rivals(state, volume, slot).map(|it| &*it.hostname)).collect();
+    let uses = [volume]
+        .into_iter()
+        .chain(rivals(state, volume, slot))
+        .filter_map(|it| {
+            let time = Timestamp {
+                nanos: 0,
+                ..it.details.as_ref()?.last_used_at?
+            };
+            Some(format!(
+                ". The one on {} was last used at {time}",
+                it.hostname
+            ))
+        });
     let (problem, advice) = match others.is_empty() {
         true => (
             format!(
@@ -127,9 +141,10 @@ pub fn explain_dispute(
                 others.join(", ")
             ),
             format!(
-                ": each may have changes that the other lacks; choose with {} or {}. The other copy is kept",
+                ": each may have changes that the other lacks; choose with {} or {}. The other copy is kept{}",
                 adopt(host),
-                Vec::from_iter(others.into_iter().map(adopt)).join(" or ")
+                Vec::from_iter(others.into_iter().map(adopt)).join(" or "),
+                String::from_iter(uses)
             ),
         ),
     };

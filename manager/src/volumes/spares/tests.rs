@@ -4,7 +4,7 @@ use swarm_proto::v1::{
 use swarm_store::testing::observe;
 
 use super::*;
-use crate::volumes::testing::{World, copy, with, with_standby};
+use crate::volumes::testing::{World, copy, host, with, with_standby};
 use crate::volumes::{admin, inventory};
 
 /// Returns `standby` as its node keeps it after it has left the cluster, if its name is taken.
@@ -55,7 +55,7 @@ fn a_copy_without_a_record_makes_its_slot_wait_until_an_admin_gives_it_up() {
     world.report("n2", [renamed(standby.clone())]);
     let advice = inventory::advice(&world.state, &lost, None);
     assert!(
-        advice.contains("kept as data.superseded-0 with `swarm node restore n1`"),
+        advice.contains("(kept as data.superseded-0) with `swarm node restore n1`"),
         "{advice}"
     );
 
@@ -100,6 +100,14 @@ fn the_volume_itself_or_its_successor_takes_the_slot_from_a_presumed_record() {
     };
     world.report("n3", [successor]);
     assert!(world.volume("b").is_bound_to("db", 1) && !world.has("a"));
+}
+
+#[test]
+fn a_new_volume_on_the_lost_host_does_not_take_the_slot_from_a_standby() {
+    let (mut world, standby) = after_total_loss();
+    world.send("n2", with_standby(standby));
+    world.report("n1", [copy("from-old-backup", "data")]);
+    assert!(world.volume("a").is_bound_to("db", 1));
 }
 
 #[test]
@@ -152,4 +160,18 @@ fn the_copies_of_a_removed_volume_stay_obsolete_when_they_are_renamed() {
         Vec::from_iter(world.state.data_copies().map(|it| it.obsolete)),
         [true]
     );
+}
+
+#[test]
+fn a_new_node_takes_over_only_those_copies_of_its_hostname_that_it_has() {
+    let mut world = World::with_database();
+    let kept = renamed(world.claiming("a"));
+    world.report("n2", [kept.clone()]);
+    world.write([observe("n2", NodeState::Down), create(host("n4", "n2"))]);
+    let holders =
+        |world: &World| Vec::from_iter(world.state.data_copies().map(|it| it.node_id.clone()));
+    world.report("n4", []);
+    assert_eq!(holders(&world), ["n2"]);
+    world.report("n4", [kept]);
+    assert_eq!(holders(&world), ["n4"]);
 }
