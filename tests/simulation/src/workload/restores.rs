@@ -15,7 +15,6 @@ use swarm_proto::v1::{ClusterVolume, RestorePhase, TaskState};
 use swarm_store::State;
 use tokio::task::JoinSet;
 
-use self::commands::Ending;
 use super::Client;
 use super::volumes::{self, DB, SHARDS, Template};
 use crate::rng::Rng;
@@ -32,9 +31,6 @@ const PAUSE: u64 = 1500 * MILLI;
 const POLL_INTERVAL: u64 = 100 * MILLI;
 /// Time limit for each step after the faults have ended, in nanoseconds.
 const SETTLE_LIMIT: u64 = 90 * SECOND;
-
-/// How long a command is repeated after the loss of a manager.
-const ELECTION_SECONDS: u64 = 10;
 
 /// What the user does, besides the operations on volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -186,26 +182,29 @@ impl User {
         let Some(host) = nodes::lose_for_good(volume, SETTLE_LIMIT).await else {
             return Ok(());
         };
-        let mut restores = Vec::new();
+        let request = commands::for_node(
+            &*check::newest().ok_or("there is no manager")?,
+            &format!("h{host}"),
+        );
+        let request = request.ok_or("no slot waits for a lost node")?;
         // The node may have been the leader.
-        for _ in 0..ELECTION_SECONDS {
-            restores = client
-                .restore_node(&format!("h{host}"), Ending::Killed)
-                .await;
-            if !restores.is_empty() {
-                break;
+        let steps = loop {
+            match client.plan(&request).await {
+                Some(steps) => break steps,
+                None => world::sleep(SECOND).await,
             }
-            world::sleep(SECOND).await;
-        }
-        let promotion = restores
-            .iter()
-            .find(|it| it.names().contains(volume.name()));
-        let promotion = promotion.ok_or("`node restore` has not begun to restore a lost node")?;
+        };
+        let wanted = client.agree(&request, steps);
+        let mut promotions = client.start(wanted).await.unwrap_or_default();
+        promotions.retain(|it| it.phase() == RestorePhase::Promoting);
         settle(|state| {
-            let now = state.volume_restore(&promotion.id)?;
-            let is_left = promotion.phase() == RestorePhase::Promoting
-                && now.phase() != RestorePhase::Complete;
-            is_left.then(|| format!("a promotion without a client is not complete: {now:?}"))
+            let mut stored = promotions
+                .iter()
+                .filter_map(|it| state.volume_restore(&it.id));
+            let left = stored.find(|it| it.phase() != RestorePhase::Complete)?;
+            Some(format!(
+                "a promotion without a client is not complete: {left:?}"
+            ))
         })
         .await
     }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use swarm_proto::v1::{PlanRestoreRequest, RestorePhase, Task, TaskState};
+use swarm_proto::v1::{PlanRestoreRequest, RestorePhase, RestoreStepKind, Task, TaskState};
 use swarm_store::State;
 
 use super::super::Client;
 use super::super::volumes::remove_volume;
-use super::commands::{Ending, for_copy, for_file};
+use super::commands::{for_copy, for_file, for_node};
 use crate::units::SECOND;
 use crate::volumes::ledger::host_named;
 use crate::volumes::{backups, content};
@@ -72,10 +72,7 @@ impl Client {
             named.find(|it| it.hostname == host && !it.bindings.is_empty())
         };
         let request = match *command {
-            ["node", "restore", host] => {
-                let restores = self.restore_node(host, Ending::Watches).await;
-                return restores.first().map(drop);
-            }
+            ["node", "restore", host] => return self.restore_or_choose(host, state).await,
             ["volume", "restore", ref rest @ ..] => return self.restore_files(rest, state).await,
             ["volume", "adopt", _, "NODE", ..] => return None,
             ["volume", "adopt", name, host] => for_copy(name, host),
@@ -109,39 +106,57 @@ impl Client {
             }
             _ => return None,
         };
-        self.restore(request, Ending::Watches)
-            .await
-            .first()
-            .map(drop)
+        self.restore(request).await.first().map(drop)
+    }
+
+    /// Runs `node restore`. If that starts nothing, runs the first choice that it offers.
+    async fn restore_or_choose(&mut self, host: &str, state: &State) -> Option<()> {
+        let request = for_node(state, host)?;
+        let started = self.restore(request.clone()).await;
+        if !started.is_empty() {
+            return Some(());
+        }
+        let mut steps = self.plan(&request).await?;
+        steps.retain(|it| it.kind() == RestoreStepKind::Problem);
+        for advice in steps.iter().map(|it| &it.message) {
+            for command in commands(advice).iter().filter(|it| it[0] == "volume") {
+                if Box::pin(self.run_command(command, advice, state))
+                    .await
+                    .is_some()
+                {
+                    return Some(());
+                }
+            }
+        }
+        None
     }
 
     /// Runs `volume restore` with these arguments. Without a file, takes the newest of each lost volume.
     async fn restore_files(&mut self, arguments: &[&str], state: &State) -> Option<()> {
-        let (from, name) = match *arguments {
-            ["--replace", "--from", from, name, _] => (from, Some(name)),
-            [name, _] => ("", Some(name)),
-            _ => ("", None),
+        let (from, file) = match *arguments {
+            ["--replace", "--from", from, _, file] => (from, file),
+            [_, file] => ("", file),
+            _ => ("", ""),
         };
-        let mut started = None;
-        let awaited = state.volumes_after("").filter(|it| {
-            let is_meant = name.map_or(!content::is_reachable(state, it), |name| it.name() == name);
-            is_meant && !it.bindings.is_empty()
-        });
-        for volume in awaited {
-            let mut all = backups::all().into_iter().map(|it| it.entry);
-            let Some(newest) = all.find(|it| it.volume_name == volume.name()) else {
-                continue;
+        let catalogue = backups::catalogue();
+        let lost = state
+            .volumes_after("")
+            .filter(|it| !it.bindings.is_empty() && !content::is_reachable(state, it));
+        let files =
+            match catalogue.iter().find(|it| it.name == file) {
+                Some(named) => vec![named],
+                None => Vec::from_iter(lost.filter_map(|volume| {
+                    catalogue.iter().find(|it| it.volume_name == volume.name())
+                })),
             };
+        let mut started = None;
+        for file in files {
             let request = PlanRestoreRequest {
                 replace: !from.is_empty(),
                 from: from.to_owned(),
-                ..for_file(newest)
+                ..for_file(file.clone())
             };
-            started = started.or(self
-                .restore(request, Ending::Watches)
-                .await
-                .first()
-                .map(drop));
+            started = started.or(self.restore(request).await.first().map(drop));
         }
         started
     }

@@ -12,7 +12,7 @@ use swarm_proto::v1::{
 use swarm_store::State;
 use tokio::time::timeout;
 
-use super::super::{Client, REQUEST_TIMEOUT};
+use super::super::{Client, Outcome, REQUEST_TIMEOUT};
 use super::{Operation, SERVICES, begin, on_host, wait_for};
 use crate::units::{MILLI, SECOND};
 use crate::volumes::backups;
@@ -24,14 +24,8 @@ use crate::{check, scenario, world};
 const UPLOAD_DURATION: u64 = 300 * MILLI;
 /// How long the user waits for a hand-over.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// How far a command gets.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ending {
-    Watches,
-    /// It is killed after `StartRestores`.
-    Killed,
-}
+/// How a step says that it passes over a backup, so that a task's volumes are from one instant.
+const NEWER_BACKUP: &str = "is newer, but";
 
 /// Returns a request that has the whole catalogue.
 pub(super) fn with_catalogue(scope: RestoreScope) -> PlanRestoreRequest {
@@ -133,7 +127,7 @@ impl Client {
         let is_unused =
             |state: &State| (!state.volume(&volume.id)?.details.as_ref()?.in_use).then_some(());
         wait_for(5 * SECOND, is_unused).await;
-        self.restore(request, Ending::Watches).await;
+        self.restore(request).await;
         self.deploy(template, &*check::newest()?).await;
         Some(())
     }
@@ -145,33 +139,16 @@ impl Client {
         let copies = state.data_copies().map(|it| (&it.id, &it.hostname));
         let (id, host) = *self.rng.pick(&Vec::from_iter(copies.chain(unused)))?;
         begin(Operation::Adopt);
-        self.restore(for_copy(id, host), Ending::Watches).await;
+        self.restore(for_copy(id, host)).await;
         Some(())
     }
 
-    pub(super) async fn restore_node(
-        &mut self,
-        hostname: &str,
-        ending: Ending,
-    ) -> Vec<VolumeRestore> {
-        match check::newest().and_then(|state| for_node(&state, hostname)) {
-            Some(request) => self.restore(request, ending).await,
-            None => Vec::new(),
-        }
-    }
-
     /// Runs a command, and returns the restores that it has started.
-    pub(super) async fn restore(
-        &mut self,
-        request: PlanRestoreRequest,
-        ending: Ending,
-    ) -> Vec<VolumeRestore> {
+    pub(super) async fn restore(&mut self, request: PlanRestoreRequest) -> Vec<VolumeRestore> {
         let steps = self.plan(&request).await.unwrap_or_default();
         let wanted = self.agree(&request, steps);
         let restores = self.start(wanted).await.unwrap_or_default();
-        if ending == Ending::Watches {
-            self.complete(&restores).await;
-        }
+        self.complete(&restores).await;
         restores
     }
 
@@ -192,7 +169,7 @@ impl Client {
         };
         let response = timeout(REQUEST_TIMEOUT, planning).await;
         match self.classify(response) {
-            super::super::Outcome::Done(steps) => Some(steps),
+            Outcome::Done(steps) => Some(steps),
             _ => None,
         }
     }
@@ -308,6 +285,3 @@ impl Client {
         Some(())
     }
 }
-
-/// How a step says that it passes over a backup, so that a task's volumes are from one instant.
-const NEWER_BACKUP: &str = "is newer, but";

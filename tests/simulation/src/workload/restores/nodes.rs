@@ -87,6 +87,12 @@ impl Client {
         };
         losable(volume)?;
         begin(operation);
+        // A backup is otherwise rarely newer than a standby.
+        if file.is_none() && self.rng.once_in(2) {
+            for volume in check::newest()?.volumes_on_node(&volume.node_id) {
+                self.back_up(volume).await;
+            }
+        }
         let pause = self.rng.between(OUTAGE_MAX / 2, OUTAGE_MAX);
         let is_for_good = match operation {
             Operation::LoseNode => true,
