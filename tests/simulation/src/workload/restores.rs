@@ -113,7 +113,11 @@ impl User {
 
     async fn run(&mut self) -> Result<(), String> {
         let mut own = pairs::weights(self.seed, &mut self.rng, &OPERATIONS);
-        own.extend([(Operation::BackUpVolumes, 8), (Operation::BackUpState, 8)]);
+        own.extend([
+            (Operation::BackUpVolumes, 8),
+            (Operation::BackUpState, 4),
+            (Operation::Return, 10),
+        ]);
         let mut others = pairs::weights(self.seed, &mut self.rng, &volumes::OPERATIONS);
         others.extend([
             (volumes::Operation::Deploy, 8),
@@ -257,7 +261,7 @@ impl Client {
             Operation::Adopt => self.adopt_any(state).await?,
             Operation::RollBack => self.roll_back(&*volume?).await?,
             Operation::Crowd => self.crowd(&*volume?, state).await?,
-            _ => self.lose_node(operation, &*volume?).await?,
+            _ => self.lose_node(operation, state).await?,
         }
         Some(())
     }

@@ -75,21 +75,20 @@ async fn bring_back(host: HostId) {
 
 impl Client {
     /// Takes down the node of a volume, and restores its data.
-    pub(super) async fn lose_node(
-        &mut self,
-        operation: Operation,
-        volume: &ClusterVolume,
-    ) -> Option<()> {
+    pub(super) async fn lose_node(&mut self, operation: Operation, state: &State) -> Option<()> {
+        let bound = state.volumes_after("").filter(|it| !it.bindings.is_empty());
+        let volume = *self
+            .rng
+            .pick(&Vec::from_iter(bound.filter(|it| losable(it).is_some())))?;
         let file = self.some_backup(volume);
         let file = match operation {
             Operation::RestoreFile => Some(file?),
             _ => None,
         };
-        losable(volume)?;
         begin(operation);
         // A backup is otherwise rarely newer than a standby.
         if file.is_none() && self.rng.once_in(2) {
-            for volume in check::newest()?.volumes_on_node(&volume.node_id) {
+            for volume in state.volumes_on_node(&volume.node_id) {
                 self.back_up(volume).await;
             }
         }
