@@ -72,8 +72,8 @@ pub async fn run(flags: Move, daemon: &Daemon) -> Result {
     if started
         .as_ref()
         .is_err_and(|it| it.code() == Code::FailedPrecondition)
-        && has_made_way(daemon, &request).await
     {
+        await_removals(daemon, &request.target).await;
         started = daemon.volume_moves().move_volume(request).await;
     }
     let started = started.map_err(explained)?.into_inner();
@@ -94,23 +94,22 @@ pub async fn run(flags: Move, daemon: &Daemon) -> Result {
     until_interrupted(wait, name).await
 }
 
-/// Waits briefly for the target's unused volume of that name to lose its record. A fail-back has just
-/// removed it, and its node may not have reported that yet.
-async fn has_made_way(daemon: &Daemon, request: &MoveVolumeRequest) -> bool {
-    let name = request.volume.as_ref().map_or("", |it| &it.r#ref);
+/// Waits briefly for the diverged volumes on `target` to lose their records. A fail-back has just removed
+/// them, and their node may not have reported that yet.
+async fn await_removals(daemon: &Daemon, target: &str) {
     let pending = async || {
-        let named = inventory::volumes(daemon, inventory::named(name)).await?;
-        let in_the_way = named.into_iter().filter(|it| {
-            it.bindings.is_empty()
-                && inventory::refers_to_node(&request.target, &it.node_id, &it.hostname)
+        let all = inventory::volumes(daemon, Default::default()).await?;
+        let diverged = all.iter().filter(|idle| {
+            refers_to_node(target, &idle.node_id, &idle.hostname)
+                && all
+                    .iter()
+                    .any(|used| used.name() == idle.name() && idle.has_diverged_from(used))
         });
-        Ok(Vec::from_iter(in_the_way.map(|it| it.id)))
+        Ok(Vec::from_iter(diverged.map(|it| it.id.clone())))
     };
     let gone = daemon.follow(&[ObjectKind::ClusterVolume], true, pending);
-    matches!(
-        tokio::time::timeout(REMOVAL_TIMEOUT, gone).await,
-        Ok(Ok(()))
-    )
+    // The next request explains what is still in the way.
+    let _ = tokio::time::timeout(REMOVAL_TIMEOUT, gone).await;
 }
 
 /// Moves the volume with this ID to a node, unless it is there or has gone along with another.

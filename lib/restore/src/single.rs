@@ -5,7 +5,7 @@ use swarm_proto::v1::{
     ClaimedSlot, ClusterVolume, CopyReach, CopyState, DataCopy, PlanRestoreRequest, VolumeBinding,
 };
 
-use crate::history::{newer_than, tier};
+use crate::history::{Unserved, newer_than, tier, unserved};
 use crate::inventory::{Inventory, refers_to_node};
 use crate::steps::Giving;
 use crate::wording::{Wording, listed_name, slot_names};
@@ -142,11 +142,19 @@ fn find<'a>(
     request: &PlanRestoreRequest,
 ) -> Result<Option<&'a DataCopy>, String> {
     let name = &request.name;
-    let matching = Vec::from_iter(inventory.copies().filter(|it| {
+    let mut matching = Vec::from_iter(inventory.copies().filter(|it| {
         (listed_name(it) == name || it.id == *name)
             && it.reach() != CopyReach::Gone
             && refers_to_node(&request.node, &it.node_id, &it.hostname)
     }));
+    // The volume in use may have got a standby there since a command was advised.
+    let follows_used = |copy: &DataCopy| {
+        let own = inventory.record(&copy.volume_name, &copy.volume_id);
+        copy.name.is_empty() && own.is_some_and(|it| inventory.is_available(it))
+    };
+    if !matching.iter().all(|it| follows_used(it)) {
+        matching.retain(|it| !follows_used(it));
+    }
     let best = matching.iter().copied().max_by_key(|it| {
         let is_restored = it.state() == CopyState::Restored;
         (
@@ -195,6 +203,9 @@ pub(crate) fn copy<'a>(
         found => found?,
     };
     holders.retain(|it| it.id != source.id && it.bindings.iter().any(|it| it.slot != 0));
+    if holders.is_empty() && request.from.is_empty() {
+        check_is_meant(inventory, source)?;
+    }
     let holder = match (&holders[..], origin(&holders, source)) {
         ([only], _) => Some(*only),
         _ if is_ready_for_use => return Ok(None),
@@ -224,6 +235,31 @@ pub(crate) fn copy<'a>(
         newer,
         ..Giving::of(source)
     }))
+}
+
+/// Fails if `source` has its slots already, and has taken its name from a copy with other writes.
+fn check_is_meant(inventory: &Inventory, source: &DataCopy) -> Result<(), String> {
+    let own = inventory.record(&source.name, &source.id);
+    let Some(used) = own.filter(|it| it.bindings.iter().any(|it| !it.disputed)) else {
+        return Ok(());
+    };
+    let mut copies = unserved(inventory, used);
+    copies.retain(|(it, why)| *why == Unserved::PassedOver && it.node_id == used.node_id);
+    let copies = Vec::from_iter(copies.into_iter().map(|(copy, _)| copy));
+    if copies.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "{} already uses volume {} on {}; for other data there, scale its service to 0, and choose {}",
+        slot_names(&slots_of(used)),
+        used.name(),
+        used.hostname,
+        Wording {
+            inventory,
+            now: None
+        }
+        .offers(&copies, Some(used))
+    ))
 }
 
 /// Checks that `source` can become the volume `name` on its node, in place of `holder`.

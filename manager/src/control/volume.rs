@@ -159,7 +159,7 @@ fn shown(mut volume: ClusterVolume) -> ClusterVolume {
 fn unlisted_copies(state: &State, request: &ListVolumesRequest) -> Vec<DataCopy> {
     let (name, node) = (&request.r#ref, &request.node);
     let matching = spares::unlisted(state).filter(|it| {
-        (name.is_empty() || [&it.name, &it.volume_name].contains(&name))
+        (name.is_empty() || [&it.name, &it.volume_name, &it.id].contains(&name))
             && (node.is_empty() || swarm_restore::refers_to_node(node, &it.node_id, &it.hostname))
     });
     let count = if request.page_token.is_empty() {

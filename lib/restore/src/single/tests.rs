@@ -186,9 +186,28 @@ fn standbys_of_two_volumes_on_one_node_are_told_apart_by_their_ids() {
         copy(inventory, &by_id).unwrap().unwrap().source.volume_id,
         "db-h4"
     );
+    assert_eq!(
+        copy(inventory, &by_name).unwrap().unwrap().source.volume_id,
+        "db-h4"
+    );
+
+    known.volumes[0].missing = true;
+    let inventory = known.inventory();
     assert!(
-        copy(inventory, &by_name)
+        copy(&inventory, &by_name)
             .unwrap_err()
             .contains("adopt aside-h2 h2")
+    );
+}
+
+#[test]
+fn adopting_the_volume_that_has_displaced_a_copy_names_that_copy() {
+    let mut known = Known::on(&["h2"]);
+    known.stored.push(set_aside("h2", "h4", 12));
+    let (inventory, request) = (known.inventory(), request("db", "h2", ""));
+    assert!(
+        copy(&inventory, &request)
+            .unwrap_err()
+            .contains("adopt db.superseded-0 h2 --from h2")
     );
 }

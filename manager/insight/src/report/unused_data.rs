@@ -1,6 +1,6 @@
 //! Findings about copies that have writes which no slot serves, and about restores that wait.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_manager::volumes::inventory;
 use swarm_proto::v1::service_mode::Mode;
@@ -66,16 +66,19 @@ fn diverged(
         copy.map_or_else(|| format!("volume {name}"), |it| words.dated(it))
     };
     let text = format!("uses {name} on {host}, but {there} has a diverged copy of that volume");
-    // The volumes of one slot must be on one node.
-    let together = state.volumes_of_service(service.name()).filter(|other| {
+    let together = linked(state, used);
+    let group = together.keys().next().copied().unwrap_or_default();
+    let key = (Code::Diverged, format!("{group} {}", idle.node_id));
+    let has_diverged_there = |other: &&&ClusterVolume| {
         let mut copies = state.volumes_named(other.name());
-        let mut slots = other.bindings.iter();
-        slots.any(|slot| used.binding(&slot.claimed()).is_some())
-            && other.node_id == used.node_id
-            && copies
-                .any(|it| it.node_id == idle.node_id && !it.missing && it.has_diverged_from(other))
-    });
-    let names = Vec::from_iter(together.map(|it| it.name()));
+        copies.any(|it| it.node_id == idle.node_id && !it.missing && it.has_diverged_from(other))
+    };
+    let names = Vec::from_iter(
+        together
+            .values()
+            .filter(has_diverged_there)
+            .map(|it| it.name()),
+    );
     let adopt = names
         .iter()
         .map(|name| format!("`swarm volume adopt {name} {there} --from {host}`"));
@@ -96,8 +99,27 @@ fn diverged(
             inventory::advice(state, used, words.now)
         )
     };
-    let finding = found.add(Code::Diverged, objects::service(service), text, advice);
+    let finding = found.get_or_add(key, |found| {
+        found.add(Code::Diverged, objects::service(service), text, advice)
+    });
     found[finding].affects(objects::volume(idle));
+}
+
+/// Returns, by ID, `first` and the volumes that must be on one node with it, because slots share them.
+fn linked<'a>(state: &'a State, first: &'a ClusterVolume) -> BTreeMap<&'a str, &'a ClusterVolume> {
+    let (mut all, mut unvisited) = (BTreeMap::new(), vec![first]);
+    while let Some(volume) = unvisited.pop() {
+        if all.insert(volume.id.as_str(), volume).is_some() {
+            continue;
+        }
+        for slot in &volume.bindings {
+            let others = state.volumes_of_service(&slot.service_name).map(|it| &**it);
+            unvisited.extend(others.filter(|it| {
+                it.node_id == first.node_id && it.is_bound_to(&slot.service_name, slot.slot)
+            }));
+        }
+    }
+    all
 }
 
 /// Reports a standby or a superseded copy that has writes which the data in use lacks.
@@ -219,5 +241,40 @@ mod tests {
             };
             assert!(advice.iter().any(is_first), "{advice:?}");
         }
+    }
+
+    #[test]
+    fn a_fail_back_removes_the_copies_of_all_volumes_that_move_together() {
+        let slot = |name: &str| VolumeBinding {
+            service_name: name.to_owned(),
+            slot: 1,
+            ..VolumeBinding::default()
+        };
+        let mounts = [
+            ("data", vec!["db", "cron"]),
+            ("files", vec!["cron", "web"]),
+            ("cache", vec!["web"]),
+        ];
+        let volumes = mounts.into_iter().flat_map(|(name, services)| {
+            ["h1", "h2"].map(|host| {
+                let mut copy = volume(host);
+                copy.id = format!("{name}-{host}");
+                let details = copy.details.get_or_insert_default();
+                (details.name, details.created_at) = (name.to_owned(), Some(Default::default()));
+                copy.bindings = services
+                    .iter()
+                    .filter(|_| host == "h1")
+                    .map(|it| slot(it))
+                    .collect();
+                copy
+            })
+        });
+        let (state, mut found) = (state_with(volumes), Findings::default());
+        check(&View::new(&state, NOW), &mut found);
+        let advice = Vec::from_iter(found.finish().into_iter().map(|it| it.advice));
+        assert!(
+            advice.len() == 1 && advice[0].contains("`swarm volume rm cache data files` on h2"),
+            "{advice:?}"
+        );
     }
 }
