@@ -3,7 +3,8 @@
 //!
 //! A claim is signed, since a node could otherwise take any slot by claiming it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use prost::Message as _;
 use swarm_identity::proof;
@@ -228,6 +229,13 @@ fn judge(
     let Some(as_of) = as_of.filter(|_| !holder.presumed) else {
         return Outcome::Displaced;
     };
+    // An admin has restored the holder in place of this volume, perhaps under its slot's former name.
+    let mut slots = holder.bindings.iter();
+    if holder.ancestry().includes(&volume.id, 0)
+        && slots.any(|it| it.chosen_in == Some(state.epoch()))
+    {
+        return Outcome::Displaced;
+    }
     let mut records = vec![holder];
     records.extend(copies::rivals(state, holder, slot).filter(|rival| rival.id != volume.id));
     let mut evidence = Evidence::of_records(cluster, &records, slot, |it| {
@@ -246,6 +254,29 @@ fn judge(
         Verdict::Diverged(_) => Outcome::Disputes,
         Verdict::Use(_) | Verdict::Lost(_) | Verdict::Unused => Outcome::Displaced,
     }
+}
+
+/// Returns the actions that end the disputes whose other volumes a user has all removed.
+pub(super) fn end_disputes(state: &State, removed: &[&ClusterVolume]) -> Vec<StoreAction> {
+    let is_removed = |volume: &ClusterVolume| removed.iter().any(|it| it.id == volume.id);
+    let rivals = removed.iter().filter(|it| !it.former_slots.is_empty());
+    let names: BTreeSet<&str> = rivals.map(|it| it.name()).collect();
+    let holders = names.into_iter().flat_map(|name| state.volumes_named(name));
+    let settle = |holder: &Arc<ClusterVolume>| {
+        let mut settled = ClusterVolume::clone(holder);
+        for binding in settled.bindings.iter_mut().filter(|it| it.disputed) {
+            let slot = binding.claimed();
+            let rivals = Vec::from_iter(copies::rivals(state, holder, &slot));
+            if !rivals.is_empty() && rivals.into_iter().all(is_removed) {
+                (binding.disputed, binding.chosen_in) = (false, Some(state.epoch()));
+            }
+        }
+        record::save(state, settled)
+    };
+    holders
+        .filter(|it| !is_removed(it))
+        .filter_map(settle)
+        .collect()
 }
 
 /// Marks the bindings that a later claim no longer lists. The slot may have gone to a volume whose

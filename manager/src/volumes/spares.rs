@@ -106,7 +106,6 @@ impl Spare {
         let copy = &self.copy;
         let counts = !copy.obsolete
             && !copy.volume_id.is_empty()
-            && copy.state() != CopyState::Diverged
             && self.details.scope() == VolumeScope::Local
             && !Bug::CopyClaimsNothing.enabled();
         let mut slots = self.claim.slots.iter();

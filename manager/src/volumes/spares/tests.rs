@@ -71,6 +71,15 @@ fn a_copy_without_a_record_makes_its_slot_wait_until_an_admin_gives_it_up() {
 }
 
 #[test]
+fn a_diverged_copy_makes_its_slot_wait_if_nothing_else_is_left() {
+    let (mut world, standby) = after_total_loss();
+    let mut diverged = renamed(standby);
+    diverged.origin.as_mut().unwrap().state = CopyState::Diverged.into();
+    world.report("n2", [diverged]);
+    assert!(world.volume("a").is_bound_to("db", 1));
+}
+
+#[test]
 fn a_claim_that_the_state_has_seen_released_holds_no_slot() {
     let mut world = World::with_database();
     let standby = world.claiming("a");
