@@ -60,6 +60,25 @@ fn cost(cluster: &Cluster, host: &str, work: impl FnOnce() -> Result<()>) -> Res
 }
 
 #[test]
+fn a_labelled_volume_has_a_standby_that_is_promoted_after_a_loss() -> Result<()> {
+    let mut cluster = Cluster::up(2, 1)?;
+    let flags = "--init --mount src=data,dst=/a,volume-label=swarm.standby=2s";
+    cluster.cli("h1", "node update --availability pause h1")?;
+    cluster.create_service("h1", "db", 1, &format!("{flags} {} sleep 9999", busybox()))?;
+    cluster.cli("h1", "node update --availability active h1")?;
+    cluster.sh("h1", "db.1", "echo monday >/a/row")?;
+    await_round(&cluster, "h1")?;
+    let listed = "swarm volume ls --all-nodes | grep -E '^data +h1 .* standby .* ago'";
+    cluster.script("h1", listed)?;
+    let output = promote_from(&mut cluster, "h2")?;
+    ensure!(
+        output.contains("Promote the standby of data on h1 from"),
+        "{output}"
+    );
+    cluster.sh("h1", "db.1", "grep monday /a/row").map(drop)
+}
+
+#[test]
 fn a_promotion_continues_from_one_instant_and_the_original_is_kept() -> Result<()> {
     let mut cluster = Cluster::up(3, 1)?;
     for host in ["h2", "h3"] {
