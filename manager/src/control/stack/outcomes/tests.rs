@@ -1,6 +1,7 @@
 //! Deployments from the request to the outcome, with simulated agents and time.
 
 mod after_failures;
+mod restored;
 
 use swarm_proto::NodeId;
 use swarm_proto::actions::update;
