@@ -15,6 +15,9 @@ use super::world::{World, query};
 use crate::cluster::WAIT_TIMEOUT;
 use crate::operator::site::CONSOLE;
 
+/// Marks a remedy that costs no record which a slot serves.
+const KEEPS_DATA: &str = "keep the data in use";
+
 /// Returns the commands that `text` quotes.
 pub(super) fn commands(text: &str) -> impl Iterator<Item = &str> {
     text.lines()
@@ -44,24 +47,33 @@ pub(super) fn check(text: &str, seen: &mut BTreeSet<String>) -> Vec<Violation> {
         .collect()
 }
 
-/// Follows one of the remedies for an error or a warning that the last step has left. That must end the finding.
+/// Follows one of the remedies for an error, a warning or an unused copy that the last step has left. That must
+/// end the finding.
 pub(super) fn follow(world: &World, rng: &mut StdRng) -> Result<()> {
     let findings = world.facts.lock().findings.clone();
-    let serious = findings.iter().filter(|it| it["Severity"] != "note");
+    let serious = findings
+        .iter()
+        .filter(|it| it["Severity"] != "note" || it["Code"] == "diverged");
     let all = serious.flat_map(|finding| remedies(advice_of(finding)).map(move |it| (finding, it)));
     let Some(&(finding, remedy)) = Vec::from_iter(all).choose(rng) else {
         return Ok(());
     };
     run_remedy(world, &message_of(finding), remedy)?;
     let is_same = |it: &Value| {
-        ["Text", "Affected"]
-            .iter()
-            .all(|key| it[key] == finding[key])
+        it["Affected"] == finding["Affected"] && ageless_text(it) == ageless_text(finding)
     };
     wait_until(WAIT_TIMEOUT / 2, "the advice has ended its finding", || {
         ensure!(!world.findings()?.iter().any(is_same), "{finding}");
         Ok(Some(()))
     })
+}
+
+/// Returns a finding's text without the parts such as "from 5 seconds ago".
+fn ageless_text(finding: &Value) -> String {
+    let parts = finding["Text"].as_str().unwrap_or_default().split(" from ");
+    parts
+        .map(|it| it.split_once(" ago").map_or(it, |it| it.1))
+        .collect()
 }
 
 fn message_of(finding: &Value) -> String {
@@ -75,8 +87,11 @@ fn advice_of(finding: &Value) -> &str {
 /// Returns the alternatives in `advice` whose commands change something, and have no placeholder.
 fn remedies(advice: &str) -> impl Iterator<Item = &str> {
     let ends = advice.match_indices([';', '.']).map(|it| it.0);
-    let ends = ends
-        .filter(|at| advice[at + 1..].starts_with(' ') && !advice[*at..].starts_with("; then "));
+    let goes_on = |rest: &str| {
+        let after_command = rest.strip_prefix("; `").and_then(|it| it.split_once('`'));
+        rest.starts_with("; then ") || after_command.is_some_and(|it| it.1.starts_with(" then "))
+    };
+    let ends = ends.filter(move |at| advice[at + 1..].starts_with(' ') && !goes_on(&advice[*at..]));
     let parts = ends.chain([advice.len()]).scan(0, |start, end| {
         Some(&advice[std::mem::replace(start, end)..end])
     });
@@ -85,21 +100,54 @@ fn remedies(advice: &str) -> impl Iterator<Item = &str> {
             .split(' ')
             .any(|it| ["why", "logs", "ps", "ls"].contains(&it))
     };
-    parts.filter(move |part| {
-        commands(part).any(is_change) && !commands(part).any(|it| it.contains(char::is_uppercase))
-    })
+    let is_incomplete = |it: &str| it.contains(char::is_uppercase) || it == "swarm volume rm";
+    parts.filter(move |part| commands(part).any(is_change) && !commands(part).any(is_incomplete))
 }
 
 /// Runs the commands of a `remedy` in `message`, each on the host that is named beside it.
 fn run_remedy(world: &World, message: &str, remedy: &str) -> Result<()> {
-    world.facts.lock().losses.followed.push(message.to_owned());
+    if !remedy.contains(KEEPS_DATA) {
+        world.facts.lock().losses.followed.push(message.to_owned());
+    }
+    commands(remedy).try_for_each(|it| world.sh(host_of(world, remedy, it), it).map(drop))
+}
+
+fn host_of(world: &World, remedy: &str, command: &str) -> &'static str {
+    let is_named = |host: &&&str| {
+        remedy.contains(&format!("`{command}` on {host}"))
+            || remedy.contains(&format!(" on {host}, and run `{command}`"))
+    };
+    world.hosts().iter().find(is_named).unwrap_or(&CONSOLE)
+}
+
+/// Returns `volume` to `host`, which has its diverged original, with the first remedy for that finding.
+pub(super) fn fail_back(world: &World, volume: &str, host: &str) -> Result<()> {
+    let about = format!("{host} has a diverged copy");
+    let finding = wait_until(WAIT_TIMEOUT / 2, &about, || {
+        Ok(world.findings()?.into_iter().find(|it| {
+            let text = ageless_text(it);
+            text.contains(&format!("uses {volume} on ")) && text.contains(&about)
+        }))
+    })?;
+    let remedy = remedies(advice_of(&finding)).next().unwrap_or_default();
+    ensure!(
+        remedy.contains(KEEPS_DATA) && remedy.contains("`swarm volume move "),
+        "the first advice is no fail-back: {finding}"
+    );
+    // The returned host may still be stopping the task that had the original.
     commands(remedy).try_for_each(|command| {
-        let is_named = |host: &&&str| {
-            remedy.contains(&format!("`{command}` on {host}"))
-                || remedy.contains(&format!(" on {host}, and run `{command}`"))
-        };
-        let host = world.hosts().iter().find(is_named).unwrap_or(&CONSOLE);
-        world.sh(host, command).map(drop)
+        wait_until(WAIT_TIMEOUT / 4, command, || {
+            let host = host_of(world, remedy, command);
+            world.sh(host, command).map(|_| Some(()))
+        })
+    })
+}
+
+/// Returns the commands with which the refusals in `text` offer the newer of two copies.
+pub(super) fn for_newer_data(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().filter_map(|line| {
+        let offer = line.split_once("to use the newer data, ")?.1;
+        commands(offer.split_once("; to use the older data")?.0).last()
     })
 }
 
@@ -112,17 +160,22 @@ pub(super) fn remove_diverged(world: &World, host: &str) -> Result<()> {
         .map(advice_of);
     let removals = advice.flat_map(|text| {
         commands(text).filter(move |it| {
-            it.starts_with("swarm volume rm") && text.contains(&format!("{it}` on {host}"))
+            it.starts_with("swarm volume rm ") && text.contains(&format!("{it}` on {host}"))
         })
     });
-    (BTreeSet::from_iter(removals).into_iter()).try_for_each(|it| world.sh(host, it).map(drop))
+    let names = BTreeSet::from_iter(removals.flat_map(|it| it.split(' ').skip(3)));
+    names
+        .into_iter()
+        .try_for_each(|name| world.sh(host, &format!("swarm volume rm {name}")).map(drop))
 }
 
 /// Gives up the data of lost disks that no backup has, with the commands in `text`.
 pub(super) fn forget_lost(world: &World, text: &str) {
     let lines = text
         .lines()
-        .filter(|it| it.contains("bound directory") || it.contains("which has no backup"));
+        .filter(|it| it.contains("bound directory") || it.contains("which has no backup"))
+        // A node that is down has a copy.
+        .filter(|it| !it.contains("and run the command again"));
     let advised = lines.flat_map(commands);
     for command in BTreeSet::from_iter(advised.filter(|it| it.starts_with("swarm volume forget"))) {
         if world.run(&format!("{command} --force")).is_ok() {
@@ -205,6 +258,16 @@ mod tests {
         assert_eq!(
             Vec::from_iter(all),
             [&["swarm a db.1", "swarm b"][..], &["swarm d"]]
+        );
+    }
+
+    #[test]
+    fn a_fail_back_is_one_remedy_and_a_removal_needs_a_name() {
+        let advice = "run `swarm volume rm db` on h2; `swarm b` then returns it. Or `swarm c`, and `swarm volume rm`; `swarm d`";
+        let all = remedies(advice).map(|it| Vec::from_iter(commands(it)));
+        assert_eq!(
+            Vec::from_iter(all),
+            [&["swarm volume rm db", "swarm b"][..], &["swarm d"]]
         );
     }
 }

@@ -15,32 +15,57 @@ use super::images::DATA;
 use super::ledger::{Marks, task_of};
 use super::store::Storage;
 use super::violation::Rule;
-use super::world::{World, query};
-use super::{advice, moves};
+use super::world::{Slot, World, query};
+use super::{advice, moves, standbys};
 use crate::cluster::{WAIT_TIMEOUT, busybox};
 use crate::operator::site::CONSOLE;
 use crate::operator::steps::pick;
 
 /// The directory with all backups of a run.
-const BACKUPS: &str = "backups";
+pub(super) const BACKUPS: &str = "backups";
 /// The number of secrets by which the states of another cluster are recognised.
 const OTHERS_SECRETS: usize = 7;
-const NEEDS_NODE: &str = "no available node is without a volume of that name";
-const IS_WORKER: &str = "swarm node ls 2>&1 | grep -q 'Worker nodes'";
+/// Parts of the refusals to put a second volume of one name on a node.
+const NEEDS_NODE: [&str; 2] = [
+    "no available node is without a volume of that name",
+    "make way for its",
+];
+pub(super) const IS_WORKER: &str = "swarm node ls 2>&1 | grep -q 'Worker nodes'";
 
 /// Backs up all volumes, and usually the cluster's state.
 pub(super) fn back_up(world: &World, rng: &mut StdRng) -> Result<()> {
-    let (marks, dir) = (world.ledger.marks(), world.path(BACKUPS));
-    let state = dir.join("cluster.backup");
+    let state = world.path(BACKUPS).join("cluster.backup");
     let earlier = fs::read(&state).ok().filter(|_| rng.random_ratio(1, 3));
+    back_up_all(world)?;
+    Ok(earlier.map_or(Ok(()), |it| fs::write(state, it))?)
+}
+
+pub(super) fn back_up_all(world: &World) -> Result<()> {
+    let (marks, dir) = (world.ledger.marks(), world.path(BACKUPS));
     world.run(&format!("swarm backup --volumes {}", dir.display()))?;
     world.facts.lock().backed_up = marks;
-    Ok(earlier.map_or(Ok(()), |it| fs::write(state, it))?)
+    Ok(())
 }
 
 /// Takes one volume back to a backup of a moment ago.
 pub(super) fn restore_volume(world: &World, rng: &mut StdRng) -> Result<()> {
-    let ((slot, volume), wanted) = (moves::any_volume(world, rng)?, world.wanted());
+    let Some((slot, volume)) = moves::any_volume(world, rng)? else {
+        return Ok(());
+    };
+    take_back(world, rng, (&slot, &volume), |command, file| {
+        Ok(format!("{command} {file}"))
+    })
+}
+
+/// Backs up a slot's volume, and restores it while its services are stopped. `prepare` gets the command
+/// and the backup's file, and returns the script that restores.
+pub(super) fn take_back(
+    world: &World,
+    rng: &mut StdRng,
+    (slot, volume): (&Slot, &str),
+    prepare: impl FnOnce(&str, &str) -> Result<String>,
+) -> Result<()> {
+    let wanted = world.wanted();
     let [stop, start] = wanted.stop_and_start(slot.store);
     let file = world.path(&format!("volume-{}.age", rng.random::<u32>()));
     let (file, host, marks) = (file.display(), slot.host, world.ledger.marks());
@@ -50,7 +75,7 @@ pub(super) fn restore_volume(world: &World, rng: &mut StdRng) -> Result<()> {
     let slots = world.facts.lock().slots.clone();
     for user in slots {
         let store = &wanted.stores[user.store];
-        if store.volume(&user.number).as_ref() == Some(&volume)
+        if store.volume(&user.number).as_deref() == Some(volume)
             && (store.storage != Storage::PerNode || user.host == host)
         {
             let count = marks.get(&user.name()).copied().unwrap_or(0);
@@ -60,19 +85,21 @@ pub(super) fn restore_volume(world: &World, rng: &mut StdRng) -> Result<()> {
                 .or_insert(count);
         }
     }
-    let restore = format!("swarm volume restore --replace --node {host} {volume} {file}");
-    let restored = wait_until(WAIT_TIMEOUT / 4, "the volume is restored", || {
-        world.run(&restore).map(Some)
+    let command = format!("swarm volume restore --replace --node {host} {volume}");
+    let restored = prepare(&command, &file.to_string()).and_then(|restore| {
+        wait_until(WAIT_TIMEOUT / 4, "the volume is restored", || {
+            world.run(&restore).map(Some)
+        })
     });
     restored.and(world.run(&start))
 }
 
-fn demote(world: &World, host: &str) -> Result<()> {
+pub(super) fn demote(world: &World, host: &str) -> Result<()> {
     world.insist(CONSOLE, &format!("swarm node demote {host}"))?;
     world.insist(host, IS_WORKER).map(drop)
 }
 
-fn promote_again(world: &World) -> Result<()> {
+pub(super) fn promote_again(world: &World) -> Result<()> {
     world.managers()[1..].iter().try_for_each(|host| {
         world
             .insist(CONSOLE, &format!("swarm node promote {host}"))
@@ -80,12 +107,12 @@ fn promote_again(world: &World) -> Result<()> {
     })
 }
 
-fn join(world: &World, host: &str) -> Result<()> {
+pub(super) fn join(world: &World, host: &str) -> Result<()> {
     let command = world.insist(CONSOLE, "swarm join-token worker | grep SWMTKN")?;
     world.insist(host, &command).map(drop)
 }
 
-fn restore_command() -> Result<String> {
+pub(super) fn restore_command() -> Result<String> {
     Ok(format!(
         "swarm restore --advertise-addr {}",
         Lab::open()?.addr(CONSOLE)?
@@ -154,8 +181,8 @@ pub(super) fn rejoin(world: &World, rng: &mut StdRng) -> Result<()> {
     promote_again(world)
 }
 
-/// Notes that the records since the last backup may be gone with the disks of `hosts`.
-fn note_destruction(world: &World, hosts: &[&'static str]) {
+/// Notes that the records since the last backup or standby may be gone with the disks of `hosts`.
+pub(super) fn note_destruction(world: &World, hosts: &[&'static str]) {
     let (writers, facts) = (world.ledger.writers(), &mut *world.facts.lock());
     facts.losses.hosts.extend(hosts);
     for slot in &facts.slots {
@@ -166,12 +193,22 @@ fn note_destruction(world: &World, hosts: &[&'static str]) {
         if hosts.contains(&slot.host) || has_arrived || facts.is_relocating {
             let saved = facts.backed_up.get(&slot.name()).copied().unwrap_or(0);
             facts.losses.saved.insert(slot.name(), saved);
+            for path in writers
+                .get(&slot.task)
+                .iter()
+                .flat_map(|it| it.places.keys())
+            {
+                let survivors = world.hosts().iter().filter(|it| !hosts.contains(it));
+                let copies = survivors.flat_map(|host| standbys::read(host, slot, path));
+                let key = (slot.name(), path.clone());
+                facts.losses.standbys.insert(key, copies.collect());
+            }
         }
     }
 }
 
 /// Runs a restore, whose flags confirm what it prints.
-fn run_restore(world: &World, command: &str) -> Result<String> {
+pub(super) fn run_restore(world: &World, command: &str) -> Result<String> {
     let result = world.sh(CONSOLE, command);
     world.facts.lock().losses.restores += &match &result {
         Ok(output) => output.clone(),
@@ -182,7 +219,7 @@ fn run_restore(world: &World, command: &str) -> Result<String> {
 
 /// Repeats a restore until it succeeds, and gives up the data that it finds in no backup. Returns its
 /// output, or none if only the return of the lost node can help.
-fn restore(world: &World, command: &str) -> Result<String> {
+pub(super) fn restore(world: &World, command: &str) -> Result<String> {
     let command = format!("{command} --timeout 40s {}", world.path(BACKUPS).display());
     let state = RefCell::new(String::new());
     let attempt = || {
@@ -195,6 +232,9 @@ fn restore(world: &World, command: &str) -> Result<String> {
             for offers in text.lines().filter(|it| it.contains(": choose the ")) {
                 // The next attempt shows whether it has worked.
                 let _ = advice::commands(offers).next().map(|it| world.run(it));
+            }
+            for command in advice::for_newer_data(&text).filter(|it| it.contains(" adopt ")) {
+                let _ = run_restore(world, command);
             }
             let tasks = query(
                 CONSOLE,
@@ -209,7 +249,9 @@ fn restore(world: &World, command: &str) -> Result<String> {
         "the restore has succeeded",
         || match attempt() {
             Err(error)
-                if format!("{error:#}").contains(NEEDS_NODE)
+                if NEEDS_NODE
+                    .iter()
+                    .any(|it| format!("{error:#}").contains(it))
                     && command.contains("node restore") =>
             {
                 Ok(Some(String::new()))
@@ -254,21 +296,30 @@ pub(super) fn restore_skipped(world: &World, error: &str) {
 /// Loses a host and restores its volumes. The host then returns with its old copies, or is replaced.
 pub(super) fn lose_node(world: &World, rng: &mut StdRng) -> Result<()> {
     let (host, returns) = (any_other(world, rng), rng.random::<bool>());
-    lose(world, host, returns, &Marks::new())
+    lose(world, host, returns, &Marks::new(), || Ok(()))
 }
 
-/// Like [`lose_node`]. `copied` has the records that standbys are known to have.
-pub(super) fn lose(world: &World, host: &'static str, returns: bool, copied: &Marks) -> Result<()> {
+/// Like [`lose_node`]. `copied` has the records that standbys are known to have. `interlude` runs once
+/// the node is Down, before the restore.
+pub(super) fn lose(
+    world: &World,
+    host: &'static str,
+    returns: bool,
+    copied: &Marks,
+    interlude: impl FnOnce() -> Result<()>,
+) -> Result<()> {
     let reserved = world.reserve(host);
     world.lab("power off", host, Lab::power_off)?;
     note_destruction(world, &[host]);
     world.facts.lock().losses.saved.extend(copied.clone());
-    world.insist(CONSOLE, &format!("swarm node ls | grep '{host} *Down'"))?;
+    await_status(world, host, "Down")?;
+    let played = interlude();
     let restored = restore(world, &format!("swarm node restore -y {host}"));
     let advised = restored.as_deref().ok().and_then(|it| it.lines().last());
     let Some(advised) = advised.filter(|_| !returns) else {
         return world
             .lab("power on", host, Lab::power_on)
+            .and(played)
             .and(restored.map(drop));
     };
     let followed = advice::commands(advised).try_for_each(|it| world.run(it));
@@ -278,10 +329,15 @@ pub(super) fn lose(world: &World, host: &'static str, returns: bool, copied: &Ma
     world.lab("replace", host, replace)?;
     drop(reserved);
     join(world, host)?;
-    promote_again(world).and(followed)
+    promote_again(world).and(played).and(followed)
 }
 
-fn replace(lab: &mut Lab, host: &str) -> Result<()> {
+pub(super) fn await_status(world: &World, host: &str, status: &str) -> Result<()> {
+    let script = format!("swarm node ls | grep '{host} *{status}'");
+    world.insist(CONSOLE, &script).map(drop)
+}
+
+pub(super) fn replace(lab: &mut Lab, host: &str) -> Result<()> {
     lab.replace_disk(host)?;
     lab.power_on(host)
 }

@@ -10,7 +10,7 @@ use super::store::Backing;
 use super::violation::Rule;
 
 /// Ways in which a message says that data will not be served.
-const LOSS_PHRASES: [&str; 10] = [
+const LOSS_PHRASES: [&str; 11] = [
     "delete the data",
     "discards",
     "leave behind",
@@ -21,6 +21,7 @@ const LOSS_PHRASES: [&str; 10] = [
     "without the changes",
     "stays in",
     "stay in",
+    "stop serving",
 ];
 
 /// What the faults of a step have destroyed, and what its user has given up.
@@ -30,6 +31,8 @@ pub(super) struct Losses {
     pub(super) hosts: BTreeSet<&'static str>,
     /// For a slot whose data may have been there: how many of its records are in a backup or a standby.
     pub(super) saved: Marks,
+    /// For a slot's directory: what the standbys on other hosts had when its host was lost.
+    pub(super) standbys: BTreeMap<(String, String), Vec<Copy>>,
     /// The output of the restores that the user has confirmed.
     pub(super) restores: String,
     /// For a slot's directory that the user has taken back or given up: how many records remain.
@@ -77,6 +80,11 @@ impl Case<'_> {
         let holders = Vec::from_iter(self.copies.iter().filter(has_record));
         if self.is_given_up(absent, &holders) {
             return None;
+        }
+        let key = (self.slot.to_owned(), self.path.to_owned());
+        let mut standbys = self.losses.standbys.get(&key).into_iter().flatten();
+        if let Some(standby) = standbys.find(has_record) {
+            return Some((Rule::PassedOver, Some(standby)));
         }
         let is_unsaved = self.saved().is_some_and(|it| absent.index >= it);
         let is_lost = |it: &Copy| self.losses.hosts.contains(it.host);
@@ -184,6 +192,23 @@ mod tests {
         assert_eq!(after(adopt), Some(Rule::Unserved));
         assert_eq!(after(&format!("{adopt}, and lose the changes")), None);
         assert_eq!(after("db2 on h2 is lost"), Some(Rule::Unserved));
+    }
+
+    #[test]
+    fn a_surviving_standby_counts_although_the_restore_has_deleted_it() {
+        let standby = Copy {
+            host: "h3",
+            name: "a standby".to_owned(),
+            records: HashSet::from(["a 6".to_owned()]),
+        };
+        let losses = Losses {
+            hosts: BTreeSet::from(["h2"]),
+            saved: Marks::from([("s0.1".to_owned(), 5)]),
+            standbys: BTreeMap::from([(("s0.1".to_owned(), "/data".to_owned()), vec![standby])]),
+            restores: "Restore db of h2.".to_owned(),
+            ..Losses::default()
+        };
+        assert_eq!(judge(&losses, &[]), Some(Rule::PassedOver));
     }
 
     #[test]

@@ -5,7 +5,10 @@ use rand::rngs::StdRng;
 
 use self::Trait::{Data, Edits, Fault, Membership, Reflinks, Releases, Reverts};
 use super::world::World;
-use super::{advice, changes, containers, disasters, faults, moves, silence, standbys};
+use super::{
+    advice, changes, containers, disasters, faults, interruptions, moves, silence, standbys,
+    survivors,
+};
 
 /// What the plan and the verdict must know about an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,6 +94,13 @@ pub(super) const KINDS: &[Kind] = &[
     kind("standby",         2,  8, &[Data, Edits], standbys::switch),
     kind("promote",         2, 35, &[Data, Edits, Fault, Membership], standbys::promote),
     kind("own-disk",        2, 45, &[Data, Edits, Fault, Membership, Reflinks], standbys::promote_from_own_disk),
+    kind("kill-promotion",  2, 30, &[Data, Edits, Fault, Membership], interruptions::kill_promotion),
+    kind("kill-restore",    1, 12, &[Data, Edits], interruptions::kill_restore),
+    kind("node-returns",    2, 25, &[Data, Edits, Fault, Membership], interruptions::return_during_prompt),
+    kind("older-backup",    2, 35, &[Data, Edits, Fault, Membership], standbys::offer_older_backup),
+    kind("fail-back",       2, 40, &[Data, Edits, Fault, Membership], standbys::fail_back),
+    kind("lose-manager",    2, 40, &[Data, Edits, Reverts, Fault, Membership], survivors::restore_on_survivor),
+    kind("from-agents",     2, 40, &[Data, Edits, Reverts, Fault, Membership], survivors::recover_from_agents),
     kind("lose-cluster",    1, 30, &[Data, Edits, Reverts, Fault, Membership], disasters::lose_cluster),
     kind("rehearse",        2, 35, &[Data, Edits, Reverts, Fault, Membership], disasters::rehearse),
     kind("second-cluster",  2, 35, &[Data, Edits, Reverts, Fault, Membership], disasters::second_cluster),

@@ -12,13 +12,16 @@ use crate::operator::steps::pick;
 /// Parts of the refusals to move a volume to a node that has one of its name, and to move a bind mount.
 const IMMOVABLE: [&str; 2] = ["already has a volume", "bind mount"];
 
-/// Draws a slot with a local volume, and returns the name of that.
-pub(super) fn any_volume(world: &World, rng: &mut StdRng) -> Result<(Slot, String)> {
+/// Draws a slot with a local volume, and returns the name of that. Returns `None` if no store has one.
+pub(super) fn any_volume(world: &World, rng: &mut StdRng) -> Result<Option<(Slot, String)>> {
     let stores = world.wanted().stores;
+    if stores.iter().all(|it| it.volume("").is_none()) {
+        return Ok(None);
+    }
     let volume = |slot: &Slot| stores[slot.store].volume(&slot.number);
     let slot = world.slot(rng, |it| volume(it).is_some())?;
     let name = volume(&slot).unwrap_or_default();
-    Ok((slot, name))
+    Ok(Some((slot, name)))
 }
 
 /// Returns whether the move has taken place.
@@ -30,7 +33,9 @@ fn unless_immovable(result: Result<()>) -> Result<bool> {
 }
 
 pub(super) fn move_volume(world: &World, rng: &mut StdRng) -> Result<()> {
-    let (slot, volume) = any_volume(world, rng)?;
+    let Some((slot, volume)) = any_volume(world, rng)? else {
+        return Ok(());
+    };
     let target = pick(
         rng,
         &Vec::from_iter(world.hosts().iter().copied().filter(|it| *it != slot.host)),

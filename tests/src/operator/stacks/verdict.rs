@@ -17,7 +17,7 @@ use super::plan::Step;
 use super::store::{BINDS, Backing};
 use super::violation::{Rule, Violation};
 use super::world::{Slot, World, query};
-use super::{advice, disasters, sharing, status_check, subscribers};
+use super::{advice, disasters, sharing, status_check, subscribers, survivors};
 use crate::cluster::WAIT_TIMEOUT;
 use crate::operator::site::CONSOLE;
 use crate::operator::status::Sampling;
@@ -118,6 +118,7 @@ impl<'a> Examiner<'a> {
         self.check_calls(step);
         let slots: Vec<Slot> = slots.into_iter().map(|it| it.slot).collect();
         self.found.extend(subscribers::check(world, &slots)?);
+        survivors::renew_backups(world)?;
         let findings = world.findings()?;
         let advised = findings.iter().map(|it| format!("{}\n", it["Advice"]));
         self.found.extend(advice::check(

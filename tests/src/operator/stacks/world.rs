@@ -66,6 +66,10 @@ pub(super) struct Facts {
     pub(super) is_releasing: bool,
     /// Whether one operation of this step may move data to a host that the other loses.
     pub(super) is_relocating: bool,
+    /// Whether both operations of this step make nodes unreachable.
+    pub(super) has_two_faults: bool,
+    /// Whether the cluster has got another identity than its backups have.
+    pub(super) is_new_cluster: bool,
 }
 
 pub(super) struct World {
@@ -117,6 +121,7 @@ impl World {
         let mut facts = self.facts.lock();
         facts.is_releasing = step.count(Trait::Releases) > 0;
         facts.is_relocating = step.count(Trait::Data) > 1;
+        facts.has_two_faults = step.count(Trait::Fault) > 1;
         facts.losses = Losses::default();
         facts.doubled.clear();
         facts.before = self.ledger.marks();
