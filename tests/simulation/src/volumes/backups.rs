@@ -11,7 +11,7 @@ use swarm_store::State;
 
 use super::content;
 use super::store::{SimCopy, SimVolumes};
-use crate::world;
+use crate::{check, world};
 
 /// How far in the future the CLI believes the date of a backup.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(300);
@@ -25,6 +25,8 @@ pub struct Backup {
     pub records: Vec<u64>,
     /// The simulated time at which it was written.
     pub written_at: u64,
+    /// Whether a user had released the volume's slots by then.
+    pub was_released: bool,
 }
 
 #[derive(Default)]
@@ -82,6 +84,7 @@ pub async fn create(store: &SimVolumes, name: &str) -> Result<DataCopy, String> 
         volume, records, ..
     } = numbering.await?;
     let written_at = world::now();
+    let record = check::newest().and_then(|state| state.volume(&volume.id()).cloned());
     let entry = DataCopy {
         state: CopyState::Backup.into(),
         volume_id: volume.id(),
@@ -98,6 +101,7 @@ pub async fn create(store: &SimVolumes, name: &str) -> Result<DataCopy, String> 
         entry: entry.clone(),
         records,
         written_at,
+        was_released: record.is_some_and(|it| it.bindings.is_empty()),
     };
     DIRECTORY.with_borrow_mut(|it| it.volumes.push(backup));
     Ok(entry)

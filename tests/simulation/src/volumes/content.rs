@@ -510,7 +510,7 @@ fn holders() -> Vec<Holder> {
             }
         }
     }
-    for backup in backups::all() {
+    for backup in backups::all().into_iter().filter(|it| !it.was_released) {
         let (name, written_at) = (backup.entry.name, backup.written_at);
         add(Place::Backup { name, written_at }, &backup.records);
     }
