@@ -8,6 +8,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod assignments;
+mod backing;
 pub(crate) mod bind;
 pub(crate) mod bindings;
 mod claims;

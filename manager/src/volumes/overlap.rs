@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use swarm_proto::data::{Backing, DirectoryRule};
+use swarm_proto::data::DirectoryRule;
 use swarm_proto::image_volumes::cover;
 use swarm_proto::level;
 use swarm_proto::template::Input;
@@ -13,9 +13,9 @@ use swarm_proto::v1::{
 };
 use swarm_store::State;
 
+use super::backing::backing;
 use super::kept;
 use crate::orchestrator::view::is_live;
-use crate::scheduler::volume_affinity::mounts::{fixed_name, is_local_for};
 use crate::scheduler::volume_affinity::next_task;
 
 /// What a service's mounts mean for its `start-first` updates.
@@ -98,24 +98,6 @@ pub(crate) fn protection(state: &State, service: &Service) -> Protection {
         }
     }
     protection
-}
-
-/// Returns what the cluster knows about the source of one of the service's mounts.
-pub(super) fn backing(state: &State, service: &Service, mount: &Mount) -> Backing {
-    if mount.r#type() == MountType::Bind {
-        let tasks = state.tasks_of_service(&service.id).map(|it| &**it);
-        return Backing::reported(service.mount_facts(tasks), mount);
-    }
-    // An existing volume keeps its settings, whatever the mount says.
-    let task = next_task(service, 1);
-    let name = fixed_name(&task, mount).unwrap_or_default();
-    let known = || state.volumes_named(&name);
-    match known().next().map(|it| it.scope()) {
-        None => Backing::Unknown,
-        Some(_) if known().any(|it| is_local_for(&task, it)) => Backing::Local,
-        Some(VolumeScope::Ephemeral) => Backing::Other,
-        Some(_) => Backing::Shared,
-    }
 }
 
 fn is_data(state: &State, service: &Service, mount: &Mount) -> bool {

@@ -14,7 +14,8 @@ use swarm_proto::v1::{Mount, Service, Task, TaskState, VolumeScope};
 use swarm_proto::writers::are_nested;
 use swarm_store::State;
 
-use super::{overlap, uses};
+use super::backing::backing;
+use super::uses;
 use crate::orchestrator::view::is_live;
 use crate::scheduler::volume_affinity::next_task;
 
@@ -112,7 +113,7 @@ fn sharing<'a>(
     });
     pairs.filter(move |(own, other, _)| {
         let [here, there] = [service, other].map(|it| uses::may_run_on(&next_task(it, 1)));
-        let backing = overlap::backing(state, service, own);
+        let backing = backing(state, service, own);
         let is_shared = backing == Backing::Shared
             || own.shared
             || own.volume_scope() == Some(VolumeScope::Shared);
