@@ -98,9 +98,11 @@ fn warning(words: &Wording<'_>, volume: &ClusterVolume, id: &str, force: bool) -
                 copy.hostname
             )
         });
+        let stale = advice::stale_start(words, volume).map(|it| format!(". Note that {it}"));
         format!(
-            "gave up volume {name} on {host}: {slots} will start without its data{}",
-            kept.unwrap_or_default()
+            "gave up volume {name} on {host}: {slots} will start without its data{}{}",
+            kept.unwrap_or_default(),
+            stale.unwrap_or_default()
         )
     } else if volume.bindings.iter().all(|binding| binding.slot == 0) {
         format!(

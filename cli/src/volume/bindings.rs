@@ -153,13 +153,9 @@ async fn affected(daemon: &Daemon, adopted: &ClusterVolume) -> Result<Vec<Assess
 pub async fn forget(flags: Forget, daemon: &Daemon) -> Result {
     let (name, node) = (&flags.volume, node_reference(daemon, flags.node).await?);
     // Without the right to list them, the request below fails too.
-    let copies = advice::for_lost(daemon, name, &node)
-        .await
-        .unwrap_or_default();
-    for advice in copies {
-        output::warn(&format!(
-            "WARNING: volume {name} has a copy; to keep its data, {advice}"
-        ));
+    let warnings = advice::before_forgetting(daemon, name, &node).await;
+    for warning in warnings.unwrap_or_default() {
+        output::warn(&format!("WARNING: {warning}"));
     }
     let warning = format!(
         "WARNING! The tasks that use volume {name} will no longer return to it, and may start with an empty volume."

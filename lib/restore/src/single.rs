@@ -262,7 +262,8 @@ fn check_is_meant(inventory: &Inventory, source: &DataCopy) -> Result<(), String
     ))
 }
 
-/// Checks that `source` can become the volume `name` on its node, in place of `holder`.
+/// Checks that `source` can become the volume `name` on its node, in place of `holder`. Whether a container
+/// still mounts that is for the node to say.
 fn check_name_is_free(
     inventory: &Inventory,
     (name, source): (&str, &DataCopy),
@@ -282,11 +283,6 @@ fn check_name_is_free(
     if !other.bindings.is_empty() && holder.is_none_or(|it| it.id != other.id) {
         return Err(format!(
             "{slots} uses another volume {name} on {host}: first move that with `swarm volume move {name} NODE --from {host}`"
-        ));
-    }
-    if other.details.iter().any(|it| it.in_use) && !other.bindings.is_empty() {
-        return Err(format!(
-            "the copy needs the name of volume {name} on {host}, which {slots} uses: first scale its service to 0"
         ));
     }
     Ok(())

@@ -7,6 +7,8 @@ use swarm_proto::v1::{Cluster, ClusterVolume, DataCopy, Node};
 use swarm_restore::{Inventory, Wording};
 use swarm_store::State;
 
+use super::record;
+
 /// Returns all volumes and copies. `backups` may claim slots of further services.
 pub(crate) fn whole(state: &State, backups: &[DataCopy]) -> Inventory {
     let volumes = state.volumes_after("").map(|it| &**it);
@@ -85,6 +87,12 @@ pub fn advice(state: &State, lost: &ClusterVolume, now: Option<Duration>) -> Str
     }
     let inventory = &around(state, lost);
     swarm_restore::advice(&Wording { inventory, now }, lost)
+}
+
+/// Whether the volume is out of reach, and a backup or a copy of it is known.
+pub(crate) fn can_be_restored(state: &State, volume: &ClusterVolume) -> bool {
+    let has_copy = || swarm_restore::newest_spare(&around(state, volume), volume).is_some();
+    !record::is_available(state, volume) && (volume.last_backup.is_some() || has_copy())
 }
 
 /// Returns the IDs of the nodes that have a copy which the record lists.

@@ -178,9 +178,10 @@ impl Report {
         let gone = Vec::from_iter(gone.map(|it| &**it));
         let mut released = kept::release_with(state, &gone);
         released.extend(gone.iter().flat_map(|it| spares::release(state, it)));
-        if !released.is_empty() {
-            outcome.transactions.push(released);
-        }
+        let consequences = [released, claims::end_disputes(state, &gone)];
+        outcome
+            .transactions
+            .extend(consequences.into_iter().filter(|it| !it.is_empty()));
         // This comes last: the scheduler relies on the task history until the flag is set.
         if holds_any && !node.volumes_recorded {
             let recorded = Node {

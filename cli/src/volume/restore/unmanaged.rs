@@ -159,7 +159,12 @@ async fn place(
             it.id != known.own.node_id,
         )
     });
+    // Older managers count a standby that has been promoted as another volume that is in the way.
+    let is_promoted = known
+        .named(name)
+        .any(|it| it.node_id == source.node_id && it.ancestry().includes(&source.volume_id, 0));
     let preferred = match best {
+        _ if source.is_volume() || is_promoted => return Ok(Ok(source.node_id.clone())),
         _ if !source.is_backup() => &source.node_id,
         Some(node) if has_sibling(node) || node.hostname() == host => {
             return Ok(Ok(node.id.clone()));

@@ -99,16 +99,13 @@ fn a_renamed_copy_returns_to_its_slot_under_the_name_of_its_volume() {
 }
 
 #[test]
-fn a_copy_cannot_take_the_name_of_a_mounted_volume() {
-    let mut known = Known::on(&["h2"]);
-    known.volumes[0].details.as_mut().unwrap().in_use = true;
+fn a_copy_cannot_take_the_name_of_another_slots_volume() {
+    let mut known = Known::on(&["h4", "h2"]);
+    known.volumes[1].bindings[0].slot = 2;
     known.stored.push(set_aside("h2", "h4", 12));
-    let (inventory, request) = (known.inventory(), request("db.superseded-0", "h2", "h2"));
-    assert!(
-        copy(&inventory, &request)
-            .unwrap_err()
-            .contains("scale its service to 0")
-    );
+    let (inventory, request) = (known.inventory(), request("db.superseded-0", "h2", ""));
+    let refusal = copy(&inventory, &request).unwrap_err();
+    assert!(refusal.contains("db.2 uses another volume"), "{refusal}");
 }
 
 /// The slot has gone on with a volume on h4, which stems from the one on h2 at serial number 5.

@@ -21,13 +21,13 @@ pub(super) fn check(view: &View<'_>, found: &mut Findings) {
     let names = state.data_copies().map(|it| it.volume_name.as_str());
     let names: BTreeSet<&str> = names.chain(unbound.map(|it| it.name())).collect();
     let is_used = |name: &&str| state.volumes_named(name).any(|it| !it.bindings.is_empty());
+    let mut reported = BTreeSet::new();
     for name in names.into_iter().filter(is_used) {
         let inventory = &inventory::named(state, name);
         let words = Wording {
             inventory,
             now: Some(view.now),
         };
-        let mut reported = BTreeSet::new();
         for used in inventory.named(name) {
             let mut slots = used.bindings.iter();
             let Some(service) = slots.find_map(|it| state.service_by_name(&it.service_name)) else {
@@ -41,9 +41,15 @@ pub(super) fn check(view: &View<'_>, found: &mut Findings) {
                 diverged(state, &words, service, (used, idle), found);
             }
             for (copy, why) in unserved(inventory, used) {
-                if reported.insert(&copy.id) {
-                    passed_over(&words, service, (used, copy), why, found);
+                if reported.contains(&copy.id) {
+                    continue;
                 }
+                let mut offers = vec![Offer::of(&words, used, copy)];
+                if why == Unserved::PassedOver {
+                    offers.extend(partners(view, used, copy));
+                }
+                offers.retain(|it| reported.insert(it.copy_id.clone()));
+                passed_over(state, &words, service, (used, copy), (why, &offers), found);
             }
         }
     }
@@ -122,12 +128,73 @@ fn linked<'a>(state: &'a State, first: &'a ClusterVolume) -> BTreeMap<&'a str, &
     all
 }
 
-/// Reports a standby or a superseded copy that has writes which the data in use lacks.
+/// What can be done about a copy that no slot uses.
+struct Offer {
+    copy_id: String,
+    /// The command that gives it to the slots.
+    adopt: String,
+    /// The commands that delete it.
+    remove: String,
+}
+
+impl Offer {
+    fn of(words: &Wording<'_>, used: &ClusterVolume, copy: &DataCopy) -> Self {
+        let (name, there) = (used.name(), &copy.hostname);
+        let mut named = words.inventory.named(name).iter();
+        let own = named.find(|it| it.id == copy.volume_id && it.id != used.id);
+        let remove = match own {
+            _ if !copy.name.is_empty() => format!("`swarm volume rm {}` on {there}", copy.name),
+            // A standby becomes a volume on its node once its own volume has no record.
+            Some(lost) => format!(
+                "`swarm volume forget {}`, and then remove the copy with `swarm volume rm` on {there}",
+                lost.id
+            ),
+            None => {
+                format!("`swarm volume ls` on {there}, and remove the copy with `swarm volume rm`")
+            }
+        };
+        Self {
+            copy_id: copy.id.clone(),
+            adopt: words.command(copy, Some(used)),
+            remove,
+        }
+    }
+}
+
+/// Returns the offers for the copies that belong with `copy`: for each volume that is mounted together
+/// with `used`, the one on the same node that is closest in time.
+fn partners(view: &View<'_>, used: &ClusterVolume, copy: &DataCopy) -> Vec<Offer> {
+    let seconds = |copy: &DataCopy| copy.time.map_or(0, |at| at.seconds);
+    let offer = |other: &ClusterVolume| {
+        let inventory = &inventory::named(view.state, other.name());
+        let candidates = unserved(inventory, other).into_iter();
+        let (partner, _) = candidates
+            .filter(|(it, why)| *why == Unserved::PassedOver && it.node_id == copy.node_id)
+            .min_by_key(|(it, _)| (it.state != copy.state, seconds(it).abs_diff(seconds(copy))))?;
+        Some(Offer::of(
+            &Wording {
+                inventory,
+                now: None,
+            },
+            other,
+            partner,
+        ))
+    };
+    let others = linked(view.state, used).into_values();
+    others
+        .filter(|it| it.id != used.id)
+        .filter_map(offer)
+        .collect()
+}
+
+/// Reports a standby or a superseded copy that has writes which the data in use lacks. `offers` are for
+/// that copy and its partners.
 fn passed_over(
+    state: &State,
     words: &Wording<'_>,
     service: &Service,
     (used, copy): (&ClusterVolume, &DataCopy),
-    why: Unserved,
+    (why, offers): (Unserved, &[Offer]),
     found: &mut Findings,
 ) {
     let (name, host, there) = (used.name(), &used.hostname, &copy.hostname);
@@ -139,41 +206,25 @@ fn passed_over(
         ),
         _ => format!("uses {name} on {host}, which lacks changes that are in {shown}"),
     };
-    let mut steps = Vec::new();
+    let all = |part: fn(&Offer) -> &str| Vec::from_iter(offers.iter().map(part)).join(" and ");
+    let mut steps = vec![format!("run {}", all(|it| &it.adopt))];
+    // The copy needs the name of the volume, which its node gives up only while no task mounts it.
+    let users = replicas_on(state, used);
+    if copy.node_id == used.node_id && !users.is_empty() {
+        let stopped = Vec::from_iter(users.keys().map(|name| format!("{name}=0")));
+        let running = Vec::from_iter(users.iter().map(|(name, count)| format!("{name}={count}")));
+        steps.insert(
+            0,
+            format!("run `swarm service scale {}`", stopped.join(" ")),
+        );
+        steps.push(format!("run `swarm service scale {}`", running.join(" ")));
+    }
     if !copy.is_available() {
-        steps.push(format!("start {there}"));
+        steps.insert(0, format!("start {there}"));
     }
-    if copy.node_id == used.node_id {
-        steps.push(format!("run `swarm service scale {}=0`", service.name()));
-    }
-    steps.push(format!("run {}", words.command(copy, Some(used))));
-    if let Mode::Replicated(mode) = service.mode()
-        && copy.node_id == used.node_id
-    {
-        let replicas = mode.replicas.unwrap_or(1).max(1);
-        steps.push(format!(
-            "run `swarm service scale {}={replicas}`",
-            service.name()
-        ));
-    }
-    let own = words
-        .inventory
-        .named(name)
-        .iter()
-        .find(|it| it.id == copy.volume_id && it.id != used.id);
-    let remove = match own.filter(|_| copy.name.is_empty()) {
-        // A standby becomes a volume on its node once its own volume has no record.
-        Some(lost) => format!(
-            "`swarm volume forget {}`, and then remove the copy with `swarm volume rm` on {there}",
-            lost.id
-        ),
-        None if copy.name.is_empty() => {
-            format!("`swarm volume ls` on {there}, and remove the copy with `swarm volume rm`")
-        }
-        None => format!("`swarm volume rm {}` on {there}", copy.name),
-    };
     let advice = format!(
-        "to keep the data in use, save what you need from the copy, and run {remove}. To use the copy instead, and stop serving all that was written since, {}",
+        "to keep the data in use, save what you need from the copy, and run {}. To use the copy instead, and stop serving all that was written since, {}",
+        all(|it| &it.remove),
         steps.join(", then ")
     );
     let finding = found.add(Code::Diverged, objects::service(service), text, advice);
@@ -181,6 +232,20 @@ fn passed_over(
     if why == Unserved::SetAside {
         found[finding].set_severity(Severity::Note);
     }
+}
+
+/// Returns the number of replicas of each running service that uses the volume, or one that is mounted
+/// together with it.
+fn replicas_on<'a>(state: &'a State, volume: &'a ClusterVolume) -> BTreeMap<&'a str, u64> {
+    let slots = linked(state, volume)
+        .into_values()
+        .flat_map(|it| &it.bindings);
+    let services = slots.filter_map(|it| state.service_by_name(&it.service_name));
+    let counts = services.filter_map(|it| match it.mode() {
+        Mode::Replicated(mode) => Some((it.name(), mode.replicas.unwrap_or(1))),
+        _ => None,
+    });
+    counts.filter(|(_, count)| *count > 0).collect()
 }
 
 /// Notes a restore that waits for its client or its node.
@@ -274,6 +339,48 @@ mod tests {
         let advice = Vec::from_iter(found.finish().into_iter().map(|it| it.advice));
         assert!(
             advice.len() == 1 && advice[0].contains("`swarm volume rm cache data files` on h2"),
+            "{advice:?}"
+        );
+    }
+
+    #[test]
+    fn the_renamed_copies_of_one_task_are_adopted_before_it_starts_again() {
+        let volumes = ["data", "wal"].map(|name| {
+            let mut used = volume("h1");
+            used.id = format!("{name}-h1");
+            name.clone_into(&mut used.details.get_or_insert_default().name);
+            used
+        });
+        let copies = volumes.clone().map(|used| {
+            create(DataCopy {
+                id: format!("copy-{}", used.id),
+                state: CopyState::Standby.into(),
+                volume_id: format!("former-{}", used.id),
+                volume_name: used.name().to_owned(),
+                name: format!("{}.superseded-0", used.name()),
+                node_id: used.node_id.clone(),
+                hostname: used.hostname.clone(),
+                claim: Some(used.claim(Default::default())),
+                ..DataCopy::default()
+            })
+        });
+        let state = state_with(volumes);
+        let state = state
+            .apply(state.index() + 1, &transaction(copies))
+            .unwrap()
+            .state;
+        let mut found = Findings::default();
+        check(&View::new(&state, NOW), &mut found);
+        let advice = Vec::from_iter(found.finish().into_iter().map(|it| it.advice));
+        let steps = [
+            "db=0",
+            "adopt data.superseded-0",
+            "adopt wal.superseded-0",
+            "db=1",
+        ];
+        let positions = steps.map(|it| advice[0].find(it));
+        assert!(
+            advice.len() == 1 && positions[0].is_some() && positions.is_sorted(),
             "{advice:?}"
         );
     }

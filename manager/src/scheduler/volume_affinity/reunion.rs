@@ -16,6 +16,7 @@ use crate::moves::users::Users;
 use crate::orchestrator::view::is_live;
 use crate::scheduler::explain::Unplaced;
 use crate::scheduler::filter::{Obstacle, closed};
+use crate::volumes::inventory;
 use crate::volumes::uses::{may_run_on, mounts_of};
 
 /// Explains that a slot needs two volumes on different nodes, each given by name and hostname.
@@ -27,6 +28,17 @@ pub(super) fn split([(one, here), (other, there)]: [(&str, &str); 2], advice: &s
 
 /// Like [`steps`], for a slot that waits. If there are none, says how it can start without some of the data.
 pub(super) fn advice(state: &State, task: &Task, wanted: &[&ClusterVolume]) -> String {
+    // A restore has brought back only some of the volumes.
+    if let Some(lost) = wanted
+        .iter()
+        .find(|it| inventory::can_be_restored(state, it))
+    {
+        let (host, advice) = (&lost.hostname, inventory::advice(state, lost, None));
+        return format!("bring {host} back, or {advice}");
+    }
+    if let Some(choices) = among_diverged(state, wanted) {
+        return choices;
+    }
     steps(state, task, wanted).unwrap_or_else(|obstacles| {
         // The slot stays with data that it can reach, and rather with what its spec names.
         let is_closed = |it: &ClusterVolume| state.node(&it.node_id).is_none_or(|it| closed(it).is_some());
@@ -48,6 +60,37 @@ pub(super) fn advice(state: &State, task: &Task, wanted: &[&ClusterVolume]) -> S
             String::from_iter(forget)
         )
     })
+}
+
+/// Offers each node that has all of the `wanted` volumes, if only as diverged copies. The slot has then
+/// changed to some of those, and the volumes on one node belong together.
+fn among_diverged(state: &State, wanted: &[&ClusterVolume]) -> Option<String> {
+    let nodes: BTreeMap<&str, &str> = wanted
+        .iter()
+        .map(|it| (&*it.node_id, &*it.hostname))
+        .collect();
+    let offer = |(node_id, host): (&str, &str)| {
+        let adopt = |used: &&ClusterVolume| {
+            let mut copies = state.volumes_named(used.name());
+            copies
+                .any(|it| it.node_id == node_id && !it.missing && it.has_diverged_from(used))
+                .then(|| {
+                    format!(
+                        "`swarm volume adopt {} {host} --from {}`",
+                        used.name(),
+                        used.hostname
+                    )
+                })
+        };
+        let elsewhere = wanted.iter().filter(|it| it.node_id != node_id);
+        let commands: Vec<String> = elsewhere.map(adopt).collect::<Option<_>>()?;
+        Some(format!(
+            "to use the data on {host}, run {}",
+            commands.join(" and ")
+        ))
+    };
+    let offers = Vec::from_iter(nodes.into_iter().filter_map(offer));
+    (!offers.is_empty()).then(|| format!("{}. The other copies are kept", offers.join("; ")))
 }
 
 /// Says how the slot of `task` gets to use the `wanted` volumes, which have different names. Any loss of

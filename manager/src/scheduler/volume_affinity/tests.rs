@@ -382,3 +382,47 @@ fn each_slot_of_a_renamed_service_gets_the_data_of_its_number() {
     world.settle();
     assert_eq!(world.nodes_of("renamed"), before);
 }
+
+#[test]
+fn a_slot_that_has_adopted_one_of_two_diverged_volumes_is_offered_the_other() {
+    let mut world = TestCluster::with_volumes(2);
+    world.add_volume("data", "n1", VolumeScope::Local);
+    world.service("db", 1, mounts(&["data", "wal"]));
+    world.settle_volumes();
+    for name in ["data", "wal"] {
+        world.add_volume(name, "n0", VolumeScope::Local);
+        for node in ["n0", "n1"] {
+            world.change_volume(&format!("{name}@{node}"), |it| {
+                it.details.get_or_insert_default().created_at = Some(Default::default());
+            });
+        }
+    }
+    let slots = world.volume("data@n1").bindings;
+    world.change_volume("data@n1", |it| it.bindings.clear());
+    world.change_volume("data@n0", |it| it.bindings.clone_from(&slots));
+    world.set_image("db", "v2");
+    let offers = [
+        "`swarm volume adopt wal n0 --from n1`",
+        "`swarm volume adopt data n1 --from n0`",
+    ];
+    assert_waits(&mut world, "db", &offers);
+}
+
+#[test]
+fn a_slot_with_one_restored_volume_is_advised_to_restore_the_other() {
+    let mut world = TestCluster::with_volumes(2);
+    world.add_volume("data", "n1", VolumeScope::Local);
+    world.service("db", 1, mounts(&["data", "wal"]));
+    world.settle_volumes();
+    world.set_node_state("n1", NodeState::Down);
+    world.change_volume("data@n1", |it| it.node_id = "n0".to_owned());
+    world.change_volume("wal@n1", |it| {
+        it.last_backup.get_or_insert_default().time = Some(Default::default());
+    });
+    world.set_image("db", "v2");
+    assert_waits(
+        &mut world,
+        "db",
+        &["restore the backup of wal", "swarm node restore n1"],
+    );
+}

@@ -1,13 +1,16 @@
 //! A state from before a slot changed its volume is restored, and the nodes report in either order.
 
-use swarm_proto::v1::{AdoptVolumeRequest, NodeState, VolumeCopy, VolumeRef};
+use swarm_proto::v1::{
+    AdoptVolumeRequest, NodeState, VolumeAncestor, VolumeAncestry, VolumeCopy, VolumeRef,
+    VolumeReport,
+};
 use swarm_store::testing::{create, observe};
 use tonic::Code;
 
 use super::*;
 use crate::scheduler::volume_affinity::{Affinity, affinity, next_task};
 use crate::volumes::admin;
-use crate::volumes::testing::{World, copy, host, service, task};
+use crate::volumes::testing::{World, copy, host, service, task, with};
 
 /// Returns the copy with the claim that its node is assigned at present.
 fn claimed(world: &World, identity: &str) -> VolumeCopy {
@@ -120,4 +123,55 @@ fn a_global_slot_waits_for_the_volume_of_its_hosts_former_node() {
     world.report("n4", [copy("b", "data")]);
     adopt(&mut world, "n4");
     assert!(matches!(affinity(&world.state, &same), Affinity::Node(_)));
+}
+
+#[test]
+fn removing_the_other_volume_ends_a_dispute() {
+    let (mut world, [earlier, _, later]) = restored();
+    world.report("n1", [earlier]);
+    world.report("n2", [later]);
+    let removal = VolumeReport {
+        removed: vec![world.volume("b").id],
+        ..VolumeReport::default()
+    };
+    world.send("n2", removal);
+    assert_eq!(place(&world), "n1");
+}
+
+#[test]
+fn a_returning_original_does_not_dispute_the_slot_of_a_renamed_service() {
+    let mut world = World::with_database();
+    let backup = world.state.clone();
+    let renamed = service("renamed", "data");
+    world.write([
+        create(renamed.clone()),
+        create(task("t2", &renamed, 1, "n1")),
+    ]);
+    world.bind("t2", Some(copy("a", "data")), false).unwrap();
+    let original = claimed(&world, "a");
+    world.state = backup;
+    world.restore(false);
+    world.write([observe("n2", NodeState::Ready)]);
+    let origin = VolumeAncestor {
+        volume_id: world.volume("a").id,
+        serial: 7,
+    };
+    let promoted = with(copy("b", "data"), |it| {
+        it.ancestry = Some(VolumeAncestry::default().through(origin))
+    });
+    world.report("n2", [promoted.clone()]);
+    adopt(&mut world, "n2");
+    world.write([
+        create(renamed.clone()),
+        create(task("t3", &renamed, 1, "n2")),
+    ]);
+    world.bind("t3", Some(promoted), false).unwrap();
+
+    world.write([observe("n1", NodeState::Ready)]);
+    world.report("n1", [original]);
+    let slots = world.volume("b").bindings;
+    assert!(
+        slots.len() == 2 && slots.iter().all(|it| !it.disputed),
+        "{slots:?}"
+    );
 }
