@@ -480,6 +480,22 @@ impl<'a> Namesakes<'a, '_> {
         for point in points.filter(|it| it.epoch == cluster.epoch) {
             point.index = u64::MAX;
         }
+        // A presumed record is as old as the claim from which it was made.
+        for (found, volume) in evidence
+            .iter_mut()
+            .zip(records)
+            .filter(|(_, it)| it.presumed)
+        {
+            let copies = self
+                .copies()
+                .filter(|it| it.volume_id == volume.id && claimed(it).contains(slot));
+            if let Some(latest) = copies
+                .filter_map(as_of)
+                .max_by_key(|at| (at.epoch, at.index))
+            {
+                found.as_of = Some(latest.clone());
+            }
+        }
         let own = records.iter().filter_map(|it| self.inventory.copy_of(it));
         let mut pieces = Vec::from_iter(evidence.into_iter().zip(own));
         if uses_volumes

@@ -110,7 +110,11 @@ pub(crate) fn for_lost(
 ) -> Option<String> {
     let superseded = lost.superseded.iter().map(|it| &it.node_id);
     let mut holders = superseded.chain(lost.standby_copies.iter().map(|it| &it.node_id));
-    let state_of_source = if holders.any(|it| it == preferred) {
+    // Such a client promotes a task's standbys together, and then asks about each.
+    let mut named = state.volumes_named(lost.name());
+    let is_promoted =
+        named.any(|it| it.node_id == preferred && it.ancestry().includes(&lost.id, 0));
+    let state_of_source = if is_promoted || holders.any(|it| it == preferred) {
         CopyState::Superseded
     } else {
         CopyState::Backup

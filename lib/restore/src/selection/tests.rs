@@ -605,3 +605,19 @@ fn a_lost_node_includes_the_volumes_that_were_presumed_on_its_host() {
         );
     }
 }
+
+#[test]
+fn the_standby_of_a_promotion_that_the_state_lacks_outranks_the_stale_original() {
+    let mut known = Known::on(&["h4", "h2"]);
+    let origin = VolumeAncestor {
+        volume_id: "db-h2".to_owned(),
+        serial: 15,
+    };
+    known.volumes[0].presumed = true;
+    known.volumes[0].details.as_mut().unwrap().ancestry =
+        Some(VolumeAncestry::default().through(origin));
+    known.volumes[1].bindings.clear();
+    known.stored.push(set_aside("h2", "h4", 30));
+    let steps = shown(&known, &[claiming("h2", 1, 12)], CLUSTER);
+    assert_eq!(steps[..2], ["revive h2", "kept"]);
+}
