@@ -317,7 +317,10 @@ mod tests {
         assert_eq!(steps, [("db".to_owned(), expected)]);
 
         let mut diverged = copy(VolumeRole::Superseded);
-        (diverged.origin.get_or_insert_default()).set_state(CopyState::Diverged);
+        diverged
+            .origin
+            .get_or_insert_default()
+            .set_state(CopyState::Diverged);
         assert_eq!(reassignments("me", &[diverged], &assignments), []);
     }
 

@@ -47,7 +47,9 @@ pub(super) async fn run(
 }
 
 fn promotions(assigned: Option<&Assigned>) -> impl Iterator<Item = &AssignedPromotion> {
-    (assigned.into_iter()).flat_map(|it| &it.assignments.promotions)
+    assigned
+        .into_iter()
+        .flat_map(|it| &it.assignments.promotions)
 }
 
 fn is_assigned(assigned: Option<&Assigned>, id: &str) -> bool {

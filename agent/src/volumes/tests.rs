@@ -240,7 +240,8 @@ async fn each_promotion_runs_once_and_a_failure_is_sent_until_a_manager_answers(
     let _node = rig.start("target", &rig.target);
     let reported = tokio::time::timeout(Duration::from_secs(60), rig.promoted.notified());
     reported.await.unwrap();
-    (rig.manager).change(|cluster| cluster.promotions.push(promotion("logs")));
+    rig.manager
+        .change(|cluster| cluster.promotions.push(promotion("logs")));
     (rig.target.until(|copies| copies.promoted.lock().len() >= 3)).await;
     assert_eq!(*rig.target.promoted.lock(), ["busy", "db", "logs"]);
     let failures = rig.manager.until(|_| true).await.failures;

@@ -201,7 +201,9 @@ fn matches(copy: &VolumeCopy<'_>, filters: &ParsedFilters) -> bool {
         && filters.any("id", |prefix| copy.volume.id.starts_with(prefix))
         && filters.any("name", |part| {
             details.name.contains(part)
-                || (copy.unlisted).is_some_and(|it| it.volume_name.contains(part))
+                || copy
+                    .unlisted
+                    .is_some_and(|it| it.volume_name.contains(part))
         })
         && filters.any("node", |node| copy.is_on(node))
         && filters.any("scope", |scope| copy.volume.scope().word() == scope)

@@ -597,7 +597,11 @@ mod tests {
         let mut web = Service::clone(dry_run.state().service("web").unwrap());
         let spec = web.spec.get_or_insert_default();
         spec.mode = None;
-        let container = (spec.task.get_or_insert_default().container).get_or_insert_default();
+        let container = spec
+            .task
+            .get_or_insert_default()
+            .container
+            .get_or_insert_default();
         (container.image, container.image_in_cluster) = (format!("web:1@{digest}"), true);
         dry_run.write([update(web)]).unwrap();
         dry_run.settle(&healthy_agent).unwrap();

@@ -1,4 +1,4 @@
-//! The label with which a volume asks for a standby, and the choice among a volume's standby copies.
+//! The label with which a volume asks for a standby, and accessors for its standby copies.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -94,21 +94,6 @@ impl ClusterVolume {
         (self.standby_copies.iter()).filter(|it| it.serial >= self.ancestry().first_serial)
     }
 
-    /// Returns the newest standby copy that could be promoted. `is_ready` tests a node's ID, and `named`
-    /// includes the volumes of this name.
-    pub fn newest_standby<'a>(
-        &self,
-        is_ready: impl Fn(&str) -> bool,
-        named: impl Iterator<Item = &'a Self>,
-    ) -> Option<&StandbyCopy> {
-        self.standby_copies.first()?;
-        let in_use = named.filter(|it| it.name() == self.name() && !it.bindings.is_empty());
-        let taken = Vec::from_iter(in_use.map(|it| &it.node_id));
-        let copies = self.valid_standbys();
-        let usable = copies.filter(|it| is_ready(&it.node_id) && !taken.contains(&&it.node_id));
-        usable.max_by_key(|it| it.serial)
-    }
-
     /// Returns the IDs of the nodes that have a standby copy, or are to get one.
     pub fn standby_nodes(&self) -> impl Iterator<Item = &str> {
         let copies = self.standby_copies.iter().map(|it| &*it.node_id);
@@ -134,23 +119,17 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_copy_on_a_ready_node_counts_unless_a_restore_has_replaced_its_data() {
-        let copy = |node: &str, serial| StandbyCopy {
-            node_id: node.to_owned(),
+    fn a_standby_counts_unless_a_restore_has_replaced_its_data() {
+        let copy = |serial| StandbyCopy {
             serial,
             ..StandbyCopy::default()
         };
         let mut volume = ClusterVolume {
-            standby_copies: vec![copy("a", 4), copy("b", 5), copy("down", 6)],
+            standby_copies: vec![copy(5), copy(6)],
             ..ClusterVolume::default()
         };
-        let newest = |it: &ClusterVolume| {
-            it.newest_standby(|id| id != "down", [].into_iter())
-                .cloned()
-        };
-        assert_eq!(newest(&volume), Some(copy("b", 5)));
         let details = volume.details.get_or_insert_default();
         details.ancestry.get_or_insert_default().first_serial = 6;
-        assert_eq!(newest(&volume), None);
+        assert!(volume.valid_standbys().eq([&copy(6)]));
     }
 }

@@ -55,7 +55,9 @@ pub fn copy_of(copy: &Volume) -> String {
 /// Whether a superseded copy has writes that its volume lacks, so that no later copy outdates it.
 #[must_use]
 pub fn has_diverged(copy: &Volume) -> bool {
-    (copy.origin.iter()).any(|it| it.state() == CopyState::Diverged)
+    copy.origin
+        .iter()
+        .any(|it| it.state() == CopyState::Diverged)
 }
 
 /// Returns the record under which a copy is kept once its name is needed: superseded, with a free
@@ -117,7 +119,9 @@ pub fn reported_standby(standby: &StoredStandby) -> VolumeCopy {
     let followed = followed(standby);
     let volume = Volume {
         last_used_at: None,
-        origin: (standby.diverged).then(|| as_origin(&followed, CopyState::Diverged)),
+        origin: standby
+            .diverged
+            .then(|| as_origin(&followed, CopyState::Diverged)),
         ..followed
     };
     volume.to_copy(false, None)
@@ -201,7 +205,10 @@ fn followed(standby: &StoredStandby) -> Volume {
 
 /// Returns the origin that a copy has, or else the one that describes it now.
 fn origin(copy: &Volume, state: CopyState) -> Option<CopyOrigin> {
-    let origin = (copy.origin.clone()).unwrap_or_else(|| as_origin(copy, state));
+    let origin = copy
+        .origin
+        .clone()
+        .unwrap_or_else(|| as_origin(copy, state));
     (!Bug::AsideLosesOrigin.enabled()).then_some(origin)
 }
 

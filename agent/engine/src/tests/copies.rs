@@ -174,7 +174,7 @@ async fn after_a_power_cut_the_last_use_is_the_last_write() {
     fs::remove_file(host.dir.path().join("containers/containers").join(&id)).unwrap();
     let task = Owner::Task(id.as_str().into());
     host.runtime.exit(&id, 137);
-    (host.runtime)
+    host.runtime
         .change(|state| state.containers.get_mut(&id).unwrap().config.owner = task.clone());
 
     let containers = host.open().await;

@@ -150,7 +150,7 @@ impl Volumes {
 
 fn of_standby((id, standby): (&String, &StoredStandby)) -> PromotedCopy {
     PromotedCopy {
-        name: (standby.volume.iter()).map(|it| &*it.name).collect(),
+        name: standby.volume.iter().map(|it| &*it.name).collect(),
         volume_id: id.clone(),
         ..PromotedCopy::default()
     }

@@ -101,7 +101,7 @@ pub(super) async fn run(side: &Side) -> Infallible {
 
 /// Returns the numbers that a restore of the volumes raises; `None` if a volume is missing.
 fn first_serials(side: &Side, standby: &AssignedStandby) -> Option<Vec<u64>> {
-    let records = (standby.volumes.iter()).map(|it| side.store.record(&it.name));
+    let records = standby.volumes.iter().map(|it| side.store.record(&it.name));
     let serials = records.map(|it| Some(it?.ancestry.unwrap_or_default().first_serial));
     serials.collect()
 }

@@ -221,7 +221,9 @@ mod tests {
     #[test]
     fn a_standby_is_no_promise_if_no_node_could_run_the_task() {
         let state = change_nodes(with_standby(|_| {}), &["h2", "h3"], |node| {
-            (node.spec.get_or_insert_default()).set_availability(NodeAvailability::Pause);
+            node.spec
+                .get_or_insert_default()
+                .set_availability(NodeAvailability::Pause);
         });
         let task = db(&state, &["h1"]);
         assert!(task.standbys.is_empty(), "{task:?}");

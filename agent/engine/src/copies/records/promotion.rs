@@ -161,12 +161,16 @@ fn source(
     let found = if !copy.local_name.is_empty() {
         // It gets its new name before its new record.
         let names = [&copy.local_name, &copy.name];
-        (volumes.iter()).find(|it| names.contains(&&it.name) && it.id() == copy.local_id)
+        volumes
+            .iter()
+            .find(|it| names.contains(&&it.name) && it.id() == copy.local_id)
     } else if let Some(standby) = standbys.get(&copy.volume_id) {
         return Ok(Some(Source::Standby(standby.clone())));
     } else {
         // A standby that ended long ago must not replace the one that has been promoted.
-        let ended = (volumes.iter()).filter(|it| is_ended_standby(it, &copy.volume_id));
+        let ended = volumes
+            .iter()
+            .filter(|it| is_ended_standby(it, &copy.volume_id));
         let newest = ended.max_by_key(|it| it.serial);
         newest.filter(|it| promoted < Some(it.serial))
     };
