@@ -205,7 +205,7 @@ mod tests {
             ..ServiceSpec::default()
         };
         records.services.push(Service {
-            spec: Some(spec.into()),
+            spec: Some(spec),
             ..Service::default()
         });
         records
