@@ -125,8 +125,9 @@ pub(super) fn fail_back(world: &World, volume: &str, host: &str) -> Result<()> {
     let about = format!("{host} has a diverged copy");
     let finding = wait_until(WAIT_TIMEOUT / 2, &about, || {
         Ok(world.findings()?.into_iter().find(|it| {
-            let text = ageless_text(it);
-            text.contains(&format!("uses {volume} on ")) && text.contains(&about)
+            // One finding covers all volumes that move together.
+            let mut words = commands(advice_of(it)).flat_map(str::split_whitespace);
+            ageless_text(it).contains(&about) && words.any(|word| word == volume)
         }))
     })?;
     let remedy = remedies(advice_of(&finding)).next().unwrap_or_default();
