@@ -20,7 +20,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "volume_api",
         "volume_transfer",
         "volume_backup",
-        "volume_restore",
         "docker_import",
         "assets",
         "images",
