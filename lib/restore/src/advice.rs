@@ -2,7 +2,7 @@
 
 use swarm_proto::v1::{ClusterVolume, CopyState, DataCopy};
 
-use crate::history::is_spare;
+use crate::history::{date, is_spare};
 use crate::selection::{Scope, select};
 use crate::standbys::newest_spare;
 use crate::steps::{Giving, Step};
@@ -35,7 +35,7 @@ pub fn advice(words: &Wording<'_>, lost: &ClusterVolume) -> String {
         }
         _ => false,
     };
-    let (name, host) = (lost.name(), &lost.hostname);
+    let host = &lost.hostname;
     let from_backup = "restore the volume with `swarm volume restore`";
     let once_usable = |copy: &DataCopy| {
         let command = if is_spare(copy) && copy.volume_id == lost.id {
@@ -64,10 +64,24 @@ pub fn advice(words: &Wording<'_>, lost: &ClusterVolume) -> String {
         }
         _ => match newest_spare(inventory, lost) {
             Some(copy) => once_usable(copy),
-            None => {
-                format!("{from_backup}, or use another copy with `swarm volume adopt {name} NODE`")
-            }
+            None => format!("{from_backup}, or {}", use_namesake(words, lost)),
         },
+    }
+}
+
+/// Offers the most recently used volume of the same name that has no slots.
+fn use_namesake(words: &Wording<'_>, lost: &ClusterVolume) -> String {
+    let (inventory, name) = (words.inventory, lost.name());
+    let named = inventory.named(name).iter();
+    let unused = named.filter(|it| it.bindings.is_empty() && inventory.is_available(it));
+    let copies = unused.filter_map(|it| inventory.copy_of(it));
+    match copies.max_by_key(|it| date(it)) {
+        Some(copy) => format!(
+            "use {}, which may be unrelated, with {}",
+            words.copy(copy),
+            words.command(copy, Some(lost))
+        ),
+        None => format!("use another copy with `swarm volume adopt {name} NODE`"),
     }
 }
 

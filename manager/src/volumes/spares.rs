@@ -283,15 +283,19 @@ pub(super) fn release(state: &State, removed: &ClusterVolume) -> Vec<StoreAction
     released.map(update).collect()
 }
 
-/// Returns the stored copies that no record lists.
+/// Returns the stored copies that no record accounts for.
 pub(crate) fn unlisted(state: &State) -> impl Iterator<Item = &DataCopy> {
     let is_listed = |copy: &DataCopy| {
         state.volume(&copy.volume_id).is_some_and(|volume| {
             if copy.local_id.is_empty() {
-                volume
-                    .standby_copies
-                    .iter()
-                    .any(|it| it.node_id == copy.node_id)
+                // An available volume has dropped this standby, and its node deletes it on its return.
+                let is_ended =
+                    record::is_available(state, volume) && copy.state() == CopyState::Standby;
+                is_ended
+                    || volume
+                        .standby_copies
+                        .iter()
+                        .any(|it| it.node_id == copy.node_id)
             } else {
                 let mut listed = volume.superseded.iter();
                 copy.local_id == volume.id && listed.any(|it| it.node_id == copy.node_id)

@@ -621,3 +621,21 @@ fn the_standby_of_a_promotion_that_the_state_lacks_outranks_the_stale_original()
     let steps = shown(&known, &[claiming("h2", 1, 12)], CLUSTER);
     assert_eq!(steps[..2], ["revive h2", "kept"]);
 }
+
+#[test]
+fn without_other_data_the_advice_names_an_unused_volume_of_that_name() {
+    let mut known = Known::on(&["h4", "h2"]);
+    known.volumes[1].bindings.clear();
+    let inventory = &known.inventory();
+    let text = advice(
+        &Wording {
+            inventory,
+            now: None,
+        },
+        &known.volumes[0],
+    );
+    assert!(
+        text.ends_with("`swarm volume adopt db h2 --from h4`"),
+        "{text}"
+    );
+}
