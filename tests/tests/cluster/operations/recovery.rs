@@ -233,7 +233,10 @@ fn a_recovery_from_agents_keeps_a_slot_with_its_directory() -> Result<()> {
     cluster.script("h2", "swarm recover; swarm recover --finish")?;
     cluster.wait_ready_nodes("h2", 2)?;
     cluster.wait_output("h2", "service ps --no-trunc db", "its volumes are on h2")?;
-    cluster.script("h2", "swarm volume ls --all-nodes | grep '/run/idle *h2 .*idle.1'")?;
+    cluster.script(
+        "h2",
+        "swarm volume ls --all-nodes | grep '/run/idle *h2 .*idle.1'",
+    )?;
     cluster.script("h3", "[ ! -e /run/db ]").map(drop)
 }
 
