@@ -40,7 +40,13 @@ fn deploy(cluster: &Cluster, services: &Value) -> Result<String> {
 fn append(cluster: &Cluster, service: &str, word: &str, expected: &str) -> Result<()> {
     let script = format!("swarm exec {service} sh -c 'echo -n {word} >>/log/all; cat /log/all'");
     let found = cluster.wait_script("h1", &script)?;
-    ensure!(found == expected, "{found} instead of {expected}");
+    let name = service.split('.').next().unwrap_or(service);
+    let tasks = || cluster.cli("h1", &format!("service ps --no-trunc {name}"));
+    ensure!(
+        found == expected,
+        "{found} instead of {expected}\n{}",
+        tasks()?
+    );
     Ok(())
 }
 
@@ -231,7 +237,9 @@ fn a_volume_that_allows_an_overlap_gets_the_last_write_of_the_old_task() -> Resu
     all["cache"]["volumes"] = json!([shared("more", "/log")]);
     deploy(&cluster, &all)?;
     append(&cluster, "app_db", "", "aza")?;
-    append(&cluster, "app_hooked", "", "azha")?;
+    // The slot may be restarted once the hook has ended, and the update then overlaps with that task.
+    let log = cluster.wait_script("h1", "swarm exec app_hooked cat /log/all")?;
+    ensure!(["azha", "azhaa", "azhaaz"].contains(&log.as_str()), "{log}");
     append(&cluster, "app_cache", "", "aza")
 }
 
