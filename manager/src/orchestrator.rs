@@ -80,6 +80,12 @@ impl Decision {
             self.groups.push(group);
         }
     }
+
+    /// Returns the IDs of the tasks that the decision changes. A second change would conflict.
+    fn touched(&self) -> HashSet<String> {
+        let actions = self.groups.iter().flatten();
+        actions.filter_map(task_id).map(str::to_owned).collect()
+    }
 }
 
 /// Reconciles one service. If the service no longer exists, removes its tasks.
@@ -102,13 +108,7 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
         Some(service) => reconcile(state, service, now, ids, &mut decision),
     }
     one_off::decide(state, service_id, now, &mut decision);
-    let touched = decision
-        .groups
-        .iter()
-        .flatten()
-        .filter_map(task_id)
-        .map(str::to_owned);
-    let touched: HashSet<String> = touched.collect();
+    let touched = decision.touched();
     reaper::decide(state, service_id, now, &touched, &mut decision);
     decision
 }

@@ -83,10 +83,13 @@ pub(crate) fn sideline(pass: &mut Pass<'_>, slots: &[Slot<'_>]) {
     let is_being_scheduled = |slot: &Slot<'_>| {
         (slot.clean).is_some_and(|it| it.defers && it.node_id.is_empty() && !has_no_place(it))
     };
+    // An update or a move may have begun to replace a task since its slot was reconciled.
+    let replaced = pass.decision.touched();
     for task in slots
         .iter()
         .filter(|slot| !slot.touched && !is_being_scheduled(slot))
         .filter_map(|slot| slot.stranded.or(slot.clean).or(slot.dirty))
+        .filter(|task| !replaced.contains(&task.id))
     {
         let node = down_node(task);
         let sidelined = match node.map(|node| excused_until(node, task)) {
