@@ -104,16 +104,20 @@ pub async fn adopt(flags: Adopt, daemon: &Daemon) -> Result {
         "" => format!("Adopted volume {name} on {host}."),
         slots => format!("Adopted volume {name} on {host} for {slots}."),
     })?;
-    let services = affected(daemon, &adopted).await?;
+    let obstacles = obstacles(daemon, &adopted).await?;
+    for warning in obstacles.iter().filter_map(|it| still_needed(&adopted, it)) {
+        output::warn(&warning);
+    }
+    let services = affected(daemon, &adopted, &obstacles).await?;
     let judge = Judge::of_restart(daemon);
     judge
         .wait(&services, "the volume is adopted", START_TIMEOUT, false)
         .await
 }
 
-/// Returns the replicas that now start with the volume. One whose other volume is elsewhere, missing or
-/// disputed needs a further `adopt` first.
-async fn affected(daemon: &Daemon, adopted: &ClusterVolume) -> Result<Vec<AssessedService>> {
+/// Returns the volumes that are elsewhere, missing or disputed. A slot that has one of them beside the
+/// adopted volume needs a further `adopt`.
+async fn obstacles(daemon: &Daemon, adopted: &ClusterVolume) -> Result<Vec<ClusterVolume>> {
     let mut obstacles = volumes(daemon, Default::default()).await?;
     obstacles.retain(|it| {
         it.scope() == VolumeScope::Local
@@ -121,6 +125,30 @@ async fn affected(daemon: &Daemon, adopted: &ClusterVolume) -> Result<Vec<Assess
                 || it.missing
                 || it.bindings.iter().any(|it| it.disputed))
     });
+    Ok(obstacles)
+}
+
+/// Warns about the replicas that have both volumes.
+fn still_needed(adopted: &ClusterVolume, obstacle: &ClusterVolume) -> Option<String> {
+    let mut shared = obstacle.bindings.clone();
+    shared.retain(|it| it.slot > 0 && adopted.is_bound_to(&it.service_name, it.slot));
+    if shared.is_empty() || obstacle.id == adopted.id {
+        return None;
+    }
+    Some(format!(
+        "WARNING: {} also uses {} on {}, and starts only when it has both on one node; `swarm status` has the next step",
+        slot_names(&shared),
+        obstacle.name(),
+        obstacle.hostname
+    ))
+}
+
+/// Returns the replicas that now start with the volume.
+async fn affected(
+    daemon: &Daemon,
+    adopted: &ClusterVolume,
+    obstacles: &[ClusterVolume],
+) -> Result<Vec<AssessedService>> {
     let node = nodes(daemon)
         .await?
         .remove(&adopted.node_id)
@@ -175,4 +203,37 @@ pub async fn forget(flags: Forget, daemon: &Daemon) -> Result {
         "" => format!("Forgot volume {name}, which no task used."),
         slots => format!("Forgot volume {name}: {slots} may start with an empty volume."),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{VolumeBinding, VolumeDetails};
+
+    use super::*;
+
+    fn volume(name: &str, host: &str, slot: u64) -> ClusterVolume {
+        ClusterVolume {
+            id: format!("{name}-{host}"),
+            hostname: host.to_owned(),
+            details: Some(VolumeDetails {
+                name: name.to_owned(),
+                ..VolumeDetails::default()
+            }),
+            bindings: vec![VolumeBinding {
+                service_name: "db".to_owned(),
+                slot,
+                ..VolumeBinding::default()
+            }],
+            ..ClusterVolume::default()
+        }
+    }
+
+    #[test]
+    fn adopting_one_of_two_volumes_names_the_other() {
+        let adopted = volume("data", "h3", 1);
+        let warning = still_needed(&adopted, &volume("wal", "h2", 1)).unwrap();
+        assert!(warning.contains("db.1 also uses wal on h2"), "{warning}");
+        assert_eq!(still_needed(&adopted, &volume("data", "h2", 2)), None);
+        assert_eq!(still_needed(&adopted, &adopted), None);
+    }
 }
