@@ -75,7 +75,14 @@ impl Client {
             ["node", "restore", host] => return self.restore_or_choose(host, state).await,
             ["volume", "restore", ref rest @ ..] => return self.restore_files(rest, state).await,
             ["volume", "adopt", _, "NODE", ..] => return None,
-            ["volume", "adopt", name, host] => for_copy(name, host),
+            ["volume", "adopt", name, host] => {
+                let request = for_copy(name, host);
+                if self.plan(&request).await?.is_empty() {
+                    self.settle_dispute(on(name, host)?, state).await;
+                    return Some(());
+                }
+                request
+            }
             ["volume", "adopt", name, host, "--from", from] => PlanRestoreRequest {
                 from: from.to_owned(),
                 ..for_copy(name, host)

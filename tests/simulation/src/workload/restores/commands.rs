@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use swarm_proto::v1::volume_control_client::VolumeControlClient;
 use swarm_proto::v1::{
-    BackupRecord, ClusterVolume, DataCopy, FailRestoreRequest, PlanRestoreRequest,
-    RecordBackupRequest, RemoveServiceRequest, RestorePhase, RestoreScope, RestoreStep,
-    RestoreStepKind, StartRestoresRequest, VolumeRestore, WantedData, WatchRestoreRequest,
+    AdoptVolumeRequest, BackupRecord, ClusterVolume, DataCopy, FailRestoreRequest,
+    PlanRestoreRequest, RecordBackupRequest, RemoveServiceRequest, RestorePhase, RestoreScope,
+    RestoreStep, RestoreStepKind, StartRestoresRequest, VolumeBinding, VolumeRef, VolumeRestore,
+    WantedData, WatchRestoreRequest,
 };
 use swarm_store::State;
 use tokio::time::timeout;
@@ -141,6 +142,26 @@ impl Client {
         begin(Operation::Adopt);
         self.restore(for_copy(id, host)).await;
         Some(())
+    }
+
+    /// Runs `volume adopt` for a volume that has its slots already, in dispute. No plan is needed.
+    pub(super) async fn settle_dispute(&mut self, volume: &ClusterVolume, state: &State) {
+        let data = WantedData {
+            name: volume.name().to_owned(),
+            slots: volume.bindings.iter().map(VolumeBinding::claimed).collect(),
+            ..WantedData::default()
+        };
+        // `swarm restore` has shown the backups.
+        content::accept_loss(state, &data, Backups::Ignored);
+        let request = AdoptVolumeRequest {
+            volume: Some(VolumeRef {
+                r#ref: volume.id.clone(),
+                ..VolumeRef::default()
+            }),
+            ..AdoptVolumeRequest::default()
+        };
+        self.write_on_channel(async |to| VolumeControlClient::new(to).adopt_volume(request).await)
+            .await;
     }
 
     /// Runs a command, and returns the restores that it has started.
