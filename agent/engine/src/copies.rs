@@ -86,6 +86,9 @@ pub trait VolumeCopies: Send + Sync + 'static {
     /// Fails, and changes nothing, if [`records::plan_promotions`] refuses.
     async fn promote_copies(&self, copies: &[PromotedCopy]) -> Result<(), String>;
 
+    /// Turns a complete staged copy into a superseded one with another name, and returns that name.
+    async fn keep(&self, name: &str) -> Result<String, String>;
+
     /// Deletes a staged copy.
     async fn discard(&self, name: &str) -> Result<(), String>;
 }

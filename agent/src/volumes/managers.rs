@@ -34,6 +34,8 @@ const ASSIGNMENTS_MAX: usize = 4 * MESSAGE_MAX;
 #[derive(Debug, Default)]
 pub(super) struct Assigned {
     pub epoch: u64,
+    /// The IDs of the staged copies whose records the assignments include, if the state has them.
+    pub staged_ids: BTreeSet<String>,
     pub assignments: VolumeAssignments,
 }
 
@@ -45,17 +47,21 @@ impl ManagerLink {
         mut staged: watch::Receiver<BTreeSet<String>>,
         latest: watch::Sender<Option<Arc<Assigned>>>,
     ) -> Infallible {
-        let publish = |epoch, assignments: VolumeAssignments| {
-            let is_outdated = latest.borrow().as_ref().is_some_and(|known| {
-                (epoch, assignments.revision) < (known.epoch, known.assignments.revision)
-            });
-            if !is_outdated {
-                latest.send_replace(Some(Arc::new(Assigned { epoch, assignments })));
-            }
-            std::future::ready(Ok(()))
-        };
         loop {
             let ids = staged.borrow_and_update().clone();
+            let publish = |epoch, assignments: VolumeAssignments| {
+                let is_outdated = latest.borrow().as_ref().is_some_and(|known| {
+                    (epoch, assignments.revision) < (known.epoch, known.assignments.revision)
+                });
+                if !is_outdated {
+                    latest.send_replace(Some(Arc::new(Assigned {
+                        epoch,
+                        staged_ids: ids.clone(),
+                        assignments,
+                    })));
+                }
+                std::future::ready(Ok(()))
+            };
             let open = |channel| async {
                 let client = NodeVolumesClient::new(channel);
                 let mut client = client.max_decoding_message_size(ASSIGNMENTS_MAX);

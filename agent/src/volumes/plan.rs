@@ -119,11 +119,15 @@ pub(super) struct Origin<'a> {
 pub(super) enum Fate {
     Promote,
     Discard,
-    /// The copy may be authoritative, but the assignments do not show whether it is.
+    /// The state does not show how the move has ended, and the copy may be the only one with the latest
+    /// writes. It becomes a superseded copy, which the managers list and can give to the slots.
     Keep,
+    /// The record names a copy that has no receipt. Nothing is known that would justify a change.
+    Leave,
 }
 
-/// Decides about a staged copy of `generation` whose move has ended.
+/// Decides about a staged copy of `generation` whose move has ended. `record` is its volume's, if the
+/// state has one.
 pub(super) fn fate(
     origin: Origin<'_>,
     generation: u64,
@@ -135,9 +139,10 @@ pub(super) fn fate(
     };
     let Some(receipt) = receipt else {
         // Managers hear of a copy only after its receipt is on disk, so this one never counted.
-        return match names(origin.node_id) {
-            true => Fate::Keep,
-            false => Fate::Discard,
+        return if names(origin.node_id) {
+            Fate::Leave
+        } else {
+            Fate::Discard
         };
     };
     // After a restore, the record may be older than the move's completion.
@@ -380,7 +385,7 @@ mod tests {
             (Some(receipt("c", 0)), Some(record("source", 1)), Fate::Keep),
             (Some(receipt("d", 7)), Some(record("source", 1)), Fate::Keep),
             (Some(receipt("c", 7)), None, Fate::Keep),
-            (None, Some(record("me", 2)), Fate::Keep),
+            (None, Some(record("me", 2)), Fate::Leave),
             (None, Some(record("source", 1)), Fate::Discard),
             (None, None, Fate::Discard),
         ] {

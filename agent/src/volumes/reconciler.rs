@@ -128,13 +128,15 @@ impl Reconciler {
         }
     }
 
-    /// Starts a job for each staged copy that no move holds. Deleting a copy can take minutes.
+    /// Starts a job for each staged copy that no move holds, once the managers have been asked for its
+    /// record. Deleting a copy can take minutes.
     fn settle_staged(&mut self, assigned: &Arc<Assigned>) {
         for staged in self.staged() {
             let (name, id) = (staged.volume.name.clone(), staged.volume.id());
             let holds =
                 |moving: &VolumeMove| moving.target == *self.node_id && moving.includes(&id);
             if assigned.assignments.moves.iter().any(holds)
+                || !assigned.staged_ids.contains(&id)
                 || self.settling.contains(&name)
                 || !self.considered.insert(name.clone())
             {
@@ -273,11 +275,20 @@ async fn settle(node: &Node, assigned: &Assigned, staged: &Staged) -> Result<(),
         Fate::Promote => node.copies.promote(&volume.name).await,
         Fate::Discard => node.copies.discard(&volume.name).await,
         Fate::Keep => {
+            let kept_as = node.copies.keep(&volume.name).await?;
+            tracing::warn!(
+                volume = volume.name,
+                kept_as,
+                "the cluster's state does not show how the volume's move ended; keeping the received copy"
+            );
+            Ok(())
+        }
+        Fate::Leave => {
             tracing::warn!(
                 volume = volume.name,
                 data = %staged.data.display(),
-                "keeping a received copy of the volume, because the cluster's state does not show \
-                 how its move ended; to replace the copy, move the volume to this node again"
+                "the received copy of the volume has no receipt, and is not used; to replace it, move \
+                 the volume to this node again"
             );
             Ok(())
         }

@@ -86,6 +86,21 @@ pub fn set_aside(
     }
 }
 
+/// Returns the record under which a complete staged copy is kept whose move has no known end. It is a copy
+/// of the source's generation, because the source may have gone on. Its own generation stays, so that it
+/// still belongs to a move until it has left the staging area.
+#[must_use]
+pub fn unclaimed(staged: &Volume, identity: String, is_free: impl Fn(&str) -> bool) -> Volume {
+    let sent = Volume {
+        generation: staged.generation.saturating_sub(1),
+        ..staged.clone()
+    };
+    Volume {
+        generation: staged.generation,
+        ..set_aside(&sent, Aside::Replaced, identity, is_free)
+    }
+}
+
 /// Returns the record under which a standby is kept that no longer follows its volume. It gets
 /// `identity` only if its name is not free.
 #[must_use]

@@ -64,6 +64,11 @@ impl VolumeCopies for Containers {
         promoted.map_err(|error| error.message)
     }
 
+    async fn keep(&self, name: &str) -> Result<String, String> {
+        let kept = self.0.volumes.keep(name).await;
+        kept.map_err(|error| error.message)
+    }
+
     async fn discard(&self, name: &str) -> Result<(), String> {
         let discarded = self.0.volumes.discard(name).await;
         discarded.map_err(|error| error.message)

@@ -103,6 +103,30 @@ impl Volumes {
         .await
     }
 
+    /// Turns a complete staged copy into a superseded one with another name, and returns that name.
+    pub async fn keep(self: &Arc<Self>, name: &str) -> Result<String> {
+        rules::check_name(name)?;
+        let name = name.to_owned();
+        self.change(move |volumes| {
+            let failed = |error| cannot("cannot keep the received volume", &name, error);
+            let from = volumes.staging_directory(&name);
+            let staged = from.read().map_err(failed)?;
+            let staged = staged.ok_or_else(|| rules::no_such_volume(&name))?;
+            let is_free = |name: &str| volumes.is_unused_name(name);
+            let volume = records::unclaimed(&staged, rules::random_hex(), is_free);
+            let to = volumes.directory(&volume.name);
+            from.write(&volume).map_err(failed)?;
+            from.rename(to.path()).map_err(failed)?;
+            volumes.receiving.lock().remove(&name);
+            volumes.update_index(&volume);
+            volumes.changed.send_replace(());
+            volumes.measure_soon(&volume.name);
+            deletion::start(vec![to.scratch()]);
+            Ok(volume.name)
+        })
+        .await
+    }
+
     /// Exchanges a volume's data with that of its staged replacement, which becomes a superseded
     /// volume. It does so before the exchange, so a crash at any point loses neither version.
     pub async fn replace_data(self: &Arc<Self>, name: &str) -> Result<Volume> {

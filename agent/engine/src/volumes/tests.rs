@@ -318,6 +318,28 @@ async fn discarding_an_abandoned_copy_wakes_waiters_and_keeps_the_superseded_one
 }
 
 #[tokio::test]
+async fn a_received_copy_that_is_kept_frees_its_name_and_knows_its_volume() {
+    let (root, volumes, db) = with_db().await;
+    assign(&volumes, VolumeRole::Superseded).await.unwrap();
+    let received = Volume {
+        generation: 3,
+        ..db.clone()
+    };
+    let staged = volumes.stage(received).await.unwrap();
+    fs::write(staged.data.join("row"), "new").unwrap();
+    assert_eq!(volumes.keep("db").await.unwrap(), "db.superseded-2");
+
+    let volumes = open(&root).await;
+    assert_eq!(volumes.staged(), []);
+    assert_eq!(row(&volumes, "db"), "old");
+    assert_eq!(row(&volumes, "db.superseded-2"), "new");
+    let kept = volumes.get("db.superseded-2").unwrap();
+    assert_eq!(kept.role(), VolumeRole::Superseded);
+    let origin = kept.origin.unwrap();
+    assert_eq!((origin.identity, origin.generation), (db.identity, 2));
+}
+
+#[tokio::test]
 async fn a_failed_exchange_leaves_no_superseded_volume() {
     let (root, volumes, db) = with_db().await;
     let staged = volumes.stage_replacement(named("db")).await.unwrap();

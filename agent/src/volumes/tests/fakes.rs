@@ -310,6 +310,10 @@ impl VolumeCopies for Copies {
         Ok(())
     }
 
+    async fn keep(&self, _: &str) -> Result<String, String> {
+        Err("the rig's moves have a known end".into())
+    }
+
     async fn discard(&self, _: &str) -> Result<(), String> {
         self.staged.lock().take().unwrap();
         self.changed.send_replace(());

@@ -209,11 +209,6 @@ pub fn forgetting(id: &str) {
     });
 }
 
-/// Returns whether a user has given up this volume at some time.
-pub fn was_given_up(id: &str) -> bool {
-    LEDGER.with_borrow(|ledger| (ledger.histories.get(id)).is_some_and(|it| it.released_at > 0))
-}
-
 /// Describes the first move or copy that has not settled, or returns `None`.
 pub fn unsettled(state: &State) -> Option<String> {
     if let Some(moving) = state.volume_moves().find(|moving| moving.is_active()) {

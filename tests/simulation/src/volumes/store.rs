@@ -491,6 +491,19 @@ impl VolumeCopies for SimVolumes {
         .await
     }
 
+    async fn keep(&self, name: &str) -> Result<String, String> {
+        self.change(|contents| {
+            let copy = std::mem::take(contents.staged_copy(name)?);
+            contents.staged.remove(name);
+            let is_free = |name: &str| contents.is_free(name);
+            let volume = records::unclaimed(&copy.volume, self.new_identity(), is_free);
+            let name = volume.name.clone();
+            contents.insert(volume, copy.records);
+            Ok(name)
+        })
+        .await
+    }
+
     async fn discard(&self, name: &str) -> Result<(), String> {
         self.change(|contents| {
             contents.staged.remove(name);

@@ -111,7 +111,6 @@ impl Client {
         loop {
             world::sleep(SECOND / 2).await;
             if let Some(state) = check::newest() {
-                discard_abandoned(&state);
                 // A node may have left before it could report the removal of its volume.
                 for volume in state.volumes_after("").filter(|it| it.missing) {
                     self.forget(volume).await;
@@ -383,23 +382,4 @@ pub(super) fn remove_volume(host: HostId, name: String) {
             }
         });
     });
-}
-
-/// Deletes the staged copies of volumes that were given up during their move. The nodes keep such a
-/// copy until a user removes it, because it may be the only complete one.
-fn discard_abandoned(state: &State) {
-    for host in 0..scenario::machines() as HostId {
-        let store = Arc::clone(&scenario::machine_of(host).volumes);
-        for staged in store.staged() {
-            let (id, store) = (staged.volume.id(), Arc::clone(&store));
-            if state.volume(&id).is_none() && ledger::was_given_up(&id) {
-                world::after(0, move |sim| {
-                    sim.spawn(host, async move {
-                        let discarded = store.discard(&staged.volume.name).await;
-                        tracing::info!(id, ?discarded, "a user has removed a staged copy");
-                    });
-                });
-            }
-        }
-    }
 }
