@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use swarm_proto::actions::create;
 use swarm_proto::rollout::excuse_of_hook;
-use swarm_proto::v1::{HookStep, Mount, OneOff, Service, Task, TaskState};
+use swarm_proto::v1::{HookStep, Mount, MountType, OneOff, Service, Task, TaskState};
 use swarm_store::State;
 
 use super::hold::Hold;
 use super::one_off::{self, contested, may_be_running, must_stop, other_writer};
-use super::view::{created_at, desire, ended_by_program, has_no_place, is_live, occupies};
+use super::view::{
+    created_at, desire, ended_by_program, has_no_place, is_live, is_wanted, occupies,
+};
 use super::{Decision, Ids};
 
 /// Advances the pending hook. Returns `None` if all hooks have succeeded.
@@ -126,6 +128,11 @@ fn waiting(state: &State, step: HookStep, task: &Task) -> Hold {
 /// Whether the service's tasks must stop, or stay stopped, for the hook.
 fn excludes_old_tasks(state: &State, hook: &Task) -> bool {
     let tasks = || state.tasks_of_service(&hook.service_id);
+    // A task that has ended no longer says to which `VOLUME`s it has written.
+    let mut written = hook.written_mounts();
+    if written.any(|it| it.r#type() == MountType::Volume) && !tasks().any(|it| is_wanted(it)) {
+        return true;
+    }
     let mut running = tasks().filter(|it| may_be_running(state, it)).peekable();
     if running.peek().is_some() {
         return running.any(|task| contested(hook, task).is_some());
