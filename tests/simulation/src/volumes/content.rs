@@ -392,6 +392,12 @@ impl Judge {
                         .map(ClusterVolume::ancestry)
                         .map(|it| it.first_serial)
                 };
+                if let Some(it) = new.as_ref().or(old.as_ref())
+                    && slots(new) != slots(old)
+                {
+                    let (name, slots) = (it.name(), slots(new));
+                    tracing::info!(name, it.id, it.hostname, slots, "a volume's slots change");
+                }
                 if let Some(volume) = new
                     && (slots(new) > slots(old) || restores(new) > restores(old))
                 {
