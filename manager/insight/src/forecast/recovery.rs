@@ -1,6 +1,8 @@
 //! What would bring the managers and the volumes back after a simulated loss. Pure.
 
 use std::cell::LazyCell;
+use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use swarm_manager::dry_run::DryRun;
@@ -23,6 +25,7 @@ pub(super) fn add(outcome: &mut Outcome, now: Duration) -> Result<(), String> {
         *quorum = format!("{quorum}. {}", of_managers(state));
     }
     let restored = LazyCell::new(|| with_volumes_restored(&outcome.dry_run));
+    let mut promised = Promised::default();
     for service in state.services() {
         let replicas = outcome.slots.get_mut(&service.id).into_iter().flatten();
         for (key, slot) in replicas.filter(|(key, slot)| key.0 != 0 && !slot.runs) {
@@ -48,6 +51,10 @@ pub(super) fn add(outcome: &mut Outcome, now: Duration) -> Result<(), String> {
                     );
                 }
             }
+            if let Err(conflict) = promised.add(&slot.standbys) {
+                slot.standbys.clear();
+                slot.waits = conflict.to_string();
+            }
             for volume in lost {
                 if let Some(fate) = volume.last_backup.as_ref().and_then(|it| fate(state, it)) {
                     slot.waits = format!(
@@ -60,6 +67,45 @@ pub(super) fn add(outcome: &mut Outcome, now: Duration) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// The promotions that a forecast has promised: by node and volume name, the host that has lost the volume.
+#[derive(Default)]
+struct Promised(BTreeMap<(String, String), String>);
+
+impl Promised {
+    /// Adds the standbys of one replica. Fails if another replica's need their names.
+    fn add(&mut self, standbys: &[StandbyAge]) -> Result<(), Box<NameTaken>> {
+        let key = |it: &StandbyAge| (it.standby_node.clone(), it.volume.clone());
+        for standby in standbys {
+            if let Some(other) = self.0.get(&key(standby)).filter(|it| **it != standby.node) {
+                return Err(Box::new(NameTaken {
+                    standby: standby.clone(),
+                    other: other.clone(),
+                }));
+            }
+        }
+        let added = standbys.iter().map(|it| (key(it), it.node.clone()));
+        self.0.extend(added);
+        Ok(())
+    }
+}
+
+/// A standby whose node would get the volume of that name that the host `other` has lost.
+struct NameTaken {
+    standby: StandbyAge,
+    other: String,
+}
+
+impl fmt::Display for NameTaken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (name, host) = (&self.standby.volume, &self.standby.standby_node);
+        write!(
+            f,
+            "its standby of {name} is on {host}, like that of the volume of {}, and a node has only one volume of a name: it would need another node",
+            self.other
+        )
+    }
 }
 
 /// Says how a cluster without a quorum gets one again.
@@ -140,8 +186,8 @@ mod tests {
     use swarm_proto::level::LEVEL;
     use swarm_proto::time::timestamp;
     use swarm_proto::v1::{
-        ForecastResponse, ManagerStatus, NodeAvailability, StandbyCopy, StoreAction,
-        SupersededCopy, TaskForecast,
+        ForecastResponse, ManagerStatus, NodeAvailability, ReplicatedMode, Service, ServiceMode,
+        StandbyCopy, StoreAction, SupersededCopy, TaskForecast, service_mode,
     };
     use swarm_store::testing::{create, node, transaction, update};
 
@@ -216,6 +262,28 @@ mod tests {
         for hosts in [&["h1"][..], &["h1", "h3"]] {
             assert_eq!(db(&moved, hosts).standbys, [], "{hosts:?}");
         }
+    }
+
+    #[test]
+    fn one_node_is_promised_only_one_volume_of_a_name() {
+        let state = with_standby(|_| {});
+        let first = state.volumes_after("").next().unwrap();
+        let mut second = ClusterVolume {
+            standby_copies: first.standby_copies.clone(),
+            ..volume("h3")
+        };
+        second.bindings[0].slot = 2;
+        let mut service = Service::clone(state.service_by_name("db").unwrap());
+        let mode = service_mode::Mode::Replicated(ReplicatedMode {
+            replicas: Some(2),
+            ..ReplicatedMode::default()
+        });
+        service.spec.as_mut().unwrap().mode = Some(ServiceMode { mode: Some(mode) });
+        let state = apply(&apply(&state, create(second)), update(service));
+        let tasks = lose(&state, &["h1", "h3"]).services.remove(0).tasks;
+        let promised = Vec::from_iter(tasks.iter().map(|it| it.standbys.len()));
+        assert_eq!(promised, [1, 0], "{tasks:?}");
+        assert!(tasks[1].waits.contains("another node"), "{tasks:?}");
     }
 
     #[test]
