@@ -60,13 +60,9 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     errors.extend(restored.errors);
     errors.extend(lost_directories(daemon, &id).await?);
     output::list::finish(&errors)?;
-    (flags.running)
-        .wait(daemon, |it| {
-            restored
-                .served
-                .iter()
-                .any(|slot| slot.service_name == it.name())
-        })
+    flags
+        .running
+        .wait_for_slots(daemon, &restored.served)
         .await?;
     if !gives_data(&plan) {
         output::line("No volume was restored.")?;
@@ -112,7 +108,8 @@ async fn plan<'a>(flags: &Restore, id: &str, daemon: &'a Daemon) -> Result<(Arch
         ..PlanRestoreRequest::default()
     };
     let plan = archive.plan(daemon, request).await?;
-    if !gives_data(&plan) && (!has_backups || unopened.is_some()) {
+    let lacks_backups = unopened.is_some() || (!has_backups && !plan.steps.is_empty());
+    if lacks_backups && !gives_data(&plan) {
         let mut lines = Vec::from_iter(plan.steps.into_iter().map(|it| it.message));
         lines.extend(
             unopened

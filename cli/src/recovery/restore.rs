@@ -265,7 +265,7 @@ async fn complete(
         }
     }
     output::list::finish(&errors)?;
-    flags.running.wait(daemon, |_| true).await?;
+    flags.running.wait(daemon).await?;
     // Only now is it certain that no service depends on the containers of a late survivor.
     hosts::forget(daemon, removable, true).await?;
     let services =

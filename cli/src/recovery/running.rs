@@ -1,8 +1,9 @@
 //! Waits until the services of a restore run.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use swarm_proto::v1::Service;
+use swarm_proto::v1::{AssessedService, ClaimedSlot, Service};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -18,12 +19,22 @@ pub struct Running {
 }
 
 impl Running {
-    /// Fails unless all tasks of the services that are `meant` run in time. Jobs do not count.
-    pub async fn wait(&self, daemon: &Daemon, meant: impl Fn(&Service) -> bool) -> Result {
+    /// Fails unless all tasks run in time. Jobs do not count.
+    pub async fn wait(&self, daemon: &Daemon) -> Result {
         let services =
             retry::across_failover(async || daemon.services(Default::default()).await).await?;
-        let services = services.iter().filter(|it| !it.is_job() && meant(it));
+        let services = services.iter().filter(|it| !it.is_job());
         self.wait_with(&Judge::of_restart(daemon), services).await
+    }
+
+    /// Fails unless the tasks of these slots run in time. Other replicas may wait for other nodes.
+    pub async fn wait_for_slots(&self, daemon: &Daemon, slots: &[ClaimedSlot]) -> Result {
+        let services =
+            retry::across_failover(async || daemon.services(Default::default()).await).await?;
+        let services = Vec::from_iter(services.iter().filter_map(|it| with_slots(it, slots)));
+        Judge::of_restart(daemon)
+            .wait(&services, "the data is restored", self.timeout, true)
+            .await
     }
 
     /// Fails unless `judge` finds in time that all tasks of these services run.
@@ -37,4 +48,18 @@ impl Running {
             .wait(&services, "the data is restored", self.timeout, true)
             .await
     }
+}
+
+/// Names those of `slots` that belong to the service, if any do. A global service counts as a whole.
+fn with_slots(service: &Service, slots: &[ClaimedSlot]) -> Option<AssessedService> {
+    let own = slots.iter().filter(|it| it.service_name == service.name());
+    let mut numbers = BTreeSet::from_iter(own.map(|it| it.slot));
+    if numbers.is_empty() || service.is_job() {
+        return None;
+    }
+    numbers.remove(&0);
+    Some(AssessedService {
+        slots: numbers.into_iter().collect(),
+        ..whole(&service.id)
+    })
 }
