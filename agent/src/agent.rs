@@ -54,6 +54,7 @@ use crate::tasks::status_cache::StatusCache;
 use crate::tasks::supervisor::{Adopted, Runner, adopt, data_path_port};
 use crate::tasks::warnings;
 use crate::tasks::writers::Writers;
+use crate::volumes::Transfer;
 use crate::volumes::directories::Directories;
 use crate::volumes::mover::{MoveConfig, follow_assignments};
 use crate::volumes::report::keep_reported;
@@ -136,6 +137,7 @@ pub struct Agent {
     dataplane: Arc<dyn Dataplane>,
     volumes: Arc<dyn TaskVolumes>,
     directories: Directories,
+    transfer: Option<Arc<dyn Transfer>>,
     attachments: Attachments,
     status_cache: Arc<StatusCache>,
     reporter: Arc<Reporter>,
@@ -301,6 +303,7 @@ impl Agent {
         let addr = config.data_path_addr;
         let directories = Directories::new(config.disk, config.threads, &config.data_dir);
         let (moves, held) = (config.moves, directories.clone());
+        let transfer = moves.as_ref().map(|(_, it)| it.transfer.clone());
         let mover = follow_assignments(deps.clone(), moves, held, addr, cancel.clone());
         let programmer = tables::run(
             config.dataplane.clone(),
@@ -343,6 +346,7 @@ impl Agent {
             dataplane: config.dataplane,
             volumes: config.volumes,
             directories,
+            transfer,
             attachments: config.attachments,
             status_cache,
             reporter,
@@ -416,6 +420,10 @@ impl Agent {
         let report = self.volumes.copies().map(|copies| copies.report());
         let mut report = report.unwrap_or_default();
         report.copies.extend(self.directories.read());
+        if let Some((copies, transfer)) = self.volumes.copies().zip(self.transfer.as_ref()) {
+            let received = crate::recovery_inventory::received(&*copies, &**transfer);
+            report.copies.extend(received.await);
+        }
         Ok(Holdings {
             info,
             certificates: served.certificates,

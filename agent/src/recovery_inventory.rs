@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use swarm_engine::copies::{VolumeCopies, records};
 use swarm_image::{BlobSource, BlobStream};
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::network::RELAY_TABLE;
@@ -16,6 +17,7 @@ use swarm_sys::owner::Owner;
 use crate::assignments::state::AssignmentState;
 use crate::session::reporter::Reporter;
 use crate::tasks::status_cache::StatusCache;
+use crate::volumes::Transfer;
 
 /// Collects the assignments, the latest statuses, and running containers' secrets and configs.
 pub(crate) fn collect(
@@ -64,6 +66,23 @@ pub(crate) fn collect(
 pub(crate) fn volumes(mut copies: Vec<VolumeCopy>) -> Vec<VolumeCopy> {
     copies.retain(|copy| copy.superseded || copy.claim.iter().any(|it| !it.slots.is_empty()));
     copies
+}
+
+/// Describes the complete copies that unfinished moves have staged, as they will be kept.
+pub(crate) async fn received(
+    copies: &dyn VolumeCopies,
+    transfer: &dyn Transfer,
+) -> Vec<VolumeCopy> {
+    let mut complete = Vec::new();
+    for staged in copies.staged() {
+        // An unreadable receipt makes the slot wait too, which loses nothing.
+        if !matches!(transfer.receipt(&staged).await, Ok(None)) {
+            let identity = staged.volume.identity.clone();
+            let kept = records::unclaimed(&staged.volume, identity, |_| true);
+            complete.push(kept.to_copy(false, None));
+        }
+    }
+    complete
 }
 
 /// Describes the content of the pushed images of the node's tasks, as far as it has all of it.
