@@ -186,7 +186,12 @@ pub(super) fn settle_lost(
 fn has_started(state: &State, slot: &VolumeBinding) -> bool {
     let started = [TaskState::Starting, TaskState::Running];
     let mut tasks = state.tasks_of_service(&slot.service_id);
-    tasks.any(|it| it.slot == slot.slot && started.contains(&it.state()))
+    tasks.any(|it| {
+        let has_reported = state
+            .node(&it.node_id)
+            .is_some_and(|it| it.volumes_recorded);
+        it.slot == slot.slot && started.contains(&it.state()) && !has_reported
+    })
 }
 
 /// Whether a copy of `presumed` shows that its slots have left `volume` for it.
