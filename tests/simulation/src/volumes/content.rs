@@ -315,6 +315,12 @@ impl Judge {
         claim: Claim,
         copy: &SimCopy,
     ) -> Result<(), String> {
+        // The user has released the slot since this task was allowed to start.
+        let id = copy.volume.id();
+        let record = state.and_then(|it| it.volume(&id));
+        if self.releasable.contains(&id) && record.is_some_and(|it| it.bindings.is_empty()) {
+            return Ok(());
+        }
         let slot = self.slots.entry(claim.clone()).or_default();
         // A node that was cut off may start a task that has been replaced.
         if (slot.task.iter()).any(|last| self.tasks.get(last) > self.tasks.get(task)) {
