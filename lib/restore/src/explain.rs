@@ -191,8 +191,8 @@ fn lost(
     let remedy = newest.and_then(|it| {
         let obstacle = words.obstacle(it)?;
         Some(format!(
-            "{obstacle}{} and run the command again, ",
-            words.age(it)
+            "to use {}, {obstacle} and run the command again; otherwise ",
+            words.copy(it)
         ))
     });
     format!(

@@ -67,8 +67,11 @@ impl Inventory {
             for listed in &volume.standby_copies {
                 let copy = standby(volume, listed);
                 let known = spares.entry(copy.id.clone()).or_insert(copy);
-                // A restored state does not show the rounds since its backup.
-                if volume.epoch >= inventory.cluster.epoch || inventory.is_ready(&listed.node_id) {
+                // A restored state does not show the rounds since its backup. Release 0.5.0 does not
+                // mark its entries.
+                let may_be_current =
+                    volume.epoch >= inventory.cluster.epoch || inventory.is_ready(&listed.node_id);
+                if may_be_current && !listed.unconfirmed {
                     (known.serial, known.time) = (Some(listed.serial), listed.time);
                 }
                 known.size_bytes = Some(listed.size_bytes);
@@ -138,6 +141,20 @@ impl Inventory {
     #[must_use]
     pub fn is_available(&self, volume: &ClusterVolume) -> bool {
         !volume.missing && self.is_ready(&volume.node_id)
+    }
+
+    /// Whether a Ready node has yet to say how new its standby of a lost volume is. It does so at the
+    /// start of its session.
+    #[must_use]
+    pub fn awaits_report(&self) -> bool {
+        self.copies().any(|copy| {
+            let own = self.record(&copy.volume_name, &copy.volume_id);
+            copy.state() == CopyState::Standby
+                && copy.serial.is_none()
+                && copy.is_available()
+                && !copy.obsolete
+                && own.is_some_and(|it| !self.is_available(it))
+        })
     }
 
     pub(crate) fn is_ready(&self, node_id: &str) -> bool {

@@ -1,6 +1,8 @@
 //! The methods of `VolumeControl` and `VolumeTransfers` for restores. The decisions are in
 //! [`crate::restores`].
 
+use std::time::Duration;
+
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use prost::Message as _;
@@ -18,6 +20,8 @@ use crate::volumes::inventory;
 
 /// Maximum size in bytes of a catalogue. That is room for 64 backups each of 10,000 volumes.
 const CATALOGUE_MAX: usize = 256 << 20;
+/// How long a plan waits for a node that has just become Ready to report its standbys.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) type Steps = BoxStream<'static, Result<RestoreStep, Status>>;
 pub(super) type Versions = BoxStream<'static, Result<VolumeRestore, Status>>;
@@ -49,7 +53,13 @@ impl Control {
         }
         let state = self.state().await?;
         check_level(&state)?;
-        let inventory = inventory::whole(&state, &request.backups);
+        let mut inventory = inventory::whole(&state, &request.backups);
+        if inventory.awaits_report() {
+            let reported = self.state_when(|it| !inventory::whole(it, &[]).awaits_report());
+            // Without the report, the plan says that the standby may be newer.
+            let _ = tokio::time::timeout(REPORT_TIMEOUT, reported).await;
+            inventory = inventory::whole(&*self.state().await?, &request.backups);
+        }
         let steps = swarm_restore::plan(&inventory, &request, (self.clock)());
         Ok(stream::iter(steps).map(Ok).boxed())
     }

@@ -49,6 +49,7 @@ pub(crate) fn decide(
             node_id: node.id.clone(),
             hostname: node.hostname().to_owned(),
             time: reported.time.filter(is_valid_time),
+            unconfirmed: false,
             ..reported
         };
         match state.volume(&id) {

@@ -14,8 +14,8 @@ use swarm_proto::defaults::AWAITED;
 use swarm_proto::level;
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
-    Cluster, ManagerStatus, Node, NodeRole, NodeState, Object, Rejection, Task, TaskState,
-    Transaction,
+    Cluster, ClusterVolume, ManagerStatus, Node, NodeRole, NodeState, Object, Rejection, Task,
+    TaskState, Transaction,
 };
 
 use crate::draft::{Draft, Kind as _};
@@ -133,6 +133,7 @@ impl State {
                 awaiting_reconnect(node, NodeRole::Worker).update(&mut draft)?;
             }
         }
+        Self::doubt_standbys(&mut draft);
         if self.node(&founder.id).is_none() {
             founder.clone().create(&mut draft)?;
         }
@@ -153,6 +154,19 @@ impl State {
             ..awaiting_reconnect(&known, NodeRole::Manager)
         });
         Ok(draft.finish().state)
+    }
+
+    /// Marks the standbys, which may have had rounds that this state does not show. The records keep
+    /// their versions, because claims are compared with those.
+    fn doubt_standbys(draft: &mut Draft) {
+        let volumes = draft.state.volumes_after("");
+        let with_standbys = volumes.filter(|it| !it.standby_copies.is_empty());
+        for mut volume in Vec::from_iter(with_standbys.map(|it| ClusterVolume::clone(it))) {
+            for copy in &mut volume.standby_copies {
+                copy.unconfirmed = true;
+            }
+            draft.put(volume);
+        }
     }
 
     /// Moves the tasks that use volumes from a removed node to the node that replaces it on the

@@ -639,3 +639,17 @@ fn without_other_data_the_advice_names_an_unused_volume_of_that_name() {
         "{text}"
     );
 }
+
+#[test]
+fn a_restored_state_does_not_say_how_new_a_standby_is_although_its_node_is_ready() {
+    let mut known = replicas(&["h3"]).with_standby("h2", 7);
+    let backups = [claiming("h3", 1, 8)];
+    let step = first_step(&known, &backups, "h3");
+    assert_eq!(step.kind(), RestoreStepKind::Change);
+    assert!(!known.inventory().awaits_report());
+
+    known.volumes[0].standby_copies[0].unconfirmed = true;
+    let step = first_step(&known, &backups, "h3");
+    assert_eq!(step.kind(), RestoreStepKind::Choice, "{}", step.message);
+    assert!(known.inventory().awaits_report());
+}

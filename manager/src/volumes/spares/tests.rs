@@ -1,10 +1,11 @@
 use swarm_proto::v1::{
-    CopyOrigin, NodeState, VolumeAncestor, VolumeAncestry, VolumeRef, VolumeReport,
+    CopyOrigin, NodeState, StandbyCopy, TaskState, VolumeAncestor, VolumeAncestry, VolumeRef,
+    VolumeReport,
 };
 use swarm_store::testing::observe;
 
 use super::*;
-use crate::volumes::testing::{World, copy, host, with, with_standby};
+use crate::volumes::testing::{World, copy, host, service, task, with, with_standby};
 use crate::volumes::{admin, inventory};
 
 /// Returns `standby` as its node keeps it after it has left the cluster, if its name is taken.
@@ -183,4 +184,35 @@ fn a_new_node_takes_over_only_those_copies_of_its_hostname_that_it_has() {
     assert_eq!(holders(&world), ["n2"]);
     world.report("n4", [kept]);
     assert_eq!(holders(&world), ["n4"]);
+}
+
+#[test]
+fn a_running_task_keeps_a_copy_from_its_slot_only_until_its_node_has_reported() {
+    for has_reported in [false, true] {
+        let (mut world, standby) = after_total_loss();
+        let db = service("db", "data");
+        let mut running = task("t1", &db, 1, "n3");
+        running.status.get_or_insert_default().state = TaskState::Running.into();
+        world.write([create(db), create(running)]);
+        if has_reported {
+            world.report("n3", [copy("unrelated", "other")]);
+        }
+        world.send("n2", with_standby(standby));
+        assert_eq!(world.has("a"), has_reported);
+    }
+}
+
+#[test]
+fn a_restore_of_the_state_marks_the_standbys_and_keeps_the_versions() {
+    let mut world = World::with_database();
+    let mut volume = world.volume("a");
+    volume.standby_copies.push(StandbyCopy {
+        node_id: "n2".to_owned(),
+        ..StandbyCopy::default()
+    });
+    world.write([update(volume)]);
+    let version = world.volume("a").version();
+    world.restore(false);
+    assert!(world.volume("a").standby_copies[0].unconfirmed);
+    assert_eq!(world.volume("a").version(), version);
 }
