@@ -126,6 +126,15 @@ fn wanted(inventory: &Inventory, given: &Giving<'_>) -> WantedData {
     let is_intact = given
         .instead_of
         .is_some_and(|it| inventory.is_available(it));
+    let mut passed_over = Vec::from_iter(given.newer.iter().map(|it| it.id.clone()));
+    // Naming another volume is a decision against the intact one, which needs no question.
+    let left = given
+        .instead_of
+        .filter(|_| is_intact && given.source.is_volume());
+    passed_over.extend(
+        left.map(|it| it.id.clone())
+            .filter(|id| !passed_over.contains(id)),
+    );
     WantedData {
         name: given.name.to_owned(),
         source: Some(given.source.clone()),
@@ -134,7 +143,7 @@ fn wanted(inventory: &Inventory, given: &Giving<'_>) -> WantedData {
         host: given.host.unwrap_or_default().to_owned(),
         node_id: given.node_id.unwrap_or_default().to_owned(),
         replace: is_intact && given.source.is_backup(),
-        passed_over: given.newer.iter().map(|it| it.id.clone()).collect(),
+        passed_over,
         must_run: false,
     }
 }

@@ -263,3 +263,21 @@ fn an_earlier_client_is_told_to_leave_a_promoted_standby_on_its_node() {
     let chosen = place::for_lost(&world.state, &world.volume("a"), "n3", NOW);
     assert_eq!(chosen.as_deref(), Some("n3"));
 }
+
+#[test]
+fn the_plan_to_adopt_another_volume_passes_its_own_premise() {
+    let mut world = World::with_database();
+    world.write(["n1", "n2", "n3"].map(|id| advertise(id, LEVEL)));
+    world.write(["n1", "n2"].map(|id| observe(id, NodeState::Ready)));
+    world.report("n2", [made_from(9)]);
+    let request = PlanRestoreRequest {
+        scope: RestoreScope::Copy.into(),
+        name: "data".to_owned(),
+        node: "n2".to_owned(),
+        from: "n1".to_owned(),
+        ..PlanRestoreRequest::default()
+    };
+    let inventory = inventory::whole(&world.state, &[]);
+    let step = swarm_restore::plan(&inventory, &request, Duration::ZERO).remove(0);
+    assert_eq!(begin(&mut world, step.data.unwrap()).refusal, "");
+}
