@@ -38,9 +38,11 @@ impl Volumes {
             let mut group = volumes.standbys()?;
             group.retain(|id, _| ids.contains(id));
             let set_aside = volumes.promote_all(&Vec::from_iter(group.iter().map(of_standby)))?;
+            let has_diverged = group.values().any(|it| it.diverged);
             let is_heir = |it: &Volume| {
                 let origin = it.ancestry.as_ref().and_then(|it| it.ancestors.first());
-                origin.is_some_and(|it| ids.contains(&it.volume_id)) && it.last_used_at.is_none()
+                origin.is_some_and(|it| ids.contains(&it.volume_id))
+                    && (it.last_used_at.is_none() || has_diverged)
             };
             let gone = || ContainerError::not_found("its standby is gone; run the command again");
             let id = volumes.read(&name)?.filter(is_heir).ok_or_else(gone)?.id();

@@ -39,8 +39,14 @@ impl Promotion {
             Source::Standby(standby) => followed(standby),
             Source::Volume(volume) => volume.clone(),
         };
+        // A diverged standby has writes that its origin lacks, and the user needs to know how recent.
+        let last_used_at = match &self.source {
+            Source::Standby(standby) if standby.diverged => standby.time,
+            _ => None,
+        };
         Volume {
             name: self.name.clone(),
+            last_used_at,
             ..descendant(copy, self.volume_id.clone(), identity)
         }
     }

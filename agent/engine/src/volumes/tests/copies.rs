@@ -429,3 +429,18 @@ async fn leaving_the_swarm_keeps_a_diverged_original_from_being_pruned() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_diverged_standby_keeps_its_time_as_a_volume() {
+    for diverged in [false, true] {
+        let (_root, volumes, _) = with_db().await;
+        let logs = remote("logs", 7);
+        let standby = round(&volumes, &logs, diverged).await;
+        volumes
+            .promote_standbys("logs", &[logs.id()])
+            .await
+            .unwrap();
+        let last_used_at = volumes.get("logs").unwrap().last_used_at;
+        assert_eq!(last_used_at, standby.time.filter(|_| diverged));
+    }
+}
