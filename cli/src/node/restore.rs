@@ -131,7 +131,7 @@ async fn plan<'a>(flags: &Restore, id: &str, daemon: &'a Daemon) -> Result<(Arch
                 copy.volume_name, copy.hostname
             ),
             None => format!(
-                "a newer backup than those in {} was written to {newer}: run the command where that is, or name the location to use the older ones",
+                "a newer backup than those in {} was written to {newer}: to use it, run the command on that host with its directory as the location; to use the older data, name another location",
                 archive.destination.show("")
             ),
         }
