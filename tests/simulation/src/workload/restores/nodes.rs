@@ -235,11 +235,15 @@ pub(super) async fn rejoin(state: &State, host: HostId) -> Option<()> {
     };
     let joining = on_host(host, async move {
         let node = nodes::node(host)?;
-        let result = if is_known {
-            node.join(request).await.map(drop)
-        } else {
-            node.leave(true).await.map(drop)
-        };
+        let mut result = Ok(());
+        if is_known {
+            result = node.join(request).await.map(drop);
+        }
+        // A manager that was restored while its clock was behind has an earlier epoch than the node.
+        let is_outdated = |status: &tonic::Status| status.message().contains("is outdated");
+        if !is_known || result.as_ref().is_err_and(is_outdated) {
+            result = node.leave(true).await.map(drop);
+        }
         tracing::info!(is_known, ?result, "the user has joined a node again");
         result.ok()
     });
