@@ -224,7 +224,9 @@ pub(crate) fn copy<'a>(
     let mut newer = newer_than(inventory, name, holder, source);
     let leaves_intact = is_ready_for_use && holder.is_some_and(|it| inventory.is_available(it));
     if leaves_intact {
-        newer.retain(|it| it.is_volume() && source.state() == CopyState::Diverged);
+        // Nothing orders two volumes that have no common origin.
+        let has_same_origin = matches!(source.state(), CopyState::Diverged | CopyState::Restored);
+        newer.retain(|it| it.is_volume() && has_same_origin);
     }
     Ok(Some(Giving {
         name,

@@ -149,6 +149,24 @@ fn a_diverged_original_replaces_the_volume_in_use_only_if_that_is_named() {
 }
 
 #[test]
+fn a_revived_copy_replaces_its_intact_volume_only_if_that_is_named() {
+    let mut known = Known::on(&["h1", "h2"]);
+    let origin = VolumeAncestor {
+        volume_id: "db-h1".to_owned(),
+        serial: 9,
+    };
+    known.volumes[1].bindings.clear();
+    let revived = known.volumes[1].details.as_mut().unwrap();
+    revived.ancestry = Some(VolumeAncestry::default().through(origin));
+    revived.last_used_at = None;
+    for (from, expected) in [("", true), ("h1", false)] {
+        let (inventory, request) = (known.inventory(), request("db", "h2", from));
+        let given = copy(&inventory, &request).unwrap().unwrap();
+        assert_eq!(given.needs_choice, expected);
+    }
+}
+
+#[test]
 fn looking_at_a_restored_backup_does_not_make_it_newer_than_the_standby() {
     let mut known = Known::on(&["h4", "h1"]).with_standby("h2", 12);
     let origin = VolumeAncestor {
