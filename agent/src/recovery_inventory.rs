@@ -17,6 +17,7 @@ use swarm_sys::owner::Owner;
 use crate::assignments::state::AssignmentState;
 use crate::session::reporter::Reporter;
 use crate::tasks::status_cache::StatusCache;
+use crate::timing::RECEIPT_TIMEOUT;
 use crate::volumes::Transfer;
 
 /// Collects the assignments, the latest statuses, and running containers' secrets and configs.
@@ -75,8 +76,9 @@ pub(crate) async fn received(
 ) -> Vec<VolumeCopy> {
     let mut complete = Vec::new();
     for staged in copies.staged() {
+        let receipt = tokio::time::timeout(RECEIPT_TIMEOUT, transfer.receipt(&staged)).await;
         // An unreadable receipt makes the slot wait too, which loses nothing.
-        if !matches!(transfer.receipt(&staged).await, Ok(None)) {
+        if matches!(receipt, Ok(Ok(Some(_)) | Err(_))) {
             let identity = staged.volume.identity.clone();
             let kept = records::unclaimed(&staged.volume, identity, |_| true);
             complete.push(kept.to_copy(false, None));

@@ -118,6 +118,9 @@ pub(crate) const QUIET_WAIT_MAX: Duration = Duration::from_secs(300);
 /// How long a task that is about to start waits for a manager to record that its named volume has
 /// replaced a kept one.
 pub(crate) const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a recovery waits for the receipt of a staged copy. A pass of its move locks the copy, which
+/// is then incomplete.
+pub(crate) const RECEIPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum interval between two searches of a `VOLUME` for files that its task has written.
 pub(crate) const WRITE_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between such searches if the `VOLUME` cannot be watched.

@@ -133,7 +133,9 @@ impl State {
                 awaiting_reconnect(node, NodeRole::Worker).update(&mut draft)?;
             }
         }
-        Self::doubt_standbys(&mut draft);
+        if self.allows(level::COPIES).is_ok() {
+            Self::doubt_standbys(&mut draft);
+        }
         if self.node(&founder.id).is_none() {
             founder.clone().create(&mut draft)?;
         }
@@ -166,6 +168,7 @@ impl State {
                 copy.unconfirmed = true;
             }
             draft.put(volume);
+            draft.state.level = draft.state.level.max(level::COPIES);
         }
     }
 

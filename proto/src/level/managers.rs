@@ -7,7 +7,7 @@ use super::specs::{
     port_needs_level_2, sends_gelf, service_needs_level_5,
 };
 use super::{
-    BACKUPS, CAUSES, DATA, DEPLOYMENTS, DUAL_STACK, FAILOVER, IMAGES, KEPT_DATA, NETWORKS,
+    BACKUPS, CAUSES, COPIES, DATA, DEPLOYMENTS, DUAL_STACK, FAILOVER, IMAGES, KEPT_DATA, NETWORKS,
     OPERATIONS, OUTAGES, OWNERSHIP, PULL_POLICY, REGIONS, RESTORES, ROUTES, SITES, STANDBYS, TOOLS,
     VOLUMES,
 };
@@ -254,7 +254,8 @@ fn of_object(object: &Object) -> u32 {
     if let Some(object::Object::ClusterVolume(volume)) = &object.object
         && (volume.standby.is_some() || !volume.standby_copies.is_empty())
     {
-        return STANDBYS;
+        let is_unconfirmed = volume.standby_copies.iter().any(|it| it.unconfirmed);
+        return if is_unconfirmed { COPIES } else { STANDBYS };
     }
     if object.object.iter().any(uses_tools) {
         return TOOLS;

@@ -27,7 +27,7 @@ impl Volumes {
     }
 
     /// Makes volumes of the standby copies with these IDs, and returns the one called `name`. Succeeds
-    /// also if that has been done, and nothing has used the volume since.
+    /// also if that has been done, unless the volume has been used since or has diverged.
     pub async fn promote_standbys(
         self: &Arc<Self>,
         name: &str,
