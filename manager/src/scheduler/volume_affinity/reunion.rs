@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use prost_types::Timestamp;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{Cause, ClusterVolume, Node, Service, Task};
 use swarm_store::State;
@@ -84,13 +85,25 @@ fn among_diverged(state: &State, wanted: &[&ClusterVolume]) -> Option<String> {
         };
         let elsewhere = wanted.iter().filter(|it| it.node_id != node_id);
         let commands: Vec<String> = elsewhere.map(adopt).collect::<Option<_>>()?;
+        let there = wanted.iter().filter(|it| it.node_id == node_id);
+        let uses = there.filter_map(|it| it.details.as_ref()?.last_used_at);
+        let age = uses.max_by_key(|at| at.seconds).map(|at| {
+            let time = Timestamp { nanos: 0, ..at };
+            format!(", last used at {time}")
+        });
         Some(format!(
-            "to use the data on {host}, run {}",
+            "to use the data on {host}{}, run {}",
+            age.unwrap_or_default(),
             commands.join(" and ")
         ))
     };
     let offers = Vec::from_iter(nodes.into_iter().filter_map(offer));
-    (!offers.is_empty()).then(|| format!("{}. The other copies are kept", offers.join("; ")))
+    (!offers.is_empty()).then(|| {
+        format!(
+            "{}. The other copies are kept, and their later changes are not served",
+            offers.join("; ")
+        )
+    })
 }
 
 /// Says how the slot of `task` gets to use the `wanted` volumes, which have different names. Any loss of
