@@ -3,7 +3,9 @@
 //! Serial numbers and ancestry choose data. A clock only decides whether the user is asked.
 
 use swarm_proto::bug_injection::Bug;
-use swarm_proto::v1::{ClusterVolume, CopyReach, CopyState, DataCopy, VolumeAncestry};
+use swarm_proto::v1::{
+    ClusterVolume, CopyReach, CopyState, DataCopy, VolumeAncestor, VolumeAncestry,
+};
 
 use crate::inventory::Inventory;
 
@@ -87,6 +89,9 @@ pub fn newer_than<'a>(
         if copy.id == source.volume_id && copy.id == copy.volume_id {
             return copy.reach() != CopyReach::Gone;
         }
+        if has_gone_on_from_later_data(copy, source) {
+            return true;
+        }
         if !is_spare(copy)
             || holder.is_some_and(|it| predates_restore(copy, it))
             || Bug::NewerCopyIgnored.enabled()
@@ -116,6 +121,18 @@ pub fn newer_than<'a>(
         .collect();
     newer.sort_by_key(|it| std::cmp::Reverse((it.serial.is_none(), it.serial, tier(it))));
     newer
+}
+
+/// Whether `volume` stems from a later copy of the volume that `source` is a copy of. One that has no time
+/// of use is also listed as that copy.
+fn has_gone_on_from_later_data(volume: &DataCopy, source: &DataCopy) -> bool {
+    let is_later = |origin: &VolumeAncestor| {
+        origin.volume_id == source.volume_id && source.serial.is_some_and(|it| origin.serial > it)
+    };
+    volume.is_volume()
+        && volume.time.is_some()
+        && volume.reach() != CopyReach::Gone
+        && volume.ancestry().ancestors.iter().any(is_later)
 }
 
 /// Whether `copy` has more than the backup or copy of its volume from which other data stems. Returns

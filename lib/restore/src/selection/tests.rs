@@ -653,3 +653,19 @@ fn a_restored_state_does_not_say_how_new_a_standby_is_although_its_node_is_ready
     assert_eq!(step.kind(), RestoreStepKind::Choice, "{}", step.message);
     assert!(known.inventory().awaits_report());
 }
+
+#[test]
+fn a_volume_that_a_rollback_has_left_is_passed_over_only_by_choice() {
+    for (serial, expected) in [(7, RestoreStepKind::Choice), (9, RestoreStepKind::Change)] {
+        let mut known = Known::on(&["h3", "h2"]);
+        let origin = VolumeAncestor {
+            volume_id: "db-h3".to_owned(),
+            serial: 8,
+        };
+        known.volumes[1].bindings.clear();
+        let details = known.volumes[1].details.as_mut().unwrap();
+        details.ancestry = Some(VolumeAncestry::default().through(origin));
+        let step = first_step(&known, &[claiming("h3", 1, serial)], "h3");
+        assert_eq!(step.kind(), expected, "{}", step.message);
+    }
+}
