@@ -153,7 +153,7 @@ pub(super) fn settle(
     settlement
 }
 
-/// Applies the claim of a copy whose volume has no record, and is presumed lost. The claim only makes
+/// Applies the claim of a copy whose volume has not reported in this epoch, and may be lost. The claim only makes
 /// slots wait, so it needs no signature for those that have no data.
 pub(super) fn settle_lost(
     state: &State,
@@ -168,6 +168,9 @@ pub(super) fn settle_lost(
     };
     let claimed = (Some(claim), unseen(cluster, &lost.id, claim));
     for slot in claim.slots.iter().filter(|it| it.slot != 0) {
+        if lost.binding(slot).is_some() {
+            continue;
+        }
         let binding = bindings::of_slot(state, slot.clone());
         match bindings::bound(state, lost.name(), &binding, &lost.node_id) {
             None if has_started(state, &binding) => {}
@@ -187,10 +190,10 @@ fn has_started(state: &State, slot: &VolumeBinding) -> bool {
     let started = [TaskState::Starting, TaskState::Running];
     let mut tasks = state.tasks_of_service(&slot.service_id);
     tasks.any(|it| {
-        let has_reported = state
+        let will_report = state
             .node(&it.node_id)
-            .is_some_and(|it| it.volumes_recorded);
-        it.slot == slot.slot && started.contains(&it.state()) && !has_reported
+            .is_some_and(|it| !it.volumes_recorded);
+        it.slot == slot.slot && started.contains(&it.state()) && will_report
     })
 }
 

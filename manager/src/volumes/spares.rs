@@ -211,7 +211,15 @@ pub(super) fn decide(state: &State, node: &Node, held: &Held<'_>) -> Pass {
             it.node_id != node.id && (!it.volume_id.is_empty() || it.local_id == copy.local_id)
         });
         relisted.extend(former.map(|&it| (&it.id, it)));
-        let is_news = earlier.is_empty() && state.volume(&copy.volume_id).is_none();
+        let is_news = match state.volume(&copy.volume_id) {
+            None => earlier.is_empty(),
+            // The volume may have got slots since the backup of a restored state.
+            Some(known) => {
+                known.epoch < state.epoch()
+                    && !known.presumed
+                    && earlier.iter().all(|it| it.claim != copy.claim)
+            }
+        };
         let restored = is_news
             .then(|| restore_record(state, spare, held))
             .flatten();
@@ -249,7 +257,8 @@ fn save(state: &State, mut new: DataCopy) -> Option<StoreAction> {
     (new != **old).then(|| update(new))
 }
 
-/// Returns the actions that record the copy's volume as lost, if slots must wait for it.
+/// Returns the actions that bind the slots in the copy's claim to its volume, so that they wait for it. A
+/// volume without a record is recorded as lost.
 fn restore_record(state: &State, spare: &Spare, held: &Held<'_>) -> Option<Vec<StoreAction>> {
     let (claim, copy) = (spare.claim()?, &spare.copy);
     let id = &copy.volume_id;
@@ -262,9 +271,11 @@ fn restore_record(state: &State, spare: &Spare, held: &Held<'_>) -> Option<Vec<S
     if is_succeeded {
         return None;
     }
-    let mut volume = spare.lost_volume();
+    let known = state.volume(id).map(|it| ClusterVolume::clone(it));
+    let mut volume = known.unwrap_or_else(|| spare.lost_volume());
+    let slots_before = volume.bindings.len();
     let mut actions = claims::settle_lost(state, &mut volume, claim).into_actions(state);
-    if volume.bindings.is_empty() {
+    if volume.bindings.len() == slots_before {
         return None;
     }
     actions.extend(record::save(state, volume));

@@ -216,3 +216,23 @@ fn a_restore_of_the_state_marks_the_standbys_and_keeps_the_versions() {
     assert!(world.volume("a").standby_copies[0].unconfirmed);
     assert_eq!(world.volume("a").version(), version);
 }
+
+#[test]
+fn a_copy_binds_a_slot_that_its_volume_got_after_the_backup_of_the_state() {
+    let mut world = World::new();
+    world.report("n1", [copy("a", "data")]);
+    let backup = world.state.clone();
+    let db = service("db", "data");
+    world.write([create(db.clone()), create(task("t1", &db, 1, "n1"))]);
+    world.bind("t1", Some(copy("a", "data")), false).unwrap();
+    let standby = world.claiming("a");
+
+    world.state = backup;
+    world.restore(false);
+    world.send("n2", with_standby(standby.clone()));
+    assert!(world.volume("a").is_bound_to("db", 1));
+
+    forget(&mut world);
+    world.send("n2", with_standby(standby));
+    assert!(!world.has("a") || world.volume("a").bindings.is_empty());
+}
