@@ -5,8 +5,8 @@ mod turns;
 use proptest::prelude::*;
 use swarm_proto::v1::move_update::Update;
 use swarm_proto::v1::{
-    Departure, MovePhase, MoveProgress, NodeAvailability, NodeState, ObjectKind, RestartCondition,
-    RestartPolicy, TaskState, TransferEndpoint, VolumeMove, VolumeScope,
+    Departure, Mount, MountType, MovePhase, MoveProgress, NodeAvailability, NodeState, ObjectKind,
+    RestartCondition, RestartPolicy, TaskState, TransferEndpoint, VolumeMove, VolumeScope,
 };
 use swarm_store::testing;
 use tonic::Code;
@@ -64,6 +64,30 @@ fn finishing(world: &mut TestCluster) -> String {
     world.settle();
     assert_eq!(get(world, &id).phase(), MovePhase::Finishing);
     id
+}
+
+#[test]
+fn a_volume_stays_with_a_directory_that_its_sole_user_reads() {
+    let mut world = TestCluster::with_volumes(3);
+    world.service("db", 1, |service| {
+        mounts(&["data"])(service);
+        let container = task_spec(service).container.get_or_insert_default();
+        container.mounts.push(Mount {
+            r#type: MountType::Bind.into(),
+            source: "/srv/certs".to_owned(),
+            target: "/certs".to_owned(),
+            read_only: true,
+            ..Mount::default()
+        });
+    });
+    world.settle_volumes();
+    let mut directory = world.volume(DATA);
+    (directory.id, directory.meta) = ("certs".to_owned(), None);
+    directory.details.as_mut().unwrap().name = "/srv/certs".to_owned();
+    directory.bindings[0].service_name = "acme".to_owned();
+    world.write([testing::create(directory)]);
+    let refusal = start(&mut world, "n1").unwrap_err();
+    assert!(refusal.contains("/srv/certs"), "{refusal}");
 }
 
 #[test]

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use swarm_proto::directories::record_name;
 use swarm_proto::image_volumes::kept_mount;
 use swarm_proto::v1::service_mode::Mode;
-use swarm_proto::v1::{ClusterVolume, Node, Service, Task, VolumeScope};
+use swarm_proto::v1::{ClusterVolume, MountType, Node, Service, Task, VolumeScope};
 use swarm_store::State;
 
 use crate::orchestrator::view::is_live;
@@ -78,6 +79,11 @@ impl<'a> Users<'a> {
         let kept = of_service.filter(|it| it.node_id == node.id && returns_to(state, task, it));
         let kept = kept.filter_map(|it| Some(kept_mount(it.name(), task.kept_path(it)?)));
         let kept = Vec::from_iter(kept);
+        for directory in self.read_directories(service, task) {
+            let user = self.slots.entry((&service.id, task.slot));
+            let user = user.or_insert_with(|| User::of(service));
+            user.volumes.insert(&directory.id, directory);
+        }
         for mount in task.recorded_mounts().chain(&kept) {
             let name = task.volume_name_on(mount, node).unwrap_or_default();
             let volumes = state.volumes_named(&name).filter(|volume| {
@@ -87,17 +93,29 @@ impl<'a> Users<'a> {
                         || returns_to(state, task, volume))
             });
             for volume in volumes {
-                let user = self.slots.entry((&service.id, task.slot)).or_insert(User {
-                    service,
-                    volumes: Volumes::new(),
-                    node_specific: None,
-                });
+                let user = self.slots.entry((&service.id, task.slot));
+                let user = user.or_insert_with(|| User::of(service));
                 user.volumes.insert(&volume.id, volume);
                 if fixed_name(task, mount).is_none() {
                     user.node_specific = Some(volume.name());
                 }
             }
         }
+    }
+
+    /// Returns the directories on the node that a sole replica reads, and to which another slot writes.
+    fn read_directories(&self, service: &Service, task: &Task) -> Vec<&'a ClusterVolume> {
+        if !matches!(service.mode(), Mode::Replicated(it) if it.replicas.unwrap_or(1) == 1) {
+            return Vec::new();
+        }
+        let mounts = task.spec.iter().flat_map(|it| it.mounts());
+        let read = mounts.filter(|it| it.r#type() == MountType::Bind && it.read_only && !it.shared);
+        let paths = Vec::from_iter(read.map(|it| record_name(it.source.clone())));
+        let on_node = self.state.volumes_on_node(&self.node.id).map(|it| &**it);
+        on_node
+            .filter(|it| paths.iter().any(|path| path == it.name()))
+            .filter(|it| it.bindings.iter().any(|slot| slot.slot != 0))
+            .collect()
     }
 
     /// Adds to `volumes` every volume that a slot mounts together with one of them, repeatedly.
@@ -156,7 +174,15 @@ impl<'a> MoveSet<'a> {
     }
 }
 
-impl User<'_> {
+impl<'a> User<'a> {
+    fn of(service: &'a Service) -> Self {
+        Self {
+            service,
+            volumes: Volumes::new(),
+            node_specific: None,
+        }
+    }
+
     /// Returns why the slot cannot follow its volumes to another node.
     fn objection(&self, slot: u64) -> Option<String> {
         let service = self.service.name();
