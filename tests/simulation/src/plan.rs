@@ -75,6 +75,7 @@ pub fn make(sim: &mut Sim, seed: u64, size: Size) {
     };
     let weights = pairs::weights(seed, &mut rng, &FAULTS);
     scenario::set(Scenario {
+        has_adopted: false,
         first_managers: managers,
         clients: clients.clone(),
         machines,

@@ -84,6 +84,8 @@ pub(crate) struct Scenario {
     /// Whether it is the scenario of restores.
     pub(crate) restores: bool,
     pub(crate) recovery: Recovery,
+    /// Whether a state has been put together from what the agents had.
+    pub(crate) has_adopted: bool,
     /// Weights of the faults in this seed.
     pub(crate) weights: Vec<(Fault, u64)>,
     pub(crate) faults: u64,

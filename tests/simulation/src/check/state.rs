@@ -107,7 +107,10 @@ pub(super) fn check_state(state: &State, start_first: &BTreeSet<String>) -> Resu
         }
     }
     check_published(state)?;
-    check_stacks(state)?;
+    // Agents may have tasks of different deployments.
+    if !crate::scenario::with(|scenario| scenario.has_adopted) {
+        check_stacks(state)?;
+    }
     check_files(state)?;
     let mut ports = BTreeSet::new();
     let mut slots: BTreeMap<(&str, u64, &str), u32> = BTreeMap::new();

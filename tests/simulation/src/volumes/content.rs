@@ -204,6 +204,20 @@ pub fn accept_loss(state: &State, data: &WantedData, backups: Backups) {
     });
 }
 
+/// Records that `source` is restored. If it is a backup from a time at which its volume had no slot, no
+/// slot can know that it is owed the result.
+pub fn expect_nothing_if_released(source: &DataCopy) {
+    let mut all = backups::all().into_iter();
+    if let Some(backup) = all.find(|it| it.was_released && it.entry.name == source.name) {
+        JUDGE.with_borrow_mut(|judge| {
+            for slot in judge.slots.values_mut() {
+                slot.owed
+                    .retain(|it| backup.records.binary_search(it).is_err());
+            }
+        });
+    }
+}
+
 /// Records that the user has seen the copies that `data` passes over or replaces, and gives them up.
 pub fn choose(state: &State, data: &WantedData) {
     let intact = state

@@ -228,6 +228,7 @@ impl Client {
                 Backups::Weighed
             };
             content::accept_loss(&state, &data, backups);
+            content::expect_nothing_if_released(&data.source());
             wanted.push(data);
         }
         wanted

@@ -72,6 +72,9 @@ impl Loss {
         tracing::info!(lost, founder, "the only manager is lost");
         begin(self.operation);
         set(Recovery::State);
+        if self.operation == Operation::RecoverFromAgents {
+            scenario::with(|scenario| scenario.has_adopted = true);
+        }
         on_engine(move |sim| {
             sim.crash(lost, true);
             machine_of(lost).wipe();

@@ -11,6 +11,7 @@ use swarm_proto::v1::{
 use swarm_store::State;
 
 use super::super::Client;
+use super::super::volumes::remove_volume;
 use super::commands::{for_file, for_node};
 use super::{Operation, begin, on_engine, on_host, wait_for};
 use crate::net::ip_of;
@@ -274,9 +275,9 @@ fn pin(host: HostId, name: String) {
             tracing::info!(?created, "a container uses the name of a standby");
         });
     });
-    world::after(OUTAGE_MAX, move |sim| {
+    world::after(OUTAGE_MAX, move |_| {
         if store.contents().pinned.remove(&name) {
-            sim.spawn(host, async move { drop(store.remove(&name)) });
+            remove_volume(host, name);
         }
     });
 }
