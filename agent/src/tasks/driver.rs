@@ -11,6 +11,7 @@ mod prepare;
 mod replace;
 mod restart;
 mod seed;
+mod start;
 mod stop;
 mod written;
 
@@ -29,7 +30,7 @@ use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_network::failover::Transitions;
 use swarm_network::{Dataplane, Sandbox};
 use swarm_proto::liveness::REJOIN_MAX;
-use swarm_proto::v1::{NodeDescription, PortConfig, Relief, Task, TaskState, TaskStatus};
+use swarm_proto::v1::{NodeDescription, PortConfig, Reason, Relief, Task, TaskState, TaskStatus};
 use swarm_proto::{NodeId, TaskId};
 use swarm_runtime::supervise::watch_exit;
 use swarm_runtime::timing::SHUTDOWN_TIMEOUT;
@@ -108,6 +109,8 @@ enum Done {
     Mounted(Mounted),
     /// The container is to start again, with these mounts.
     Remounted(Mounted),
+    /// The warnings from filling the new volumes, and how the start went.
+    Seeded(Vec<Reason>, Event),
     /// The result of saving the task's record, and the actions that were waiting for the save.
     Saved(Result<(), StepFailure>, Vec<AfterSave>),
     Nothing,
@@ -290,6 +293,11 @@ impl Driver {
                 self.kept_hostname.clone_from(&mounted.kept_hostname);
                 self.mounted = mounted;
                 self.perform_all(actions);
+            }
+            Done::Seeded(warnings, outcome) => {
+                let actions = self.machine.on(Event::Warned(warnings));
+                self.perform_all(actions);
+                self.take(Done::Event(outcome));
             }
             Done::Remounted(mounted) => {
                 (self.mounted, self.running) = (mounted, self.stop.child_token());
@@ -597,38 +605,6 @@ impl Driver {
                     Err(failure) => Event::PrepareFailed(Prepare::Container, failure),
                 },
             )
-        });
-    }
-
-    fn start(&mut self) {
-        let (deps, task) = (self.deps.clone(), self.task());
-        let (seeds, waiting) = (self.machine.seeds().to_vec(), Waiting(self.notes.0.clone()));
-        self.step("start", async move {
-            if let Err(failure) = Box::pin(seed::run(&deps, &task, &seeds, &waiting)).await {
-                return Done::Event(Event::StartFailed(failure));
-            }
-            let owner = Owner::from(&*task);
-            Done::Event(match deps.runtime.start(&owner).await {
-                Ok(pid) if deps.runtime.fence(&owner) != Fence::Absent => Event::StartedFenced(pid),
-                Ok(pid) => Event::Started(pid),
-                Err(error) => Event::StartFailed(runtime_failure("start-failed", &error)),
-            })
-        });
-    }
-
-    fn await_writers(&mut self) {
-        let (deps, task) = (self.deps.clone(), self.task());
-        let (cancel, notes) = (self.prepare.clone(), self.notes.0.clone());
-        let seeds = self.machine.seeds().iter();
-        let sources = seeds.flat_map(|it| seed::writers(&deps, it));
-        let sources = Vec::from_iter(sources.map(|it| TaskId::from(&it.task.id)));
-        self.step("writers", async move {
-            let notify = |other: &TaskId| drop(notes.send(Event::WaitingForWriter(other.clone())));
-            let admitting = deps.writers.admit(&task, &sources, &*deps.volumes, notify);
-            let admitted = cancel.run_until_cancelled(admitting);
-            admitted
-                .await
-                .map_or(Done::Nothing, |()| Done::Event(Event::Admitted))
         });
     }
 

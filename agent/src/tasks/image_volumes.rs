@@ -68,6 +68,9 @@ pub struct Seed {
     /// The path of the `VOLUME`, if the mount covers all of it; otherwise empty.
     #[prost(string, tag = "5")]
     pub covered: String,
+    /// The target is new, but another service may have begun to write to it.
+    #[prost(bool, tag = "6")]
+    pub joins: bool,
 }
 
 /// Returns the copies that give the task's `mounts` the files that they hide of `earlier`. A mount
@@ -99,6 +102,7 @@ pub(crate) fn seeds(
             } else {
                 String::new()
             },
+            joins: false,
         })
     };
     let named = mounts.iter().filter(|it| {

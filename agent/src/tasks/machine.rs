@@ -338,6 +338,10 @@ impl Machine {
                 image_volumes,
                 seeds,
             } => return self.mounted(warnings, image_volumes, seeds),
+            Event::Warned(warnings) => {
+                self.warnings.extend(warnings);
+                return Vec::new();
+            }
             Event::Wrote => return self.observe(|_| {}),
             Event::MountAbandoned => self.container = ContainerStep::Broken,
             Event::Created => self.container = ContainerStep::Created,

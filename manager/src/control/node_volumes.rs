@@ -200,6 +200,7 @@ impl NodeVolumesApi for NodeVolumes {
         if let Some((task, node)) = state.task(&task_id).zip(state.node(&node_id)) {
             response.kept_hostname.clone_from(&task.kept_hostname);
             response.kept = kept::describe(&state, task);
+            response.is_recent = bind.is_recent(&state, task);
             response.definition = bind.definition(&state, node).cloned();
             if task.keeps_data && task.run == 0 {
                 let last = uses::last_run(&state, &task.service_id, task.slot, &node.id);

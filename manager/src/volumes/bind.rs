@@ -91,6 +91,12 @@ impl Bind {
             .filter(|_| is_supported)
     }
 
+    /// See `BindVolumeResponse::is_recent`.
+    pub(crate) fn is_recent(&self, state: &State, task: &Task) -> bool {
+        let volume = self.copy.as_ref().and_then(|it| state.volume(&it.id));
+        volume.is_some_and(|it| kept::is_recent(state, task, it))
+    }
+
     /// Decides the request of `node`. `state` must include all earlier commits.
     pub(crate) fn decide(&self, state: &State, node: &Node) -> Result<Verdict, Status> {
         let task = state.task(&self.task_id).filter(|task| {

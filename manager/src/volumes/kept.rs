@@ -3,10 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 
 use swarm_proto::image_volumes::{PATHS_MAX, cover, kept_mount, kept_name};
 use swarm_proto::mount;
 use swarm_proto::template::Input;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
     ClaimedSlot, ClusterVolume, KeptVolume, KeptVolumes, Mount, MountType, Service, StoreAction,
     Task, VolumeBinding, VolumeScope, VolumeTakeover,
@@ -178,6 +180,41 @@ pub(super) fn covered<'a>(
         let path = task.kept_path(volume);
         path.is_some_and(|it| Path::new(it).starts_with(&mount.target))
     })
+}
+
+/// Whether the volume has appeared since the task's spec became current, and no other replica has it. Any
+/// data in it then comes from another service that got the volume in the same deployment.
+pub(super) fn is_recent(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
+    let service = state.service(&task.service_id);
+    let current = service.filter(|it| it.spec_version == task.spec_version);
+    let since = current.and_then(|it| it.history.last()?.since);
+    let created_at = volume.meta.and_then(|it| it.created_at);
+    let mut slots = volume.bindings.iter();
+    let is_shared = slots.any(|it| it.service_id == task.service_id && it.slot != task.slot);
+    let times = since.zip(created_at);
+    !is_shared && times.is_some_and(|(since, at)| since_epoch(&at) >= since_epoch(&since))
+}
+
+/// Releases the kept volumes that a restored state still gives to a slot, although another volume has
+/// taken their place since its backup.
+pub(super) fn release_succeeded(state: &State) -> Vec<StoreAction> {
+    let is_restored = |volume: &&Arc<ClusterVolume>| {
+        volume.epoch < state.epoch() || volume.bindings.iter().any(|it| it.disputed)
+    };
+    let release_from = |volume: &Arc<ClusterVolume>| {
+        let path = volume.kept_for()?;
+        let mut slots = volume.bindings.clone();
+        slots.retain(|slot| {
+            let mut others = state.volumes_of_service(&slot.service_name);
+            others.any(|it| {
+                it.binding(&slot.claimed())
+                    .is_some_and(|it| it.kept_at == path)
+            })
+        });
+        release(state, volume, &slots)
+    };
+    let restored = state.volumes_after("").filter(is_restored);
+    restored.filter_map(release_from).collect()
 }
 
 /// Explains what a kept volume lacks that a task is about to mount. `is_new` means that it is empty.

@@ -1,4 +1,4 @@
-//! Copies the files of one volume into another that has none. All functions block.
+//! Copies the files of one volume into another that is new. All functions block.
 //!
 //! A container may have mounted the target already, and has made its mount points there. So the
 //! files are copied to a scratch directory in the target, and then merged into it by renames. The
@@ -83,14 +83,55 @@ impl Place {
     }
 }
 
-/// Copies the contents, the owner and the mode of `from` to `to`. Returns false, and copies nothing,
-/// if `to` has data.
+/// What the target of a copy may contain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// No data.
+    Empty,
+    /// Files with other paths, because another task has begun to use the new volume first.
+    Joined,
+}
+
+/// Whether `to` can take all files of `from`.
 ///
 /// # Errors
-/// Fails if a file cannot be copied. `to` then has no data yet, and the next call tries again.
-pub fn copy_into(from: &Place, to: &Place) -> io::Result<bool> {
+/// Fails if a volume cannot be read.
+pub fn fits_into(from: &Place, to: &Place, target: Target) -> io::Result<bool> {
+    if !to.has_data()? {
+        return Ok(true);
+    }
+    Ok(target == Target::Joined && !have_common_file(from, to)?)
+}
+
+/// Whether both have a path that is not a directory in both, or an empty file in `from`.
+fn have_common_file(from: &Place, to: &Place) -> io::Result<bool> {
+    let ((source, from), (target, to)) = (from.resolve()?, to.resolve()?);
+    let mut pending = vec![(from, to)];
+    while let Some((from, to)) = pending.pop() {
+        let Some((own, other)) = tree::lstat(&source, &from)?.zip(tree::lstat(&target, &to)?)
+        else {
+            continue;
+        };
+        match (tree::kind(&own), tree::kind(&other)) {
+            (libc::S_IFDIR, libc::S_IFDIR) => {
+                let names = tree::list(tree::open_dir(&source, &from)?)?;
+                pending.extend(names.iter().map(|name| (from.join(name), to.join(name))));
+            }
+            (libc::S_IFREG, _) if own.st_size == 0 => {}
+            _ => return Ok(true),
+        }
+    }
+    Ok(false)
+}
+
+/// Copies the contents, the owner and the mode of `from` to `to`. Returns false, and copies nothing,
+/// unless that [fits](fits_into).
+///
+/// # Errors
+/// Fails if a file cannot be copied. `to` then has none of them yet, and the next call tries again.
+pub fn copy_into(from: &Place, to: &Place, target: Target) -> io::Result<bool> {
     let _seeding = SEEDING.lock();
-    if to.has_data()? {
+    if !fits_into(from, to, target)? {
         return Ok(false);
     }
     let (source, from) = from.resolve()?;
@@ -175,7 +216,7 @@ mod tests {
         let (_dir, from) = volume(&FILES, "");
         let before = [("sub/log/mounted", ""), ("sub/.swarm-copying/top", "t")];
         let (_dir, to) = volume(&before, "sub");
-        assert!(copy_into(&from, &to).unwrap());
+        assert!(copy_into(&from, &to, Target::Empty).unwrap());
         for (name, text) in FILES.into_iter().chain([("log/mounted", "")]) {
             assert_eq!(read(&to, name).as_deref(), Some(text));
         }
@@ -187,7 +228,7 @@ mod tests {
     fn an_interrupted_merge_is_completed() {
         let (_dir, from) = volume(&FILES, "");
         let (_dir, to) = volume(&[("top", "two"), (".swarm-copied/log/1", "one")], "");
-        assert!(copy_into(&from, &to).unwrap());
+        assert!(copy_into(&from, &to, Target::Empty).unwrap());
         assert_eq!(read(&to, "log/1").as_deref(), Some("one"));
         assert!(to.has_data().unwrap());
     }
@@ -196,7 +237,21 @@ mod tests {
     fn a_volume_with_data_is_left_alone() {
         let (_dir, from) = volume(&FILES, "");
         let (_dir, to) = volume(&[("deep/own", "rows")], "");
-        assert!(!copy_into(&from, &to).unwrap());
+        assert!(!copy_into(&from, &to, Target::Empty).unwrap());
+        assert_eq!(read(&to, "top"), None);
+    }
+
+    #[test]
+    fn a_new_volume_with_the_files_of_another_task_gets_all_or_none() {
+        let (_dir, from) = volume(&[("log/1", "one"), ("top", "two"), ("lock", "")], "");
+        let (_dir, to) = volume(&[("log/2", "theirs"), ("lock", "7")], "");
+        assert!(copy_into(&from, &to, Target::Joined).unwrap());
+        for (name, text) in [("log/1", "one"), ("log/2", "theirs"), ("lock", "7")] {
+            assert_eq!(read(&to, name).as_deref(), Some(text));
+        }
+
+        let (_dir, to) = volume(&[("log/1", "theirs")], "");
+        assert!(!copy_into(&from, &to, Target::Joined).unwrap());
         assert_eq!(read(&to, "top"), None);
     }
 }

@@ -61,6 +61,8 @@ struct Mounting<'a> {
     predecessor_id: String,
     /// The mounts whose volumes the task gets new.
     created: Vec<Mount>,
+    /// The names of the volumes that some task has created since this task's spec became current.
+    recent: Vec<String>,
 }
 
 /// Prepares the mounts of the task's spec, and a volume for each `VOLUME` without one.
@@ -108,7 +110,15 @@ pub(super) async fn mount_all(
         &mounting.created,
     );
     let all = [&spec.mounts[..], &implicit].concat();
-    let (seeds, warnings) = seed::plan(deps, task, &earlier, &all, &mounting.created).await?;
+    let (seeds, warnings) = seed::plan(
+        deps,
+        task,
+        &earlier,
+        &all,
+        &mounting.created,
+        &mounting.recent,
+    )
+    .await?;
     let mut mounted = mounting.mounted;
     // The image's files would count as the volume's data.
     let is_seeded = |fill: &Fill| {
@@ -182,6 +192,7 @@ impl<'a> Mounting<'a> {
             kept: KeptVolumes::default(),
             predecessor_id: String::new(),
             created: Vec::new(),
+            recent: Vec::new(),
         }
     }
 
@@ -206,6 +217,9 @@ impl<'a> Mounting<'a> {
     /// Mounts a volume on the node, and returns the bind mount of its directory.
     async fn volume(&mut self, mount: &Mount, of_image: bool) -> Result<Mount, ContainerError> {
         let (volume, consent) = self.find_volume(mount, of_image).await?;
+        if consent.is_recent && is_new_for(self.task, &volume, true) {
+            self.recent.push(volume.name.clone());
+        }
         self.take(&volume.name, consent);
         if let Some(warning) = options_differ(mount, &volume) {
             self.warn(&volume.name, warning);

@@ -8,7 +8,7 @@ use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_proto::image_volumes;
 use swarm_proto::v1::{KeptVolume, KeptVolumes, Mount, Reason, Task, VolumeTakeover};
 use swarm_proto::volume_record::EMPTY_COPY;
-use swarm_runtime::seed::{Place, copy_into};
+use swarm_runtime::seed::{Place, Target, copy_into, fits_into};
 
 use super::Deps;
 use crate::tasks::binding::Binding;
@@ -45,22 +45,28 @@ pub(super) fn earlier(
 }
 
 /// Returns the copies that the task needs, and a warning for each volume that it hides without
-/// getting its files. `new` are the mounts whose volumes are new.
+/// getting its files. `new` are the mounts whose volumes are new, and `recent` names those that another
+/// service may have got in the same deployment.
 pub(super) async fn plan(
     deps: &Deps,
     task: &Task,
     earlier: &[Earlier],
     mounts: &[Mount],
     new: &[Mount],
+    recent: &[String],
 ) -> Result<(Vec<Seed>, Vec<Reason>), StepFailure> {
     let (mut planned, mut warnings) = (Vec::new(), Vec::new());
     for earlier in earlier {
-        for seed in seeds(earlier, mounts, |it| new.contains(it)) {
+        for mut seed in seeds(earlier, mounts, |it| new.contains(it)) {
+            seed.joins = recent.contains(&seed.to);
             // This also keeps an anonymous volume whose task leaves the history meanwhile.
             let (from, to) = places(deps, task, &seed).await?;
-            let is_hidden = blocking(&seed, move || Ok(to.has_data()? && from.has_data()?));
+            let target = target(&seed);
+            let is_hidden = blocking(&seed, move || {
+                Ok(!fits_into(&from, &to, target)? && from.has_data()?)
+            });
             if is_hidden.await? {
-                warnings.push(hidden(earlier, &seed));
+                warnings.push(hidden(&seed));
             } else {
                 planned.push(seed);
             }
@@ -69,13 +75,25 @@ pub(super) async fn plan(
     Ok((planned, warnings))
 }
 
-fn hidden(earlier: &Earlier, seed: &Seed) -> Reason {
+fn target(seed: &Seed) -> Target {
+    if seed.joins {
+        Target::Joined
+    } else {
+        Target::Empty
+    }
+}
+
+fn hidden(seed: &Seed) -> Reason {
+    let place = match seed.covered.as_str() {
+        "" => " there".to_owned(),
+        path => format!(" at {path}"),
+    };
     Reason {
         code: EMPTY_COPY.to_owned(),
         object: format!("volume {}", seed.to),
         message: format!(
-            "volume {} already has data, so it does not get the files that were at {}: they stay in volume {}",
-            seed.to, earlier.path, earlier.name
+            "volume {} already has data, so it does not get the files that were{place}: they stay in volume {}",
+            seed.to, seed.from
         ),
         ..Reason::default()
     }
@@ -95,22 +113,24 @@ pub(super) fn writers(deps: &Deps, seed: &Seed) -> Vec<TaskView> {
 }
 
 /// Makes the copies. Afterwards the managers know which volumes have the slot's data. A slot stays bound
-/// to files that were not copied.
+/// to files that were not copied, and the result has a warning for each such volume.
 pub(super) async fn run(
     deps: &Deps,
     task: &Task,
     seeds: &[Seed],
     waiting: &Waiting,
-) -> Result<(), StepFailure> {
+) -> Result<Vec<Reason>, StepFailure> {
+    let mut warnings = Vec::new();
     for seed in seeds {
         // A one-off task may run beside the slot's own, whose successor then makes the copy.
         if task.is_one_off() && writers(deps, seed).iter().any(|it| it.running) {
             continue;
         }
         let (from, to) = places(deps, task, seed).await?;
-        let source = from.clone();
-        let is_complete = blocking(seed, move || copy_into(&from, &to)).await?;
+        let (source, target) = (from.clone(), target(seed));
+        let is_complete = blocking(seed, move || copy_into(&from, &to, target)).await?;
         if !is_complete && blocking(seed, move || source.has_data()).await? {
+            warnings.push(hidden(seed));
             continue;
         }
         let mount = task.named_volumes().find(|it| it.source == seed.to);
@@ -136,7 +156,7 @@ pub(super) async fn run(
             }
         }
     }
-    Ok(())
+    Ok(warnings)
 }
 
 async fn places(deps: &Deps, task: &Task, seed: &Seed) -> Result<(Place, Place), StepFailure> {

@@ -120,6 +120,8 @@ pub enum Event {
     StartSaved,
     /// The task's `started` flag, which prevents a second start, could not be written to disk.
     SaveFailed(StepFailure),
+    /// New volumes have not got all the files that they were to start from.
+    Warned(Vec<Reason>),
     /// The container is running with this PID.
     Started(i32),
     /// Like `Started`, with a shim that enforces `--on-silence stop`.
