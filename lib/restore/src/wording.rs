@@ -91,6 +91,8 @@ impl Wording<'_> {
         };
         if self.is_in_use(copy) {
             format!("the volume {name} on {host}, which is in use")
+        } else if self.was_in_use(copy) {
+            format!("the volume {name} on {host}, which was in use when that node last reported")
         } else if copy.name.is_empty() || copy.name == *name {
             format!("the {kind} of {name} on {host}{age}")
         } else {
@@ -106,7 +108,7 @@ impl Wording<'_> {
     pub fn dated(&self, copy: &DataCopy) -> String {
         match copy
             .time
-            .filter(|_| self.now.is_some() && !self.is_in_use(copy))
+            .filter(|_| self.now.is_some() && !self.was_in_use(copy))
         {
             Some(time) => format!("{} ({})", self.copy(copy), exact(time)),
             None => self.copy(copy),
@@ -114,11 +116,16 @@ impl Wording<'_> {
     }
 
     fn is_in_use(&self, copy: &DataCopy) -> bool {
+        copy.is_available() && self.was_in_use(copy)
+    }
+
+    /// The time of such a volume is that of its task's start, and not that of its data.
+    fn was_in_use(&self, copy: &DataCopy) -> bool {
         let mut named = self.inventory.named(&copy.volume_name).iter();
         let details = named
             .find(|it| it.id == copy.id)
             .and_then(|it| it.details.as_ref());
-        copy.is_available() && details.is_some_and(|it| it.in_use)
+        details.is_some_and(|it| it.in_use)
     }
 
     /// Returns the command that gives the slots of `holder` this copy, whatever else exists.
