@@ -58,6 +58,10 @@ fn is_later_by_clock(copy: &DataCopy, other: &DataCopy) -> bool {
 /// Whether `copy` may have writes that `other`, a copy of the same volume, lacks.
 fn is_later(copy: &DataCopy, other: &DataCopy) -> bool {
     match (copy.serial, other.serial) {
+        // Nothing says whether an interrupted promotion took a standby, which would lack the later writes.
+        (Some(own), Some(theirs)) if own == theirs && other.state() == CopyState::Restored => {
+            copy.state() == CopyState::Superseded || tier(copy) > tier(other)
+        }
         (Some(own), Some(theirs)) => (own, tier(copy)) > (theirs, tier(other)),
         _ => is_later_by_clock(copy, other),
     }
