@@ -119,6 +119,8 @@ pub struct Lineage {
     slots: Vec<(String, u64)>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     slot_hostnames: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    kept_paths: BTreeMap<String, String>,
     /// The ID of the cluster; empty if the volume's node knew of no slots.
     cluster: String,
     /// Pairs of an epoch and a log index: first the backup's, then the ends of the earlier epochs.
@@ -141,6 +143,7 @@ impl Lineage {
             slots: slots.map(|it| (it.service_name, it.slot)).collect(),
             history: history.collect(),
             slot_hostnames: claim.slot_hostnames,
+            kept_paths: claim.kept_paths,
             cluster: claim.as_of.map(|at| at.cluster_id).unwrap_or_default(),
         }
     }
@@ -178,6 +181,7 @@ impl Lineage {
         SlotClaim {
             slots: (slots.map(|(service_name, slot)| ClaimedSlot { service_name, slot })).collect(),
             as_of,
+            kept_paths: self.kept_paths.clone(),
             ..SlotClaim::default()
         }
     }

@@ -14,6 +14,8 @@ pub struct Inventory {
     pub(crate) nodes: BTreeMap<String, Node>,
     /// The names in bindings and claims that no service has.
     pub(crate) removed_services: BTreeSet<String>,
+    /// The IDs of the volumes whose services exist, and mount them only after a rollback.
+    pub(crate) unmounted: BTreeSet<String>,
     /// By name.
     volumes: BTreeMap<String, Vec<ClusterVolume>>,
     /// By ID, the index of each among those of its name.
@@ -86,6 +88,12 @@ impl Inventory {
             named.or_default().push(copy);
         }
         inventory
+    }
+
+    /// Notes the IDs of the volumes that their slots do not mount now. No task waits for those.
+    #[must_use]
+    pub fn with_unmounted(self, unmounted: BTreeSet<String>) -> Self {
+        Self { unmounted, ..self }
     }
 
     /// Returns all records.

@@ -13,6 +13,7 @@ mod selection;
 mod single;
 mod standbys;
 mod steps;
+mod successors;
 #[cfg(test)]
 mod testing;
 mod wording;

@@ -14,6 +14,7 @@ use crate::history::{date, is_spare, newer_than, predates_restore, tier};
 use crate::inventory::Inventory;
 use crate::standbys;
 use crate::steps::{Giving, Skip, Step, merge};
+use crate::successors::Successors;
 
 /// The volumes that a command is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +58,7 @@ pub(crate) fn select<'a>(
         names.entry(volume.name()).or_default();
     }
     let needed = standbys::needed(inventory, backups);
+    let successors = Successors::of(inventory, backups);
     let node_ids = match scope {
         Scope::Node(id) => inventory.aliases(id),
         _ => BTreeSet::new(),
@@ -65,6 +67,7 @@ pub(crate) fn select<'a>(
         inventory,
         scope,
         needed: &needed,
+        successors: &successors,
         node_ids: &node_ids,
         name,
         records: inventory.named(name),
@@ -93,6 +96,7 @@ struct Namesakes<'a, 'b> {
     scope: Scope<'a>,
     /// The result of [`standbys::needed`].
     needed: &'b BTreeSet<&'a str>,
+    successors: &'b Successors<'a>,
     /// The IDs of the node in [`Scope::Node`].
     node_ids: &'b BTreeSet<&'a str>,
     name: &'a str,
@@ -337,7 +341,13 @@ impl<'a> Namesakes<'a, '_> {
         if !self.is_in_scope(holder) {
             return None;
         }
-        let is_needed = !self.inventory.removed_services.contains(&slot.service_name);
+        let may_be_outdated = holder.is_none_or(|it| it.epoch < self.inventory.cluster.epoch);
+        if may_be_outdated && self.successors.have_replaced(self.name, &slot) {
+            return None;
+        }
+        let is_needed = !self.inventory.removed_services.contains(&slot.service_name)
+            && holder.is_none_or(|it| !self.inventory.unmounted.contains(&it.id));
+        let is_removed = self.inventory.removed_services.contains(&slot.service_name);
         let ask = |slot, choices| is_needed.then_some(Step::Diverged(slot, choices, holder));
         let source = match self.choose(&records, holder, &slot, host) {
             Ok(chosen) => chosen?,
@@ -372,7 +382,7 @@ impl<'a> Namesakes<'a, '_> {
             return is_needed.then_some(Step::Lost(volume, slot, unusable));
         }
         // Until its state is restored, a cluster may lack a service that it has never seen.
-        if !is_needed && lost.is_some() && source.is_backup() && self.knows_all_of(source) {
+        if is_removed && lost.is_some() && source.is_backup() && self.knows_all_of(source) {
             return Some(Step::Skip(source, Skip::ServicesRemoved));
         }
         if holder.is_none() && self.was_removed(source) {

@@ -99,6 +99,7 @@ fn hand_over(state: &State, restore: &VolumeRestore) -> Result<Vec<StoreAction>,
         if wanted.slots.is_empty() {
             continue;
         }
+        let claim = wanted.source().claim.unwrap_or_default();
         let request = AdoptVolumeRequest {
             volume: Some(VolumeRef {
                 r#ref: volume.id.clone(),
@@ -107,7 +108,8 @@ fn hand_over(state: &State, restore: &VolumeRestore) -> Result<Vec<StoreAction>,
             slots: wanted.slots,
             ..AdoptVolumeRequest::default()
         };
-        all.include(admin::adopt(state, &request).map_err(|it| it.message().to_owned())?);
+        let adoption = admin::adopt_restored(state, &request, &claim);
+        all.include(adoption.map_err(|it| it.message().to_owned())?);
     }
     done.set_phase(if restore.destination.is_empty() {
         RestorePhase::Complete

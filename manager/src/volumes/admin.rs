@@ -7,8 +7,8 @@ use swarm_proto::actions::update;
 use swarm_proto::level;
 use swarm_proto::names::is_service_name;
 use swarm_proto::v1::{
-    AdoptVolumeRequest, ClaimedSlot, ClusterVolume, StoreAction, TaskState, VolumeBinding,
-    VolumeRef, VolumeScope,
+    AdoptVolumeRequest, ClaimedSlot, ClusterVolume, SlotClaim, StoreAction, TaskState,
+    VolumeBinding, VolumeRef, VolumeScope,
 };
 use swarm_store::State;
 use tonic::{Code, Status};
@@ -50,6 +50,16 @@ impl Adoption {
 
 /// Moves the bindings of one volume to another of the same name.
 pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adoption, Status> {
+    adopt_restored(state, request, &SlotClaim::default())
+}
+
+/// Like [`adopt`], for a volume that was made from a copy with this claim. A claim that is later than the
+/// state says at which paths the volume has replaced the slots' kept volumes.
+pub(crate) fn adopt_restored(
+    state: &State,
+    request: &AdoptVolumeRequest,
+    claim: &SlotClaim,
+) -> Result<Adoption, Status> {
     let wanted = request.volume.clone().unwrap_or_default();
     let target = lookup::resolve(state, &wanted, "NODE", |one| {
         record::is_available(state, one)
@@ -112,6 +122,10 @@ pub(crate) fn adopt(state: &State, request: &AdoptVolumeRequest) -> Result<Adopt
     }
     for binding in to.bindings.iter_mut().filter(|it| is_chosen(&it.claimed())) {
         (binding.chosen_in, binding.disputed) = (chosen_in, false);
+    }
+    let points = claim.as_of.as_ref().zip(state.cluster());
+    if points.is_some_and(|(at, cluster)| !cluster.has_seen(at)) {
+        to.restore_kept_paths(claim);
     }
     adoption.actions.extend(record::save(state, to));
     // No spec names a kept volume, so the user's choice for the slots' other data holds for it too.

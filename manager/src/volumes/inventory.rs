@@ -8,6 +8,7 @@ use swarm_restore::{Inventory, Wording};
 use swarm_store::State;
 
 use super::record;
+use crate::scheduler::volume_affinity::{mounts_volume, next_task};
 
 /// Returns all volumes and copies. `backups` may claim slots of further services.
 pub(crate) fn whole(state: &State, backups: &[DataCopy]) -> Inventory {
@@ -23,6 +24,22 @@ pub(crate) fn whole(state: &State, backups: &[DataCopy]) -> Inventory {
         nodes,
         claimed.collect(),
     )
+    .with_unmounted(unmounted(state))
+}
+
+/// Returns the IDs of the volumes that are out of reach, and that no slot of an existing service mounts.
+fn unmounted(state: &State) -> BTreeSet<String> {
+    let is_mounted = |volume: &ClusterVolume| {
+        volume.bindings.iter().any(|slot| {
+            let service = state.service_by_name(&slot.service_name);
+            service.is_some_and(|it| mounts_volume(state, &next_task(it, slot.slot), volume))
+        })
+    };
+    let lost = state
+        .volumes_after("")
+        .filter(|it| !record::is_available(state, it));
+    let idle = lost.filter(|it| !is_mounted(it));
+    idle.map(|it| it.id.clone()).collect()
 }
 
 /// Returns the volumes with this name, and their copies.
@@ -87,6 +104,25 @@ pub fn advice(state: &State, lost: &ClusterVolume, now: Option<Duration>) -> Str
     }
     let inventory = &around(state, lost);
     swarm_restore::advice(&Wording { inventory, now }, lost)
+}
+
+/// If `lost` is out of reach, returns the command that gives its newest copy to the slots of `holder`.
+pub(crate) fn adoption_of_copy(
+    state: &State,
+    lost: &ClusterVolume,
+    holder: &ClusterVolume,
+) -> Option<String> {
+    if record::is_available(state, lost) {
+        return None;
+    }
+    let inventory = &named(state, lost.name());
+    let copy = swarm_restore::newest_spare(inventory, lost)?;
+    let words = Wording {
+        inventory,
+        now: None,
+    };
+    let command = words.command(copy, Some(holder));
+    Some(format!("{command} for {}", words.copy(copy)))
 }
 
 /// Whether the volume is out of reach, and a backup or a copy of it is known.

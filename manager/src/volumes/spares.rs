@@ -154,6 +154,7 @@ impl Spare {
             claim: Some(SlotClaim {
                 slots: self.claim.slots.clone(),
                 as_of: self.claim.as_of.clone(),
+                kept_paths: self.claim.kept_paths.clone(),
                 ..SlotClaim::default()
             }),
             ..copy.clone()

@@ -1,6 +1,6 @@
 //! The leader loop that completes the records which no node reports: those of directories, and the
 //! hostnames of slots. Tasks from before an upgrade or a recovery have not asked for either. It also binds
-//! the slots that wait for another service's volume.
+//! the slots that wait for another service's volume, and releases the kept volumes that have a successor.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,7 +70,13 @@ fn is_relevant(event: &Event) -> bool {
                 .all(|new| new.revision != old.revision || new.keeps_data != old.keeps_data)
                 && old.container().is_some_and(|it| !it.mounts.is_empty())
         }
-        Event::ClusterVolume { new, .. } => new.iter().any(|it| it.is_directory()),
+        Event::ClusterVolume { old, new } => {
+            let is_successor =
+                |it: &Arc<ClusterVolume>| it.bindings.iter().any(|it| !it.kept_at.is_empty());
+            let is_disputed = |it: &Arc<ClusterVolume>| it.bindings.iter().any(|it| it.disputed);
+            new.iter().any(|it| it.is_directory() || is_disputed(it))
+                || old.iter().any(is_successor) != new.iter().any(is_successor)
+        }
         _ => false,
     }
 }
@@ -122,6 +128,10 @@ fn decide(state: &State) -> Vec<StoreAction> {
     let awaited = bind_waiting(state);
     if !awaited.is_empty() {
         return awaited;
+    }
+    let succeeded = kept::release_succeeded(state);
+    if !succeeded.is_empty() {
+        return succeeded;
     }
     let known = state
         .volumes_after("")

@@ -53,13 +53,24 @@ pub fn cover<'a>(path: &Path, mounts: &'a [Mount]) -> Option<&'a Mount> {
 pub fn kept_name(task: &Task, series: &str, path: &str) -> String {
     let digest = Sha256::digest(format!("{series} {path}"));
     let suffix = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
+    let (service, words) = (task.service_name(), path_in_name(path));
+    match task.slot {
+        0 => format!("{service}{words}{suffix:08x}"),
+        slot => format!("{service}.{slot}{words}{suffix:08x}"),
+    }
+}
+
+/// Whether [`kept_name`] makes such names for `path`. A backup is listed without its volume's labels.
+#[must_use]
+pub fn is_kept_name(name: &str, path: &str) -> bool {
+    let start = name.trim_end_matches(|it: char| it.is_ascii_hexdigit());
+    name.len() - start.len() == 8 && start.ends_with(&path_in_name(path))
+}
+
+fn path_in_name(path: &str) -> String {
     let words = path.split(|it: char| !it.is_ascii_alphanumeric());
     let words = Vec::from_iter(words.filter(|it| !it.is_empty())).join("-");
-    let service = task.service_name();
-    match task.slot {
-        0 => format!("{service}.{words:.64}-{suffix:08x}"),
-        slot => format!("{service}.{slot}.{words:.64}-{suffix:08x}"),
-    }
+    format!(".{words:.64}-")
 }
 
 /// Returns the mount of the kept volume `name`.

@@ -175,7 +175,9 @@ impl ClusterVolume {
 }
 
 impl VolumeBinding {
-    fn key(&self) -> String {
+    /// Returns the slot's key in [`SlotClaim::kept_paths`].
+    #[must_use]
+    pub fn key(&self) -> String {
         format!("{}.{}", self.service_name, self.slot)
     }
 

@@ -10,7 +10,7 @@ use swarm_backup::encryption::OpenError;
 use swarm_backup::inventory::Stored;
 use swarm_backup::layout::{VolumeFile, is_from_the_future};
 use swarm_backup::manifest::{Lineage, Manifest};
-use swarm_proto::v1::{CopyState, DataCopy, SlotClaim, VolumeAncestry};
+use swarm_proto::v1::{CopyState, DataCopy, VolumeAncestry};
 
 use crate::failure::Result;
 use crate::keys::Keys;
@@ -45,11 +45,7 @@ pub fn describe(file: &VolumeFile, shown: String, lineage: Option<Lineage>) -> D
             slot_hostnames: BTreeMap::new(),
             ..lineage.ancestry()
         }),
-        claim: Some(SlotClaim {
-            slots: claim.slots,
-            as_of: claim.as_of,
-            ..SlotClaim::default()
-        }),
+        claim: Some(claim),
         time: Some(std::time::SystemTime::from(file.time).into()),
         misdated: is_from_the_future(file.time, Timestamp::now()),
         ..DataCopy::default()

@@ -669,3 +669,36 @@ fn a_volume_that_a_rollback_has_left_is_passed_over_only_by_choice() {
         assert_eq!(step.kind(), expected, "{}", step.message);
     }
 }
+
+#[test]
+fn a_lost_volume_that_its_slot_no_longer_mounts_is_no_problem() {
+    let inventory = replicas(&["h3"]).inventory();
+    assert_eq!(select(&inventory, &[], Scope::Node("id-h3")).len(), 1);
+    let inventory = inventory.with_unmounted(["db-h3".to_owned()].into());
+    assert!(select(&inventory, &[], Scope::Node("id-h3")).is_empty());
+}
+
+#[test]
+fn a_copy_that_a_move_has_left_may_be_newer_than_the_result_of_an_interrupted_promotion() {
+    let mut known = Known::on(&["h3", "h1"]);
+    let origin = VolumeAncestor {
+        volume_id: "db-h3".to_owned(),
+        serial: 8,
+    };
+    known.volumes[1].bindings.clear();
+    let promoted = known.volumes[1].details.as_mut().unwrap();
+    promoted.ancestry = Some(VolumeAncestry::default().through(origin));
+    promoted.last_used_at = None;
+    assert_eq!(
+        first_step(&known, &[], "h3").kind(),
+        RestoreStepKind::Change
+    );
+    known.stored.push(DataCopy {
+        state: CopyState::Superseded.into(),
+        ..set_aside("h2", "h3", 8)
+    });
+    assert_eq!(
+        first_step(&known, &[], "h3").kind(),
+        RestoreStepKind::Choice
+    );
+}

@@ -110,7 +110,10 @@ pub fn explain_dispute(
 ) -> Option<Unplaced> {
     volume.binding(slot).filter(|binding| binding.disputed)?;
     let (name, host) = (volume.name(), &volume.hostname);
-    let adopt = |host: &str| format!("`swarm volume adopt {name} {host}`");
+    let adopt = |it: &ClusterVolume| {
+        inventory::adoption_of_copy(state, it, volume)
+            .unwrap_or_else(|| format!("`swarm volume adopt {name} {}`", it.hostname))
+    };
     let others: Vec<&str> = (rivals(state, volume, slot).map(|it| &*it.hostname)).collect();
     let uses = [volume]
         .into_iter()
@@ -132,7 +135,7 @@ pub fn explain_dispute(
             ),
             format!(
                 ": start or join the node with the newer volume, or run `swarm volume restore`; to use this one, run {}",
-                adopt(host)
+                adopt(volume)
             ),
         ),
         false => (
@@ -142,8 +145,8 @@ pub fn explain_dispute(
             ),
             format!(
                 ": each may have changes that the other lacks; choose with {} or {}. The other copy is kept{}",
-                adopt(host),
-                Vec::from_iter(others.into_iter().map(adopt)).join(" or "),
+                adopt(volume),
+                Vec::from_iter(rivals(state, volume, slot).map(adopt)).join(" or "),
                 String::from_iter(uses)
             ),
         ),

@@ -258,3 +258,51 @@ fn replicas_that_have_got_one_volume_return_to_their_own_files() -> Result<()> {
     append(&cluster, "app_db.1", "", "1")?;
     append(&cluster, "app_db.2", "", "2")
 }
+
+#[test]
+fn a_new_volume_gets_the_kept_files_although_another_service_writes_to_it_first() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    import_store(&cluster, "1")?;
+    deploy(&cluster, &json!({"db": store("1", &["rows:/data"])}))?;
+    append(&cluster, "app_db", "a", "a")?;
+
+    let mut cron = store("1", &["wal:/log"]);
+    cron["command"] = json!(["sh", "-c", "echo 1 >/log/lock; exec sleep 9999"]);
+    cron["healthcheck"] = json!({"test": ["CMD", "test", "-s", "/log/lock"], "interval": "100ms"});
+    let mut db = store("1", &["rows:/data", "wal:/log"]);
+    db["depends_on"] = json!({"cron": {"condition": "service_healthy"}});
+    deploy(&cluster, &json!({"db": db, "cron": cron}))?;
+    append(&cluster, "app_db", "b", "ab")?;
+    cluster.script("h1", "swarm exec app_db test -s /log/lock")?;
+    Ok(())
+}
+
+#[test]
+fn a_state_from_before_a_named_volume_gets_that_in_place_of_the_kept_one() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display();
+    let cluster = Cluster::up(1, 1)?;
+    import_store(&cluster, "1")?;
+    deploy(&cluster, &json!({"db": store("1", &["rows:/data"])}))?;
+    append(&cluster, "app_db", "a", "a")?;
+    let backup = format!("swarm backup create --volumes {dir}");
+    cluster.script(
+        "h1",
+        &format!("{backup}; cp {dir}/cluster.backup {dir}/earlier"),
+    )?;
+    let db = store("1", &["rows:/data", "wal:/log"]);
+    deploy(&cluster, &json!({"db": db}))?;
+    append(&cluster, "app_db", "b", "ab")?;
+
+    cluster.script(
+        "h1",
+        &format!(
+            "{backup}; mv {dir}/earlier {dir}/cluster.backup
+            swarm leave --force; swarm volume rm $(swarm volume ls -q)
+            swarm restore --timeout 30s {dir}"
+        ),
+    )?;
+    append(&cluster, "app_db", "c", "abc")?;
+    deploy(&cluster, &json!({"db": db}))?;
+    append(&cluster, "app_db", "d", "abcd")
+}
