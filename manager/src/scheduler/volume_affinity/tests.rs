@@ -221,6 +221,17 @@ fn a_holder_attracts_one_replica_and_every_task_of_a_job() {
 }
 
 #[test]
+fn a_holder_attracts_each_replica_for_which_it_has_a_volume_of_its_own() {
+    let mut world = TestCluster::with_volumes(3);
+    for name in ["shard-1", "shard-2"] {
+        world.add_volume(name, "n2", VolumeScope::Local);
+    }
+    world.service("s", 3, mounts(&["shard-{{.Task.Slot}}"]));
+    world.settle();
+    assert_eq!(world.nodes_of("s"), ["n2", "n2", "n0"]);
+}
+
+#[test]
 fn a_new_slot_prefers_the_original_copy() {
     let mut world = TestCluster::with_volumes(4);
     for node in ["n1", "n2", "n3"] {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::defaults::NO_SUITABLE_NODE;
+use swarm_proto::template::Input;
 use swarm_proto::v1::{Task, TaskState};
 use swarm_store::State;
 
@@ -304,10 +305,18 @@ impl Group<'_> {
     }
 
     /// Whether a holder gets this task. It gets all tasks of a job, but only one replica of a
-    /// service, so that the others spread.
+    /// service, so that the others spread. It also gets each replica for whose slot it has a volume.
     fn attracts(&self, node: u32, task: &Task) -> bool {
         let (_, replicas) = self.scheduler.node_with(node, &self.key.0);
-        (task.run > 0 || replicas == 0) && self.room(node).is_ok()
+        (task.run > 0 || replicas == 0 || self.has_own_volume(node, task))
+            && self.room(node).is_ok()
+    }
+
+    /// Whether the node has a volume whose name derives from the task's slot.
+    fn has_own_volume(&self, node: u32, task: &Task) -> bool {
+        let own = task.named_volumes().filter(|it| it.depends_on(Input::Slot));
+        let names = Vec::from_iter(own.filter_map(|it| mounts::fixed_name(task, it)));
+        self.scheduler.holders(self.state, &names).contains(&node)
     }
 
     /// Spreads the tasks over the nodes that fit. Returns those for which no node has room.
