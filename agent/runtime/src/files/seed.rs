@@ -2,14 +2,16 @@
 //!
 //! A container may have mounted the target already, and has made its mount points there. So the
 //! files are copied to a scratch directory in the target, and then merged into it by renames. The
-//! next call completes an interrupted merge. Nothing in the target is deleted or replaced.
+//! next call completes an interrupted merge. Nothing in the target is deleted or replaced; an empty
+//! file there gets the content of its namesake.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read as _};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::{Path, PathBuf};
 
+use nix::fcntl::OFlag;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, mkdirat, renameat, syncfs};
 use swarm_sys::{metadata, tree};
@@ -20,6 +22,9 @@ use super::copy::copy;
 const COPYING: &str = ".swarm-copying";
 /// The scratch directory once the copy is on disk.
 const COPIED: &str = ".swarm-copied";
+
+/// Number of bytes that are compared at once.
+const BLOCK: usize = 64 << 10;
 
 /// Two tasks may mount one new volume at the same time.
 static SEEDING: Mutex<()> = Mutex::new(());
@@ -103,7 +108,7 @@ pub fn fits_into(from: &Place, to: &Place, target: Target) -> io::Result<bool> {
     Ok(target == Target::Joined && !have_common_file(from, to)?)
 }
 
-/// Whether both have a path that is not a directory in both, or an empty file in `from`.
+/// Whether both have different things at one path. An empty file is no obstacle to another file.
 fn have_common_file(from: &Place, to: &Place) -> io::Result<bool> {
     let ((source, from), (target, to)) = (from.resolve()?, to.resolve()?);
     let mut pending = vec![(from, to)];
@@ -118,6 +123,7 @@ fn have_common_file(from: &Place, to: &Place) -> io::Result<bool> {
                 pending.extend(names.iter().map(|name| (from.join(name), to.join(name))));
             }
             (libc::S_IFREG, _) if own.st_size == 0 => {}
+            (libc::S_IFREG, libc::S_IFREG) if other.st_size == 0 => {}
             _ => return Ok(true),
         }
     }
@@ -181,10 +187,38 @@ fn merge(from: &File, to: &File, depth: usize) -> io::Result<()> {
             (Some(libc::S_IFDIR), Some(libc::S_IFDIR)) => {
                 merge(&open(from, &name)?, &open(to, &name)?, depth + 1)?;
             }
+            (Some(libc::S_IFREG), Some(libc::S_IFREG)) => {
+                // A running container may replace the target meanwhile.
+                let flags = OFlag::O_RDWR | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
+                let source = File::from(tree::open(from, &name, OFlag::O_RDONLY)?);
+                complete(&source, &File::from(tree::open(to, &name, flags)?))?;
+            }
             _ => {}
         }
     }
     Ok(())
+}
+
+/// Gives `target` the rest of `source`, if it is empty or has the beginning from an interrupted call. A
+/// rename would detach a mount on it, and hide it from a program that has it open.
+fn complete(mut source: &File, mut target: &File) -> io::Result<()> {
+    let found = target.metadata()?;
+    if !found.is_file() || found.len() >= source.metadata()?.len() {
+        return Ok(());
+    }
+    let (mut own, mut other) = (vec![0; BLOCK], vec![0; BLOCK]);
+    loop {
+        let length = target.read(&mut own)?;
+        if length == 0 {
+            break;
+        }
+        source.read_exact(&mut other[..length])?;
+        if own[..length] != other[..length] {
+            return Ok(());
+        }
+    }
+    io::copy(&mut source, &mut target)?;
+    metadata::copy(source, target, b"security.")
 }
 
 #[cfg(test)]
@@ -253,5 +287,20 @@ mod tests {
         let (_dir, to) = volume(&[("log/1", "theirs")], "");
         assert!(!copy_into(&from, &to, Target::Joined).unwrap());
         assert_eq!(read(&to, "top"), None);
+    }
+
+    #[test]
+    fn an_empty_or_half_filled_file_gets_the_content_of_its_namesake() {
+        let (_dir, from) = volume(&FILES, "");
+        let interrupted = [("top", "t"), (".swarm-copied/top", "two")];
+        for before in [
+            &[("top", "")][..],
+            &[("top", ""), ("own", "x")],
+            &interrupted,
+        ] {
+            let (_dir, to) = volume(before, "");
+            assert!(copy_into(&from, &to, Target::Joined).unwrap());
+            assert_eq!(read(&to, "top").as_deref(), Some("two"));
+        }
     }
 }
