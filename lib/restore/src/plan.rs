@@ -46,12 +46,15 @@ pub fn plan(
         // Each earlier restore has left such a series of backups.
         steps.retain(|it| !matches!(it, Step::Skip(_, Skip::Succeeded(_))));
     }
+    let is_of_node = request.scope() == RestoreScope::Node;
     // A slot's other volumes follow the first, and a standby is of use only where it is. Volumes whose
     // former host is Ready come next, so that they find it free.
     steps.sort_by_key(|step| match step {
         Step::Give(it) if it.source.state() == CopyState::Standby => 0,
-        Step::Give(it) if it.source.is_backup() && inventory.has_host(&it.source.hostname) => 1,
-        _ => 2,
+        // No task waits for it, so it must be there before the slot's other volumes are.
+        Step::Give(it) if it.instead_of.is_none() && !it.slots.is_empty() && is_of_node => 1,
+        Step::Give(it) if it.source.is_backup() && inventory.has_host(&it.source.hostname) => 2,
+        _ => 3,
     });
     let convert = |step: Step<'_>| {
         let mut converted = convert(&words, &step, request);

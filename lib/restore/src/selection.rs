@@ -59,6 +59,7 @@ pub(crate) fn select<'a>(
     }
     let needed = standbys::needed(inventory, backups);
     let successors = Successors::of(inventory, backups);
+    let presumed = Vec::from_iter(inventory.volumes().filter(|it| it.presumed));
     let node_ids = match scope {
         Scope::Node(id) => inventory.aliases(id),
         _ => BTreeSet::new(),
@@ -68,6 +69,7 @@ pub(crate) fn select<'a>(
         scope,
         needed: &needed,
         successors: &successors,
+        presumed: &presumed,
         node_ids: &node_ids,
         name,
         records: inventory.named(name),
@@ -97,6 +99,8 @@ struct Namesakes<'a, 'b> {
     /// The result of [`standbys::needed`].
     needed: &'b BTreeSet<&'a str>,
     successors: &'b Successors<'a>,
+    /// The presumed volumes of all names.
+    presumed: &'b [&'a ClusterVolume],
     /// The IDs of the node in [`Scope::Node`].
     node_ids: &'b BTreeSet<&'a str>,
     name: &'a str,
@@ -142,6 +146,7 @@ impl<'a> Namesakes<'a, '_> {
                 && !is_ours(it)
                 && self.record(&it.volume_id).is_none()
                 && !origins.any(|origin| origin.includes(&it.volume_id, 0))
+                && self.presumed_beside(it).is_none()
         };
         let is_needless = |it: &DataCopy| {
             let mut newer = self.backups.iter().filter(|new| date(new) > date(it));
@@ -167,6 +172,19 @@ impl<'a> Namesakes<'a, '_> {
         }
         self.backups = counted;
         steps
+    }
+
+    /// Returns a presumed volume of one of the backup's slots, on the backup's host. A recovery from the
+    /// agents makes a new cluster, which does not know the IDs of the lost node's volumes.
+    fn presumed_beside(&self, backup: &DataCopy) -> Option<&'a ClusterVolume> {
+        self.presumed.iter().copied().find(|volume| {
+            let is_same_host =
+                volume.hostname == backup.hostname || volume.hostname.starts_with("unknown");
+            is_same_host
+                && claimed(backup)
+                    .iter()
+                    .any(|it| volume.binding(it).is_some())
+        })
     }
 
     fn copies(&self) -> impl Iterator<Item = &'a DataCopy> + use<'a> {
@@ -338,7 +356,10 @@ impl<'a> Namesakes<'a, '_> {
         let records = Vec::from_iter(self.records.iter().filter(is_on_host));
         let holders = records.iter().filter(|it| it.binding(&slot).is_some());
         let holder = holders.copied().max_by_key(|it| self.is_available(it));
-        if !self.is_in_scope(holder) {
+        // No task's spec names a kept volume, so a recovery cannot presume it.
+        let mut own_backups = self.backups.iter().filter(|it| claimed(it).contains(&slot));
+        let companion = own_backups.find_map(|it| self.presumed_beside(it));
+        if !self.is_in_scope(holder.or(companion)) {
             return None;
         }
         let may_be_outdated = holder.is_none_or(|it| it.epoch < self.inventory.cluster.epoch);

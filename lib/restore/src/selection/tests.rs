@@ -702,3 +702,30 @@ fn a_copy_that_a_move_has_left_may_be_newer_than_the_result_of_an_interrupted_pr
         RestoreStepKind::Choice
     );
 }
+
+#[test]
+fn after_a_recovery_from_agents_the_lost_hosts_backups_are_not_another_clusters() {
+    let mut known = Known::on(&["h4"]);
+    (known.volumes[0].id, known.volumes[0].presumed) = ("presumed".to_owned(), true);
+    let former = |host: &str, name: &str| {
+        let mut backup = claiming(host, 1, 5);
+        (backup.volume_name, backup.volume_id) = (name.to_owned(), format!("{name}-{host}"));
+        let point = backup.claim.as_mut().unwrap().as_of.as_mut().unwrap();
+        point.cluster_id = "former".to_owned();
+        backup
+    };
+    let restored = |backups: &[DataCopy]| {
+        let request = PlanRestoreRequest {
+            scope: RestoreScope::Node.into(),
+            node: "id-h4".to_owned(),
+            backups: backups.to_vec(),
+            ..PlanRestoreRequest::default()
+        };
+        let steps = crate::plan(&known.inventory(), &request, Duration::ZERO).into_iter();
+        let changes = steps.filter(|it| it.kind() == RestoreStepKind::Change);
+        Vec::from_iter(changes.map(|it| it.data.unwrap().name))
+    };
+    let backups = [former("h4", "db"), former("h4", "db.1.log-0123abcd")];
+    assert_eq!(restored(&backups), ["db.1.log-0123abcd", "db"]);
+    assert_eq!(restored(&[former("h5", "db")]), [""; 0]);
+}
