@@ -146,11 +146,13 @@ impl Offer {
             _ if !copy.name.is_empty() => format!("`swarm volume rm {}` on {there}", copy.name),
             // A standby becomes a volume on its node once its own volume has no record.
             Some(lost) => format!(
-                "`swarm volume forget {}`, and then remove the copy with `swarm volume rm` on {there}",
+                "`swarm volume forget {}`, and then `swarm volume rm` on {there} with the name under which `swarm volume ls` lists the copy as superseded",
                 lost.id
             ),
             None => {
-                format!("`swarm volume ls` on {there}, and remove the copy with `swarm volume rm`")
+                format!(
+                    "`swarm volume rm` on {there} with the name under which `swarm volume ls` lists the copy as superseded"
+                )
             }
         };
         Self {
