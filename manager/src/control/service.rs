@@ -33,7 +33,7 @@ use crate::deployments::services::unused_counter;
 use crate::orchestrator::convergence::history_mark;
 use crate::orchestrator::renewal::is_paused;
 use crate::orchestrator::view::{is_good, is_lost, on_lost_node};
-use crate::volumes::{data_rule, overlap};
+use crate::volumes::{data_rule, kept, overlap};
 
 /// The valid values of the `mode` filter.
 const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"];
@@ -214,8 +214,20 @@ impl Control {
         let id = service_id(&state, &request.r#ref)?;
         let name = state.service(&id).map_or("", |service| service.name());
         let warnings = routes::review(&state, name, None)?;
+        let service = state.service(&id);
+        let released = service.map(|it| kept::release_of_double(&state, it));
         self.write(vec![remove(ObjectKind::Service, &id, 0)])
             .await?;
+        if let Some(released) = released.filter(|it| !it.is_empty()) {
+            // This follows from the removal, so it needs no right to change volumes.
+            let as_manager = Self {
+                principal: None,
+                ..self.clone()
+            };
+            if let Err(status) = as_manager.write(released).await {
+                tracing::warn!(name, %status, "cannot release a removed service's kept volumes");
+            }
+        }
         Ok(with_warnings(RemoveServiceResponse { id }, &warnings))
     }
 }

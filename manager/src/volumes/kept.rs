@@ -302,6 +302,22 @@ pub(super) fn release_with(state: &State, gone: &[&ClusterVolume]) -> Vec<StoreA
         .collect()
 }
 
+/// Returns the actions that release the kept volumes of a service which has started beside its former
+/// self, and is being removed. Its next deployment then takes over that one's. No data is deleted.
+pub(crate) fn release_of_double(state: &State, service: &Service) -> Vec<StoreAction> {
+    if !rivals::find(state, service).is_some_and(|it| it.is_older) {
+        return Vec::new();
+    }
+    let volumes = state.volumes_of_service(service.name());
+    let kept = volumes.filter(|it| it.kept_for().is_some());
+    kept.filter_map(|volume| {
+        let mut own = volume.bindings.clone();
+        own.retain(|it| it.service_id == service.id);
+        release(state, volume, &own)
+    })
+    .collect()
+}
+
 fn release(state: &State, volume: &ClusterVolume, slots: &[VolumeBinding]) -> Option<StoreAction> {
     let mut released = volume.clone();
     released

@@ -28,6 +28,8 @@ pub struct Rival<'a> {
     pub text: String,
     /// Says how to end it.
     pub remedy: String,
+    /// Whether that service was created first, so that the remedy removes the other.
+    pub is_older: bool,
 }
 
 /// Returns the first rival of `service`.
@@ -49,6 +51,7 @@ pub fn find<'a>(state: &'a State, service: &'a Service) -> Option<Rival<'a>> {
         remedy: format!(
             "remove the newer service with `swarm service rm {newer}`, because it lacks what {older} has stored under its hostname or in a VOLUME of its image; to rename one, then deploy with --prune; if both may write there at once, add the mount option `consistency=overlap`"
         ),
+        is_older: older == other.name(),
         service: other,
         text: format!(
             "it and service {name} both write to {source} at {target}, which can corrupt a database"

@@ -306,3 +306,20 @@ fn a_state_from_before_a_named_volume_gets_that_in_place_of_the_kept_one() -> Re
     deploy(&cluster, &json!({"db": db}))?;
     append(&cluster, "app_db", "d", "abcd")
 }
+
+#[test]
+fn the_advice_for_a_rename_without_prune_gives_the_new_service_the_kept_files() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    import_store(&cluster, "1")?;
+    let db = store("1", &["rows:/data"]);
+    deploy(&cluster, &json!({"db": db}))?;
+    append(&cluster, "app_db", "a", "a")?;
+    let file = json!({"services": {"store": db}, "volumes": {"rows": {}}});
+    let flags = "--detach=false --resolve-image never";
+    let script = format!("swarm stack deploy {flags} -c - app 2>&1 <<'END'\n{file}\nEND\n");
+    let said = cluster.script("h1", &script)?;
+    ensure!(said.contains("`swarm service rm app_store`"), "{said}");
+    cluster.cli("h1", "service rm app_store")?;
+    deploy(&cluster, &json!({"store": db}))?;
+    append(&cluster, "app_store", "b", "ab")
+}
