@@ -8,7 +8,7 @@ use swarm_restore::{Inventory, Wording};
 use swarm_store::State;
 
 use super::record;
-use crate::scheduler::volume_affinity::{mounts_volume, next_task};
+use crate::scheduler::volume_affinity::slots::{mounts_volume, next_task};
 
 /// Returns all volumes and copies. `backups` may claim slots of further services.
 pub(crate) fn whole(state: &State, backups: &[DataCopy]) -> Inventory {
