@@ -141,7 +141,9 @@ impl Archive {
             // The managers may know the host under several IDs.
             let own = known.volumes.iter().find(|it| it.node_id == request.node);
             let is_there = |it: &ClusterVolume| own.is_some_and(|own| own.hostname == it.hostname);
-            files.retain(|it| known.named(&it.file.name).any(is_there));
+            // A recovery from the agents knows only those volumes that a spec names or a copy shows.
+            let is_presumed = own.is_some_and(|it| it.presumed);
+            files.retain(|it| is_presumed || known.named(&it.file.name).any(is_there));
         }
         let backups = catalog::read(&self.destination, &files, &self.keys).await?;
         let request = PlanRestoreRequest {

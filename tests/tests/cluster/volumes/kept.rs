@@ -321,5 +321,48 @@ fn the_advice_for_a_rename_without_prune_gives_the_new_service_the_kept_files() 
     ensure!(said.contains("`swarm service rm app_store`"), "{said}");
     cluster.cli("h1", "service rm app_store")?;
     deploy(&cluster, &json!({"store": db}))?;
-    append(&cluster, "app_store", "b", "ab")
+    append(&cluster, "app_store", "b", "ab")?;
+
+    // Without the advised step, the deployment says what is left behind.
+    cluster.script("h1", &script.replace(r#""store":{"#, r#""third":{"#))?;
+    let said = deploy(&cluster, &json!({"third": db}))?;
+    ensure!(
+        said.contains("lacks what that has written to /log"),
+        "{said}"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_lost_managers_backups_return_with_the_kept_volumes_after_a_recovery_from_agents() -> Result<()>
+{
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display();
+    let mut cluster = Cluster::up(2, 1)?;
+    import_store(&cluster, "1")?;
+    let mut db = store("1", &["rows:/data"]);
+    db["deploy"]["replicas"] = json!(2);
+    let file =
+        json!({"services": {"db": db}, "volumes": {"rows": {"name": "rows-{{.Task.Slot}}"}}});
+    let flags = "--detach=false --resolve-image never";
+    cluster.script(
+        "h1",
+        &format!("swarm stack deploy {flags} -c - app <<'END'\n{file}\nEND\n"),
+    )?;
+    append(&cluster, "app_db.1", "a", "a")?;
+    append(&cluster, "app_db.2", "b", "b")?;
+    cluster.script("h1", &format!("swarm backup create --volumes {dir}"))?;
+    cluster.power_off("h1")?;
+    cluster.wait_script("h2", "swarm recover --from-agents")?;
+    cluster.script("h2", "if swarm recover --finish --force; then exit 1; fi")?;
+    cluster.wait_script("h2", "swarm node ls | grep 'h2 *Ready'")?;
+    cluster.script(
+        "h2",
+        &format!("swarm node restore -y --timeout 30s h1 {dir}"),
+    )?;
+    for (task, expected) in [("app_db.1", "a"), ("app_db.2", "b")] {
+        let found = cluster.sh("h2", task, "cat /log/all")?;
+        ensure!(found.trim() == expected, "{task} has {found}");
+    }
+    Ok(())
 }
