@@ -729,3 +729,19 @@ fn after_a_recovery_from_agents_the_lost_hosts_backups_are_not_another_clusters(
     assert_eq!(restored(&backups), ["db.1.log-0123abcd", "db"]);
     assert_eq!(restored(&[former("h5", "db")]), [""; 0]);
 }
+
+#[test]
+fn a_volume_that_was_in_use_when_its_node_was_lost_has_no_age() {
+    let mut known = Known::on(&["h3"]);
+    known.volumes[0].details.as_mut().unwrap().in_use = true;
+    let inventory = &known.inventory();
+    let words = Wording {
+        inventory,
+        now: Some(Duration::from_secs(100)),
+    };
+    let shown = words.dated(inventory.copy_of(&known.volumes[0]).unwrap());
+    assert!(
+        shown.ends_with("in use when that node last reported"),
+        "{shown}"
+    );
+}
