@@ -81,6 +81,15 @@ pub(crate) fn adopt_restored(
     if slots.is_empty() {
         return Ok(adoption);
     }
+    for slot in slots.iter().filter(|it| it.slot != 0) {
+        if let Some(other) = kept::rival(state, target, &slot.claimed()) {
+            return Err(Status::failed_precondition(format!(
+                "{} has got the volume {other} in place of {name}: to replace its data with the backup, scale the service to 0, and run `swarm volume restore --replace {other} FILE`",
+                slot.slot_name(),
+                other = other.name()
+            )));
+        }
+    }
     check_not_moving(state, target)?;
     let chosen_in = state.allows(level::BACKUPS).is_ok().then(|| state.epoch());
     let mut to = target.clone();

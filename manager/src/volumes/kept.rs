@@ -187,7 +187,7 @@ pub(super) fn covered<'a>(
 pub(super) fn is_recent(state: &State, task: &Task, volume: &ClusterVolume) -> bool {
     let service = state.service(&task.service_id);
     let current = service.filter(|it| it.spec_version == task.spec_version);
-    let since = current.and_then(|it| it.history.last()?.since);
+    let since = current.and_then(|it| it.revised_at.or(it.meta?.created_at));
     let created_at = volume.meta.and_then(|it| it.created_at);
     let mut slots = volume.bindings.iter();
     let is_shared = slots.any(|it| it.service_id == task.service_id && it.slot != task.slot);
@@ -316,6 +316,39 @@ pub(crate) fn release_of_double(state: &State, service: &Service) -> Vec<StoreAc
         release(state, volume, &own)
     })
     .collect()
+}
+
+/// Names each kept volume of `old` that `new` does not take over, because it has started beside that
+/// service and has its own.
+pub(crate) fn left_by(state: &State, old: &Service, new: &str) -> Vec<String> {
+    let describe = |volume: &Arc<ClusterVolume>| {
+        let path = volume.kept_for()?;
+        let mut own = state.volumes_of_service(new);
+        own.find(|it| it.kept_for() == Some(path) && it.id != volume.id)?;
+        let (name, host) = (volume.name(), &volume.hostname);
+        Some(format!(
+            "service {new}: it has started beside {}, and lacks what that has written to {path}: the data stays in volume {name} on {host}; to keep using it, mount that volume at {path}",
+            old.name()
+        ))
+    };
+    let volumes = state.volumes_of_service(old.name());
+    volumes.filter_map(describe).collect()
+}
+
+/// Returns the other volume that a slot keeps for the same path as `volume`.
+pub(super) fn rival<'a>(
+    state: &'a State,
+    volume: &ClusterVolume,
+    slot: &ClaimedSlot,
+) -> Option<&'a ClusterVolume> {
+    let path = volume.kept_for()?;
+    let mut others = state.volumes_of_service(&slot.service_name).map(|it| &**it);
+    others.find(|it| {
+        it.name() != volume.name()
+            && it.kept_for() == Some(path)
+            && it.binding(slot).is_some()
+            && record::is_available(state, it)
+    })
 }
 
 fn release(state: &State, volume: &ClusterVolume, slots: &[VolumeBinding]) -> Option<StoreAction> {

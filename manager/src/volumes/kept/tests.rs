@@ -387,3 +387,61 @@ fn no_advice_promises_the_files_of_a_task_that_has_left_its_kept_volume() {
     let risk = data_rule::discarded_volumes(&world.state, &db).unwrap();
     assert!(risk.remedy.contains("stay in an anonymous volume on n2"));
 }
+
+#[test]
+fn only_a_volume_from_after_the_spec_and_without_another_replica_is_recent() {
+    let world = World::with_database();
+    let task = world.state.task("t1").unwrap();
+    let service = world.state.service(&task.service_id).unwrap();
+    let since = service
+        .revised_at
+        .or(service.meta.unwrap().created_at)
+        .unwrap();
+    let judge = |offset: i64, other_slots: &[u64]| {
+        let mut volume = world.volume("a");
+        let created_at = prost_types::Timestamp {
+            seconds: since.seconds + offset,
+            ..since
+        };
+        volume.meta.as_mut().unwrap().created_at = Some(created_at);
+        for &slot in other_slots {
+            let own = volume.bindings[0].clone();
+            volume.bindings.push(VolumeBinding { slot, ..own });
+        }
+        let task = Task {
+            spec_version: service.spec_version,
+            ..Task::clone(task)
+        };
+        is_recent(&world.state, &task, &volume)
+    };
+    assert!(judge(1, &[]));
+    assert!(!judge(-1, &[]));
+    assert!(!judge(1, &[2]));
+}
+
+#[test]
+fn a_slot_gets_no_second_kept_volume_for_a_path() {
+    let mut world = World::with_database();
+    let other = with(copy("other", "db.1.log-2"), |it| {
+        it.labels = pairs(&[(KEPT_LABEL, "/log")])
+    });
+    world.report("n1", [copy("a", "data"), log_copy("db.1.log-1"), other]);
+    let adopt = |world: &World, identity: &str| {
+        let request = AdoptVolumeRequest {
+            volume: Some(VolumeRef {
+                r#ref: volume_id(identity),
+                ..VolumeRef::default()
+            }),
+            slots: vec![world.volume("a").bindings[0].claimed()],
+            ..AdoptVolumeRequest::default()
+        };
+        admin::adopt(&world.state, &request)
+    };
+    let first = adopt(&world, "log").unwrap();
+    world.write(first.actions);
+    let refusal = adopt(&world, "other").unwrap_err();
+    assert!(
+        refusal.message().contains("--replace db.1.log-1"),
+        "{refusal}"
+    );
+}

@@ -13,7 +13,7 @@ use super::services::with_names;
 use super::{DesiredStack, Planner, belongs};
 use crate::control::held;
 use crate::volumes::overlap::common_data;
-use crate::volumes::{data_rule, rivals};
+use crate::volumes::{data_rule, kept, rivals};
 
 impl Planner<'_> {
     fn remove(
@@ -47,6 +47,10 @@ impl Planner<'_> {
             let is_ours = belongs(spec.annotations.as_ref(), self.stack);
             if is_ours && wanted.should_remove(ObjectKind::Service, old.name()) {
                 self.check_rename(&old, wanted)?;
+                for (new, _) in self.successors(&old, wanted) {
+                    let left = kept::left_by(&self.state, &old, new.name());
+                    self.planned.warnings.extend(left);
+                }
                 let before = Before::Service(with_names(&self.state, spec));
                 self.remove(ObjectKind::Service, &old.id, old.name(), before)?;
                 self.record_claims(&old);
