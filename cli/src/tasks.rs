@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use serde_json::Value;
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::names::task_short_name;
 use swarm_proto::replace::is_up_to_date;
 use swarm_proto::task_state;
@@ -133,7 +134,7 @@ pub async fn show(
         }
     }
     // The table truncates errors, so repeat the warnings about volumes in full below it.
-    let truncated = (tasks.iter()).filter(|task| !flags.no_trunc && is_wanted(task));
+    let truncated = (tasks.iter()).filter(|task| !flags.no_trunc && fills_slot(task));
     let warnings = TaskWarnings::default().unseen(truncated);
     let rows = rows(tasks, &hosts, flags.no_trunc, human::now());
     list::show(&flags.format, COLUMNS, &rows)?;
@@ -185,13 +186,6 @@ fn taken_ports(service: &Service, node: &Node) -> Vec<String> {
         ))
     });
     found.collect()
-}
-
-/// Returns whether the task is meant to run, has not terminated, and is not stranded on a down node.
-pub fn is_wanted(task: &Task) -> bool {
-    task.desired_state() <= TaskState::Running
-        && !task_state::is_terminal(task.state())
-        && !task.stranded
 }
 
 /// Identifies a task's place in its service: its slot, or its node if the service is global.
@@ -284,7 +278,7 @@ fn row(
     let image = container.map_or("", |container| &container.image);
     let name = task_short_name(task);
     let mut error = task_error(task);
-    if task.stranded && task.desired_state() == TaskState::Running {
+    if task.phase().is_stranded() && task.desired_state() == TaskState::Running {
         "its node is down".clone_into(&mut error);
     }
     if error.is_empty() {

@@ -210,7 +210,7 @@ impl TestCluster {
         tasks.retain(|task| {
             task.state() == TaskState::Running
                 && task.desired_state() == TaskState::Running
-                && !task.stranded
+                && !task.phase().is_stranded()
         });
         tasks
     }

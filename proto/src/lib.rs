@@ -28,6 +28,7 @@ pub mod round_trip;
 pub mod size;
 mod spec;
 mod storage;
+pub mod task_model;
 pub mod task_state;
 pub mod traffic;
 mod wire;

@@ -493,7 +493,7 @@ impl Machine {
         }
         // The count includes the pending restart.
         let earlier = progress.restarts.saturating_sub(1);
-        if self.rule() != old_rule && !restart::is_wanted(self.rule(), progress.exit_code, earlier)
+        if self.rule() != old_rule && !restart::is_due(self.rule(), progress.exit_code, earlier)
         {
             self.cancel_delay();
             self.progress_mut().set_phase(ContainerPhase::Exited);
@@ -625,7 +625,7 @@ impl Machine {
         progress.set_phase(ContainerPhase::Exited);
         let by_rule = !progress.stopped_by_hand
             && ending.is_empty()
-            && restart::is_wanted(rule, exit.code, progress.restarts);
+            && restart::is_due(rule, exit.code, progress.restarts);
         if exit.oom_killed {
             actions.push(Action::Emit(LifecycleEvent::Oom));
         }

@@ -16,7 +16,7 @@ pub(crate) const DELAY_RESET_AFTER: Duration = Duration::from_secs(10);
 pub(crate) const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// Whether `rule` restarts a container that has exited on its own, after `restarts` restarts.
-pub(crate) fn is_wanted(rule: RestartRule, exit_code: i32, restarts: u32) -> bool {
+pub(crate) fn is_due(rule: RestartRule, exit_code: i32, restarts: u32) -> bool {
     match rule.when() {
         RestartWhen::No => false,
         RestartWhen::Always | RestartWhen::UnlessStopped => true,

@@ -30,7 +30,7 @@ use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_network::failover::Transitions;
 use swarm_network::{Dataplane, Sandbox};
 use swarm_proto::liveness::REJOIN_MAX;
-use swarm_proto::v1::{NodeDescription, PortConfig, Reason, Relief, Task, TaskState, TaskStatus};
+use swarm_proto::v1::{NodeDescription, PortConfig, Reason, Task, TaskState, TaskStatus};
 use swarm_proto::{NodeId, TaskId};
 use swarm_runtime::supervise::watch_exit;
 use swarm_runtime::timing::SHUTDOWN_TIMEOUT;
@@ -476,7 +476,7 @@ impl Driver {
             Action::AwaitWithdrawal => {
                 let stop = self.stop.clone();
                 let mut limit = deps.link.state.borrow().withdrawal_timeout();
-                if task.relief() != Relief::Unspecified {
+                if task.has_relief() {
                     limit += REJOIN_MAX;
                 }
                 self.step("withdrawal", async move {

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use swarm_engine::tasks::volumes::TaskVolumes;
+use swarm_proto::task_model::is_wanted;
 use swarm_proto::TaskId;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::{Mount, MountConsistency, MountType, Task, TaskState};
@@ -48,14 +49,14 @@ impl State {
         self.assigned = tasks;
         self.beside.retain(|id, _| self.admitted.contains_key(id));
         for (id, task) in &self.admitted {
-            if !self.is_wanted(task) && !self.beside.contains_key(id) {
+            if !self.stays(task) && !self.beside.contains_key(id) {
                 self.beside.insert(id.clone(), self.admitted.clone());
             }
         }
     }
 
     fn may_precede(&self, old: &Task, new: &Task) -> bool {
-        old.id != new.id && (are_of_one_slot(old, new) || !self.is_wanted(old))
+        old.id != new.id && (are_of_one_slot(old, new) || !self.stays(old))
     }
 
     /// Returns the possible predecessors of `new`.
@@ -82,7 +83,7 @@ impl State {
         let is_replaced = (&old.service_id, old.slot) == (&new.service_id, new.slot)
             && !old.is_one_off()
             && !new.is_one_off();
-        old.id != new.id && (is_replaced || !self.is_wanted(old))
+        old.id != new.id && (is_replaced || !self.stays(old))
     }
 
     fn blocks(&self, old: &Task, new: &Task, places: &Places) -> bool {
@@ -91,7 +92,7 @@ impl State {
             one.source == other.source || paths.is_some_and(|(one, other)| are_nested(one, other))
         };
         let are_wanted =
-            old.service_id == new.service_id && self.is_wanted(old) && self.is_wanted(new);
+            old.service_id == new.service_id && self.stays(old) && self.stays(new);
         let may_overlap =
             |of_old: &Mount, of_new: &Mount| match (old.is_one_off(), new.is_one_off()) {
                 _ if !are_of_one_slot(old, new) => {
@@ -121,12 +122,12 @@ impl State {
     /// Whether the service of `old` will write to `mount` while `new` runs.
     fn stays_shared(&self, old: &Task, new: &Task, mount: &Mount) -> bool {
         (self.assigned.values())
-            .any(|it| it.id != new.id && writes_like(it, old, mount) && self.is_wanted(it))
+            .any(|it| it.id != new.id && writes_like(it, old, mount) && self.stays(it))
     }
 
-    fn is_wanted(&self, task: &Task) -> bool {
+    fn stays(&self, task: &Task) -> bool {
         (self.assigned.get(task.id.as_str()))
-            .is_some_and(|it| it.desired_state() <= TaskState::Running)
+            .is_some_and(|it| is_wanted(it))
     }
 }
 

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::names::task_short_name;
 use swarm_proto::task_state::{self, is_terminal};
 use swarm_proto::v1::{
@@ -14,7 +15,7 @@ use super::halts;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::judge::{self, Judge, Slots};
-use crate::tasks::{created, is_wanted};
+use crate::tasks::created;
 use crate::volume::inventory::{self, Inventory};
 
 /// A node that is being drained.
@@ -226,8 +227,8 @@ fn departures<'a>(
     let departure = |old: &'a Task| {
         let new = tasks
             .iter()
-            .find(|new| succeeds(new, old) && is_wanted(new));
-        let is_gone = is_terminal(old.state()) || (!is_wanted(old) && is_down(&old.node_id));
+            .find(|new| succeeds(new, old) && fills_slot(new));
+        let is_gone = is_terminal(old.state()) || (!fills_slot(old) && is_down(&old.node_id));
         let text = waits_for(old, is_gone, new)?;
         Some(Departure { old, new, text })
     };
@@ -246,13 +247,13 @@ fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
     };
     match coming {
         // The task's error has advice for a node that is lost, such as to abandon the data.
-        Some(_) if diagnosis.cause().is_volume_affinity() && is_wanted(old) => Some(format!(
+        Some(_) if diagnosis.cause().is_volume_affinity() && fills_slot(old) => Some(format!(
             "keeps running because its replacement cannot start: its volumes are on {holder}"
         )),
         Some(status) if status.state() == TaskState::Starting && !status.err.is_empty() => {
             Some(format!("its replacement is starting: {}", status.err))
         }
-        Some(status) if !status.err.is_empty() && is_wanted(old) => Some(format!(
+        Some(status) if !status.err.is_empty() && fills_slot(old) => Some(format!(
             "keeps running because its replacement cannot start: {} (`node drain --force` stops it and keeps its volumes)",
             status.err
         )),
@@ -265,10 +266,10 @@ fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
         )),
         Some(_) => Some("its replacement is starting".to_owned()),
         None if is_gone => None,
-        None if is_wanted(old) && old.is_one_off() => {
+        None if fills_slot(old) && old.is_one_off() => {
             Some("waiting for its command to end".to_owned())
         }
-        None if is_wanted(old) && new.is_none() => {
+        None if fills_slot(old) && new.is_none() => {
             Some("waiting to be moved; if this persists, run `swarm why`".to_owned())
         }
         None => Some("stopping".to_owned()),
@@ -279,10 +280,10 @@ fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
 /// has one.
 fn are_stuck(waiting: &[Departure<'_>]) -> bool {
     let is_stuck = |one: &Departure<'_>| match one.new {
-        Some(_) => one.obstacle().is_some() && (is_wanted(one.old) || is_terminal(one.old.state())),
+        Some(_) => one.obstacle().is_some() && (fills_slot(one.old) || is_terminal(one.old.state())),
         None => {
             let mut blocked = waiting.iter().filter(|other| other.obstacle().is_some());
-            is_wanted(one.old) && blocked.any(|other| other.old.service_id == one.old.service_id)
+            fills_slot(one.old) && blocked.any(|other| other.old.service_id == one.old.service_id)
         }
     };
     !waiting.is_empty() && waiting.iter().all(is_stuck)
@@ -308,7 +309,7 @@ fn held_by_volumes(
             [name] => format!("volume {name} is"),
             names => format!("volumes {} are", names.join(", ")),
         };
-        let outcome = match is_wanted(one.old) {
+        let outcome = match fills_slot(one.old) {
             true => "keeps running because",
             false => "has stopped, and",
         };

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::names::{is_attachment, task_short_name};
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{ListTasksRequest, Node, NodeAvailability, NodeSpec, Task, VolumeScope};
@@ -12,7 +13,6 @@ use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::judge::{self, Judge, Slots};
 use crate::output::human::{parse_duration, show_duration};
-use crate::tasks::is_wanted;
 use crate::volume::{inventory, moves};
 use crate::{output, retry};
 
@@ -124,7 +124,7 @@ async fn warn_of_bound_tasks(daemon: &Daemon, node: &Node, tasks: &[Task]) {
     records.retain(|it| it.scope() == VolumeScope::Local);
     for task in tasks
         .iter()
-        .filter(|it| is_wanted(it) && it.slot > 0 && !it.is_one_off())
+        .filter(|it| fills_slot(it) && it.slot > 0 && !it.is_one_off())
     {
         let holders = records.iter().filter(|it| task.is_held_by(it, node));
         let Some(volume) = holders.max_by_key(|it| it.is_directory()) else {

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::names::task_short_name;
 use swarm_proto::replace::is_up_to_date;
 use swarm_proto::v1::{FailureAction, Service, Task, TaskState, UpdateState};
 
-use crate::tasks::is_wanted;
 
 /// Returns the service's leaving tasks that get no working replacement, each with the reason.
 /// `failed` has the IDs of the tasks for which the managers judge their slots as failing.
@@ -32,7 +32,7 @@ pub(super) fn find<'a>(
         .unwrap_or_default();
     let failures: Vec<&Task> = slots
         .values()
-        .filter(|slot| slot.iter().any(|task| is_wanted(task) || leaves(task)))
+        .filter(|slot| slot.iter().any(|task| fills_slot(task) || leaves(task)))
         .filter_map(|slot| {
             slot.iter()
                 .copied()
@@ -50,10 +50,10 @@ pub(super) fn find<'a>(
             .iter()
             .copied()
             .filter(|task| leaves(task))
-            .max_by_key(|task| is_wanted(task))?;
-        let stays = is_wanted(old)
+            .max_by_key(|task| fills_slot(task))?;
+        let stays = fills_slot(old)
             && old.state() == TaskState::Running
-            && !slot.iter().any(|new| new.id != old.id && is_wanted(new));
+            && !slot.iter().any(|new| new.id != old.id && fills_slot(new));
         let name = service.name();
         let reason = if stays && keeps_outdated && !is_up_to_date(old, service) {
             format!(

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use swarm_backup::destination::Destination;
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::v1::{
     CopyState, Node, NodeRole, PlanRestoreRequest, RestoreScope, RestoreStep, RestoreStepKind,
     TaskState, VolumeBinding, WantedData,
@@ -13,7 +14,6 @@ use crate::failure::{Failure, Result};
 use crate::output::{self, DryRunFormat};
 use crate::passphrase::Passphrase;
 use crate::recovery::running::Running;
-use crate::tasks::is_wanted;
 use crate::volume::inventory;
 use crate::volume::restore::{Archive, Plan};
 
@@ -209,7 +209,7 @@ async fn lost_directories(daemon: &Daemon, node_id: &str) -> Result<Vec<Failure>
     let waits = |slot: &VolumeBinding| {
         tasks.iter().any(|it| {
             (it.service_name(), it.slot) == (&slot.service_name, slot.slot)
-                && is_wanted(it)
+                && fills_slot(it)
                 && (it.node_id.is_empty() || it.node_id == node_id)
                 && it.directories().next().is_some()
         })
@@ -260,7 +260,7 @@ async fn lost_node(daemon: &Daemon, name: &str) -> Result<String> {
     let is_needed = |id: &str| {
         let mut waiting = tasks
             .iter()
-            .filter(|it| is_wanted(it) && it.state() < TaskState::Running);
+            .filter(|it| fills_slot(it) && it.state() < TaskState::Running);
         waiting.any(|task| {
             volumes
                 .iter()

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::v1::{
     AdoptVolumeRequest, AssessedService, ClusterVolume, ForgetVolumeRequest, PlanRestoreRequest,
     RestoreScope, VolumeRef, VolumeScope, WantedData,
@@ -17,7 +18,6 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::judge::{self, Judge};
 use crate::output;
-use crate::tasks::is_wanted;
 
 /// How long `adopt` waits for a node to report a new volume.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -156,7 +156,7 @@ async fn affected(
     let mut tasks = daemon.tasks(Default::default()).await?;
     tasks.retain(|task| {
         let holds = |it: &ClusterVolume| task.is_held_by(it, &node);
-        is_wanted(task)
+        fills_slot(task)
             && task.slot > 0
             && task.run == 0
             && holds(adopted)

@@ -10,6 +10,7 @@ use std::time::Duration;
 use swarm_manager::dry_run::{DryRun, healthy_agent};
 use swarm_manager::images::kept;
 use swarm_manager::orchestrator::view::{is_lost, is_wanted};
+use swarm_proto::task_model::is_counted;
 use swarm_proto::actions::{create, update};
 use swarm_proto::data::DirectoryRule;
 use swarm_proto::defaults::NO_SUITABLE_NODE;
@@ -83,7 +84,7 @@ fn slots(state: &State) -> Slots {
     let mut slots = Slots::new();
     for task in state
         .tasks()
-        .filter(|task| is_wanted(task) && !task.stranded && task.run == 0)
+        .filter(|task| is_counted(task) && task.run == 0)
     {
         let lost = state.node(&task.node_id).is_some_and(|node| is_lost(node));
         let by = if task.slot == 0 { &*task.node_id } else { "" };

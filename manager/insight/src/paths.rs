@@ -66,7 +66,7 @@ fn running_tasks<'a>(state: &'a State, name: &str) -> Result<Vec<&'a Task>, Stat
     tasks.retain(|task| {
         task.state() == TaskState::Running
             && task.desired_state() == TaskState::Running
-            && !task.stranded
+            && !task.phase().is_stranded()
     });
     tasks.sort_by_key(|task| task.slot);
     match tasks.is_empty() {

@@ -7,6 +7,7 @@ use swarm_manager::orchestrator::node_down::kept_until;
 use swarm_manager::orchestrator::view::{
     WAITS_FOR_ROOM, created_at, ended_by_itself, has_ended, is_good, is_lost, is_wanted, ran_for,
 };
+use swarm_proto::task_model::is_counted;
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
 use swarm_proto::task_restart::STABLE_AFTER;
 use swarm_proto::time::since_epoch;
@@ -440,5 +441,5 @@ pub(crate) fn ending(task: &Task) -> (String, String) {
 
 /// Returns whether a task is running and should keep running.
 pub(crate) fn is_running(task: &Task) -> bool {
-    task.state() == TaskState::Running && is_wanted(task) && !task.stranded
+    task.state() == TaskState::Running && is_counted(task)
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use swarm_manager::orchestrator::view::{created_at, is_wanted};
 use swarm_manager::scheduler::volume_affinity::next_task;
+use swarm_proto::task_model::is_counted;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{RestartCondition, Service, Task, TaskState};
 
@@ -116,7 +117,7 @@ pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealt
         // A node whose task is not restarted after a failure still lacks its replica.
         let eligible = LazyCell::new(|| eligible_nodes(view, service));
         replicas.retain(|(_, node), tasks| {
-            tasks.iter().any(|task| is_wanted(task) && !task.stranded)
+            tasks.iter().any(|task| is_counted(task))
                 || (has_failed(tasks) && eligible.contains(*node))
         });
     } else {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::actions::{create, remove, update};
+use swarm_proto::task_model::is_counted;
 use swarm_proto::difference::respell;
 use swarm_proto::id::random_id;
 use swarm_proto::image::ImageRef;
@@ -413,11 +414,13 @@ fn status(state: &State, service: &Arc<Service>) -> ServiceStatus {
         .filter(|task| task.run == run && task.slot <= last)
     {
         // A task that waits for its restart delay counts as desired.
-        desired += u64::from(task.desired_state() <= TaskState::Running && !task.stranded);
+        desired += u64::from(is_counted(task));
         let observed = task.status.as_ref().map(TaskStatus::state);
         // The last status of a task on a down node says nothing about the present.
         let is_down = state.node(&task.node_id).is_some_and(|node| is_lost(node));
-        let is_spare = (state.task(&task.stands_in_for))
+        let is_spare = task
+.original_id()
+.and_then(|id| state.task(id))
             .is_some_and(|original| is_good(original) && !on_lost_node(state, original));
         running += u64::from(
             task.desired_state() == TaskState::Running

@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use swarm_proto::actions::update;
 use swarm_proto::liveness::REJOIN_MAX;
-use swarm_proto::v1::{NodeState, NodeStatus, Reason, Relief, Task, TaskState};
+use swarm_proto::task_model::Phase;
+use swarm_proto::v1::{NodeState, NodeStatus, Reason, Task, TaskState};
 use swarm_proto::{NetworkId, NodeId, TaskId};
 use swarm_store::{Change, Event, State};
 use tokio::time::Instant;
@@ -157,7 +158,7 @@ impl Withdrawals {
             if task.state() != TaskState::Running || entry.proposed == task.version() {
                 return true;
             }
-            let is_relieved = task.relief() == Relief::Complete;
+            let is_relieved = task.phase() == Phase::Relieved;
             if is_relieved && on_lost_node(state, task) {
                 entry.since = None;
                 return true;
@@ -203,7 +204,7 @@ impl Withdrawals {
 fn is_waiting(task: &Task) -> bool {
     task.desired_state > TaskState::Running as i32
         && !task.withdrawn
-        && task.relief() != Relief::Pending
+        && !task.phase().is_covered()
         && !task.networks.is_empty()
         && is_assigned(task)
 }

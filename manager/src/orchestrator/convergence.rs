@@ -9,6 +9,7 @@ use prost_types::Timestamp;
 use swarm_proto::defaults::UPDATE_MONITOR;
 use swarm_proto::level::PULL_POLICY;
 use swarm_proto::replace::same_container;
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::{FailureAction, Service, ServiceRevision, Task, TaskState, UpdateState};
 use swarm_store::State;
@@ -45,7 +46,7 @@ fn has_converged(state: &State, service: &Service, now: Duration) -> bool {
         (dirty.into_iter()).partition(|task| differs_only_by_force(task, service));
     if outdated
         .into_iter()
-        .any(|task| is_live(task) && !task.stranded)
+        .any(fills_slot)
     {
         return false;
     }

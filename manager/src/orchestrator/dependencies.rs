@@ -8,6 +8,7 @@ use std::time::Duration;
 use prost_types::Timestamp;
 use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::replace::is_up_to_date;
+use swarm_proto::task_model::is_counted;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{DependencyCondition, RunState, Service, Task, TaskState, UpdateState};
@@ -16,7 +17,7 @@ use swarm_store::State;
 use super::Decision;
 use super::hold::{Hold, is_released, runs_revision, serving_task};
 use super::restart::was_rejected;
-use super::view::{created_at, current_update, is_good, is_pending_with, is_wanted};
+use super::view::{created_at, current_update, is_good, is_pending_with};
 
 /// Returns the dependency that holds back the service's current version, preferring a failed one.
 pub(super) fn unmet(state: &State, service: &Service, decision: &mut Decision) -> Option<Hold> {
@@ -131,7 +132,7 @@ fn is_met(state: &State, other: &Service, condition: DependencyCondition, is_upd
     let is_updated = current_update(other).is_some_and(|it| it.completed_at.is_some());
     let is_current = |task: &Task| is_updated || is_up_to_date(task, other);
     let tasks = || state.tasks_of_service(&other.id).map(|task| &**task);
-    let wanted = || tasks().filter(|task| is_wanted(task) && !task.stranded);
+    let wanted = || tasks().filter(|task| is_counted(task));
     if wanted().next().is_none() {
         // The dependency is still met if that service is scaled to 0 or has run before.
         return matches!(other.mode(), Mode::Replicated(mode) if mode.replicas == Some(0))

@@ -19,7 +19,7 @@ pub(crate) fn excused_until(node: &Node, task: &Task) -> Duration {
         .and_then(|spec| spec.excused_until.as_ref());
     // Any write to the node moves `down_since`, which must not renew an excuse that has expired.
     let is_announced = node.departure() == Departure::Restart
-        && !task.stranded
+        && !task.phase().is_stranded()
         && task.state() >= TaskState::Starting
         && node.availability() != NodeAvailability::Drain;
     let announced = down_since(node).filter(|_| is_announced);

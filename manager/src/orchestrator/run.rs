@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use swarm_proto::defaults::NO_SUITABLE_NODE;
+use swarm_proto::task_model::Phase;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
@@ -312,9 +313,7 @@ fn task_differs(old: Option<&Task>, new: Option<&Task>) -> bool {
         (
             task.desired_state,
             task.moving,
-            (task.stranded, task.relief, task.restart_policy),
-            task.defers
-                .then(|| task.status.as_ref().map(|it| it.listening)),
+            (task.phase(), task.restart_policy),
             milestone,
             waits,
             awaited_writer(task).map(str::to_owned),
@@ -336,8 +335,9 @@ fn is_normal_progress(state: &State, old: Option<&Task>, new: Option<&Task>) -> 
         return false;
     };
     let progresses = old.desired_state == new.desired_state
-        && (old.stranded, old.restart_policy) == (new.stranded, new.restart_policy)
-        && !(new.moving || new.stranded || old.defers)
+        && old.restart_policy == new.restart_policy
+        && [old.phase(), new.phase()] == [Phase::Regular; 2]
+        && !new.moving
         && new.desired_state() == TaskState::Running
         && !is_terminal(new.state())
         && awaited_writer(new).is_none()

@@ -24,7 +24,7 @@ pub(crate) use self::outcome::{Slot, SlotKey};
 pub(crate) use self::versions::Versions;
 use super::restart::{self, Next};
 use super::view::{
-    created_at, desire, ended_by_itself, ended_by_program, has_slot_addresses, is_good, is_live,
+    changed, created_at, desire, ended_by_itself, ended_by_program, has_slot_addresses, is_good, is_live,
     is_wanted, occupies,
 };
 use super::{Decision, Ids, dirty, enforcer, node_down};
@@ -313,15 +313,15 @@ impl<'a> Pass<'a> {
             && task.desired_state() == TaskState::Running
             && task.policy() != self.policy
             && self.state.feature_level() >= level::OUTAGES;
-        (task.stranded || has_old_policy).then(|| {
-            update(Task {
-                stranded: false,
-                relief: 0,
-                restart_policy: has_old_policy
-                    .then_some(self.policy)
-                    .or(task.restart_policy),
-                spec: None,
-                ..task.clone()
+        let is_stranded = task.phase().is_stranded();
+        (is_stranded || has_old_policy).then(|| {
+            changed(task, |task| {
+                if is_stranded {
+                    task.make_regular();
+                }
+                if has_old_policy {
+                    task.restart_policy = Some(self.policy);
+                }
             })
         })
     }

@@ -5,10 +5,11 @@ use std::time::Duration;
 use swarm_proto::actions::update;
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
 use swarm_proto::network::Driver;
+pub use swarm_proto::task_model::{is_live, is_wanted};
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
-    Departure, Node, NodeAvailability, NodeState, Relief, Service, StoreAction, Task, TaskSpec,
+    Departure, Node, NodeAvailability, NodeState, Service, StoreAction, Task, TaskSpec,
     TaskState, TaskStatus, TaskStatusUpdate, UpdateStatus, store_action,
 };
 use swarm_proto::writers::WAITS_FOR_WRITER;
@@ -16,18 +17,6 @@ use swarm_store::State;
 
 /// Reason code of a task that gets a node once the previous task of its slot has stopped.
 pub const WAITS_FOR_ROOM: &str = "waits-for-room";
-
-/// Whether the task has neither ended nor been told to stop.
-#[must_use]
-pub fn is_live(task: &Task) -> bool {
-    is_wanted(task) && !is_terminal(task.state())
-}
-
-/// Whether the task has not been told to stop: its desired state is Running or an earlier state.
-#[must_use]
-pub fn is_wanted(task: &Task) -> bool {
-    task.desired_state() <= TaskState::Running
-}
 
 /// Whether the task will never run again: it ended, or was stopped before it was assigned.
 #[must_use]
@@ -156,19 +145,20 @@ fn keeps_address(state: &State, task: &Task) -> bool {
         })
 }
 
-/// Sets the task's desired state. The action omits the spec; the state machine keeps the stored
-/// one.
-pub(crate) fn desire(task: &Task, wanted: TaskState) -> StoreAction {
-    let ends_service = wanted > TaskState::Running && task.relief() == Relief::Pending;
-    update(Task {
-        desired_state: wanted.into(),
-        relief: match ends_service {
-            true => Relief::Complete.into(),
-            false => task.relief,
-        },
+/// Returns the action that applies `change` to the task. It omits the spec; the state machine keeps
+/// the stored one.
+pub(crate) fn changed(task: &Task, change: impl FnOnce(&mut Task)) -> StoreAction {
+    let mut task = Task {
         spec: None,
         ..task.clone()
-    })
+    };
+    change(&mut task);
+    update(task)
+}
+
+/// Sets the task's desired state.
+pub(crate) fn desire(task: &Task, wanted: TaskState) -> StoreAction {
+    changed(task, |task| task.desire(wanted))
 }
 
 /// Ends a task of a removed service. The task gets no more traffic, so it may stop without waiting

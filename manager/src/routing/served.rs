@@ -32,7 +32,7 @@ pub(crate) fn of(state: &State, service: &Service) -> Vec<Route> {
         return served;
     }
     let tasks = || state.tasks_of_service(&service.id).map(|task| &**task);
-    let has_backend = tasks().any(|task| is_live(task) && is_good(task) && !task.sidelined);
+    let has_backend = tasks().any(|task| is_good(task) && !task.is_sidelined());
     let gets_requests = |task: &&Task| {
         is_live(task) || (task.state() == TaskState::Running && !(task.withdrawn && has_backend))
     };

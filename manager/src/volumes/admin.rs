@@ -106,7 +106,7 @@ pub(crate) fn adopt_restored(
             match bindings::task_on(state, &slot, known) {
                 // It must not go on with the former volume when its node returns.
                 Some(task)
-                    if task.stranded
+                    if task.phase().is_stranded()
                         || state
                             .node(&task.node_id)
                             .is_some_and(|it| view::is_lost(it)) =>

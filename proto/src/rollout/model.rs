@@ -46,10 +46,6 @@ pub fn is_scheduled(service: &Service) -> bool {
         .is_some_and(|spec| spec.schedule.is_some())
 }
 
-pub(super) fn is_wanted(task: &Task) -> bool {
-    task.desired_state() <= TaskState::Running && !task.stranded
-}
-
 pub(super) fn has_failed(task: &Task) -> bool {
     matches!(task.state(), TaskState::Failed | TaskState::Rejected)
 }

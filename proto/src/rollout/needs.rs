@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use super::model::{created_at, has_failed, is_wanted};
+use super::model::{created_at, has_failed};
 use super::objects::Objects;
 use crate::defaults::{NO_SUITABLE_NODE, STACK_LABEL};
+use crate::task_model::is_counted;
 use crate::time::since_epoch;
 use crate::v1::{Listening, MountType, Service, Task, TaskState};
 
@@ -60,7 +61,7 @@ pub fn excuse_of_hook<'a>(
     service: &'a Service,
     failed: &Task,
 ) -> Option<Excuse<'a>> {
-    let was_there = |it: &&Task| is_wanted(it) && Some(created_at(it)) <= began(failed);
+    let was_there = |it: &&Task| is_counted(it) && Some(created_at(it)) <= began(failed);
     Search::of(objects, service, Duration::ZERO).excuse(service, began(failed)?, &|tasks| {
         tasks.iter().any(was_there)
     })
@@ -73,7 +74,7 @@ pub(super) fn suspect<'a>(
 ) -> Option<(String, &'a Task)> {
     needed(objects, service).into_iter().find_map(|other| {
         let tasks = objects.tasks_of(&other.id);
-        let wanted = || tasks.iter().copied().filter(|it| is_wanted(it));
+        let wanted = || tasks.iter().copied().filter(|it| is_counted(it));
         let name = other.name();
         if wanted().all(|it| it.state() == TaskState::Pending)
             && let Some(task) = wanted().next()
@@ -148,7 +149,7 @@ impl<'a> Search<'a> {
             return known;
         }
         self.starting.insert(&service.id, false);
-        let wanted = || tasks.iter().filter(|it| is_wanted(it) && !it.is_one_off());
+        let wanted = || tasks.iter().filter(|it| is_counted(it) && !it.is_one_off());
         let is_first = |it: &&Task| {
             !is_retry(it, tasks) && (TaskState::Assigned..=TaskState::Running).contains(&it.state())
         };
@@ -187,7 +188,7 @@ fn ready_at(task: &Task) -> Option<Duration> {
     let status = task
         .status
         .as_ref()
-        .filter(|_| is_wanted(task) && !task.is_one_off())?;
+        .filter(|_| is_counted(task) && !task.is_one_off())?;
     let is_ready = status.state() == TaskState::Running && !status.listening().is_awaited();
     task.listening_since
         .or(task.running_since)

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use super::assessment::{Assessment, Phase, worst};
-use super::model::{created_at, has_failed, is_scheduled, is_wanted};
+use super::model::{created_at, has_failed, is_scheduled};
 use super::needs::{excuse, excuse_of_hook, suspect};
 use super::objects::Objects;
 use super::slots::{SKEW_MAX, Scope, Subject};
 use crate::defaults::UPDATE_MONITOR;
+use crate::task_model::is_counted;
 use crate::time::{since_epoch, span};
 use crate::v1::service_mode::Mode;
 use crate::v1::{
@@ -236,7 +237,7 @@ impl Subject<'_> {
         let wanted = self
             .tasks
             .iter()
-            .filter(|task| is_wanted(task) && !task.is_one_off());
+            .filter(|task| is_counted(task) && !task.is_one_off());
         wanted
             .flat_map(|task| &task.spec)
             .any(|spec| spec.placement.as_ref() != self.service.placement())

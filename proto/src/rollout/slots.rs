@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::assessment::{Assessment, Phase};
-use super::model::{created_at, has_failed, is_wanted, policy};
+use super::model::{created_at, has_failed, policy};
 use super::needs::excuse;
 use super::objects::Objects;
 use crate::defaults::NO_SUITABLE_NODE;
 use crate::replace::is_up_to_date;
 use crate::task_restart::STABLE_AFTER;
 use crate::task_state::is_terminal;
+use crate::task_model::is_counted;
 use crate::time::since_epoch;
 use crate::v1::{RestartCondition, Service, Task, TaskState, UpdateState, UpdateStatus};
 
@@ -89,9 +90,9 @@ impl Subject<'_> {
         let replaced_at = replaced.map(|it| created_at(it)).max();
         tasks.retain(|it| {
             !self.scope.replaced.contains(&it.id)
-                && (is_wanted(it) || Some(created_at(it)) > replaced_at)
+                && (is_counted(it) || Some(created_at(it)) > replaced_at)
         });
-        tasks.sort_by_key(|task| (is_wanted(task), created_at(task)));
+        tasks.sort_by_key(|task| (is_counted(task), created_at(task)));
         let Some(&last) = tasks.last() else {
             return Some(Assessment::new(Phase::Waiting, "waiting", ""));
         };
@@ -101,17 +102,17 @@ impl Subject<'_> {
             |task: &Task| task.state() == TaskState::Complete && service.may_complete();
         let has_finished =
             is_current(last) && (has_completed(last) || (is_limited && has_failed(last)));
-        if last.slot == 0 && !is_wanted(last) && !has_finished {
+        if last.slot == 0 && !is_counted(last) && !has_finished {
             return None;
         }
         let has_outdated = tasks
             .iter()
-            .any(|task| is_wanted(task) && !is_current(task));
+            .any(|task| is_counted(task) && !is_current(task));
         // Leave out the failures of an earlier deployment of the same spec.
         tasks.retain(|task| {
             self.scope.any_version
                 || task.spec_version == service.spec_version
-                || ((is_wanted(task) || task.id == last.id) && is_up_to_date(task, service))
+                || ((is_counted(task) || task.id == last.id) && is_up_to_date(task, service))
         });
         let waiting = || {
             Assessment::new(
@@ -120,10 +121,10 @@ impl Subject<'_> {
                 "",
             )
         };
-        let Some(&task) = tasks.last().filter(|task| !task.stranded) else {
+        let Some(&task) = tasks.last().filter(|task| !task.phase().is_stranded()) else {
             return Some(waiting());
         };
-        let serves = is_wanted(task)
+        let serves = is_counted(task)
             && (!self.scope.any_version || self.objects.is_up(&task.node_id))
             && task.state() == TaskState::Running
             && task.status.as_ref().is_some_and(|status| status.healthy);
@@ -147,7 +148,7 @@ impl Subject<'_> {
                 },
             });
         }
-        if is_limited && !is_wanted(task) && is_terminal(task.state()) && self.update().is_none() {
+        if is_limited && !is_counted(task) && is_terminal(task.state()) && self.update().is_none() {
             return Some(Assessment::of_task(Phase::Failed, task));
         }
         // The attempts within a window may never run out.

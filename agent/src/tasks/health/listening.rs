@@ -8,6 +8,7 @@ use swarm_engine::probe::Prober;
 use swarm_network::Dataplane;
 use swarm_proto::backoff::Backoff;
 use swarm_proto::defaults::STACK_LABEL;
+use swarm_proto::task_model::Phase;
 use swarm_proto::v1::{Listening, Task};
 use swarm_runtime::Runtime;
 use tokio::time::{Instant, sleep};
@@ -32,7 +33,7 @@ pub(super) async fn begin(prober: Prober<'_>, task: &Task) -> Event {
         .any(|it| it.labels.contains_key(STACK_LABEL));
     let may_have_clients =
         is_in_stack && task.run == 0 && !task.is_one_off() && !task.networks.is_empty();
-    if !may_have_clients && !task.defers {
+    if !may_have_clients && !is_stand_in(task) {
         return Event::Healthy;
     }
     // Workers often run the image of their web server with another command.
@@ -55,7 +56,7 @@ pub(crate) async fn wait(
     so_far: Listening,
 ) -> Listening {
     // A stand-in takes over only once a published port is open, however long that takes.
-    let published = Some(task.published_tcp_ports()).filter(|it| task.defers && !it.is_empty());
+    let published = Some(task.published_tcp_ports()).filter(|it| is_stand_in(task) && !it.is_empty());
     let expected = match &published {
         Some(ports) => ports.clone(),
         None => exposed(runtime, task).await,
@@ -70,7 +71,7 @@ pub(crate) async fn wait(
         let mut ports = match dataplane.listening_ports(&task.into()).await {
             Ok(ports) => ports,
             // The task uses the host's network. Giving up at once would pass for a health check.
-            Err(_) if task.defers => BTreeSet::new(),
+            Err(_) if is_stand_in(task) => BTreeSet::new(),
             Err(_) => break,
         };
         ports.retain(|port| published.iter().all(|it| it.contains(port)));
@@ -89,6 +90,10 @@ pub(crate) async fn wait(
         Listening::Expected => Listening::AsExpected,
         _ => Listening::Accepts,
     }
+}
+
+fn is_stand_in(task: &Task) -> bool {
+    task.phase() == Phase::StandIn
 }
 
 async fn exposed(runtime: &dyn Runtime, task: &Task) -> BTreeSet<u16> {

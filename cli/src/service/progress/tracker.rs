@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::replace::is_up_to_date;
 use swarm_proto::task_state;
@@ -13,7 +14,7 @@ use swarm_proto::v1::{
 
 use crate::output;
 use crate::service::{common, host};
-use crate::tasks::{created, is_wanted, slot_key, task_error};
+use crate::tasks::{created, slot_key, task_error};
 
 /// Maximum number of slots for which individual progress bars are shown.
 const BARS_MAX: u64 = 20;
@@ -106,7 +107,7 @@ impl Progress {
         };
         let is_current = |task: &&Task| match service.current_run() {
             Some(run) => task.run == run.number,
-            None => is_wanted(task) && is_up_to_date(task, service),
+            None => fills_slot(task) && is_up_to_date(task, service),
         };
         let mut tasks: Vec<&Task> = self.tasks.values().filter(is_current).collect();
         tasks.sort_by_key(|task| std::cmp::Reverse(created(task)));
@@ -265,7 +266,7 @@ impl Progress {
         let wanted = service.spec.as_ref().map_or(Some(1), common::replicas);
         // The newest live task of each slot (or of each node, for a global service).
         let mut slots: BTreeMap<(u64, &str), &Task> = BTreeMap::new();
-        let live: Vec<_> = self.tasks.values().filter(|task| is_wanted(task)).collect();
+        let live: Vec<_> = self.tasks.values().filter(|task| fills_slot(task)).collect();
         for &task in &live {
             let slot_key = slot_key(task);
             let newer = slots
@@ -361,7 +362,7 @@ impl Progress {
             let last = tasks.max_by_key(|task| created(task));
             let text = match last {
                 Some(task) if task.state() == TaskState::Complete => "complete".to_owned(),
-                task => self.bar(service, task.filter(|task| is_wanted(task)), *at),
+                task => self.bar(service, task.filter(|task| fills_slot(task)), *at),
             };
             let name = match at {
                 (0, node) => output::short(node).to_owned(),
@@ -402,7 +403,7 @@ impl Progress {
             _ => self
                 .tasks
                 .values()
-                .filter(|old| slot_key(old) == at && !is_wanted(old) && is_up_to_date(old, service))
+                .filter(|old| slot_key(old) == at && !fills_slot(old) && is_up_to_date(old, service))
                 .max_by_key(|old| created(old))
                 .map(task_error)
                 .unwrap_or_default(),

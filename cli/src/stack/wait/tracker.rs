@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::replace::is_up_to_date;
 use swarm_proto::rollout::{Assessment, Objects};
 use swarm_proto::time::since_epoch;
@@ -12,7 +13,6 @@ use swarm_proto::v1::{
     WatchAction, WatchMessage,
 };
 
-use crate::tasks::is_wanted;
 
 #[derive(Debug, Default)]
 pub(super) struct Tracker {
@@ -148,7 +148,7 @@ impl Tracker {
             .values()
             .flat_map(BTreeMap::values)
             .filter(|task| {
-                (is_wanted(task) || task.run > 0)
+                (fills_slot(task) || task.run > 0)
                     && self
                         .services
                         .get(&task.service_id)

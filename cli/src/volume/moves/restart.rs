@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::v1::{RunVerdict, VolumeBinding, VolumeMove};
 
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::judge::{self, Judge, Slots};
 use crate::retry;
-use crate::tasks::is_wanted;
 use crate::volume::inventory;
 
 /// How long a move waits for its turn before a failing replica ends the command.
@@ -20,7 +20,7 @@ pub(super) async fn awaited(daemon: &Daemon, moved: &[VolumeMove]) -> Result<Slo
     let bound = retry::across_failover(async || slots_of(daemon, moved).await).await?;
     let mut tasks = retry::across_failover(async || daemon.tasks(Default::default()).await).await?;
     tasks.retain(|task| {
-        (is_wanted(task) || moved.iter().any(|it| it.target == task.node_id))
+        (fills_slot(task) || moved.iter().any(|it| it.target == task.node_id))
             && bound
                 .iter()
                 .any(|it| (&*it.service_name, it.slot) == (task.service_name(), task.slot))

@@ -10,10 +10,11 @@ use swarm_proto::network::{
     Driver, INGRESS_IPV6, RELAY_TABLE, TUNNEL_ENDPOINT, embed, is_ipv6, mesh_addr, without_prefix,
 };
 use swarm_proto::routes::withheld_hosts;
+use swarm_proto::task_model::{self, Share, is_wanted};
 use swarm_proto::v1::assignment_change::Change as Kind;
 use swarm_proto::v1::{
     AssignmentChange, Endpoint, EndpointEntry, Network, Node, NodeRole, Peer, PortConfig,
-    PublishMode, RelayRank, Relief, Route, Service, ServiceEntry, Task, TaskState,
+    PublishMode, RelayRank, Route, Service, ServiceEntry, Task, TaskState,
 };
 use swarm_proto::{NetworkId, level};
 use swarm_store::State;
@@ -111,14 +112,8 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
         true => embed(INGRESS_IPV6, without_prefix(addr).parse().ok()?).to_string(),
         false => attachment.addresses.get(1).cloned().unwrap_or_default(),
     };
-    let awaits_stand_in = task.relief() == Relief::Pending;
-    let wanted = task.desired_state() <= TaskState::Running
-        || (awaits_stand_in && task.desired_state() == TaskState::Shutdown);
-    // A down node cannot answer tasks that have started since, but it knows the other nodes.
-    let is_sidelined = task.sidelined && !(awaits_stand_in && attachment.ingress);
-    let healthy = task.status.as_ref().is_some_and(|status| status.healthy);
-    let serves =
-        healthy && !task.is_one_off() && !is_sidelined && task.state() == TaskState::Running;
+    let share = task.share();
+    let wanted = is_wanted(task) || task.phase().is_covered();
     Some(EndpointEntry {
         network_id: network.id.clone(),
         task_id: task.id.clone(),
@@ -135,17 +130,15 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
             .and_then(|node| hostname::of(task, node))
             .unwrap_or_default(),
         vni: vni_of(network, addr),
-        ready: wanted && serves,
-        last_resort: !wanted
-            && serves
-            && !task.stranded
-            && !task.service_id.is_empty()
+        ready: matches!(share, Share::Full | Share::Fallback),
+        last_resort: share == Share::LastResort
+            && task.kind() != task_model::Kind::Attachment
             && has_last_resorts(node),
         expendable: is_lost(node)
             && task.state() >= TaskState::Starting
-            && (!wanted || task.relief() != Relief::Unspecified),
+            && (!wanted || task.has_relief()),
         // Nodes test only the paths of overlays.
-        fallback: task.defers && serves && network.kind() == Driver::Overlay,
+        fallback: share == Share::Fallback && network.kind() == Driver::Overlay,
         draining: !wanted,
         ports: match attachment.ingress {
             true => reachable_ports(task.endpoint.as_ref()),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use swarm_proto::level;
+use swarm_proto::task_model::Phase;
 use swarm_proto::v1::{Task, TaskState, UpdateOrder};
 use swarm_store::is_older_than;
 
@@ -19,7 +20,7 @@ impl Pass<'_> {
     pub(super) fn order_for(&self, old: &Task, new: Option<&Task>) -> UpdateOrder {
         match self.protection {
             _ if new.and_then(awaited_writer) == Some(&old.id) => UpdateOrder::StopFirst,
-            _ if new.is_some_and(|new| new.defers) => UpdateOrder::StartFirst,
+            _ if new.is_some_and(|new| new.phase() == Phase::StandIn) => UpdateOrder::StartFirst,
             Protection::StopFirst => UpdateOrder::StopFirst,
             Protection::DependsOnNode if new.is_some_and(|new| self.may_bind_data(new)) => {
                 UpdateOrder::StopFirst

@@ -6,10 +6,11 @@ use imbl::{OrdMap, OrdSet};
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::names::task_position;
 use swarm_proto::network::is_ipv6;
+use swarm_proto::task_model::{Phase, is_wanted};
 use swarm_proto::task_state::{is_terminal, may_advance};
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
-    AssignTasks, CreateTasks, Endpoint, Listening, NodeState, ObjectKind, Rejection, Relief,
+    AssignTasks, CreateTasks, Endpoint, Listening, NodeState, ObjectKind, Rejection,
     Service, Task, TaskAssignment, TaskSpec, TaskState, TaskStatus, TaskStatusUpdate,
 };
 use swarm_proto::{ServiceId, Shared, TaskId};
@@ -164,8 +165,8 @@ impl Kind for Task {
             .flat_map(|(service, rest)| {
                 state.all_tasks_of_service(service).filter(move |task| {
                     let slot_name = task_position(task);
-                    let meant = task.desired_state <= TaskState::Running as i32
-                        && task.relief() != Relief::Pending
+                    let meant = is_wanted(task)
+                        && task.phase() != Phase::Covered
                         && state.original_of(task).is_none();
                     (meant && rest == slot_name)
                         || rest
@@ -189,10 +190,8 @@ impl State {
     /// Returns the task that `stand_in` is to replace, until the stand-in has a node.
     #[must_use]
     pub fn original_of(&self, stand_in: &Task) -> Option<&Arc<Task>> {
-        let original = self.task(&stand_in.stands_in_for);
-        original.filter(|task| {
-            stand_in.node_id.is_empty() && task.desired_state() <= TaskState::Running
-        })
+        let original = self.task(stand_in.original_id()?);
+        original.filter(|task| stand_in.node_id.is_empty() && is_wanted(task))
     }
 
     /// Returns all tasks in ID order.
@@ -369,9 +368,10 @@ impl Draft {
             meta: self.updated_meta(&old.meta),
             ..(*old).clone()
         };
-        match new.defers && !Bug::GivenUpEarly.enabled() {
-            true => old.set_relief(Relief::Pending),
-            false => old.set_desired_state(TaskState::Shutdown),
+        if new.phase() == Phase::StandIn && !Bug::GivenUpEarly.enabled() {
+            old.cover();
+        } else {
+            old.set_desired_state(TaskState::Shutdown);
         }
         self.put(old);
         true

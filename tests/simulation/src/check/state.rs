@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use swarm_proto::task_model::{Phase, may_follow};
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{NodeAvailability, NodeState, Task, TaskState};
 use swarm_store::{Event, State};
@@ -22,7 +23,7 @@ pub(super) fn check_failover(state: &State, event: &Event) -> Result<(), String>
     let is_free = state.service(&new.service_id).is_some_and(|service| {
         (service.placement()).is_none_or(|placement| placement.constraints.is_empty())
     });
-    let was_serving = old.stranded
+    let was_serving = old.phase().is_stranded()
         && (old.state(), old.desired_state()) == (TaskState::Running, TaskState::Running)
         && old.status.iter().all(|status| status.healthy)
         && (old.slot > 0 && old.run == 0 && old.written_mounts().next().is_none());
@@ -31,7 +32,7 @@ pub(super) fn check_failover(state: &State, event: &Event) -> Result<(), String>
     }
     let has_served = |other: &Task| {
         let is_successor =
-            other.stands_in_for == new.id || other.desired_state() == TaskState::Running;
+            other.original_id() == Some(&new.id) || other.desired_state() == TaskState::Running;
         other.slot == new.slot && is_successor && other.running_since.is_some()
     };
     match state
@@ -52,6 +53,14 @@ pub(super) fn check_event(event: &Event, index: u64) -> Result<(), String> {
         new: Some(new),
     } = event
     {
+        if !may_follow(old.phase(), new.phase()) {
+            return Err(format!(
+                "task {} went from the phase {:?} to {:?}, which the table of transitions lacks",
+                new.id,
+                old.phase(),
+                new.phase()
+            ));
+        }
         if (new.state() as i32) < old.state() as i32 {
             return Err(format!(
                 "task {} went back from {:?} to {:?}",
@@ -141,8 +150,8 @@ pub(super) fn check_state(state: &State, start_first: &BTreeSet<String>) -> Resu
                 }
             }
         }
-        let original = state.task(&task.stands_in_for);
-        let stands_in = (task.defers || task.node_id.is_empty())
+        let original = task.original_id().and_then(|id| state.task(id));
+        let stands_in = (task.phase() == Phase::StandIn || task.node_id.is_empty())
             && original.is_some_and(|it| it.desired_state() == TaskState::Running);
         if task.desired_state == TaskState::Running as i32 && !stands_in {
             let node = if task.slot == 0 { &*task.node_id } else { "" };

@@ -1,5 +1,6 @@
 //! Generates a service and its changes, and predicts where its tasks fit and how a change ends.
 
+pub(super) use swarm_proto::task_model::is_wanted;
 use swarm_proto::v1::{FailureAction, Task, TaskState, UpdateOrder, UpdateState};
 
 use crate::rng::Rng;
@@ -160,11 +161,6 @@ impl Model {
             (FailureAction::Continue, _) => UpdateState::Updating,
         }
     }
-}
-
-/// Whether the task has not been told to stop.
-pub(super) fn is_wanted(task: &Task) -> bool {
-    task.desired_state() <= TaskState::Running
 }
 
 /// Returns the memory that the task reserves, in bytes.
