@@ -39,11 +39,15 @@ pub use self::specs::has_volumes;
 ///   shutdowns; copies of nodes; typed causes; everything under [`DEPLOYMENTS`], [`REGIONS`],
 ///   [`BACKUPS`] and [`SITES`].
 /// - 14: everything under [`DATA`], [`FAILOVER`], [`RESTORES`], [`TOOLS`] and [`STANDBYS`].
-/// - 15: everything under [`KEPT_DATA`] and [`COPIES`].
+/// - 15: everything under [`KEPT_DATA`], [`COPIES`] and [`SERVING`].
 pub const LEVEL: u32 = 15;
 
 /// First feature level that supports copies as cluster objects, and restores as stored operations.
 pub const COPIES: u32 = 15;
+
+/// First feature level that supports a task's readiness and open ports, `UpdateConfig::order_is_default`
+/// and `UpdateStatus::awaited_member`.
+pub const SERVING: u32 = 15;
 
 /// First feature level that supports `Service::keeps_data`, kept volumes, a task's report of the
 /// `VOLUME`s that it has written to, and shared volumes that nodes create from the cluster's record.

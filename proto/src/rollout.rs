@@ -4,6 +4,7 @@
 //! The CLI uses it for a stack's progress lines, and in place of older managers.
 
 mod assessment;
+mod awaited;
 mod model;
 mod needs;
 mod objects;
@@ -14,6 +15,7 @@ mod slots;
 use std::time::Duration;
 
 pub use self::assessment::{Assessment, Phase, failure, worst};
+pub use self::awaited::{Awaited, Overridden};
 pub use self::model::is_scheduled;
 pub use self::needs::{Excuse, excuse, excuse_of_hook, reached};
 pub use self::objects::{Listed, Objects, is_being_removed};

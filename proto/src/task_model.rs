@@ -1,16 +1,19 @@
-//! What a task is, derived from its stored fields: its [`Kind`], its [`Phase`] in a replacement, and
-//! its [`Share`] of the traffic. Pure.
+//! What a task is, derived from its stored fields: its [`Kind`], its [`Phase`] in a replacement,
+//! its [`Share`] of the traffic, and whether it [serves](is_serving). Pure.
 //!
 //! Apart from the feature levels, no other module reads or writes the fields `stranded`, `sidelined`,
 //! `stands_in_for`, `defers` and `relief`. The order of the observed states is in [`crate::task_state`].
 
 mod phase;
+mod serving;
 mod share;
+mod wanted;
 
 pub use self::phase::{Phase, TRANSITIONS, may_follow};
+pub use self::serving::{Port, is_serving};
 pub use self::share::Share;
-use crate::task_state::is_terminal;
-use crate::v1::{Task, TaskState};
+pub use self::wanted::{is_live, is_wanted};
+use crate::v1::Task;
 
 /// What a task runs for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,18 +46,6 @@ impl Task {
             Kind::Global
         }
     }
-}
-
-/// Whether the task has not been told to stop: its desired state is Running or an earlier state.
-#[must_use]
-pub fn is_wanted(task: &Task) -> bool {
-    task.desired_state() <= TaskState::Running
-}
-
-/// Whether the task has neither ended nor been told to stop.
-#[must_use]
-pub fn is_live(task: &Task) -> bool {
-    is_wanted(task) && !is_terminal(task.state())
 }
 
 /// Whether its service counts on the task: it is wanted, and not stranded on a down node.

@@ -8,8 +8,8 @@ use super::specs::{
 };
 use super::{
     BACKUPS, CAUSES, COPIES, DATA, DEPLOYMENTS, DUAL_STACK, FAILOVER, IMAGES, KEPT_DATA, NETWORKS,
-    OPERATIONS, OUTAGES, OWNERSHIP, PULL_POLICY, REGIONS, RESTORES, ROUTES, SITES, STANDBYS, TOOLS,
-    VOLUMES,
+    OPERATIONS, OUTAGES, OWNERSHIP, PULL_POLICY, REGIONS, RESTORES, ROUTES, SERVING, SITES,
+    STANDBYS, TOOLS, VOLUMES,
 };
 use crate::names::is_attachment;
 use crate::v1::{Object, ServiceSpec, StoreAction, TaskStatus, Transaction, object, store_action};
@@ -246,8 +246,27 @@ fn uses_kept_data(object: &object::Object) -> bool {
     }
 }
 
+/// Whether the object uses a field that was introduced at feature level [`SERVING`].
+fn uses_serving(object: &object::Object) -> bool {
+    any_spec(object, |spec| {
+        spec.update.iter().any(|it| it.order_is_default)
+    }) || match object {
+        object::Object::Service(service) => service
+            .update_status
+            .iter()
+            .any(|it| !it.awaited_member.is_empty()),
+        object::Object::Task(task) => {
+            task.predecessor_ports.is_some() || task.status.iter().any(TaskStatus::has_readiness)
+        }
+        _ => false,
+    }
+}
+
 /// Returns the feature level that a manager needs to store this object.
 fn of_object(object: &Object) -> u32 {
+    if object.object.iter().any(uses_serving) {
+        return SERVING;
+    }
     if object.object.iter().any(uses_kept_data) {
         return KEPT_DATA;
     }
@@ -410,6 +429,11 @@ impl TaskStatus {
     fn has_written_volumes(&self) -> bool {
         self.mounts.iter().any(|it| !it.written.is_empty())
     }
+
+    /// Whether it has a field that was introduced at feature level [`SERVING`].
+    fn has_readiness(&self) -> bool {
+        self.readiness != 0 || self.open_ports.is_some()
+    }
 }
 
 /// Removes the details of statuses that the oldest manager, which has `level`, would drop from its
@@ -431,6 +455,11 @@ pub fn omit_unsupported_details(transaction: &mut Transaction, level: impl FnOnc
                         update.blocked = false;
                         update.rollback_cause.clear();
                     }
+                    if let Some(update) = &mut service.update_status
+                        && *level < SERVING
+                    {
+                        update.awaited_member.clear();
+                    }
                     None
                 }
                 _ => None,
@@ -444,6 +473,9 @@ pub fn omit_unsupported_details(transaction: &mut Transaction, level: impl FnOnc
         }
         if status.has_written_volumes() && *level < KEPT_DATA {
             status.mounts.get_or_insert_default().written.clear();
+        }
+        if status.has_readiness() && *level < SERVING {
+            (status.readiness, status.open_ports) = (0, None);
         }
         if let Some(reason) = &mut status.reason {
             reason.diagnosis.take_if(|_| *level < CAUSES);
@@ -475,6 +507,9 @@ fn of_action(action: &StoreAction) -> u32 {
         Some(Action::Remove(remove)) => {
             let removed = remove.r#ref.as_ref();
             removed.map_or(1, |removed| removed.kind().since())
+        }
+        Some(Action::TaskStatus(update)) if update.status.iter().any(TaskStatus::has_readiness) => {
+            SERVING
         }
         Some(Action::TaskStatus(update))
             if update.status.iter().any(TaskStatus::has_written_volumes) =>

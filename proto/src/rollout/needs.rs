@@ -9,7 +9,7 @@ use super::objects::Objects;
 use crate::defaults::{NO_SUITABLE_NODE, STACK_LABEL};
 use crate::task_model::is_counted;
 use crate::time::since_epoch;
-use crate::v1::{Listening, MountType, Service, Task, TaskState};
+use crate::v1::{Listening, Service, Task, TaskState};
 
 impl Listening {
     /// Whether the node still waits for the task's ports.
@@ -212,19 +212,14 @@ fn needed<'a>(objects: &'a dyn Objects, service: &Service) -> Vec<&'a Service> {
     others
 }
 
-/// Returns the services that `service` may connect to, directly or through others, in any stack.
+/// Returns the services that `service` declares or names as a host, directly or through others, in any
+/// stack.
 #[must_use]
 pub fn reached<'a>(objects: &'a dyn Objects, service: &'a Service) -> Vec<&'a Service> {
-    let has_volume = |it: &Service| {
-        let mut mounts = it.container().into_iter().flat_map(|it| &it.mounts);
-        mounts.any(|it| it.r#type() == MountType::Volume)
-    };
     let (mut found, mut unread) = (BTreeMap::new(), vec![service]);
     while let Some(client) = unread.pop() {
         for other in objects.all_services() {
-            let serves =
-                || !depends_on(other, client) && (has_volume(other) || is_server(objects, other));
-            let is_reached = other.id != service.id && may_call(client, other, serves);
+            let is_reached = other.id != service.id && may_call(client, other, || false);
             if is_reached && found.insert(&other.id, other).is_none() {
                 unread.push(other);
             }

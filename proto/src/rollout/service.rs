@@ -145,6 +145,12 @@ impl Subject<'_> {
         {
             return Assessment::of_failed_update(paused, self.tasks);
         }
+        if let Some(stalled) = self
+            .stalled_update()
+            .filter(|_| found.phase < Phase::Failing)
+        {
+            found = stalled;
+        }
         if let Some(run) = run.filter(|run| run.state() == RunState::Failed) {
             if found.task_id.is_empty() {
                 return self.interrupted(run.number);
@@ -165,6 +171,25 @@ impl Subject<'_> {
             .map(|it| it.task_id)
             .collect();
         found
+    }
+
+    /// Assesses an update that waits for a member which is failing, or whose node is down.
+    fn stalled_update(&self) -> Option<Assessment> {
+        let status = self
+            .update()
+            .filter(|it| it.blocked && !it.awaited_member.is_empty())?;
+        let due = self.deadline_after(Duration::ZERO);
+        Some(if due > self.now {
+            Assessment {
+                due: Some(due),
+                ..Assessment::new(Phase::Waiting, &status.message, "")
+            }
+        } else {
+            Assessment {
+                at: Duration::MAX,
+                ..Assessment::new(Phase::Failing, &status.message, "")
+            }
+        })
     }
 
     /// Describes a failed run that no slot accounts for, as when a global job's node has rebooted.

@@ -9,16 +9,16 @@ use super::needs::excuse;
 use super::objects::Objects;
 use crate::defaults::NO_SUITABLE_NODE;
 use crate::replace::is_up_to_date;
+use crate::task_model::{Share, is_counted, is_serving};
 use crate::task_restart::STABLE_AFTER;
 use crate::task_state::is_terminal;
-use crate::task_model::is_counted;
 use crate::time::since_epoch;
 use crate::v1::{RestartCondition, Service, Task, TaskState, UpdateState, UpdateStatus};
 
 /// Consecutive failures after which a slot with unlimited restarts counts as failing.
 const ATTEMPTS: usize = 3;
-/// Time without a node after which a task counts as failing, unless an update judges it.
-const UNPLACED_MAX: Duration = Duration::from_secs(30);
+/// Time after which a task without a node, or an update that lacks a member, counts as failing.
+const OBSTACLE_MAX: Duration = Duration::from_secs(30);
 /// A start time further in the future than this comes from a wrong clock, and is not waited for.
 pub(super) const SKEW_MAX: Duration = Duration::from_secs(10);
 
@@ -108,6 +108,9 @@ impl Subject<'_> {
         let has_outdated = tasks
             .iter()
             .any(|task| is_counted(task) && !is_current(task));
+        let has_covered = tasks.iter().any(|task| {
+            task.phase().is_covered() && task.share() == Share::Full && !is_current(task)
+        });
         // Leave out the failures of an earlier deployment of the same spec.
         tasks.retain(|task| {
             self.scope.any_version
@@ -124,15 +127,14 @@ impl Subject<'_> {
         let Some(&task) = tasks.last().filter(|task| !task.phase().is_stranded()) else {
             return Some(waiting());
         };
-        let serves = is_counted(task)
-            && (!self.scope.any_version || self.objects.is_up(&task.node_id))
-            && task.state() == TaskState::Running
-            && task.status.as_ref().is_some_and(|status| status.healthy);
+        let serves =
+            is_serving(task) && (!self.scope.any_version || self.objects.is_up(&task.node_id));
+        if serves && has_covered {
+            let text = "a task of the previous version keeps the traffic on a node that is down";
+            return Some(Assessment::new(Phase::Waiting, text, &task.id));
+        }
         if has_completed(task) || (serves && !self.must_complete) {
-            let at = task
-                .running_since
-                .as_ref()
-                .map_or(Duration::ZERO, since_epoch);
+            let at = task.serving_since().unwrap_or_default();
             let due = at.saturating_add(probation(task, &tasks));
             let is_on_probation = serves && due > at.max(self.now) && at <= self.now + SKEW_MAX;
             return Some(match has_outdated {
@@ -156,6 +158,14 @@ impl Subject<'_> {
         Some(self.unready(task, &tasks, is_limited && !is_endless))
     }
 
+    /// Returns when an obstacle that arose at `since` fails the wait.
+    pub(super) fn deadline_after(&self, since: Duration) -> Duration {
+        // The last change may have removed the cause.
+        let changed = self.service.meta.and_then(|it| it.updated_at);
+        let changed = changed.as_ref().map_or(Duration::ZERO, since_epoch);
+        since.max(self.scope.since).max(changed) + OBSTACLE_MAX
+    }
+
     /// Assesses a slot whose latest attempt, `task`, is not ready yet.
     pub(super) fn unready(&self, task: &Task, attempts: &[&Task], is_limited: bool) -> Assessment {
         let unplaced = task
@@ -172,15 +182,8 @@ impl Subject<'_> {
         if let Some(reason) =
             unplaced.filter(|_| task.is_one_off() || self.update().is_none() || runs_nowhere())
         {
-            // The last change may have removed the cause.
-            let changed = self.service.meta.and_then(|it| it.updated_at);
-            let due = reason
-                .since
-                .as_ref()
-                .map_or(created_at(task), since_epoch)
-                .max(self.scope.since)
-                .max(changed.as_ref().map_or(Duration::ZERO, since_epoch))
-                + UNPLACED_MAX;
+            let since = reason.since.as_ref().map_or(created_at(task), since_epoch);
+            let due = self.deadline_after(since);
             return match due > self.now {
                 true => Assessment {
                     due: Some(due),

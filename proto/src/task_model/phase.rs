@@ -4,7 +4,7 @@
 //! slot gets a *stand-in* on another node. If the two may run side by side, the original is *covered*
 //! until the stand-in has proven itself. Otherwise it is given up when the stand-in gets a node.
 
-use super::is_wanted;
+use super::wanted::is_wanted;
 use crate::v1::{Relief, Task, TaskState};
 
 /// Where a task stands in the replacement of its slot's tasks.
@@ -85,7 +85,9 @@ impl Task {
         if !is_wanted(self) {
             return match self.relief() {
                 Relief::Complete => Phase::Relieved,
-                Relief::Pending if self.desired_state() == TaskState::Shutdown => Phase::HandingOver,
+                Relief::Pending if self.desired_state() == TaskState::Shutdown => {
+                    Phase::HandingOver
+                }
                 Relief::Unspecified if !self.stranded => Phase::Retired,
                 _ => Phase::GivenUp,
             };
@@ -186,7 +188,10 @@ mod tests {
             [Regular, Stranded, Abandoned, Covered, Relieved]
         );
         assert_eq!(
-            phases(running(), &[Task::strand, Task::make_regular, Task::strand, stop]),
+            phases(
+                running(),
+                &[Task::strand, Task::make_regular, Task::strand, stop]
+            ),
             [Regular, Stranded, Regular, Stranded, GivenUp]
         );
         for (may_overlap, first) in [(true, StandIn), (false, ExclusiveStandIn)] {

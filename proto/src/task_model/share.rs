@@ -1,7 +1,8 @@
 //! A task's share of its service's new connections.
 
-use super::{Phase, is_wanted};
-use crate::v1::{Task, TaskState};
+use super::phase::Phase;
+use super::wanted::is_wanted;
+use crate::v1::{Readiness, Task, TaskState};
 
 /// Which of its service's new connections a task gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,8 +30,9 @@ impl Task {
             Phase::StandIn => Share::Fallback,
             Phase::Retired => Share::LastResort,
             Phase::HandingOver => Share::Full,
-            _ if is_wanted(self) => Share::Full,
-            _ => Share::None,
+            _ if !is_wanted(self) => Share::None,
+            _ if self.readiness() == Readiness::AwaitsPorts => Share::Fallback,
+            _ => Share::Full,
         }
     }
 

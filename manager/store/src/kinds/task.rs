@@ -10,7 +10,7 @@ use swarm_proto::task_model::{Phase, is_wanted};
 use swarm_proto::task_state::{is_terminal, may_advance};
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
-    AssignTasks, CreateTasks, Endpoint, Listening, NodeState, ObjectKind, Rejection,
+    AssignTasks, CreateTasks, Endpoint, Listening, NodeState, ObjectKind, Readiness, Rejection,
     Service, Task, TaskAssignment, TaskSpec, TaskState, TaskStatus, TaskStatusUpdate,
 };
 use swarm_proto::{ServiceId, Shared, TaskId};
@@ -397,7 +397,13 @@ impl Draft {
             }
             let runs = reported.state() == TaskState::Running;
             let accepts = reported.listening() >= Listening::Accepts;
+            let was_waiting = old
+                .status
+                .iter()
+                .any(|it| it.readiness() == Readiness::AwaitsPorts);
+            let ends_wait = was_waiting && reported.readiness() == Readiness::Unchecked;
             self.put(Task {
+                ports_awaited_until: self.at().filter(|_| ends_wait).or(old.ports_awaited_until),
                 listening_since: old.listening_since.or(self.at().filter(|_| accepts)),
                 status: Some(reported.clone()),
                 running_since: old.running_since.or(if runs { self.at() } else { None }),
@@ -469,4 +475,6 @@ fn same_content(old: &TaskStatus, new: &TaskStatus) -> bool {
         && old.listening == new.listening
         && old.oom_kills == new.oom_kills
         && old.fenced == new.fenced
+        && old.readiness == new.readiness
+        && old.open_ports == new.open_ports
 }

@@ -41,18 +41,21 @@ pub fn field_changes() -> Vec<FieldChange> {
     let set = FileDescriptorSet::decode(swarm_proto::FILE_DESCRIPTOR_SET).expect("generated");
     let fields = &message(&set, ".swarm.v1.ServiceSpec").field;
     let all = fields.iter().flat_map(|field| encodings(&set, field));
-    all.map(|(field, versions)| {
-        let [old, new] = versions.map(|bytes| {
-            let mut spec = ServiceSpec::decode(&*bytes).expect("well-formed");
-            spec.task
-                .get_or_insert_default()
-                .container
-                .get_or_insert_default();
-            spec
-        });
-        FieldChange { field, old, new }
-    })
-    .collect()
+    // The managers clear this field, since no move uses the settings of rollbacks.
+    let stored = all.filter(|(field, _)| field != "rollback.order_is_default");
+    stored
+        .map(|(field, versions)| {
+            let [old, new] = versions.map(|bytes| {
+                let mut spec = ServiceSpec::decode(&*bytes).expect("well-formed");
+                spec.task
+                    .get_or_insert_default()
+                    .container
+                    .get_or_insert_default();
+                spec
+            });
+            FieldChange { field, old, new }
+        })
+        .collect()
 }
 
 fn message<'a>(set: &'a FileDescriptorSet, full_name: &str) -> &'a DescriptorProto {

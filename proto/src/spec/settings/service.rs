@@ -407,7 +407,12 @@ fn update_rules(
 ) {
     update_config(settings, "update", update);
     // Without a configured order, a task that moves to another node may start first.
-    settings.optional("update order", update.map(|config| config.order().word()));
+    settings.optional(
+        "update order",
+        update
+            .filter(|config| !config.order_is_default)
+            .map(|config| config.order().word()),
+    );
     update_config(settings, "rollback", rollback);
     settings.value(
         "rollback order",
@@ -428,6 +433,7 @@ fn update_config(settings: &mut Settings, kind: &str, config: Option<UpdateConfi
         monitor,
         max_failure_ratio,
         order: _,
+        order_is_default: _,
     } = config;
     let name = |field: &str| format!("{kind} {field}");
     settings.value(&name("parallelism"), parallelism);
