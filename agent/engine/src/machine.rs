@@ -493,8 +493,7 @@ impl Machine {
         }
         // The count includes the pending restart.
         let earlier = progress.restarts.saturating_sub(1);
-        if self.rule() != old_rule && !restart::is_due(self.rule(), progress.exit_code, earlier)
-        {
+        if self.rule() != old_rule && !restart::is_due(self.rule(), progress.exit_code, earlier) {
             self.cancel_delay();
             self.progress_mut().set_phase(ContainerPhase::Exited);
         } else if self.is_retrying() {

@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use swarm_proto::task_model::Port;
 use swarm_proto::v1::RegistryAuth;
 use tokio::sync::{RwLock, RwLockReadGuard};
 
@@ -178,8 +179,8 @@ impl ImageService {
         blocking(move || crate::contents::has_files(&store, &image.layers, path.as_ref())).await
     }
 
-    /// Returns the TCP ports that the image with this config digest declares with `EXPOSE`.
-    pub async fn ports(&self, id: String) -> Result<Vec<u16>, ImageError> {
+    /// Returns the ports that the image with this config digest declares with `EXPOSE`.
+    pub async fn ports(&self, id: String) -> Result<Vec<Port>, ImageError> {
         let store = self.store.clone();
         blocking(move || {
             Ok(exposed_ports(

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use swarm_proto::NetworkId;
+use swarm_proto::task_model::Port;
 use swarm_proto::v1::{BridgeNetwork, Denial, HostCertificates, IpamPool, Network, ProxyMetrics};
 use swarm_sys::fuse::Fuse;
 use swarm_sys::owner::Owner;
@@ -47,6 +48,8 @@ pub struct FakeDataplaneState {
     pub port_taken: Option<u32>,
     /// Ports on which `connect` is refused.
     pub closed_ports: BTreeSet<u16>,
+    /// The ports at which every sandbox listens; `None` if they cannot be listed.
+    pub listening_ports: Option<BTreeSet<Port>>,
     /// Addresses that were assigned to two sandboxes at the same time.
     pub conflicts: Vec<String>,
     /// Connections that network policies have denied.
@@ -360,8 +363,9 @@ impl Dataplane for FakeDataplane {
         self.begin(format!("drain {owner}")).await;
     }
 
-    async fn listening_ports(&self, _: &Owner) -> io::Result<BTreeSet<u16>> {
-        Err(io::ErrorKind::Unsupported.into())
+    async fn listening_ports(&self, _: &Owner) -> io::Result<BTreeSet<Port>> {
+        let ports = self.look(|state| state.listening_ports.clone());
+        ports.ok_or_else(|| io::ErrorKind::Unsupported.into())
     }
 
     async fn remove_sandbox(&self, owner: &Owner) -> Result<(), NetworkError> {

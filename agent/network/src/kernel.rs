@@ -32,6 +32,7 @@ use bytes::Bytes;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use swarm_proto::network::{Driver, GATEWAY_IPV6, INGRESS_IPV6, RELAY_TABLE};
+use swarm_proto::task_model::Port;
 use swarm_proto::v1::{
     BridgeNetwork, CheckNodeResponse, Denial, EncryptionReport, Hop, HostCertificates, Network,
     NetworkSpec, ProxyMetrics, Trial,
@@ -477,7 +478,7 @@ impl Dataplane for KernelDataplane {
         }
     }
 
-    async fn listening_ports(&self, owner: &Owner) -> io::Result<BTreeSet<u16>> {
+    async fn listening_ports(&self, owner: &Owner) -> io::Result<BTreeSet<Port>> {
         listening_ports(self.sandboxes.netns_path(owner)).await
     }
 

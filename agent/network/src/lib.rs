@@ -73,6 +73,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use swarm_proto::defaults::GATEWAY_BRIDGE as BRIDGE;
+use swarm_proto::task_model::Port;
 use swarm_proto::v1::{
     BridgeNetwork, CheckNodeResponse, Denial, EncryptionReport, Hop, HostCertificates, Network,
     ProxyMetrics, Trial,
@@ -173,8 +174,8 @@ pub trait Dataplane: Send + Sync + 'static {
         on_wait: &(dyn Fn(usize) + Sync),
     );
 
-    /// Returns the TCP ports at which a sandbox accepts connections from others.
-    async fn listening_ports(&self, owner: &Owner) -> io::Result<BTreeSet<u16>>;
+    /// Returns the ports at which a sandbox accepts connections or datagrams from others.
+    async fn listening_ports(&self, owner: &Owner) -> io::Result<BTreeSet<Port>>;
 
     /// Removes a sandbox, and each of its networks that no other sandbox uses. If the sandbox was
     /// drained, waits for its last responses to be delivered before removing it.

@@ -59,6 +59,8 @@ pub struct HealthCheck {
     pub start_period: Duration,
     /// Time between checks until the first success.
     pub start_interval: Duration,
+    /// Whether it may run sooner once the container listens: it is a command without a start interval.
+    pub follows_ports: bool,
 }
 
 /// Combines the health check settings of the container spec and the image; the spec takes
@@ -93,6 +95,7 @@ pub fn health_check(
         .find(|&retries| retries > 0);
     let interval = period(|c| c.interval).unwrap_or(INTERVAL);
     Some(HealthCheck {
+        follows_ports: matches!(test, Test::Command(_)) && period(|c| c.start_interval).is_none(),
         test,
         interval,
         timeout: period(|c| c.timeout).unwrap_or(Duration::from_secs(30)),

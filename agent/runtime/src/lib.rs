@@ -61,6 +61,7 @@ pub use spec::options::SystemPaths;
 pub use spec::resources::memory_reservation;
 pub use streams::{ExecConfig, ExecInput, ExecOutput, ExecSession, LogLine, LogOptions, LogStream};
 pub use swarm_image::{ImageLimits, PullRules, ResolvedImage};
+use swarm_proto::task_model::Port;
 use swarm_proto::v1::{HealthConfig, Pressure, RegistryAuth, Task};
 use swarm_sys::owner::Owner;
 
@@ -108,8 +109,8 @@ pub trait Runtime: Send + Sync + 'static {
         Ok(false)
     }
 
-    /// Returns the TCP ports that an image on this node declares with `EXPOSE`.
-    async fn image_ports(&self, _image: &str) -> Result<Vec<u16>, RuntimeError> {
+    /// Returns the ports that an image on this node declares with `EXPOSE`.
+    async fn image_ports(&self, _image: &str) -> Result<Vec<Port>, RuntimeError> {
         Ok(Vec::new())
     }
 

@@ -30,6 +30,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use swarm_image::{ImageLimits, ImageService, ImageSettings, Proxies, PullRules, ResolvedImage};
 use swarm_proto::defaults::STOP_GRACE;
+use swarm_proto::task_model::Port;
 use swarm_proto::v1::Pressure;
 use swarm_proto::v1::{HealthConfig, RegistryAuth, Task};
 use swarm_sys::locks::Locks;
@@ -364,7 +365,7 @@ impl Runtime for OciRuntime {
         Ok(self.images.has_files(record, path.to_owned()).await?)
     }
 
-    async fn image_ports(&self, image: &str) -> Result<Vec<u16>, RuntimeError> {
+    async fn image_ports(&self, image: &str) -> Result<Vec<Port>, RuntimeError> {
         let (record, _) = self.images.pulled(image).await?;
         Ok(self.images.ports(record.config).await?)
     }

@@ -454,6 +454,7 @@ impl Driver {
                 if passed && self.machine.status().listening().is_awaited() {
                     self.watch_ports();
                 }
+                let passed = passed.then(|| self.machine.status().clone());
                 let running = self.running.clone();
                 let notes = self.notes.0.clone();
                 // The receiver is gone when the agent stops.

@@ -1,16 +1,19 @@
 //! Runs a task's health check, as defined by its spec or its image. Unless that is a command, the
-//! task also waits for the ports of its [`routes`].
+//! task also waits for the ports of its [`routes`]. A task without a check has its [`ports`] watched.
 
 pub(super) mod listening;
+mod pace;
+mod ports;
 mod routes;
 
 use std::sync::Arc;
 
 use swarm_engine::probe::Prober;
-use swarm_proto::v1::{HealthResult, Task};
+use swarm_proto::v1::{HealthResult, Listening, Task, TaskStatus};
 use swarm_runtime::health::{HealthCheck, Test, health_check};
 use tokio::time::Instant;
 
+use self::pace::Pace;
 use super::machine::Event;
 
 /// Number of health check results retained, as in Docker.
@@ -19,13 +22,13 @@ const RESULTS: usize = 5;
 /// each report costs the managers a write.
 const REPORTS: usize = 3;
 
-/// Runs the health check until the task becomes healthy or has failed too often. If `passed` is
-/// set, the task is already healthy, and the check runs until it turns unhealthy. Calls `notify`
+/// Runs the health check until the task becomes healthy or has failed too often. If `passed` has
+/// the status of a task that is already healthy, the check runs until it turns unhealthy. Calls `notify`
 /// with what the task waits for. `assigned` returns the latest form of the task.
 pub(crate) async fn watch(
     prober: Prober<'_>,
     assigned: impl Fn() -> Arc<Task> + Send,
-    passed: bool,
+    passed: Option<TaskStatus>,
     notify: impl Fn(Event) + Send + Sync,
 ) -> Event {
     let task = assigned();
@@ -43,25 +46,37 @@ pub(crate) async fn watch(
         image.as_ref(),
     );
     match (check, passed) {
-        (Some(check), true) => stay_healthy(prober, &check).await,
-        (Some(check), false) => match become_healthy(prober, &check, &notify).await {
+        (Some(check), Some(_)) => stay_healthy(prober, &check).await,
+        (Some(check), None) => match become_healthy(prober, &task, &check, &notify).await {
             Event::Healthy if matches!(check.test, Test::Port(_)) => {
                 routes::wait_until_listening(prober.dataplane, assigned, notify).await
             }
             event => event,
         },
-        (None, true) => std::future::pending().await,
-        (None, false) if routes::routed_ports(&task).is_empty() => {
-            listening::begin(prober, &task).await
+        (None, Some(status)) => {
+            ports::watch(prober, &task, &status, notify).await;
+            std::future::pending().await
         }
-        (None, false) => routes::wait_until_listening(prober.dataplane, assigned, notify).await,
+        (None, None) => {
+            let listening = if routes::routed_ports(&task).is_empty() {
+                listening::begin(prober, &task).await
+            } else {
+                match routes::wait_until_listening(prober.dataplane, assigned, notify).await {
+                    Event::Healthy => Listening::Unknown,
+                    event => return event,
+                }
+            };
+            let readiness = ports::Watch::of(prober.runtime, &task).await.readiness();
+            Event::HealthyUnchecked(listening, readiness)
+        }
     }
 }
 
-/// Probes at the shorter start interval, so that the container gets traffic soon. Counts at most
+/// Probes more often than at the regular interval, so that the container gets traffic soon. Counts at most
 /// one failure per regular interval, so that frequent probes do not use up the retries early.
 async fn become_healthy(
     prober: Prober<'_>,
+    task: &Task,
     check: &HealthCheck,
     notify: impl Fn(Event) + Send,
 ) -> Event {
@@ -69,8 +84,9 @@ async fn become_healthy(
     let mut counts_from = Instant::now() + check.start_period + check.interval;
     let mut results = Results::default();
     let mut failures = 0;
+    let mut pace = Pace::new(prober, task, check).await;
     loop {
-        tokio::time::sleep(check.start_interval).await;
+        pace.wait().await;
         let result = prober.probe(check).await;
         let output = result.output.clone();
         if results.add(result) {

@@ -21,7 +21,7 @@ mod status;
 use swarm_proto::TaskId;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::task_restart::{CONTAINER_LOST, HOST_RESTARTED, RESTART_REQUESTED};
-use swarm_proto::v1::{KeptVolume, PortConfig, Reason, TaskState, TaskStatus};
+use swarm_proto::v1::{KeptVolume, PortConfig, Readiness, Reason, TaskState, TaskStatus};
 use swarm_proto::volume_state::WAITS_FOR_VOLUME;
 use swarm_proto::writers::WAITS_FOR_WRITER;
 use swarm_runtime::{ContainerState, Exit, Fence};
@@ -384,16 +384,16 @@ impl Machine {
                 self.container = ContainerStep::Broken;
                 self.fail(TaskState::Failed, failure);
             }
-            Event::Healthy => {
-                self.checking = false;
-                if self.ending.is_none() && !self.has_been_healthy() {
-                    return self.report_running();
-                }
-                self.status.healthy = true;
-            }
-            Event::HealthyUnchecked(listening) => {
+            Event::Healthy => return self.turn_healthy(Readiness::Checked),
+            Event::HealthyUnchecked(listening, readiness) => {
                 self.status.set_listening(listening);
-                return self.on(Event::Healthy);
+                return self.turn_healthy(readiness);
+            }
+            Event::OpenPorts(ports) => {
+                return self.observe(|status| {
+                    status.set_readiness(Readiness::Unchecked);
+                    status.open_ports = Some(ports);
+                });
             }
             Event::Listens(listening) => return self.observe(|it| it.set_listening(listening)),
             Event::OomKills(count) => return self.observe(|it| it.oom_kills = count),
@@ -497,6 +497,16 @@ impl Machine {
         self.status.reason = Some(reason("not-healthy-yet", &self.id, &text));
         self.status.err = text;
         vec![Action::Report(self.status.clone())]
+    }
+
+    fn turn_healthy(&mut self, readiness: Readiness) -> Vec<Action> {
+        self.checking = false;
+        self.status.set_readiness(readiness);
+        if self.ending.is_none() && !self.has_been_healthy() {
+            return self.report_running();
+        }
+        self.status.healthy = true;
+        self.steps()
     }
 
     fn report_running(&mut self) -> Vec<Action> {

@@ -16,10 +16,10 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use swarm_engine::tasks::volumes::TaskVolumes;
-use swarm_proto::task_model::is_wanted;
 use swarm_proto::TaskId;
 use swarm_proto::bug_injection::Bug;
-use swarm_proto::v1::{Mount, MountConsistency, MountType, Task, TaskState};
+use swarm_proto::task_model::is_wanted;
+use swarm_proto::v1::{Mount, MountConsistency, MountType, Task};
 use swarm_proto::writers::are_nested;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -91,8 +91,7 @@ impl State {
             let paths = places.get(&one.source).zip(places.get(&other.source));
             one.source == other.source || paths.is_some_and(|(one, other)| are_nested(one, other))
         };
-        let are_wanted =
-            old.service_id == new.service_id && self.stays(old) && self.stays(new);
+        let are_wanted = old.service_id == new.service_id && self.stays(old) && self.stays(new);
         let may_overlap =
             |of_old: &Mount, of_new: &Mount| match (old.is_one_off(), new.is_one_off()) {
                 _ if !are_of_one_slot(old, new) => {
@@ -126,8 +125,7 @@ impl State {
     }
 
     fn stays(&self, task: &Task) -> bool {
-        (self.assigned.get(task.id.as_str()))
-            .is_some_and(|it| is_wanted(it))
+        (self.assigned.get(task.id.as_str())).is_some_and(|it| is_wanted(it))
     }
 }
 
@@ -228,6 +226,7 @@ impl Writers {
 #[cfg(test)]
 mod tests {
     use swarm_engine::ContainerError;
+    use swarm_proto::v1::TaskState;
     use swarm_proto::v1::{Annotations, ContainerSpec, TaskSpec, Volume};
 
     use super::*;

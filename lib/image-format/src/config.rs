@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use swarm_proto::task_model::Port;
 use swarm_proto::v1::HealthConfig;
+use swarm_proto::v1::PortProtocol;
 
 use crate::platform::Platforms;
 
@@ -45,16 +47,21 @@ pub fn declared_volumes(config: &[u8]) -> Vec<String> {
     volumes.map_or_else(Vec::new, |volumes| volumes.keys().cloned().collect())
 }
 
-/// Returns the TCP ports that an image declares with `EXPOSE`, given its configuration as JSON.
-pub fn exposed_ports(config: &[u8]) -> Vec<u16> {
+/// Returns the ports that an image declares with `EXPOSE`, given its configuration as JSON.
+pub fn exposed_ports(config: &[u8]) -> Vec<Port> {
     let config: serde_json::Value = serde_json::from_slice(config).unwrap_or_default();
     let ports = config["config"]["ExposedPorts"]
         .as_object()
         .into_iter()
         .flatten();
-    ports
-        .filter_map(|(port, _)| port.trim_end_matches("/tcp").parse().ok())
-        .collect()
+    let parse = |text: &str| match text.strip_suffix("/udp") {
+        Some(number) => Some((PortProtocol::Udp, number.parse().ok()?)),
+        None => Some((
+            PortProtocol::Tcp,
+            text.trim_end_matches("/tcp").parse().ok()?,
+        )),
+    };
+    ports.filter_map(|(text, _)| parse(text)).collect()
 }
 
 /// The image's default process settings.

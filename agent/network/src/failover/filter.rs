@@ -65,7 +65,7 @@ pub fn without_fallbacks(view: Arc<NetworkView>) -> Arc<NetworkView> {
     result
 }
 
-/// Makes the stopping tasks ready in `view` whose service has no backend in the managers' `table`.
+/// Makes the last resorts ready in `view` whose service has no backend in the managers' `table`.
 #[must_use]
 pub fn with_last_resorts(table: &NetworkView, mut view: Arc<NetworkView>) -> Arc<NetworkView> {
     let served = LazyCell::new(|| {

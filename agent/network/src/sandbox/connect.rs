@@ -12,6 +12,8 @@ use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 
 use nix::ifaddrs::getifaddrs;
+use swarm_proto::task_model::Port;
+use swarm_proto::v1::PortProtocol;
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::host::netns::run_in;
@@ -40,16 +42,23 @@ pub async fn connect(netns: PathBuf, port: u16, families: Families) -> io::Resul
     Err(first_error.unwrap_or_else(|| io::ErrorKind::ConnectionRefused.into()))
 }
 
-/// Returns the TCP ports at which the namespace `netns` accepts connections from outside.
-pub async fn listening_ports(netns: PathBuf) -> io::Result<BTreeSet<u16>> {
+/// Returns the ports at which the namespace `netns` accepts connections or datagrams from outside.
+pub async fn listening_ports(netns: PathBuf) -> io::Result<BTreeSet<Port>> {
     let list = move || {
         run_in(Some(File::open(netns)?.as_fd()), || {
-            listeners(libc::IPPROTO_TCP as u8)
+            let mut sockets = listeners(libc::IPPROTO_TCP as u8)?;
+            // Some kernels cannot list UDP sockets.
+            sockets.extend(listeners(libc::IPPROTO_UDP as u8).unwrap_or_default());
+            Ok(sockets)
         })
     };
     let sockets = tokio::task::spawn_blocking(list).await??.into_iter();
     let reachable = sockets.filter(|it| it.at.is_none_or(|at| !at.to_canonical().is_loopback()));
-    Ok(reachable.map(|it| it.port).collect())
+    let ports = reachable.map(|it| match i32::from(it.protocol) {
+        libc::IPPROTO_TCP => (PortProtocol::Tcp, it.port),
+        _ => (PortProtocol::Udp, it.port),
+    });
+    Ok(ports.collect())
 }
 
 /// Opens a socket for each address to try in the calling thread's namespace.

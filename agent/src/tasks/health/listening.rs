@@ -1,5 +1,7 @@
-//! Finds out when a task without a health check begins to accept connections. The task does not wait
-//! for that. The managers need to know in a stack ([`swarm_proto::rollout::excuse`]), and for a stand-in.
+//! Guesses when a task without a health check begins to accept connections, even without a predecessor.
+//!
+//! The guess only delays the verdict on other services of its stack ([`swarm_proto::rollout::excuse`]).
+//! Below feature level 15, the managers also read it for a stand-in.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,7 +15,7 @@ use swarm_proto::v1::{Listening, Task};
 use swarm_runtime::Runtime;
 use tokio::time::{Instant, sleep};
 
-use crate::tasks::machine::Event;
+use super::ports::{self, tcp};
 
 /// The time that a task gets to open a port, if it is known to be a server.
 const SERVER_PATIENCE: Duration = Duration::from_secs(600);
@@ -25,8 +27,8 @@ const SETTLED: Duration = Duration::from_secs(15);
 /// The kernel has no event for a new listener.
 const POLL: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
 
-/// Returns the event for a task that has just started.
-pub(super) async fn begin(prober: Prober<'_>, task: &Task) -> Event {
+/// Returns what to report of a task that has just started.
+pub(super) async fn begin(prober: Prober<'_>, task: &Task) -> Listening {
     let is_in_stack = task
         .service_annotations
         .iter()
@@ -34,18 +36,17 @@ pub(super) async fn begin(prober: Prober<'_>, task: &Task) -> Event {
     let may_have_clients =
         is_in_stack && task.run == 0 && !task.is_one_off() && !task.networks.is_empty();
     if !may_have_clients && !is_stand_in(task) {
-        return Event::Healthy;
+        return Listening::Unknown;
     }
     // Workers often run the image of their web server with another command.
     let is_default = task.container().is_some_and(|it| {
         it.command.is_empty() && it.args.first().is_none_or(|first| first.starts_with('-'))
     });
-    Event::HealthyUnchecked(
-        match is_default && !exposed(prober.runtime, task).await.is_empty() {
-            true => Listening::Expected,
-            false => Listening::NotYet,
-        },
-    )
+    if is_default && !exposed(prober.runtime, task).await.is_empty() {
+        Listening::Expected
+    } else {
+        Listening::NotYet
+    }
 }
 
 /// Waits until the task has opened its ports, or its time is over.
@@ -56,7 +57,8 @@ pub(crate) async fn wait(
     so_far: Listening,
 ) -> Listening {
     // A stand-in takes over only once a published port is open, however long that takes.
-    let published = Some(task.published_tcp_ports()).filter(|it| is_stand_in(task) && !it.is_empty());
+    let published =
+        Some(task.published_tcp_ports()).filter(|it| is_stand_in(task) && !it.is_empty());
     let expected = match &published {
         Some(ports) => ports.clone(),
         None => exposed(runtime, task).await,
@@ -68,15 +70,15 @@ pub(crate) async fn wait(
     let mut end = published.is_none().then(|| Instant::now() + patience);
     let (limit, mut seen, mut poll) = (end.map(|end| end + SETTLED), BTreeSet::new(), POLL);
     loop {
-        let mut ports = match dataplane.listening_ports(&task.into()).await {
-            Ok(ports) => ports,
+        let mut open = match dataplane.listening_ports(&task.into()).await {
+            Ok(ports) => tcp(ports),
             // The task uses the host's network. Giving up at once would pass for a health check.
             Err(_) if is_stand_in(task) => BTreeSet::new(),
             Err(_) => break,
         };
-        ports.retain(|port| published.iter().all(|it| it.contains(port)));
-        if !ports.is_subset(&seen) {
-            seen.extend(ports);
+        open.retain(|port| published.iter().all(|it| it.contains(port)));
+        if !open.is_subset(&seen) {
+            seen.extend(open);
             end = limit.into_iter().chain([Instant::now() + SETTLED]).min();
         }
         let is_over = end.is_some_and(|end| Instant::now() >= end);
@@ -97,11 +99,5 @@ fn is_stand_in(task: &Task) -> bool {
 }
 
 async fn exposed(runtime: &dyn Runtime, task: &Task) -> BTreeSet<u16> {
-    let image = task.container().map_or("", |it| &it.image);
-    runtime
-        .image_ports(image)
-        .await
-        .into_iter()
-        .flatten()
-        .collect()
+    tcp(ports::exposed(runtime, task).await)
 }

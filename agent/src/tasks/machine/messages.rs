@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use swarm_proto::TaskId;
 use swarm_proto::v1::{
-    Cause, HealthResult, Listening, Mount, PortConfig, Reason, RestartCondition, Task, TaskState,
-    TaskStatus,
+    Cause, HealthResult, Listening, Mount, PortConfig, Ports, Readiness, Reason, RestartCondition,
+    Task, TaskState, TaskStatus,
 };
 use swarm_runtime::Exit;
 
@@ -130,11 +130,13 @@ pub enum Event {
     Fenced(Exit),
     /// The container failed to start.
     StartFailed(StepFailure),
-    /// The task is ready: its health check, if any, has passed, and it waits for no routed port.
+    /// The task is ready: its health check has passed, and it waits for no routed port.
     Healthy,
-    /// Like [`Self::Healthy`], for a task that may have yet to open its ports.
-    HealthyUnchecked(Listening),
-    /// The wait for those ports has ended.
+    /// Like [`Self::Healthy`], for a task without a health check. It may have yet to open its ports.
+    HealthyUnchecked(Listening, Readiness),
+    /// Such a task listens on these ports, and waits for no others.
+    OpenPorts(Ports),
+    /// The guess of when it accepts connections is complete.
     Listens(Listening),
     /// The kernel has killed this many of the running container's processes.
     OomKills(u32),

@@ -36,6 +36,8 @@ impl Machine {
 
     pub(super) fn final_status(&self) -> TaskStatus {
         let mut status = self.ending.clone().unwrap_or_default();
+        status.readiness = self.status.readiness;
+        status.open_ports.clone_from(&self.status.open_ports);
         // A job may end before anyone has seen it running.
         if status.state() == TaskState::Complete {
             status.reason = warnings::join(self.warnings.iter().cloned());
