@@ -9,8 +9,8 @@ use swarm_proto::TaskId;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
-    ContainerStatus, StoreAction, Task, TaskState, TaskStatus, TaskStatusUpdate, Transaction,
-    store_action,
+    ContainerStatus, Readiness, StoreAction, Task, TaskState, TaskStatus, TaskStatusUpdate,
+    Transaction, store_action,
 };
 use swarm_store::State;
 
@@ -34,6 +34,8 @@ pub struct DryRun {
     ids: u64,
     /// The earliest time at which a service needs another decision.
     pub(crate) wake_at: Option<Duration>,
+    /// What the simulated agents report of a task that begins to run.
+    pub(crate) readiness: Readiness,
 }
 
 impl DryRun {
@@ -46,6 +48,7 @@ impl DryRun {
             now,
             ids: 0,
             wake_at: None,
+            readiness: Readiness::Checked,
         }
     }
 
@@ -102,6 +105,9 @@ impl DryRun {
             let decision = orchestrator::decide(&self.state, &service, self.now, &mut next);
             groups.extend(decision.groups);
             self.wake_at = [self.wake_at, decision.wake_at].into_iter().flatten().min();
+            if decision.takes_turn {
+                break;
+            }
         }
         groups
     }
@@ -164,6 +170,11 @@ impl DryRun {
             timestamp: Some(timestamp(self.now)),
             state: state.into(),
             healthy: state == TaskState::Running,
+            readiness: if state == TaskState::Running {
+                self.readiness.into()
+            } else {
+                Readiness::Unspecified.into()
+            },
             err: match state {
                 TaskState::Rejected => "refused".to_owned(),
                 _ => String::new(),

@@ -33,6 +33,7 @@ mod handover;
 mod hold;
 mod hooks;
 mod job;
+mod members;
 mod moves;
 pub mod node_down;
 pub(crate) mod one_off;
@@ -68,6 +69,9 @@ pub struct Decision {
     pub wake_at: Option<Duration>,
     /// Names of services whose task changes trigger a new decision for this service.
     pub waits_for: Vec<String>,
+    /// Whether it stops a member of a group of services. The decisions for the other services must
+    /// see that, so it must be committed before them.
+    pub takes_turn: bool,
 }
 
 impl Decision {

@@ -5,9 +5,11 @@ pub(crate) mod volumes;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
+use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{
-    ContainerSpec, GlobalMode, Node, NodeAvailability, NodeSpec, NodeState, ObjectKind, Placement,
-    ReplicatedMode, Service, ServiceMode, StoreAction, Task, TaskState, service_mode,
+    AssessServicesRequest, AssessServicesResponse, AssessedService, ContainerSpec, GlobalMode,
+    Node, NodeAvailability, NodeSpec, NodeState, ObjectKind, Placement, ReplicatedMode, Service,
+    ServiceMode, StoreAction, Task, TaskState, TaskStatus, TaskStatusUpdate, service_mode,
 };
 use swarm_store::{State, testing};
 
@@ -174,6 +176,39 @@ impl TestCluster {
 
     pub(crate) fn report(&mut self, task_id: &str, state: TaskState) {
         self.dry_run.report(task_id, state).expect(NO_CONFLICT);
+    }
+
+    /// Reports the task as running and healthy, with other details, and runs the managers.
+    pub(crate) fn observe(&mut self, task_id: &str, change: impl FnOnce(&mut TaskStatus)) {
+        let mut status = self.state.task(task_id).unwrap().status.clone().unwrap();
+        status.set_state(TaskState::Running);
+        (status.healthy, status.order) = (true, status.order + 1);
+        change(&mut status);
+        let (task_id, status) = (task_id.to_owned(), Some(status));
+        self.write([Action::TaskStatus(TaskStatusUpdate { task_id, status }).into()]);
+        self.managers();
+    }
+
+    /// Returns what a command that has been waiting for the service is told.
+    pub(crate) fn assess(&self, service: &str) -> AssessServicesResponse {
+        let request = AssessServicesRequest {
+            services: vec![AssessedService {
+                r#ref: service.to_owned(),
+                ..AssessedService::default()
+            }],
+            any_version: false,
+            since: Some(Default::default()),
+        };
+        swarm_proto::rollout::judge(&request, self.state(), self.now, |_| true)
+    }
+
+    /// Begins a rolling drain of the node.
+    pub(crate) fn drain(&mut self, id: &str) {
+        self.change_node(id, |node| {
+            let spec = node.spec.get_or_insert_default();
+            spec.set_availability(NodeAvailability::Drain);
+            spec.rolling_drain = true;
+        });
     }
 
     pub(crate) fn pass_time(&mut self, seconds: u64) {

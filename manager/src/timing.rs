@@ -90,8 +90,8 @@ pub(crate) const EXPIRED_RENEWAL_WINDOW: Duration = Duration::from_secs(3600);
 /// Time for which a stand-in goes on after its original's node has returned, which may yet report
 /// that the original has ended.
 pub(crate) const RETURN_SETTLE: Duration = Duration::from_secs(3);
-/// Time from a node's loss for which a replaced task can keep its traffic, because its stand-in is
-/// not known to work. A longer time suits longer outages, but helps a host whose programs hang later.
+/// Time from a node's loss for which a task can keep its traffic, because its stand-in cannot reach
+/// a service that it needs. A longer time suits longer outages, but helps a host whose programs hang later.
 pub(crate) const DEFERRAL_MAX: Duration = Duration::from_secs(120);
 /// Time from a node's loss until the connections of a task without a stand-in are reset, if other
 /// tasks serve. A shorter time breaks connections that would have survived the outage.

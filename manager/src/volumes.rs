@@ -26,6 +26,7 @@ pub mod overlap;
 pub(crate) mod record;
 pub(crate) mod report;
 pub mod rivals;
+pub mod siblings;
 pub(crate) mod spares;
 pub mod spread;
 pub(crate) mod succession;

@@ -10,11 +10,11 @@ use std::time::Duration;
 use swarm_manager::dry_run::{DryRun, healthy_agent};
 use swarm_manager::images::kept;
 use swarm_manager::orchestrator::view::{is_lost, is_wanted};
-use swarm_proto::task_model::is_counted;
 use swarm_proto::actions::{create, update};
 use swarm_proto::data::DirectoryRule;
 use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::level::LEVEL;
+use swarm_proto::task_model::is_counted;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{

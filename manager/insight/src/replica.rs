@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use swarm_manager::orchestrator::node_down::kept_until;
 use swarm_manager::orchestrator::view::{
-    WAITS_FOR_ROOM, created_at, ended_by_itself, has_ended, is_good, is_lost, is_wanted, ran_for,
+    WAITS_FOR_ROOM, created_at, ended_by_itself, has_ended, is_lost, is_serving, is_wanted, ran_for,
 };
-use swarm_proto::task_model::is_counted;
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
+use swarm_proto::task_model::is_counted;
 use swarm_proto::task_restart::STABLE_AFTER;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{Diagnosis, RestartCondition, RestartPolicy, Task, TaskState, TaskStatus};
@@ -203,7 +203,7 @@ pub(crate) fn replica_state(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaSta
     // The task being replaced may still be serving.
     let serves = |old: &&Arc<Task>| {
         is_wanted(old)
-            && is_good(old)
+            && is_serving(old)
             && view
                 .state
                 .node(&old.node_id)
@@ -218,7 +218,7 @@ pub(crate) fn replica_state(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaSta
 fn running(view: &View<'_>, task: &Task, host: &str, failure: Option<&Failure>) -> ReplicaState {
     let since = task.running_since.as_ref();
     let elapsed = for_duration(since, view.now);
-    if !is_good(task) {
+    if !is_serving(task) {
         let results = task.status.as_ref().map(|status| &status.health_results);
         let last = results.and_then(|results| results.last());
         let last_check = last.map_or_else(String::new, |last| {

@@ -5,18 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::actions::{create, remove, update};
-use swarm_proto::task_model::is_counted;
 use swarm_proto::difference::respell;
 use swarm_proto::id::random_id;
 use swarm_proto::image::ImageRef;
+use swarm_proto::level;
 use swarm_proto::metadata::{with_field, with_warnings};
 use swarm_proto::port_check::NEEDS_OWN_NETWORK;
 use swarm_proto::settings::NetworkNames;
+use swarm_proto::task_model::is_counted;
 use swarm_proto::v1::{
     CreateServiceRequest, CreateServiceResponse, GetServiceRequest, ListServicesRequest,
     ListServicesResponse, ObjectKind, RemoveServiceRequest, RemoveServiceResponse, Service,
-    ServiceSpec, ServiceStatus, StoreAction, TaskState, TaskStatus, UpdateServiceRequest,
-    UpdateState, service_mode,
+    ServiceSpec, ServiceStatus, StoreAction, TaskState, TaskStatus, UpdateOrder,
+    UpdateServiceRequest, UpdateState, service_mode,
 };
 use swarm_proto::validate::host::added_security_options;
 use swarm_store::State;
@@ -33,7 +34,7 @@ use super::{
 use crate::deployments::services::unused_counter;
 use crate::orchestrator::convergence::history_mark;
 use crate::orchestrator::renewal::is_paused;
-use crate::orchestrator::view::{is_good, is_lost, on_lost_node};
+use crate::orchestrator::view::{is_lost, is_serving, on_lost_node};
 use crate::volumes::{data_rule, kept, overlap};
 
 /// The valid values of the `mode` filter.
@@ -248,6 +249,7 @@ pub(super) fn creation(
 ) -> Result<(Service, Option<StoreAction>), Status> {
     resolve_networks(state, &mut spec).map_err(error::in_field("task.networks"))?;
     references::resolve(state, &mut spec, budget)?;
+    settle_default_order(state, &mut spec);
     added_security_options(None, &spec).map_err(error::invalid)?;
     privileges::check(state, None, &spec)?;
     routes::resolve(state, None, &mut spec).map_err(error::in_field("routes"))?;
@@ -289,6 +291,7 @@ pub(super) fn change(
     keep_credentials(old.spec.as_ref(), &mut spec);
     resolve_networks(state, &mut spec).map_err(error::in_field("task.networks"))?;
     references::resolve(state, &mut spec, budget)?;
+    settle_default_order(state, &mut spec);
     if let Some(old) = &old.spec {
         keep_spelling(old, &mut spec, state);
     }
@@ -359,6 +362,17 @@ fn keep_client_defaults(old: &ServiceSpec, new: &mut ServiceSpec, names: &dyn Ne
     });
 }
 
+/// Leaves `order_is_default` set only where it has an effect and every manager can store it.
+fn settle_default_order(state: &State, spec: &mut ServiceSpec) {
+    if let Some(config) = &mut spec.update {
+        config.order_is_default &=
+            config.order() == UpdateOrder::StopFirst && state.feature_level() >= level::SERVING;
+    }
+    if let Some(config) = &mut spec.rollback {
+        config.order_is_default = false;
+    }
+}
+
 /// Keeps the hooks in an update that has none, because the client may not know them.
 fn keep_hooks(old: &Service, new: &mut ServiceSpec) {
     let hooks = old.spec.as_ref().map_or(&[][..], ServiceSpec::hooks);
@@ -419,9 +433,9 @@ fn status(state: &State, service: &Arc<Service>) -> ServiceStatus {
         // The last status of a task on a down node says nothing about the present.
         let is_down = state.node(&task.node_id).is_some_and(|node| is_lost(node));
         let is_spare = task
-.original_id()
-.and_then(|id| state.task(id))
-            .is_some_and(|original| is_good(original) && !on_lost_node(state, original));
+            .original_id()
+            .and_then(|id| state.task(id))
+            .is_some_and(|original| is_serving(original) && !on_lost_node(state, original));
         running += u64::from(
             task.desired_state() == TaskState::Running
                 && observed == Some(TaskState::Running)

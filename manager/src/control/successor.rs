@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::Control;
-use crate::orchestrator::view::{created_at, ended_by_itself, is_good, is_live};
+use crate::orchestrator::view::{created_at, ended_by_itself, is_live, is_serving};
 
 /// How long one request waits. It is below the timeout of an agent's request.
 const WAIT: Duration = Duration::from_secs(10);
@@ -31,7 +31,7 @@ fn progress(state: &State, node_id: &str, stopped: &AwaitSuccessorRequest) -> Pr
         .collect();
     let error = |task: &Task| task.status.iter().map(|it| &*it.err).collect::<String>();
     let has_node = |task: &Task| state.node(&task.node_id).is_some_and(|it| it.is_ready());
-    if (later.iter()).any(|it| is_good(it) || it.state() == TaskState::Complete) {
+    if (later.iter()).any(|it| is_serving(it) || it.state() == TaskState::Complete) {
         Progress::Serves
     } else if let Some(task) = later.iter().find(|it| ended_by_itself(it)) {
         Progress::Failed(format!("the new task has failed: {}", error(task)))

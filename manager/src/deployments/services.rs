@@ -10,7 +10,7 @@ use swarm_proto::v1::{
 };
 use swarm_store::{State, files_of};
 
-use crate::orchestrator::view::{created_at, is_good, is_live};
+use crate::orchestrator::view::{created_at, is_live, is_serving};
 
 /// Describes the service's current version.
 pub(crate) fn deployed(state: &State, service: &Service) -> DeployedService {
@@ -32,7 +32,7 @@ pub(crate) fn needs_retry(state: &State, service: &Service, now: Duration) -> bo
     let mut tasks = state.tasks_of_service(&service.id);
     match deployed(state, service).assess(state, now).phase {
         Phase::Failed => true,
-        Phase::Failing => !tasks.any(|task| is_good(task) && is_up_to_date(task, service)),
+        Phase::Failing => !tasks.any(|task| is_serving(task) && is_up_to_date(task, service)),
         _ => unrestored_files(state, service).is_some(),
     }
 }

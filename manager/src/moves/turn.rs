@@ -10,14 +10,15 @@ use swarm_store::State;
 use super::phases;
 use crate::leader::ActionGroup;
 use crate::orchestrator::admission::may_stop;
-use crate::orchestrator::view::is_good;
+use crate::orchestrator::view::is_serving;
+use crate::volumes::siblings::siblings;
 
 /// The admission of moves in one state.
 pub(super) struct Turns<'a> {
     state: &'a State,
     now: Duration,
-    /// IDs of the services with an admitted move. The state does not show it yet, so their other
-    /// moves are left for the next pass.
+    /// IDs of the services with an admitted move, and of their siblings. The state does not show it
+    /// yet, so their other moves are left for the next pass.
     admitted: BTreeSet<&'a str>,
     /// The earliest time at which a wait ends by itself.
     pub(super) wake_at: Option<Duration>,
@@ -56,7 +57,10 @@ impl<'a> Turns<'a> {
             ))
         });
         let Some((service, wait)) = refusal else {
-            self.admitted.extend(serving.into_keys());
+            for service in serving.keys().filter_map(|id| state.service(id)) {
+                let group = siblings(state, service).into_iter().chain([service]);
+                self.admitted.extend(group.map(|it| it.id.as_str()));
+            }
             return Some(phases::stop_tasks(state, moving));
         };
         self.wake_at = self.wake_at.into_iter().chain(wait.until).min();
@@ -70,14 +74,14 @@ impl<'a> Turns<'a> {
     }
 }
 
-/// Returns the healthy replicas that the move would stop, by service ID. Stopping any other task
+/// Returns the serving replicas that the move would stop, by service ID. Stopping any other task
 /// costs no availability, and the move may be what repairs it.
 fn serving_replicas<'a>(state: &'a State, moving: &VolumeMove) -> BTreeMap<&'a str, Vec<&'a Task>> {
     let mut serving: BTreeMap<&str, Vec<&Task>> = BTreeMap::new();
     for task in state.tasks_on_node(&moving.source) {
         if task.run == 0
             && !task.is_one_off()
-            && is_good(task)
+            && is_serving(task)
             && phases::is_user(state, moving, task)
         {
             serving.entry(&task.service_id).or_default().push(task);

@@ -11,8 +11,8 @@ use swarm_store::State;
 
 use super::dirty::config;
 use super::slot::{Pass, Slot};
-use super::view::is_good;
-use super::{Decision, budget, global, replicated};
+use super::view::is_serving;
+use super::{Decision, budget, global, members, replicated};
 
 /// The reason why tasks may not stop yet.
 #[derive(Debug)]
@@ -51,10 +51,10 @@ pub(crate) fn may_stop(
         .filter_map(|slot| slot.clean?.running_since.as_ref())
         .map(since_epoch);
     let due = starts.filter(|at| *at <= now).max().map(|at| at + delay);
-    let obstacles = budget::obstacles(&mut pass, others, |slot| {
+    let obstacles = budget::obstacles(&mut pass, others, |pass, slot| {
         // A drained task serves on while its successor waits for the volumes.
         let serves =
-            slot.dirty.is_some_and(|task| is_good(task)) && slot.without_node(state).is_some();
+            slot.dirty.is_some_and(|task| is_serving(task)) && slot.without_node(state).is_some();
         let waits = slot
             .clean
             .iter()
@@ -62,14 +62,23 @@ pub(crate) fn may_stop(
             .any(|task| awaits_move(task));
         !serves
             && !waits
-            && (slot.is_in_progress() || slot.dirty.is_some_and(|task| !is_good(task)))
+            && (slot.is_in_progress()
+                || budget::is_on_probation(pass, slot)
+                || slot.dirty.is_some_and(|task| !is_serving(task)))
     });
+    let is_own = |task: &Task| tasks.iter().any(|it| it.id == task.id) || awaits_move(task);
+    let absent = pass.absent_members(&members::group(state, service), is_own);
+    let awaited = absent
+        .last()
+        .filter(|_| own.len() > budget::remaining(&config(service), absent.len()));
     let name = service.name();
     let message = if obstacles.is_paused {
         format!("another task of service {name} is failing")
     } else if obstacles.busy > 0 && own.len() > budget::remaining(&config(service), obstacles.busy)
     {
         format!("another task of service {name} is not healthy yet")
+    } else if let Some(absence) = awaited {
+        absence.to_string()
     } else if let Some(due) = due.filter(|due| *due > now) {
         pass.decision.wake(due);
         format!("the update delay of service {name} has not passed")

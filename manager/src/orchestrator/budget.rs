@@ -5,15 +5,13 @@
 
 use std::time::Duration;
 
-use swarm_proto::defaults::UPDATE_MONITOR;
-use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::{FailureAction, NodeAvailability, Task, TaskState, UpdateConfig};
 use swarm_store::State;
 
-use super::dirty::config;
+use super::dirty::{config, monitor};
 use super::slot::{Pass, Slot};
 use super::view::{
-    ended_by_itself, ended_by_program, is_draining_gradually, is_good, is_lost, ran_for,
+    ended_by_itself, ended_by_program, is_draining_gradually, is_lost, is_serving, served_for,
 };
 
 /// Returns how many more slots may be replaced while `busy` ones are unfinished.
@@ -45,10 +43,10 @@ pub(super) struct Obstacles {
 pub(super) fn obstacles<'a: 'b, 'b>(
     pass: &mut Pass<'a>,
     slots: impl IntoIterator<Item = &'b Slot<'a>>,
-    is_busy: impl Fn(&Slot<'a>) -> bool,
+    is_busy: impl Fn(&mut Pass<'a>, &Slot<'a>) -> bool,
 ) -> Obstacles {
     let config = config(pass.service);
-    let monitor = span(config.monitor.as_ref(), UPDATE_MONITOR);
+    let monitor = monitor(pass.service);
     let (mut busy, mut failed, mut all) = (0, 0, 0);
     for slot in slots {
         all += 1;
@@ -57,7 +55,7 @@ pub(super) fn obstacles<'a: 'b, 'b>(
         }
         if is_failing(pass, slot, monitor) {
             failed += 1;
-        } else if is_busy(slot) {
+        } else if is_busy(pass, slot) {
             busy += 1;
         }
     }
@@ -65,6 +63,14 @@ pub(super) fn obstacles<'a: 'b, 'b>(
         busy,
         is_paused: is_exceeded(&config, failed, all),
     }
+}
+
+/// Whether the slot's task has replaced another, and has not proven itself yet.
+pub(super) fn is_on_probation(pass: &mut Pass<'_>, slot: &Slot<'_>) -> bool {
+    slot.tasks.len() > 1
+        && slot
+            .clean
+            .is_some_and(|task| is_serving(task) && !pass.is_proven(task))
 }
 
 /// Whether the slot's latest attempt ended within the monitor period, and none has outlived it since.
@@ -77,18 +83,18 @@ fn is_failing(pass: &mut Pass<'_>, slot: &Slot<'_>, monitor: Duration) -> bool {
     let ended_early = latest.is_some_and(|task| {
         ended_by_program(task)
             && !pass.is_dirty(task)
-            && ran_for(task).is_none_or(|ran| ran < monitor)
+            && served_for(task).is_none_or(|ran| ran < monitor)
     });
     // A slot that will not be restarted counts only during the drain that it has failed in.
     let is_past = slot.finished && !slot.tasks.iter().any(|task| was_drained(pass.state, task));
     if !ended_early || is_past {
         return false;
     }
-    let running = slot.clean.filter(|task| is_good(task));
-    let Some(since) = running.and_then(|task| task.running_since.as_ref()) else {
+    let running = slot.clean.filter(|task| is_serving(task));
+    let Some(since) = running.and_then(|task| task.serving_since()) else {
         return true;
     };
-    let proven_at = since_epoch(since) + monitor;
+    let proven_at = since + monitor;
     if proven_at > pass.now {
         pass.decision.wake(proven_at);
     }

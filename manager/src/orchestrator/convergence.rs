@@ -16,7 +16,7 @@ use swarm_store::State;
 
 use super::dirty::{SpecCache, config, is_dirty};
 use super::enforcer::{constraints, is_displaced};
-use super::view::{is_good, is_live, ran_for};
+use super::view::{is_live, is_serving, ran_for};
 
 /// Returns the `history` of an update that replaces the spec of `old` with a new revision. The state
 /// machine maintains the history; the update only marks the replaced revision if it did not converge.
@@ -44,14 +44,11 @@ fn has_converged(state: &State, service: &Service, now: Duration) -> bool {
     });
     let (forced_out, outdated): (Vec<&Task>, Vec<&Task>) =
         (dirty.into_iter()).partition(|task| differs_only_by_force(task, service));
-    if outdated
-        .into_iter()
-        .any(fills_slot)
-    {
+    if outdated.into_iter().any(fills_slot) {
         return false;
     }
     let monitor = span(config(service).monitor.as_ref(), UPDATE_MONITOR);
-    let has_worked = |task: &&Task| match is_good(task) {
+    let has_worked = |task: &&Task| match is_serving(task) {
         true => (task.running_since.iter()).any(|at| since_epoch(at) + monitor <= now),
         false => ran_for(task).is_some_and(|ran| ran >= monitor),
     };

@@ -17,7 +17,7 @@ use swarm_store::State;
 use super::Decision;
 use super::hold::{Hold, is_released, runs_revision, serving_task};
 use super::restart::was_rejected;
-use super::view::{created_at, current_update, is_good, is_pending_with};
+use super::view::{created_at, current_update, is_pending_with, is_serving};
 
 /// Returns the dependency that holds back the service's current version, preferring a failed one.
 pub(super) fn unmet(state: &State, service: &Service, decision: &mut Decision) -> Option<Hold> {
@@ -150,8 +150,8 @@ fn is_met(state: &State, other: &Service, condition: DependencyCondition, is_upd
     }
     // A replica without a node must not prevent every further deployment.
     let is_excused = |task: &Task| is_update && is_pending_with(task, NO_SUITABLE_NODE);
-    wanted().any(is_good)
-        && wanted().all(|task| is_current(task) && (is_good(task) || is_excused(task)))
+    wanted().any(is_serving)
+        && wanted().all(|task| is_current(task) && (is_serving(task) || is_excused(task)))
 }
 
 /// Whether the task is running, or has ended after it started. A task that is still Starting does

@@ -3,10 +3,18 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::time::Duration;
+
 use swarm_proto::Shared;
-use swarm_proto::defaults::UPDATE_PARALLELISM;
+use swarm_proto::data::{Backing, DirectoryRule};
+use swarm_proto::defaults::{UPDATE_MONITOR, UPDATE_PARALLELISM};
 use swarm_proto::replace::{same_container, same_host_ports};
-use swarm_proto::v1::{MountType, Service, Task, TaskSpec, UpdateConfig, UpdateOrder};
+use swarm_proto::task_model::Kind;
+use swarm_proto::template::Input;
+use swarm_proto::time::span;
+use swarm_proto::v1::{
+    Mount, MountConsistency, MountType, Service, Task, TaskSpec, UpdateConfig, UpdateOrder,
+};
 
 use super::view::has_slot_addresses;
 
@@ -23,29 +31,44 @@ pub(crate) fn config(service: &Service) -> UpdateConfig {
     })
 }
 
-/// Returns the order in which a task is replaced when it moves to another node. Uses the update
-/// order if one is configured. Otherwise uses start-first, unless the spec suggests that two tasks
-/// of a slot must not run at once.
-pub(crate) fn move_order(service: &Service) -> UpdateOrder {
-    let spec = service.spec.as_ref();
-    if let Some(config) = spec.and_then(|spec| spec.update) {
-        return config.order();
+/// Returns how long a new task is watched for failure.
+pub(crate) fn monitor(service: &Service) -> Duration {
+    span(config(service).monitor.as_ref(), UPDATE_MONITOR)
+}
+
+/// Returns the order in which `task` is replaced when it moves to another node: the update order if
+/// the user has given one, and otherwise that of a failover.
+pub(crate) fn move_order(service: &Service, task: &Task) -> UpdateOrder {
+    let config = service.spec.as_ref().and_then(|spec| spec.update);
+    match config.filter(|config| !config.order_is_default) {
+        Some(config) => config.order(),
+        None if may_overlap(service, task) => UpdateOrder::StartFirst,
+        None => UpdateOrder::StopFirst,
     }
-    let is_alone = spec
-        .and_then(|spec| spec.task.as_ref())
-        .is_some_and(|task| {
-            let mut mounts = task
-                .container
-                .iter()
-                .flat_map(|container| &container.mounts);
-            task.stops_after().is_some()
-                || mounts.any(|mount| !mount.read_only && mount.r#type() != MountType::Tmpfs)
-                || has_slot_addresses(task)
-        });
-    if is_alone {
-        UpdateOrder::StopFirst
-    } else {
-        UpdateOrder::StartFirst
+}
+
+/// Whether the task may run beside a successor on another node.
+pub(crate) fn may_overlap(service: &Service, task: &Task) -> bool {
+    let is_exclusive = |spec: &TaskSpec| has_slot_addresses(spec) || spec.stops_after().is_some();
+    let mut specs = task.spec.as_deref().into_iter().chain(service.task_spec());
+    task.kind() != Kind::Job
+        && !specs.any(is_exclusive)
+        && task
+            .written_mounts()
+            .all(|mount| is_private(task, mount, service.directory_rule()))
+}
+
+/// Whether `mount` has neither the slot's data nor any that a task on another node could write to.
+fn is_private(task: &Task, mount: &Mount, rule: DirectoryRule) -> bool {
+    match mount.r#type() {
+        MountType::Bind => {
+            let facts = task.mount_facts();
+            !mount.shared
+                && mount.consistency() != MountConsistency::Exclusive
+                && [Backing::Local, Backing::Other].contains(&Backing::reported(facts, mount))
+                && !rule.holds(mount, facts)
+        }
+        _ => mount.depends_on(Input::Task),
     }
 }
 

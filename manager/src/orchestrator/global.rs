@@ -9,7 +9,7 @@ use super::CREATE_MAX;
 use super::dirty::config;
 use super::enforcer::{constraints, may_stay, meets, previous_constraints};
 use super::slot::{Pass, Slot, SlotKey};
-use super::view::{desire, is_good, is_shutting_down, is_wanted};
+use super::view::{desire, is_serving, is_shutting_down, is_wanted};
 use crate::scheduler::platform_fits;
 
 /// The tasks on nodes that new constraints exclude. The rolling update stops them.
@@ -57,7 +57,7 @@ fn has_successor(pass: &Pass<'_>) -> bool {
     match config(service).order() {
         UpdateOrder::StartFirst => state
             .tasks_of_service(&service.id)
-            .any(|task| task.spec_version == service.spec_version && is_good(task)),
+            .any(|task| task.spec_version == service.spec_version && is_serving(task)),
         UpdateOrder::StopFirst => state.nodes().any(|node| meets(node, &pass.constraints)),
     }
 }

@@ -13,7 +13,7 @@ use swarm_proto::time::timestamp;
 use swarm_proto::v1::{Reason, Service, ServiceRevision, Task, TaskState};
 use swarm_store::State;
 
-use super::view::{created_at, is_good, is_wanted};
+use super::view::{created_at, is_serving, is_wanted};
 
 /// The reason why a service's current version may not start.
 #[derive(Debug, Default)]
@@ -65,7 +65,7 @@ pub(super) fn serving_task<'a>(state: &'a State, service: &Service) -> Option<&'
         .filter(|task| task.run == 0 && task.desired_state() != TaskState::Remove && !is_held(task))
         .max_by_key(|task| {
             (
-                is_good(task),
+                is_serving(task),
                 task.running_since.is_some(),
                 created_at(task),
             )

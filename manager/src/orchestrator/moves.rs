@@ -4,15 +4,15 @@
 //! A task itself never moves: its slot gets a new task, as in an update and with the same
 //! parallelism and failure action.
 
-use swarm_proto::actions::update;
 use swarm_proto::level;
-use swarm_proto::v1::{Relief, Task};
+use swarm_proto::task_model::Phase;
+use swarm_proto::v1::Task;
 
 use super::budget;
 use super::dirty::config;
 use super::node_down::excused_until;
 use super::slot::{Pass, Slot};
-use super::view::{has_no_place, is_good, is_lost, on_departing_node};
+use super::view::{changed, has_no_place, is_lost, is_serving, on_departing_node};
 use crate::timing::ABANDON_AFTER;
 
 /// Starts as many moves as the service's parallelism allows.
@@ -30,18 +30,21 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
             .dirty
             .filter(|task| task.moving && pass.has_given_up(slot))
         {
-            pass.decision.push(vec![update(Task {
-                moving: false,
-                spec: None,
-                ..Task::clone(task)
-            })]);
+            pass.decision
+                .push(vec![changed(task, |task| task.moving = false)]);
         }
     }
-    let overlaps = pass.moves_overlap();
-    let obstacles = budget::obstacles(pass, slots, |slot| match overlaps {
-        true => slot.has_old_and_new(),
+    let mut moving = slots
+        .iter()
+        .filter(|slot| slot.moves)
+        .flat_map(|slot| slot.dirty);
+    let overlaps = moving.all(|task| pass.move_overlaps(task));
+    let obstacles = budget::obstacles(pass, slots, |pass, slot| {
+        if overlaps {
+            return slot.has_old_and_new();
+        }
         // The parallelism limits how many replicas may be unavailable, for whatever reason.
-        false => slot.is_in_progress() || !slot.may_start,
+        slot.is_in_progress() || !slot.may_start || budget::is_on_probation(pass, slot)
     });
     let at_once = match obstacles.is_paused {
         true => 0,
@@ -75,19 +78,17 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
 pub(crate) fn sideline(pass: &mut Pass<'_>, slots: &[Slot<'_>]) {
     let (state, now) = (pass.state, pass.now);
     let down_node = |task: &Task| state.node(&task.node_id).filter(|node| is_lost(node));
-    let others_serve = slots
+    let mut on_up_nodes = slots
         .iter()
         .flat_map(|slot| slot.clean.into_iter().chain(slot.dirty))
-        .any(|task| is_good(task) && !task.defers && down_node(task).is_none());
-    // A task whose stand-in gets a node stays in service for published ports.
-    let is_being_scheduled = |slot: &Slot<'_>| {
-        (slot.clean).is_some_and(|it| it.defers && it.node_id.is_empty() && !has_no_place(it))
-    };
+        .filter(|task| is_serving(task) && down_node(task).is_none());
+    let others_serve =
+        on_up_nodes.any(|task| task.phase() != Phase::StandIn || pass.takes_traffic(task));
     // An update or a move may have begun to replace a task since its slot was reconciled.
     let replaced = pass.decision.touched();
     for task in slots
         .iter()
-        .filter(|slot| !slot.touched && !is_being_scheduled(slot))
+        .filter(|slot| !slot.touched)
         .filter_map(|slot| slot.stranded.or(slot.clean).or(slot.dirty))
         .filter(|task| !replaced.contains(&task.id))
     {
@@ -104,19 +105,15 @@ pub(crate) fn sideline(pass: &mut Pass<'_>, slots: &[Slot<'_>]) {
             }
         };
         let is_abandoned = sidelined
-            && task.stranded
-            && task.relief() == Relief::Unspecified
+            && task.phase() == Phase::Stranded
             && state.feature_level() >= level::FAILOVER
             && node.is_some_and(|node| pass.has_waited(node, ABANDON_AFTER));
-        if task.sidelined != sidelined || is_abandoned {
-            pass.decision.push(vec![update(Task {
-                sidelined,
-                relief: match is_abandoned {
-                    true => Relief::ByPeers.into(),
-                    false => task.relief,
-                },
-                spec: None,
-                ..Task::clone(task)
+        if task.is_sidelined() != sidelined || is_abandoned {
+            pass.decision.push(vec![changed(task, |task| {
+                task.sideline(sidelined);
+                if is_abandoned {
+                    task.abandon();
+                }
             })]);
         }
     }

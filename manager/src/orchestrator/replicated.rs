@@ -7,7 +7,7 @@ use swarm_proto::v1::{Task, TaskState};
 use swarm_store::State;
 
 use super::slot::{Pass, Slot, SlotKey};
-use super::view::{desire, give_up, is_good, is_live, on_lost_node};
+use super::view::{desire, give_up, is_live, is_serving, on_lost_node};
 use super::{CREATE_MAX, Decision, slot_data};
 
 /// Brings the service to `replicas` slots. New ones take the lowest free numbers, except that a
@@ -76,7 +76,7 @@ fn least_useful(state: &State, slots: Vec<(&u64, &Vec<&Arc<Task>>)>, count: usiz
     for (&number, tasks) in slots {
         match tasks
             .iter()
-            .find(|task| is_good(task) && !on_lost_node(state, task))
+            .find(|task| is_serving(task) && !on_lost_node(state, task))
         {
             Some(task) => by_node.entry(&task.node_id).or_default().push(number),
             None => {

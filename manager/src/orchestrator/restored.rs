@@ -8,7 +8,7 @@ use swarm_store::State;
 
 use super::Decision;
 use super::hold::{Hold, is_held};
-use super::view::{ended_by_program, is_good, is_live};
+use super::view::{ended_by_program, is_live, is_serving};
 
 /// Whether the service's current version has come with a backup. Its update has no failure action.
 pub(super) fn is_restored(state: &State, service: &Service) -> bool {
@@ -42,7 +42,7 @@ pub(super) fn awaited(state: &State, service: &Service, decision: &mut Decision)
         let tasks = || state.tasks_of_service(&other.id);
         // Between two versions, its task is only prepared. A held one may wait for this service.
         let is_due = |task: &Task| is_live(task) && !is_held(task);
-        tasks().any(|it| is_due(it)) && !tasks().any(|it| is_good(it) && !awaits_node(state, it))
+        tasks().any(|it| is_due(it)) && !tasks().any(|it| is_serving(it) && !awaits_node(state, it))
     };
     let other = reached(state, service).into_iter().find(is_absent)?;
     decision.waits_for.push(other.name().to_owned());

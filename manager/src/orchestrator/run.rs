@@ -23,7 +23,7 @@ use super::decide;
 use super::enforcer::blocks_volume_move;
 use super::throttle::Throttle;
 use super::view::{
-    WAITS_FOR_ROOM, awaited_writer, is_good, is_lost, is_pending_with, on_departing_node,
+    WAITS_FOR_ROOM, awaited_writer, is_lost, is_pending_with, is_serving, on_departing_node,
 };
 use crate::leader::{ActionGroup, Feed, LoopContext, YieldBudget, sleep_until, weight};
 use crate::timing::{RETRY, TIMER_MAX};
@@ -132,6 +132,9 @@ impl WorkQueue {
             let wake_at = decision.wake_at;
             let wake_at = wake_at.map(|at| instant + at.saturating_sub(now).min(TIMER_MAX));
             self.set_timer(service, wake_at);
+            if decision.takes_turn {
+                break;
+            }
         }
         Some((state, groups))
     }
@@ -318,7 +321,7 @@ fn task_differs(old: Option<&Task>, new: Option<&Task>) -> bool {
             waits,
             awaited_writer(task).map(str::to_owned),
             [NO_SUITABLE_NODE, WAITS_FOR_ROOM].map(|code| is_pending_with(task, code)),
-            is_good(task),
+            is_serving(task),
         )
     };
     seen(old) != seen(new)
@@ -341,7 +344,7 @@ fn is_normal_progress(state: &State, old: Option<&Task>, new: Option<&Task>) -> 
         && new.desired_state() == TaskState::Running
         && !is_terminal(new.state())
         && awaited_writer(new).is_none()
-        && (is_good(new) || !is_good(old));
+        && (is_serving(new) || !is_serving(old));
     let updating = service.update_status.as_ref().is_some_and(|status| {
         status.spec_version == service.spec_version
             && !matches!(

@@ -1,9 +1,11 @@
 //! Reconciles one slot: which of its tasks to keep, which to stop, and which to create.
 
 mod deferral;
+mod evidence;
 mod order;
 mod outcome;
 mod stranded;
+mod turns;
 mod versions;
 
 use std::sync::Arc;
@@ -12,6 +14,7 @@ use std::time::Duration;
 use swarm_proto::actions::{create, update};
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::RESTART_DELAYED;
+use swarm_proto::task_model::Kind;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
     Cause, CreateTasks, Diagnosis, Endpoint, NewTask, Reason, RestartPolicy, Service, StoreAction,
@@ -22,10 +25,11 @@ use swarm_store::State;
 
 pub(crate) use self::outcome::{Slot, SlotKey};
 pub(crate) use self::versions::Versions;
+use super::members::Absence;
 use super::restart::{self, Next};
 use super::view::{
-    changed, created_at, desire, ended_by_itself, ended_by_program, has_slot_addresses, is_good, is_live,
-    is_wanted, occupies,
+    changed, created_at, desire, ended_by_itself, ended_by_program, has_slot_addresses, is_live,
+    is_serving, is_wanted, occupies,
 };
 use super::{Decision, Ids, dirty, enforcer, node_down};
 use crate::leader::ActionGroup;
@@ -68,6 +72,12 @@ pub(crate) struct Pass<'a> {
     pub(crate) begun: usize,
     /// For a job, the run that new tasks belong to.
     pub(crate) run: u64,
+    /// The member that must serve before this pass could have stopped another.
+    pub(crate) awaited_member: Option<Absence>,
+    /// The number of serving members that this pass has stopped.
+    stopped_members: usize,
+    /// The cached result of [`Pass::is_version_proven`].
+    version_proven: Option<bool>,
     compared: dirty::SpecCache,
     ids: Ids<'a>,
     /// Tasks to create in empty slots. They differ only in ID and slot, so [`Pass::create_new`]
@@ -98,6 +108,9 @@ impl<'a> Pass<'a> {
             earlier: None,
             begun: 0,
             run: service.current_run().map_or(0, |run| run.number),
+            awaited_member: None,
+            stopped_members: 0,
+            version_proven: None,
             compared: dirty::SpecCache::default(),
             ids,
             new: Vec::new(),
@@ -185,7 +198,7 @@ impl<'a> Pass<'a> {
                 self.new.push(NewTask { id, slot });
             }
             SlotKey::Number(_) | SlotKey::Node(_) => {
-                let action = create(self.make(place, Succession::default(), waits));
+                let action = create(self.make(place, Succession::default(), waits, None));
                 self.decision.push(vec![action]);
             }
         }
@@ -355,6 +368,7 @@ impl<'a> Pass<'a> {
             slot.place,
             succession.unwrap_or_default(),
             waits,
+            slot.dirty.or(slot.tasks.last().copied()).map(|it| &**it),
         )));
         self.decision.push(group);
     }
@@ -462,7 +476,7 @@ impl<'a> Pass<'a> {
             false => self.succession(last, slot, same_spec)?,
         };
         let waits = slot.tasks.iter().any(|task| self.occupies(task));
-        Some(create(self.make(slot.place, succession, waits)))
+        Some(create(self.make(slot.place, succession, waits, Some(last))))
     }
 
     /// Returns the predecessor of an unassigned `task`, if it has ended by itself on the draining
@@ -503,7 +517,14 @@ impl<'a> Pass<'a> {
         }
     }
 
-    fn make(&mut self, place: SlotKey<'_>, succession: Succession, waits: bool) -> Task {
+    /// Builds the slot's next task, which follows `predecessor`.
+    fn make(
+        &mut self,
+        place: SlotKey<'_>,
+        succession: Succession,
+        waits: bool,
+        predecessor: Option<&Task>,
+    ) -> Task {
         let Succession {
             restarts,
             not_before,
@@ -534,6 +555,11 @@ impl<'a> Pass<'a> {
         };
         let id = (self.ids)().into();
         let mut task = self.task(place, id, restarts, not_before, desired);
+        if task.kind() != Kind::Job && self.state.feature_level() >= level::SERVING {
+            task.predecessor_ports = predecessor
+                .zip(self.service.task_spec())
+                .and_then(|(predecessor, spec)| predecessor.ports_for_successor(spec));
+        }
         if desired == TaskState::Pending {
             task.status = refused.map(|reason| TaskStatus {
                 err: reason.message.clone(),
@@ -601,11 +627,11 @@ fn sort_by_age(tasks: &mut [&Arc<Task>]) {
     });
 }
 
-/// Removes and returns the task to keep: a healthy one, else the most advanced, else the oldest.
+/// Removes and returns the task to keep: a serving one, else the most advanced, else the oldest.
 fn take_best<'a>(tasks: &mut Vec<&'a Arc<Task>>) -> Option<&'a Arc<Task>> {
     let best = (0..tasks.len()).max_by_key(|&at| {
         let task = tasks[at];
-        (is_good(task), task.state(), std::cmp::Reverse(at))
+        (is_serving(task), task.state(), std::cmp::Reverse(at))
     })?;
     Some(tasks.remove(best))
 }

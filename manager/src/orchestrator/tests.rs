@@ -2,8 +2,10 @@
 
 mod deferral;
 mod dependencies;
+mod evidence;
 mod handover;
 mod job;
+mod members;
 mod moves;
 mod one_off;
 mod outages;

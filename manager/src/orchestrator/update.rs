@@ -9,6 +9,7 @@ pub(super) mod held;
 pub(super) mod paused;
 mod rollback;
 mod status;
+mod turn;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -22,15 +23,15 @@ use swarm_proto::v1::{
 
 use self::failures::{had_no_place, is_on_closed_node, lacks_node};
 use self::status::{Operation, set_status};
-use super::budget;
 use super::dirty::config;
 use super::enforcer::has_new_constraints;
 use super::global::Retiring;
 use super::restored::is_restored;
 use super::slot::{Pass, Slot};
 use super::view::{
-    current_update, desire, ended_by_itself, has_ended, is_good, is_wanted, on_departing_node,
+    current_update, desire, ended_by_itself, has_ended, is_serving, is_wanted, on_departing_node,
 };
+use super::{budget, members};
 use crate::clock::CLOCK_SKEW_MAX;
 use crate::scheduler::headroom;
 
@@ -39,6 +40,7 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>], retiring: &Ret
     let service = pass.service;
     let operation = Operation::of(service);
     match current_update(service) {
+        Some(status) if status.state() == operation.begun && turn::report(pass, status) => {}
         Some(status) if status.blocked && !is_blocked(pass, slots, retiring, status) => {
             let status = UpdateStatus {
                 failed_task_id: String::new(),
@@ -129,9 +131,12 @@ fn advance<'a>(
             .iter()
             .filter(|slot| !had_no_place(pass, slot, started)),
     );
+    // Until one task of the new version has proven itself, each of them counts as unfinished.
+    let is_proven = pass.is_version_proven();
     let busy = placed
         .iter()
-        .filter(|slot| slot.is_in_progress() && !has_failed(slot) && !retiring.delays(slot))
+        .filter(|slot| slot.is_in_progress() || (!is_proven && slot.clean.is_some()))
+        .filter(|slot| !has_failed(slot) && !retiring.delays(slot))
         .count();
     let newest = newest_start(slots, started, pass.now);
     let after = |span| newest.map_or(Duration::ZERO, |at| at + span);
@@ -166,6 +171,14 @@ fn replace_next<'a>(
             .iter()
             .filter(|slot| !slot.touched && needs_task(pass, slot)),
     );
+    if members::keeps_quorum(pass.state, pass.service) {
+        // The other members wait for one that does not serve, so nothing may delay its repair.
+        let is_absent = |slot: &mut &Slot<'_>| !slot.dirty.is_some_and(|task| is_serving(task));
+        let absent: Vec<_> = waiting.extract_if(.., is_absent).collect();
+        if !absent.is_empty() {
+            return absent.into_iter().for_each(|slot| pass.renew(slot));
+        }
+    }
     if due > pass.now {
         pass.decision.wake(due);
         waiting.retain(|slot| departs(pass, slot));
@@ -188,7 +201,7 @@ fn replace_next<'a>(
         let old = slot.dirty.map(|task| {
             (
                 is_on_closed_node(pass.state, task),
-                is_good(task),
+                is_serving(task),
                 room.get(task.node_id.as_str()).copied(),
             )
         });
@@ -236,7 +249,7 @@ fn departs(pass: &Pass<'_>, slot: &Slot<'_>) -> bool {
         .is_some_and(|task| on_departing_node(pass.state, task))
 }
 
-/// Whether the update still lacks a node.
+/// Whether the update still lacks a node or a member.
 fn is_blocked<'a>(
     pass: &Pass<'a>,
     slots: &[Slot<'a>],
@@ -254,6 +267,7 @@ fn is_blocked<'a>(
     let is_placed_nowhere = !slots.iter().any(|slot| slot.clean.is_some_and(is_placed))
         && slots.iter().any(|slot| slot.dirty.is_some());
     has_no_node(pass.service, retiring)
+        || (pass.awaited_member.is_some() && status.state() == Operation::of(pass.service).begun)
         || is_placed_nowhere
         || slots.iter().any(|slot| {
             is_still_unplaced(slot) || lacks_node(pass, slot, started_at(status)).is_some()
@@ -330,6 +344,7 @@ fn fail(pass: &mut Pass<'_>, slots: &[Slot<'_>], status: &UpdateStatus, task: Op
     let status = UpdateStatus {
         failed_task_id: task.map_or_else(String::new, |task| task.id.clone()),
         blocked: !task.is_some_and(ended_by_itself),
+        awaited_member: String::new(),
         ..status.clone()
     };
     rollback::roll_back_or_pause(pass, &status, why, may_roll_back);
@@ -347,12 +362,11 @@ fn is_finished_dirty(pass: &Pass<'_>, slot: &Slot<'_>) -> bool {
     slot.finished && slot.tasks.last().is_some_and(|task| pass.is_dirty(task))
 }
 
-/// Returns when the update's latest task began to run, ignoring implausible timestamps.
+/// Returns when the update's latest task began to serve, ignoring implausible timestamps.
 fn newest_start(slots: &[Slot<'_>], started: Duration, now: Duration) -> Option<Duration> {
     slots
         .iter()
-        .filter_map(|slot| slot.clean?.running_since.as_ref())
-        .map(since_epoch)
+        .filter_map(|slot| slot.clean?.serving_since())
         .filter(|&at| at >= started && at <= now + CLOCK_SKEW_MAX)
         .max()
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 use swarm_proto::actions::update;
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
 use swarm_proto::network::Driver;
-pub use swarm_proto::task_model::{is_live, is_wanted};
+pub use swarm_proto::task_model::{is_live, is_serving, is_wanted};
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
-    Departure, Node, NodeAvailability, NodeState, Service, StoreAction, Task, TaskSpec,
-    TaskState, TaskStatus, TaskStatusUpdate, UpdateStatus, store_action,
+    Departure, Node, NodeAvailability, NodeState, Service, StoreAction, Task, TaskSpec, TaskState,
+    TaskStatus, TaskStatusUpdate, UpdateStatus, store_action,
 };
 use swarm_proto::writers::WAITS_FOR_WRITER;
 use swarm_store::State;
@@ -38,14 +38,6 @@ pub(crate) fn ended_by_program(task: &Task) -> bool {
     ended_by_itself(task) && !task.status.iter().any(TaskStatus::is_ended_by_host)
 }
 
-/// Whether the task is running and has passed its health check, if it has one.
-#[must_use]
-pub fn is_good(task: &Task) -> bool {
-    is_live(task)
-        && task.state() == TaskState::Running
-        && task.status.as_ref().is_some_and(|status| status.healthy)
-}
-
 /// Returns when the task was created; zero if unknown.
 #[must_use]
 pub fn created_at(task: &Task) -> Duration {
@@ -65,6 +57,11 @@ pub fn updated_at(task: &Task) -> Duration {
 pub fn ran_for(task: &Task) -> Option<Duration> {
     let since = task.running_since.as_ref().map(since_epoch)?;
     Some(updated_at(task).saturating_sub(since))
+}
+
+/// Returns how long an ended task served; `None` if it never did.
+pub(crate) fn served_for(task: &Task) -> Option<Duration> {
+    Some(updated_at(task).saturating_sub(task.serving_since()?))
 }
 
 /// Returns the status of the update to the service's current version, if that has begun.

@@ -2,11 +2,12 @@
 //! until the tasks that it has protected get no more requests. Pure.
 
 use swarm_proto::routes::network;
+use swarm_proto::task_model::Share;
 use swarm_proto::v1::{Route, Service, Task, TaskState};
 use swarm_store::State;
 
 use super::Routing;
-use crate::orchestrator::view::{is_good, is_live};
+use crate::orchestrator::view::is_live;
 
 /// Returns the routes of all services.
 pub(crate) fn all(state: &State) -> Vec<Route> {
@@ -32,7 +33,7 @@ pub(crate) fn of(state: &State, service: &Service) -> Vec<Route> {
         return served;
     }
     let tasks = || state.tasks_of_service(&service.id).map(|task| &**task);
-    let has_backend = tasks().any(|task| is_good(task) && !task.is_sidelined());
+    let has_backend = tasks().any(|task| matches!(task.share(), Share::Full | Share::Fallback));
     let gets_requests = |task: &&Task| {
         is_live(task) || (task.state() == TaskState::Running && !(task.withdrawn && has_backend))
     };

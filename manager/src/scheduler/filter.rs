@@ -64,6 +64,8 @@ pub(crate) struct Needs {
     /// The number of the service's tasks that are being replaced, by node index. They take up room,
     /// but do not count for the spread.
     pub(crate) replaced: HashMap<u32, u32>,
+    /// The IDs of the services whose tasks count for the spread, after the service's own.
+    pub(crate) siblings: Vec<String>,
 }
 
 impl Needs {

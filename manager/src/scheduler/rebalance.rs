@@ -25,7 +25,7 @@ use super::placement::Scheduler;
 use super::volume_affinity::mounts::{known_undefined_shared, may_be_local, shared_holders};
 use crate::leader::LoopContext;
 use crate::orchestrator::move_order;
-use crate::orchestrator::view::{is_good, is_live};
+use crate::orchestrator::view::{is_live, is_serving};
 
 /// Returns the service's tasks if they may be moved: all are healthy, no update is in progress, the
 /// service has no data on its nodes, and it would keep serving during a move.
@@ -44,8 +44,10 @@ fn movable<'a>(state: &'a State, service: &Service) -> Option<Vec<&'a Arc<Task>>
     });
     let is_at_rest = is_updated
         && tasks.len() as u64 == replicas
-        && tasks.iter().all(|task| is_good(task) && !task.moving);
-    let serves_on = move_order(service) == UpdateOrder::StartFirst
+        && tasks.iter().all(|task| is_serving(task) && !task.moving);
+    let serves_on = tasks
+        .iter()
+        .all(|task| move_order(service, task) == UpdateOrder::StartFirst)
         || (1..replicas).contains(&spec.update.map_or(1, |config| config.parallelism));
     let mut mounts = spec
         .task
@@ -95,7 +97,7 @@ pub(crate) fn skipped(state: &State) -> impl Iterator<Item = SkippedService> {
     state.services().filter_map(|service| {
         service.spec.as_ref()?.replicated()?;
         let tasks = state.tasks_of_service(&service.id);
-        let mut running = tasks.filter(|task| is_live(task) && is_good(task));
+        let mut running = tasks.filter(|task| is_serving(task));
         Some(SkippedService {
             reason: running.find_map(|task| hidden_data(state, task))?,
             service: service.name().to_owned(),

@@ -75,12 +75,14 @@ pub(crate) struct Candidate {
     pub(crate) failing: bool,
     /// The number of the service's tasks on the node.
     pub(crate) of_service: u32,
+    /// The number of tasks of its siblings on the node.
+    pub(crate) of_siblings: u32,
     /// The node's load score; see [`super::load`].
     pub(crate) total: u32,
 }
 
 /// The sort key of a node. Nodes without recent failures or overload sort first, then those with
-/// the fewest tasks of the service, then those with the lowest load.
+/// the fewest tasks of the service, then of its siblings, then those with the lowest load.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
     key: u64,
@@ -89,14 +91,18 @@ pub(crate) struct Rank {
 }
 
 /// The amount by which one more task increases a node's packed sort key: 1 for the service's task
-/// count (upper 32 bits) and 1 for the load (lower 32 bits).
-const ONE_MORE: u64 = (1 << 32) + 1;
+/// count (from bit 40) and 1 for the load (lower 32 bits).
+const ONE_MORE: u64 = (1 << 40) + 1;
 
 impl Rank {
     fn of(candidate: &Candidate) -> Self {
-        let of_service = u64::from(candidate.of_service.min(u32::MAX >> 1));
+        let of_service = u64::from(candidate.of_service.min((1 << 22) - 1));
+        let of_siblings = u64::from(candidate.of_siblings.min(u8::MAX.into()));
         Self {
-            key: u64::from(candidate.failing) << 63 | of_service << 32 | u64::from(candidate.total),
+            key: u64::from(candidate.failing) << 63
+                | of_service << 40
+                | of_siblings << 32
+                | u64::from(candidate.total),
             node: candidate.node,
             room: candidate.room,
         }

@@ -10,6 +10,7 @@ use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{ClusterVolume, Node, NodeAvailability, Service, VolumeMove, VolumeScope};
 use swarm_store::State;
 
+use super::siblings::siblings;
 use super::{record, uses};
 use crate::orchestrator::view::is_wanted;
 use crate::scheduler::Spread;
@@ -40,13 +41,7 @@ pub fn gathered<'a>(state: &'a State, service: &Service) -> Option<Gathered<'a>>
     if is_spread || (slots.len() as u64) < replicas {
         return None;
     }
-    let may_run_on = uses::may_run_on(&next_task(service, 1));
-    let alternative = state.nodes().find(|other| {
-        other.id != volume.node_id
-            && other.is_ready()
-            && other.availability() == NodeAvailability::Active
-            && may_run_on(other)
-    })?;
+    let alternative = alternative(state, service, &volume.node_id)?;
     let node = state.node(&volume.node_id)?;
     let share_one = (last.iter()).any(|one| {
         slots
@@ -60,7 +55,46 @@ pub fn gathered<'a>(state: &'a State, service: &Service) -> Option<Gathered<'a>>
     })
 }
 
-/// Returns those of `nodes` on which the followers spread their services best. A volume in one of
+/// Checks whether volumes bind the service and two or more siblings to one node. Of such a group, only
+/// the last service that could run elsewhere is reported.
+#[must_use]
+pub fn gathered_with_siblings<'a>(state: &'a State, service: &Service) -> Option<Gathered<'a>> {
+    let others = siblings(state, service);
+    let volume = *bound_slots(state, service).values().next_back()?.first()?;
+    let is_there = |other: &Service| {
+        let slots = bound_slots(state, other);
+        let mut volumes = slots.values().flatten();
+        !slots.is_empty() && volumes.all(|it| it.node_id == volume.node_id)
+    };
+    let is_reported_instead = |other: &Service| {
+        other.name() > service.name() && alternative(state, other, &volume.node_id).is_some()
+    };
+    let is_gathered = others.len() >= 2
+        && is_there(service)
+        && others
+            .iter()
+            .all(|it| is_there(it) && !is_reported_instead(it));
+    Some(Gathered {
+        node: state.node(&volume.node_id).filter(|_| is_gathered)?,
+        alternative: alternative(state, service, &volume.node_id)?,
+        movable: Some(volume),
+    })
+}
+
+/// Returns an active node other than `node_id` that meets the service's constraints.
+#[must_use]
+pub fn alternative<'a>(state: &'a State, service: &Service, node_id: &str) -> Option<&'a Node> {
+    let may_run_on = uses::may_run_on(&next_task(service, 1));
+    let found = state.nodes().find(|other| {
+        other.id != node_id
+            && other.is_ready()
+            && other.availability() == NodeAvailability::Active
+            && may_run_on(other)
+    });
+    found.map(|node| &**node)
+}
+
+/// Returns those of `nodes` on which the followers spread their services and their siblings best. A volume in one of
 /// `moves` counts for the move's target. Services with more slots choose first.
 pub(crate) fn least_crowded(
     state: &State,
@@ -72,8 +106,15 @@ pub(crate) fn least_crowded(
     let mut services: Vec<_> = ids.into_iter().filter_map(|id| state.service(id)).collect();
     services.sort_by_key(|service| std::cmp::Reverse(uses::slot_count(service)));
     for service in services {
-        let holders = holders(state, service, moves);
-        for level in levels(service) {
+        let own = holders(state, service, moves);
+        let others = siblings(state, service).into_iter();
+        let others: Vec<_> = others.flat_map(|it| holders(state, it, moves)).collect();
+        let levels = levels(service);
+        let rounds = [own, others];
+        for (holders, level) in rounds
+            .iter()
+            .flat_map(|it| levels.iter().map(move |level| (it, level)))
+        {
             let crowd = |id: &String| {
                 let group = level.value(state.node(id)?);
                 Some(

@@ -1,7 +1,8 @@
 //! Findings about services whose failover would not work as their users expect.
 
 use swarm_manager::images::kept;
-use swarm_manager::orchestrator::view::is_good;
+use swarm_manager::orchestrator::view::{is_live, is_serving};
+use swarm_manager::volumes::spread;
 use swarm_proto::level::FAILOVER;
 use swarm_proto::v1::{PullPolicy, Service};
 use swarm_store::State;
@@ -9,12 +10,16 @@ use swarm_store::State;
 use super::code::Code;
 use super::findings::Findings;
 use super::objects;
+use super::updates::is_in_progress;
 use crate::display;
 
 /// Maximum number of tasks that a finding's text names.
 const NAMES_SHOWN: usize = 3;
 
 pub(super) fn check(state: &State, found: &mut Findings) {
+    for service in state.services() {
+        on_one_node(state, service, found);
+    }
     // Older managers record neither fences nor kept images, and have a finding of their own.
     if state.feature_level() >= FAILOVER {
         for service in state.services() {
@@ -22,6 +27,39 @@ pub(super) fn check(state: &State, found: &mut Findings) {
             fences(state, service, found);
         }
     }
+}
+
+/// Reports a service without data whose replicas have all ended up on one node.
+fn on_one_node(state: &State, service: &Service, found: &mut Findings) -> Option<()> {
+    let replicas = service.spec.as_ref()?.replicated()?.replicas?;
+    let tasks = || {
+        state
+            .tasks_of_service(&service.id)
+            .filter(|task| is_live(task))
+    };
+    let node = state.node(&tasks().next()?.node_id)?;
+    let is_gathered = replicas > 1
+        && node.is_ready()
+        && tasks().all(|task| is_serving(task) && task.node_id == node.id)
+        && tasks().count() as u64 == replicas
+        && !is_in_progress(service)
+        && state.volumes_of_service(service.name()).next().is_none();
+    if !is_gathered {
+        return None;
+    }
+    spread::alternative(state, service, &node.id)?;
+    let (name, host) = (service.name(), node.hostname());
+    let text = format!("all {replicas} replicas run on {host}, and stop if it fails");
+    let advice = format!(
+        "spread them with `swarm rebalance` or `swarm service update --force {name}`; if one node is intended, add the constraint `node.hostname=={host}`"
+    );
+    found.add(
+        Code::ReplicasOnOneNode,
+        objects::service(service),
+        text,
+        advice,
+    );
+    Some(())
 }
 
 fn login(state: &State, service: &Service, found: &mut Findings) -> Option<()> {
@@ -53,7 +91,7 @@ fn login(state: &State, service: &Service, found: &mut Findings) -> Option<()> {
 fn fences(state: &State, service: &Service, found: &mut Findings) {
     let tasks = Vec::from_iter(state.tasks_of_service(&service.id).filter(|task| {
         task.spec.iter().any(|spec| spec.stops_after().is_some())
-            && is_good(task)
+            && is_serving(task)
             && !task.status.iter().any(|status| status.fenced)
     }));
     if tasks.is_empty() {

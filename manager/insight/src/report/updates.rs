@@ -65,6 +65,12 @@ pub(super) fn check(
         found.add(code, objects::service(service), text, advice);
         return;
     }
+    if is_in_progress(service) && status.blocked && !status.awaited_member.is_empty() {
+        let advice = format!("make {} serve again", status.awaited_member);
+        let text = status.message.clone();
+        found.add(Code::UpdateStopped, objects::service(service), text, advice);
+        return;
+    }
     let what = match status.state() {
         UpdateState::Paused => "the update was paused",
         UpdateState::RollbackPaused => "the rollback was paused",

@@ -177,7 +177,11 @@ fn disputed(state: &State, volume: &ClusterVolume, found: &mut Findings) -> Opti
 
 /// Reports a service that would lose all its replicas with one node.
 fn gathered_replicas(state: &State, service: &Service, found: &mut Findings) {
-    let Some(gathered) = spread::gathered(state, service) else {
+    let (gathered, subject) = if let Some(gathered) = spread::gathered(state, service) {
+        (gathered, "all replicas")
+    } else if let Some(gathered) = spread::gathered_with_siblings(state, service) {
+        (gathered, "it and the stack's other services with its image")
+    } else {
         return;
     };
     let (host, other) = (gathered.node.hostname(), gathered.alternative.hostname());
@@ -188,7 +192,7 @@ fn gathered_replicas(state: &State, service: &Service, found: &mut Findings) {
         Some(name) => format!("spread them with `swarm volume move {name} {other} --from {host}`"),
         None => "give each replica its own volume, or use shared storage".to_owned(),
     };
-    let text = format!("all replicas are bound to {host} by their volumes, and stop if it fails");
+    let text = format!("{subject} are bound to {host} by their volumes, and stop if it fails");
     let advice =
         format!("{remedy}; if one node is intended, add the constraint `node.hostname=={host}`");
     found.add(

@@ -114,6 +114,20 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
     };
     let share = task.share();
     let wanted = is_wanted(task) || task.phase().is_covered();
+    let hostname = Some(node)
+        .filter(|_| !attachment.ingress && !task.is_one_off())
+        .and_then(|node| hostname::of(task, node))
+        .unwrap_or_default();
+    // A hostname leads to a task before it is healthy. If it is also a name of the service, it
+    // resolves to the virtual IP, which must then lead there too.
+    let mut names = attachment
+        .aliases
+        .iter()
+        .map(String::as_str)
+        .chain([task.service_name()]);
+    let starts_under_service_name = wanted
+        && task.state() == TaskState::Starting
+        && names.any(|name| name.eq_ignore_ascii_case(&hostname));
     Some(EndpointEntry {
         network_id: network.id.clone(),
         task_id: task.id.clone(),
@@ -125,13 +139,10 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
         addr: addr.clone(),
         addr6,
         aliases: attachment.aliases.clone(),
-        hostname: Some(node)
-            .filter(|_| !attachment.ingress && !task.is_one_off())
-            .and_then(|node| hostname::of(task, node))
-            .unwrap_or_default(),
+        hostname,
         vni: vni_of(network, addr),
         ready: matches!(share, Share::Full | Share::Fallback),
-        last_resort: share == Share::LastResort
+        last_resort: (share == Share::LastResort || starts_under_service_name)
             && task.kind() != task_model::Kind::Attachment
             && has_last_resorts(node),
         expendable: is_lost(node)

@@ -8,7 +8,11 @@ use super::*;
 
 /// Returns a cluster whose service "kv" has three replicas on n0, each with its own volume.
 fn with_kv(change: impl FnOnce(&mut UpdateConfig)) -> TestCluster {
-    let mut world = TestCluster::gathered(4, 3, &["a{{.Task.Slot}}"]);
+    with_replicas(3, change)
+}
+
+fn with_replicas(replicas: u64, change: impl FnOnce(&mut UpdateConfig)) -> TestCluster {
+    let mut world = TestCluster::gathered(4, replicas, &["a{{.Task.Slot}}"]);
     world.change_service("kv", |service| {
         let config = service
             .spec
@@ -93,8 +97,14 @@ fn the_next_move_waits_for_the_update_delay() {
 #[test]
 fn a_failing_replacement_holds_the_other_moves_unless_the_action_is_continue() {
     use FailureAction::{Continue, Pause, Rollback};
-    for (action, stopped) in [(Pause, 0), (Rollback, 0), (Continue, 1)] {
-        let mut world = with_kv(|config| config.set_failure_action(action));
+    // Three members would lose their majority.
+    for (action, replicas, stopped) in [
+        (Pause, 2, 0),
+        (Rollback, 2, 0),
+        (Continue, 2, 1),
+        (Continue, 3, 0),
+    ] {
+        let mut world = with_replicas(replicas, |config| config.set_failure_action(action));
         evacuate(&mut world, "n0");
         world.settle();
         world.rejects_tasks = true;
@@ -132,4 +142,21 @@ fn a_replica_that_waits_for_the_volume_on_the_target_does_not_hold_its_move() {
     send(&mut world, &id, &Update::CaughtUp(true)).unwrap();
     world.managers();
     assert!(get(&world, &id).stops_tasks(), "{:?}", get(&world, &id));
+}
+
+#[test]
+fn a_move_stops_no_member_while_another_is_on_a_down_node() {
+    let mut world = TestCluster::with_volumes(4);
+    world.service("kv", 3, mounts(&["a{{.Task.Slot}}"]));
+    world.settle_volumes();
+    world.set_node_state("n2", NodeState::Down);
+    evacuate(&mut world, "n0");
+    assert!(stopped_after(&mut world, 100).is_empty());
+    let message = get(&world, "a1").message;
+    assert!(
+        message.ends_with("kv.3 is on a node that is down"),
+        "{message}"
+    );
+    world.set_node_state("n2", NodeState::Ready);
+    assert_eq!(stopped_after(&mut world, 100), ["a1"]);
 }

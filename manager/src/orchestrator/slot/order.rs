@@ -9,7 +9,7 @@ use swarm_store::is_older_than;
 
 use super::Pass;
 use crate::orchestrator::view::{
-    WAITS_FOR_ROOM, awaited_writer, has_no_place, is_good, is_pending_with, is_wanted,
+    WAITS_FOR_ROOM, awaited_writer, has_no_place, is_pending_with, is_serving, is_wanted,
     on_departing_node,
 };
 use crate::orchestrator::{dirty, enforcer};
@@ -26,7 +26,7 @@ impl Pass<'_> {
                 UpdateOrder::StopFirst
             }
             _ if self.is_dirty(old) && !on_departing_node(self.state, old) => self.order,
-            _ => dirty::move_order(self.service),
+            _ => dirty::move_order(self.service, old),
         }
     }
 
@@ -40,10 +40,10 @@ impl Pass<'_> {
             || node.is_some_and(|known| is_older_than(known, level::OUTAGES))
     }
 
-    /// Whether every move of the service's tasks starts the new task before the old one stops.
-    pub(crate) fn moves_overlap(&self) -> bool {
+    /// Whether a move of the task starts its successor before it stops.
+    pub(crate) fn move_overlaps(&self, task: &Task) -> bool {
         self.protection == Protection::None
-            && dirty::move_order(self.service) == UpdateOrder::StartFirst
+            && dirty::move_order(self.service, task) == UpdateOrder::StartFirst
     }
 
     /// Whether `new` may be prepared, but not started, while `old` runs.
@@ -55,7 +55,12 @@ impl Pass<'_> {
 
     /// Whether the old task may be stopped: it has no node, the new task can take over, or the
     /// scheduler needs its room. `tasks` are all of the slot's.
-    pub(super) fn old_may_go(&self, old: &Task, new: &Task, tasks: &[&Arc<Task>]) -> bool {
+    pub(super) fn old_may_go(&mut self, old: &Task, new: &Task, tasks: &[&Arc<Task>]) -> bool {
+        self.is_succeeded(old, new, tasks) && (is_serving(new) || self.take_turn(old))
+    }
+
+    /// Like [`Self::old_may_go`], without regard to the other slots.
+    fn is_succeeded(&mut self, old: &Task, new: &Task, tasks: &[&Arc<Task>]) -> bool {
         if old.state() < TaskState::Assigned
             || (has_no_place(new) && on_departing_node(self.state, old))
         {
@@ -68,7 +73,15 @@ impl Pass<'_> {
                 .any(|task| !is_wanted(task) && self.occupies(task));
         }
         match self.order_for(old, Some(new)) {
-            UpdateOrder::StartFirst => is_good(new),
+            UpdateOrder::StartFirst if !is_serving(new) => false,
+            UpdateOrder::StartFirst if !is_serving(old) => true,
+            // What has worked in another slot needs no further proof, but another node does.
+            UpdateOrder::StartFirst
+                if self.is_dirty(old) && !on_departing_node(self.state, old) =>
+            {
+                self.is_version_proven()
+            }
+            UpdateOrder::StartFirst => self.is_proven(new),
             UpdateOrder::StopFirst => {
                 new.desired_state() >= TaskState::Running
                     || new.state() >= TaskState::Ready

@@ -6,7 +6,7 @@ use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::v1::{Task, TaskState};
 use swarm_store::State;
 
-use crate::orchestrator::view::{is_good, is_pending_with};
+use crate::orchestrator::view::{is_pending_with, is_serving};
 use crate::scheduler::volume_affinity::stopping_moves;
 
 /// The identity of a slot within its service.
@@ -70,9 +70,9 @@ impl<'a> Slot<'a> {
         }
     }
 
-    /// Whether the slot's replacement has started but is not yet healthy.
+    /// Whether the slot's replacement has started but does not serve yet.
     pub(crate) fn is_in_progress(&self) -> bool {
-        self.renewed || self.clean.is_some_and(|task| !is_good(task)) || self.has_old_and_new()
+        self.renewed || self.clean.is_some_and(|task| !is_serving(task)) || self.has_old_and_new()
     }
 
     /// Whether `task` was a stand-in for the slot's live task, and so belongs to a past outage.

@@ -8,13 +8,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_proto::actions::{create, update};
-use swarm_proto::v1::{Node, Relief, RestartCondition, StoreAction, Task, TaskState};
+use swarm_proto::actions::create;
+use swarm_proto::task_model::Phase;
+use swarm_proto::v1::{Node, RestartCondition, StoreAction, Task, TaskState};
 
 use super::{Pass, Slot, SlotKey, Succession, take_best};
-use crate::clock::CLOCK_SKEW_MAX;
 use crate::orchestrator::view::{
-    desire, ended_by_itself, is_good, is_live, is_wanted, on_lost_node,
+    changed, desire, ended_by_itself, is_live, is_serving, is_wanted, on_lost_node,
 };
 use crate::orchestrator::{enforcer, node_down};
 use crate::timing::{JOB_OUTAGE_MAX, RETURN_SETTLE};
@@ -32,25 +32,26 @@ impl<'a> Pass<'a> {
         }
         let stranded = tasks.iter().copied().filter(|task| self.is_stranded(task));
         let best = take_best(&mut stranded.collect())?;
-        // The new task of an update or a move becomes the stand-in, unless it is healthy already.
+        // The new task of an update or a move becomes the stand-in, unless it serves already.
         let may_defer = self.may_defer_to(best);
         let has_taken_over = |task: &&Arc<Task>| {
             is_live(task)
                 && task.state() >= TaskState::Assigned
                 && !on_lost_node(self.state, task)
-                && !(may_defer && (task.defers || !is_good(task)))
+                && !(may_defer && (task.phase() == Phase::StandIn || !is_serving(task)))
         };
-        let has_begun = best.relief() == Relief::Pending;
+        let has_begun = best.phase() == Phase::Covered;
         (!tasks.iter().any(has_taken_over) && (has_begun || !self.keeps(best))).then_some(best)
     }
 
     /// Returns the task whose node has returned while its stand-in still runs.
     fn find_returned(&self, tasks: &[&'a Arc<Task>]) -> Option<&'a Arc<Task>> {
-        let stand_in =
-            (tasks.iter()).find(|it| it.defers && is_live(it) && !it.node_id.is_empty())?;
+        let stand_in = tasks
+            .iter()
+            .find(|it| it.phase() == Phase::StandIn && is_live(it) && !it.node_id.is_empty())?;
         tasks.iter().copied().find(|task| {
-            task.id == stand_in.stands_in_for
-                && is_good(task)
+            stand_in.original_id() == Some(&task.id)
+                && is_serving(task)
                 && !enforcer::must_leave(self.state, task, self.constraints_of(task))
         })
     }
@@ -86,11 +87,8 @@ impl<'a> Pass<'a> {
             finished: !is_replaceable && self.is_overdue(stranded),
             ..Slot::new(place, tasks)
         };
-        let mut original = Task {
-            stranded: true,
-            spec: None,
-            ..Task::clone(stranded)
-        };
+        let mut original = Task::clone(stranded);
+        original.strand();
         match stand_in {
             None if has_returned || !is_replaceable => {}
             None => {
@@ -98,27 +96,21 @@ impl<'a> Pass<'a> {
                 slot.renewed = created.is_some();
                 group.extend(created);
             }
-            Some(task) if task.stands_in_for != stranded.id => {
-                original.set_relief(Relief::Pending);
-                group.push(update(Task {
-                    stands_in_for: stranded.id.clone(),
-                    defers,
-                    spec: None,
-                    ..Task::clone(task)
-                }));
+            Some(task) if task.original_id() != Some(&stranded.id) => {
+                original.cover();
+                group.push(changed(task, |task| task.stand_in_for(stranded, defers)));
             }
             Some(task) if task.desired_state() < TaskState::Running => {
                 group.extend((!waits).then(|| self.release(task, &slot)).flatten());
             }
             Some(task) => {
-                if task.defers && !has_returned && self.serves(task) {
-                    original.set_desired_state(TaskState::Shutdown);
+                if task.phase() == Phase::StandIn && self.may_take_over(task, stranded) {
+                    original.desire(TaskState::Shutdown);
                 }
             }
         }
-        let seen = |task: &Task| (task.stranded, task.relief, task.desired_state);
-        if seen(&original) != seen(stranded) {
-            group.push(update(original));
+        if original.phase() != stranded.phase() {
+            group.push(changed(&original, |_| {}));
         }
         slot.touched = !group.is_empty();
         self.decision.push(group);
@@ -126,7 +118,8 @@ impl<'a> Pass<'a> {
     }
 
     fn can_stand_in(&mut self, task: &Task, stranded: &Task, defers: bool) -> bool {
-        let is_meant = task.stands_in_for == stranded.id || (defers && !task.node_id.is_empty());
+        let is_meant =
+            task.original_id() == Some(&stranded.id) || (defers && !task.node_id.is_empty());
         is_meant
             && is_live(task)
             && !self.is_dirty(task)
@@ -141,10 +134,14 @@ impl<'a> Pass<'a> {
         defers: bool,
         waits: bool,
     ) -> Option<StoreAction> {
-        let mut earlier = (slot.tasks.iter().rev()).filter(|it| it.stands_in_for == stranded.id);
+        let mut earlier = slot
+            .tasks
+            .iter()
+            .rev()
+            .filter(|it| it.original_id() == Some(&stranded.id));
         let last = earlier.clone().find(|it| is_wanted(it)).or(earlier.next());
         let failed = last.filter(|it| {
-            stranded.relief() == Relief::Pending && ended_by_itself(it) && !self.is_dirty(it)
+            stranded.phase() == Phase::Covered && ended_by_itself(it) && !self.is_dirty(it)
         });
         let succession = match failed {
             Some(failed) => self.succession(failed, slot, true)?,
@@ -154,11 +151,9 @@ impl<'a> Pass<'a> {
                 ..Succession::default()
             },
         };
-        Some(create(Task {
-            stands_in_for: stranded.id.clone(),
-            defers,
-            ..self.make(slot.place, succession, waits)
-        }))
+        let mut stand_in = self.make(slot.place, succession, waits, Some(stranded));
+        stand_in.stand_in_for(stranded, defers);
+        Some(create(stand_in))
     }
 
     /// Whether the task's node has been back for long enough to report the end of the task.
@@ -166,15 +161,6 @@ impl<'a> Pass<'a> {
         let node = self.state.node(&task.node_id);
         let since = node.and_then(|node| node_down::down_since(node));
         self.is_over(since.unwrap_or_default(), RETURN_SETTLE)
-    }
-
-    /// Whether `span` has passed, or `since` is from a wrong clock. If not, requests a decision then.
-    pub(crate) fn is_over(&mut self, since: Duration, span: Duration) -> bool {
-        let is_over = since + span <= self.now || since > self.now + CLOCK_SKEW_MAX;
-        if !is_over {
-            self.decision.wake(since + span);
-        }
-        is_over
     }
 
     /// Whether the task is a job's, and its run has waited long enough for the node to return.

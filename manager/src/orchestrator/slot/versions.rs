@@ -110,6 +110,7 @@ impl<'a> Pass<'a> {
         self.constraints = enforcer::constraints(service.placement());
         self.protection = overlap::protection(self.state, service);
         self.policy = restart::policy(service);
+        self.version_proven = None;
         self.compared = dirty::SpecCache::default();
     }
 }

@@ -1,11 +1,11 @@
 //! Tests of stand-ins that defer to the tasks of a silent node.
 
 use swarm_proto::rollout;
-use swarm_proto::v1::store_action::Action;
+use swarm_proto::task_model::{Phase, Share};
 use swarm_proto::v1::{
     Dependency, Listening, Mount, MountFacts, MountType, NodeAvailability, NodeState, PortConfig,
-    Relief, RestartCondition, Service, SilenceAction, Task, TaskState, TaskStatus,
-    TaskStatusUpdate, UpdateConfig, UpdateOrder,
+    Readiness, Relief, RestartCondition, RunVerdict, Service, SilenceAction, Task, TaskState,
+    UpdateConfig, UpdateOrder,
 };
 use swarm_store::testing;
 
@@ -37,19 +37,8 @@ fn task(world: &TestCluster, id: &str) -> Task {
     Task::clone(world.state().task(id).unwrap())
 }
 
-fn is_wanted(world: &TestCluster, id: &str) -> bool {
+fn is_kept(world: &TestCluster, id: &str) -> bool {
     task(world, id).desired_state() == TaskState::Running
-}
-
-/// Reports the task as running and healthy, with other details.
-fn observe(world: &mut TestCluster, id: &str, change: impl FnOnce(&mut TaskStatus)) {
-    let mut status = task(world, id).status.unwrap();
-    status.set_state(TaskState::Running);
-    (status.healthy, status.order) = (true, status.order + 1);
-    change(&mut status);
-    let (task_id, status) = (id.to_owned(), Some(status));
-    world.write([Action::TaskStatus(TaskStatusUpdate { task_id, status }).into()]);
-    world.managers();
 }
 
 #[test]
@@ -58,10 +47,10 @@ fn a_task_is_given_up_once_its_stand_in_is_healthy() {
     let stand_in = silence(&mut world);
     world.pass_time(600);
     world.managers();
-    assert!(is_wanted(&world, &original) && task(&world, &stand_in).defers);
+    assert!(is_kept(&world, &original) && task(&world, &stand_in).defers);
     assert_eq!(task(&world, &original).relief(), Relief::Pending);
     world.settle();
-    assert!(!is_wanted(&world, &original) && !task(&world, &stand_in).defers);
+    assert!(!is_kept(&world, &original) && !task(&world, &stand_in).defers);
     assert_eq!(task(&world, &original).relief(), Relief::Complete);
 }
 
@@ -97,7 +86,7 @@ fn a_stand_in_that_keeps_failing_never_ends_the_original() {
         world.rejects_tasks = true;
         silence(&mut world);
         world.settle_for(300);
-        assert!(is_wanted(&world, &original));
+        assert!(is_kept(&world, &original));
         let restarts = world
             .tasks("web")
             .iter()
@@ -125,10 +114,10 @@ fn a_broken_update_during_the_outage_does_not_end_the_original() {
     world.set_image("web", BAD_IMAGE);
     world.agents();
     world.managers();
-    assert!(is_wanted(&world, &original));
+    assert!(is_kept(&world, &original));
     world.settle_for(60);
     let running = world.running("web");
-    assert!(is_wanted(&world, &original) || running[0].container().unwrap().image != BAD_IMAGE);
+    assert!(is_kept(&world, &original) || running[0].container().unwrap().image != BAD_IMAGE);
 }
 
 #[test]
@@ -137,9 +126,9 @@ fn a_lost_stand_in_is_replaced_while_the_original_stays() {
     let stand_in = silence(&mut world);
     world.set_node_state(&task(&world, &stand_in).node_id, NodeState::Down);
     world.managers();
-    assert!(is_wanted(&world, &original) && !is_wanted(&world, &stand_in));
+    assert!(is_kept(&world, &original) && !is_kept(&world, &stand_in));
     world.settle();
-    assert!(!is_wanted(&world, &original) && world.running("web").len() == 1);
+    assert!(!is_kept(&world, &original) && world.running("web").len() == 1);
 }
 
 #[test]
@@ -158,18 +147,18 @@ fn the_new_task_of_an_update_becomes_the_stand_in() {
         world.set_image("web", "v2");
         world.managers();
         silence(&mut world);
-        assert!(is_wanted(&world, &original));
+        assert!(is_kept(&world, &original));
         world.settle_for(60);
         assert_eq!(
             (world.tasks("web").len(), world.running("web").len()),
             (2, 1)
         );
-        assert!(!is_wanted(&world, &original));
+        assert!(!is_kept(&world, &original));
     }
 }
 
 #[test]
-fn without_a_health_check_a_stand_in_serves_when_its_port_opens_or_after_its_monitor_period() {
+fn a_stand_in_on_a_node_of_level_14_serves_when_its_published_port_opens() {
     for has_port in [true, false] {
         let (mut world, original) = serving(|service| {
             let endpoint = service
@@ -184,55 +173,105 @@ fn without_a_health_check_a_stand_in_serves_when_its_port_opens_or_after_its_mon
             endpoint.ports.extend(has_port.then_some(port));
         });
         let stand_in = silence(&mut world);
-        observe(&mut world, &stand_in, |it| {
-            it.set_listening(Listening::NotYet)
-        });
+        world.observe(&stand_in, |it| it.set_listening(Listening::NotYet));
         world.settle_for(4);
-        assert!(is_wanted(&world, &original));
+        assert!(is_kept(&world, &original));
         world.settle_for(600);
-        assert_eq!(is_wanted(&world, &original), has_port);
-        observe(&mut world, &stand_in, |it| {
-            it.set_listening(Listening::Accepts)
-        });
-        assert!(!is_wanted(&world, &original));
+        assert_eq!(is_kept(&world, &original), has_port);
+        world.observe(&stand_in, |it| it.set_listening(Listening::Accepts));
+        world.settle_for(5);
+        assert!(!is_kept(&world, &original));
     }
 }
 
 #[test]
 fn a_stand_in_on_an_older_node_serves_after_its_monitor_period() {
     let (mut world, original) = serving(|_| {});
-    let node = {
-        let stand_in = silence(&mut world);
-        task(&world, &stand_in).node_id
-    };
-    world.change_node(&node, |it| {
-        it.description.as_mut().unwrap().feature_level = 13
-    });
+    silence(&mut world);
+    world.readiness = Readiness::Unspecified;
     for (seconds, stays) in [(4, true), (1, false)] {
         world.settle_for(seconds);
-        assert_eq!(is_wanted(&world, &original), stays);
+        assert_eq!(is_kept(&world, &original), stays);
     }
 }
 
 #[test]
-fn a_returned_original_serves_on_while_its_successor_opens_its_port() {
+fn an_original_stays_if_its_stand_in_has_not_proven_itself_when_its_node_returns() {
+    for readiness in [Readiness::AwaitsPorts, Readiness::Unchecked] {
+        let (mut world, original) = serving(|_| {});
+        let stand_in = silence(&mut world);
+        world.observe(&stand_in, |it| it.set_readiness(readiness));
+        world.settle_for(if readiness == Readiness::Unchecked {
+            4
+        } else {
+            100
+        });
+        assert_eq!(task(&world, &original).share(), Share::Full);
+        assert_eq!(task(&world, &stand_in).share(), Share::Fallback);
+        world.set_node_state("n0", NodeState::Ready);
+        world.settle_for(60);
+        assert_eq!(task(&world, &original).phase(), Phase::Regular);
+        assert!(!is_kept(&world, &stand_in));
+    }
+}
+
+#[test]
+fn a_stand_in_that_listens_and_then_crashes_never_ends_the_original() {
     let (mut world, original) = serving(|_| {});
-    let stand_in = silence(&mut world);
-    observe(&mut world, &stand_in, |it| {
-        it.set_listening(Listening::Expected)
+    silence(&mut world);
+    world.readiness = Readiness::AwaitsPorts;
+    for _ in 0..3 {
+        world.settle_for(60);
+        let stand_in = world.running("web").remove(0).id;
+        world.observe(&stand_in, |it| it.set_readiness(Readiness::Unchecked));
+        world.settle_for(2);
+        world.report(&stand_in, TaskState::Failed);
+        assert_eq!(task(&world, &original).share(), Share::Full);
+    }
+    world.readiness = Readiness::Unchecked;
+    world.settle_for(120);
+    assert_eq!(task(&world, &original).phase(), Phase::Relieved);
+}
+
+#[test]
+fn a_long_monitor_period_delays_the_shutdown_of_the_original_but_not_the_traffic() {
+    let (mut world, original) = serving(|service| {
+        let update = service
+            .spec
+            .as_mut()
+            .unwrap()
+            .update
+            .get_or_insert_default();
+        update.monitor = std::time::Duration::from_secs(60).try_into().ok();
     });
-    world.settle_for(6);
-    assert!(!is_wanted(&world, &original));
-    world.set_node_state("n0", NodeState::Ready);
-    for (seconds, relief) in [(14, Relief::Pending), (1, Relief::Complete)] {
-        world.pass_time(seconds);
-        world.managers();
-        assert_eq!(task(&world, &original).relief(), relief);
+    silence(&mut world);
+    world.readiness = Readiness::Unchecked;
+    for (seconds, phase, share) in [
+        (4, Phase::Covered, Share::Full),
+        (1, Phase::Covered, Share::None),
+        (55, Phase::Relieved, Share::None),
+    ] {
+        world.settle_for(seconds);
+        let original = task(&world, &original);
+        assert_eq!((original.phase(), original.share()), (phase, share));
     }
 }
 
 #[test]
-fn a_database_counts_as_needed_without_being_named() {
+fn a_task_on_a_down_node_gets_no_traffic_while_another_replica_serves() {
+    let (mut world, original) = serving(|_| {});
+    world.scale("web", 2);
+    world.settle();
+    silence(&mut world);
+    let original = task(&world, &original);
+    assert_eq!(
+        (original.phase(), original.share()),
+        (Phase::Covered, Share::None)
+    );
+}
+
+#[test]
+fn only_a_service_that_is_declared_or_named_counts_as_needed() {
     let mut world = TestCluster::upgraded(3);
     world.write([testing::create(testing::network(
         "net",
@@ -246,8 +285,11 @@ fn a_database_counts_as_needed_without_being_named() {
             .networks
             .clone();
     };
-    world.service("web", 0, attach);
-    world.service("idle", 0, attach);
+    world.service("web", 0, |service| {
+        attach(service);
+        container(service).env.push("CACHE=cache:6379".to_owned());
+    });
+    world.service("cache", 0, attach);
     world.service("db", 0, |service| {
         attach(service);
         let mut mount = Mount::default();
@@ -255,7 +297,7 @@ fn a_database_counts_as_needed_without_being_named() {
         container(service).mounts.push(mount);
     });
     let reached = rollout::reached(world.state(), world.state().service("web").unwrap());
-    assert!(reached.iter().map(|it| it.name()).eq(["db"]));
+    assert!(reached.iter().map(|it| it.name()).eq(["cache"]));
 }
 
 #[test]
@@ -278,40 +320,68 @@ fn stand_ins_that_have_failed_do_not_block_a_later_drain() {
         spec.rolling_drain = true;
     });
     world.settle_for(60);
-    assert!(!is_wanted(&world, &original) && world.running("web").len() == 1);
+    assert!(!is_kept(&world, &original) && world.running("web").len() == 1);
+}
+
+/// Like [`serving`], with a dependency on a service that can run only on n0.
+fn needing_db() -> (TestCluster, String) {
+    let (mut world, original) = serving(|_| {});
+    world.service("db", 1, |service| {
+        placement(service).constraints = vec!["node.id==n0".to_owned()];
+    });
+    world.settle();
+    world.change_service("web", |web| {
+        web.spec.as_mut().unwrap().depends_on = vec![Dependency {
+            service: "db".to_owned(),
+            ..Dependency::default()
+        }];
+    });
+    world.settle();
+    (world, original)
 }
 
 #[test]
 fn a_stand_in_gets_no_traffic_while_only_a_down_node_serves_what_it_needs() {
     for does_return in [true, false] {
-        let (mut world, original) = serving(|_| {});
-        world.service("db", 1, |service| {
-            placement(service).constraints = vec!["node.id==n0".to_owned()];
-        });
-        world.settle();
-        world.change_service("web", |web| {
-            web.spec.as_mut().unwrap().depends_on = vec![Dependency {
-                service: "db".to_owned(),
-                ..Dependency::default()
-            }];
-        });
-        world.settle();
+        let (mut world, original) = needing_db();
         let stand_in = silence(&mut world);
         world.settle_for(80);
-        assert!(!is_wanted(&world, &original) && task(&world, &stand_in).defers);
+        assert_eq!(task(&world, &stand_in).share(), Share::Fallback);
         // It cannot reach the database, and exits.
         world.report(&stand_in, TaskState::Failed);
         world.settle_for(10);
         let stand_in = world.running("web").remove(0).id;
-        assert!(task(&world, &stand_in).defers);
-        assert_eq!(task(&world, &original).relief(), Relief::Pending);
-        match does_return {
-            true => world.set_node_state("n0", NodeState::Ready),
-            false => world.pass_time(31),
+        assert_eq!(task(&world, &stand_in).share(), Share::Fallback);
+        assert_eq!(task(&world, &original).share(), Share::Full);
+        if does_return {
+            world.set_node_state("n0", NodeState::Ready);
+        } else {
+            world.pass_time(31);
         }
         world.settle();
-        assert!(!task(&world, &stand_in).defers);
-        assert_eq!(task(&world, &original).relief(), Relief::Complete);
+        assert_eq!(task(&world, &stand_in).share(), Share::Full);
+        assert_eq!(task(&world, &original).phase(), Phase::Relieved);
+    }
+}
+
+#[test]
+fn a_dependency_holds_no_stand_in_back_while_another_replica_serves() {
+    let (mut world, original) = needing_db();
+    world.scale("web", 2);
+    world.settle();
+    silence(&mut world);
+    world.settle();
+    assert_eq!(task(&world, &original).phase(), Phase::Relieved);
+}
+
+#[test]
+fn an_update_has_not_converged_while_the_previous_version_keeps_the_traffic() {
+    let (mut world, _) = needing_db();
+    silence(&mut world);
+    world.set_image("web", "v2");
+    for (seconds, verdict) in [(100, RunVerdict::Undecided), (30, RunVerdict::Runs)] {
+        world.settle_for(seconds);
+        assert_eq!(world.assess("web").verdict(), verdict);
     }
 }
 
@@ -337,7 +407,7 @@ fn a_task_that_must_not_run_twice_is_given_up_when_its_stand_in_is_assigned() {
     for (number, (change, is_shared, stays)) in cases.into_iter().enumerate() {
         let (mut world, original) = serving(change);
         let shared = Vec::from_iter(is_shared.then(|| "/srv".to_owned()));
-        observe(&mut world, &original, |status| {
+        world.observe(&original, |status| {
             status.mounts = Some(MountFacts {
                 shared,
                 ..MountFacts::default()
@@ -347,7 +417,7 @@ fn a_task_that_must_not_run_twice_is_given_up_when_its_stand_in_is_assigned() {
         world.pass_time(3600);
         world.managers();
         assert_eq!(world.tasks("web").len(), 2, "case {number}");
-        assert_eq!(is_wanted(&world, &original), stays, "case {number}");
+        assert_eq!(is_kept(&world, &original), stays, "case {number}");
     }
 }
 

@@ -55,7 +55,7 @@ fn serving(world: &mut TestCluster) -> (usize, usize) {
         world
             .tasks("web")
             .iter()
-            .filter(|task| crate::orchestrator::view::is_good(task))
+            .filter(|task| crate::orchestrator::view::is_serving(task))
             .count()
     };
     loop {

@@ -13,7 +13,7 @@ use crate::orchestrator::global::takes_new;
 use crate::orchestrator::restart;
 use crate::orchestrator::restored::is_restored;
 use crate::orchestrator::slot::{Pass, Slot};
-use crate::orchestrator::view::{created_at, ended_by_program, ran_for, updated_at};
+use crate::orchestrator::view::{created_at, ended_by_program, served_for, updated_at};
 use crate::timing::PLACEMENT_GRACE;
 
 /// Returns each slot's first task of this update that failed to start or ended within the monitor
@@ -33,7 +33,7 @@ pub(super) fn ended_early<'a>(
             && ended_by_program(task)
             && !succeeded
             && created_at(task) >= started
-            && ran_for(task).is_none_or(|ran| ran < monitor)
+            && served_for(task).is_none_or(|ran| ran < monitor)
     };
     let (mut counted, mut is_undecided) = (Vec::new(), false);
     for slot in slots {
@@ -55,8 +55,8 @@ pub(super) fn ended_early<'a>(
             None => {
                 let proven = slot
                     .clean
-                    .and_then(|it| it.running_since)
-                    .map(|at| since_epoch(&at) + monitor);
+                    .and_then(|it| it.serving_since())
+                    .map(|at| at + monitor);
                 is_undecided |= proven.is_none_or(|at| at > pass.now);
                 proven
                     .filter(|at| *at > pass.now)

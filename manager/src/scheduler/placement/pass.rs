@@ -185,6 +185,7 @@ impl Scheduler {
             #[allow(clippy::cast_possible_truncation)] // indexes are made as u32
             let node = at as u32;
             let replaced = needs.replaced.get(&node).copied().unwrap_or(0);
+            let of_siblings = needs.siblings.iter().map(|id| self.node_with(node, id).1);
             let staying = of_service[at].saturating_sub(replaced);
             match needs.room(info, of_service[at]) {
                 Ok(room) => candidates.push(Candidate {
@@ -193,6 +194,7 @@ impl Scheduler {
                     failing: failing[at] >= FAILURES_MAX
                         || info.load.is_too_high(info.node.as_deref()),
                     of_service: staying,
+                    of_siblings: of_siblings.sum(),
                     total: info.weight().saturating_sub(replaced),
                 }),
                 // The tasks on these nodes are leaving them.

@@ -27,6 +27,7 @@ use crate::scheduler::placement::predecessors::Predecessors;
 use crate::scheduler::placement::{GroupKey, Scheduler, is_free, waits};
 use crate::scheduler::volume_affinity::sharers::{Party, Stacks};
 use crate::scheduler::volume_affinity::{Affinities, Affinity, Holder, mounts, vacancies};
+use crate::volumes::siblings::siblings;
 
 type Tasks = Vec<Arc<Task>>;
 
@@ -87,8 +88,13 @@ impl Scheduler {
             info.failures.clear();
         }
         let (count, affinities) = (tasks.len(), Affinities::of(state, first));
+        let siblings = state.service(&key.0).map(|it| siblings(state, it));
+        let siblings = siblings.iter().flatten().map(|it| it.id.clone()).collect();
         let mut group = Group {
-            needs: Needs::of(first),
+            needs: Needs {
+                siblings,
+                ..Needs::of(first)
+            },
             predecessors: Predecessors::of(state, &key.0),
             promised: HashMap::default(),
             parties: HashMap::default(),
