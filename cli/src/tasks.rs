@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use serde_json::Value;
-use swarm_proto::task_model::fills_slot;
 use swarm_proto::names::task_short_name;
 use swarm_proto::replace::is_up_to_date;
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::task_state;
 use swarm_proto::v1::{
     ListNodesRequest, ListTasksRequest, Node, PortConfig, PublishMode, Service, Task, TaskState,

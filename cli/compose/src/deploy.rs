@@ -406,6 +406,7 @@ impl<'a> Deploy<'a> {
             monitor,
             max_failure_ratio: ratio.unwrap_or_default(),
             order: order.unwrap_or_default().into(),
+            order_is_default: order.is_none(),
         })
     }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use swarm_proto::rollout::Awaited;
 use swarm_proto::v1::{FileSpec, ImportOutcome, ImportPass};
 
 use super::batch::Batch;
@@ -162,8 +163,16 @@ impl Run<'_> {
 async fn converge(daemon: &Daemon, batch: &Batch) -> Result {
     let wait = async |source: &Source| {
         let name = source.name();
-        let waiting =
-            async { progress::wait(daemon, &service::get(daemon, name).await?, name, true).await };
+        let waiting = async {
+            progress::wait(
+                daemon,
+                &service::get(daemon, name).await?,
+                Awaited::Version,
+                name,
+                true,
+            )
+            .await
+        };
         let why = match tokio::time::timeout(CONVERGE_TIMEOUT, waiting).await {
             Ok(Ok(())) => {
                 say(&format!("Service {name} converged"));

@@ -3,8 +3,8 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_proto::task_model::fills_slot;
 use swarm_proto::names::task_short_name;
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::task_state::{self, is_terminal};
 use swarm_proto::v1::{
     Cause, ClusterVolume, ListTasksRequest, Node, NodeState, ObjectKind, Task, TaskState,
@@ -280,7 +280,9 @@ fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
 /// has one.
 fn are_stuck(waiting: &[Departure<'_>]) -> bool {
     let is_stuck = |one: &Departure<'_>| match one.new {
-        Some(_) => one.obstacle().is_some() && (fills_slot(one.old) || is_terminal(one.old.state())),
+        Some(_) => {
+            one.obstacle().is_some() && (fills_slot(one.old) || is_terminal(one.old.state()))
+        }
         None => {
             let mut blocked = waiting.iter().filter(|other| other.obstacle().is_some());
             fills_slot(one.old) && blocked.any(|other| other.old.service_id == one.old.service_id)

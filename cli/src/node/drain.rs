@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use swarm_proto::task_model::fills_slot;
 use swarm_proto::names::{is_attachment, task_short_name};
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{ListTasksRequest, Node, NodeAvailability, NodeSpec, Task, VolumeScope};
 

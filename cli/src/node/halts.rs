@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use swarm_proto::task_model::fills_slot;
 use swarm_proto::names::task_short_name;
 use swarm_proto::replace::is_up_to_date;
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::v1::{FailureAction, Service, Task, TaskState, UpdateState};
-
 
 /// Returns the service's leaving tasks that get no working replacement, each with the reason.
 /// `failed` has the IDs of the tasks for which the managers judge their slots as failing.

@@ -167,6 +167,7 @@ impl<'a> Rolling<'a> {
         // A new config starts with the default parallelism of one task at a time.
         let default = || UpdateConfig {
             parallelism: UPDATE_PARALLELISM,
+            order_is_default: true,
             ..UpdateConfig::default()
         };
         if let Some(parallelism) = self.parallelism {
@@ -177,7 +178,8 @@ impl<'a> Rolling<'a> {
         }
         if let Some(order) = self.order {
             let order: UpdateOrder = flag_values::keyword(&format!("{what} order"), order)?;
-            config.get_or_insert_with(default).order = order.into();
+            let config = config.get_or_insert_with(default);
+            (config.order, config.order_is_default) = (order.into(), false);
         }
         if let Some(action) = self.failure_action {
             let what = format!("{what} failure action");

@@ -1,5 +1,6 @@
 //! `swarm service create`
 
+use swarm_proto::rollout::Awaited;
 use swarm_proto::v1::CreateServiceRequest;
 
 pub use super::flags::Create;
@@ -28,5 +29,12 @@ pub async fn run(flags: Create, daemon: &Daemon) -> Result {
     if flags.common.detach {
         return Ok(());
     }
-    progress::wait(daemon, &service, &service.id, flags.common.quiet).await
+    progress::wait(
+        daemon,
+        &service,
+        Awaited::Both,
+        &service.id,
+        flags.common.quiet,
+    )
+    .await
 }

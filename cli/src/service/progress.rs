@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use swarm_proto::paging::PAGE_SIZE;
+use swarm_proto::rollout::Awaited;
 use swarm_proto::v1::{
     AssessServicesResponse, ObjectKind, RunVerdict, Service, WatchMessage, WatchRequest,
 };
@@ -26,11 +27,18 @@ use crate::{output, retry};
 /// The verdict also depends on nodes and on other services, which the watch leaves out.
 const NODE_RECHECK: Duration = Duration::from_secs(5);
 
-/// Shows progress until the service has converged and stayed stable. `shown` is the name to print
-/// for the service; `quiet` suppresses progress. Ctrl-C stops the wait, not the operation.
-pub async fn wait(daemon: &Daemon, service: &Service, shown: &str, quiet: bool) -> Result {
+/// Shows progress until `service`, as the command has written it, has converged and stayed stable.
+/// Fails if another command overrides what is `awaited`. `shown` is the name to print for the
+/// service; `quiet` suppresses progress. Ctrl-C stops the wait, not the operation.
+pub async fn wait(
+    daemon: &Daemon,
+    service: &Service,
+    awaited: Awaited,
+    shown: &str,
+    quiet: bool,
+) -> Result {
     tokio::select! {
-        done = follow(daemon, service, shown, Screen::new(quiet)) => {
+        done = follow(daemon, service, awaited, shown, Screen::new(quiet)) => {
             done?;
             warn_about_tasks(daemon, service).await;
             Ok(())
@@ -65,7 +73,13 @@ async fn unmounted_volume(service: &Service, daemon: &Daemon) -> Option<String> 
     found.map(|reason| reason.message)
 }
 
-async fn follow(daemon: &Daemon, service: &Service, shown: &str, screen: Screen) -> Result {
+async fn follow(
+    daemon: &Daemon,
+    service: &Service,
+    awaited: Awaited,
+    shown: &str,
+    screen: Screen,
+) -> Result {
     let mut display = Display {
         progress: Progress::new(service),
         screen,
@@ -74,7 +88,14 @@ async fn follow(daemon: &Daemon, service: &Service, shown: &str, screen: Screen)
     };
     let (judge, subject) = (Judge::of_update(daemon), [judge::whole(&service.id)]);
     let mut changes = display.watch(daemon, service).await?;
+    let check = |display: &Display| match display.progress.service() {
+        Some(current) => awaited
+            .check(service, current)
+            .map_err(|why| Failure::Plain(format!("{shown}: {why}"))),
+        None => Ok(()),
+    };
     let decided = loop {
+        check(&display)?;
         let looks_converged = display.draw()?;
         let response = judge.ask(&subject).await?;
         if response.verdict() != RunVerdict::Undecided {
@@ -97,6 +118,7 @@ async fn follow(daemon: &Daemon, service: &Service, shown: &str, screen: Screen)
     };
     // The watch may be behind the verdict.
     display.watch(daemon, service).await?;
+    check(&display)?;
     display.draw()?;
     display.finish(&decided, shown)
 }

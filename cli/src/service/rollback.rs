@@ -1,5 +1,6 @@
 //! `swarm service rollback`
 
+use swarm_proto::rollout::Awaited;
 use swarm_proto::v1::RollbackServiceRequest;
 
 use super::progress;
@@ -39,5 +40,12 @@ pub async fn run(flags: Rollback, daemon: &Daemon) -> Result {
     if flags.detach {
         return Ok(());
     }
-    progress::wait(daemon, &service, &flags.service, flags.quiet).await
+    progress::wait(
+        daemon,
+        &service,
+        Awaited::Version,
+        &flags.service,
+        flags.quiet,
+    )
+    .await
 }

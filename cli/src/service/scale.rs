@@ -1,12 +1,12 @@
 //! `swarm service scale`
 
+use swarm_proto::rollout::Awaited;
 use swarm_proto::v1::Service;
 
-use super::{change, common, get, progress};
+use super::{change, common, progress};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output::list;
-use crate::retry::across_failover;
 use crate::{output, volume_warnings};
 
 /// Scale one or multiple replicated services
@@ -62,12 +62,8 @@ pub async fn run(flags: Scale, daemon: &Daemon) -> Result {
     volume_warnings::print(daemon, scaled.collect()).await;
     if !flags.detach {
         for (service, name) in waiting {
-            progress::wait(daemon, &service, name, false).await?;
-            let now = across_failover(async || get(daemon, &service.id).await).await?;
-            let count = |it: &Service| it.spec.as_ref().and_then(common::replicas);
-            if let Some(other) = count(&now).filter(|it| Some(*it) != count(&service)) {
-                errors.push(format!("{name}: another command has scaled it to {other}").into());
-            }
+            let waited = progress::wait(daemon, &service, Awaited::Replicas, name, false).await;
+            errors.extend(waited.err());
         }
     }
     list::finish(&errors)

@@ -1,5 +1,6 @@
 //! `swarm service update`
 
+use swarm_proto::rollout::Awaited;
 use swarm_proto::v1::{Service, ServiceSpec};
 
 use super::flags::Common;
@@ -78,7 +79,21 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
     if flags.common.detach {
         return Ok(());
     }
-    progress::wait(daemon, &service, &flags.service, flags.common.quiet).await
+    // Scaling alone creates no revision.
+    let is_revised = service.revised_at == service.meta.and_then(|meta| meta.updated_at);
+    let awaited = match flags.common.replicas {
+        None => Awaited::Version,
+        Some(_) if is_revised => Awaited::Both,
+        Some(_) => Awaited::Replicas,
+    };
+    progress::wait(
+        daemon,
+        &service,
+        awaited,
+        &flags.service,
+        flags.common.quiet,
+    )
+    .await
 }
 
 /// Converts `update --rollback` into the equivalent `rollback` command.

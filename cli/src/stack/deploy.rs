@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use swarm_compose as compose;
 use swarm_proto::difference::REPLACES_TASKS;
+use swarm_proto::v1::object::Object;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
     ObjectKind, PullPolicy, ServiceSpec, StackAction, StackHead, StackPart, StackPlan, StackStep,
@@ -440,24 +441,36 @@ async fn wait_gone(daemon: &Daemon, services: Vec<String>) -> Result {
         return Ok(());
     }
     let request = WatchRequest {
-        kinds: vec![ObjectKind::Task.into()],
+        kinds: vec![ObjectKind::Task.into(), ObjectKind::Node.into()],
         service_ids: services,
         ..WatchRequest::default()
     };
     let mut messages = daemon.control().watch(request).await?.into_inner();
-    let (mut left, mut complete) = (BTreeSet::new(), false);
+    // The node of each task, and the hostname of each node that is down.
+    let (mut left, mut down) = (BTreeMap::new(), BTreeMap::new());
+    let mut complete = false;
     while let Some(message) = messages.message().await? {
         for event in message.events {
-            let id = event.object.as_ref().map(|object| object.id().to_owned());
-            match event.action() {
-                WatchAction::Remove => left.remove(&id),
-                _ => left.insert(id),
+            let is_gone = event.action() == WatchAction::Remove;
+            match event.object.and_then(|it| it.object) {
+                Some(Object::Task(task)) if is_gone => left.remove(&task.id),
+                Some(Object::Task(task)) => left.insert(task.id, task.node_id),
+                Some(Object::Node(node)) if node.is_ready() => down.remove(&node.id),
+                Some(Object::Node(node)) => {
+                    down.insert(node.id.clone(), node.hostname().to_owned())
+                }
+                _ => None,
             };
         }
         complete |= message.snapshot_done;
-        if complete && left.is_empty() {
+        if complete && left.values().all(|node| down.contains_key(node)) {
             break;
         }
+    }
+    for host in BTreeSet::from_iter(left.values().filter_map(|node| down.get(node))) {
+        output::warn(&format!(
+            "node {host} is down, and stops its tasks of the stack when it returns"
+        ));
     }
     Ok(())
 }

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_proto::task_model::fills_slot;
 use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::replace::is_up_to_date;
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::task_state;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
@@ -230,6 +230,11 @@ impl Progress {
         Some(&self.failure)
     }
 
+    /// Returns the service as it was last seen.
+    pub(super) fn service(&self) -> Option<&Service> {
+        self.service.as_ref()
+    }
+
     fn is_current(&self, update: &UpdateStatus) -> bool {
         let spec_version = self
             .service
@@ -253,7 +258,7 @@ impl Progress {
         let in_progress = [UpdateState::Updating, UpdateState::RollbackStarted];
         if let Some(update) = update.filter(|it| in_progress.contains(&it.state())) {
             view.converged = false;
-            if update.blocked
+            if (update.blocked || !update.awaited_member.is_empty())
                 && let Some((_, overall)) = view.lines.first_mut()
             {
                 *overall = format!("overall progress: {}", update.message);
@@ -266,7 +271,11 @@ impl Progress {
         let wanted = service.spec.as_ref().map_or(Some(1), common::replicas);
         // The newest live task of each slot (or of each node, for a global service).
         let mut slots: BTreeMap<(u64, &str), &Task> = BTreeMap::new();
-        let live: Vec<_> = self.tasks.values().filter(|task| fills_slot(task)).collect();
+        let live: Vec<_> = self
+            .tasks
+            .values()
+            .filter(|task| fills_slot(task))
+            .collect();
         for &task in &live {
             let slot_key = slot_key(task);
             let newer = slots
@@ -403,7 +412,9 @@ impl Progress {
             _ => self
                 .tasks
                 .values()
-                .filter(|old| slot_key(old) == at && !fills_slot(old) && is_up_to_date(old, service))
+                .filter(|old| {
+                    slot_key(old) == at && !fills_slot(old) && is_up_to_date(old, service)
+                })
                 .max_by_key(|old| created(old))
                 .map(task_error)
                 .unwrap_or_default(),

@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_proto::task_model::fills_slot;
 use swarm_proto::replace::is_up_to_date;
 use swarm_proto::rollout::{Assessment, Objects};
+use swarm_proto::task_model::fills_slot;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::object::Object;
 use swarm_proto::v1::{
     DeployedService, Meta, ObjectKind, Service, StackAction, StackPlan, StackStep, Task, TaskState,
     WatchAction, WatchMessage,
 };
-
 
 #[derive(Debug, Default)]
 pub(super) struct Tracker {

@@ -447,6 +447,7 @@ impl TryFrom<UpdateConfig> for v1::UpdateConfig {
             monitor: config.monitor.and_then(nonzero_span),
             max_failure_ratio: config.max_failure_ratio as f32,
             order: parse::<UpdateOrder>("update order", &config.order)?.into(),
+            order_is_default: config.order.is_empty(),
         })
     }
 }

@@ -9,7 +9,7 @@ use swarm_proto::v1;
 
 use super::container_spec::host_entries;
 use super::extra::{self, WithExtra};
-use super::service_spec::{ServiceSpec, from_request};
+use super::service_spec::{ServiceSpec, from_request, insert_defaults};
 use super::task_spec::TaskSpec;
 use crate::serialize::to_json;
 use crate::time::std_nanos;
@@ -132,6 +132,17 @@ pub fn keep_unchanged(old: &v1::ServiceSpec, new: &mut v1::ServiceSpec) {
         keep(&old.resources, &unchanged.resources, &mut new.resources);
         keep(&old.placement, &unchanged.placement, &mut new.placement);
         keep(&old.host, &unchanged.host, &mut new.host);
+    }
+    // `docker service update` sends back the default order that it has been shown.
+    if old.update.is_none_or(|it| it.order_is_default) {
+        insert_defaults(&mut unchanged);
+        if let Some(new) = new
+            .update
+            .as_mut()
+            .filter(|it| Some(**it) == unchanged.update)
+        {
+            new.order_is_default = true;
+        }
     }
 }
 

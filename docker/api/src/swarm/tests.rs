@@ -168,6 +168,7 @@ prop_compose! {
         monitor in of(time_span()), ratio in 0..10_u8, order in 0..2) -> UpdateConfig {
         UpdateConfig {
             parallelism, delay, failure_action, monitor, max_failure_ratio: f32::from(ratio) / 10.0, order,
+            order_is_default: false,
         }
     }
 }
