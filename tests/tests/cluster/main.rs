@@ -87,6 +87,7 @@ mod s3_servers;
 mod scheduling;
 mod secret_env;
 mod secrets;
+mod serving;
 mod sessions;
 mod situations;
 mod ssh;

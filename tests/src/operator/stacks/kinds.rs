@@ -6,8 +6,8 @@ use rand::rngs::StdRng;
 use self::Trait::{Data, Edits, Fault, Membership, Reflinks, Releases, Reverts};
 use super::world::World;
 use super::{
-    advice, changes, containers, disasters, faults, interruptions, moves, silence, standbys,
-    survivors,
+    advice, changes, containers, disasters, faults, interruptions, moves, serving, silence,
+    standbys, survivors,
 };
 
 /// What the plan and the verdict must know about an operation.
@@ -106,6 +106,10 @@ pub(super) const KINDS: &[Kind] = &[
     kind("second-cluster",  2, 35, &[Data, Edits, Reverts, Fault, Membership], disasters::second_cluster),
     kind("kill",            1,  6, &[Fault], faults::kill),
     kind("silence",         2, 30, &[Fault], silence::silence),
+    kind("hang",            2, 35, &[Fault], serving::hang),
+    kind("planned-reboot",  2, 30, &[Fault], serving::planned_reboot),
+    kind("crashing-release", 1, 12, &[], serving::crashing_release),
+    kind("update-quorum",   4, 25, &[Fault], serving::update_quorum),
     kind("isolate",         2,  6, &[Fault], faults::isolate),
     kind("power-cut",       1,  8, &[Fault], faults::power_cut),
     kind("reboot",          1, 10, &[Fault], faults::reboot),
