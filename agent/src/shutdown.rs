@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use swarm_proto::TaskId;
+use swarm_proto::task_model::is_wanted;
 use swarm_proto::task_state::is_terminal;
-use swarm_proto::v1::TaskState;
 use swarm_runtime::timing::KILL_TIMEOUT;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -29,7 +29,7 @@ impl Shutdown {
     pub async fn await_handover(&self) {
         let released = self
             .tasks
-            .until_all(|view| !view.running || view.task.desired_state() > TaskState::Running);
+            .until_all(|view| !view.running || !is_wanted(&view.task));
         self.while_led(HANDOVER_TIMEOUT, released).await;
     }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use swarm_proto::TaskId;
+use swarm_proto::task_model::is_wanted;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
@@ -231,7 +232,7 @@ pub fn healthy_agent(task: &Task) -> Option<TaskState> {
     if is_terminal(state) || state < TaskState::Assigned {
         return None;
     }
-    if task.desired_state() > TaskState::Running {
+    if !is_wanted(task) {
         return Some(TaskState::Shutdown);
     }
     match state {

@@ -5,6 +5,7 @@ pub(crate) mod volumes;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
+use swarm_proto::task_model::is_wanted;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{
     AssessServicesRequest, AssessServicesResponse, AssessedService, ContainerSpec, GlobalMode,
@@ -159,7 +160,7 @@ impl TestCluster {
             let next = healthy_agent(task).filter(|next| *next != TaskState::Complete)?;
             let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
             let bad = container.is_some_and(|container| container.image == BAD_IMAGE);
-            let wanted = task.desired_state() <= TaskState::Running;
+            let wanted = is_wanted(task);
             Some(match task.state() {
                 TaskState::Preparing if rejects_tasks && wanted => TaskState::Rejected,
                 TaskState::Starting if bad && wanted => TaskState::Failed,

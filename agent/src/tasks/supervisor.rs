@@ -14,6 +14,7 @@ use swarm_network::failover::Transitions;
 use swarm_proto::TaskId;
 use swarm_proto::defaults::DATA_PATH_PORT;
 use swarm_proto::names::is_attachment;
+use swarm_proto::task_model::is_wanted;
 use swarm_proto::v1::assignment_change::Change;
 use swarm_proto::v1::{SessionInfo, Task, TaskState};
 use swarm_runtime::{Container, Runtime};
@@ -85,7 +86,7 @@ pub(crate) fn data_path_port(info: Option<&SessionInfo>) -> u16 {
 /// Returns the delay of `--on-silence stop`, if the task has one and is meant to run.
 fn stops_after(task: &Task) -> Option<Duration> {
     let after = task.spec.as_ref()?.stops_after();
-    after.filter(|_| task.desired_state() <= TaskState::Running)
+    after.filter(|_| is_wanted(task))
 }
 
 pub(crate) struct Runner {

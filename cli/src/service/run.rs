@@ -10,6 +10,7 @@ use std::pin::pin;
 use serde_json::Value;
 use swarm_proto::cause::{is_unknown_method, of_start_error};
 use swarm_proto::one_off::RENEWAL;
+use swarm_proto::task_model::is_wanted;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{
     CreateRunRequest, GetTaskRequest, ObjectKind, OneOffSpec, Task, TaskState, UpdateRunRequest,
@@ -263,7 +264,7 @@ async fn interruption() -> Result {
 }
 
 fn is_over(task: &Task) -> bool {
-    is_terminal(task.state()) || task.desired_state() > TaskState::Running
+    is_terminal(task.state()) || !is_wanted(task)
 }
 
 /// Returns the exit status of a command that has run and ended by itself.

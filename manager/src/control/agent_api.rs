@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use swarm_identity::UntilSent;
-use swarm_proto::task_state::is_terminal;
+use swarm_proto::task_model::is_live;
 use swarm_proto::template::{self, Placeholders};
 use swarm_proto::v1::tasks_server::Tasks;
 use swarm_proto::v1::{
@@ -130,10 +130,9 @@ impl Tasks for Control {
         let transfer = self.transfers.begin(&node).await?;
         let state = self.state().await?;
         let request = request.into_inner();
-        let task = state.task(&request.task_id).filter(|task| {
-            let is_wanted = task.desired_state() <= TaskState::Running;
-            task.node_id == *node && is_wanted && !is_terminal(task.state())
-        });
+        let task = state
+            .task(&request.task_id)
+            .filter(|task| task.node_id == *node && is_live(task));
         let task = task.ok_or_else(|| {
             Status::permission_denied("the task is not assigned to this node, or has been stopped")
         })?;

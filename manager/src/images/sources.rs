@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
+use swarm_proto::task_model::is_wanted;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{ClusterImage, TaskState};
 use swarm_store::State;
@@ -98,7 +99,7 @@ pub fn of(state: &State, node_id: &str, image: &str) -> Option<Vec<Source>> {
         let now = task.state();
         if task.running_since.is_some() || (now >= TaskState::Ready && !is_terminal(now)) {
             have.insert(other);
-        } else if !is_terminal(now) && task.desired_state() <= TaskState::Running {
+        } else if !is_terminal(now) && is_wanted(task) {
             pulling.insert(other);
         }
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::bug_injection::Bug;
+use swarm_proto::task_model::is_wanted;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{ClusterVolume, Node, Task, TaskState};
@@ -272,7 +273,7 @@ impl Scheduler {
                 ports: host_ports(task).collect(),
                 generic: task.generic_resources.clone(),
                 volumes: local_names(task).into(),
-                active: is_active(task),
+                active: is_wanted(task),
             };
             self.hold(TaskId::from(&task.id), holding);
         }
@@ -283,7 +284,7 @@ impl Scheduler {
             return false;
         };
         let node = self.nodes[held.node as usize].node.as_ref();
-        held.active == is_active(task)
+        held.active == is_wanted(task)
             && (node.is_some_and(|node| node.id == task.node_id)
                 || self.by_id.get(task.node_id.as_str()) == Some(&held.node))
             && task.state() >= TaskState::Assigned
@@ -443,10 +444,6 @@ fn has_failed(task: &Task) -> bool {
     matches!(task.state(), TaskState::Failed | TaskState::Rejected)
 }
 
-fn is_active(task: &Task) -> bool {
-    task.desired_state() <= TaskState::Running
-}
-
 /// Whether the task may run on any node, unlike a global service's task.
 fn is_free(task: &Task) -> bool {
     if Bug::PlacedTwice.enabled() && task.slot != 0 {
@@ -456,11 +453,11 @@ fn is_free(task: &Task) -> bool {
 }
 
 fn is_pending(task: &Task) -> bool {
-    if Bug::PlacedTwice.enabled() && task.state() == TaskState::Assigned && is_active(task) {
+    if Bug::PlacedTwice.enabled() && task.state() == TaskState::Assigned && is_wanted(task) {
         return true;
     }
     let placed_now = task.desired_state() > TaskState::Pending;
-    task.state() == TaskState::Pending && is_active(task) && placed_now
+    task.state() == TaskState::Pending && is_wanted(task) && placed_now
 }
 
 fn group_key(task: &Task) -> GroupKey {

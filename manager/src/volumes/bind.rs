@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use swarm_proto::directories::record_name;
 use swarm_proto::level;
-use swarm_proto::task_state::is_terminal;
+use swarm_proto::task_model::is_live;
 use swarm_proto::template::Input;
 use swarm_proto::v1::{
-    BindVolumeRequest, ClusterVolume, Mount, Node, Reason, Rights, StoreAction, Task, TaskState,
+    BindVolumeRequest, ClusterVolume, Mount, Node, Reason, Rights, StoreAction, Task,
     VolumeDetails, VolumeScope, VolumeTakeover,
 };
 use swarm_proto::volume_record::{EMPTY_COPY, OPTIONS_DIFFER};
@@ -99,10 +99,9 @@ impl Bind {
 
     /// Decides the request of `node`. `state` must include all earlier commits.
     pub(crate) fn decide(&self, state: &State, node: &Node) -> Result<Verdict, Status> {
-        let task = state.task(&self.task_id).filter(|task| {
-            let is_wanted = task.desired_state() <= TaskState::Running;
-            task.node_id == node.id && is_wanted && !is_terminal(task.state())
-        });
+        let task = state
+            .task(&self.task_id)
+            .filter(|task| task.node_id == node.id && is_live(task));
         let task = task.ok_or_else(|| {
             Status::permission_denied("the task is not assigned to this node, or has been stopped")
         })?;

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use swarm_proto::bug_injection::Bug;
-use swarm_proto::v1::{ClaimedSlot, ClusterVolume, Task, TaskState, VolumeBinding};
+use swarm_proto::task_model::is_wanted;
+use swarm_proto::v1::{ClaimedSlot, ClusterVolume, Task, VolumeBinding};
 use swarm_store::State;
 
 use crate::scheduler::volume_affinity::copies;
@@ -38,8 +39,7 @@ pub(super) fn task_on<'a>(
 ) -> Option<&'a Task> {
     let service = state.service_by_name(&slot.service_name)?;
     let task = state.tasks_of_service(&service.id).find(|task| {
-        let is_wanted = task.desired_state() <= TaskState::Running;
-        is_wanted && task.run == 0 && task.node_id == volume.node_id && task.slot == slot.slot
+        is_wanted(task) && task.run == 0 && task.node_id == volume.node_id && task.slot == slot.slot
     });
     task.map(|task| &**task)
 }

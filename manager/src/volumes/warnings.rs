@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use swarm_proto::task_model::is_wanted;
 use swarm_proto::template::Input;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
@@ -147,7 +148,7 @@ pub(crate) fn of_service(state: &State, service: &Service) -> Vec<String> {
         tasks: (state.tasks_of_service(&service.id).map(|task| &**task))
             .filter(|task| match service.current_run() {
                 Some(run) => task.run == run.number,
-                None => task.desired_state() <= TaskState::Running,
+                None => is_wanted(task),
             })
             .collect(),
     };

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::actions::update;
+use swarm_proto::task_model::is_wanted;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::{AssignTasks, Node, Reason, Task, TaskAssignment, TaskStatus, store_action};
 use swarm_proto::{ServiceId, TaskId};
 use swarm_store::State;
 
-use super::{FAILURES_MAX, GroupKey, Holding, Scheduler, is_active};
+use super::{FAILURES_MAX, GroupKey, Holding, Scheduler};
 use crate::leader::ActionGroup;
 use crate::orchestrator::view::{WAITS_FOR_ROOM, is_pending_with};
 use crate::scheduler::explain;
@@ -292,7 +293,7 @@ impl Scheduler {
             ports: host_ports(task).collect(),
             generic,
             volumes: local_names(task).into(),
-            active: is_active(task),
+            active: is_wanted(task),
         };
         self.hold(TaskId::from(&task.id), holding);
     }
