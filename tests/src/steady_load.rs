@@ -1,15 +1,15 @@
-//! An HTTP client that opens new connections at a fixed rate, however slowly they are answered.
+//! A client that opens new connections at a fixed rate, however slowly they are answered.
 
 use std::fs::File;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use nix::sched::{CloneFlags, setns};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
@@ -25,6 +25,24 @@ pub struct Request {
     pub backend: Option<String>,
 }
 
+/// What a client calls.
+#[derive(Clone, Copy, Debug)]
+pub enum Server {
+    /// It responds to `GET /host` with its hostname.
+    Http(SocketAddr),
+    /// It answers each datagram with its hostname.
+    Udp(SocketAddr),
+}
+
+impl Server {
+    async fn ask(self) -> io::Result<String> {
+        match self {
+            Self::Http(addr) => fetch(addr).await,
+            Self::Udp(addr) => exchange(addr).await,
+        }
+    }
+}
+
 /// A running client.
 #[derive(Debug)]
 pub struct SteadyLoad {
@@ -36,12 +54,12 @@ impl SteadyLoad {
     /// Starts sending requests from the network namespace `netns`. Each has `timeout` to finish.
     #[must_use]
     pub fn start(netns: File, server: SocketAddr, timeout: Duration) -> Self {
-        Self::every(netns, server, timeout, INTERVAL)
+        Self::every(netns, Server::Http(server), timeout, INTERVAL)
     }
 
     /// Like [`Self::start`], with `interval` between two connections.
     #[must_use]
-    pub fn every(netns: File, server: SocketAddr, timeout: Duration, interval: Duration) -> Self {
+    pub fn every(netns: File, server: Server, timeout: Duration, interval: Duration) -> Self {
         let (stop, stopped) = oneshot::channel();
         let thread = std::thread::spawn(move || {
             setns(netns, CloneFlags::CLONE_NEWNET)?;
@@ -53,6 +71,7 @@ impl SteadyLoad {
     }
 
     /// Waits for the open requests, and returns all requests in the order in which they started.
+    /// There is at least one.
     ///
     /// # Errors
     /// Fails if the client could not enter its namespace.
@@ -65,17 +84,17 @@ impl SteadyLoad {
 
 async fn send(
     interval: Duration,
-    server: SocketAddr,
+    server: Server,
     timeout: Duration,
     mut stopped: oneshot::Receiver<()>,
 ) -> Vec<Request> {
     let (mut ticks, mut requests) = (tokio::time::interval(interval), JoinSet::new());
     loop {
         tokio::select! {
-            _ = &mut stopped => break,
+            _ = &mut stopped, if !requests.is_empty() => break,
             _ = ticks.tick() => requests.spawn(async move {
                 let started = Instant::now();
-                let answer = tokio::time::timeout(timeout, fetch(server)).await;
+                let answer = tokio::time::timeout(timeout, server.ask()).await;
                 Request { started, backend: answer.ok().and_then(Result::ok) }
             }),
         };
@@ -97,6 +116,15 @@ async fn fetch(server: SocketAddr) -> io::Result<String> {
         return Err(io::Error::other(head));
     }
     Ok(body.trim().to_owned())
+}
+
+async fn exchange(server: SocketAddr) -> io::Result<String> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
+    socket.connect(server).await?;
+    socket.send(b"host").await?;
+    let mut answer = [0; 256];
+    let length = socket.recv(&mut answer).await?;
+    Ok(String::from_utf8_lossy(&answer[..length]).into_owned())
 }
 
 /// Returns the time from the start of the first failed request to that of the last one.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use swarm_lab::{cgroup, wait_until};
 use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
-use swarm_tests::steady_load::SteadyLoad;
+use swarm_tests::steady_load::{Server, SteadyLoad};
 
 use crate::https::{create_certificate, curl};
 use crate::support::Commands as _;
@@ -39,7 +39,7 @@ fn start_clients(cluster: &Cluster) -> Result<Vec<SteadyLoad>> {
         let (netns, timeout) = (cluster.switch_netns()?, Duration::from_secs(10));
         Ok(SteadyLoad::every(
             netns,
-            addr.parse()?,
+            Server::Http(addr.parse()?),
             timeout,
             Duration::from_millis(100),
         ))
@@ -103,7 +103,7 @@ fn a_successor_gets_no_request_while_its_database_is_on_the_silent_node() -> Res
     ))?;
     let clients = start_clients(&cluster)?;
     cluster.kill("h2")?;
-    wait_tasks(&cluster, "web", "h2 Shutdown Running")?;
+    wait_tasks(&cluster, "web", "h3 Running Running")?;
     let addr = cluster.addr("h3")?;
     cluster.script(
         "h1",

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use swarm_lab::{Lab, wait_until};
@@ -11,14 +11,29 @@ use super::violation::Rule;
 use super::world::World;
 use crate::cluster::WAIT_TIMEOUT;
 use crate::operator::site::CONSOLE;
-use crate::steady_load::SteadyLoad;
+use crate::steady_load::{Server, SteadyLoad};
 
-/// The image and the command of a server that listens after `$START` seconds. With `$BACK`, its page
-/// comes from that service. With `$WORKS_ON`, it crashes 2 s after it listens on any other node.
-pub(super) const SERVER: &str = r#"-e 'NODE={{.Node.Hostname}}' busybox sh -c 'hostname >host; sleep ${START:-0}
+/// The image and the command of a server that listens on port 80 after `$START` seconds.
+///
+/// - With `$BACK`, its page comes from that service.
+/// - With `$WORKS_ON`, it crashes 2 s after it listens on any other node.
+/// - With `$MEMBERS`, it responds only while it reaches a majority of these three hostnames.
+/// - With [`UDP`], it answers datagrams instead.
+const SERVER: &str = r#"-e 'NODE={{.Node.Hostname}}' busybox sh -c 'hostname >host; sleep ${START:-0}
 [ -z "$BACK" ] || exec nc -ll -p 80 -e nc $BACK 80
 [ ${WORKS_ON:-$NODE} = $NODE ] || { httpd; sleep 2; exit 1; }
+[ -z "$MEMBERS" ] || { nc -ll -p 81 -e echo vote & exec nc -ll -p 80 -e sh -c "
+    votes=\$(for it in $MEMBERS; do timeout 2 nc \$it 81 </dev/zero & done 2>/dev/null | head -n 2 | wc -l)
+    [ \$votes = 2 ] && exec httpd -i"; }
+[ ! -d /python ] || { ln -s usr/lib usr/lib64 /python; exec chroot /python /usr/bin/python3 -c "import socket
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind((str(), 80))
+while True: server.sendto(socket.gethostname().encode(), server.recvfrom(64)[1])"; }
 exec httpd -f'"#;
+
+/// The flags of a server with only a published UDP port. BusyBox has none, so the host's Python runs it.
+pub(super) const UDP: &str =
+    "--publish target=80,protocol=udp --mount type=bind,src=/usr,dst=/python/usr,readonly";
 
 pub(super) const HEALTH_CHECK: &str =
     "--health-tcp 80 --health-start-period 1m --health-start-interval 300ms";
@@ -66,21 +81,25 @@ impl Front<'_> {
 
     /// Starts a client of the published port for each node but `left_out`.
     pub(super) fn clients(&self, left_out: Option<&str>) -> Result<Clients> {
-        let format = "'{{range .Endpoint.Ports}}{{.PublishedPort}}{{end}}'";
+        let format = "'{{range .Endpoint.Ports}}{{.PublishedPort}}/{{.Protocol}}{{end}}'";
         let inspect = format!("swarm service inspect -f {format} {}", self.name);
-        let (port, lab) = (self.world.sh(CONSOLE, &inspect)?, Lab::open()?);
+        let (published, lab) = (self.world.sh(CONSOLE, &inspect)?, Lab::open()?);
+        let (port, protocol) = published.trim().split_once('/').context("no port")?;
         let mut clients = Vec::new();
         for entrance in self.world.hosts() {
             if Some(*entrance) == left_out {
                 continue;
             }
-            let addr = format!("{}:{}", lab.addr(entrance)?, port.trim());
+            let addr = format!("{}:{port}", lab.addr(entrance)?).parse()?;
+            let server = match protocol {
+                "udp" => Server::Udp(addr),
+                _ => Server::Http(addr),
+            };
             wait_until(WAIT_TIMEOUT, "the service answers", || {
-                lab.in_switch(&format!("curl -sSf -m 2 {addr}/host"))
-                    .map(Some)
+                Ok(answers(&lab, server)?.then_some(()))
             })?;
             let (timeout, interval) = (Duration::from_secs(10), Duration::from_millis(200));
-            let load = SteadyLoad::every(lab.switch_netns()?, addr.parse()?, timeout, interval);
+            let load = SteadyLoad::every(lab.switch_netns()?, server, timeout, interval);
             clients.push((*entrance, load));
         }
         Ok(Clients(clients))
@@ -95,6 +114,12 @@ impl Front<'_> {
         let script = format!("swarm node ls | grep '{host} *Ready' && [ $({live}) = {count} ]");
         self.world.insist(CONSOLE, &script).map(drop)
     }
+}
+
+fn answers(lab: &Lab, server: Server) -> Result<bool> {
+    let timeout = Duration::from_secs(3);
+    let requests = SteadyLoad::every(lab.switch_netns()?, server, timeout, timeout).stop()?;
+    Ok(requests.iter().any(|it| it.backend.is_some()))
 }
 
 /// The clients of one service, each with the node that it calls.

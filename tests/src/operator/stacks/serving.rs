@@ -116,39 +116,35 @@ pub(super) fn crashing_release(world: &World, rng: &mut StdRng) -> Result<()> {
     })
 }
 
-/// Updates three members with their own data while the node of one is down.
+/// Updates the three members of a quorum while the host of one is off.
 pub(super) fn update_quorum(world: &World, rng: &mut StdRng) -> Result<()> {
     with_front(world, rng, |front, rng| {
         let (world, name) = (front.world, &front.name);
         let host = pick(rng, &world.hosts()[1..]);
         front.create("", &format!(
             "--replicas 3 --replicas-max-per-node 1 --constraint node.hostname!={CONSOLE} --update-monitor 1s \
-            --mount 'src={name}-{{{{.Task.Slot}}}},dst=/data' {}",
+            --hostname 'member{{{{.Task.Slot}}}}' -e 'MEMBERS=member1 member2 member3' -e START=2 \
+            --publish target=80 --mount 'src={name}-{{{{.Task.Slot}}}},dst=/data' {}",
             health_check(rng)
         ))?;
-        let before = running(front, host)?;
+        let before = running(front, "")?;
         let reserved = world.reserve(host);
-        world.lab("kill", host, Lab::kill)?;
-        let update = format!(
-            "swarm node ls | grep '{host} *Down' && swarm service update -d --force {name}"
-        );
-        let during = world.insist(CONSOLE, &update).and_then(|_| {
-            sleep(Duration::from_secs(rng.random_range(4..10)));
-            running(front, host)
-        });
-        world.lab("repair", host, Lab::start)?;
+        world.lab("power off", host, Lab::power_off)?;
+        let clients = world
+            .insist(CONSOLE, &format!("swarm node ls | grep '{host} *Down'"))
+            .and_then(|_| front.clients(Some(host)));
+        let update = world.run(&format!("swarm service update -d --force {name}"));
+        sleep(Duration::from_secs(rng.random_range(4..10)));
+        world.lab("repair", host, Lab::power_on)?;
         drop(reserved);
-        let during = during?;
-        if before.iter().any(|it| !during.contains(it)) {
-            let text = format!("with {host} down, an update has left {during:?} of {before:?}");
-            return Err(Rule::Dropped.broken(text).into());
-        }
+        let clients = clients?;
+        update?;
         world.run(&format!("swarm service update -q {name}"))?;
         let after = running(front, "")?;
         ensure!(
             after.iter().all(|it| !before.contains(it)),
             "the update has not resumed"
         );
-        Ok(())
+        clients.judge(None)
     })
 }

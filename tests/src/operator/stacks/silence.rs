@@ -8,7 +8,7 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use swarm_lab::Lab;
 
-use super::front::{Front, HEALTH_CHECK, with_front};
+use super::front::{Front, HEALTH_CHECK, UDP, with_front};
 use super::world::World;
 use crate::operator::site::CONSOLE;
 use crate::operator::steps::pick;
@@ -50,12 +50,13 @@ const OUTAGES: [(&str, Change, Change); 3] = [
 /// a proxy on the console has the published port.
 fn deploy(front: &Front<'_>, rng: &mut StdRng, host: &str) -> Result<&'static str> {
     let name = &front.name;
-    let mut flags = format!("-e START={}", pick(rng, &[0, 5, 15]));
+    let start = format!("-e START={}", pick(rng, &[0, 5, 15]));
+    let mut flags = start.clone();
     let has_check = rng.random();
     if has_check {
         flags += &format!(" {HEALTH_CHECK}");
     }
-    match rng.random_range(0..4) {
+    match rng.random_range(0..5) {
         0 => {
             front.create("-back", &format!("--constraint node.hostname=={host}"))?;
             flags += &format!(" -e BACK={name}-back");
@@ -69,6 +70,10 @@ fn deploy(front: &Front<'_>, rng: &mut StdRng, host: &str) -> Result<&'static st
                 &format!("{pinned} --publish target=80 -e BACK={name}-back"),
             )?;
             return Ok("-back");
+        }
+        3 => {
+            front.create_on(host, "", &format!("{UDP} {start}"))?;
+            return Ok("");
         }
         _ => {}
     }
