@@ -7,6 +7,7 @@ mod drain;
 mod halts;
 mod inspect;
 mod ls;
+mod members;
 mod promote;
 mod ps;
 mod restore;

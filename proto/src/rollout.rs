@@ -20,6 +20,7 @@ pub use self::model::is_scheduled;
 pub use self::needs::{Excuse, excuse, excuse_of_hook, reached};
 pub use self::objects::{Listed, Objects, is_being_removed};
 pub use self::request::judge;
+pub use self::slots::{ATTEMPTS, OBSTACLE_MAX};
 use crate::v1::DeploymentOutcome;
 
 /// Maximum timeout of a deployment.

@@ -2,16 +2,18 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use swarm_proto::names::task_short_name;
-use swarm_proto::task_model::fills_slot;
+use swarm_proto::task_model::{fills_slot, is_serving};
 use swarm_proto::task_state::{self, is_terminal};
 use swarm_proto::v1::{
-    Cause, ClusterVolume, ListTasksRequest, Node, NodeState, ObjectKind, Task, TaskState,
-    VolumeScope,
+    Cause, ClusterVolume, ListTasksRequest, Node, NodeAvailability, NodeState, ObjectKind,
+    ServiceAssessment, Task, TaskState, VolumeScope,
 };
 
 use super::halts;
+use super::members::Absences;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::judge::{self, Judge, Slots};
@@ -70,7 +72,7 @@ impl Departure<'_> {
 /// running. Prints the progress of each task, and returns the slots for the judge.
 ///
 /// With `drained`, fails once no task can make progress and volumes, failures or a paused update
-/// hold at least one.
+/// hold at least one, or if another command ends the drain.
 pub async fn wait_until_gone(
     daemon: &Daemon,
     leaves: impl Fn(&Task) -> bool,
@@ -79,6 +81,7 @@ pub async fn wait_until_gone(
     let judge = Judge::of_restart(daemon);
     // The history may no longer have a task when its replacement is judged.
     let replaced = RefCell::new(BTreeSet::new());
+    let absences = RefCell::new(Absences::default());
     let check = async || {
         let all = ListTasksRequest {
             with_one_offs: true,
@@ -86,7 +89,10 @@ pub async fn wait_until_gone(
         };
         let tasks = daemon.tasks(all).await?;
         let nodes = daemon.nodes(Default::default()).await?;
-        let waiting = departures(&tasks, &nodes, &leaves);
+        let mut waiting = departures(&tasks, &nodes, &leaves);
+        let id = drained.map(|drained| drained.node_id);
+        let node = nodes.iter().find(|node| Some(node.id.as_str()) == id);
+        let mut recheck = None;
         let replicas = Vec::from_iter(
             tasks
                 .iter()
@@ -104,21 +110,18 @@ pub async fn wait_until_gone(
                 .map(|it| (it.service_name().to_owned(), it.slot)),
         );
         if !waiting.is_empty() {
-            let failed = failed_beside(&judge, &replicas).await?;
+            node.map_or(Ok(()), check_still_drained)?;
+            let assessed = assess_beside(&judge, &replicas).await?;
+            let failed = Vec::from_iter(assessed.iter().flat_map(|it| it.failed_task_ids.clone()));
             let services = daemon.services(Default::default()).await?;
-            let halted = services
+            let mut halted: Vec<_> = services
                 .iter()
-                .flat_map(|service| halts::find(service, &tasks, &failed, &leaves));
-            check_halted(
-                &Vec::from_iter(halted),
-                &tasks,
-                &nodes,
-                &leaves,
-                drained.is_some(),
-            )?;
+                .flat_map(|service| halts::find(service, &tasks, &failed, &leaves))
+                .collect();
+            absences.borrow_mut().update(&assessed, Instant::now());
+            recheck = note_absences(&absences.borrow(), &mut waiting, &mut halted);
+            check_halted(&halted, &tasks, &nodes, &leaves, drained.is_some())?;
         }
-        let id = drained.map(|drained| drained.node_id);
-        let node = nodes.iter().find(|node| Some(node.id.as_str()) == id);
         if let Some((drained, node)) = drained.zip(node).filter(|_| are_stuck(&waiting)) {
             let records =
                 match node.volumes_recorded || waiting.iter().any(|it| it.old.binds_directories) {
@@ -143,10 +146,10 @@ pub async fn wait_until_gone(
                 return Err(Failure::Lines(lines));
             }
         }
-        Ok(waiting.iter().map(Departure::line).collect())
+        Ok((waiting.iter().map(Departure::line).collect(), recheck))
     };
     daemon
-        .follow(
+        .follow_timed(
             &[ObjectKind::Task, ObjectKind::Node, ObjectKind::Service],
             false,
             check,
@@ -155,8 +158,37 @@ pub async fn wait_until_gone(
     Ok(replaced.take())
 }
 
-/// Returns the IDs of the tasks that show the failing slots in the services of the `leaving` tasks.
-async fn failed_beside(judge: &Judge<'_>, leaving: &[&Task]) -> Result<Vec<String>> {
+fn check_still_drained(node: &Node) -> Result {
+    if node.availability() == NodeAvailability::Drain {
+        return Ok(());
+    }
+    Err(format!("another command has ended the drain of {}", node.hostname()).into())
+}
+
+/// Says which departures wait for a member, and adds those that have waited too long to `halted`.
+/// Returns the time until the next of them has.
+fn note_absences<'a>(
+    absences: &Absences,
+    waiting: &mut [Departure<'a>],
+    halted: &mut Vec<(&'a Task, String)>,
+) -> Option<Duration> {
+    let (now, mut times) = (Instant::now(), Vec::new());
+    for departure in waiting.iter_mut().filter(|it| it.obstacle().is_none()) {
+        let Some(wait) = absences.wait_of(departure.old, departure.new, now) else {
+            continue;
+        };
+        if !wait.left.is_zero() {
+            times.push(wait.left);
+        } else if halted.iter().all(|(old, _)| old.id != departure.old.id) {
+            halted.push((departure.old, wait.text.clone()));
+        }
+        departure.text = wait.text;
+    }
+    times.into_iter().min()
+}
+
+/// Assesses the services of the `leaving` tasks, without these tasks.
+async fn assess_beside(judge: &Judge<'_>, leaving: &[&Task]) -> Result<Vec<ServiceAssessment>> {
     let mut services = BTreeMap::new();
     for task in leaving {
         let service = services
@@ -165,11 +197,7 @@ async fn failed_beside(judge: &Judge<'_>, leaving: &[&Task]) -> Result<Vec<Strin
         service.replaced_task_ids.push(task.id.clone());
     }
     let response = judge.ask(&Vec::from_iter(services.into_values())).await?;
-    Ok(response
-        .services
-        .into_iter()
-        .flat_map(|it| it.failed_task_ids)
-        .collect())
+    Ok(response.services)
 }
 
 /// Whether `new` is another replica in the slot of `old`.
@@ -238,8 +266,8 @@ fn departures<'a>(
 
 fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
     let coming = new
-        .and_then(|new| new.status.as_ref())
-        .filter(|status| status.state() < TaskState::Running || !status.healthy);
+        .filter(|new| !is_serving(new))
+        .and_then(|new| new.status.as_ref());
     let diagnosis = new.map(Task::diagnosis).unwrap_or_default();
     let holder = match diagnosis.cause() {
         Cause::VolumesSplit => format!("different nodes ({})", diagnosis.subject),

@@ -7,6 +7,7 @@ use swarm_proto::v1::{AssessServicesRequest, AssessServicesResponse};
 use tonic::Status;
 
 use super::{Control, bounded};
+use crate::orchestrator::admission::lasting_absence;
 use crate::orchestrator::is_reconciled;
 
 /// Maximum number of services in a request, and of slots and of tasks for each.
@@ -37,6 +38,15 @@ impl Control {
                     == whole.service(id).map(|it| it.version())
                 && is_reconciled(&whole, id, now)
         };
-        bounded(judge(&request, &*seen, now, is_settled))
+        let mut response = judge(&request, &*seen, now, is_settled);
+        if request.any_version {
+            for assessment in &mut response.services {
+                let absence = seen
+                    .service(&assessment.id)
+                    .and_then(|service| lasting_absence(&seen, service, now));
+                assessment.absent_member = absence.map(|it| it.to_string()).unwrap_or_default();
+            }
+        }
+        bounded(response)
     }
 }

@@ -1,4 +1,4 @@
-//! Tells a volume move whether it may stop a service's tasks now.
+//! Tells a volume move, or a command that waits, whether it may stop a service's tasks now.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use swarm_proto::v1::{Service, Task};
 use swarm_store::State;
 
 use super::dirty::config;
+use super::members::Absence;
 use super::slot::{Pass, Slot};
 use super::view::is_serving;
 use super::{Decision, budget, global, members, replicated};
@@ -20,6 +21,22 @@ pub(crate) struct Wait {
     pub(crate) message: String,
     /// When to ask again, even if no task has changed.
     pub(crate) until: Option<Duration>,
+}
+
+/// Returns the member that keeps the service's other members from stopping, unless it is merely starting.
+pub(crate) fn lasting_absence(
+    state: &State,
+    service: &Arc<Service>,
+    now: Duration,
+) -> Option<Absence> {
+    let (mut decision, mut ids) = (Decision::default(), || TaskId::from(""));
+    let mut pass = Pass::new(state, service, now, &mut ids, &mut decision);
+    let mut absent = pass.absent_members(&members::group(state, service), |_| false);
+    absent.retain(Absence::is_lasting);
+    if budget::remaining(&config(service), absent.len()) > 0 {
+        return None;
+    }
+    absent.pop()
 }
 
 /// Checks that the service's parallelism, delay and failure action allow `tasks` to stop. Tasks that must

@@ -2,7 +2,7 @@
 
 use crate::difference::Difference;
 use crate::v1::service_mode::Mode;
-use crate::v1::{Network, Service, ServiceSpec};
+use crate::v1::{Network, Service};
 
 /// What a command has asked of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +40,8 @@ impl Awaited {
             return Ok(());
         };
         if self != Self::Version
-            && let (Some(asked), Some(now)) = (fixed_replicas(asked), fixed_replicas(now))
+            && let (Some(asked), Some(now)) =
+                (fixed_replicas(asked.mode()), fixed_replicas(now.mode()))
             && asked != now
         {
             return Err(Overridden::Scaled(now));
@@ -51,7 +52,7 @@ impl Awaited {
         }
         let names: Vec<Network> = Vec::new();
         let later = Difference::of_revisions(asked, now, &names);
-        let before = written.history.last().and_then(|it| it.spec.as_deref());
+        let before = written.previous_spec.as_ref();
         let own = before.map(|before| Difference::of_revisions(before, asked, &names));
         if later.replaces_tasks && own.as_ref().is_none_or(|own| own.replaces_tasks) {
             return Err(Overridden::Replaced(current.revision));
@@ -65,8 +66,8 @@ impl Awaited {
 }
 
 /// Returns the number of replicas, unless the autoscaler chooses it.
-fn fixed_replicas(spec: &ServiceSpec) -> Option<u64> {
-    match spec.mode() {
+pub(super) fn fixed_replicas(mode: Mode) -> Option<u64> {
+    match mode {
         Mode::Replicated(mode) if mode.autoscale.is_none() => Some(mode.replicas.unwrap_or(1)),
         Mode::ReplicatedJob(job) => Some(job.total()),
         _ => None,
@@ -76,14 +77,11 @@ fn fixed_replicas(spec: &ServiceSpec) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1::{ReplicatedMode, ServiceRevision};
+    use crate::v1::{ReplicatedMode, ServiceSpec};
 
     fn revised(old: &Service, change: impl FnOnce(&mut ServiceSpec)) -> Service {
         let mut new = old.clone();
-        new.history.push(ServiceRevision {
-            spec: old.spec.clone().map(Into::into),
-            ..ServiceRevision::default()
-        });
+        new.previous_spec.clone_from(&old.spec);
         new.revision += 1;
         change(new.spec.get_or_insert_default());
         new

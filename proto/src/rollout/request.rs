@@ -77,6 +77,7 @@ pub fn judge(
             verifying: found.phase == Phase::Verifying && found.task_id.is_empty(),
             ready_slots: found.ready_slots,
             failed_task_ids: found.failed_tasks.clone(),
+            absent_member: String::new(),
         });
         all.push(found);
     }

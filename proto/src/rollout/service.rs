@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::assessment::{Assessment, Phase, worst};
+use super::awaited::{Overridden, fixed_replicas};
 use super::model::{created_at, has_failed, is_scheduled};
 use super::needs::{excuse, excuse_of_hook, suspect};
 use super::objects::Objects;
@@ -46,6 +47,13 @@ impl DeployedService {
         service.id != self.id || service.revision > self.revision + u64::from(service.rolled_back)
     }
 
+    /// Describes a later change of the number of replicas, if there is one.
+    fn scaled_since(&self, service: &Service) -> Option<Overridden> {
+        let deployed = fixed_replicas(self.mode?.mode?)?;
+        let current = fixed_replicas(service.mode())?;
+        (current != deployed).then_some(Overridden::Scaled(current))
+    }
+
     /// Assesses the service and its tasks against this version. The text names the service.
     #[must_use]
     pub fn assess(&self, objects: &dyn Objects, now: Duration) -> Assessment {
@@ -87,6 +95,12 @@ impl DeployedService {
             }
             .assess(),
         };
+        // Scaling creates no version, so a failure still counts against this one.
+        if let Some(overridden) = service.and_then(|service| self.scaled_since(service))
+            && found.phase == Phase::Done
+        {
+            found = Assessment::new(Phase::Superseded, &overridden.to_string(), "");
+        }
         let failed = tasks
             .iter()
             .find(|it| it.id == found.task_id && it.state() == TaskState::Failed);

@@ -16,9 +16,9 @@ use crate::time::since_epoch;
 use crate::v1::{RestartCondition, Service, Task, TaskState, UpdateState, UpdateStatus};
 
 /// Consecutive failures after which a slot with unlimited restarts counts as failing.
-const ATTEMPTS: usize = 3;
-/// Time after which a task without a node, or an update that lacks a member, counts as failing.
-const OBSTACLE_MAX: Duration = Duration::from_secs(30);
+pub const ATTEMPTS: usize = 3;
+/// Time after which a task without a node, or a replacement that lacks a member, counts as failing.
+pub const OBSTACLE_MAX: Duration = Duration::from_secs(30);
 /// A start time further in the future than this comes from a wrong clock, and is not waited for.
 pub(super) const SKEW_MAX: Duration = Duration::from_secs(10);
 

@@ -58,5 +58,13 @@ fn a_successor_serves_once_it_listens_where_its_predecessor_did() -> Result<()> 
         "h1",
         overridden,
         "another command has replaced this version",
-    )
+    )?;
+    let relabelled = "{ until swarm service inspect web | grep -q first; do sleep 0.1; done
+            swarm service update -d --label-add a=second web; } &
+        swarm service update --label-add a=first web";
+    cluster.script_fails("h1", relabelled, "another command has changed its label a")?;
+    let activated = "{ until swarm node ls | grep -q Drain; do sleep 0.1; done
+            swarm node update --availability active h1; } &
+        swarm node drain --wait h1";
+    cluster.script_fails("h1", activated, "another command has ended the drain of h1")
 }

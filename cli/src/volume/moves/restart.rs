@@ -31,19 +31,25 @@ pub(super) async fn awaited(daemon: &Daemon, moved: &[VolumeMove]) -> Result<Slo
         .collect())
 }
 
-/// Fails if a service for which these moves wait has a failing replica.
+/// Fails if a service for which these moves wait has a failing replica, or lacks a member.
 pub(super) async fn check_awaited(daemon: &Daemon, waiting: &[VolumeMove]) -> Result {
     let slots = retry::across_failover(async || slots_of(daemon, waiting).await).await?;
     let services = BTreeSet::from_iter(slots.iter().map(|it| &*it.service_name));
     let services = Vec::from_iter(services.into_iter().map(judge::whole));
     let response = Judge::of_restart(daemon).with_past().ask(&services).await?;
-    if response.verdict() != RunVerdict::Fails {
-        return Ok(());
-    }
+    let absent = response
+        .services
+        .iter()
+        .find(|it| !it.absent_member.is_empty());
+    let cause = match absent {
+        _ if response.verdict() == RunVerdict::Fails => &response.failure,
+        Some(service) => &service.absent_member,
+        None => return Ok(()),
+    };
     let names = Vec::from_iter(waiting.iter().map(VolumeMove::names)).join(", ");
     Err(Failure::Lines(vec![
         format!("the move of {names} is paused, because other replicas are failing:"),
-        format!("  {}", response.failure),
+        format!("  {cause}"),
         "It resumes once they are healthy. To cancel it, run `swarm volume move --cancel NAME`."
             .to_owned(),
     ]))
