@@ -14,10 +14,10 @@ use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{DependencyCondition, RunState, Service, Task, TaskState, UpdateState};
 use swarm_store::State;
 
-use super::Decision;
 use super::hold::{Hold, is_released, runs_revision, serving_task};
 use super::restart::was_rejected;
 use super::view::{created_at, current_update, is_pending_with, is_serving};
+use super::{Decision, members};
 
 /// Returns the dependency that holds back the service's current version, preferring a failed one.
 pub(super) fn unmet(state: &State, service: &Service, decision: &mut Decision) -> Option<Hold> {
@@ -40,7 +40,9 @@ pub(super) fn unmet(state: &State, service: &Service, decision: &mut Decision) -
         let other = state.service_by_name(&dependency.service)?;
         let hold = check(state, other, condition, since, serving.is_some())?;
         decision.waits_for.push(dependency.service.clone());
-        Some(hold)
+        // A sibling's update waits for this service to serve, so it must not delay the repair.
+        let is_mutual = serving.is_some() && members::awaits(state, other, service);
+        (!is_mutual).then_some(hold)
     });
     holds.min_by_key(|hold| hold.failed_task.is_none())
 }

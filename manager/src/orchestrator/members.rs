@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use swarm_proto::rollout;
 use swarm_proto::task_model::Kind;
 use swarm_proto::v1::{Service, Task, TaskState};
 use swarm_store::State;
@@ -77,7 +78,7 @@ impl<'a> Member<'a> {
             Cause::NodeDown
         } else if live().any(|task| has_no_place(task)) {
             Cause::NoNode
-        } else if live().any(|task| task.restarts == 0) {
+        } else if live().any(|task| (task.restarts as usize) < rollout::ATTEMPTS) {
             Cause::Starting
         } else {
             Cause::Failing
@@ -128,4 +129,17 @@ fn members_of<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item 
 /// Whether the service's group is large enough to have a majority to lose.
 pub(super) fn keeps_quorum(state: &State, service: &Service) -> bool {
     group(state, service).len() >= QUORUM_MIN
+}
+
+/// Whether `service` has a serving member that may not stop before a member of `sibling` is repaired.
+pub(super) fn awaits(state: &State, service: &Service, sibling: &Service) -> bool {
+    let group = group(state, service);
+    let serves = |member: &Member<'_>| member.serving(state).next().is_some();
+    group.len() >= QUORUM_MIN
+        && group
+            .iter()
+            .any(|it| it.service.id == service.id && serves(it))
+        && group
+            .iter()
+            .any(|it| it.service.id == sibling.id && it.absence(state).is_lasting())
 }

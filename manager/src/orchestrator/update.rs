@@ -30,6 +30,7 @@ use super::restored::is_restored;
 use super::slot::{Pass, Slot};
 use super::view::{
     current_update, desire, ended_by_itself, has_ended, is_serving, is_wanted, on_departing_node,
+    on_lost_node,
 };
 use super::{budget, members};
 use crate::clock::CLOCK_SKEW_MAX;
@@ -133,9 +134,10 @@ fn advance<'a>(
     );
     // Until one task of the new version has proven itself, each of them counts as unfinished.
     let is_proven = pass.is_version_proven();
+    let is_on_trial = |task: &Arc<Task>| !is_proven && !on_lost_node(pass.state, task);
     let busy = placed
         .iter()
-        .filter(|slot| slot.is_in_progress() || (!is_proven && slot.clean.is_some()))
+        .filter(|slot| slot.is_in_progress() || slot.clean.is_some_and(is_on_trial))
         .filter(|slot| !has_failed(slot) && !retiring.delays(slot))
         .count();
     let newest = newest_start(slots, started, pass.now);

@@ -4,6 +4,8 @@
 //! no time, and one whose node has only lost the managers costs no request. The original is shut
 //! down once the stand-in has proven itself.
 
+use std::time::Duration;
+
 use swarm_proto::defaults::UPDATE_MONITOR;
 use swarm_proto::task_model::{Phase, Share};
 use swarm_proto::v1::{Service, Task, TaskState};
@@ -39,9 +41,9 @@ impl<'a> Pass<'a> {
     /// original's shutdown, but must not leave the traffic with a host that hangs.
     pub(crate) fn takes_traffic(&mut self, stand_in: &Task) -> bool {
         let state = self.state;
-        let period = dirty::monitor(self.service).min(UPDATE_MONITOR);
         let original = stand_in.original_id().and_then(|id| state.task(id));
-        self.has_survived(stand_in, period) && original.is_none_or(|it| !self.is_held_back(it))
+        self.has_survived(stand_in, traffic_delay(self.service))
+            && original.is_none_or(|it| !self.is_held_back(it))
     }
 
     /// Makes a stand-in the slot's regular task once its original is gone.
@@ -70,7 +72,9 @@ impl<'a> Pass<'a> {
     fn is_held_back(&mut self, original: &Task) -> bool {
         let (state, service) = (self.state, self.service);
         let mut needed = rollout::reached(state, service).into_iter();
-        let Some(needed) = needed.find(|other| runs_only_on_down_nodes(state, other)) else {
+        let Some(needed) = needed
+            .find(|other| runs_only_on_down_nodes(state, other) && !self.fails_over_with(other))
+        else {
             return false;
         };
         let names = [needed.name(), service.name()];
@@ -80,6 +84,21 @@ impl<'a> Pass<'a> {
         !serves_on_up_node(state, service)
             && down_since.is_some_and(|since| !self.is_over(since, DEFERRAL_MAX))
     }
+
+    /// Whether `needed` needs this service too, and has a stand-in that is ready for the traffic.
+    fn fails_over_with(&mut self, needed: &Service) -> bool {
+        let (state, service) = (self.state, self.service);
+        let reached = rollout::reached(state, needed);
+        reached.iter().any(|it| it.id == service.id)
+            && state.tasks_of_service(&needed.id).any(|task| {
+                !on_lost_node(state, task) && self.has_survived(task, traffic_delay(needed))
+            })
+    }
+}
+
+/// Returns how long a stand-in without a health check serves before it gets its original's traffic.
+fn traffic_delay(service: &Service) -> Duration {
+    dirty::monitor(service).min(UPDATE_MONITOR)
 }
 
 /// Whether a task on a node that is up has a full share of the service's traffic.

@@ -32,16 +32,16 @@ impl<'a> Pass<'a> {
         }
         let stranded = tasks.iter().copied().filter(|task| self.is_stranded(task));
         let best = take_best(&mut stranded.collect())?;
-        // The new task of an update or a move becomes the stand-in, unless it serves already.
+        // The new task of an update or a move becomes the stand-in, unless it has proven itself.
         let may_defer = self.may_defer_to(best);
-        let has_taken_over = |task: &&Arc<Task>| {
+        let has_successor = tasks.iter().any(|task| {
             is_live(task)
                 && task.state() >= TaskState::Assigned
                 && !on_lost_node(self.state, task)
-                && !(may_defer && (task.phase() == Phase::StandIn || !is_serving(task)))
-        };
+                && !(may_defer && (task.phase() == Phase::StandIn || !self.is_proven(task)))
+        });
         let has_begun = best.phase() == Phase::Covered;
-        (!tasks.iter().any(has_taken_over) && (has_begun || !self.keeps(best))).then_some(best)
+        (!has_successor && (has_begun || !self.keeps(best))).then_some(best)
     }
 
     /// Returns the task whose node has returned while its stand-in still runs.

@@ -466,3 +466,41 @@ fn the_clients_of_a_task_without_a_stand_in_are_released_only_if_others_serve() 
     world.settle();
     assert_eq!(task(&world, &lost).relief(), Relief::Unspecified);
 }
+
+#[test]
+fn an_unproven_successor_of_a_move_does_not_end_a_task_whose_node_goes_down() {
+    let (mut world, original) = serving(|_| {});
+    world.readiness = Readiness::Unchecked;
+    world.drain("n0");
+    world.settle_for(1);
+    assert_eq!(world.running("web").len(), 2);
+    world.set_node_state("n0", NodeState::Down);
+    world.settle_for(1);
+    assert!(is_kept(&world, &original));
+    world.settle_for(5);
+    assert!(!is_kept(&world, &original));
+}
+
+#[test]
+fn services_that_need_each_other_fail_over_together() {
+    let mut world = TestCluster::upgraded(2);
+    world.set_availability("n1", NodeAvailability::Pause);
+    for (name, other) in [("web", "api"), ("api", "web")] {
+        world.service(name, 1, |_| {});
+        world.settle();
+        world.change_service(name, |service| {
+            service.spec.as_mut().unwrap().depends_on.push(Dependency {
+                service: other.to_owned(),
+                ..Dependency::default()
+            });
+        });
+    }
+    world.settle_for(60);
+    world.set_availability("n1", NodeAvailability::Active);
+    world.set_node_state("n0", NodeState::Down);
+    world.settle_for(1);
+    for name in ["web", "api"] {
+        let shares = Vec::from_iter(world.tasks(name).iter().map(Task::share));
+        assert_eq!(shares, [Share::None, Share::Full]);
+    }
+}

@@ -1,9 +1,10 @@
 //! Tests of the evidence on which updates and moves stop a task that has no health check.
 
+use swarm_proto::rollout::Phase;
 use swarm_proto::task_model::{Share, is_serving};
 use swarm_proto::v1::{
-    FailureAction, PortProtocol, Ports, Readiness, RunVerdict, Task, TaskState, UpdateConfig,
-    UpdateOrder, UpdateState,
+    DeployedService, FailureAction, PortProtocol, Ports, Readiness, RunVerdict, Task, TaskState,
+    UpdateConfig, UpdateOrder, UpdateState,
 };
 
 use crate::test_cluster::{TestCluster, task_spec};
@@ -154,5 +155,33 @@ fn a_drain_stops_no_second_replica_until_the_first_successor_has_proven_itself()
         world.settle_for(seconds);
         let nodes = world.nodes_of("web");
         assert_eq!(nodes.iter().filter(|it| *it == "n0").count(), left);
+    }
+}
+
+#[test]
+fn an_update_goes_on_if_its_first_task_is_kept_on_a_down_node() {
+    let mut world = unchecked(3, None);
+    world.change_service("web", |it| {
+        let silence = task_spec(it).silence.get_or_insert_default();
+        silence.set_action(swarm_proto::v1::SilenceAction::Keep);
+    });
+    world.settle_for(60);
+    world.set_image("web", "v2");
+    world.settle_for(1);
+    let first = running(&world, "v2").remove(0);
+    world.set_node_state(&first.node_id, swarm_proto::v1::NodeState::Down);
+    world.settle_for(60);
+    assert!(running(&world, "v1").is_empty());
+}
+
+#[test]
+fn a_deployment_is_superseded_if_its_service_is_scaled_meanwhile() {
+    let mut world = unchecked(3, None);
+    let service = world.state().service("web").unwrap();
+    let deployed = DeployedService::of(service, std::iter::empty());
+    for (replicas, expected) in [(0, Phase::Superseded), (3, Phase::Done)] {
+        world.scale("web", replicas);
+        world.settle_for(60);
+        assert_eq!(deployed.assess(world.state(), world.now).phase, expected);
     }
 }

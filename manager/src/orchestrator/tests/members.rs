@@ -2,8 +2,13 @@
 
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::task_model::is_serving;
-use swarm_proto::v1::{NodeState, RunVerdict, Service, TaskState, UpdateConfig, UpdateStatus};
+use swarm_proto::v1::{
+    Dependency, NodeState, RunVerdict, Service, StackRevision, TaskState, UpdateConfig,
+    UpdateStatus,
+};
+use swarm_store::testing;
 
+use crate::orchestrator::admission::lasting_absence;
 use crate::orchestrator::view::on_lost_node;
 use crate::test_cluster::volumes::mounts;
 use crate::test_cluster::{BAD_IMAGE, TestCluster, container, placement};
@@ -211,4 +216,51 @@ fn siblings_on_one_node_are_reported_once() {
     assert!(reported(&world).is_empty());
     world.set_node_state("n1", NodeState::Ready);
     assert_eq!(reported(&world), ["m3"]);
+}
+
+#[test]
+fn a_failing_sibling_is_repaired_although_it_depends_on_one_that_waits_for_it() {
+    let mut world = members(&MONGOS);
+    world.change_service("m2", |service| {
+        service.spec.as_mut().unwrap().depends_on.push(Dependency {
+            service: "m1".to_owned(),
+            ..Dependency::default()
+        });
+    });
+    world.set_image("m2", BAD_IMAGE);
+    world.settle_for(120);
+    assert_eq!(serving(&world), 2);
+    // A deployment is one transaction with its record.
+    let mut actions = vec![testing::create(StackRevision {
+        id: "deployment".to_owned(),
+        stack: "s".to_owned(),
+        number: 1,
+        ..StackRevision::default()
+    })];
+    for name in MONGOS {
+        let mut service = Service::clone(world.state().service(name).unwrap());
+        service.revision += 1;
+        container(&mut service).image = "mongo:2".to_owned();
+        actions.push(testing::update(service));
+    }
+    world.write(actions);
+    assert_eq!(least_serving(&mut world), 2);
+    world.settle_for(120);
+    assert_eq!(updated(&world, "mongo:2"), 3);
+}
+
+#[test]
+fn a_member_that_starts_again_after_one_crash_is_not_failing() {
+    let mut world = members(&["db"]);
+    let crashed = world.running("db").remove(2).id;
+    world.report(&crashed, TaskState::Failed);
+    world.managers();
+    let absence = |world: &TestCluster| {
+        let service = world.state().service("db").unwrap();
+        lasting_absence(world.state(), service, world.now).map(|it| it.to_string())
+    };
+    assert_eq!(absence(&world), None);
+    world.rejects_tasks = true;
+    world.settle_for(120);
+    assert_eq!(absence(&world).unwrap(), "db.3 is failing");
 }
