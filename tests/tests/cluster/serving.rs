@@ -12,7 +12,7 @@ fn members_reach_each_other_under_their_service_names_before_they_are_healthy() 
         serde_json::json!({
             "image": busybox(), "hostname": name, "init": true,
             "command": ["sh", "-c", "hostname >index.html; exec httpd -f"],
-            "healthcheck": {"test": format!("wget -T 1 -qO- {peer} | grep {peer}")},
+            "healthcheck": {"test": format!("timeout 2 wget -qO- {peer} | grep {peer}")},
             "deploy": {
                 "placement": {"constraints": [format!("node.hostname=={host}")]},
                 "update_config": {"monitor": "1s"},

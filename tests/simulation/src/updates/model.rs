@@ -1,7 +1,7 @@
 //! Generates a service and its changes, and predicts where its tasks fit and how a change ends.
 
 pub(super) use swarm_proto::task_model::is_wanted;
-use swarm_proto::v1::{FailureAction, Task, TaskState, UpdateOrder, UpdateState};
+use swarm_proto::v1::{FailureAction, Task, UpdateOrder, UpdateState};
 
 use crate::rng::Rng;
 use crate::units::NODE_MEMORY;
