@@ -1,5 +1,7 @@
 //! The objects that an assessment reads.
 
+use std::time::Duration;
+
 use crate::v1::{Service, Task, TaskState};
 
 /// A manager's state, or what a client has fetched of it.
@@ -20,6 +22,11 @@ pub trait Objects {
     /// Whether the statuses of the node's tasks are current.
     fn is_up(&self, _node_id: &str) -> bool {
         true
+    }
+
+    /// Returns the Unix time at which the node was marked down, or a later one; `None` if it is up.
+    fn down_since(&self, _node_id: &str) -> Option<Duration> {
+        None
     }
 }
 

@@ -181,7 +181,7 @@ impl Subject<'_> {
             .count() as u64;
         found.failed_tasks = slots
             .into_iter()
-            .filter(|it| it.phase >= Phase::Failing)
+            .filter(|it| it.phase >= Phase::Failing && !it.task_id.is_empty())
             .map(|it| it.task_id)
             .collect();
         found
@@ -192,18 +192,7 @@ impl Subject<'_> {
         let status = self
             .update()
             .filter(|it| it.blocked && !it.awaited_member.is_empty())?;
-        let due = self.deadline_after(Duration::ZERO);
-        Some(if due > self.now {
-            Assessment {
-                due: Some(due),
-                ..Assessment::new(Phase::Waiting, &status.message, "")
-            }
-        } else {
-            Assessment {
-                at: Duration::MAX,
-                ..Assessment::new(Phase::Failing, &status.message, "")
-            }
-        })
+        Some(self.obstacle(&status.message, Duration::ZERO))
     }
 
     /// Describes a failed run that no slot accounts for, as when a global job's node has rebooted.

@@ -8,12 +8,15 @@ use super::model::{created_at, has_failed, policy};
 use super::needs::excuse;
 use super::objects::Objects;
 use crate::defaults::NO_SUITABLE_NODE;
+use crate::names::task_short_name;
 use crate::replace::is_up_to_date;
-use crate::task_model::{Share, is_counted, is_serving};
+use crate::task_model::{Share, is_counted, is_live, is_serving, is_wanted};
 use crate::task_restart::STABLE_AFTER;
 use crate::task_state::is_terminal;
 use crate::time::since_epoch;
-use crate::v1::{RestartCondition, Service, Task, TaskState, UpdateState, UpdateStatus};
+use crate::v1::{
+    RestartCondition, Service, SilenceAction, Task, TaskState, UpdateState, UpdateStatus,
+};
 
 /// Consecutive failures after which a slot with unlimited restarts counts as failing.
 pub const ATTEMPTS: usize = 3;
@@ -76,8 +79,69 @@ impl Subject<'_> {
         slots
             .into_iter()
             .filter(|((slot, _), _)| self.scope.slots.is_empty() || self.scope.slots.contains(slot))
-            .filter_map(|(_, tasks)| self.slot(tasks))
+            .filter_map(|(_, tasks)| {
+                let found = self.slot(tasks.clone())?;
+                if matches!(found.phase, Phase::Waiting | Phase::Starting) && found.due.is_none() {
+                    self.awaits_down_node(&tasks).or(Some(found))
+                } else {
+                    Some(found)
+                }
+            })
             .collect()
+    }
+
+    /// Assesses a slot that can go on only when a down node returns. It fails once no other slot has
+    /// made progress for a while.
+    fn awaits_down_node(&self, slot: &[&Task]) -> Option<Assessment> {
+        let is_placed = |task: &Task| is_live(task) && self.objects.is_up(&task.node_id);
+        if self.service.is_job() || slot.iter().any(|task| is_placed(task)) {
+            return None;
+        }
+        let silence = self.service.task_spec().and_then(|it| it.silence);
+        let is_kept = silence.is_some_and(|it| it.action() == SilenceAction::Keep);
+        let (task, down_since) = slot.iter().find_map(|task| {
+            // Any other task is replaced when its delay ends.
+            let stays = is_kept || task.phase().is_stranded() || !is_wanted(task);
+            let down_since = self.objects.down_since(&task.node_id)?;
+            (stays && !is_terminal(task.state())).then_some((task, down_since))
+        })?;
+        // The scheduler's reason has the remedies.
+        let unplaced = slot
+            .iter()
+            .filter(|it| is_live(it))
+            .filter_map(|it| it.reason())
+            .find(|it| it.code == NO_SUITABLE_NODE);
+        let text = unplaced.map_or_else(
+            || format!("{} is on a node that is down", task_short_name(task)),
+            |reason| reason.message.clone(),
+        );
+        let others_start = self.tasks.iter().any(|it| {
+            is_placed(it)
+                && !is_serving(it)
+                && it.restarts == 0
+                && it.desired_state() == TaskState::Running
+        });
+        if others_start {
+            return Some(Assessment::new(Phase::Waiting, &text, ""));
+        }
+        let progress = self.tasks.iter().filter_map(|it| it.serving_since()).max();
+        Some(self.obstacle(&text, down_since.max(progress.unwrap_or_default())))
+    }
+
+    /// Assesses an obstacle that arose at `since`.
+    pub(super) fn obstacle(&self, text: &str, since: Duration) -> Assessment {
+        let due = self.deadline_after(since);
+        if due > self.now {
+            Assessment {
+                due: Some(due),
+                ..Assessment::new(Phase::Waiting, text, "")
+            }
+        } else {
+            Assessment {
+                at: Duration::MAX,
+                ..Assessment::new(Phase::Failing, text, "")
+            }
+        }
     }
 
     /// Assesses one slot. Returns `None` for a node that a global service has left.
@@ -159,7 +223,7 @@ impl Subject<'_> {
     }
 
     /// Returns when an obstacle that arose at `since` fails the wait.
-    pub(super) fn deadline_after(&self, since: Duration) -> Duration {
+    fn deadline_after(&self, since: Duration) -> Duration {
         // The last change may have removed the cause.
         let changed = self.service.meta.and_then(|it| it.updated_at);
         let changed = changed.as_ref().map_or(Duration::ZERO, since_epoch);

@@ -213,6 +213,14 @@ impl Objects for State {
     fn is_up(&self, node_id: &str) -> bool {
         self.node(node_id).is_some_and(|it| it.is_ready())
     }
+
+    fn down_since(&self, node_id: &str) -> Option<std::time::Duration> {
+        let node = self.node(node_id).filter(|it| !it.is_ready())?;
+        node.meta?
+            .updated_at
+            .as_ref()
+            .map(swarm_proto::time::since_epoch)
+    }
 }
 
 /// Whether [`State::index_service`] adds the same entries for both versions of a service.

@@ -90,6 +90,11 @@ async fn a_restored_deployment_outlasts_its_timeout_and_failure_actions() {
 async fn without_a_restore_the_same_outage_reverts_the_deployment() {
     let mut world = deploying(0).await;
     world.cluster.set_node_state("n1", NodeState::Down);
-    world.ends(DeploymentOutcome::RollingBack, "").await;
+    world
+        .ends(
+            DeploymentOutcome::Failed,
+            "the rollback failed too: db: 0/1",
+        )
+        .await;
     assert_eq!(world.image("db"), "v1");
 }
