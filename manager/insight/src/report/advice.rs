@@ -52,7 +52,7 @@ pub(super) fn for_replicas(code: Code, service: &str, diagnosis: &Diagnosis) -> 
         ),
         Code::NonZeroExit => format!("run `swarm service logs --tail 50 {service}` to see the container's output"),
         Code::Unhealthy => format!(
-            "take these steps: (1) read the output with `swarm service logs --tail 50 {service}`; (2) verify the health check's port and path, or allow more startup time: `swarm service update --health-start-period … {service}`"
+            "take these steps: (1) read the output with `swarm service logs --tail 50 {service}`; (2) verify the health check's port and path, or allow more startup time: `swarm service update --health-start-period … {service}`; (3) if the check needs peers that call the task by name, set that name as its `hostname`"
         ),
         Code::Ended => format!(
             "a service's program must keep running: give it another command (`swarm service update --args … {service}`), or remove the service and create it again with `--mode replicated-job`"
