@@ -22,8 +22,8 @@ use crate::steady_load::{Server, SteadyLoad};
 const SERVER: &str = r#"-e 'NODE={{.Node.Hostname}}' busybox sh -c 'hostname >host; sleep ${START:-0}
 [ -z "$BACK" ] || exec nc -ll -p 80 -e nc $BACK 80
 [ ${WORKS_ON:-$NODE} = $NODE ] || { httpd; sleep 2; exit 1; }
-[ -z "$MEMBERS" ] || { nc -ll -p 81 -e echo vote & exec nc -ll -p 80 -e sh -c "
-    votes=\$(for it in $MEMBERS; do timeout 2 nc \$it 81 </dev/zero & done 2>/dev/null | head -n 2 | wc -l)
+[ -z "$MEMBERS" ] || { httpd -p 81; exec nc -ll -p 80 -e sh -c "
+    votes=\$(for it in $MEMBERS; do timeout 2 wget -qO- \$it:81/host & done 2>/dev/null | head -n 2 | wc -l)
     [ \$votes = 2 ] && exec httpd -i"; }
 [ ! -d /python ] || { ln -s usr/lib usr/lib64 /python; exec chroot /python /usr/bin/python3 -c "import socket
 server = socket.socket(type=socket.SOCK_DGRAM)
