@@ -87,9 +87,12 @@ pub(crate) const PERIOD_CHANGE_MAX: Duration = Duration::from_secs(15);
 pub(crate) const AWAITED_MAX: Duration = Duration::from_secs(30);
 /// How long a manager accepts requests to renew expired certificates after an operator allows it.
 pub(crate) const EXPIRED_RENEWAL_WINDOW: Duration = Duration::from_secs(3600);
-/// Time for which a stand-in goes on after its original's node has returned, which may yet report
-/// that the original has ended.
+/// Time in which a node that has returned may yet report that a task has ended. Meanwhile the task's
+/// stand-in goes on, and the task counts for no quorum.
 pub(crate) const RETURN_SETTLE: Duration = Duration::from_secs(3);
+/// Maximum time for which a stand-in without a health check serves before it gets its original's
+/// traffic. It outlasts a crash at start, and keeps the cost of a host that hangs below 10 s.
+pub(crate) const TRAFFIC_DELAY_MAX: Duration = Duration::from_secs(3);
 /// Time from a node's loss for which a task can keep its traffic, because its stand-in cannot reach
 /// a service that it needs. A longer time suits longer outages, but helps a host whose programs hang later.
 pub(crate) const DEFERRAL_MAX: Duration = Duration::from_secs(120);

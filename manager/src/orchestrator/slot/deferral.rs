@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use swarm_proto::defaults::UPDATE_MONITOR;
 use swarm_proto::task_model::{Phase, Share};
 use swarm_proto::v1::{Service, Task, TaskState};
 use swarm_proto::{level, rollout};
@@ -15,7 +14,7 @@ use swarm_store::State;
 use super::{Pass, Slot};
 use crate::orchestrator::view::{changed, desire, is_live, is_serving, on_lost_node};
 use crate::orchestrator::{dirty, node_down};
-use crate::timing::DEFERRAL_MAX;
+use crate::timing::{DEFERRAL_MAX, TRAFFIC_DELAY_MAX};
 
 impl<'a> Pass<'a> {
     /// Whether the task serves, and may go on doing so beside a stand-in.
@@ -98,7 +97,7 @@ impl<'a> Pass<'a> {
 
 /// Returns how long a stand-in without a health check serves before it gets its original's traffic.
 fn traffic_delay(service: &Service) -> Duration {
-    dirty::monitor(service).min(UPDATE_MONITOR)
+    dirty::monitor(service).min(TRAFFIC_DELAY_MAX)
 }
 
 /// Whether a task on a node that is up has a full share of the service's traffic.

@@ -6,8 +6,9 @@ use swarm_proto::v1::{Readiness, Task};
 
 use super::Pass;
 use crate::clock::CLOCK_SKEW_MAX;
-use crate::orchestrator::dirty;
 use crate::orchestrator::view::on_lost_node;
+use crate::orchestrator::{dirty, node_down};
+use crate::timing::RETURN_SETTLE;
 
 impl Pass<'_> {
     /// Whether the task serves and, unless it has a health check, has survived the monitor period.
@@ -34,6 +35,14 @@ impl Pass<'_> {
             .tasks_of_service(&self.service.id)
             .any(|task| !on_lost_node(state, task) && !self.is_dirty(task) && self.is_proven(task));
         *self.version_proven.insert(is_proven)
+    }
+
+    /// Whether the task's node has been up for long enough to report the end of the task. A node is
+    /// ready before it does that.
+    pub(super) fn has_settled(&mut self, task: &Task) -> bool {
+        let node = self.state.node(&task.node_id);
+        let changed_at = node.and_then(|node| node_down::down_since(node));
+        self.is_over(changed_at.unwrap_or_default(), RETURN_SETTLE)
     }
 
     /// Whether `span` has passed, or `since` is from a wrong clock. If not, requests a decision then.

@@ -17,7 +17,7 @@ use crate::orchestrator::view::{
     changed, desire, ended_by_itself, is_live, is_serving, is_wanted, on_lost_node,
 };
 use crate::orchestrator::{enforcer, node_down};
-use crate::timing::{JOB_OUTAGE_MAX, RETURN_SETTLE};
+use crate::timing::JOB_OUTAGE_MAX;
 
 impl<'a> Pass<'a> {
     /// See [`enforcer::is_stranded`].
@@ -154,13 +154,6 @@ impl<'a> Pass<'a> {
         let mut stand_in = self.make(slot.place, succession, waits, Some(stranded));
         stand_in.stand_in_for(stranded, defers);
         Some(create(stand_in))
-    }
-
-    /// Whether the task's node has been back for long enough to report the end of the task.
-    fn has_settled(&mut self, task: &Task) -> bool {
-        let node = self.state.node(&task.node_id);
-        let since = node.and_then(|node| node_down::down_since(node));
-        self.is_over(since.unwrap_or_default(), RETURN_SETTLE)
     }
 
     /// Whether the task is a job's, and its run has waited long enough for the node to return.

@@ -41,7 +41,7 @@ impl Pass<'_> {
             if member.tasks.iter().any(|task| is_exempt(task))
                 || member
                     .serving(state)
-                    .any(|task| self.has_survived(task, monitor))
+                    .any(|task| self.has_survived(task, monitor) && self.has_settled(task))
             {
                 continue;
             }

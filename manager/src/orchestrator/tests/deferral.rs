@@ -202,7 +202,7 @@ fn an_original_stays_if_its_stand_in_has_not_proven_itself_when_its_node_returns
         let stand_in = silence(&mut world);
         world.observe(&stand_in, |it| it.set_readiness(readiness));
         world.settle_for(if readiness == Readiness::Unchecked {
-            4
+            2
         } else {
             100
         });
@@ -247,9 +247,9 @@ fn a_long_monitor_period_delays_the_shutdown_of_the_original_but_not_the_traffic
     silence(&mut world);
     world.readiness = Readiness::Unchecked;
     for (seconds, phase, share) in [
-        (4, Phase::Covered, Share::Full),
+        (2, Phase::Covered, Share::Full),
         (1, Phase::Covered, Share::None),
-        (55, Phase::Relieved, Share::None),
+        (57, Phase::Relieved, Share::None),
     ] {
         world.settle_for(seconds);
         let original = task(&world, &original);

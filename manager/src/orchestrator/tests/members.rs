@@ -3,15 +3,15 @@
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::task_model::is_serving;
 use swarm_proto::v1::{
-    Dependency, NodeState, RunVerdict, Service, StackRevision, TaskState, UpdateConfig,
-    UpdateStatus,
+    Dependency, NodeState, RunVerdict, Service, SilenceAction, StackRevision, TaskState,
+    UpdateConfig, UpdateStatus,
 };
 use swarm_store::testing;
 
 use crate::orchestrator::admission::lasting_absence;
 use crate::orchestrator::view::on_lost_node;
 use crate::test_cluster::volumes::mounts;
-use crate::test_cluster::{BAD_IMAGE, TestCluster, container, placement};
+use crate::test_cluster::{BAD_IMAGE, TestCluster, container, placement, task_spec};
 use crate::volumes::siblings::siblings;
 use crate::volumes::spread::gathered_with_siblings;
 
@@ -34,6 +34,7 @@ fn members(services: &[&str]) -> TestCluster {
         world.service(name, 3 / services.len() as u64, in_stack(&[&volume]));
     }
     world.settle_volumes();
+    world.pass_time(60);
     world
 }
 
@@ -101,6 +102,7 @@ fn an_update_waits_for_a_member_on_a_down_node_and_resumes_by_itself() {
         }
         assert_eq!(updated(&world, "mongo:2"), 0);
         world.set_node_state("n2", NodeState::Ready);
+        world.pass_time(3);
         assert_eq!(least_serving(&mut world), 2);
         world.settle_for(60);
         assert_eq!(updated(&world, "mongo:2"), 3);
@@ -263,4 +265,59 @@ fn a_member_that_starts_again_after_one_crash_is_not_failing() {
     world.rejects_tasks = true;
     world.settle_for(120);
     assert_eq!(absence(&world).unwrap(), "db.3 is failing");
+}
+
+#[test]
+fn a_member_counts_only_once_its_returned_node_has_had_time_to_report() {
+    for services in [&["db"][..], &MONGOS] {
+        let mut world = members(services);
+        let mut tasks = world.state().tasks();
+        let dead = tasks.find(|it| it.node_id == "n2").unwrap().id.clone();
+        drop(tasks);
+        world.set_node_state("n2", NodeState::Down);
+        for service in services {
+            world.set_image(service, "mongo:2");
+        }
+        world.settle_for(60);
+        world.set_node_state("n2", NodeState::Ready);
+        world.managers();
+        world.report(&dead, TaskState::Failed);
+        assert_eq!(least_serving(&mut world), 2);
+        world.settle_for(60);
+        assert_eq!(updated(&world, "mongo:2"), 3);
+    }
+}
+
+#[test]
+fn a_wait_fails_if_the_only_possible_node_goes_down_during_the_update() {
+    for steps in 0..6 {
+        for action in [SilenceAction::Replace, SilenceAction::Keep] {
+            let mut world = TestCluster::with_volumes(2);
+            world.service("db", 1, |service| {
+                mounts(&["data"])(service);
+                task_spec(service)
+                    .silence
+                    .get_or_insert_default()
+                    .set_action(action);
+            });
+            world.settle_volumes();
+            world.pass_time(100);
+            let node = world.nodes_of("db").remove(0);
+            world.set_image("db", "v2");
+            world.managers();
+            for _ in 0..steps {
+                world.agents();
+                world.managers();
+            }
+            if updated(&world, "v2") > 0 {
+                continue;
+            }
+            world.set_node_state(&node, NodeState::Down);
+            world.settle_for(10);
+            assert_eq!(world.assess("db").verdict(), RunVerdict::Undecided);
+            world.settle_for(25);
+            let answer = world.assess("db");
+            assert_eq!(answer.verdict(), RunVerdict::Fails, "{steps}: {answer:?}");
+        }
+    }
 }
