@@ -116,6 +116,17 @@ impl Watch {
         (was_waiting || has_changed).then(|| all.copied().take(PORTS_MAX).collect())
     }
 
+    /// Returns the time until the ports are listed again. The first port is reported soon, since a
+    /// successor would not wait for it if the node went down before that.
+    fn pause(&self, age: Duration) -> Duration {
+        let is_starting = self.open.is_empty() && age < self.limit;
+        if is_starting || !self.awaited.is_empty() {
+            poll_interval(age, POLL_WAITING_MAX)
+        } else {
+            poll_interval(age, POLL_MAX)
+        }
+    }
+
     fn is_wait_over(&self, age: Duration) -> bool {
         let missing: Vec<&Port> = self.awaited.difference(&self.open).collect();
         let has_others = self.open.difference(&self.former).count() >= missing.len();
@@ -154,12 +165,7 @@ pub(super) async fn watch(
         if let Some(ports) = watch.observe(open, began.elapsed()) {
             notify(Event::OpenPorts(ports));
         }
-        let max = if is_waiting {
-            POLL_WAITING_MAX
-        } else {
-            POLL_MAX
-        };
-        sleep(poll_interval(began.elapsed(), max)).await;
+        sleep(watch.pause(began.elapsed())).await;
     }
 }
 
@@ -215,6 +221,15 @@ mod tests {
         assert_eq!(serves_at(waiting_for(41_000), &opens(42_000)), Some(3));
         assert_eq!(serves_at(waiting_for(7001), &opens(7002)), Some(18));
         assert_eq!(serves_at(waiting_for(7001), &opens(80)), Some(120));
+    }
+
+    #[test]
+    fn the_ports_are_listed_often_until_a_slow_starter_listens() {
+        let (mut watch, age) = (after(&[], false, &[]), Duration::from_secs(40));
+        assert_eq!(watch.pause(age), POLL_WAITING_MAX);
+        assert_eq!(watch.pause(WAIT_MAX), POLL_MAX);
+        watch.observe(BTreeSet::from([(Tcp, 80)]), age);
+        assert_eq!(watch.pause(age), age / 4);
     }
 
     #[test]

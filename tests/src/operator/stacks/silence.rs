@@ -88,6 +88,8 @@ pub(super) fn silence(world: &World, rng: &mut StdRng) -> Result<()> {
         let host = pick(rng, &world.hosts()[1..]);
         let suffix = deploy(front, rng, host)?;
         let clients = front.clients(None)?;
+        // The node reports the server's port within half a second.
+        sleep(Duration::from_secs(1));
         let (what, begin, end) = pick(rng, &OUTAGES);
         let length = Duration::from_secs_f64(1.0 + 59.0 * rng.random::<f64>().powi(2));
         let reserved = world.reserve(host);
