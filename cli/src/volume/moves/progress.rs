@@ -91,7 +91,7 @@ impl Display {
     }
 
     /// Shows the moves until all have ended, and returns their final states. Fails if all that
-    /// remain wait for failing replicas.
+    /// remain wait for failing replicas, or for nodes that are down.
     pub(super) async fn follow(
         &mut self,
         daemon: &Daemon,
@@ -104,6 +104,7 @@ impl Display {
         let mut since = Instant::now();
         loop {
             let Ok(update) = timeout_at(since + restart::GRACE, updates.next()).await else {
+                check_nodes(&active, &inventory::nodes(daemon).await?)?;
                 if active.iter().all(VolumeMove::awaits_turn) {
                     restart::check_awaited(daemon, &active).await?;
                 }
@@ -210,10 +211,38 @@ async fn next_state(
     Ok(state)
 }
 
+/// Fails if a node of some moves is down, and the other moves wait for their turn.
+fn check_nodes(active: &[VolumeMove], nodes: &BTreeMap<String, Node>) -> Result {
+    let down_node = |moving: &VolumeMove| {
+        let mut ends = [&moving.source, &moving.target]
+            .into_iter()
+            .filter_map(|id| nodes.get(id));
+        ends.find(|node| !node.is_ready())
+    };
+    let stalled = active.iter().filter_map(|moving| {
+        let host = down_node(moving)?.hostname();
+        Some(format!(
+            "the move of {} waits for node {host}, which is down",
+            moving.names()
+        ))
+    });
+    let mut lines: Vec<String> = stalled.collect();
+    let can_progress = |it: &VolumeMove| down_node(it).is_none() && !it.awaits_turn();
+    if lines.is_empty() || active.iter().any(can_progress) {
+        return Ok(());
+    }
+    lines.push(
+        "It resumes when the node returns. To cancel it, run `swarm volume move --cancel NAME`."
+            .to_owned(),
+    );
+    Err(Failure::Lines(lines))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::volume::inventory::tests::{inventory, moving, volume};
+    use swarm_proto::v1::NodeState;
 
     #[test]
     fn plain_output_has_a_line_for_each_phase_and_few_for_progress() {
@@ -246,5 +275,18 @@ mod tests {
         );
         assert_eq!(line(6, Stopping, 2, 0), "data: stopping tasks");
         assert_eq!(line(7, Complete, 3, 0), "data: moved to h2");
+    }
+
+    #[test]
+    fn the_wait_ends_if_a_node_of_the_move_is_down() {
+        use crate::volume::inventory::tests::{inventory, moving, volume};
+        let mut nodes = inventory(Vec::new()).nodes;
+        let active = [moving(&volume("data", "h1"))];
+        for (state, goes_on) in [(NodeState::Ready, true), (NodeState::Down, false)] {
+            for node in nodes.values_mut() {
+                node.status.get_or_insert_default().set_state(state);
+            }
+            assert_eq!(check_nodes(&active, &nodes).is_ok(), goes_on);
+        }
     }
 }
