@@ -218,6 +218,17 @@ pub(crate) fn replica_state(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaSta
 fn running(view: &View<'_>, task: &Task, host: &str, failure: Option<&Failure>) -> ReplicaState {
     let since = task.running_since.as_ref();
     let elapsed = for_duration(since, view.now);
+    if let Some(brief) = task.port_wait() {
+        let text = format!("runs on {host}{elapsed}, and is {brief}");
+        let starting = match failure {
+            Some(last) => restarted(last, &text),
+            None => ReplicaState::problem("starting", brief, text),
+        };
+        return ReplicaState {
+            runs: true,
+            ..starting
+        };
+    }
     if !is_serving(task) {
         let results = task.status.as_ref().map(|status| &status.health_results);
         let last = results.and_then(|results| results.last());

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::model::has_failed;
 use crate::task_state;
-use crate::v1::{Readiness, Task, TaskState, UpdateState, UpdateStatus};
+use crate::v1::{Task, TaskState, UpdateState, UpdateStatus};
 
 /// How far a service or a slot is, from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,14 +63,8 @@ impl Assessment {
             .filter(|_| task.state() < TaskState::Running && task.bound_volume().is_none());
         let text = (error.filter(|error| !error.is_empty()))
             .or(reason.map(|reason| reason.message.as_str()))
-            .unwrap_or(
-                if task.state() == TaskState::Running && task.readiness() == Readiness::AwaitsPorts
-                {
-                    "running, but not yet listening where its predecessor did"
-                } else {
-                    task_state::name(task.state())
-                },
-            );
+            .or(task.port_wait())
+            .unwrap_or(task_state::name(task.state()));
         Self::new(phase, text, &task.id)
     }
 

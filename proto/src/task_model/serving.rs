@@ -66,6 +66,14 @@ impl Task {
         }
     }
 
+    /// Describes what a running task waits for, if it does not listen on its predecessor's ports yet.
+    #[must_use]
+    pub fn port_wait(&self) -> Option<&'static str> {
+        let waits =
+            self.state() == TaskState::Running && self.readiness() == Readiness::AwaitsPorts;
+        waits.then_some("waiting to listen where its predecessor did")
+    }
+
     /// Returns the container's ports that are published, in either mode.
     pub fn published_ports(&self) -> impl Iterator<Item = Port> {
         let ports = self.endpoint.iter().flat_map(|endpoint| &endpoint.ports);

@@ -301,7 +301,8 @@ impl Progress {
             .count() as u64;
         let running = slots
             .values()
-            .filter(|task| task.state() == TaskState::Running && is_up_to_date(task, service))
+            .filter(|task| task.state() == TaskState::Running && task.port_wait().is_none())
+            .filter(|task| is_up_to_date(task, service))
             .count() as u64
             + finished;
         let mut lines = vec![(
@@ -402,7 +403,9 @@ impl Progress {
 
     fn bar(&self, service: &Service, task: Option<&Task>, at: (u64, &str)) -> String {
         let error = match task {
-            Some(task) if task.state() == TaskState::Running => String::new(),
+            Some(task) if task.state() == TaskState::Running => {
+                task.port_wait().unwrap_or_default().to_owned()
+            }
             // Leave out the retry delay, since it keeps changing. `service ps` shows it.
             Some(task) if task.diagnosis().cause() == Cause::RetryDelayed => {
                 task.diagnosis().summary
