@@ -66,6 +66,8 @@ pub(crate) struct Needs {
     pub(crate) replaced: HashMap<u32, u32>,
     /// The IDs of the services whose tasks count for the spread, after the service's own.
     pub(crate) siblings: Vec<String>,
+    /// The node index of each of their slots that a volume binds, whether or not it has a task there.
+    pub(crate) bound_siblings: Vec<u32>,
 }
 
 impl Needs {

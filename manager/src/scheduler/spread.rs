@@ -75,7 +75,7 @@ pub(crate) struct Candidate {
     pub(crate) failing: bool,
     /// The number of the service's tasks on the node.
     pub(crate) of_service: u32,
-    /// The number of tasks of its siblings on the node.
+    /// The number of tasks or bound slots of its siblings on the node.
     pub(crate) of_siblings: u32,
     /// The node's load score; see [`super::load`].
     pub(crate) total: u32,

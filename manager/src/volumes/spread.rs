@@ -132,7 +132,11 @@ pub(crate) fn least_crowded(
 }
 
 /// Returns the node of each bound slot after `moves`, except nodes that are being drained.
-fn holders<'a>(state: &'a State, service: &Service, moves: &[VolumeMove]) -> Vec<&'a Node> {
+pub(crate) fn holders<'a>(
+    state: &'a State,
+    service: &Service,
+    moves: &[VolumeMove],
+) -> Vec<&'a Node> {
     let nodes = bound_slots(state, service)
         .into_values()
         .filter_map(|volumes| {

@@ -187,6 +187,7 @@ impl Scheduler {
             let node = at as u32;
             let replaced = needs.replaced.get(&node).copied().unwrap_or(0);
             let of_siblings = needs.siblings.iter().map(|id| self.node_with(node, id).1);
+            let bound_siblings = needs.bound_siblings.iter().map(|it| u32::from(*it == node));
             let staying = of_service[at].saturating_sub(replaced);
             match needs.room(info, of_service[at]) {
                 Ok(room) => candidates.push(Candidate {
@@ -195,7 +196,7 @@ impl Scheduler {
                     failing: failing[at] >= FAILURES_MAX
                         || info.load.is_too_high(info.node.as_deref()),
                     of_service: staying,
-                    of_siblings: of_siblings.sum(),
+                    of_siblings: u32::max(of_siblings.sum(), bound_siblings.sum()),
                     total: info.weight().saturating_sub(replaced),
                 }),
                 // The tasks on these nodes are leaving them.

@@ -28,6 +28,7 @@ use crate::scheduler::placement::{GroupKey, Scheduler, is_free, waits};
 use crate::scheduler::volume_affinity::sharers::{Party, Stacks};
 use crate::scheduler::volume_affinity::{Affinities, Affinity, Holder, mounts, vacancies};
 use crate::volumes::siblings::siblings;
+use crate::volumes::spread::holders;
 
 type Tasks = Vec<Arc<Task>>;
 
@@ -89,10 +90,14 @@ impl Scheduler {
         }
         let (count, affinities) = (tasks.len(), Affinities::of(state, first));
         let siblings = state.service(&key.0).map(|it| siblings(state, it));
-        let siblings = siblings.iter().flatten().map(|it| it.id.clone()).collect();
+        let siblings = siblings.unwrap_or_default();
+        let bound = siblings.iter().flat_map(|it| holders(state, it, &[]));
         let mut group = Group {
             needs: Needs {
-                siblings,
+                siblings: siblings.iter().map(|it| it.id.clone()).collect(),
+                bound_siblings: bound
+                    .filter_map(|node| self.by_id.get(node.id.as_str()).copied())
+                    .collect(),
                 ..Needs::of(first)
             },
             predecessors: Predecessors::of(state, &key.0),
