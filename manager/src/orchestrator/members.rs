@@ -8,7 +8,7 @@ use std::fmt;
 
 use swarm_proto::rollout;
 use swarm_proto::task_model::Kind;
-use swarm_proto::v1::{Service, Task, TaskState};
+use swarm_proto::v1::{Ports, PredecessorPorts, Service, Task, TaskState};
 use swarm_store::State;
 
 use super::hold::is_held;
@@ -142,4 +142,26 @@ pub(super) fn awaits(state: &State, service: &Service, sibling: &Service) -> boo
         && group
             .iter()
             .any(|it| it.service.id == sibling.id && it.absence(state).is_lasting())
+}
+
+/// Leaves out the ports that a serving member of the service's group does without. They belong to a
+/// role, such as that of a leader, which a successor does not inherit.
+pub(super) fn common_ports(
+    state: &State,
+    service: &Service,
+    mut awaited: PredecessorPorts,
+) -> PredecessorPorts {
+    let group = group(state, service);
+    let serving = group.iter().flat_map(|member| member.serving(state));
+    for open in serving.filter_map(|task| task.status.as_ref()?.open_ports.as_ref()) {
+        let former = awaited.ports.iter().flat_map(Ports::iter);
+        let common: Ports = former
+            .filter(|port| open.iter().any(|it| it == *port))
+            .collect();
+        // Siblings may each use ports of their own.
+        if common.iter().next().is_some() {
+            awaited.ports = Some(common);
+        }
+    }
+    awaited
 }

@@ -25,7 +25,7 @@ use swarm_store::State;
 
 pub(crate) use self::outcome::{Slot, SlotKey};
 pub(crate) use self::versions::Versions;
-use super::members::Absence;
+use super::members::{self, Absence};
 use super::restart::{self, Next};
 use super::view::{
     changed, created_at, desire, ended_by_itself, ended_by_program, has_slot_addresses, is_live,
@@ -558,7 +558,8 @@ impl<'a> Pass<'a> {
         if task.kind() != Kind::Job && self.state.feature_level() >= level::SERVING {
             task.predecessor_ports = predecessor
                 .zip(self.service.task_spec())
-                .and_then(|(predecessor, spec)| predecessor.ports_for_successor(spec));
+                .and_then(|(predecessor, spec)| predecessor.ports_for_successor(spec))
+                .map(|ports| members::common_ports(self.state, self.service, ports));
         }
         if desired == TaskState::Pending {
             task.status = refused.map(|reason| TaskStatus {

@@ -3,8 +3,8 @@
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::task_model::is_serving;
 use swarm_proto::v1::{
-    Dependency, NodeState, RunVerdict, Service, SilenceAction, StackRevision, TaskState,
-    UpdateConfig, UpdateStatus,
+    Dependency, NodeState, PortProtocol, Ports, RunVerdict, Service, SilenceAction, StackRevision,
+    TaskState, UpdateConfig, UpdateStatus,
 };
 use swarm_store::testing;
 
@@ -319,5 +319,40 @@ fn a_wait_fails_if_the_only_possible_node_goes_down_during_the_update() {
             let answer = world.assess("db");
             assert_eq!(answer.verdict(), RunVerdict::Fails, "{steps}: {answer:?}");
         }
+    }
+}
+
+#[test]
+fn a_sibling_without_a_running_task_counts_where_its_data_is() {
+    let mut world = TestCluster::with_volumes(2);
+    world.service("m1", 1, in_stack(&["m1"]));
+    world.settle_volumes();
+    let taken = world.nodes_of("m1").remove(0);
+    world.service("busy", 10, |it| {
+        placement(it).constraints = vec![format!("node.id!={taken}")];
+    });
+    world.scale("m1", 0);
+    world.settle_for(60);
+    world.service("m2", 1, in_stack(&["m2"]));
+    world.settle_volumes();
+    assert_ne!(world.nodes_of("m2"), [taken]);
+}
+
+#[test]
+fn a_member_waits_for_no_port_that_only_its_predecessors_role_had() {
+    for services in [&["db"][..], &MONGOS] {
+        let mut world = members(services);
+        let tcp = |ports: &[u16]| Ports::from_iter(ports.iter().map(|it| (PortProtocol::Tcp, *it)));
+        let tasks = Vec::from_iter(services.iter().flat_map(|it| world.running(it)));
+        for (task, ports) in tasks.iter().zip([&[2181, 2888][..], &[2181], &[2181]]) {
+            world.observe(&task.id, |it| it.open_ports = Some(tcp(ports)));
+        }
+        world.set_image(services[0], "mongo:2");
+        world.managers();
+        let successor = world.tasks(services[0]).pop().unwrap();
+        assert_eq!(
+            successor.predecessor_ports.unwrap().ports,
+            Some(tcp(&[2181]))
+        );
     }
 }
