@@ -7,6 +7,7 @@ pub mod files;
 pub mod logs;
 pub mod networks;
 pub mod nodes;
+mod progress;
 pub mod services;
 pub mod tasks;
 pub mod unsupported;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use swarm_docker_api::swarm::task;
-use swarm_proto::replace::is_up_to_date;
 use swarm_proto::v1::{
     Filters as Common, ListNetworksRequest, ListServicesRequest, ListTasksRequest, Network,
     Service, Task, TaskState,
 };
 
 use super::ended_tasks::find_task;
+use super::progress;
 use crate::api::Api;
 use crate::request::ApiRequest;
 use crate::response::{ApiError, ApiResult, ok};
@@ -89,10 +89,11 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         let services: BTreeMap<&str, &Service> = (services.iter())
             .map(|service| (service.id.as_str(), service))
             .collect();
-        tasks.retain(|task| {
-            let service = services.get(task.service_id.as_str());
-            service.is_some_and(|service| is_up_to_date(task, service))
+        let shown = tasks.into_iter().filter_map(|task| {
+            let service = services.get(task.service_id.as_str())?;
+            progress::shown(task, service)
         });
+        tasks = shown.collect();
     }
     let networks = networks_of(&req.api, &tasks).await?;
     let shown = (tasks.iter()).map(|task| task::Task::new(task, &networks));
