@@ -4,6 +4,7 @@ mod deferral;
 mod evidence;
 mod order;
 mod outcome;
+mod ports;
 mod stranded;
 mod turns;
 mod versions;
@@ -14,7 +15,6 @@ use std::time::Duration;
 use swarm_proto::actions::{create, update};
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::RESTART_DELAYED;
-use swarm_proto::task_model::Kind;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
     Cause, CreateTasks, Diagnosis, Endpoint, NewTask, Reason, RestartPolicy, Service, StoreAction,
@@ -25,7 +25,7 @@ use swarm_store::State;
 
 pub(crate) use self::outcome::{Slot, SlotKey};
 pub(crate) use self::versions::Versions;
-use super::members::{self, Absence};
+use super::members::Absence;
 use super::restart::{self, Next};
 use super::view::{
     changed, created_at, desire, ended_by_itself, ended_by_program, has_slot_addresses, is_live,
@@ -169,13 +169,14 @@ impl<'a> Pass<'a> {
             if tasks.is_empty() {
                 return;
             }
-            let template = self.task(
+            let mut template = self.task(
                 SlotKey::Number(0),
                 String::new(),
                 0,
                 None,
                 TaskState::Running,
             );
+            template.predecessor_ports = self.awaited_ports(None);
             let action = store_action::Action::CreateTasks(CreateTasks {
                 template: Some(template),
                 tasks,
@@ -555,12 +556,7 @@ impl<'a> Pass<'a> {
         };
         let id = (self.ids)().into();
         let mut task = self.task(place, id, restarts, not_before, desired);
-        if task.kind() != Kind::Job && self.state.feature_level() >= level::SERVING {
-            task.predecessor_ports = predecessor
-                .zip(self.service.task_spec())
-                .and_then(|(predecessor, spec)| predecessor.ports_for_successor(spec))
-                .map(|ports| members::common_ports(self.state, self.service, ports));
-        }
+        task.predecessor_ports = self.awaited_ports(predecessor);
         if desired == TaskState::Pending {
             task.status = refused.map(|reason| TaskStatus {
                 err: reason.message.clone(),

@@ -185,3 +185,20 @@ fn a_deployment_is_superseded_if_its_service_is_scaled_meanwhile() {
         assert_eq!(deployed.assess(world.state(), world.now).phase, expected);
     }
 }
+
+#[test]
+fn an_added_replica_waits_for_the_declared_ports_of_a_serving_one() {
+    let mut world = unchecked(1, None);
+    let ports = Ports::from_iter([(PortProtocol::Tcp, 80)]);
+    let first = world.running("web").remove(0).id;
+    world.observe(&first, |it| it.open_ports = Some(ports.clone()));
+    world.scale("web", 2);
+    world.managers();
+    let added = world
+        .tasks("web")
+        .into_iter()
+        .find(|it| it.slot == 2)
+        .unwrap();
+    let awaited = added.predecessor_ports.unwrap();
+    assert_eq!((awaited.ports, awaited.spec_changed), (Some(ports), true));
+}
