@@ -8,25 +8,26 @@ use super::Pass;
 use crate::orchestrator::members;
 
 impl Pass<'_> {
-    /// Returns the ports of the `predecessor`. A slot's first task has none, and takes after a
-    /// serving task of its service instead.
+    /// Returns the ports of the `predecessor`. If none are known, as for a slot's first task,
+    /// returns those of another task that serves.
     pub(super) fn awaited_ports(&self, predecessor: Option<&Task>) -> Option<PredecessorPorts> {
         let (state, service) = (self.state, self.service);
         if service.is_job() || state.feature_level() < level::SERVING {
             return None;
         }
         let spec = service.task_spec()?;
-        let ports = if let Some(predecessor) = predecessor {
-            predecessor.ports_for_successor(spec)?
-        } else {
+        let of_peer = || {
             let mut tasks = state.tasks_of_service(&service.id);
-            let peer = tasks.find(|task| is_serving(task))?;
+            let peer = tasks
+                .find(|task| is_serving(task) && predecessor.is_none_or(|it| it.id != task.id))?;
             // Another slot may use other ports, so only the declared ones count.
-            PredecessorPorts {
+            Some(PredecessorPorts {
                 spec_changed: true,
                 ..peer.ports_for_successor(spec)?
-            }
+            })
         };
+        let own = predecessor.and_then(|it| it.ports_for_successor(spec));
+        let ports = own.or_else(of_peer)?;
         Some(members::common_ports(state, service, ports))
     }
 }

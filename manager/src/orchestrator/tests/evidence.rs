@@ -202,3 +202,16 @@ fn an_added_replica_waits_for_the_declared_ports_of_a_serving_one() {
     let awaited = added.predecessor_ports.unwrap();
     assert_eq!((awaited.ports, awaited.spec_changed), (Some(ports), true));
 }
+
+#[test]
+fn the_successor_of_a_task_that_never_listened_takes_after_a_serving_one() {
+    let mut world = unchecked(2, None);
+    let ports = Ports::from_iter([(PortProtocol::Tcp, 80)]);
+    let tasks = world.running("web");
+    world.observe(&tasks[1].id, |it| it.open_ports = Some(ports.clone()));
+    world.set_node_state(&tasks[0].node_id, swarm_proto::v1::NodeState::Down);
+    world.managers();
+    let mut tasks = world.tasks("web").into_iter();
+    let stand_in = tasks.find(|it| it.original_id().is_some()).unwrap();
+    assert_eq!(stand_in.predecessor_ports.unwrap().ports, Some(ports));
+}
