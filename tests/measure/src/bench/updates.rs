@@ -50,7 +50,12 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     for (((name, flags), ours), others) in SERVICES.iter().zip(&ours).zip(&others) {
         let has_check = flags.contains(&CHECK);
         // Without a health check, the first task must survive the monitor period.
-        let goal = Goal::AtMost(REPLACEMENTS_MAX + UPDATE_MONITOR.as_secs_f64());
+        let monitor = if has_check {
+            0.0
+        } else {
+            UPDATE_MONITOR.as_secs_f64()
+        };
+        let goal = Goal::AtMost(REPLACEMENTS_MAX + monitor);
         section.add_samples(name, ours, Some(goal));
         if others.is_empty() {
             continue;
