@@ -99,12 +99,14 @@ impl Subject<'_> {
         }
         let silence = self.service.task_spec().and_then(|it| it.silence);
         let is_kept = silence.is_some_and(|it| it.action() == SilenceAction::Keep);
-        let (task, down_since) = slot.iter().find_map(|task| {
-            // Any other task is replaced when its delay ends.
-            let stays = is_kept || task.phase().is_stranded() || !is_wanted(task);
-            let down_since = self.objects.down_since(&task.node_id)?;
-            (stays && !is_terminal(task.state())).then_some((task, down_since))
-        })?;
+        let assigned = slot.iter().filter(|task| !task.node_id.is_empty());
+        let task = assigned.max_by_key(|task| created_at(task))?;
+        let down_since = self.objects.down_since(&task.node_id)?;
+        // Any other task is replaced when its delay ends.
+        let stays = is_kept || task.phase().is_stranded() || !is_wanted(task);
+        if !stays || is_terminal(task.state()) {
+            return None;
+        }
         // The scheduler's reason has the remedies.
         let unplaced = slot
             .iter()

@@ -133,6 +133,10 @@ impl Tracker {
             };
             let wanted = DeployedService {
                 revision,
+                // A rollback may restore another number of replicas.
+                mode: wanted
+                    .mode
+                    .filter(|_| !self.is_rolling_back && !service.is_some_and(|it| it.rolled_back)),
                 ..wanted.clone()
             };
             wanted.assess(self, self.now(elapsed))

@@ -504,3 +504,13 @@ fn services_that_need_each_other_fail_over_together() {
         assert_eq!(shares, [Share::None, Share::Full]);
     }
 }
+
+#[test]
+fn a_task_that_was_replaced_on_a_down_node_fails_no_later_wait() {
+    let (mut world, _) = serving(|_| {});
+    silence(&mut world);
+    world.settle_for(600);
+    let successor = world.running("web").remove(0).id;
+    world.report(&successor, TaskState::Failed);
+    assert_eq!(world.assess("web").verdict(), RunVerdict::Undecided);
+}
