@@ -10,7 +10,7 @@ mod share;
 mod wanted;
 
 pub use self::phase::{Phase, TRANSITIONS, may_follow};
-pub use self::serving::{Port, is_serving};
+pub use self::serving::{PORT_WAIT_MAX, Port, is_serving};
 pub use self::share::Share;
 pub use self::wanted::{is_live, is_wanted};
 use crate::v1::Task;

@@ -9,6 +9,10 @@ use crate::replace::same_container;
 use crate::time::since_epoch;
 use crate::v1::{PortProtocol, Ports, PredecessorPorts, Readiness, Task, TaskSpec, TaskState};
 
+/// The longest wait for the predecessor's ports, to which a start period adds. Programs may choose
+/// other ports.
+pub const PORT_WAIT_MAX: Duration = Duration::from_secs(120);
+
 /// Whether the task serves: it is live, and has passed its health check or listens on its ports.
 /// On a down node, that is the last thing known.
 #[must_use]

@@ -7,16 +7,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use swarm_engine::probe::Prober;
-use swarm_proto::task_model::Port;
+use swarm_proto::task_model::{PORT_WAIT_MAX, Port};
 use swarm_proto::v1::{PortProtocol, Ports, Readiness, Task, TaskStatus};
 use swarm_runtime::Runtime;
 use tokio::time::{Instant, sleep};
 
 use crate::tasks::machine::Event;
 
-/// The longest wait for the predecessor's ports, to which a start period adds. Programs may choose
-/// other ports.
-const WAIT_MAX: Duration = Duration::from_secs(120);
 /// The time after which a task that has opened other ports instead is no longer waited for.
 const SETTLED: Duration = Duration::from_secs(15);
 /// The first port that the kernel assigns to a socket which asks for none.
@@ -76,7 +73,7 @@ impl Watch {
             awaited: former.iter().copied().filter(counts).collect(),
             declared,
             former,
-            limit: WAIT_MAX.saturating_add(start_period.unwrap_or_default()),
+            limit: PORT_WAIT_MAX.saturating_add(start_period.unwrap_or_default()),
             open: BTreeSet::new(),
             changed_at: Duration::ZERO,
         }
@@ -227,7 +224,7 @@ mod tests {
     fn the_ports_are_listed_often_until_a_slow_starter_listens() {
         let (mut watch, age) = (after(&[], false, &[]), Duration::from_secs(40));
         assert_eq!(watch.pause(age), POLL_WAITING_MAX);
-        assert_eq!(watch.pause(WAIT_MAX), POLL_MAX);
+        assert_eq!(watch.pause(PORT_WAIT_MAX), POLL_MAX);
         watch.observe(BTreeSet::from([(Tcp, 80)]), age);
         assert_eq!(watch.pause(age), age / 4);
     }
