@@ -106,6 +106,12 @@ impl From<&v1::Service> for Service {
         let spec = |spec: &v1::ServiceSpec| shown::spec(spec.into(), spec);
         let update = service.update_status.as_ref();
         let update = update.filter(|update| update.state() != UpdateState::Unspecified);
+        // A waiting Docker client would take the previous version's completion for its own.
+        let update = update.filter(|update| {
+            update.state() != UpdateState::Completed
+                || update.spec_version.is_none()
+                || update.spec_version == service.spec_version
+        });
         let mut endpoint = service.endpoint.clone().unwrap_or_default();
         if service.spec.iter().any(shown::is_native) {
             endpoint.spec.get_or_insert_default();

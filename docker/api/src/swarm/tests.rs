@@ -447,3 +447,21 @@ fn a_task_that_waits_has_the_desired_state_ready() {
         "ready"
     );
 }
+
+#[test]
+fn the_completed_update_of_an_earlier_version_is_not_shown() {
+    use swarm_proto::v1;
+    for (index, is_shown) in [(1, false), (2, true)] {
+        let stored = v1::Service {
+            spec_version: Some(v1::Version { index: 2 }),
+            update_status: Some(v1::UpdateStatus {
+                state: v1::UpdateState::Completed.into(),
+                spec_version: Some(v1::Version { index }),
+                ..v1::UpdateStatus::default()
+            }),
+            ..v1::Service::default()
+        };
+        let shown = super::service::Service::from(&stored);
+        assert_eq!(shown.update_status.is_some(), is_shown);
+    }
+}
