@@ -53,7 +53,10 @@ impl Volumes {
                 Err(error) => return Err(error.during("remove", name)),
             }
         }
-        self.change(move |volumes| {
+        // Records are also written in the background, so the last check excludes those writes.
+        let recording = self.recording.clone().lock_owned().await;
+        let volume = checked()?;
+        self.change_holding(recording, move |volumes| {
             let _turn = turn;
             volumes.move_to_trash(&volume).map(|trash| (volume, trash))
         })
@@ -62,22 +65,6 @@ impl Volumes {
 
     fn move_to_trash(&self, volume: &Volume) -> Result<PathBuf> {
         let name = &volume.name;
-        let now = self.find(name)?.volume;
-        // The time of the last use and the end of a reservation are written in the background, and
-        // are no reason to keep the volume.
-        let expected = Volume {
-            last_used_at: now.last_used_at,
-            reserved_for: match now.reserved_for.is_empty() {
-                true => String::new(),
-                false => volume.reserved_for.clone(),
-            },
-            ..volume.clone()
-        };
-        if now != expected {
-            return Err(ContainerError::conflict(format!(
-                "remove {name}: the volume has just changed: try again"
-            )));
-        }
         let failed = |error| cannot("remove", name, error);
         let dir = self.directory(name);
         if let Some(point) = mount::mount_points(dir.path()).map_err(failed)?.first() {

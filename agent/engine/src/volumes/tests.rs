@@ -573,3 +573,38 @@ async fn an_imported_volume_that_is_being_moved_here_is_no_unfinished_import() {
     volumes.stage(moved).await.unwrap();
     assert_eq!(volumes.staged_import("db"), None);
 }
+
+/// Removes "db", and stores `changed` as its record after the removal has passed its first checks.
+async fn remove_while_recording(volumes: &Arc<Volumes>, changed: &Volume) -> Result<()> {
+    let recording = volumes.recording.lock().await;
+    let mut removal = std::pin::pin!(remove(volumes, "db"));
+    assert!(futures::poll!(&mut removal).is_pending());
+    volumes.record(changed).unwrap();
+    drop(recording);
+    removal.await
+}
+
+#[tokio::test]
+async fn a_volume_is_removed_although_the_managers_have_just_recorded_it() {
+    let (_root, volumes, db) = with_db().await;
+    let recorded = Volume {
+        ownership: Some(VolumeOwnership::default()),
+        claim: Some(SlotClaim::default()),
+        generation: db.generation + 1,
+        ..db
+    };
+    remove_while_recording(&volumes, &recorded).await.unwrap();
+    assert_eq!(volumes.all(), []);
+}
+
+#[tokio::test]
+async fn a_volume_is_not_removed_if_a_move_has_just_begun() {
+    let (_root, volumes, db) = with_db().await;
+    let moving = Volume {
+        role: VolumeRole::Moving.into(),
+        ..db
+    };
+    let error = remove_while_recording(&volumes, &moving).await.unwrap_err();
+    assert!(error.to_string().contains("is being moved"), "{error}");
+    assert_eq!(row(&volumes, "db"), "old");
+}
