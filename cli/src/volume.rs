@@ -5,6 +5,7 @@ pub mod advice;
 mod all_nodes;
 pub mod backup;
 mod bindings;
+mod companions;
 pub mod inventory;
 pub mod json;
 pub mod locations;

@@ -23,8 +23,8 @@ use swarm_proto::v1::{
 use tokio::signal::unix::{SignalKind, signal};
 use tonic::Request;
 
-use super::inventory;
 use super::locations::{Locations, hostnames};
+use super::{companions, inventory};
 use crate::backup::claim::claim;
 use crate::backup::location::{self, Access};
 use crate::backup::record::record;
@@ -75,6 +75,12 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
         Some(node) => known.resolve(daemon, node).await?,
         None => holder(&known, &name)?,
     };
+    let volume = known
+        .named(&name)
+        .find(|one| one.node_id == node_id && !one.missing);
+    if let Some(volume) = volume {
+        companions::warn_of_backup(daemon, volume).await;
+    }
     let asked = BackupConsistency {
         before: flags.before.unwrap_or_default(),
         after: flags.after.unwrap_or_default(),
@@ -100,7 +106,6 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
         let written = download(daemon, request, &encryption, (out, &given), Turn::default());
         return written.await.map(drop);
     }
-    let volume = (known.named(&name)).find(|one| one.node_id == node_id && !one.missing);
     let place = given.split('?').next().unwrap_or_default();
     let mut filed = None;
     let (destination, file) = if !given.contains("://") {

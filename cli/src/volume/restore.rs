@@ -19,6 +19,7 @@ pub use self::archive::{Archive, Outcome, Plan};
 pub use self::operation::Restorer;
 use self::reruns::Restored;
 use self::upload::Upload;
+use super::companions;
 use super::locations::Locations;
 use crate::backup::location::{self, Access};
 use crate::daemon::Daemon;
@@ -127,7 +128,9 @@ async fn one(flags: &Restore, request: PlanRestoreRequest, daemon: &Daemon) -> R
         restorer.own_id().clone_into(&mut wanted.node_id);
     }
     let restored = Restored::of(&wanted).filter(|_| file.name == name);
+    let slots = wanted.slots.clone();
     restorer.run(wanted, Some(upload)).await?;
+    companions::warn_of_restore(daemon, name, &slots).await;
     reruns::warn(daemon, restored.as_slice()).await
 }
 
