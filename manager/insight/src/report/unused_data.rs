@@ -94,7 +94,15 @@ fn diverged(
         age(used),
         Vec::from_iter(adopt).join(" and ")
     );
-    let advice = if words.inventory.is_available(used) {
+    let is_unused = |volume: &&ClusterVolume| {
+        let details = volume.details.as_ref();
+        details.is_some_and(|it| it.last_used_at.is_none() && !it.in_use && it.ancestry.is_some())
+    };
+    let advice = if together.values().all(is_unused) {
+        format!(
+            "no task has used the restored data on {host}, so the copy on {there} has the newer data. {go_back}"
+        )
+    } else if words.inventory.is_available(used) {
         format!(
             "each copy may have changes that the other lacks. To keep the data in use, save what you need from the copy, and run `swarm volume rm {}` on {there}; `swarm volume move {name} {there} --from {host}` then returns the service to {there}. {go_back}",
             names.join(" ")

@@ -68,6 +68,7 @@ pub(super) fn advice(state: &State, task: &Task, wanted: &[&ClusterVolume]) -> S
 fn among_diverged(state: &State, wanted: &[&ClusterVolume]) -> Option<String> {
     let nodes: BTreeMap<&str, &str> = wanted
         .iter()
+        .filter(|it| state.node(&it.node_id).is_some_and(|node| node.is_ready()))
         .map(|it| (&*it.node_id, &*it.hostname))
         .collect();
     let offer = |(node_id, host): (&str, &str)| {
