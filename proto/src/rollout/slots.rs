@@ -289,8 +289,12 @@ impl Subject<'_> {
             at: created_at(task),
             ..Assessment::of_task(Phase::Waiting, last)
         };
+        // A new constraint or restart policy replaces no task, but may have removed the cause.
+        let revised = self.service.revised_at.as_ref().map(since_epoch);
+        let has_failed_since = Some(created_at(task)) >= revised;
         if !is_limited
             && !is_trying
+            && has_failed_since
             && found.at >= self.scope.since + self.scope.patience
             && counted.max(task.restarts as usize) >= ATTEMPTS
         {
