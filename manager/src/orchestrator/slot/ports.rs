@@ -1,8 +1,7 @@
 //! Chooses the ports on which a new task without a health check must listen before it serves.
 
 use swarm_proto::level;
-use swarm_proto::task_model::{PORT_WAIT_MAX, is_serving};
-use swarm_proto::time::since_epoch;
+use swarm_proto::task_model::is_serving;
 use swarm_proto::v1::{PredecessorPorts, Task};
 
 use super::Pass;
@@ -18,19 +17,16 @@ impl Pass<'_> {
         }
         let spec = service.task_spec()?;
         let of_peer = || {
-            let started = predecessor
-                .and_then(|it| it.running_since.as_ref())
-                .map(since_epoch);
-            if started.is_some_and(|at| at + PORT_WAIT_MAX <= self.now) {
-                return None; // It does without ports, as a standby may.
-            }
-            let mut tasks = state.tasks_of_service(&service.id);
-            let peer = tasks
-                .find(|task| is_serving(task) && predecessor.is_none_or(|it| it.id != task.id))?;
+            let peers = state
+                .tasks_of_service(&service.id)
+                .filter(|task| is_serving(task) && predecessor.is_none_or(|it| it.id != task.id));
+            let ports = peers
+                .filter_map(|peer| peer.ports_for_successor(spec))
+                .next()?;
             // Another slot may use other ports, so only the declared ones count.
             Some(PredecessorPorts {
                 spec_changed: true,
-                ..peer.ports_for_successor(spec)?
+                ..ports
             })
         };
         let own = predecessor.and_then(|it| it.ports_for_successor(spec));

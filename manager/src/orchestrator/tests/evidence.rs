@@ -217,15 +217,15 @@ fn the_successor_of_a_task_that_never_listened_takes_after_a_serving_one() {
 }
 
 #[test]
-fn the_successor_of_a_task_that_has_long_run_without_ports_waits_for_none() {
+fn the_successor_of_a_task_that_has_long_run_without_ports_takes_after_a_serving_one() {
     let mut world = unchecked(2, None);
     let tasks = world.running("web");
     let ports = Ports::from_iter([(PortProtocol::Tcp, 80)]);
-    world.observe(&tasks[1].id, |it| it.open_ports = Some(ports));
+    world.observe(&tasks[1].id, |it| it.open_ports = Some(ports.clone()));
     world.pass_time(120);
     world.set_node_state(&tasks[0].node_id, swarm_proto::v1::NodeState::Down);
     world.managers();
     let mut tasks = world.tasks("web").into_iter();
     let stand_in = tasks.find(|it| it.original_id().is_some()).unwrap();
-    assert_eq!(stand_in.predecessor_ports, None);
+    assert_eq!(stand_in.predecessor_ports.unwrap().ports, Some(ports));
 }
