@@ -15,8 +15,10 @@ const TIMES_MAX: usize = 1000;
 /// The restarts of a slot, as far as the node knows them.
 #[derive(Debug)]
 pub(super) struct History {
-    /// The time of each restart, and the number of attempts that it stands for.
-    restarts: VecDeque<(Instant, u64)>,
+    /// The uptime at each restart, and the number of attempts that it stands for.
+    restarts: VecDeque<(Duration, u64)>,
+    /// When the last restart's delay ends.
+    started: Instant,
     /// Number of consecutive early exits.
     crashes: u32,
 }
@@ -25,7 +27,8 @@ impl History {
     /// Creates the history of a slot with `earlier` restarts, whose times are unknown.
     pub fn new(earlier: u32, now: Instant) -> Self {
         Self {
-            restarts: [(now, earlier.into())].into(),
+            restarts: [(Duration::ZERO, earlier.into())].into(),
+            started: now,
             crashes: 0,
         }
     }
@@ -40,13 +43,18 @@ impl History {
     ) -> Option<Duration> {
         let span = |given: Option<prost_types::Duration>| Duration::try_from(given?).ok();
         let window = span(policy.window).filter(|window| !window.is_zero());
-        let counted =
-            (self.restarts.iter()).filter(|(at, _)| window.is_none_or(|window| now - *at < window));
+        // The window measures only the time for which the program ran.
+        let ran_for = now.saturating_duration_since(self.started);
+        let uptime = self.restarts.back()?.0 + ran_for;
+        let counted = self
+            .restarts
+            .iter()
+            .filter(|(at, _)| window.is_none_or(|window| uptime.saturating_sub(*at) < window));
         let attempts: u64 = counted.map(|(_, count)| count).sum();
         if !policy.restarts_after(state) || (1..=attempts).contains(&policy.max_attempts) {
             return None;
         }
-        let was_stable = now - self.restarts.back()?.0 >= window.unwrap_or(STABLE_AFTER);
+        let was_stable = ran_for >= window.unwrap_or(STABLE_AFTER);
         self.crashes = if was_stable {
             1
         } else {
@@ -56,12 +64,12 @@ impl History {
             let (_, count) = self.restarts.pop_front()?;
             self.restarts.front_mut()?.1 += count;
         }
-        self.restarts.push_back((now, 1));
-        Some(
-            span(policy.delay)
-                .unwrap_or(default_delay(self.crashes))
-                .max(LOCAL_RESTART_MIN),
-        )
+        self.restarts.push_back((uptime, 1));
+        let delay = span(policy.delay)
+            .unwrap_or(default_delay(self.crashes))
+            .max(LOCAL_RESTART_MIN);
+        self.started = now.checked_add(delay).unwrap_or(now);
+        Some(delay)
     }
 }
 
@@ -108,6 +116,12 @@ mod tests {
         assert_eq!(
             delays(policy, 1, [1, 500, 510, 520]),
             [Some(3), Some(3), Some(3), None]
+        );
+        // Waiting for longer than the window forgives no attempt.
+        policy.delay = Duration::from_secs(200).try_into().ok();
+        assert_eq!(
+            delays(policy, 0, [1, 202, 403]),
+            [Some(200), Some(200), None]
         );
         policy.set_condition(RestartCondition::OnFailure);
         let now = Instant::now();

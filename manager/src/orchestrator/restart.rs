@@ -12,7 +12,7 @@ use swarm_proto::task_restart::{RESTART_REQUESTED, STABLE_AFTER, default_delay};
 use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::{Cause, RestartCondition, RestartPolicy, Service, Task, TaskState};
 
-use super::view::{created_at, ended_by_itself, ended_by_program, ran_for, updated_at};
+use super::view::{created_at, ended_by_itself, ended_by_program, ran_for};
 use crate::clock::CLOCK_SKEW_MAX;
 use crate::timing::{RESTART_MIN, RESTART_MIN_CAP};
 
@@ -169,26 +169,26 @@ fn delay(policy: &RestartPolicy, in_a_row: u32, crashes: u32) -> Duration {
     }
 }
 
-/// Counts the restarts within the window that ends when the newest task ended.
+/// Counts the restarts within the window. The window measures only the time for which the slot's
+/// tasks ran, because waiting for the next attempt is no time without failures.
 fn attempts(last: &Task, slot: &[&Arc<Task>], window: Duration) -> u64 {
     if window.is_zero() {
         return u64::from(last.restarts) + u64::from(local_restarts(last));
     }
-    let until = created_at(last).max(updated_at(last));
-    let within = |task: &&&Arc<Task>| {
-        let at = created_at(task);
-        task.not_before.is_some()
-            && !lacked_pushed_image(task)
-            && task.spec_version == last.spec_version
-            && at <= until
-            && until - at < window
-    };
-    // The times of a node's own restarts are unknown, except that they follow the task's creation.
-    let young = slot
+    let (mut attempts, mut uptime) = (0, Duration::ZERO);
+    let of_version = slot
         .iter()
-        .filter(|task| until.saturating_sub(created_at(task)) < window);
-    let local: u64 = young.map(|task| u64::from(local_restarts(task))).sum();
-    slot.iter().filter(within).count() as u64 + local
+        .filter(|task| task.spec_version == last.spec_version);
+    for task in of_version.rev() {
+        uptime += ran_for(task).unwrap_or_default();
+        if uptime >= window {
+            break;
+        }
+        let is_attempt = task.not_before.is_some() && !lacked_pushed_image(task);
+        // The times of a node's own restarts are unknown, except that they follow the task's start.
+        attempts += u64::from(is_attempt) + u64::from(local_restarts(task));
+    }
+    attempts
 }
 
 fn local_restarts(task: &Task) -> u32 {
@@ -389,33 +389,38 @@ mod tests {
         assert_eq!(after(&policy, &task), Next::After { delay, restarts });
     }
 
+    /// Returns the decision after tasks that each ran for these seconds, an hour apart.
+    fn after_uptimes(policy: &RestartPolicy, uptimes: &[u64]) -> Next {
+        let task = |(attempt, uptime): (u32, &u64)| {
+            let created = u64::from(attempt) * 3600;
+            let mut task = ended(TaskState::Failed, created, attempt);
+            let meta = Arc::make_mut(&mut task).meta.as_mut().unwrap();
+            meta.updated_at = Some(timestamp(seconds(created + uptime)));
+            task
+        };
+        let tasks: Vec<Arc<Task>> = (0..).zip(uptimes).map(task).collect();
+        let slot: Vec<&Arc<Task>> = tasks.iter().collect();
+        next(policy, slot.last().unwrap(), &slot, true)
+    }
+
     #[test]
-    fn only_attempts_within_the_window_count() {
+    fn the_window_measures_uptime_and_not_the_waits_between_attempts() {
         let policy = RestartPolicy {
             max_attempts: 2,
             window: proto_span(100),
             ..RestartPolicy::default()
         };
-        let tasks = [
-            ended(TaskState::Failed, 0, 1),
-            ended(TaskState::Failed, 50, 2),
-            ended(TaskState::Failed, 120, 3),
-        ];
-        let slot: Vec<&Arc<Task>> = tasks.iter().collect();
-        assert_eq!(next(&policy, &tasks[1], &slot[..2], true), Next::Never);
-        assert_eq!(next(&policy, &tasks[2], &slot, true), Next::Never);
-        let sparse = [&tasks[0], &tasks[2]];
-        assert!(matches!(
-            next(&policy, &tasks[2], &sparse, true),
-            Next::After { .. }
-        ));
-        // After a task has run for longer than the window, earlier attempts no longer count.
-        let mut last = Arc::clone(&tasks[2]);
-        Arc::make_mut(&mut last).meta.as_mut().unwrap().updated_at = Some(timestamp(seconds(300)));
-        let slot = [&tasks[0], &tasks[1], &last];
-        assert!(matches!(
-            next(&policy, &last, &slot, true),
-            Next::After { .. }
-        ));
+        for (uptimes, gives_up) in [
+            (&[0, 0][..], false),
+            (&[0, 0, 0], true),
+            (&[500, 40, 40], true),
+            (&[0, 60, 60], false),
+            (&[0, 0, 0, 100], false),
+            (&[0, 0, 100, 0], false),
+            (&[0, 0, 100, 0, 0], true),
+        ] {
+            let next = after_uptimes(&policy, uptimes);
+            assert_eq!(next == Next::Never, gives_up, "{uptimes:?}");
+        }
     }
 }

@@ -104,7 +104,7 @@ fn a_refused_task_costs_one_attempt_per_delay_and_runs_after_one_once_it_may() {
 }
 
 #[test]
-fn attempts_of_refused_tasks_are_counted_over_the_window() {
+fn refused_tasks_use_up_their_attempts_whatever_the_window() {
     let policy = |window: i64| RestartPolicy {
         delay: Some(prost_types::Duration {
             seconds: 10,
@@ -117,15 +117,15 @@ fn attempts_of_refused_tasks_are_counted_over_the_window() {
         }),
         ..RestartPolicy::default()
     };
-    for (window, gives_up) in [(0, true), (100, true), (25, false)] {
+    for window in [0, 100, 25, 5] {
         let mut world = TestCluster::new(1);
         world.rejects_tasks = true;
         world.service("s", 1, |s| task_spec(s).restart = Some(policy(window)));
         world.settle_for(29);
         assert_eq!(live(&world, "s").len(), 1, "the third attempt is to come");
         world.settle_for(1000);
-        assert_eq!(live(&world, "s").is_empty(), gives_up, "window {window}");
-        assert!(!gives_up || world.tasks("s").len() == 4);
+        assert!(live(&world, "s").is_empty(), "window {window}");
+        assert_eq!(world.tasks("s").len(), 4);
     }
 }
 
