@@ -20,6 +20,7 @@ use swarm_proto::v1::{
 use crate::cache::ResponseCache;
 use crate::ended_task_cache::EndedTaskCache;
 use crate::event_log::EventLog;
+use crate::failed_lookups::FailedLookups;
 use crate::response::ApiError;
 
 /// The state shared by all request handlers.
@@ -35,6 +36,7 @@ pub struct Api {
     placing: Arc<tokio::sync::Mutex<()>>,
     cache: Arc<ResponseCache>,
     ended_tasks: Arc<EndedTaskCache>,
+    failed_lookups: Arc<FailedLookups>,
 }
 
 /// Static information about the engine.
@@ -68,7 +70,12 @@ impl Api {
             placing: Arc::default(),
             cache: Arc::default(),
             ended_tasks: Arc::default(),
+            failed_lookups: Arc::default(),
         }
+    }
+
+    pub(crate) fn failed_lookups(&self) -> &FailedLookups {
+        &self.failed_lookups
     }
 
     /// Enables connections to other nodes' APIs. Connecting works only while this node is a

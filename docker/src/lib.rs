@@ -12,6 +12,7 @@ pub mod cluster;
 mod disk_usage;
 mod ended_task_cache;
 mod event_log;
+pub mod failed_lookups;
 pub mod filters;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
@@ -20,7 +21,7 @@ mod json_error;
 pub mod listen;
 pub mod node;
 mod nodes;
-pub mod request;
+mod request;
 pub mod response;
 pub mod router;
 mod routes;

@@ -274,7 +274,15 @@ pub async fn distribution(req: ApiRequest) -> ApiResult {
         local: false,
         service: None,
     };
-    let (metadata, found, _) = req.api.local().resolve_image(request).await?.into_parts();
+    let found = req.api.local().resolve_image(request).await;
+    // For a tag that another user has pushed, the managers choose the image.
+    let has_failed = found
+        .as_ref()
+        .is_err_and(|it| it.code() != tonic::Code::FailedPrecondition);
+    req.api
+        .failed_lookups()
+        .record(req.variable("name"), has_failed);
+    let (metadata, found, _) = found?.into_parts();
     let metadata = |key| metadata.get(key).and_then(|value| value.to_str().ok());
     let media_type = metadata(ResolvedImage::MEDIA_TYPE_KEY);
     let size = metadata(ResolvedImage::SIZE_KEY).and_then(|size| size.parse().ok());

@@ -2,6 +2,7 @@
 
 mod backends;
 mod cluster_image;
+mod deployed_image;
 mod disk_use;
 mod explanation;
 mod happening;

@@ -13,7 +13,7 @@ use crate::{output, volume_warnings};
 pub async fn run(flags: Create, daemon: &Daemon) -> Result {
     let mut spec = spec::create(&flags)?;
     features::check(daemon, &spec).await?;
-    let findings = image::pin(daemon, &mut spec, (&flags.common).into()).await?;
+    let findings = image::pin(daemon, &mut spec, None, (&flags.common).into()).await?;
     let response = daemon
         .control()
         .create_service(CreateServiceRequest { spec: Some(spec) })

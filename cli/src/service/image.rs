@@ -156,11 +156,17 @@ pub fn attach_credentials(spec: &mut ServiceSpec) {
 }
 
 /// Queries the registry for the image's digest and platforms, and writes them into the spec. Leaves
-/// the tag if the pull policy selects the nodes' own image.
+/// the tag if the pull policy selects the nodes' own image. If the query fails, an unchanged name
+/// keeps the digest and platforms of the `deployed` spec.
 ///
 /// # Errors
-/// Fails if the registry reports that the image does not exist, and no node could use its own.
-pub async fn pin(daemon: &Daemon, spec: &mut ServiceSpec, options: Options) -> Result<Findings> {
+/// Fails if the registry reports that a new image does not exist, and no node could use its own.
+pub async fn pin(
+    daemon: &Daemon,
+    spec: &mut ServiceSpec,
+    deployed: Option<&ServiceSpec>,
+    options: Options,
+) -> Result<Findings> {
     if options.with_registry_auth {
         attach_credentials(spec);
     }
@@ -192,6 +198,11 @@ pub async fn pin(daemon: &Daemon, spec: &mut ServiceSpec, options: Options) -> R
         // Another user has pushed the tag, so the managers choose the image.
         Err(error) if error.code() == Code::FailedPrecondition => Ok(Findings::default()),
         Err(error) => {
+            if let Some(kept) = deployed.and_then(|old| spec.keep_deployed_image(old)) {
+                return Ok(Findings {
+                    warning: Some(format!("{kept}: {}", error.message())),
+                });
+            }
             if let Some(text) = pushed_instead(daemon, &image).await {
                 output::warn(&text);
             }

@@ -54,7 +54,7 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
         if flags.image.is_some() {
             // The new image may support other platforms.
             wanted.task.get_or_insert_default().placement = None;
-            findings = image::pin(daemon, wanted, (&flags.common).into()).await?;
+            findings = image::pin(daemon, wanted, Some(&old), (&flags.common).into()).await?;
         } else {
             image::attach_credentials(wanted);
         }

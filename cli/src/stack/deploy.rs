@@ -316,13 +316,13 @@ async fn pin(
         let annotations = spec.annotations.as_ref();
         annotations.and_then(|known| known.labels.get(IMAGE).cloned())
     };
-    let old = old.filter(|old| written(old).is_some() && written(old) == written(spec));
+    let unchanged = old.filter(|old| written(old).is_some() && written(old) == written(spec));
     let keeps_digest = match spec.container().map(|container| container.pull_policy()) {
         Some(PullPolicy::Never) => false,
         Some(PullPolicy::Missing) => true,
         _ => flags.resolve_image != "always",
     };
-    if let Some(old) = old.filter(|_| keeps_digest) {
+    if let Some(old) = unchanged.filter(|_| keeps_digest) {
         image::take(spec, old);
         if flags.with_registry_auth {
             image::attach_credentials(spec);
@@ -334,7 +334,7 @@ async fn pin(
         resolve: flags.resolve_image != "never",
         skip_flag: "--resolve-image never",
     };
-    image::pin(daemon, spec, options).await?.warn();
+    image::pin(daemon, spec, old, options).await?.warn();
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! Pins the images of a service's `pre_start` hooks.
 
-use swarm_proto::v1::{PullPolicy, ServiceSpec};
+use swarm_proto::v1::{OneOffSpec, PullPolicy, ServiceSpec};
 
 use crate::auth;
 use crate::daemon::Daemon;
@@ -32,31 +32,32 @@ pub async fn pin(
         Some(PullPolicy::Missing) => true,
         _ => resolve != "always",
     };
-    let kept = old
-        .filter(|_| keeps_digest)
-        .map_or(&[][..], ServiceSpec::hooks);
+    let deployed = old.map_or(&[][..], ServiceSpec::hooks);
     let options = image::Options {
         with_registry_auth: false,
         resolve: resolve != "never",
         skip_flag: "--resolve-image never",
     };
     let service = spec.task.clone().unwrap_or_default();
+    let as_service = |hook: &OneOffSpec| ServiceSpec {
+        annotations: spec.annotations.clone(),
+        task: Some(hook.applied_to(&service).into()),
+        ..ServiceSpec::default()
+    };
     let hooks = spec.task.get_or_insert_default().pre_start.iter_mut();
     for hook in hooks.filter(|hook| !hook.image.is_empty()) {
         let name = tagged(&hook.image);
-        if let Some(old) = kept
+        let unchanged = deployed
             .iter()
-            .find(|old| old.image.split('@').next() == Some(name.as_str()))
-        {
+            .find(|old| old.image.split('@').next() == Some(name.as_str()));
+        if let Some(old) = unchanged.filter(|_| keeps_digest) {
             hook.image.clone_from(&old.image);
             continue;
         }
-        let mut alone = ServiceSpec {
-            annotations: spec.annotations.clone(),
-            task: Some(hook.applied_to(&service).into()),
-            ..ServiceSpec::default()
-        };
-        image::pin(daemon, &mut alone, options).await?.warn();
+        let (mut alone, before) = (as_service(hook), unchanged.map(as_service));
+        image::pin(daemon, &mut alone, before.as_ref(), options)
+            .await?
+            .warn();
         hook.image = alone
             .container()
             .map_or(name, |pinned| pinned.image.clone());

@@ -138,6 +138,11 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
             )));
         }
     };
+    let failures = req.api.failed_lookups();
+    let is_unresolved = spec
+        .container()
+        .is_some_and(|it| failures.contains(&it.image));
+    let mut kept_image = None;
     let mut control = req.api.control();
     let mut attempt = 1;
     let written = loop {
@@ -157,7 +162,11 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
             };
             control.rollback_service(request).await
         } else {
-            let spec = Some(merged(&service, spec.clone()));
+            let mut spec = spec.clone();
+            if let Some(old) = service.spec.as_ref().filter(|_| is_unresolved) {
+                kept_image = spec.keep_deployed_image(old);
+            }
+            let spec = Some(merged(&service, spec));
             let request = UpdateServiceRequest {
                 replace_route_options: true,
                 service_id: service.id,
@@ -175,7 +184,8 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     };
     match written {
         Ok(response) => {
-            let warnings = metadata::warnings(&response);
+            let mut warnings = metadata::warnings(&response);
+            warnings.extend(kept_image);
             let warnings = warnings::collect(&req.api, response.get_ref(), warnings).await;
             ok(&ServiceUpdated { warnings })
         }

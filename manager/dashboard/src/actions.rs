@@ -91,26 +91,43 @@ pub async fn update(
         ..ResolveImageRequest::default()
     };
     let mut local = NodeLocalClient::new(services.clone());
-    let resolved = match tokio::time::timeout(REGISTRY_TIMEOUT, local.resolve_image(request)).await
-    {
-        Ok(Ok(resolved)) => resolved.into_inner(),
-        Ok(Err(status)) if status.code() == tonic::Code::NotFound => return Err(status),
-        // The digest lookup failed. As in the CLI, keep the tag: each node resolves it itself.
-        Ok(Err(_)) | Err(_) => Default::default(),
-    };
-    change(services, id, |spec| {
-        let task = spec.task.get_or_insert_default();
-        let container = task.container.get_or_insert_default();
-        match resolved.image.as_str() {
-            "" => image.clone_into(&mut container.image),
-            pinned => pinned.clone_into(&mut container.image),
+    let found = tokio::time::timeout(REGISTRY_TIMEOUT, local.resolve_image(request)).await;
+    let found = found.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")));
+    let mut wanted = stored.cloned().unwrap_or_default();
+    let task = wanted.task.get_or_insert_default();
+    image.clone_into(&mut task.container.get_or_insert_default().image);
+    let mut warnings = Vec::new();
+    match found.map(tonic::Response::into_inner) {
+        Ok(resolved) => {
+            task.container.get_or_insert_default().image = resolved.image;
+            if !resolved.platforms.is_empty() {
+                task.placement.get_or_insert_default().platforms = resolved.platforms;
+            }
         }
-        if !resolved.platforms.is_empty() {
-            task.placement.get_or_insert_default().platforms = resolved.platforms;
+        // Another user has pushed the tag, so the managers choose the image.
+        Err(status) if status.code() == tonic::Code::FailedPrecondition => {}
+        Err(status) => match stored.and_then(|old| wanted.keep_deployed_image(old)) {
+            Some(warning) => warnings.push(warning),
+            None if status.code() == tonic::Code::NotFound => return Err(status),
+            // As in the CLI, each node resolves a new tag itself.
+            None => {}
+        },
+    }
+    let wanted = wanted.task.unwrap_or_default();
+    let changed = change(services, id, |spec| {
+        let task = spec.task.get_or_insert_default();
+        if let Some(container) = &wanted.container {
+            let own = task.container.get_or_insert_default();
+            own.image.clone_from(&container.image);
+        }
+        if let Some(placement) = &wanted.placement {
+            let own = task.placement.get_or_insert_default();
+            own.platforms.clone_from(&placement.platforms);
         }
         Ok(())
-    })
-    .await
+    });
+    warnings.extend(changed.await?);
+    Ok(warnings)
 }
 
 /// Replaces a service's tasks without changing their configuration.
