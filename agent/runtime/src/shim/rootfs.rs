@@ -112,14 +112,11 @@ pub(crate) fn mount_root(config: &ShimConfig, dir: &Path) -> Result<(), String> 
     let none = None::<&str>;
     let mount = || -> io::Result<()> {
         std::env::set_current_dir("/proc/self/fd")?;
-        let kind = Some("overlay");
-        mount(
-            kind,
-            &rootfs,
-            kind,
-            MsFlags::empty(),
-            Some(options.as_str()),
-        )?;
+        if config.standalone {
+            mount_overlay(&rootfs, &options)?;
+        } else {
+            mount_volatile(&rootfs, &options, &dir.join("work"))?;
+        }
         std::env::set_current_dir("/")?;
         Ok(mount(none, &rootfs, none, MsFlags::MS_PRIVATE, none)?)
     };
@@ -129,6 +126,23 @@ pub(crate) fn mount_root(config: &ShimConfig, dir: &Path) -> Result<(), String> 
             config.layers.len()
         )
     })
+}
+
+fn mount_overlay(target: &Path, options: &str) -> nix::Result<()> {
+    let kind = Some("overlay");
+    mount(kind, target, kind, MsFlags::empty(), Some(options))
+}
+
+/// Mounts an overlay whose writable layer is never synced, as befits that of a task, which no restart
+/// uses again. Unmounting any other overlay syncs the whole file system below it.
+fn mount_volatile(target: &Path, options: &str, work: &Path) -> io::Result<()> {
+    // The kernel refuses a layer that an earlier volatile mount has marked.
+    tree::remove_tree(&work.join("work/incompat"))?;
+    match mount_overlay(target, &format!("{options},volatile")) {
+        // The option needs Linux 5.10.
+        Err(nix::Error::EINVAL) => Ok(mount_overlay(target, options)?),
+        mounted => Ok(mounted?),
+    }
 }
 
 /// Mounts the `/dev/shm` of the container with init process `pid` at `target`. The caller must be
