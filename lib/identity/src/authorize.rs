@@ -73,6 +73,7 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.Relay/Forward", Allowed::Manager),
     ("/swarm.v1.Liveness/Report", Allowed::Manager),
     ("/swarm.v1.Raft/AppendEntries", Allowed::Manager),
+    ("/swarm.v1.Raft/AppendStream", Allowed::Manager),
     ("/swarm.v1.Raft/Vote", Allowed::Manager),
     ("/swarm.v1.Raft/PreVote", Allowed::Manager),
     ("/swarm.v1.Raft/TransferLeader", Allowed::Manager),
@@ -558,6 +559,18 @@ pub fn authorize(path: &str, caller: &Caller) -> Result<(), AuthError> {
 /// than its certificate's), or an error message if the node was removed from the cluster.
 pub type Check = Arc<dyn Fn(&PeerIdentity) -> Result<NodeRole, String> + Send + Sync>;
 
+/// The server's [`Check`], for a handler that authorizes each message of a long-lived stream.
+#[derive(Clone)]
+pub struct Recheck(Check);
+
+impl Recheck {
+    /// Whether the cluster still regards `peer` as a manager.
+    #[must_use]
+    pub fn is_manager(&self, peer: &PeerIdentity) -> bool {
+        (self.0)(peer).is_ok_and(|role| role == NodeRole::Manager)
+    }
+}
+
 /// A tower layer for tonic's server that rejects requests not allowed by [`TABLE`] or a [`Check`].
 #[derive(Clone, Default)]
 pub struct AuthorizeLayer {
@@ -645,6 +658,11 @@ where
         let info = request.extensions().get::<ConnectionInfo>();
         match self.admit(request.uri().path(), info) {
             Ok(caller) => {
+                if let Some(check) = &self.check
+                    && request.uri().path() == "/swarm.v1.Raft/AppendStream"
+                {
+                    request.extensions_mut().insert(Recheck(check.clone()));
+                }
                 request.extensions_mut().insert(caller);
                 Box::pin(self.inner.call(request))
             }

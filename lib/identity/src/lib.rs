@@ -32,7 +32,7 @@ mod verify;
 mod testing;
 
 pub use authorize::{
-    Allowed, AuthError, AuthorizeLayer, Check, TABLE, authorize, is_removed, removed,
+    Allowed, AuthError, AuthorizeLayer, Check, Recheck, TABLE, authorize, is_removed, removed,
 };
 pub use ca::{CaError, NewKey, RootCa, RootDigest};
 pub use caller::{Caller, ConnectionInfo, PeerIdentity, principal_of, remote_addr};

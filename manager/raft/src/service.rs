@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
 use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use swarm_identity::{Caller, PeerIdentity};
+use swarm_identity::{Caller, PeerIdentity, Recheck};
 use swarm_proto::NodeId;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::TRANSACTION_MAX;
@@ -27,7 +29,7 @@ use crate::group::Group;
 use crate::group::responses::{LocalError, member_to_proto, refused};
 use crate::messages::{AppendResponse, Candidacy};
 use crate::timing::SYNC_MAX;
-use crate::transport::micros;
+use crate::transport::{IN_FLIGHT_MAX, micros};
 use crate::types::{Command, Records, Snapshot, SnapshotMeta, TypeConfig, Vote, decode, encode};
 
 /// Maximum size of a received snapshot in bytes, to bound memory use.
@@ -85,8 +87,11 @@ impl RaftService {
 
     fn body<T: DeserializeOwned>(&self, request: Request<RaftMessage>) -> Result<T, Status> {
         self.manager(&request)?;
-        let message = request.into_inner();
-        self.for_me(&message)?;
+        self.decoded(request.get_ref())
+    }
+
+    fn decoded<T: DeserializeOwned>(&self, message: &RaftMessage) -> Result<T, Status> {
+        self.for_me(message)?;
         decode(&message.body).map_err(|error| Status::invalid_argument(error.to_string()))
     }
 
@@ -115,6 +120,40 @@ impl RaftService {
         }))
     }
 
+    /// Appends the entries of an authorized request, or takes it as a heartbeat.
+    async fn append(&self, message: RaftMessage) -> Result<Response<RaftMessage>, Status> {
+        let received = Instant::now();
+        let (from, is_pipelined) = (message.from, message.pipelined);
+        let accepts_hint = message.accepts_conflict_hint;
+        let round_trip = Duration::from_micros(message.round_trip_micros);
+        let lease = Duration::from_micros(message.lease_micros);
+        let rpc: AppendEntriesRequest<TypeConfig> = self.decoded(&message)?;
+        if Bug::AnsweredUntaken.enabled() && !rpc.entries.is_empty() && rand::random_ratio(1, 8) {
+            return self.response(received, Ok::<_, Status>(AppendResponse::Success));
+        }
+        // The lease is renewed on arrival, because the response waits for this member's disk.
+        if rpc.vote >= self.group.current_vote() {
+            self.group
+                .pool
+                .paths()
+                .adopt(from, round_trip, lease, received);
+            self.group.record_leader_contact();
+        }
+        if is_pipelined {
+            // Concurrent requests can overtake each other. After the timeout, the leader resends.
+            let previous = rpc.prev_log_id;
+            let in_order = self.group.log_end.wait_for(move |last| last >= previous);
+            let _ = tokio::time::timeout(SYNC_MAX, in_order).await;
+        }
+        let last = rpc.last_log_id();
+        let result = self.group.raft.append_entries(rpc).await;
+        if let Ok(Ok(_) | Err(AppendError::Conflict { .. })) = result {
+            self.group.record_leader_contact();
+        }
+        let response = result.map(|result| AppendResponse::new(result, last, accepts_hint));
+        self.response(received, response)
+    }
+
     async fn receive(
         &self,
         mut pieces: Streaming<SnapshotChunk>,
@@ -141,41 +180,45 @@ impl RaftService {
 }
 
 impl raft_server::Raft for RaftService {
+    type AppendStreamStream = BoxStream<'static, Result<RaftMessage, Status>>;
+
     async fn append_entries(
         &self,
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
-        let received = Instant::now();
-        let message = request.get_ref();
-        let (from, is_pipelined) = (message.from, message.pipelined);
-        let accepts_hint = message.accepts_conflict_hint;
-        let round_trip = Duration::from_micros(message.round_trip_micros);
-        let lease = Duration::from_micros(message.lease_micros);
-        let rpc: AppendEntriesRequest<TypeConfig> = self.body(request)?;
-        if Bug::AnsweredUntaken.enabled() && !rpc.entries.is_empty() && rand::random_ratio(1, 8) {
-            return self.response(received, Ok::<_, Status>(AppendResponse::Success));
-        }
-        // The lease is renewed on arrival, because the response waits for this member's disk.
-        if rpc.vote >= self.group.current_vote() {
-            self.group
-                .pool
-                .paths()
-                .adopt(from, round_trip, lease, received);
-            self.group.record_leader_contact();
-        }
-        if is_pipelined {
-            // Concurrent requests can overtake each other. After the timeout, the leader resends.
-            let previous = rpc.prev_log_id;
-            let in_order = self.group.log_end.wait_for(move |last| last >= previous);
-            let _ = tokio::time::timeout(SYNC_MAX, in_order).await;
-        }
-        let last = rpc.last_log_id();
-        let result = self.group.raft.append_entries(rpc).await;
-        if let Ok(Ok(_) | Err(AppendError::Conflict { .. })) = result {
-            self.group.record_leader_contact();
-        }
-        let response = result.map(|result| AppendResponse::new(result, last, accepts_hint));
-        self.response(received, response)
+        self.manager(&request)?;
+        let mut response = self.append(request.into_inner()).await?;
+        response.get_mut().accepts_stream = true;
+        Ok(response)
+    }
+
+    async fn append_stream(
+        &self,
+        request: Request<Streaming<RaftMessage>>,
+    ) -> Result<Response<Self::AppendStreamStream>, Status> {
+        let peer = self.manager(&request)?;
+        let recheck = request.extensions().get::<Recheck>().cloned();
+        let service = self.clone();
+        let responses = request.into_inner().map(move |message| {
+            let service = service.clone();
+            let is_manager = recheck.as_ref().is_none_or(|it| it.is_manager(&peer));
+            async move {
+                if !is_manager {
+                    return Err(Status::permission_denied(
+                        "the sender is no longer a manager",
+                    ));
+                }
+                service.group.pool.check_not_isolated()?;
+                let message = message?;
+                let number = message.number;
+                let response = service.append(message).await?.into_inner();
+                Ok(RaftMessage { number, ..response })
+            }
+        });
+        // A heartbeat renews the lease on arrival, also while earlier ones wait for the disk.
+        let responses = responses.buffer_unordered(IN_FLIGHT_MAX);
+        let stopped = self.group.stop.clone().cancelled_owned();
+        Ok(Response::new(Box::pin(responses.take_until(stopped))))
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {

@@ -5,6 +5,7 @@
 //! use and run on Raft's runtime.
 
 mod pool;
+mod stream;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -12,9 +13,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::Stream;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use futures::{Stream, TryFutureExt as _};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
@@ -31,6 +32,7 @@ use tonic::{Code, Response, Status};
 
 use self::pool::send_detached;
 pub(crate) use self::pool::{Lane, Pool, RAFT_MESSAGE_MAX};
+pub(crate) use self::stream::IN_FLIGHT_MAX;
 use crate::log::LogEnd;
 use crate::log_database::entry_size;
 use crate::messages::{AppendResponse, Candidacy};
@@ -177,15 +179,14 @@ impl Remote {
         lane: Lane,
         within: Duration,
         request: &Q,
-        send: impl Fn(RaftClient<Channel>, RaftMessage) -> F,
+        send: impl Fn(RaftMessage) -> F,
     ) -> Result<A, RPCError<TypeConfig>>
     where
         Q: Serialize,
         A: DeserializeOwned,
-        F: Future<Output = Result<Response<RaftMessage>, Status>> + Send + 'static,
+        F: Future<Output = Result<RaftMessage, Status>> + Send + 'static,
     {
         let body = encode(request).map_err(|error| NetworkError::new(&error))?;
-        let client = self.client(lane).map_err(rpc_error)?;
         let message = self.message(body);
         if let Some(later) = self
             .network
@@ -193,7 +194,7 @@ impl Remote {
             .as_ref()
             .and_then(|repeats| (repeats.0)())
         {
-            let again = send(client.clone(), message.clone());
+            let again = send(message.clone());
             // The task can be detached, because it ends when its request completes or times out.
             drop(tokio::spawn(async move {
                 tokio::time::sleep(later).await;
@@ -201,16 +202,16 @@ impl Remote {
             }));
         }
         let sent = Instant::now();
-        let response = tokio::time::timeout(within, send(client, message))
+        let response = tokio::time::timeout(within, send(message))
             .await
             .map_err(|_| {
+                self.network.pool.close_stream(self.addr(), lane);
                 NetworkError::from_string(format!(
                     "{} did not answer within {within:?}",
                     self.addr()
                 ))
             })?
-            .map_err(rpc_error)?
-            .into_inner();
+            .map_err(rpc_error)?;
         if lane == Lane::Control {
             let handling = Duration::from_micros(response.handling_micros);
             let mut paths = self.network.pool.paths();
@@ -230,6 +231,8 @@ impl Remote {
         A: DeserializeOwned,
         F: Future<Output = Result<Response<RaftMessage>, Status>> + Send + 'static,
     {
+        let client = self.client(Lane::Control).map_err(rpc_error)?;
+        let send = |message| send(client.clone(), message).map_ok(Response::into_inner);
         self.call(Lane::Control, CONTROL_MAX, request, send).await
     }
 
@@ -243,16 +246,11 @@ impl Remote {
         }
         let within = pool.stretch(self.network.entries_timeout)
             + MIB_SENT_MAX.mul_f64(bytes as f64 / (1 << 20) as f64);
-        let call = self.call(
-            self.lane,
-            within,
-            &rpc,
-            move |mut client, mut message| async move {
-                message.pipelined = pipelined;
-                message.accepts_conflict_hint = true;
-                client.append_entries(message).await
-            },
-        );
+        let call = self.call(self.lane, within, &rpc, |mut message| {
+            message.pipelined = pipelined;
+            message.accepts_conflict_hint = true;
+            pool.clone().append(self.addr(), self.lane, message)
+        });
         let call = async {
             let response: AppendResponse = call.await?;
             let result = response.into_result(rpc.prev_log_id, rpc.last_log_id());
@@ -274,10 +272,10 @@ impl Remote {
 
     fn repeat_heartbeat(&self, rpc: &Append) {
         if !self.network.pool.replication_paused.load(Ordering::Relaxed)
-            && let (Ok(body), Ok(mut client)) = (encode(rpc), self.client(Lane::Control))
+            && let Ok(body) = encode(rpc)
         {
-            let message = self.message(body);
-            send_detached(async move { client.append_entries(message).await });
+            let pool = self.network.pool.clone();
+            send_detached(pool.append(self.addr(), Lane::Control, self.message(body)));
         }
     }
 }

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use swarm_identity::Identity;
-use swarm_proto::v1::MembersRequest;
 use swarm_proto::v1::raft_client::RaftClient;
+use swarm_proto::v1::{MembersRequest, RaftMessage};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::stream::AppendStream;
 use crate::paths::Paths;
 use crate::timing::{RaftTiming, SYNC_MAX};
 
@@ -43,6 +44,7 @@ pub(crate) struct Pool {
     identity: Arc<Identity>,
     runtime: Handle,
     channels: Arc<Mutex<HashMap<(String, Lane), Channel>>>,
+    streams: Arc<Mutex<HashMap<(String, Lane), AppendStream>>>,
     /// Each member's address in the latest membership.
     addresses: Arc<Mutex<HashMap<u64, String>>>,
     /// Time without progress after which a transfer to a member fails.
@@ -68,6 +70,7 @@ impl Pool {
             identity,
             runtime,
             channels: Arc::default(),
+            streams: Arc::default(),
             addresses: Arc::default(),
             stall,
             progress_deadlines: Arc::default(),
@@ -153,6 +156,39 @@ impl Pool {
             ));
         }
         Ok(())
+    }
+
+    /// Sends an append request, on the lane's stream if that is open.
+    pub(super) async fn append(
+        self,
+        addr: String,
+        lane: Lane,
+        request: RaftMessage,
+    ) -> Result<RaftMessage, Status> {
+        self.check_not_isolated()?;
+        let key = (addr, lane);
+        let stream = self.streams.lock().get(&key).cloned();
+        if let Some(stream) = stream.filter(AppendStream::is_open) {
+            return stream.call(request).await;
+        }
+        let mut client = self.client(&key.0, lane)?;
+        let response = client.append_entries(request).await?.into_inner();
+        if response.accepts_stream {
+            let mut streams = self.streams.lock();
+            streams.retain(|_, stream| stream.is_open());
+            let _guard = self.runtime.enter();
+            streams
+                .entry(key)
+                .or_insert_with(|| AppendStream::open(client));
+        }
+        Ok(response)
+    }
+
+    /// Ends a lane's stream, and drops the requests that it has yet to send.
+    pub(super) fn close_stream(&self, addr: String, lane: Lane) {
+        if let Some(stream) = self.streams.lock().remove(&(addr, lane)) {
+            stream.close();
+        }
     }
 
     pub(crate) fn client(&self, addr: &str, lane: Lane) -> Result<RaftClient<Channel>, Status> {
