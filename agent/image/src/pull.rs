@@ -5,6 +5,7 @@
 //! pulls fetch a shared manifest or layer only once. This module accesses the network and the image
 //! store.
 
+mod arrivals;
 mod attestations;
 mod documents;
 mod download;
@@ -31,6 +32,7 @@ use swarm_space::Shortfalls;
 use swarm_sys::locks::Locks;
 use tokio::sync::Semaphore;
 
+use self::arrivals::Arrivals;
 use self::documents::RecentDocuments;
 use self::flights::Flights;
 use self::local::{LocalImages, Reusable};
@@ -72,6 +74,8 @@ pub(crate) struct Puller {
     lacked_room: Mutex<Option<Instant>>,
     /// The pulls for tasks that are in progress.
     pulls: Flights<SharedPull, Result<ImageRecord, Failure>>,
+    /// The layers that are being downloaded.
+    pub arrivals: Arrivals,
 }
 
 /// A failed pull.
@@ -94,6 +98,7 @@ impl Puller {
             shortfalls: Shortfalls::default(),
             lacked_room: Mutex::default(),
             pulls: Flights::default(),
+            arrivals: Arrivals::default(),
         }
     }
 

@@ -21,6 +21,7 @@
 
 mod content;
 mod sweep;
+pub(crate) mod sync;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -169,9 +170,7 @@ impl ImageStore {
         let target = self.layers_dir().join(Self::layer_name(diff_id));
         let keep = || {
             fs::write(dir.join("diff-id"), diff_id)?;
-            // Call `syncfs` once instead of `fsync` per file, because a layer has thousands of
-            // small files.
-            nix::unistd::syncfs(handle)?;
+            sync::tree(dir, handle)?;
             if target.exists() {
                 // The directory was left by an interrupted removal or, very improbably, belongs to
                 // another layer with the same digest prefix.

@@ -185,6 +185,7 @@ impl Puller {
         let part = Part::open(&path, layer.size).await.map_err(failed)?;
         let follower = part.follow().await.map_err(failed)?;
         drop(turn);
+        let _listed = self.arrivals.list(remote.pull.image, &layer.digest, &part);
         let (guard, progress) = (Arc::new(guard), part.progress.subscribe());
         let unpack = |blob: Box<dyn Read + Send>| {
             let (diff_id, digest, path) = (diff_id.to_owned(), layer.digest.clone(), path.clone());

@@ -10,14 +10,18 @@ use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use crate::store::sync;
+
 /// Minimum number of bytes that arrive between two background syncs.
 const SYNC_STEP: u64 = 64 << 20;
+/// Estimated bytes that are written for each downloaded one: itself, and what it unpacks to.
+const WRITTEN_PER_BYTE: u64 = 4;
 
 /// How far a download is.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Progress {
     /// Whether the file is complete and has the right digest.
-    is_verified: bool,
+    pub is_verified: bool,
     /// Whether data has been discarded, which a follower may have read.
     pub has_restarted: bool,
 }
@@ -90,10 +94,8 @@ impl Part {
     /// the sync that commits the layer.
     fn start_sync(&mut self) {
         let path = self.path.clone();
-        let sync = move || -> io::Result<()> {
-            let file = std::fs::File::open(path)?;
-            Ok(nix::unistd::syncfs(&file)?)
-        };
+        let own = self.unsynced.saturating_mul(WRITTEN_PER_BYTE);
+        let sync = move || sync::download(&std::fs::File::open(path)?, own);
         self.sync = Some(tokio::task::spawn_blocking(sync));
         self.unsynced = 0;
     }

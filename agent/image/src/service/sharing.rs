@@ -102,7 +102,7 @@ pub trait SharedImages: Send + Sync {
     async fn lost_blob(&self);
 
     /// Streams a blob from `offset`, if it belongs to the image that is stored under `image`. With
-    /// `wait`, first waits for this node's own pull of that image.
+    /// `wait`, follows this node's own pull of that image, and streams a layer as it arrives.
     async fn read_blob(
         &self,
         image: &str,
@@ -191,9 +191,16 @@ impl SharedImages for ImageService {
             let _ = timeout(PEER_PULL_START, pulling.wait_for(is_pulling))
                 .await
                 .map(drop);
-            let _ = timeout(PEER_PULL_TIMEOUT, pulling.wait_for(|it| !is_pulling(it)))
-                .await
-                .map(drop);
+            let ended = async {
+                let ended = pulling.wait_for(|it| !is_pulling(it));
+                let _ = timeout(PEER_PULL_TIMEOUT, ended).await.map(drop);
+            };
+            tokio::select! {
+                () = ended => {}
+                Some(chunks) = self.puller.arrivals.follow(image, digest, offset) => {
+                    return Ok(Some(chunks));
+                }
+            }
             path = self.blob_of(image, digest).await?;
         }
         let Some(path) = path else { return Ok(None) };
