@@ -1,5 +1,7 @@
-//! Follows this node's assets: passes the certificates of routes to the HTTPS proxy, and keeps the
-//! images that the managers have placed here.
+//! Follows this node's assets: passes the certificates of routes to the HTTPS proxy, keeps the
+//! images that the managers have placed here, and downloads those of updates ahead.
+
+mod prefetch;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -11,7 +13,8 @@ use swarm_image::{BlobSource, BlobStream, SharedImages};
 use swarm_proto::v1::blob_relay_client::BlobRelayClient;
 use swarm_proto::v1::node_assets_client::NodeAssetsClient;
 use swarm_proto::v1::{
-    Assets, GetBlobRequest, ImageCopy, KeptImage, ReportImageRequest, WatchAssetsRequest,
+    Assets, ContainerSpec, GetBlobRequest, ImageCopy, KeptImage, ReportImageRequest,
+    WatchAssetsRequest,
 };
 use swarm_sys::retry::pause;
 use tokio::sync::watch;
@@ -30,6 +33,8 @@ struct Follower<'a> {
     images: &'a dyn SharedImages,
     /// The images that this node must keep.
     kept: watch::Sender<Vec<KeptImage>>,
+    /// The images that updates will bring to this node.
+    upcoming: watch::Sender<Vec<ContainerSpec>>,
 }
 
 /// Runs until cancelled.
@@ -42,11 +47,13 @@ pub(crate) async fn follow(deps: Arc<Deps>, cancel: CancellationToken) {
         deps: &deps,
         images,
         kept: watch::Sender::default(),
+        upcoming: watch::Sender::default(),
     };
     tokio::select! {
         () = cancel.cancelled() => {}
         never = follower.watch() => match never {},
         never = follower.keep() => match never {},
+        never = prefetch::run(&*deps.runtime, follower.upcoming.subscribe()) => match never {},
     }
     images.set_peers(None);
 }
@@ -65,6 +72,7 @@ impl Follower<'_> {
     }
 
     async fn apply(&self, assets: Assets) -> Result<(), Status> {
+        self.upcoming.send_replace(assets.upcoming);
         let certificates = assets.certificates.unwrap_or_default();
         self.deps.dataplane.set_certificates(certificates).await;
         let references = assets.images.iter().map(|it| it.reference.clone());

@@ -1,4 +1,4 @@
-//! A node's assets: the certificates, users and trusted proxies of routes, and the images that it must keep.
+//! A node's assets: the certificates, users and trusted proxies of routes, and the images that it must keep or will need.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use swarm_proto::v1::{
 use swarm_store::{Change, Event, State, Store, WatchError};
 use tokio::sync::watch;
 
-use crate::images::{digests_in_cluster, kept, upkeep};
+use crate::images::{digests_in_cluster, kept, upcoming, upkeep};
 use crate::routing::served;
 use crate::{certificates, htpasswd};
 
@@ -33,6 +33,7 @@ pub fn of(state: &State, node_id: &str, wants_certificates: bool) -> Assets {
             false => HostCertificates::default(),
         }),
         images: images.collect(),
+        upcoming: upcoming::of_node(state, node_id),
     }
 }
 
@@ -96,7 +97,7 @@ fn is_relevant(change: &Change) -> bool {
     let has_assets = |service: &Arc<Service>| {
         let has_any =
             |spec: &ServiceSpec| spec.routes.is_some() || digests_in_cluster(spec).next().is_some();
-        service.specs().any(has_any) || kept::has_login(service)
+        service.specs().any(has_any) || kept::has_login(service) || upcoming::is_rolling(service)
     };
     change.events.iter().any(|event| match event {
         Event::Cluster { .. } | Event::Certificate { .. } | Event::ClusterImage { .. } => true,

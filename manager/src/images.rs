@@ -12,6 +12,7 @@ pub mod sources;
 pub mod tags;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod upcoming;
 pub mod upkeep;
 
 use std::collections::BTreeMap;

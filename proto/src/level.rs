@@ -39,15 +39,18 @@ pub use self::specs::has_volumes;
 ///   shutdowns; copies of nodes; typed causes; everything under [`DEPLOYMENTS`], [`REGIONS`],
 ///   [`BACKUPS`] and [`SITES`].
 /// - 14: everything under [`DATA`], [`FAILOVER`], [`RESTORES`], [`TOOLS`] and [`STANDBYS`].
-/// - 15: everything under [`KEPT_DATA`], [`COPIES`] and [`SERVING`].
+/// - 15: everything under [`KEPT_DATA`], [`COPIES`], [`SERVING`] and [`PREFETCH`].
 pub const LEVEL: u32 = 15;
 
 /// First feature level that supports copies as cluster objects, and restores as stored operations.
 pub const COPIES: u32 = 15;
 
-/// First feature level that supports a task's readiness and open ports, `UpdateConfig::order_is_default`
-/// and `UpdateStatus::awaited_member`.
+/// First feature level that supports a task's readiness and open ports, `UpdateConfig::order_is_default`,
+/// `UpdateStatus::awaited_member` and `Rollout::keeps_secrets`.
 pub const SERVING: u32 = 15;
+
+/// First feature level at which a node downloads the images of updates ahead.
+pub const PREFETCH: u32 = 15;
 
 /// First feature level that supports `Service::keeps_data`, kept volumes, a task's report of the
 /// `VOLUME`s that it has written to, and shared volumes that nodes create from the cluster's record.

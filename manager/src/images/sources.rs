@@ -12,6 +12,7 @@ use swarm_proto::v1::{ClusterImage, TaskState};
 use swarm_store::State;
 
 use super::reach::is_reachable;
+use super::upcoming;
 
 /// Maximum number of nodes that are asked because of their tasks.
 const TASK_NODES_MAX: usize = 3;
@@ -71,9 +72,11 @@ pub fn of(state: &State, node_id: &str, image: &str) -> Option<Vec<Source>> {
     let keeps = (state.all_images())
         .filter(|it| it.copies.contains_key(node_id) && it.reference() == image);
     let keeps = Vec::from_iter(keeps);
+    let ahead = upcoming::nodes(state, image);
     let in_cluster = (own.iter().filter_map(|task| task.container()))
         .map(|it| it.image_in_cluster)
         .chain(keeps.iter().map(|it| it.is_pushed()))
+        .chain(ahead.iter().filter(|it| it.0 == node_id).map(|it| it.1))
         .max()?;
     let mut kept = Vec::from_iter(own.iter().flat_map(|task| state.images_kept_for(task)));
     kept.extend(keeps.into_iter().filter(|it| !it.is_pushed()));
@@ -103,6 +106,15 @@ pub fn of(state: &State, node_id: &str, image: &str) -> Option<Vec<Source>> {
             pulling.insert(other);
         }
     }
+    for (other, is_pushed) in ahead {
+        if is_pushed == in_cluster
+            && is_usable(other)
+            && architecture(other) == architecture(node_id)
+            && !have.contains(other)
+        {
+            pulling.insert(other);
+        }
+    }
     let source = |id: &str, image: &str, wait| Source {
         node_id: id.to_owned(),
         image: image.to_owned(),
@@ -125,10 +137,22 @@ pub fn of(state: &State, node_id: &str, image: &str) -> Option<Vec<Source>> {
                 .filter(|id| is_usable(id) && architecture(id) == architecture(node_id));
             sources.extend(keepers.map(|id| source(id, &record.reference(), false)));
         }
-        // One node downloads for all. The order must not depend on the image: two nodes would wait
-        // for each other while they pull two images with a common layer.
-        let first = pulling.first().filter(|id| **id < node_id);
-        sources.extend(first.map(|id| source(id, image, true)));
+        let upstream = upstream(&pulling, node_id);
+        sources.extend(upstream.into_iter().map(|id| source(id, image, true)));
     }
     Some(sources)
+}
+
+/// Returns the nodes, among the others that are `pulling` an image, from which `node_id` gets its
+/// layers as they arrive, best first.
+///
+/// The first node downloads for all. The layers then flow down a tree, so that no link carries them
+/// more than twice. The order must not depend on the image: two nodes would wait for each other while
+/// they pull two images with a common layer.
+fn upstream<'a>(pulling: &BTreeSet<&'a str>, node_id: &str) -> Vec<&'a str> {
+    let before: Vec<&str> = pulling.iter().copied().filter(|id| *id < node_id).collect();
+    let parent = before.get(before.len() / 2).copied();
+    let mut nodes: Vec<&str> = parent.into_iter().chain(before.first().copied()).collect();
+    nodes.dedup();
+    nodes
 }

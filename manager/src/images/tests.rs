@@ -9,6 +9,7 @@ use swarm_store::testing::{
 };
 
 use super::*;
+use crate::test_cluster::{TestCluster, container};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -158,6 +159,38 @@ fn one_node_downloads_for_all_and_only_assigned_nodes_get_blobs() {
     let state = after(&state, [report("n2", TaskState::Running, 1)]);
     let best = &sources::of(&state, "n1", "app:1").unwrap()[0];
     assert_eq!((&*best.node_id, best.wait), ("n2", false));
+}
+
+#[test]
+fn an_update_brings_its_image_to_all_nodes_of_the_service_at_once() {
+    let mut world = TestCluster::upgraded(4);
+    world.set_availability("n3", swarm_proto::v1::NodeAvailability::Drain);
+    world.service("web", 3, |_| ());
+    world.settle();
+    let images = |world: &TestCluster| {
+        ["n0", "n1", "n2", "n3"].map(|node| {
+            let upcoming = crate::assets::of(world.state(), node, false).upcoming;
+            Vec::from_iter(upcoming.into_iter().map(|it| it.image)).join(" ")
+        })
+    };
+    assert_eq!(images(&world), ["", "", "", ""]);
+    world.change_service("web", |service| {
+        service.revision += 1;
+        container(service).image = "app:2".to_owned();
+    });
+    world.managers();
+    assert_eq!(images(&world), ["app:2", "app:2", "app:2", ""]);
+    let asked = |node| {
+        let sources = sources::of(world.state(), node, "app:2")?;
+        Some(Vec::from_iter(sources.into_iter().map(|it| it.node_id)).join(" "))
+    };
+    assert_eq!(
+        ["n0", "n1", "n2"].map(|it| asked(it).unwrap()),
+        ["", "n0", "n1 n0"]
+    );
+    assert_eq!(asked("n3"), None);
+    world.settle_for(60);
+    assert_eq!(images(&world), ["", "", "", ""]);
 }
 
 #[test]
