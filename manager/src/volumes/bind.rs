@@ -245,6 +245,9 @@ impl<'a> Mounting<'a> {
                 kept::take(state, &mut volume);
             }
             bindings::add(state, &mut volume, slot);
+            if self.is_kept {
+                kept::record_program(self.task, &mut volume);
+            }
             if self.task.keeps_data
                 && !self.is_kept
                 && let Some(takeover) = self.takeover

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use swarm_proto::image_volumes::{PATHS_MAX, cover, kept_mount, kept_name};
+use swarm_proto::image_volumes::{PATHS_MAX, cover, kept_mount, kept_name, program};
 use swarm_proto::mount;
 use swarm_proto::template::Input;
 use swarm_proto::time::since_epoch;
@@ -87,18 +87,49 @@ pub(super) fn vacant<'a>(
         let slots = volume.bindings.iter();
         for slot in slots.filter(|it| is_counterpart(it, task) && has_left(state, task, it)) {
             let likeness = hostnames::likeness(&slot.service_name, task.service_name());
-            let kept = state.volumes_of_service(&slot.service_name).filter(|kept| {
-                kept.kept_for().is_some()
-                    && kept.node_id == volume.node_id
-                    && kept.binding(&slot.claimed()).is_some()
+            for kept in state.volumes_of_service(&slot.service_name) {
+                let (Some(path), Some(former)) = (kept.kept_for(), kept.binding(&slot.claimed()))
+                else {
+                    continue;
+                };
+                let is_same_program = former.program == program(task.container());
+                if kept.node_id == volume.node_id
                     && kept.bindings.iter().all(|it| has_left(state, task, it))
                     && task.may_inherit(kept)
-            });
-            found.extend(kept.map(|it| (Reverse(likeness), &**it)));
+                    && (is_same_program || !has_heir(state, volume, former, path))
+                {
+                    found.push((Reverse((is_same_program, likeness)), &**kept));
+                }
+            }
         }
     }
     found.sort_by_key(|it| it.0);
     found.into_iter().map(|it| it.1).collect()
+}
+
+/// Whether a service mounts `data`, runs the program of the `former` slot, and has yet to get a kept
+/// volume for `path`. That slot's is then left to it, whichever task starts first.
+fn has_heir(state: &State, data: &ClusterVolume, former: &VolumeBinding, path: &str) -> bool {
+    state.services().any(|service| {
+        let mounts = service.task_spec().map_or(&[][..], |it| it.mounts());
+        let mut own = state.volumes_of_service(service.name());
+        mounts.iter().any(|it| it.has_source(data.name()))
+            && uses::slot_count(service) != Some(0)
+            && program(service.container()) == former.program
+            && !own.any(|it| it.kept_for() == Some(path))
+    })
+}
+
+/// Records that the task, whose slot is bound to the kept `volume`, has used it.
+pub(super) fn record_program(task: &Task, volume: &mut ClusterVolume) {
+    let slot = bindings::of(task);
+    let own = volume
+        .bindings
+        .iter_mut()
+        .find(|it| bindings::is_same_slot(it, &slot));
+    if let Some(own) = own.filter(|_| !task.is_one_off()) {
+        own.program = program(task.container());
+    }
 }
 
 /// Whether the task's slot may be the successor of `slot`. A global service's slot has no number.

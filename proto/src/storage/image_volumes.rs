@@ -8,10 +8,11 @@ use std::path::Path;
 
 use sha2::{Digest as _, Sha256};
 
+use crate::image::ImageRef;
 use crate::mount;
 use crate::v1::{
-    ClusterVolume, ImageVolumeKind, Mount, MountType, Node, NodeDescription, Task, VolumeAccess,
-    WrittenVolume,
+    ClusterVolume, ContainerSpec, ImageVolumeKind, Mount, MountType, Node, NodeDescription, Task,
+    VolumeAccess, WrittenVolume,
 };
 
 /// The label of a kept volume. Its value is the path.
@@ -58,6 +59,27 @@ pub fn kept_name(task: &Task, series: &str, path: &str) -> String {
         0 => format!("{service}{words}{suffix:08x}"),
         slot => format!("{service}.{slot}{words}{suffix:08x}"),
     }
+}
+
+/// Identifies the program of a container, whatever its version.
+#[must_use]
+pub fn program(container: Option<&ContainerSpec>) -> u64 {
+    let container = container.cloned().unwrap_or_default();
+    let image = ImageRef::parse(&container.image).ok();
+    let mut hash = Sha256::new();
+    hash.update(
+        image
+            .as_ref()
+            .map(ImageRef::repository)
+            .unwrap_or_default()
+            .as_bytes(),
+    );
+    for word in container.command.iter().chain(&container.args) {
+        hash.update([0]);
+        hash.update(word);
+    }
+    let bytes = hash.finalize().into_iter().take(8);
+    bytes.fold(0, |sum, byte| (sum << 8) | u64::from(byte))
 }
 
 /// Whether [`kept_name`] makes such names for `path`. A backup is listed without its volume's labels.

@@ -159,6 +159,34 @@ fn a_renamed_service_takes_the_kept_volume_from_the_former_name() {
 }
 
 #[test]
+fn services_that_are_renamed_together_take_the_kept_volumes_of_their_own_programs() {
+    let sidecar = |name: &str| {
+        let mut service = keeping(name);
+        let task = service.spec.as_mut().unwrap().task.as_mut().unwrap();
+        task.container.get_or_insert_default().args = vec!["sleep".to_owned()];
+        service
+    };
+    let vacant = |world: &World, service: &Service| {
+        let kept = describe(&world.state, &next_task(service, 1)).unwrap_or_default();
+        kept.vacant.into_iter().map(|it| it.name).next()
+    };
+    let mut world = World::with_kept_log();
+    let name = world.volume("log").name().to_owned();
+    world.write([remove(ObjectKind::Service, "db-id")]);
+    // The sidecar's name is the more similar one, and it starts first.
+    let (shell, database) = (sidecar("tsdb"), keeping("influx"));
+    for (id, service) in [("t2", &shell), ("t3", &database)] {
+        world.write([create(service.clone()), create(task(id, service, 1, "n1"))]);
+        world.bind(id, Some(copy("a", "data")), false).unwrap();
+    }
+    assert_eq!(vacant(&world, &shell), None);
+    assert_eq!(vacant(&world, &database), Some(name.clone()));
+    // Without a better heir, a changed command does not lose the data.
+    world.write([remove(ObjectKind::Service, "influx-id")]);
+    assert_eq!(vacant(&world, &shell), Some(name));
+}
+
+#[test]
 fn a_named_volume_succeeds_the_kept_one_also_after_a_rollback() {
     let mut world = World::with_kept_log();
     let name = world.volume("log").name().to_owned();
