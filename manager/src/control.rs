@@ -74,6 +74,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
 pub(crate) use self::node_volumes::NodeVolumes;
+pub use self::stack::advice::{Revertible, service_rollback};
 use self::transfers::Transfers;
 use self::unconfirmed::UnconfirmedRead;
 pub use self::watch::shown;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::TaskId;
-use swarm_proto::v1::{Service, StoreAction, Task, TaskState, object, service_mode, store_action};
+use swarm_proto::v1::{Service, StoreAction, TaskState, object, service_mode, store_action};
 use swarm_store::State;
 
 use crate::leader::ActionGroup;
@@ -43,6 +43,7 @@ mod replicated;
 mod restart;
 pub(crate) mod restored;
 pub mod roles;
+pub(crate) mod rollback;
 pub(crate) mod run;
 mod slot;
 mod slot_data;
@@ -146,17 +147,6 @@ fn held_by_others(
     dependencies::unmet(state, service, decision)
         .or_else(|| handover::awaited(state, service, now, decision))
         .or_else(|| restored::awaited(state, service, decision))
-}
-
-/// Returns a task of the serving version if the current one is held back, or may still be.
-pub(crate) fn serving_task_if_gated<'a>(
-    state: &'a State,
-    service: &Service,
-) -> Option<&'a Arc<Task>> {
-    let may_wait = !service.spec.as_ref()?.depends_on.is_empty()
-        && !service.rolled_back
-        && !hold::is_released(state, service);
-    hold::serving_task(state, service).filter(|_| may_wait || is_held(state, service))
 }
 
 /// Reconciles a service with its current version or, while that is held back, the serving one.

@@ -21,14 +21,7 @@ pub(super) fn find<'a>(
             slots.entry(task.slot).or_default().push(task);
         }
     }
-    let config = service
-        .spec
-        .as_ref()
-        .and_then(|spec| match service.rolled_back {
-            true => spec.rollback,
-            false => spec.update,
-        })
-        .unwrap_or_default();
+    let config = service.rollout_config();
     let failures: Vec<&Task> = slots
         .values()
         .filter(|slot| slot.iter().any(|task| fills_slot(task) || leaves(task)))

@@ -9,7 +9,7 @@ use swarm_manager::orchestrator::view::{created_at, has_ended};
 use swarm_proto::settings::{NetworkNames as _, Settings};
 use swarm_proto::v1::{
     Annotations, ClusterVolume, FileSpec, GetStackHistoryRequest, Network, Node, Service,
-    ServiceSpec, Task, object,
+    ServiceSpec, Task, UpdateState, object,
 };
 use swarm_proto::{size, task_state};
 use swarm_store::{AnyObject, State};
@@ -81,10 +81,21 @@ fn service(state: &State, service: &Service) -> Value {
     let mut all = vec![(service.revision.max(1), service.revised_at, current)];
     let earlier = service.history.iter().rev();
     all.extend(earlier.filter_map(|kept| Some((kept.number, kept.since, kept.spec.as_deref()?))));
+    let is_paused = service.update_status.as_ref().is_some_and(|status| {
+        matches!(
+            status.state(),
+            UpdateState::Paused | UpdateState::RollbackPaused
+        )
+    });
+    let has_failed = |number| match service.history.iter().find(|kept| kept.number == number) {
+        Some(earlier) => earlier.unconverged,
+        None => is_paused,
+    };
     let revisions = all.iter().enumerate().map(|(at, &(number, since, spec))| {
         json!({
             "number": number,
             "since": seconds(since),
+            "failed": has_failed(number),
             "image": image(Some(spec)),
             "settings": settings::of_service(state, spec),
             "update": all.get(at + 1).map(|(_, _, old)| settings::difference(state, old, spec)),

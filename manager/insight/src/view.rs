@@ -1,8 +1,10 @@
 //! The cluster's state at one point in time, with lazily built schedulers to explain placement.
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
+use std::collections::HashMap;
 use std::time::Duration;
 
+use swarm_manager::control::Revertible;
 use swarm_manager::orchestrator::view::{is_lost, is_shutting_down};
 use swarm_manager::scheduler::Scheduler;
 use swarm_proto::v1::store_action::Action;
@@ -20,6 +22,7 @@ pub struct View<'a> {
     pub now: Duration,
     scheduler: OnceCell<Scheduler>,
     with_all_nodes: OnceCell<Option<Scheduler>>,
+    revertible: RefCell<HashMap<String, Option<Revertible>>>,
 }
 
 impl<'a> View<'a> {
@@ -31,7 +34,17 @@ impl<'a> View<'a> {
             now,
             scheduler: OnceCell::new(),
             with_all_nodes: OnceCell::new(),
+            revertible: RefCell::default(),
         }
+    }
+
+    /// Returns the deployment that a rollback of the stack would revert.
+    pub(crate) fn revertible(&self, stack: &str) -> Option<Revertible> {
+        let mut known = self.revertible.borrow_mut();
+        let entry = known.entry(stack.to_owned());
+        entry
+            .or_insert_with(|| Revertible::of(self.state, stack, self.now))
+            .clone()
     }
 
     /// Returns the scheduler's view of the state.

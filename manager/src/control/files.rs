@@ -163,7 +163,8 @@ macro_rules! verbs {
                 let state = self.state().await?;
                 let kind = ObjectKind::$Kind;
                 let id = state.resolve(kind, &request.r#ref).map_err(error::resolve)?;
-                super::held::check_removal(&self.consensus.store().state(), kind, &id)?;
+                let latest = self.consensus.store().state();
+                super::held::check_removal(&latest, kind, &id, (self.clock)())?;
                 self.write(vec![remove(kind, &id, 0)]).await?;
                 Ok(RemoveFileResponse { id })
             }

@@ -13,7 +13,7 @@ use tonic::{Response, Status};
 use super::revisions::SINCE;
 use super::service::{keep_credentials, service_id, shown};
 use super::{Control, bounded, error, expecting, found, privileges, redact, written};
-use crate::orchestrator::convergence::history_mark;
+use crate::orchestrator::rollback::{self, Obstacle};
 use crate::orchestrator::view::is_live;
 
 impl Control {
@@ -42,25 +42,22 @@ impl Control {
             keep_force_update(&state, &old, &mut spec);
         }
         warnings.extend(skipped_hooks(earlier));
-        // A rollback keeps the current replica count.
-        spec.mode = old.spec.as_ref().and_then(|spec| spec.mode);
         keep_credentials(old.spec.as_ref(), &mut spec);
+        use_recreated_files(&state, &mut spec);
+        let refused = |obstacle| refusal(&old, earlier, &obstacle);
+        rollback::check_complete(&state, &spec).map_err(refused)?;
         privileges::check(&state, old.spec.as_ref(), &spec)?;
         super::routes::resolve(&state, old.spec.as_ref(), &mut spec)?;
         warnings.extend(super::routes::review(&state, old.name(), Some(&spec))?);
-        let new = Service {
-            protects_mounts: crate::volumes::overlap::protects(&state, Some(&old), &spec),
-            spec: Some(spec),
-            revision: old.revision + 1,
-            rolled_back: true,
-            // Omit the spec history from the transaction: the state machine maintains it.
-            previous_spec: None,
-            history: history_mark(&state, &old, (self.clock)()),
-            meta: expecting(old.version()),
-            // The rollback starts with a fresh update status.
-            update_status: None,
-            ..old
-        };
+        let mut new = rollback::restore(&state, &old, spec, (self.clock)()).map_err(refused)?;
+        new.meta = expecting(old.version());
+        if new.restored_revision == new.revision && new.spec.iter().all(|it| it.schedule.is_none())
+        {
+            warnings.push(format!(
+                "a rollback runs no job: `swarm service update --force {}` runs the restored version",
+                old.name()
+            ));
+        }
         let state = self.write(vec![update(new)]).await?;
         let service = written(state.service(&id), "service", &id)?;
         Ok(with_warnings(shown(service), &warnings))
@@ -94,6 +91,47 @@ impl Control {
             revisions,
             credentials_of,
         })
+    }
+}
+
+fn refusal(service: &Service, target: &ServiceRevision, obstacle: &Obstacle) -> Status {
+    let name = service.name();
+    let remedy = match obstacle {
+        Obstacle::Missing(_) => format!(
+            "create a secret or config again under the same name, choose another version from `swarm service history {name}`, or update the service"
+        ),
+        Obstacle::TakenOver { service: other, .. } => {
+            format!("roll back or remove {other} first, or roll back the whole stack")
+        }
+        Obstacle::Refused(_) => "remove that obstacle, or update the service".to_owned(),
+    };
+    Status::failed_precondition(format!(
+        "service {name} cannot return to version {}, because {obstacle}: {remedy}",
+        target.number
+    ))
+}
+
+/// Replaces each removed secret or config by the one that has its name now.
+fn use_recreated_files(state: &State, spec: &mut ServiceSpec) {
+    let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else {
+        return;
+    };
+    for (kind, files) in [
+        (ObjectKind::Secret, &mut container.secrets),
+        (ObjectKind::Config, &mut container.configs),
+    ] {
+        for file in files
+            .iter_mut()
+            .filter(|it| state.file(kind, &it.id).is_none())
+        {
+            if let Ok(id) = state.resolve(kind, &file.name)
+                && state
+                    .file(kind, &id)
+                    .is_some_and(|it| it.name() == file.name)
+            {
+                file.id = id;
+            }
+        }
     }
 }
 

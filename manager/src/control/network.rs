@@ -132,7 +132,8 @@ impl Control {
     ) -> Result<RemoveNetworkResponse, Status> {
         let state = self.state().await?;
         let id = network_id(&state, &request.r#ref)?;
-        super::held::check_removal(&self.consensus.store().state(), ObjectKind::Network, &id)?;
+        let latest = self.consensus.store().state();
+        super::held::check_removal(&latest, ObjectKind::Network, &id, (self.clock)())?;
         self.write(vec![remove(ObjectKind::Network, &id, 0)])
             .await?;
         Ok(RemoveNetworkResponse { id })

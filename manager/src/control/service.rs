@@ -17,7 +17,7 @@ use swarm_proto::v1::{
     CreateServiceRequest, CreateServiceResponse, GetServiceRequest, ListServicesRequest,
     ListServicesResponse, ObjectKind, RemoveServiceRequest, RemoveServiceResponse, Service,
     ServiceSpec, ServiceStatus, StoreAction, TaskState, TaskStatus, UpdateOrder,
-    UpdateServiceRequest, UpdateState, service_mode,
+    UpdateServiceRequest, UpdateState, UpdateStatus, service_mode,
 };
 use swarm_proto::validate::host::added_security_options;
 use swarm_store::State;
@@ -324,15 +324,25 @@ pub(super) fn change(
             false => history_mark(state, &old, now),
         },
         meta: expecting(old.version()),
-        // Any change except scaling clears the status of a paused rolling update, so that the
-        // update continues, and that of a completed rollback, which scripts take for its result.
-        update_status: old.update_status.filter(|status| {
-            only_scaled
-                || !(is_paused(status.state()) || status.state() == UpdateState::RollbackCompleted)
-        }),
+        update_status: status_after_change(old.update_status, only_scaled),
         ..old
     };
     Ok((new, network))
+}
+
+/// Returns the update status that a service keeps when a request changes it.
+fn status_after_change(status: Option<UpdateStatus>, only_scaled: bool) -> Option<UpdateStatus> {
+    let mut status = status?;
+    match status.state() {
+        // A Docker client would take the completion for that of its own request, and stop waiting.
+        // The rest of the status still shows that the version has converged.
+        UpdateState::Completed if only_scaled => status.set_state(UpdateState::Unspecified),
+        _ if only_scaled => {}
+        // A paused update continues. Scripts take a completed rollback for the change's result.
+        state if is_paused(state) || state == UpdateState::RollbackCompleted => return None,
+        _ => {}
+    }
+    Some(status)
 }
 
 /// Keeps the old spelling of the fields for which the `docker` CLI sends default values and `swarm`
@@ -364,12 +374,9 @@ fn keep_client_defaults(old: &ServiceSpec, new: &mut ServiceSpec, names: &dyn Ne
 
 /// Leaves `order_is_default` set only where it has an effect and every manager can store it.
 fn settle_default_order(state: &State, spec: &mut ServiceSpec) {
-    if let Some(config) = &mut spec.update {
+    for config in spec.update.iter_mut().chain(&mut spec.rollback) {
         config.order_is_default &=
             config.order() == UpdateOrder::StopFirst && state.feature_level() >= level::SERVING;
-    }
-    if let Some(config) = &mut spec.rollback {
-        config.order_is_default = false;
     }
 }
 

@@ -3,6 +3,7 @@
 //! A deployment is planned on a copy of the state ([`plan`]), then written as one transaction. A
 //! transaction that exceeds the size of a log entry is staged in parts, which are applied together.
 
+pub(super) mod advice;
 mod outcomes;
 mod plan;
 #[cfg(test)]

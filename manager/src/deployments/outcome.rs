@@ -86,9 +86,7 @@ pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Du
     } else if rollout.rollback_on_failure {
         (DeploymentOutcome::RollingBack, vec![why])
     } else {
-        let goes_on = failed
-            .is_none()
-            .then(|| "its updates continue: `swarm stack rollback` reverts them".to_owned());
+        let goes_on = failed.is_none().then(|| "its updates continue".to_owned());
         let files = services
             .iter()
             .filter_map(|one| unrestored_files(state, state.service(&one.id)?));

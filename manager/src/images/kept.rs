@@ -86,7 +86,11 @@ pub(crate) fn has_login(service: &Service) -> bool {
 /// Returns the images that the service may yet have to start.
 fn in_use<'a>(state: &'a State, service: &'a Service) -> BTreeSet<&'a str> {
     let may_roll_back = (service.update_status.iter()).any(|it| it.completed_at.is_none());
-    let previous = service.previous_spec.iter().filter(|_| may_roll_back);
+    let converged = service
+        .rollback_revision()
+        .and_then(|it| it.spec.as_deref());
+    let earlier = service.previous_spec.iter().chain(converged);
+    let previous = earlier.filter(|_| may_roll_back);
     let specs = (service.spec.iter().chain(previous)).filter_map(ServiceSpec::container);
     let tasks = state
         .tasks_of_service(&service.id)

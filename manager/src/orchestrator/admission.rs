@@ -9,7 +9,6 @@ use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{Service, Task};
 use swarm_store::State;
 
-use super::dirty::config;
 use super::members::Absence;
 use super::slot::{Pass, Slot};
 use super::view::is_serving;
@@ -33,7 +32,7 @@ pub(crate) fn lasting_absence(
     let mut pass = Pass::new(state, service, now, &mut ids, &mut decision);
     let mut absent = pass.absent_members(&members::group(state, service), |_| false);
     absent.retain(Absence::is_lasting);
-    if budget::remaining(&config(service), absent.len()) > 0 {
+    if budget::remaining(&service.rollout_config(), absent.len()) > 0 {
         return None;
     }
     absent.pop()
@@ -62,7 +61,7 @@ pub(crate) fn may_stop(
             .iter()
             .any(|task| tasks.iter().any(|it| it.id == task.id))
     });
-    let delay = span(config(service).delay.as_ref(), Duration::ZERO);
+    let delay = span(service.rollout_config().delay.as_ref(), Duration::ZERO);
     let moved = others.iter().filter(|slot| slot.tasks.len() > 1);
     let starts = moved
         .filter_map(|slot| slot.clean?.running_since.as_ref())
@@ -87,11 +86,12 @@ pub(crate) fn may_stop(
     let absent = pass.absent_members(&members::group(state, service), is_own);
     let awaited = absent
         .last()
-        .filter(|_| own.len() > budget::remaining(&config(service), absent.len()));
+        .filter(|_| own.len() > budget::remaining(&service.rollout_config(), absent.len()));
     let name = service.name();
     let message = if obstacles.is_paused {
         format!("another task of service {name} is failing")
-    } else if obstacles.busy > 0 && own.len() > budget::remaining(&config(service), obstacles.busy)
+    } else if obstacles.busy > 0
+        && own.len() > budget::remaining(&service.rollout_config(), obstacles.busy)
     {
         format!("another task of service {name} is not healthy yet")
     } else if let Some(absence) = awaited {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use swarm_proto::v1::{FailureAction, NodeAvailability, Task, TaskState, UpdateConfig};
 use swarm_store::State;
 
-use super::dirty::{config, monitor};
+use super::dirty::monitor;
 use super::slot::{Pass, Slot};
 use super::view::{
     ended_by_itself, ended_by_program, is_draining_gradually, is_lost, is_serving, served_for,
@@ -45,7 +45,7 @@ pub(super) fn obstacles<'a: 'b, 'b>(
     slots: impl IntoIterator<Item = &'b Slot<'a>>,
     is_busy: impl Fn(&mut Pass<'a>, &Slot<'a>) -> bool,
 ) -> Obstacles {
-    let config = config(pass.service);
+    let config = pass.service.rollout_config();
     let monitor = monitor(pass.service);
     let (mut busy, mut failed, mut all) = (0, 0, 0);
     for slot in slots {

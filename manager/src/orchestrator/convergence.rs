@@ -11,10 +11,12 @@ use swarm_proto::level::PULL_POLICY;
 use swarm_proto::replace::same_container;
 use swarm_proto::task_model::fills_slot;
 use swarm_proto::time::{since_epoch, span};
-use swarm_proto::v1::{FailureAction, Service, ServiceRevision, Task, TaskState, UpdateState};
+use swarm_proto::v1::{
+    FailureAction, RunState, Service, ServiceRevision, ServiceSpec, Task, TaskState, UpdateState,
+};
 use swarm_store::State;
 
-use super::dirty::{SpecCache, config, is_dirty};
+use super::dirty::{SpecCache, is_dirty};
 use super::enforcer::{constraints, is_displaced};
 use super::view::{is_live, is_serving, ran_for};
 
@@ -29,6 +31,28 @@ pub(crate) fn history_mark(state: &State, old: &Service, now: Duration) -> Vec<S
         unconverged: true,
         ..ServiceRevision::default()
     }]
+}
+
+/// Returns the version to which the service's update can still return: the last one that converged,
+/// until the current one has.
+pub(crate) fn fallback_version<'a>(
+    state: &State,
+    service: &'a Service,
+    now: Duration,
+) -> Option<&'a ServiceSpec> {
+    let earlier = service.rollback_revision()?.spec.as_deref()?;
+    let is_open = if service.is_job() {
+        service.current_run().is_some_and(|run| {
+            run.state() != RunState::Complete && time(run.started_at) >= time(service.revised_at)
+        })
+    } else {
+        !has_converged(state, service, now)
+    };
+    (is_open && !service.rolled_back).then_some(earlier)
+}
+
+fn time(at: Option<Timestamp>) -> Option<Duration> {
+    at.as_ref().map(since_epoch)
 }
 
 fn has_converged(state: &State, service: &Service, now: Duration) -> bool {
@@ -47,7 +71,7 @@ fn has_converged(state: &State, service: &Service, now: Duration) -> bool {
     if outdated.into_iter().any(fills_slot) {
         return false;
     }
-    let monitor = span(config(service).monitor.as_ref(), UPDATE_MONITOR);
+    let monitor = span(service.rollout_config().monitor.as_ref(), UPDATE_MONITOR);
     let has_worked = |task: &&Task| match is_serving(task) {
         true => (task.running_since.iter()).any(|at| since_epoch(at) + monitor <= now),
         false => ran_for(task).is_some_and(|ran| ran >= monitor),
@@ -73,16 +97,15 @@ fn has_converged(state: &State, service: &Service, now: Duration) -> bool {
 
 /// Whether the update to the current revision completed under rules that tolerate no failure.
 fn has_completed_cleanly(service: &Service) -> bool {
-    let config = config(service);
+    let config = service.rollout_config();
     let is_strict =
         config.failure_action() != FailureAction::Continue && config.max_failure_ratio <= 0.0;
-    let time = |at: &Option<Timestamp>| at.as_ref().map(since_epoch);
     is_strict
         && service.update_status.as_ref().is_some_and(|status| {
             status.spec_version == service.spec_version
                 && status.completed_at.is_some()
                 // A later revision that replaced no task may have changed the rules.
-                && time(&status.completed_at) >= time(&service.revised_at)
+                && time(status.completed_at) >= time(service.revised_at)
         })
 }
 

@@ -22,13 +22,10 @@ use super::{Decision, members};
 /// Returns the dependency that holds back the service's current version, preferring a failed one.
 pub(super) fn unmet(state: &State, service: &Service, decision: &mut Decision) -> Option<Hold> {
     let wanted = &service.spec.as_ref()?.depends_on;
-    if wanted.is_empty() || is_released(state, service) {
+    if wanted.is_empty() || service.rolled_back || is_released(state, service) {
         return None;
     }
     let serving = serving_task(state, service);
-    if serving.is_some() && service.rolled_back {
-        return None;
-    }
     let deployed = serving.and_then(|task| deployed_at(state, service, task));
     let since = deployed.unwrap_or_else(|| time(service.revised_at));
     let holds = wanted.iter().filter_map(|dependency| {
@@ -124,7 +121,7 @@ fn check(
 fn is_met(state: &State, other: &Service, condition: DependencyCondition, is_update: bool) -> bool {
     if condition == DependencyCondition::Completed {
         return match other.current_run() {
-            // A stack's rollback restores a job without running it again.
+            // A rollback restores a job without running it again.
             _ if other.is_dormant() => true,
             Some(run) => run.state() == RunState::Complete,
             None => has_completed(state, other),

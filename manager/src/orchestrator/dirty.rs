@@ -7,33 +7,18 @@ use std::time::Duration;
 
 use swarm_proto::Shared;
 use swarm_proto::data::{Backing, DirectoryRule};
-use swarm_proto::defaults::{UPDATE_MONITOR, UPDATE_PARALLELISM};
+use swarm_proto::defaults::UPDATE_MONITOR;
 use swarm_proto::replace::{same_container, same_host_ports};
 use swarm_proto::task_model::Kind;
 use swarm_proto::template::Input;
 use swarm_proto::time::span;
-use swarm_proto::v1::{
-    Mount, MountConsistency, MountType, Service, Task, TaskSpec, UpdateConfig, UpdateOrder,
-};
+use swarm_proto::v1::{Mount, MountConsistency, MountType, Service, Task, TaskSpec, UpdateOrder};
 
 use super::view::has_slot_addresses;
 
-/// Returns the service's update config, its rollback config during a rollback, or the default.
-pub(crate) fn config(service: &Service) -> UpdateConfig {
-    let spec = service.spec.as_ref();
-    let config = spec.and_then(|spec| match service.rolled_back {
-        true => spec.rollback,
-        false => spec.update,
-    });
-    config.unwrap_or(UpdateConfig {
-        parallelism: UPDATE_PARALLELISM,
-        ..UpdateConfig::default()
-    })
-}
-
 /// Returns how long a new task is watched for failure.
 pub(crate) fn monitor(service: &Service) -> Duration {
-    span(config(service).monitor.as_ref(), UPDATE_MONITOR)
+    span(service.rollout_config().monitor.as_ref(), UPDATE_MONITOR)
 }
 
 /// Returns the order in which `task` is replaced when it moves to another node: the update order if

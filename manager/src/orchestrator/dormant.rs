@@ -1,4 +1,4 @@
-//! Winds down a job or one-shot service whose spec a stack's rollback has restored, or a service that
+//! Winds down a job or one-shot service whose spec a rollback has restored, or a service that
 //! a rehearsal skips.
 
 use swarm_proto::v1::{Service, TaskState};

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use swarm_proto::v1::{Node, NodeAvailability, Service, Task, TaskState, UpdateOrder};
 
 use super::CREATE_MAX;
-use super::dirty::config;
 use super::enforcer::{constraints, may_stay, meets, previous_constraints};
 use super::slot::{Pass, Slot, SlotKey};
 use super::view::{desire, is_serving, is_shutting_down, is_wanted};
@@ -54,7 +53,7 @@ type Eligible<'a> = (&'a Node, Vec<&'a Arc<Task>>);
 /// Whether the update may have stopped tasks on the nodes that it excludes.
 fn has_successor(pass: &Pass<'_>) -> bool {
     let (state, service) = (pass.state, pass.service);
-    match config(service).order() {
+    match service.rollout_config().order() {
         UpdateOrder::StartFirst => state
             .tasks_of_service(&service.id)
             .any(|task| task.spec_version == service.spec_version && is_serving(task)),
@@ -134,7 +133,7 @@ fn standby_nodes<'a>(
     eligible: &[Eligible<'a>],
     retiring: usize,
 ) -> HashSet<&'a str> {
-    if retiring == 0 || config(service).order() != UpdateOrder::StopFirst {
+    if retiring == 0 || service.rollout_config().order() != UpdateOrder::StopFirst {
         return HashSet::new();
     }
     let previous = previous_constraints(service);

@@ -9,7 +9,6 @@ use swarm_proto::task_model::Phase;
 use swarm_proto::v1::Task;
 
 use super::budget;
-use super::dirty::config;
 use super::node_down::excused_until;
 use super::slot::{Pass, Slot};
 use super::view::{changed, has_no_place, is_lost, is_serving, on_departing_node};
@@ -48,7 +47,7 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
     });
     let at_once = match obstacles.is_paused {
         true => 0,
-        false => budget::remaining(&config(pass.service), obstacles.busy + pass.begun),
+        false => budget::remaining(&pass.service.rollout_config(), obstacles.busy + pass.begun),
     };
     let due = slots.iter().filter(|slot| {
         slot.moves && slot.clean.is_none() && !slot.touched && !pass.has_given_up(slot)

@@ -99,7 +99,7 @@ impl<'a> Pass<'a> {
             service,
             now,
             constraints: enforcer::constraints(service.placement()),
-            order: dirty::config(service).order(),
+            order: service.rollout_config().order(),
             protection: overlap::protection(state, service),
             policy: restart::policy(service),
             held: None,

@@ -23,7 +23,6 @@ use swarm_proto::v1::{
 
 use self::failures::{had_no_place, is_on_closed_node, lacks_node};
 use self::status::{Operation, set_status};
-use super::dirty::config;
 use super::enforcer::has_new_constraints;
 use super::global::Retiring;
 use super::restored::is_restored;
@@ -99,7 +98,7 @@ fn advance<'a>(
     retiring: &Retiring<'a>,
     status: &UpdateStatus,
 ) {
-    let (config, started) = (config(pass.service), started_at(status));
+    let (config, started) = (pass.service.rollout_config(), started_at(status));
     let monitor = span(config.monitor.as_ref(), UPDATE_MONITOR);
     let (mut failed, is_undecided) = failures::ended_early(pass, slots, started, monitor);
     if config.failure_action() != FailureAction::Continue && !is_restored(pass.state, pass.service)
@@ -167,7 +166,7 @@ fn replace_next<'a>(
     busy: usize,
     due: Duration,
 ) {
-    let config = config(pass.service);
+    let config = pass.service.rollout_config();
     let mut waiting = Vec::from_iter(
         slots
             .iter()
@@ -291,7 +290,7 @@ fn ask_for_node<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
 /// Whether the update fails because it would leave a global service without a node. With the
 /// default settings, a constraint that no node meets turns the service off instead.
 fn has_no_node(service: &Service, retiring: &Retiring<'_>) -> bool {
-    let config = config(service);
+    let config = service.rollout_config();
     retiring.are_last
         && match config.failure_action() {
             FailureAction::Continue => false,

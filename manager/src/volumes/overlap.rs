@@ -31,9 +31,11 @@ pub(crate) enum Protection {
 
 /// Whether the spec's updates, and whether its rollbacks, are `start-first`.
 fn starts_first(spec: &ServiceSpec) -> [bool; 2] {
-    [spec.update, spec.rollback].map(|config| {
-        !spec.is_job() && config.is_some_and(|it| it.order() == UpdateOrder::StartFirst)
-    })
+    let orders = [
+        spec.update.unwrap_or_default().order(),
+        spec.rollback_order(),
+    ];
+    orders.map(|order| !spec.is_job() && order == UpdateOrder::StartFirst)
 }
 
 fn mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {

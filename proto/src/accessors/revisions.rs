@@ -1,8 +1,43 @@
 //! Queries on the current and earlier specs of a service.
 
-use crate::v1::{Service, ServiceRevision};
+use crate::defaults::UPDATE_PARALLELISM;
+use crate::v1::{Service, ServiceRevision, ServiceSpec, UpdateConfig, UpdateOrder};
+
+impl UpdateConfig {
+    /// Returns the given config, or else the default.
+    #[must_use]
+    pub fn or_default(given: Option<Self>) -> Self {
+        given.unwrap_or(Self {
+            parallelism: UPDATE_PARALLELISM,
+            ..Self::default()
+        })
+    }
+}
+
+impl ServiceSpec {
+    /// Returns the order of a rollback to this spec. Unless it has its own, it is that of updates,
+    /// so that a service which updates without a gap also rolls back without one.
+    #[must_use]
+    pub fn rollback_order(&self) -> UpdateOrder {
+        let own = self.rollback.filter(|config| !config.order_is_default);
+        own.or(self.update).unwrap_or_default().order()
+    }
+}
 
 impl Service {
+    /// Returns the config under which tasks get the current spec: that of updates or, if a rollback
+    /// has restored the spec, that of rollbacks.
+    #[must_use]
+    pub fn rollout_config(&self) -> UpdateConfig {
+        match &self.spec {
+            Some(spec) if self.rolled_back => UpdateConfig {
+                order: spec.rollback_order().into(),
+                ..UpdateConfig::or_default(spec.rollback)
+            },
+            spec => UpdateConfig::or_default(spec.as_ref().and_then(|spec| spec.update)),
+        }
+    }
+
     /// Returns the latest earlier revision whose update converged.
     #[must_use]
     pub fn last_converged(&self) -> Option<&ServiceRevision> {

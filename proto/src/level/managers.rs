@@ -249,12 +249,14 @@ fn uses_kept_data(object: &object::Object) -> bool {
 /// Whether the object uses a field that was introduced at feature level [`SERVING`].
 fn uses_serving(object: &object::Object) -> bool {
     any_spec(object, |spec| {
-        spec.update.iter().any(|it| it.order_is_default)
+        let mut configs = spec.update.iter().chain(&spec.rollback);
+        configs.any(|it| it.order_is_default)
     }) || match object {
         object::Object::Service(service) => service
             .update_status
             .iter()
             .any(|it| !it.awaited_member.is_empty()),
+        object::Object::StackRevision(part) => part.rollout.iter().any(|it| it.keeps_secrets),
         object::Object::Task(task) => {
             task.predecessor_ports.is_some() || task.status.iter().any(TaskStatus::has_readiness)
         }

@@ -20,7 +20,7 @@ impl Service {
         self.is_job() || policy(self).condition() != RestartCondition::Any
     }
 
-    /// Whether this is a job or one-shot service that must start no task, because a stack's rollback
+    /// Whether this is a job or one-shot service that must start no task, because a rollback
     /// has restored its spec. A schedule stays in force.
     #[must_use]
     pub fn is_dormant(&self) -> bool {

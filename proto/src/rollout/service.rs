@@ -234,15 +234,10 @@ impl Subject<'_> {
 
     /// Holds back a service whose slots are all ready until its update and monitor period end.
     fn verify(&self, found: &mut Assessment) {
-        let config = self
-            .service
-            .spec
-            .as_ref()
-            .and_then(|spec| match self.service.rolled_back {
-                true => spec.rollback,
-                false => spec.update,
-            });
-        let monitor = span(config.and_then(|it| it.monitor).as_ref(), UPDATE_MONITOR);
+        let monitor = span(
+            self.service.rollout_config().monitor.as_ref(),
+            UPDATE_MONITOR,
+        );
         let revised = self
             .service
             .revised_at

@@ -41,10 +41,11 @@ impl Tracker {
                 };
             };
             let mut deployed = DeployedService::of(service, after.values());
-            // An update can fail and be rolled back before the service is first read.
+            // An update can fail and be rolled back before the service is first read. That takes
+            // two versions, whereas `stack rollback` takes one.
             let is_newer = before
                 .get(&step.id)
-                .is_some_and(|old| old.revision < service.revision);
+                .is_some_and(|old| old.revision + 1 < service.revision);
             deployed.revision -= u64::from(service.rolled_back && is_newer);
             deployed
         };
@@ -228,6 +229,7 @@ mod tests {
         };
         for (action, after, phase) in [
             (StackAction::Keep, 3, Phase::Done),
+            (StackAction::Update, 4, Phase::Done),
             (StackAction::Update, 5, Phase::Failed),
         ] {
             let step = StackStep {

@@ -101,17 +101,33 @@ fn meta(service: &v1::Service) -> Meta {
     Meta::new(&service.id, Some(&meta))
 }
 
+fn update_status(service: &v1::Service) -> Option<UpdateStatus> {
+    // A rollback starts no run of a job, and only this status ends a Docker client's wait for one.
+    if service.is_job() && service.restored_revision != 0 {
+        let at = Some(time(service.revised_at.as_ref()));
+        return Some(UpdateStatus {
+            state: UpdateState::Completed.word(),
+            started_at: at.clone(),
+            completed_at: at,
+            message: Some("rolled back without a run".to_owned()),
+        });
+    }
+    let update = service.update_status.as_ref()?;
+    // A waiting Docker client would take the previous version's completion for its own.
+    let is_stale = update.state() == UpdateState::Completed
+        && update.spec_version.is_some()
+        && update.spec_version != service.spec_version;
+    (update.state() != UpdateState::Unspecified && !is_stale).then(|| UpdateStatus {
+        state: update.state().word(),
+        started_at: update.started_at.map(|at| time(Some(&at))),
+        completed_at: update.completed_at.map(|at| time(Some(&at))),
+        message: (!update.message.is_empty()).then(|| escape(&update.message).into_owned()),
+    })
+}
+
 impl From<&v1::Service> for Service {
     fn from(service: &v1::Service) -> Self {
         let spec = |spec: &v1::ServiceSpec| shown::spec(spec.into(), spec);
-        let update = service.update_status.as_ref();
-        let update = update.filter(|update| update.state() != UpdateState::Unspecified);
-        // A waiting Docker client would take the previous version's completion for its own.
-        let update = update.filter(|update| {
-            update.state() != UpdateState::Completed
-                || update.spec_version.is_none()
-                || update.spec_version == service.spec_version
-        });
         let mut endpoint = service.endpoint.clone().unwrap_or_default();
         if service.spec.iter().any(shown::is_native) {
             endpoint.spec.get_or_insert_default();
@@ -124,12 +140,7 @@ impl From<&v1::Service> for Service {
                 false => service.previous_spec.as_ref().map(spec),
             },
             endpoint: (&endpoint).into(),
-            update_status: update.map(|update| UpdateStatus {
-                state: update.state().word(),
-                started_at: update.started_at.map(|at| time(Some(&at))),
-                completed_at: update.completed_at.map(|at| time(Some(&at))),
-                message: (!update.message.is_empty()).then(|| escape(&update.message).into_owned()),
-            }),
+            update_status: update_status(service),
             service_status: service.status.as_ref().map(|status| ServiceStatus {
                 running_tasks: status.running_tasks,
                 desired_tasks: status.desired_tasks,

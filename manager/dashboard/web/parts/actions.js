@@ -91,6 +91,7 @@ export const rollBack = (service, target) => confirm({
   verb: "Roll back",
   effects: () => [
     `This restores version ${target.number}, with the image ${target.image}, and stops the tasks that do not match it (${service.running} running).`,
+    ...(target.failed ? ["The update to this version did not complete."] : []),
     differences(target.rollback),
     LOST_FILES,
   ],

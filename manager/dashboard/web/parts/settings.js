@@ -5,7 +5,7 @@ import { Card, pending, usePolled } from "/parts/basics.js";
 
 /** @typedef {[group: string, name: string, value: string]} Setting */
 /** @typedef {{changes: [name: string, before: string | null, after: string | null][], replacesTasks: boolean}} Difference */
-/** @typedef {{number: number, since: number, image: string, settings: Setting[], update: Difference | null, rollback: Difference}} Revision */
+/** @typedef {{number: number, since: number, failed: boolean, image: string, settings: Setting[], update: Difference | null, rollback: Difference}} Revision */
 
 /** @param {string} text */
 const capitalized = (text) => text.charAt(0).toUpperCase() + text.slice(1);

@@ -131,6 +131,7 @@ function logs(service, tasks) {
 function versions(service, revisions) {
   return revisions.map((revision, at) => {
     const aside = html`<span class="soft grow" title=${date(revision.since)}>${revision.since > 0 && relative(revision.since)}</span>
+      ${revision.failed && tags(["failed"])}
       ${at === 0 ? tags(["current"]) : actionButton("deploy", `Roll back to version ${revision.number}`, () => rollBack(service, revision))}`;
     return html`<${Card} key=${revision.number} title="Version ${revision.number}" aside=${aside}><div class="body">
       ${revision.update ? differences(revision.update) : html`<p class="soft">The oldest version that is kept, with the image ${revision.image}.</p>`}
@@ -146,7 +147,8 @@ function ServiceDetails({ service }) {
   const tasks = all("tasks").filter((task) => task.service === service.id);
   const attempts = details?.attempts ?? [];
   const earlier = attempts.filter((task) => !cluster.tasks.has(task.id));
-  const [current, previous] = details?.revisions ?? [];
+  const [current, ...older] = details?.revisions ?? [];
+  const previous = older.find((revision) => !revision.failed) ?? older[0];
   const job = isJob(service);
   const actions = [
     service.mode === "replicated" && actionButton("deploy", "Scale", () => scale(service)),

@@ -40,6 +40,10 @@ impl Draft {
         self.set_severity(self.severity().max(severity));
     }
 
+    pub(super) fn advice(&self) -> &str {
+        &self.finding.advice
+    }
+
     /// Replaces the advice.
     pub(super) fn advise(&mut self, advice: String) {
         self.finding.advice = bounded(advice);

@@ -15,7 +15,7 @@ use crate::replica::ending;
 /// Number of scheduled runs in a row that were skipped or replaced, from which a job is overdue.
 const OVERDUE_RUNS: usize = 3;
 
-/// Returns the number of the job's last successful run, or 0. A stack's rollback also settles the
+/// Returns the number of the job's last successful run, or 0. A rollback also settles the
 /// runs before it, since their spec is gone.
 fn last_success(service: &Service) -> u64 {
     let complete = service

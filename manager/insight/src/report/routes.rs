@@ -37,7 +37,7 @@ pub(super) fn check(view: &View<'_>, facts: &Facts, found: &mut Findings) {
         if let Some(failing) = &health.failing
             && (health.refusing.is_empty() || health.refusing.len() < health.running)
         {
-            errors(view.state, health, failing, found);
+            errors(view, health, failing, found);
         }
     }
     missing_certificates(view, &all, found);
@@ -133,7 +133,8 @@ fn cause_of_errors(state: &State, health: &RouteHealth<'_>, found: &Findings) ->
         .or_else(|| needed.find_map(|other| why_down(state, other, found)))
 }
 
-fn errors(state: &State, health: &RouteHealth<'_>, failing: &Failing, found: &mut Findings) {
+fn errors(view: &View<'_>, health: &RouteHealth<'_>, failing: &Failing, found: &mut Findings) {
+    let state = view.state;
     let (service, route) = (health.service, health.route);
     let mut text = format!(
         "{}: {} of {} recent requests have failed with a server error",
@@ -157,9 +158,15 @@ fn errors(state: &State, health: &RouteHealth<'_>, failing: &Failing, found: &mu
         Some(_) => format!(
             "wait if a task is starting; otherwise run `swarm service scale {name}=1`, or remove the route"
         ),
-        None => format!(
-            "take these steps: (1) see which requests fail: `swarm route logs --status 5xx --tail 20 '{host}'`; (2) read the program's errors: `swarm service logs --tail 50 {name}`; (3) if an update is the cause, run `swarm service rollback {name}`"
-        ),
+        None => {
+            let steps = format!(
+                "take these steps: (1) see which requests fail: `swarm route logs --status 5xx --tail 20 '{host}'`; (2) read the program's errors: `swarm service logs --tail 50 {name}`"
+            );
+            match super::updates::way_back(view, service) {
+                Some(command) => format!("{steps}; (3) if an update is the cause, run `{command}`"),
+                None => steps,
+            }
+        }
     };
     let finding = add_once(Code::RouteErrors, service, text, advice, found);
     if health.stopped != Some(name) {

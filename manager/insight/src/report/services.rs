@@ -147,6 +147,11 @@ fn check_service(
     let mut own = causes.iter().copied().filter(|one| Some(*one) != inherited);
     let failure = own.find(|one| found[*one].code.is_failure());
     updates::check(view, service, failure, found);
+    for &cause in causes.iter().filter(|one| Some(**one) != inherited) {
+        if found[cause].code.is_failure() || Some(cause) == job {
+            updates::offer_rollback(view, service, &mut found[cause]);
+        }
+    }
     causes
 }
 

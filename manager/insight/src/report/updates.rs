@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
+use swarm_manager::control::{Revertible, service_rollback};
 use swarm_manager::deployments::services::unrestored_files;
 use swarm_manager::orchestrator::is_held;
 use swarm_manager::orchestrator::view::{created_at, ended_by_itself};
+use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{Service, Severity, Task, TaskState, UpdateState, UpdateStatus};
 
 use super::code::Code;
-use super::findings::{Findings, Handle};
+use super::findings::{Draft, Findings, Handle};
 use super::objects;
 use crate::display;
 use crate::replica::ending;
@@ -36,6 +38,39 @@ pub(super) fn held<'a>(view: &View<'_>, service: &'a Service) -> Option<&'a str>
         .then_some(status.message.as_str())
 }
 
+/// Returns the command that reverts all that came with the service's last update: the whole
+/// deployment if that has made the update. Returns `None` if no rollback would work.
+pub(super) fn way_back(view: &View<'_>, service: &Service) -> Option<String> {
+    stack_rollback(view, service).or_else(|| {
+        // Another rollback of the service would return to the version that was given up.
+        service_rollback(view.state, service, view.now).filter(|_| !service.rolled_back)
+    })
+}
+
+fn deployment(view: &View<'_>, service: &Service) -> Option<Revertible> {
+    let annotations = service.spec.as_ref()?.annotations.as_ref()?;
+    let deployment = view.revertible(annotations.labels.get(STACK_LABEL)?)?;
+    Some(deployment).filter(|it| it.has_changed(view.state, service))
+}
+
+fn stack_rollback(view: &View<'_>, service: &Service) -> Option<String> {
+    Some(deployment(view, service)?.command())
+}
+
+/// Adds the way back to the advice about a `failure` that has come with a failed deployment,
+/// although no update is paused.
+pub(super) fn offer_rollback(view: &View<'_>, service: &Service, failure: &mut Draft) {
+    if let Some(failed) = deployment(view, service).filter(|it| it.has_failed(view.state)) {
+        let command = failed.command();
+        if !failure.advice().contains(&command) {
+            let advice = failure.advice();
+            failure.advise(format!(
+                "{advice}; `{command}` restores the previous release"
+            ));
+        }
+    }
+}
+
 /// Reports a held, paused or rolled-back update. If the service's tasks are still failing, that `failure`
 /// is the cause, and the pause becomes a part of it.
 pub(super) fn check(
@@ -50,17 +85,20 @@ pub(super) fn check(
     let name = service.name();
     if let Some(message) = held(view, service) {
         let text = format!("{message}; the new version has not started");
-        let (code, advice) = match status.state() {
-            UpdateState::Paused => (
+        let (code, advice) = match (status.state(), way_back(view, service)) {
+            (UpdateState::Paused, Some(command)) => (
                 Code::UpdateStopped,
-                format!(
-                    "fix that failure and deploy again, or run `swarm service rollback {name}`"
-                ),
+                format!("fix that failure and deploy again, or run `{command}`"),
             ),
-            _ => (
+            (UpdateState::Paused, None) => (
+                Code::UpdateStopped,
+                "fix that failure and deploy again".to_owned(),
+            ),
+            (_, Some(command)) => (
                 Code::Updating,
-                format!("wait, or run `swarm service rollback {name}` to cancel the update"),
+                format!("wait, or run `{command}` to cancel the update"),
             ),
+            (_, None) => (Code::Updating, "wait".to_owned()),
         };
         found.add(code, objects::service(service), text, advice);
         return;
@@ -80,11 +118,16 @@ pub(super) fn check(
             if files.is_some() || view.now.saturating_sub(at) < ROLLBACK_NOTICE {
                 let (cause, at) = (cause(view, service, status), display::time_of_day(at));
                 let text = format!("the last update was rolled back{cause} (at {at})");
-                let advice = match cause.is_empty() {
-                    true => format!("`swarm service history {name}` shows what was undone"),
-                    false => format!(
+                let advice = if let Some(command) = stack_rollback(view, service) {
+                    format!(
+                        "run `{command}` to revert the rest of the deployment, or fix the cause and deploy again; `swarm service ps --no-trunc {name}` lists the failed tasks"
+                    )
+                } else if cause.is_empty() {
+                    format!("`swarm service history {name}` shows what was undone")
+                } else {
+                    format!(
                         "fix the cause and update again; `swarm service ps --no-trunc {name}` lists the failed tasks"
-                    ),
+                    )
                 };
                 let finding = found.add(Code::RolledBack, objects::service(service), text, advice);
                 if let Some(files) = files {
@@ -96,13 +139,15 @@ pub(super) fn check(
         }
         _ => return,
     };
-    let advice = match status.state() {
-        // Another rollback would return to the version that was just given up.
-        UpdateState::RollbackPaused => format!(
+    let advice = match way_back(view, service) {
+        Some(command) => {
+            format!("run `{command}` to restore the previous version, or update the service again")
+        }
+        None if service.rolled_back => format!(
             "the previous version fails too: see `swarm service ps --no-trunc {name}`, fix the cause, and update the service again"
         ),
-        _ => format!(
-            "run `swarm service rollback {name}` to restore the previous version, or update the service again"
+        None => format!(
+            "no earlier version can be restored: see `swarm service ps --no-trunc {name}`, fix the cause, and update the service again"
         ),
     };
     if let Some(failure) = failure {

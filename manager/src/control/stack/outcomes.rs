@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_identity::Principal;
-use swarm_proto::level::DEPLOYMENTS;
+use swarm_proto::level::{DEPLOYMENTS, SERVING};
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
     ClientCertificate, DeploymentOutcome, GetStackHistoryRequest, Rollout, StackDeployment,
-    StackHistory, StackRevision, StoreAction,
+    StackHistory, StackRevision, StoreAction, Transaction,
 };
 use swarm_store::State;
 use tonic::Status;
 
+use super::advice::Revertible;
 use super::plan::history;
 use crate::control::{Control, full_disk, rights};
 use crate::deployments::records::{self, Verdict};
@@ -33,6 +34,7 @@ impl Control {
             rights: Some(self.rights()),
             has_certificate: remote
                 .is_some_and(|user| certificate(state, &user.author.name).is_some()),
+            keeps_secrets: state.feature_level() >= SERVING,
             ..options
         }
     }
@@ -58,6 +60,10 @@ impl Control {
                         .push(format!("not rolled back: {}", status.message()));
                 }
             }
+        }
+        let is_automatic = head.rollout.iter().any(|it| it.rollback_on_failure);
+        if verdict.outcome == DeploymentOutcome::Failed && !is_automatic {
+            verdict.notes.extend(way_back(&state, head, &verdict, now));
         }
         self.commit(vec![verdict.record(head, now)]).await.map(drop)
     }
@@ -136,6 +142,25 @@ impl Control {
             state = store.wait_for(state.index() + 1).await;
         }
     }
+}
+
+/// Names the command that reverts the deployment `head`, once the `verdict` is recorded.
+fn way_back(
+    state: &State,
+    head: &StackRevision,
+    verdict: &Verdict,
+    now: Duration,
+) -> Option<String> {
+    let recording = Transaction {
+        actions: vec![verdict.clone().record(head, now)],
+        ..Transaction::default()
+    };
+    let after = state.apply(state.index() + 1, &recording).ok()?.state;
+    let failed = Revertible::of(&after, &head.stack, now).filter(|it| it.has_failed(&after))?;
+    Some(format!(
+        "`{}` restores the previous release",
+        failed.command()
+    ))
 }
 
 fn certificate<'a>(state: &'a State, name: &str) -> Option<&'a ClientCertificate> {

@@ -57,11 +57,9 @@ pub(super) struct DesiredStack {
     pub services: Vec<ServiceSpec>,
     /// Kinds and names of objects to remove.
     gone: BTreeSet<(String, String)>,
-    /// Whether this undoes a deployment. The stack's other objects are then left alone.
-    is_undo: bool,
-    /// For an undo, the volume ownership records to restore, by service name.
+    /// For a rollback, the volume ownership records to restore, by service name.
     claims: BTreeMap<String, Vec<VolumeClaim>>,
-    /// Set if the undo is the automatic rollback of a failed deployment.
+    /// Set if this reverts a deployment. The stack's other objects are then left alone.
     rollback: Option<Rollback>,
     /// The timeout, and whether to roll back on failure.
     options: Rollout,
@@ -133,6 +131,14 @@ impl DesiredStack {
         now: Duration,
         budget: &mut Budget,
     ) -> Result<Plan, Status> {
+        if let Some(rollback) = &self.rollback {
+            rollback.check_target(state).map_err(|obstacle| {
+                Status::failed_precondition(format!(
+                    "the previous release of stack {} cannot be restored, because {obstacle}: create what is missing, or deploy the earlier file",
+                    self.stack
+                ))
+            })?;
+        }
         let mut planner = Planner {
             stack: &self.stack,
             state: State::clone(state),
@@ -145,7 +151,6 @@ impl DesiredStack {
                 ..Plan::default()
             },
             renewed: HashSet::new(),
-            is_undo: self.is_undo,
             rollback: self.rollback.as_ref(),
             rights: &self.rights,
             budget,
@@ -172,9 +177,9 @@ impl DesiredStack {
         planner.remove_others(self)?;
         let (after, mut planned) = (planner.state, planner.planned);
         // Nothing may hold up the rollback of a failed deployment.
-        let is_written = |name: &str| {
-            self.rollback.is_none() && self.services.iter().any(|spec| spec.name() == name)
-        };
+        let is_automatic = self.rollback.as_ref().is_some_and(Rollback::is_automatic);
+        let is_written =
+            |name: &str| !is_automatic && self.services.iter().any(|spec| spec.name() == name);
         let unmet = Needs::of(&after).since(&Needs::of(state), is_written)?;
         planned.warnings.extend(unmet);
         let [old, new] =
@@ -191,20 +196,39 @@ impl DesiredStack {
             .iter()
             .filter_map(|spec| after.service_by_name(spec.name()));
         planned.services = services.map(|service| deployed(&after, service)).collect();
+        if self.rollback.is_none() {
+            self.prepare_rollback(state, now, &mut planned.changes)?;
+        }
+        Ok(planned)
+    }
+
+    /// Completes the undo records of this deployment, which `state` precedes.
+    fn prepare_rollback(
+        &self,
+        state: &State,
+        now: Duration,
+        changes: &mut Vec<StackChange>,
+    ) -> Result<(), Status> {
         if self.options.rollback_on_failure {
             state
                 .allows(level::DEPLOYMENTS)
                 .map_err(Status::failed_precondition)?;
             let unsuccessful = [Running, Failed, Superseded];
-            predecessors::take_over(state, &self.stack, &unsuccessful, now, &mut planned.changes);
-            for change in &mut planned.changes {
-                rollback::prepare(state, change);
-            }
-        } else if !self.is_undo && !planned.changes.is_empty() {
-            // An undo goes back one step, unless that is known to have failed.
-            predecessors::take_over(state, &self.stack, &[Failed], now, &mut planned.changes);
+            predecessors::take_over(state, &self.stack, &unsuccessful, now, changes);
+        } else if !changes.is_empty() {
+            // A command goes back one step, unless that is known to have failed.
+            predecessors::take_over(state, &self.stack, &[Failed], now, changes);
         }
-        Ok(planned)
+        let level = state.feature_level();
+        if level >= level::DEPLOYMENTS {
+            // The removal of a stack deletes the data of its secrets at once.
+            let keeps_secrets = self.options.rollback_on_failure
+                || (level >= level::SERVING && !self.services.is_empty());
+            for change in changes {
+                rollback::prepare(state, change, keeps_secrets);
+            }
+        }
+        Ok(())
     }
 
     /// Whether to remove an object of the stack. An object missing from the Compose file is kept
@@ -274,8 +298,6 @@ struct Planner<'a> {
     planned: Plan,
     /// Services whose tasks must be replaced because one of their secrets or configs changed.
     renewed: HashSet<String>,
-    /// Whether this plan undoes a deployment.
-    is_undo: bool,
     rollback: Option<&'a Rollback>,
     rights: &'a Rights,
     budget: &'a mut Budget,

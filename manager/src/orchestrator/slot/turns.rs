@@ -18,7 +18,7 @@ impl Pass<'_> {
         }
         let group = members::group(state, self.service);
         let mut absent = self.absent_members(&group, |it| it.id == task.id);
-        let config = dirty::config(self.service);
+        let config = self.service.rollout_config();
         if group.is_empty() || budget::remaining(&config, absent.len() + self.stopped_members) > 0 {
             self.stopped_members += 1;
             self.decision.takes_turn |= group.iter().any(|it| it.service.id != task.service_id);

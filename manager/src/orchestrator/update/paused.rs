@@ -8,10 +8,10 @@ use std::sync::Arc;
 use swarm_proto::v1::{Service, Task, TaskState, UpdateState};
 use swarm_store::State;
 
-use super::rollback::check_files_exist;
 use crate::orchestrator::dirty::{SpecCache, is_dirty};
 use crate::orchestrator::enforcer::has_new_constraints;
 use crate::orchestrator::hold::{runs_revision, version_of};
+use crate::orchestrator::rollback::check_complete;
 use crate::orchestrator::slot::{SlotKey, Versions};
 use crate::orchestrator::view::{current_update, ended_by_program, is_wanted, updated_at};
 use crate::volumes::succession::has_successor;
@@ -67,9 +67,8 @@ fn old_occupant<'a>(
     (!has_taken_over && is_previous && is_old(last)).then_some(last)
 }
 
-/// Whether the version's networks, secrets and configs still exist.
+/// Whether all that the version needs still exists.
 fn can_start(state: &State, version: &Service) -> bool {
-    let mut networks = version.task_spec().into_iter().flat_map(|it| &it.networks);
-    networks.all(|it| state.network(&it.target).is_some_and(|it| !it.removing))
-        && (version.spec.iter()).all(|spec| check_files_exist(state, spec).is_ok())
+    let mut specs = version.spec.iter();
+    specs.all(|spec| check_complete(state, spec).is_ok())
 }

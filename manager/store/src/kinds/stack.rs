@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{ApplyStaged, Rejection, StackRevision, StagedPart, store_action};
+use swarm_proto::v1::{
+    ApplyStaged, DeploymentOutcome, Rejection, StackRevision, StagedPart, store_action,
+};
 
 use crate::draft::{Draft, Kind};
 use crate::rejection::reject;
@@ -29,24 +31,30 @@ impl Kind for StackRevision {
         Ok(())
     }
 
-    /// Records the deployment's next outcome. Any rollback is planned by then, so this also erases
-    /// the previous data of secrets from all parts.
+    /// Records the deployment's next outcome. This also erases the previous data of secrets, once
+    /// no rollback needs it.
     fn update(self, draft: &mut Draft) -> Result<(), Rejection> {
-        if self.rollout.is_none() {
+        let Some(rollout) = &self.rollout else {
             let message = "a stack revision cannot be changed";
             return Err(reject(Code::Invalid, message));
-        }
+        };
         let head = draft.get_checked::<Self>(&self.id, Some(self.version()))?;
-        let parts: Vec<Self> = (draft.state.stack_revisions())
-            .filter(|part| part.stack == head.stack && part.number == head.number)
+        let is_settled = rollout.reverted || rollout.outcome() == DeploymentOutcome::Succeeded;
+        let erases = is_settled || !rollout.keeps_secrets;
+        let erases_earlier = is_settled && rollout.keeps_secrets;
+        let is_affected = |part: &Self| {
+            part.number == head.number
+                || (erases_earlier && part.number < head.number && has_secret_data(part))
+        };
+        let parts: Vec<Self> = draft
+            .state
+            .stack_revisions()
+            .filter(|part| part.stack == head.stack && is_affected(part))
             .map(|part| Self::clone(part))
             .collect();
         for mut part in parts {
-            for change in &mut part.changes {
-                if let Some(Before::Secret(spec)) = &mut change.before {
-                    // Clearing would keep the buffer.
-                    spec.data = Vec::new().into();
-                }
+            if erases {
+                erase_secret_data(&mut part);
             }
             if part.id == self.id {
                 part.rollout.clone_from(&self.rollout);
@@ -55,6 +63,20 @@ impl Kind for StackRevision {
             draft.put(part);
         }
         Ok(())
+    }
+}
+
+fn has_secret_data(part: &StackRevision) -> bool {
+    let mut specs = part.changes.iter().flat_map(|change| &change.before);
+    specs.any(|before| matches!(before, Before::Secret(spec) if !spec.data.is_empty()))
+}
+
+fn erase_secret_data(part: &mut StackRevision) {
+    for change in &mut part.changes {
+        if let Some(Before::Secret(spec)) = &mut change.before {
+            // Clearing would keep the buffer.
+            spec.data = Vec::new().into();
+        }
     }
 }
 

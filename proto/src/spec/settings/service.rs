@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{FORCED_UPDATES, Settings, container, duration};
-use crate::defaults::{UPDATE_MONITOR, UPDATE_PARALLELISM};
+use crate::defaults::UPDATE_MONITOR;
 use crate::routes::BODY_MAX;
 use crate::v1::placement_preference::Preference;
 use crate::v1::service_mode::Mode;
@@ -75,7 +75,7 @@ impl Settings {
             );
         }
         if other.is_none_or(|it| it.update != *update || it.rollback != *rollback) {
-            update_rules(self.group("update rules"), *update, *rollback);
+            update_rules(self.group("update rules"), spec);
         }
         self.group("").value("name", name);
         self.items("dependency", depends_on.iter().map(dependency));
@@ -400,11 +400,8 @@ fn port(port: &PortConfig) -> String {
     text.trim_start().to_owned()
 }
 
-fn update_rules(
-    settings: &mut Settings,
-    update: Option<UpdateConfig>,
-    rollback: Option<UpdateConfig>,
-) {
+fn update_rules(settings: &mut Settings, spec: &ServiceSpec) {
+    let (update, rollback) = (spec.update, spec.rollback);
     update_config(settings, "update", update);
     // Without a configured order, a task that moves to another node may start first.
     settings.optional(
@@ -414,18 +411,12 @@ fn update_rules(
             .map(|config| config.order().word()),
     );
     update_config(settings, "rollback", rollback);
-    settings.value(
-        "rollback order",
-        rollback.unwrap_or_default().order().word(),
-    );
+    settings.value("rollback order", spec.rollback_order().word());
 }
 
 /// Adds all fields but the order, whose default depends on `kind`.
 fn update_config(settings: &mut Settings, kind: &str, config: Option<UpdateConfig>) {
-    let config = config.unwrap_or(UpdateConfig {
-        parallelism: UPDATE_PARALLELISM,
-        ..UpdateConfig::default()
-    });
+    let config = UpdateConfig::or_default(config);
     let UpdateConfig {
         parallelism,
         delay,

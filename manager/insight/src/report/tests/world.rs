@@ -172,6 +172,7 @@ impl World {
         let mut service = Service::clone(self.state().service(name).unwrap());
         let task = task_spec(service.spec.get_or_insert_default());
         task.container.get_or_insert_default().image = "next".to_owned();
+        service.revision = service.revision.max(1) + 1;
         self.write(update(service));
     }
 

@@ -2,6 +2,7 @@
 
 mod after_failures;
 mod restored;
+mod way_back;
 
 use swarm_proto::NodeId;
 use swarm_proto::actions::update;
@@ -29,13 +30,15 @@ struct World {
     cluster: TestCluster,
     user: Principal,
     head: StackHead,
+    /// The name of the secret that deployments have.
+    secret: String,
 }
 
 impl World {
     fn new(rollback_on_failure: bool) -> Self {
         let mut cluster = TestCluster::new(1);
         cluster.change_node("n0", |node| {
-            node.description.get_or_insert_default().feature_level = DEPLOYMENTS
+            node.description.get_or_insert_default().feature_level = SERVING
         });
         let head = StackHead {
             name: "shop".to_owned(),
@@ -47,6 +50,7 @@ impl World {
             cluster,
             user: Principal::admin("root"),
             head,
+            secret: "shop_password".to_owned(),
         }
     }
 
@@ -74,7 +78,7 @@ impl World {
         if !password.is_empty() {
             wanted.add(Part::Secret(FileSpec {
                 annotations: Some(Annotations {
-                    name: "shop_password".to_owned(),
+                    name: self.secret.clone(),
                     labels: self.user.rights.labels.clone(),
                 }),
                 data: password.as_bytes().to_vec().into(),
@@ -245,7 +249,7 @@ async fn old_secret_data_is_kept_only_while_a_rollback_may_need_it() {
         let (mut world, file) = (World::new(rolls_back), [server("web", "v1")]);
         world.succeeds("first-data", &file).await;
         world.deploy("second-data", &file).await;
-        assert_eq!(world.copies("first-data"), usize::from(rolls_back));
+        assert_eq!(world.copies("first-data"), 1);
         world.succeeds("third-data", &file).await;
         assert_eq!(world.copies("first-data") + world.copies("second-data"), 0);
         assert_eq!(
@@ -489,7 +493,7 @@ async fn a_held_service_keeps_the_secrets_of_its_serving_version() {
     );
     world.exit("migrate", TaskState::Complete);
     world.ends(Succeeded, "").await;
-    world.deploy("", &file).await;
+    world.succeeds("", &file).await;
     assert_eq!(world.copies("old-data"), 0);
 }
 

@@ -41,7 +41,7 @@ impl Planner<'_> {
                     kind.word()
                 )));
             };
-            if self.is_undo {
+            if self.rollback.is_some() {
                 self.planned.warnings.push(format!(
                     "{} {name} keeps its current data: the previous data is not retained",
                     kind.word()

@@ -7,11 +7,11 @@ use std::time::Duration;
 use swarm_proto::metadata::with_cause;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{Cause, DeploymentOutcome, ObjectKind, StackChange, StackRevision};
+use swarm_proto::v1::{Cause, DeploymentOutcome, ObjectKind, StackRevision};
 use swarm_store::State;
 use tonic::Status;
 
-use super::rollback::Rollback;
+use super::rollback::{Rollback, Trigger};
 use super::{DesiredStack, NAMESPACE, Plan};
 use crate::control::references::Budget;
 use crate::deployments::records;
@@ -110,8 +110,8 @@ pub(in crate::control::stack) fn undo(
     now: Duration,
     budget: &mut Budget,
 ) -> Result<Plan, Status> {
-    let parts = records::parts(state, stack, number).into_iter();
-    before(stack, parts.flat_map(|part| &part.changes).collect()).plan(state, now, budget)
+    let rollback = Rollback::of(state, stack, number, Trigger::Command);
+    before(state, stack, rollback).plan(state, now, budget)
 }
 
 /// Plans the rollback of the running deployment `head`.
@@ -125,19 +125,16 @@ pub(in crate::control::stack) fn roll_back(
             "this deployment changed no setting: `swarm stack rollback` reverts the last one that did",
         ));
     }
-    let rollback = Rollback::of(state, head);
-    let (changes, notes) = rollback.select(state);
-    let mut wanted = before(&head.stack, changes);
-    wanted.warnings = notes;
-    wanted.rollback = Some(rollback);
-    wanted.plan(state, now, &mut Budget::default())
+    let rollback = Rollback::of(state, &head.stack, head.number, Trigger::Failure);
+    before(state, &head.stack, rollback).plan(state, now, &mut Budget::default())
 }
 
-/// Returns the desired state that reverts `changes`.
-fn before(stack: &str, changes: Vec<&StackChange>) -> DesiredStack {
+/// Returns the state of the stack that `rollback` restores.
+fn before(state: &State, stack: &str, rollback: Rollback) -> DesiredStack {
+    let (changes, warnings) = rollback.select(state);
     let mut wanted = DesiredStack {
         stack: stack.to_owned(),
-        is_undo: true,
+        warnings,
         ..DesiredStack::default()
     };
     for change in changes {
@@ -157,5 +154,6 @@ fn before(stack: &str, changes: Vec<&StackChange>) -> DesiredStack {
             }
         }
     }
+    wanted.rollback = Some(rollback);
     wanted
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use swarm_proto::actions::remove;
 use swarm_proto::metadata::with_object;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::{Network, ObjectKind, Service, ServiceSpec, StackAction};
 use tonic::Status;
@@ -23,7 +24,8 @@ impl Planner<'_> {
         name: &str,
         before: Before,
     ) -> Result<(), Status> {
-        if kind != ObjectKind::Service && held::check_removal(&self.state, kind, id).is_err() {
+        let now = since_epoch(&self.at);
+        if kind != ObjectKind::Service && held::check_removal(&self.state, kind, id, now).is_err() {
             self.keep_in_use(kind, name);
             return Ok(());
         }
@@ -55,7 +57,7 @@ impl Planner<'_> {
                 self.remove(ObjectKind::Service, &old.id, old.name(), before)?;
                 self.record_claims(&old);
             } else if is_ours
-                && !wanted.is_undo
+                && wanted.rollback.is_none()
                 && !wanted.services.iter().any(|spec| spec.name() == old.name())
             {
                 let detail = "not in the file: --prune removes it".to_owned();
@@ -95,7 +97,7 @@ impl Planner<'_> {
 
     /// Refuses to rename a service of an earlier release whose removal would delete a part of its data.
     fn check_rename(&self, old: &Service, wanted: &DesiredStack) -> Result<(), Status> {
-        if wanted.is_undo
+        if wanted.rollback.is_some()
             || !data_rule::has_unkept_data(&self.state, old)
             || self.successors(old, wanted).is_empty()
         {
@@ -135,9 +137,11 @@ impl Planner<'_> {
             if is_ours && wanted.should_remove(kind, spec.name()) {
                 let name = spec.name().to_owned();
                 let removed = self.remove(kind, &id, &name, before_file(kind, spec));
-                // A service that a rollback leaves alone may still use the file.
                 if self.rollback.is_none() {
                     removed?;
+                } else if removed.is_err() {
+                    // A service that the rollback leaves alone still uses the file.
+                    self.keep_in_use(kind, &name);
                 }
             }
         }

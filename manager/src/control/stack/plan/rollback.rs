@@ -1,29 +1,27 @@
-//! What distinguishes the automatic rollback of a deployment from an undo: it keeps later changes
-//! and the tasks of the old version, restores the data of secrets, and runs no job.
+//! The rollback of a deployment: it keeps the tasks of the old version, restores the data of secrets
+//! if the record still has it, and runs no job.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use prost_types::Timestamp;
-use swarm_proto::replace::concerns_tasks;
+use swarm_proto::level::DEPLOYMENTS;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{
-    DeployedService, ObjectKind, Service, ServiceSpec, StackChange, StackRevision, TaskState,
-    UpdateState, UpdateStatus,
-};
-use swarm_store::State;
+use swarm_proto::v1::{DeployedService, ObjectKind, Service, ServiceSpec, StackChange, TaskState};
+use swarm_store::{State, files_of};
 
 use crate::deployments::records;
 use crate::deployments::services::{runs_once, unused_counter};
+use crate::orchestrator::rollback::{self, Obstacle};
 use crate::orchestrator::view::{created_at, is_live};
 use crate::volumes::overlap::common_data;
 
 /// Maximum number of stale tasks that a service lists. With more, all of its tasks are replaced.
 const STALE_MAX: usize = 1000;
 
-/// Adds to an undo record what only a rollback needs. `state` precedes the deployment.
-pub(super) fn prepare(state: &State, change: &mut StackChange) {
+/// Adds to an undo record what a rollback needs besides the spec. `state` precedes the deployment.
+pub(super) fn prepare(state: &State, change: &mut StackChange, keeps_secrets: bool) {
     if let Some((id, _)) = find(state, change) {
         change.id = id;
     }
@@ -34,7 +32,7 @@ pub(super) fn prepare(state: &State, change: &mut StackChange) {
                 .service(&change.id)
                 .is_some_and(|old| runs_once(state, old));
         }
-        Some(Before::Secret(spec)) if change.made_at.is_none() => {
+        Some(Before::Secret(spec)) if keeps_secrets && change.made_at.is_none() => {
             if let Some(old) = state.file(ObjectKind::Secret, &change.id) {
                 spec.data.clone_from(&old.data);
             }
@@ -61,9 +59,43 @@ fn find(state: &State, change: &StackChange) -> Option<(String, u64)> {
     (name == change.name).then_some((id, version))
 }
 
-/// The rollback of one running deployment.
+/// Whether the change has removed a secret whose data the record no longer has.
+fn is_lost_secret(state: &State, change: &StackChange) -> bool {
+    matches!(&change.before, Some(Before::Secret(spec)) if spec.data.is_empty())
+        && find(state, change).is_none()
+}
+
+/// Returns the kinds and names of the objects that a recorded spec refers to.
+fn references(spec: &ServiceSpec) -> Vec<(ObjectKind, &str)> {
+    let networks = spec.task.iter().flat_map(|task| &task.networks);
+    let mut all: Vec<_> = networks
+        .map(|it| (ObjectKind::Network, it.target.as_str()))
+        .collect();
+    for kind in [ObjectKind::Secret, ObjectKind::Config] {
+        let files = spec
+            .container()
+            .into_iter()
+            .flat_map(|it| files_of(it, kind));
+        all.extend(files.map(|file| (kind, file.name.as_str())));
+    }
+    let of_routes = spec.routes().iter().flat_map(|route| route.secrets());
+    all.extend(of_routes.map(|name| (ObjectKind::Secret, name)));
+    all
+}
+
+/// What has started a rollback.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Trigger {
+    /// A user's command. As the latest request, it also reverts later changes of the same objects.
+    Command,
+    /// The failure of the deployment. What users have changed since stays.
+    Failure,
+}
+
+/// The rollback of one deployment.
 #[derive(Clone, Debug)]
 pub(super) struct Rollback {
+    trigger: Trigger,
     number: u64,
     /// The store index at which the deployment was written.
     index: u64,
@@ -76,23 +108,31 @@ pub(super) struct Rollback {
 }
 
 impl Rollback {
-    pub(super) fn of(state: &State, head: &StackRevision) -> Self {
-        let parts = records::parts(state, &head.stack, head.number);
+    pub(super) fn of(state: &State, stack: &str, number: u64, trigger: Trigger) -> Self {
+        let parts = records::parts(state, stack, number);
+        let made_at = parts.first().and_then(|head| head.meta?.created_at);
         let services = parts.iter().flat_map(|part| &part.services);
         let changes = parts.iter().flat_map(|part| &part.changes);
         Self {
-            number: head.number,
-            index: head.version(),
+            trigger,
+            number,
+            index: parts.first().map_or(0, |head| head.version()),
             began: changes
                 .clone()
-                .filter_map(|it| it.made_at.as_ref())
-                .map(since_epoch)
-                .fold(records::since(head), Duration::min),
+                .filter_map(|it| it.made_at)
+                .chain(made_at)
+                .map(|at| since_epoch(&at))
+                .min()
+                .unwrap_or_default(),
             services: services.map(|it| (it.name.clone(), it.clone())).collect(),
             changes: changes
                 .map(|it| ((it.kind.clone(), it.name.clone()), it.clone()))
                 .collect(),
         }
+    }
+
+    pub(super) fn is_automatic(&self) -> bool {
+        self.trigger == Trigger::Failure
     }
 
     /// Returns the changes to revert, and notes about what is left as it is.
@@ -110,6 +150,12 @@ impl Rollback {
                 ));
                 continue;
             }
+            if is_lost_secret(state, change) {
+                notes.push(format!(
+                    "secret {name} stays removed: its data is not retained"
+                ));
+                continue;
+            }
             if self.is_mid_run(state, change) {
                 notes.push(format!("the running task of {name} is left to finish"));
                 // Removing a service that the deployment has created would stop the task.
@@ -122,6 +168,30 @@ impl Rollback {
         (reverted, notes)
     }
 
+    /// Fails if a service to restore needs an object that neither exists nor is restored with it.
+    pub(super) fn check_target(&self, state: &State) -> Result<(), Obstacle> {
+        let (reverted, _) = self.select(state);
+        let mut missing = BTreeSet::new();
+        for change in &reverted {
+            let Some(Before::Service(spec)) = &change.before else {
+                continue;
+            };
+            for (kind, name) in references(spec) {
+                let is_restored = reverted
+                    .iter()
+                    .any(|it| it.kind == kind.word() && it.name == name && it.before.is_some());
+                if !is_restored && state.resolve(kind, name).is_err() {
+                    missing.insert(format!("{} {name}", kind.word()));
+                }
+            }
+            missing.extend(rollback::missing_image(state, spec));
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        Err(Obstacle::Missing(missing.into_iter().collect()))
+    }
+
     fn deployed(&self, change: &StackChange) -> Option<&DeployedService> {
         self.services
             .get(&change.name)
@@ -129,6 +199,9 @@ impl Rollback {
     }
 
     fn was_changed_later(&self, state: &State, change: &StackChange) -> bool {
+        if self.trigger == Trigger::Command {
+            return false;
+        }
         match self.deployed(change) {
             Some(deployed) => state
                 .service(&deployed.id)
@@ -182,9 +255,15 @@ impl Rollback {
             .filter(|id| !id.is_empty())
     }
 
-    fn runs_once(&self, name: &str) -> bool {
-        self.change(ObjectKind::Service, name)
-            .is_some_and(|change| change.runs_once)
+    /// Whether the restored service is a job or a one-shot service. A record of release 0.5.0 may
+    /// lack `runs_once`.
+    fn runs_once(&self, restored: &Service) -> bool {
+        let name = restored.name();
+        let change = self.change(ObjectKind::Service, name);
+        let is_awaited = self.services.get(name).is_some_and(|it| it.must_complete);
+        change.is_some_and(|it| it.runs_once)
+            || restored.is_job()
+            || (is_awaited && restored.may_complete())
     }
 
     /// Adapts the `spec` to restore to what has happened to the service since. Its `force_update`
@@ -196,17 +275,25 @@ impl Rollback {
         spec: &mut ServiceSpec,
         restores_files: bool,
     ) -> Vec<String> {
-        let (Some(deployed), Some(current)) = (self.services.get(service.name()), &service.spec)
-        else {
+        let Some(current) = &service.spec else {
             return Vec::new();
         };
-        if current.mode != deployed.mode {
+        let deployed = self.services.get(service.name());
+        if self.is_automatic() && deployed.is_some_and(|it| it.mode != current.mode) {
             spec.mode = current.mode;
         }
         let counter = spec.force_update();
-        let stale: Vec<String> = state
+        let old_tasks: Vec<_> = state
             .tasks_of_service(&service.id)
             .filter(|task| is_live(task) && task.spec.iter().any(|it| it.force_update == counter))
+            .collect();
+        if old_tasks.is_empty() && !restores_files {
+            // No task is replaced only to get the same data again.
+            spec.task.get_or_insert_default().force_update = current.force_update();
+            return Vec::new();
+        }
+        let stale: Vec<String> = old_tasks
+            .into_iter()
             .filter(|task| {
                 (restores_files && created_at(task) >= self.began)
                     || service.stale_tasks.contains(&task.id)
@@ -219,7 +306,9 @@ impl Rollback {
         } else {
             STALE_MAX
         };
-        if stale.len() > limit || current.force_update() > deployed.force_update {
+        let was_forced_later = self.is_automatic()
+            && deployed.is_some_and(|it| current.force_update() > it.force_update);
+        if stale.len() > limit || was_forced_later {
             spec.task.get_or_insert_default().force_update = unused_counter(service);
             return Vec::new();
         }
@@ -227,29 +316,24 @@ impl Rollback {
     }
 
     /// Marks the service `new`, which replaces `old`, as restored.
-    pub(super) fn mark(&self, old: Option<&Service>, new: &mut Service, at: Timestamp) {
-        // Scaling back is no new version.
-        if old.is_some_and(|old| old.revision == new.revision) {
+    pub(super) fn mark(
+        &self,
+        state: &State,
+        old: Option<&Service>,
+        new: &mut Service,
+        at: Timestamp,
+    ) {
+        // Scaling back is no new version. Without a record, a client would see a failed update.
+        if old.is_some_and(|old| old.revision == new.revision)
+            || state.feature_level() < DEPLOYMENTS
+        {
             return;
         }
-        new.rolled_back = true;
-        if !self.runs_once(new.name()) {
-            let message = format!("rolled back with deployment {} of its stack", self.number);
-            new.update_status = Some(UpdateStatus {
-                state: UpdateState::RollbackStarted.into(),
-                rollback_cause: message.clone(),
-                message,
-                ..UpdateStatus::default()
-            });
-            return;
-        }
-        let specs = old.and_then(|old| old.spec.as_ref()).zip(new.spec.as_ref());
-        if specs.is_none_or(|(old, new)| concerns_tasks(old, new)) {
-            new.restored_revision = new.revision;
-            new.update_status = None;
-        }
-        if new.is_dormant() {
-            new.runs.iter_mut().for_each(|run| run.replace(Some(at)));
+        let runs_once = self.runs_once(new);
+        rollback::mark(state, old, new, runs_once, at);
+        if self.is_automatic() && !runs_once {
+            let cause = format!("rolled back with deployment {} of its stack", self.number);
+            new.update_status = Some(rollback::status_after_failure(cause));
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use swarm_proto::actions::{create, update};
 use swarm_proto::difference::{Difference, keep_spelling, topics};
+use swarm_proto::level::DEPLOYMENTS;
 use swarm_proto::replace::concerns_tasks;
 use swarm_proto::settings::FORCED_UPDATES;
 use swarm_proto::time::since_epoch;
@@ -37,7 +38,7 @@ impl Planner<'_> {
         let old = self.state.service_by_name(name).cloned();
         let mut image = pull_rules::Choice::default();
         // An undo restores the addresses, ports and pull rules as they were stored.
-        if !self.is_undo {
+        if self.rollback.is_none() {
             let id = old.as_ref().map_or("", |old| &old.id);
             let mut warnings = addresses::drop_unavailable(&self.state, id, &mut spec);
             warnings.extend(pull_rules::warnings(&self.state, &spec));
@@ -55,7 +56,7 @@ impl Planner<'_> {
                 service::creation(&self.state, spec, self.budget).map_err(named)?;
             new.volume_claims = claims.to_vec();
             if let Some(rollback) = self.rollback {
-                rollback.mark(None, &mut new, self.at);
+                rollback.mark(&self.state, None, &mut new, self.at);
             }
             let notice = service::data_notice(&self.state, &new);
             self.planned.warnings.extend(notice);
@@ -108,15 +109,17 @@ impl Planner<'_> {
             true => old.is_dormant() && !old.is_job(),
             false => needs_retry(&self.state, &old, now),
         };
-        if is_retried && !self.is_undo {
+        if is_retried && self.rollback.is_none() {
             set_counter(&mut spec, unused_counter(&old));
             (new, network) = change(spec)?;
             step.get_or_insert_with(|| plain_step(name, "retry after a failure"))
                 .replaces_tasks = true;
         }
         if let Some(rollback) = self.rollback {
-            new.stale_tasks = stale_tasks;
-            rollback.mark(Some(&*old), &mut new, self.at);
+            if self.state.feature_level() >= DEPLOYMENTS {
+                new.stale_tasks = stale_tasks;
+            }
+            rollback.mark(&self.state, Some(&*old), &mut new, self.at);
         }
         image.check(&self.state, &new).map_err(named)?;
         for claim in claims {

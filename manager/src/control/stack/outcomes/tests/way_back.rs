@@ -1,0 +1,348 @@
+//! Tests that every kind of rollback restores the former release, and that nothing it needs is removed.
+
+use swarm_proto::v1::{RollbackServiceRequest, UndoStackRequest};
+
+use super::*;
+use crate::control::{Revertible, service_rollback};
+
+impl World {
+    /// Deploys `services` with one secret, which they all use, under the name `secret`.
+    async fn deploy_with_secret(&mut self, secret: &str, services: &[ServiceSpec]) -> StackPlan {
+        let mut services = services.to_vec();
+        for spec in &mut services {
+            let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
+            secret.clone_into(&mut container.secrets[0].name);
+        }
+        self.secret = secret.to_owned();
+        self.deploy(&format!("data of {secret}"), &services).await
+    }
+
+    async fn roll_back_stack(&mut self) -> Result<StackPlan, Status> {
+        let request = UndoStackRequest {
+            name: "shop".to_owned(),
+            ..UndoStackRequest::default()
+        };
+        let control = self.control();
+        let plan = control.undo_stack(request).await;
+        self.adopt(&control);
+        plan
+    }
+
+    async fn roll_back_service(&mut self, name: &str) -> Result<(), Status> {
+        let request = RollbackServiceRequest {
+            r#ref: name.to_owned(),
+            ..RollbackServiceRequest::default()
+        };
+        let control = self.control();
+        let outcome = control.rollback_service(request).await;
+        self.adopt(&control);
+        outcome.map(drop)
+    }
+
+    async fn remove_secret(&mut self, name: &str) -> Result<(), Status> {
+        let request = RemoveFileRequest {
+            r#ref: name.to_owned(),
+        };
+        let control = self.control();
+        let outcome = control.remove_secret(request).await;
+        self.adopt(&control);
+        outcome.map(drop)
+    }
+
+    fn has_secret(&self, name: &str) -> bool {
+        self.cluster.state.resolve(ObjectKind::Secret, name).is_ok()
+    }
+
+    fn running_images(&self, name: &str) -> Vec<String> {
+        let tasks = self.running(name).into_iter();
+        tasks
+            .map(|it| it.container().unwrap().image.clone())
+            .collect()
+    }
+
+    fn task_count(&self, name: &str) -> usize {
+        self.cluster.tasks(&self.service(name).id).len()
+    }
+
+    /// Releases `file`, whose service "migrate" must complete.
+    async fn release_with_migration(&mut self, file: &[ServiceSpec]) {
+        self.deploy("x", file).await;
+        self.exit("migrate", TaskState::Complete);
+        self.ends(Succeeded, "").await;
+    }
+}
+
+#[tokio::test]
+async fn a_stacks_rollback_by_command_runs_no_migration() {
+    for migration in [job, one_shot] {
+        let mut world = World::new(false);
+        for image in ["v1", "v2"] {
+            let [_, web] = after_migration(image);
+            world.release_with_migration(&[migration(image), web]).await;
+        }
+        world.roll_back_stack().await.unwrap();
+        world.ends(Succeeded, "").await;
+        assert_eq!(world.running_images("web"), ["v1"]);
+        assert_eq!(
+            (world.image("migrate"), world.task_count("migrate")),
+            ("v1".to_owned(), 2)
+        );
+
+        // The next release runs it again.
+        let [_, web] = after_migration("v2");
+        world.release_with_migration(&[migration("v2"), web]).await;
+        assert_eq!(world.task_count("migrate"), 3);
+    }
+}
+
+#[tokio::test]
+async fn a_services_rollback_runs_no_migration() {
+    for migration in [job, one_shot] {
+        let mut world = World::new(false);
+        for image in ["v1", "v2"] {
+            world.release_with_migration(&[migration(image)]).await;
+        }
+        world.roll_back_service("migrate").await.unwrap();
+        world.cluster.settle_for(60);
+        assert_eq!(
+            (world.image("migrate"), world.task_count("migrate")),
+            ("v1".to_owned(), 2)
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_failure_action_runs_no_migration() {
+    let mut world = World::new(false);
+    let migration = |image| ServiceSpec {
+        update: self_reverting(image).update,
+        ..one_shot(image)
+    };
+    world.release_with_migration(&[migration("v1")]).await;
+    world.deploy("x", &[migration(BAD_IMAGE)]).await;
+    world.ends(Failed, "rolled back").await;
+    world.cluster.settle_for(60);
+    assert_eq!(world.running("migrate"), []);
+    assert_eq!(world.image("migrate"), "v1");
+}
+
+#[tokio::test]
+async fn a_server_whose_release_exits_with_0_runs_again_after_a_rollback() {
+    for is_of_stack in [false, true] {
+        let mut world = World::new(false);
+        let stop_first = |image| ServiceSpec {
+            update: None,
+            ..one_shot(image)
+        };
+        world.succeeds("x", &[stop_first("v1")]).await;
+        world.release_with_migration(&[stop_first("v2")]).await;
+        if is_of_stack {
+            world.roll_back_stack().await.unwrap();
+        } else {
+            world.roll_back_service("migrate").await.unwrap();
+        }
+        world.cluster.settle_for(60);
+        assert_eq!(world.running_images("migrate"), ["v1"]);
+    }
+}
+
+#[tokio::test]
+async fn a_restored_service_does_not_wait_for_its_dependency() {
+    let mut world = World::new(false);
+    let mut web = server("web", "v1");
+    web.depends_on = vec![Dependency {
+        service: "db".to_owned(),
+        condition: DependencyCondition::Healthy.into(),
+    }];
+    world.succeeds("x", &[server("db", "v1"), web]).await;
+    world.succeeds("x", &[server("db", "v1")]).await;
+    let db = world.service("db").id;
+    world
+        .cluster
+        .change_service(&db, |it| container(it).image = BAD_IMAGE.to_owned());
+    world.cluster.settle_for(30);
+    world.roll_back_stack().await.unwrap();
+    world.cluster.settle_for(30);
+    assert_eq!(world.running_images("web"), ["v1"]);
+}
+
+#[tokio::test]
+async fn pruning_leaves_what_the_failure_action_returns_to() {
+    let mut world = World::new(false);
+    let stop_first = |image| {
+        let mut spec = self_reverting(image);
+        spec.update
+            .as_mut()
+            .unwrap()
+            .set_order(UpdateOrder::StopFirst);
+        [spec]
+    };
+    world.deploy_with_secret("key-1", &stop_first("v1")).await;
+    world.ends(Succeeded, "").await;
+    world
+        .deploy_with_secret("key-2", &stop_first(BAD_IMAGE))
+        .await;
+    world.ends(Failed, "update rolled back").await;
+    world.cluster.settle_for(30);
+    assert_eq!(world.running_images("web"), ["v1"]);
+}
+
+#[tokio::test]
+async fn the_last_working_version_keeps_its_secret_through_several_failed_releases() {
+    let mut world = World::new(false);
+    let file = |image| {
+        [ServiceSpec {
+            update: None,
+            ..server("web", image)
+        }]
+    };
+    world.deploy_with_secret("key-1", &file("v1")).await;
+    world.ends(Succeeded, "").await;
+    for secret in ["key-2", "key-3", "key-4"] {
+        world.deploy_with_secret(secret, &file(BAD_IMAGE)).await;
+        world
+            .ends(Failed, "`swarm stack rollback shop` restores")
+            .await;
+    }
+    let refusal = world.remove_secret("key-1").await.unwrap_err();
+    assert!(
+        refusal
+            .message()
+            .contains("secret key-1 is in use by the previous version")
+    );
+    let (state, now) = (&world.cluster.state, world.cluster.now);
+    assert_eq!(
+        service_rollback(state, &world.service("web"), now).unwrap(),
+        "swarm service rollback --to 1 web"
+    );
+    world.roll_back_stack().await.unwrap();
+    world.ends(Succeeded, "").await;
+    assert_eq!(world.running_images("web"), ["v1"]);
+}
+
+#[tokio::test]
+async fn a_rollback_needs_only_the_secrets_of_its_target() {
+    let mut world = World::new(false);
+    for (secret, image) in [("key-1", "v1"), ("key-2", "v2"), ("key-3", "v3")] {
+        world
+            .deploy_with_secret(secret, &[server("web", image)])
+            .await;
+        world.ends(Succeeded, "").await;
+    }
+    assert!(!world.has_secret("key-1"), "the third deployment prunes it");
+    world.roll_back_stack().await.unwrap();
+    world.ends(Succeeded, "").await;
+    assert_eq!(world.running_images("web"), ["v2"]);
+
+    let before = world.service("web");
+    let refusal = world.roll_back_stack().await.unwrap_err();
+    assert!(
+        refusal.message().contains("secret key-1 has been removed"),
+        "{refusal}"
+    );
+    assert_eq!(world.service("web"), before);
+}
+
+#[tokio::test]
+async fn a_rollback_names_a_removed_secret_and_accepts_a_new_one_of_that_name() {
+    let mut world = World::new(false);
+    for (secret, image) in [("key-1", "v1"), ("key-2", "v2")] {
+        world
+            .deploy_with_secret(secret, &[server("web", image)])
+            .await;
+        world.ends(Succeeded, "").await;
+    }
+    world.remove_secret("key-1").await.unwrap();
+    let before = world.service("web");
+    let refusal = world.roll_back_service("web").await.unwrap_err();
+    assert!(
+        refusal.message().contains("secret key-1 has been removed"),
+        "{refusal}"
+    );
+    assert_eq!(world.service("web"), before);
+    assert_eq!(
+        service_rollback(&world.cluster.state, &before, world.cluster.now),
+        None
+    );
+
+    world.head.prune = false;
+    world.deploy_with_secret("key-1", &[]).await;
+    world.roll_back_service("web").await.unwrap();
+    // The task of the second version is still running.
+    let refusal = world.remove_secret("key-2").await.unwrap_err();
+    assert!(refusal.message().contains("in use by task"), "{refusal}");
+    world.cluster.settle_for(60);
+    assert_eq!(world.running_images("web"), ["v1"]);
+    world.remove_secret("key-2").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_command_restores_the_secret_data_of_a_failed_release() {
+    for file in [[server("web", "v1")], [self_reverting("v1")]] {
+        let mut world = World::new(false);
+        world.succeeds("good-data", &file).await;
+        let old = world.running("web").remove(0).id;
+        world.cluster.rejects_tasks = true;
+        for _attempt in 0..2 {
+            world.deploy("broken-data", &file).await;
+            world
+                .ends(Failed, "`swarm stack rollback shop` restores")
+                .await;
+        }
+        let (state, now) = (&world.cluster.state, world.cluster.now);
+        let failed = Revertible::of(state, "shop", now).unwrap();
+        assert!(failed.has_changed(state, &world.service("web")));
+        world.cluster.rejects_tasks = false;
+        world.roll_back_stack().await.unwrap();
+        world.ends(Succeeded, "").await;
+        assert_eq!(
+            (world.copies("good-data"), world.copies("broken-data")),
+            (1, 0)
+        );
+        assert_eq!(world.running("web")[0].id, old);
+    }
+}
+
+#[tokio::test]
+async fn a_command_replaces_no_task_for_secret_data_that_it_cannot_restore() {
+    let (mut world, file) = (World::new(false), [server("web", "v1")]);
+    world.succeeds("first-data", &file).await;
+    world.succeeds("second-data", &file).await;
+    let old = world.running("web").remove(0).id;
+    let plan = world.roll_back_stack().await.unwrap();
+    assert!(plan.warnings[0].contains("keeps its current data"));
+    world.ends(Succeeded, "").await;
+    assert_eq!(world.running("web")[0].id, old);
+}
+
+#[tokio::test]
+async fn no_rollback_is_advised_that_would_remove_the_stack_or_go_too_far() {
+    let mut world = World::new(false);
+    world.deploy("x", &[self_reverting(BAD_IMAGE)]).await;
+    world.ends(Failed, "").await;
+    let advises = |world: &World| {
+        world
+            .record()
+            .rollout
+            .unwrap()
+            .message
+            .contains("stack rollback")
+    };
+    assert!(!advises(&world));
+    world.succeeds("x", &[self_reverting("v1")]).await;
+    world.succeeds("x", &[self_reverting("v2")]).await;
+    world.deploy("x", &[self_reverting(BAD_IMAGE)]).await;
+    world.ends(Failed, "rolled back").await;
+    assert!(!advises(&world));
+}
+
+#[tokio::test]
+async fn a_service_that_updates_without_a_gap_rolls_back_without_one() {
+    let mut world = World::new(false);
+    world.succeeds("x", &[server("web", "v1")]).await;
+    world.succeeds("x", &[server("web", "v2")]).await;
+    world.cluster.rejects_tasks = true;
+    world.roll_back_stack().await.unwrap();
+    world.cluster.settle_for(30);
+    assert_eq!(world.running_images("web"), ["v2"]);
+}
