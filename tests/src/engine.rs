@@ -82,6 +82,19 @@ impl Engine {
         client(&self.socket)
     }
 
+    /// Returns the PID of `dockerd`, which is the child of its namespace's init.
+    ///
+    /// # Errors
+    /// Fails if the engine has ended.
+    pub fn pid(&self) -> Result<i32> {
+        let first_child = |pid: i32| -> Result<i32> {
+            let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))?;
+            let first = children.split_whitespace().next();
+            Ok(first.context("the engine has ended")?.parse()?)
+        };
+        first_child(first_child(self.process.id().try_into()?)?)
+    }
+
     /// Returns the path of the API socket.
     #[must_use]
     pub fn socket(&self) -> &Path {

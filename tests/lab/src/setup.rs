@@ -209,6 +209,21 @@ impl Lab {
         })
     }
 
+    /// Kills the registry, and waits until it has ended.
+    ///
+    /// # Errors
+    /// Fails if it does not end.
+    pub fn stop_registry(&self) -> Result<()> {
+        wait_until(Duration::from_secs(20), "the registry has ended", || {
+            let running = self.processes_on_switch("docker-registry")?;
+            for &pid in &running {
+                let pid = nix::unistd::Pid::from_raw(pid);
+                nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL)?;
+            }
+            Ok(running.is_empty().then_some(()))
+        })
+    }
+
     fn start_dns(&self) -> Result<()> {
         // DNS server for names outside the cluster.
         self.spawn_on_switch(

@@ -22,6 +22,7 @@ pub mod machine;
 pub mod overlay;
 mod polls;
 mod published;
+mod release;
 pub mod report;
 mod runc;
 mod services;
@@ -62,7 +63,7 @@ pub struct Bench {
     pub database_megabytes: u64,
     /// Whether to also measure Docker Swarm, if it is installed.
     pub with_docker: bool,
-    /// The directory with the programs of another build, which `updates` and `takeover` also measure.
+    /// The directory with the programs of another build, which `updates`, `release` and `takeover` also measure.
     pub against: Option<PathBuf>,
 }
 
@@ -90,6 +91,11 @@ pub const PARTS: &[Part] = &[
         run: updates::run,
     },
     Part {
+        name: "release",
+        about: "an update with a download, health checks and a busy disk, with --against and --with-docker",
+        run: release::run,
+    },
+    Part {
         name: "takeover",
         about: "a worker dies under a connection pool, against another build with --against",
         run: takeover::run,
@@ -106,7 +112,7 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "idle",
-        about: "CPU time, wake-ups and memory of idle nodes; the size of the programs",
+        about: "CPU time, wake-ups and memory of idle nodes, against Docker with --with-docker; the size of the programs",
         run: idle::run,
     },
     Part {

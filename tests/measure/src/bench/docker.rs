@@ -14,6 +14,38 @@ use super::report::{Report, Samples, Section};
 
 const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 
+/// Three Docker Engines on lab hosts, all of them managers of one swarm. h1 leads.
+pub(super) struct DockerSwarm {
+    /// By host. They come first, so that they end before their hosts do.
+    pub engines: BTreeMap<&'static str, Engine>,
+    pub cluster: Cluster,
+    formed_in: Duration,
+}
+
+impl DockerSwarm {
+    pub(super) fn up() -> Result<Self> {
+        let mut cluster = Cluster::unformed(HOSTS.len())?;
+        let mut engines = BTreeMap::new();
+        for host in HOSTS {
+            cluster.stop(host)?;
+            engines.insert(host, Engine::start(&cluster, host)?);
+        }
+        let start = Instant::now();
+        let addr = cluster.addr("h1")?;
+        engines["h1"].docker(&["swarm", "init", "--advertise-addr", addr])?;
+        let token = engines["h1"].docker(&["swarm", "join-token", "-q", "manager"])?;
+        for host in ["h2", "h3"] {
+            let leader = format!("{addr}:2377");
+            engines[host].docker(&["swarm", "join", "--token", token.trim(), &leader])?;
+        }
+        Ok(Self {
+            engines,
+            cluster,
+            formed_in: start.elapsed(),
+        })
+    }
+}
+
 /// Runs the benchmark.
 ///
 /// # Errors
@@ -35,27 +67,10 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     };
     let mut conditions = Conditions::default();
     conditions.sample()?;
-    let mut cluster = Cluster::unformed(3)?;
-    for host in HOSTS {
-        cluster.stop(host)?;
-    }
-    let engines = HOSTS
-        .iter()
-        .map(|host| Ok((*host, Engine::start(&cluster, host)?)))
-        .collect::<Result<BTreeMap<_, _>>>()?;
-    let docker = |host: &str, args: &[&str]| engines[host].docker(args);
+    let swarm = DockerSwarm::up()?;
+    let docker = |host: &str, args: &[&str]| swarm.engines[host].docker(args);
     let mut formed = Samples::default();
-    let start = Instant::now();
-    docker(
-        "h1",
-        &["swarm", "init", "--advertise-addr", cluster.addr("h1")?],
-    )?;
-    let token = docker("h1", &["swarm", "join-token", "-q", "manager"])?;
-    for host in ["h2", "h3"] {
-        let addr = format!("{}:2377", cluster.addr("h1")?);
-        docker(host, &["swarm", "join", "--token", token.trim(), &addr])?;
-    }
-    formed.push(start.elapsed().as_secs_f64());
+    formed.push(swarm.formed_in.as_secs_f64());
     section.add_samples("three managers formed, from running engines", &formed, None);
     docker("h1", &["network", "create", "--driver", "overlay", "net"])?;
     for host in HOSTS {
@@ -121,8 +136,7 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
         section.add_samples(&format!("service rm, {replicas} → gone"), &removals, None);
     }
     section.note(String::from_utf8_lossy(&version.stdout).trim().to_owned());
-    // The engines end before their hosts do.
-    drop(engines);
+    drop(swarm);
     conditions.sample()?;
     section.set_conditions(conditions);
     report.add(section);

@@ -9,13 +9,16 @@ use anyhow::{Context as _, Result};
 use swarm_lab::bin_dir;
 use swarm_tests::cluster::{Cluster, nginx};
 
+use super::docker::DockerSwarm;
 use super::machine::Conditions;
 use super::report::{Goal, Report, Section, number};
 use super::{Bench, leader, memory_of};
 
 const WORKER: &str = "h4";
 /// Duration of one measurement, which spans several rounds of each periodic check.
-const DURATION: Duration = Duration::from_secs(15);
+const DURATION: Duration = Duration::from_secs(30);
+/// Time before a measurement in which the work of the last change subsides.
+const SETTLING: Duration = Duration::from_secs(30);
 /// The goal for a manager, in percent of a core.
 const CPU_MAX: f64 = 0.5;
 
@@ -23,7 +26,7 @@ const CPU_MAX: f64 = 0.5;
 ///
 /// # Errors
 /// Fails if a cluster operation fails.
-pub fn run(_: &Bench, report: &mut Report) -> Result<()> {
+pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     let mut conditions = Conditions::default();
     conditions.sample()?;
     let header = ["", "% of a core", "wake-ups/s", "MiB resident"];
@@ -31,8 +34,9 @@ pub fn run(_: &Bench, report: &mut Report) -> Result<()> {
     let cluster = Cluster::up(4, 3)?;
     let leader = leader(&cluster)?;
     let follower = if leader == "h1" { "h2" } else { "h1" };
-    let hosts = [leader.as_str(), follower, WORKER];
-    let [leading, following, worker] = measure(&cluster, hosts)?;
+    let pid = |host| anyhow::Ok(cluster.swarmd(host)?.as_raw());
+    let pids = [pid(leader.as_str())?, pid(follower)?, pid(WORKER)?];
+    let [leading, following, worker] = measure(pids)?;
     let ten_each = [
         "--replicas",
         "30",
@@ -41,7 +45,8 @@ pub fn run(_: &Bench, report: &mut Report) -> Result<()> {
         &nginx(),
     ];
     cluster.service("h1", "web", 30, &ten_each)?;
-    let [loaded, ..] = measure(&cluster, hosts)?;
+    let [loaded, ..] = measure(pids)?;
+    drop(cluster);
     for (name, usage, goal) in [
         ("leader", leading, Some(CPU_MAX)),
         ("follower", following, Some(CPU_MAX)),
@@ -58,6 +63,16 @@ pub fn run(_: &Bench, report: &mut Report) -> Result<()> {
             );
         }
     }
+    if bench.with_docker {
+        let names = ["leader", "follower", "leader with 10 tasks"];
+        let pairs = [leading, following, loaded].into_iter().zip(of_docker()?);
+        for (name, (ours, theirs)) in names.into_iter().zip(pairs) {
+            let cells = [theirs.cpu, theirs.wake_ups, theirs.resident].map(number);
+            section.row([&[format!("Docker: {name}")], &cells[..]].concat());
+            let name = format!("CPU of an idle {name} / Docker's");
+            section.headline(name, ours.cpu / theirs.cpu, Goal::AtMost(1.0));
+        }
+    }
     section.headline(
         "idle leader, MiB resident",
         leading.resident,
@@ -72,14 +87,25 @@ pub fn run(_: &Bench, report: &mut Report) -> Result<()> {
         let size = fs::metadata(bin_dir()?.join(program))?.len() as f64 / 1e6;
         section.headline(format!("{program}, MB"), size, Goal::AtMost(goal));
     }
-    section.note("Three managers and a worker. Only `swarmd` itself is counted, without shims and the DNS server.");
+    section.note("Three managers and a worker. Only `swarmd` itself is counted, without shims and the DNS server, and only `dockerd`, without containerd.");
     conditions.sample()?;
     section.set_conditions(conditions);
     report.add(section);
     Ok(())
 }
 
-/// The resource usage of one `swarmd`.
+/// Measures Docker's leader, a follower, and the leader with ten tasks.
+fn of_docker() -> Result<[Usage; 3]> {
+    let swarm = DockerSwarm::up()?;
+    let leader = &swarm.engines["h1"];
+    let pids = [leader.pid()?, swarm.engines["h2"].pid()?];
+    let [leading, following] = measure(pids)?;
+    leader.docker(&["service", "create", "-q", "--replicas=30", &nginx()])?;
+    let [loaded, _] = measure(pids)?;
+    Ok([leading, following, loaded])
+}
+
+/// The resource usage of one daemon.
 #[derive(Clone, Copy, Debug, Default)]
 struct Usage {
     /// Percent of a core.
@@ -90,10 +116,10 @@ struct Usage {
     resident: f64,
 }
 
-fn measure<const N: usize>(cluster: &Cluster, hosts: [&str; N]) -> Result<[Usage; N]> {
+fn measure<const N: usize>(pids: [i32; N]) -> Result<[Usage; N]> {
+    std::thread::sleep(SETTLING);
     let mut before = Vec::new();
-    for host in hosts {
-        let pid = cluster.swarmd(host)?.as_raw();
+    for pid in pids {
         before.push((pid, cpu_time(pid)?, switches(pid)?));
     }
     std::thread::sleep(DURATION);

@@ -38,7 +38,7 @@ struct Args {
     /// Also measure Docker Swarm, if dockerd is installed
     #[arg(long)]
     with_docker: bool,
-    /// In the part `updates`, also measure the build whose swarm and swarmd are in this directory
+    /// In `updates`, `release` and `takeover`, also measure the build whose swarm and swarmd are in this directory
     #[arg(long, value_name = "DIR", conflicts_with = "record")]
     against: Option<PathBuf>,
     /// The commit that is measured, for the heading
