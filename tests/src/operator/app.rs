@@ -15,6 +15,7 @@ mod notifications;
 mod outages;
 mod regions;
 mod releases;
+mod rollbacks;
 mod verdict;
 mod world;
 
@@ -40,6 +41,8 @@ const OPERATIONS: &[(&str, usize, Operation)] = &[
     ("deploy", 3, changes::deploy),
     ("rollback", 3, changes::rollback),
     ("broken-update", 3, changes::broken_update),
+    ("advised-rollback", 4, rollbacks::as_advised),
+    ("lose-registry", 2, rollbacks::without_registry),
     ("scale", 3, changes::scale),
     ("drain", 3, changes::drain),
     ("update-etcd", 1, changes::update_etcd),
