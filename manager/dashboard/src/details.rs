@@ -281,6 +281,30 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_versions_that_failed_are_marked() {
+        let earlier = |number, unconverged| ServiceRevision {
+            number,
+            spec: Some(ServiceSpec::default().into()),
+            unconverged,
+            ..ServiceRevision::default()
+        };
+        let mut updated = Service {
+            revision: 3,
+            history: vec![earlier(1, false), earlier(2, true)],
+            ..Service::default()
+        };
+        for (state, is_failed) in [(UpdateState::Completed, false), (UpdateState::Paused, true)] {
+            updated
+                .update_status
+                .get_or_insert_default()
+                .set_state(state);
+            let revisions = &service(&State::default(), &updated)["revisions"];
+            let failed = [0, 1, 2].map(|at| revisions[at]["failed"] == true);
+            assert_eq!(failed, [is_failed, true, false]);
+        }
+    }
+
+    #[test]
     fn the_versions_and_the_rollback_confirmation_name_every_field() {
         for case in field_changes() {
             let earlier = ServiceRevision {

@@ -80,6 +80,7 @@ mod resource_limits;
 mod restart_policy;
 mod restores;
 mod returning_nodes;
+mod rollbacks;
 mod route_health;
 mod routes;
 mod runtime_options;

@@ -96,7 +96,8 @@ fn diverged(
     );
     let is_unused = |volume: &&ClusterVolume| {
         let details = volume.details.as_ref();
-        details.is_some_and(|it| it.last_used_at.is_none() && !it.in_use && it.ancestry.is_some())
+        details.is_some_and(|it| it.last_used_at.is_none() && !it.in_use)
+            && !volume.ancestry().ancestors.is_empty()
     };
     let advice = if together.values().all(is_unused) {
         format!(

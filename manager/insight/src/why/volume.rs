@@ -235,6 +235,23 @@ mod tests {
     }
 
     #[test]
+    fn no_advice_deletes_the_original_of_a_restored_volume_that_was_never_used() {
+        for is_used in [false, true] {
+            let (mut returned, mut restored) = (volume("h1"), volume("h2"));
+            returned.bindings.clear();
+            let details = restored.details.get_or_insert_default();
+            details.restored_from.clone_from(&returned.id);
+            details.last_used_at = is_used.then(|| timestamp(NOW));
+            let warnings = findings(&state_with([returned, restored]), Severity::Warning);
+            assert!(
+                warnings.contains("swarm volume adopt data h1"),
+                "{warnings}"
+            );
+            assert_eq!(warnings.contains("swarm volume rm"), is_used, "{warnings}");
+        }
+    }
+
+    #[test]
     fn a_volume_that_returns_after_its_slots_went_to_a_copy_is_a_warning() {
         let (mut returned, unrelated) = (volume("h1"), volume("h2"));
         returned.bindings.clear();

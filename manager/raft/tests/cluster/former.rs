@@ -92,6 +92,42 @@ async fn a_former_manager_with_a_higher_term_cannot_disrupt_the_group() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_demoted_manager_loses_its_open_stream() {
+    let lab = Lab::new();
+    let hosts = lab.cluster(3, |_| {}).await;
+    let lead = leader(&hosts).await;
+    let (former, receiver) = (&hosts[(lead + 1) % 3], &hosts[(lead + 2) % 3]);
+    let raft_id = former.node().raft_id();
+    let heartbeat = |term: u64, number| {
+        let (leads, nothing) = (((term, Some(raft_id)), true), None::<u64>);
+        RaftMessage {
+            to: receiver.node().raft_id(),
+            from: raft_id,
+            cluster_id: "c1".into(),
+            body: encoded(&(leads, nothing, Vec::<u64>::new(), nothing)).into(),
+            number,
+            ..RaftMessage::default()
+        }
+    };
+    let identity = Identity::new(former.identity.material()).unwrap();
+    let mut client = RaftClient::new(identity.channel(&receiver.addr.to_string()).unwrap());
+    let unary = client.append_entries(heartbeat(0, 0)).await.unwrap();
+    assert!(unary.get_ref().accepts_stream);
+    let (requests, outgoing) = futures::channel::mpsc::unbounded();
+    let mut responses = client.append_stream(outgoing).await.unwrap().into_inner();
+    requests.unbounded_send(heartbeat(0, 7)).unwrap();
+    assert_eq!(responses.message().await.unwrap().unwrap().number, 7);
+
+    demote(hosts[lead].node(), &former.id(), raft_id).await;
+    let index = hosts[lead].node().propose(numbered(0)).await.unwrap();
+    receiver.has_applied(index).await;
+    requests.unbounded_send(heartbeat(TERM, 8)).unwrap();
+    let refusal = responses.message().await.unwrap_err();
+    assert_eq!(refusal.code(), Code::PermissionDenied);
+    assert!(receiver.node().leadership().borrow().term < TERM);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lagging_replica_accepts_a_leader_that_it_knows_as_a_worker() {
     let lab = Lab::new();
     let mut hosts = lab.cluster(4, |_| {}).await;

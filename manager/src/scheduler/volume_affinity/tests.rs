@@ -98,6 +98,26 @@ fn a_recreated_service_returns_to_its_volume_unless_its_constraints_exclude_the_
 }
 
 #[test]
+fn a_slot_with_one_restored_volume_is_not_sent_back_to_its_down_node() {
+    let mut world = TestCluster::gathered(2, 1, &["data", "logs"]);
+    let service = world.volume("data@n0").bindings[0].service_name.clone();
+    world.set_node_state("n0", NodeState::Down);
+    world.add_volume("data", "n1", VolumeScope::Local);
+    let bindings = world.volume("data@n0").bindings;
+    world.change_volume("data@n0", |lost| lost.bindings.clear());
+    world.change_volume("data@n1", |restored| {
+        restored.bindings = bindings;
+        restored.details.get_or_insert_default().restored_from = "data@n0".to_owned();
+    });
+    world.settle_for(100);
+    let advice = world.why_pending(&service);
+    assert!(
+        advice.contains("swarm volume forget") && !advice.contains("adopt"),
+        "{advice}"
+    );
+}
+
+#[test]
 fn a_second_volume_elsewhere_blocks_a_slot_only_if_the_slot_is_bound_to_it() {
     let mut world = with_db();
     world.add_volume("logs", "n2", VolumeScope::Local);

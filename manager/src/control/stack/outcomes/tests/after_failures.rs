@@ -114,3 +114,20 @@ async fn an_automatic_rollback_is_not_reversed_and_its_status_ends_with_the_next
     world.succeeds("x", &[good]).await;
     assert_eq!(world.service("web").update_status, None);
 }
+
+#[tokio::test]
+async fn a_deployment_that_corrects_a_constraint_does_not_fail_with_the_earlier_error() {
+    let (mut world, mut file) = (World::new(false), [server("web", "v1")]);
+    world.cluster.rejects_tasks = true;
+    world.deploy("x", &file).await;
+    world.ends(Failed, "").await;
+    world.cluster.rejects_tasks = false;
+    let placement = file[0]
+        .task
+        .as_mut()
+        .unwrap()
+        .placement
+        .get_or_insert_default();
+    placement.constraints = vec!["node.id==n0".to_owned()];
+    world.succeeds("x", &file).await;
+}
