@@ -214,7 +214,7 @@ mod tests {
                 .into(),
             ),
             since: None,
-            unconverged: false,
+            ..ServiceRevision::default()
         };
         let revisions = vec![
             revision(3, "web:1"),

@@ -49,7 +49,8 @@ impl Control {
         privileges::check(&state, old.spec.as_ref(), &spec)?;
         super::routes::resolve(&state, old.spec.as_ref(), &mut spec)?;
         warnings.extend(super::routes::review(&state, old.name(), Some(&spec))?);
-        let mut new = rollback::restore(&state, &old, spec, (self.clock)()).map_err(refused)?;
+        let mut new =
+            rollback::restore(&state, &old, earlier, spec, (self.clock)()).map_err(refused)?;
         new.meta = expecting(old.version());
         if new.restored_revision == new.revision && new.spec.iter().all(|it| it.schedule.is_none())
         {
@@ -75,7 +76,7 @@ impl Control {
             number: service.revision.max(1),
             spec: service.spec.map(Into::into),
             since: service.revised_at,
-            unconverged: false,
+            ..ServiceRevision::default()
         });
         let login =
             |revision: &ServiceRevision| revision.spec.as_ref()?.container()?.pull_auth.clone();
@@ -103,7 +104,9 @@ fn refusal(service: &Service, target: &ServiceRevision, obstacle: &Obstacle) -> 
         Obstacle::TakenOver { service: other, .. } => {
             format!("roll back or remove {other} first, or roll back the whole stack")
         }
-        Obstacle::Refused(_) => "remove that obstacle, or update the service".to_owned(),
+        Obstacle::Recreated(_) | Obstacle::Refused(_) => {
+            "remove that obstacle, or update the service".to_owned()
+        }
     };
     Status::failed_precondition(format!(
         "service {name} cannot return to version {}, because {obstacle}: {remedy}",
@@ -112,7 +115,7 @@ fn refusal(service: &Service, target: &ServiceRevision, obstacle: &Obstacle) -> 
 }
 
 /// Replaces each removed secret or config by the one that has its name now.
-fn use_recreated_files(state: &State, spec: &mut ServiceSpec) {
+pub(super) fn use_recreated_files(state: &State, spec: &mut ServiceSpec) {
     let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else {
         return;
     };

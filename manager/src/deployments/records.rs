@@ -57,6 +57,14 @@ pub(crate) fn reverted_creations(state: &State) -> BTreeSet<&str> {
     ids
 }
 
+/// Whether a release preceded the deployment with these parts, so that its rollback leaves a stack.
+pub(crate) fn follows_release(parts: &[&Arc<StackRevision>]) -> bool {
+    let changes = || parts.iter().flat_map(|part| &part.changes);
+    let mut services = parts.iter().flat_map(|part| &part.services);
+    changes().any(|change| change.before.is_some())
+        || services.any(|service| changes().all(|change| change.name != service.name))
+}
+
 pub(crate) fn outcome(head: &StackRevision) -> DeploymentOutcome {
     head.rollout
         .as_ref()

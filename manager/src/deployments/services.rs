@@ -5,9 +5,7 @@ use std::time::Duration;
 use swarm_proto::replace::is_up_to_date;
 use swarm_proto::rollout::Phase;
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{
-    DeployedService, ObjectKind, Service, ServiceRevision, ServiceSpec, TaskState,
-};
+use swarm_proto::v1::{DeployedService, ObjectKind, Service, ServiceRevision, ServiceSpec};
 use swarm_store::{State, files_of};
 
 use crate::orchestrator::view::{created_at, is_live, is_serving};
@@ -15,16 +13,6 @@ use crate::orchestrator::view::{created_at, is_live, is_serving};
 /// Describes the service's current version.
 pub(crate) fn deployed(state: &State, service: &Service) -> DeployedService {
     DeployedService::of(service, state.services().map(|other| &**other))
-}
-
-/// Whether the service is a job or a one-shot service. The restart policy alone does not tell,
-/// because many servers have `on-failure`.
-pub(crate) fn runs_once(state: &State, service: &Service) -> bool {
-    let tasks = || state.tasks_of_service(&service.id);
-    let has_completed = service.may_complete()
-        && tasks().any(|task| task.state() == TaskState::Complete)
-        && !tasks().any(|task| is_live(task));
-    has_completed || service.is_dormant() || deployed(state, service).must_complete
 }
 
 /// Whether a deployment of the service's current spec can succeed only with new tasks.

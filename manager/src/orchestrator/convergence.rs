@@ -3,34 +3,69 @@
 //! The result is stored with the revision, so an automatic rollback finds its target after any
 //! number of further updates and on any leader.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use prost_types::Timestamp;
 use swarm_proto::defaults::UPDATE_MONITOR;
-use swarm_proto::level::PULL_POLICY;
+use swarm_proto::level::{PULL_POLICY, SERVING};
 use swarm_proto::replace::same_container;
 use swarm_proto::task_model::fills_slot;
 use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::{
-    FailureAction, RunState, Service, ServiceRevision, ServiceSpec, Task, TaskState, UpdateState,
+    DeployedService, FailureAction, RunState, Service, ServiceRevision, ServiceSpec, Task,
+    TaskState, UpdateState,
 };
 use swarm_store::State;
 
 use super::dirty::{SpecCache, is_dirty};
 use super::enforcer::{constraints, is_displaced};
-use super::view::{is_live, is_serving, ran_for};
+use super::slot::SlotKey;
+use super::view::{created_at, is_live, is_serving, ran_for};
 
 /// Returns the `history` of an update that replaces the spec of `old` with a new revision. The state
-/// machine maintains the history; the update only marks the replaced revision if it did not converge.
+/// machine maintains the history; the update only marks the replaced revision if it did not converge,
+/// or ran once. Its tasks, which show that, may be gone by the time of a rollback.
 pub(crate) fn history_mark(state: &State, old: &Service, now: Duration) -> Vec<ServiceRevision> {
-    if state.feature_level() < PULL_POLICY || has_converged(state, old, now) {
-        return Vec::new();
-    }
-    vec![ServiceRevision {
+    let level = state.feature_level();
+    let mark = ServiceRevision {
         number: old.revision.max(1),
-        unconverged: true,
+        unconverged: level >= PULL_POLICY && !has_converged(state, old, now),
+        runs_once: level >= SERVING && !old.is_job() && runs_once(state, old),
         ..ServiceRevision::default()
-    }]
+    };
+    Vec::from_iter((mark.unconverged || mark.runs_once).then_some(mark))
+}
+
+/// Whether the service's spec is that of a job or a one-shot service. The restart policy alone does not
+/// tell, because many servers have `on-failure`. Nor do the tasks of other specs: the failed version of
+/// a server may have exited with 0.
+pub(crate) fn runs_once(state: &State, service: &Service) -> bool {
+    if service.is_job() || service.is_dormant() {
+        return true;
+    }
+    let others = state.services().map(|other| &**other);
+    service.may_complete()
+        && (has_completed(state, service) || DeployedService::of(service, others).must_complete)
+}
+
+/// Whether the last task with the service's container has completed, in every slot that has had one.
+fn has_completed(state: &State, service: &Service) -> bool {
+    let is_own = |task: &&Task| {
+        let specs = task.spec.as_deref().zip(service.task_spec());
+        specs.is_some_and(|(own, wanted)| same_container(own, wanted))
+    };
+    let tasks = state.tasks_of_service(&service.id).map(|task| &**task);
+    let mut own: Vec<&Task> = tasks.filter(is_own).collect();
+    own.sort_by_key(|task| created_at(task));
+    let last: BTreeMap<_, _> = own
+        .into_iter()
+        .map(|task| (SlotKey::of(task), task))
+        .collect();
+    !last.is_empty()
+        && last
+            .values()
+            .all(|task| task.state() == TaskState::Complete)
 }
 
 /// Returns the version to which the service's update can still return: the last one that converged,
@@ -42,9 +77,11 @@ pub(crate) fn fallback_version<'a>(
 ) -> Option<&'a ServiceSpec> {
     let earlier = service.rollback_revision()?.spec.as_deref()?;
     let is_open = if service.is_job() {
-        service.current_run().is_some_and(|run| {
-            run.state() != RunState::Complete && time(run.started_at) >= time(service.revised_at)
-        })
+        let runs = service.runs.iter();
+        let mut own = runs
+            .filter(|run| time(run.started_at) >= time(service.revised_at))
+            .peekable();
+        own.peek().is_some() && own.all(|run| run.state() != RunState::Complete)
     } else {
         !has_converged(state, service, now)
     };

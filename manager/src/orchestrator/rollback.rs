@@ -9,16 +9,14 @@ use prost_types::Timestamp;
 use swarm_proto::actions::update;
 use swarm_proto::level::DEPLOYMENTS;
 use swarm_proto::privileges::check_allowed;
-use swarm_proto::replace::{concerns_tasks, same_container};
+use swarm_proto::replace::concerns_tasks;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::{
-    DeployedService, ObjectKind, Service, ServiceSpec, Task, TaskState, Transaction, UpdateState,
-    UpdateStatus,
+    ObjectKind, Service, ServiceRevision, ServiceSpec, Transaction, UpdateState, UpdateStatus,
 };
 use swarm_store::{State, files_of};
 
-use super::convergence::history_mark;
-use super::view::is_live;
+use super::convergence::{history_mark, runs_once};
 use crate::certificates::secret_named;
 use crate::images;
 use crate::volumes::overlap;
@@ -33,19 +31,23 @@ pub(crate) enum Obstacle {
     /// Another service now writes to the version's data.
     #[error("service {service} takes over {data}")]
     TakenOver { service: String, data: String },
+    /// The deployment has removed this service, and its name is taken again.
+    #[error("service {0} has been created again by other means")]
+    Recreated(String),
     /// The cluster refuses the version, as for a privilege or a port.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Returns the update that gives `service` the spec of an earlier version. The number of replicas
-/// stays.
+/// Returns the update that gives `service` the `spec` of the version `earlier`. The number of
+/// replicas stays.
 ///
 /// # Errors
 /// Fails if that version could not run.
 pub(crate) fn restore(
     state: &State,
     service: &Service,
+    earlier: &ServiceRevision,
     mut spec: ServiceSpec,
     now: Duration,
 ) -> Result<Service, Obstacle> {
@@ -69,12 +71,11 @@ pub(crate) fn restore(
         history: history_mark(state, service, now),
         ..service.clone()
     };
-    let runs_once = runs_once(state, &restored);
     mark(
         state,
         Some(service),
         &mut restored,
-        runs_once,
+        earlier.runs_once,
         timestamp(now),
     );
     // Another service may have taken a port or a route of that version.
@@ -89,22 +90,24 @@ pub(crate) fn restore(
 }
 
 /// Marks the service `new`, which replaces `old`, as rolled back. It then skips its hooks and
-/// dependencies, and if it `runs_once`, it does not run again.
+/// dependencies, and if it is a job or a one-shot service, it does not run again. `ran_once` is what was
+/// recorded about that when the version was replaced; release 0.5.0 recorded nothing.
 pub(crate) fn mark(
     state: &State,
     old: Option<&Service>,
     new: &mut Service,
-    runs_once: bool,
+    ran_once: bool,
     at: Timestamp,
 ) {
     new.rolled_back = true;
     new.update_status = None;
-    if !runs_once || state.feature_level() < DEPLOYMENTS {
-        return;
-    }
     let specs = old.and_then(|old| old.spec.as_ref()).zip(new.spec.as_ref());
     if specs.is_none_or(|(old, new)| concerns_tasks(old, new)) {
-        new.restored_revision = new.revision;
+        // Whether the replaced version was dormant says nothing about this one.
+        new.restored_revision = 0;
+        if (ran_once || runs_once(state, new)) && state.feature_level() >= DEPLOYMENTS {
+            new.restored_revision = new.revision;
+        }
     }
     if new.is_dormant() {
         new.runs.iter_mut().for_each(|run| run.replace(Some(at)));
@@ -119,22 +122,6 @@ pub(crate) fn status_after_failure(cause: String) -> UpdateStatus {
         message: cause,
         ..UpdateStatus::default()
     }
-}
-
-/// Whether the `restored` version is a job or a one-shot service. Only its own tasks count: the
-/// failed version of a server may have exited with 0.
-fn runs_once(state: &State, restored: &Service) -> bool {
-    let is_own = |task: &&Task| {
-        let specs = task.spec.as_deref().zip(restored.task_spec());
-        specs.is_some_and(|(own, wanted)| same_container(own, wanted))
-    };
-    let tasks = state.tasks_of_service(&restored.id).map(|task| &**task);
-    let own: Vec<&Task> = tasks.filter(is_own).collect();
-    let has_completed = restored.may_complete()
-        && own.iter().any(|task| task.state() == TaskState::Complete)
-        && !own.iter().any(|task| is_live(task));
-    let others = state.services().map(|other| &**other);
-    has_completed || DeployedService::of(restored, others).must_complete
 }
 
 /// Fails if a network, secret, config or pushed image of `spec` has been removed, so that its

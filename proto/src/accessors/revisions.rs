@@ -59,6 +59,15 @@ impl Service {
         (self.history.iter()).any(|entry| entry.number == number && entry.unconverged)
     }
 
+    /// Whether this proposed update marks the revision of `old`, in the same way, as a one-shot service.
+    #[must_use]
+    pub fn marks_runs_once(&self, old: &Self) -> bool {
+        let number = old.revision.max(1);
+        self.history
+            .iter()
+            .any(|entry| entry.number == number && entry.runs_once)
+    }
+
     /// Returns the service's version at the last change of its spec. It is known only if that
     /// change created the service or altered its task template or ports.
     #[must_use]

@@ -252,10 +252,13 @@ fn uses_serving(object: &object::Object) -> bool {
         let mut configs = spec.update.iter().chain(&spec.rollback);
         configs.any(|it| it.order_is_default)
     }) || match object {
-        object::Object::Service(service) => service
-            .update_status
-            .iter()
-            .any(|it| !it.awaited_member.is_empty()),
+        object::Object::Service(service) => {
+            service
+                .update_status
+                .iter()
+                .any(|it| !it.awaited_member.is_empty())
+                || service.history.iter().any(|earlier| earlier.runs_once)
+        }
         object::Object::StackRevision(part) => part.rollout.iter().any(|it| it.keeps_secrets),
         object::Object::Task(task) => {
             task.predecessor_ports.is_some() || task.status.iter().any(TaskStatus::has_readiness)

@@ -134,12 +134,13 @@ pub fn keep_unchanged(old: &v1::ServiceSpec, new: &mut v1::ServiceSpec) {
         keep(&old.host, &unchanged.host, &mut new.host);
     }
     // `docker service update` sends back the default order that it has been shown.
-    if old.update.is_none_or(|it| it.order_is_default) {
-        insert_defaults(&mut unchanged);
-        if let Some(new) = new
-            .update
-            .as_mut()
-            .filter(|it| Some(**it) == unchanged.update)
+    insert_defaults(&mut unchanged);
+    for (old, shown, new) in [
+        (old.update, unchanged.update, &mut new.update),
+        (old.rollback, unchanged.rollback, &mut new.rollback),
+    ] {
+        if old.is_none_or(|it| it.order_is_default)
+            && let Some(new) = new.as_mut().filter(|it| Some(**it) == shown)
         {
             new.order_is_default = true;
         }

@@ -7,6 +7,8 @@ use swarm_proto::v1::{DeploymentOutcome, ObjectKind, Service, StackRevision};
 use swarm_store::State;
 
 use super::plan::history;
+use crate::control::history::use_recreated_files;
+use crate::control::references::Budget;
 use crate::deployments::records;
 use crate::orchestrator::rollback;
 
@@ -19,21 +21,19 @@ pub struct Revertible {
 }
 
 impl Revertible {
-    /// Finds that deployment of `stack`. This may plan its rollback, so callers keep the result.
+    /// Finds that deployment of `stack`. This plans its rollback, so callers keep the result.
     #[must_use]
     pub fn of(state: &State, stack: &str, now: Duration) -> Option<Self> {
         let revisions = records::revisions(state, stack);
         let number = revisions.iter().rfind(|it| !it.changes.is_empty())?.number;
-        let parts = records::parts(state, stack, number);
-        let changes = || parts.iter().flat_map(|part| &part.changes);
-        let mut services = parts.iter().flat_map(|part| &part.services);
-        let has_earlier_release = changes().any(|change| change.before.is_some())
-            || services.any(|service| changes().all(|change| change.name != service.name));
-        let is_next = || {
-            history::last_to_undo(&Arc::new(state.clone()), stack, now)
-                .is_ok_and(|next| next == number)
+        let has_earlier_release = records::follows_release(&records::parts(state, stack, number));
+        let would_work = || {
+            let state = Arc::new(state.clone());
+            history::last_to_undo(&state, stack, now).is_ok_and(|next| next == number)
+                && history::undo(&state, stack, number, now, &mut Budget::default())
+                    .is_ok_and(|plan| !plan.actions.is_empty())
         };
-        (has_earlier_release && is_next()).then(|| Self {
+        (has_earlier_release && would_work()).then(|| Self {
             stack: stack.to_owned(),
             number,
         })
@@ -74,7 +74,9 @@ impl Revertible {
 #[must_use]
 pub fn service_rollback(state: &State, service: &Service, now: Duration) -> Option<String> {
     let target = service.rollback_revision()?;
-    rollback::restore(state, service, target.spec.as_deref()?.clone(), now).ok()?;
+    let mut spec = target.spec.as_deref()?.clone();
+    use_recreated_files(state, &mut spec);
+    rollback::restore(state, service, target, spec, now).ok()?;
     let is_previous = service.history.last()?.number == target.number;
     let name = service.name();
     Some(if is_previous && !service.rolled_back {

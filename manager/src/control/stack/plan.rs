@@ -134,7 +134,7 @@ impl DesiredStack {
         if let Some(rollback) = &self.rollback {
             rollback.check_target(state).map_err(|obstacle| {
                 Status::failed_precondition(format!(
-                    "the previous release of stack {} cannot be restored, because {obstacle}: create what is missing, or deploy the earlier file",
+                    "the previous release of stack {} cannot be restored, because {obstacle}: remove that obstacle, or deploy the earlier file",
                     self.stack
                 ))
             })?;

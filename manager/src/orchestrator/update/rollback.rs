@@ -51,7 +51,7 @@ fn roll_back(
     if let Some((address, _)) = lost_rules(pass.state, current, spec.routes()).first() {
         message += &format!("; this has also removed the access rules of {address}");
     }
-    let mut restored = rollback::restore(pass.state, pass.service, spec, pass.now)?;
+    let mut restored = rollback::restore(pass.state, pass.service, earlier, spec, pass.now)?;
     let mut status = rollback::status_after_failure(message);
     failed_task_id.clone_into(&mut status.failed_task_id);
     if restored.is_dormant() {

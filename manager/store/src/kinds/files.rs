@@ -66,6 +66,9 @@ macro_rules! files {
                     );
                     return Err(reject(Code::InUse, message));
                 }
+                if kind == ObjectKind::Secret {
+                    draft.forget_secret(old.name());
+                }
                 draft.delete::<Self>(id);
                 Ok(())
             }

@@ -264,7 +264,7 @@ fn check_spec(new: &Service, draft: &Draft) -> Result<(), Rejection> {
 /// Updates the service's revision number and spec history. A proposer requests a new revision by
 /// raising the revision number; the previous spec is then appended to the history.
 fn update_revision(new: &mut Service, old: &Service, at: Option<Timestamp>) {
-    let unconverged = new.marks_unconverged(old);
+    let (unconverged, runs_once) = (new.marks_unconverged(old), new.marks_runs_once(old));
     new.history.clone_from(&old.history);
     if new.revision <= old.revision {
         new.revision = old.revision;
@@ -280,6 +280,7 @@ fn update_revision(new: &mut Service, old: &Service, at: Option<Timestamp>) {
         spec: old.spec.clone().map(Shared::from),
         since: old.revised_at.or(old.meta.and_then(|meta| meta.updated_at)),
         unconverged,
+        runs_once,
     });
     trim_history(new);
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::{
-    ApplyStaged, DeploymentOutcome, Rejection, StackRevision, StagedPart, store_action,
+    ApplyStaged, DeploymentOutcome, Rejection, StackChange, StackRevision, StagedPart, store_action,
 };
 
 use crate::draft::{Draft, Kind};
@@ -54,7 +54,7 @@ impl Kind for StackRevision {
             .collect();
         for mut part in parts {
             if erases {
-                erase_secret_data(&mut part);
+                part.changes.iter_mut().for_each(erase_secret_data);
             }
             if part.id == self.id {
                 part.rollout.clone_from(&self.rollout);
@@ -71,11 +71,40 @@ fn has_secret_data(part: &StackRevision) -> bool {
     specs.any(|before| matches!(before, Before::Secret(spec) if !spec.data.is_empty()))
 }
 
-fn erase_secret_data(part: &mut StackRevision) {
-    for change in &mut part.changes {
-        if let Some(Before::Secret(spec)) = &mut change.before {
-            // Clearing would keep the buffer.
-            spec.data = Vec::new().into();
+fn erase_secret_data(change: &mut StackChange) {
+    if let Some(Before::Secret(spec)) = &mut change.before {
+        // Clearing would keep the buffer.
+        spec.data = Vec::new().into();
+    }
+}
+
+impl Draft {
+    /// Erases the previous data that the records of failed deployments keep of a removed secret.
+    pub(super) fn forget_secret(&mut self, name: &str) {
+        let is_kept = |change: &StackChange| {
+            change.name == name
+                && matches!(&change.before, Some(Before::Secret(spec)) if !spec.data.is_empty())
+        };
+        let has_ended = |part: &StackRevision| {
+            self.state.stack_revisions().any(|head| {
+                let mut rollout = head.rollout.iter();
+                (&head.stack, head.number) == (&part.stack, part.number)
+                    && rollout.any(|it| it.keeps_secrets && !it.outcome().is_open())
+            })
+        };
+        let parts: Vec<StackRevision> = self
+            .state
+            .stack_revisions()
+            .filter(|part| part.changes.iter().any(is_kept) && has_ended(part))
+            .map(|part| StackRevision::clone(part))
+            .collect();
+        for mut part in parts {
+            part.changes
+                .iter_mut()
+                .filter(|it| is_kept(it))
+                .for_each(erase_secret_data);
+            part.meta = self.updated_meta(&part.meta);
+            self.put(part);
         }
     }
 }

@@ -98,8 +98,25 @@ fn has_gone_back(state: &Arc<State>, head: &StackRevision, now: Duration) -> boo
         || (matches!(
             records::outcome(head),
             DeploymentOutcome::Failed | DeploymentOutcome::Superseded
-        ) && undo(state, &head.stack, head.number, now, &mut Budget::default())
-            .is_ok_and(|plan| plan.actions.is_empty() && plan.warnings.is_empty()))
+        ) && !went_back_after_its_end(state, head)
+            && undo(state, &head.stack, head.number, now, &mut Budget::default())
+                .is_ok_and(|plan| plan.actions.is_empty() && plan.warnings.is_empty()))
+}
+
+/// Whether a failure action has rolled a service back since the deployment ended. Its message has then
+/// advised a rollback, which must not revert the release before it.
+fn went_back_after_its_end(state: &State, head: &StackRevision) -> bool {
+    let ended_at = head.rollout.as_ref().and_then(|it| it.ended_at.as_ref());
+    let parts = records::parts(state, &head.stack, head.number);
+    let mut versions = parts.iter().flat_map(|part| &part.services);
+    versions.any(|version| {
+        state.service(&version.id).is_some_and(|service| {
+            let mut status = service.update_status.iter();
+            service.rolled_back
+                && status.any(|it| !it.rollback_cause.is_empty())
+                && service.revised_at.as_ref().map(since_epoch) > ended_at.map(since_epoch)
+        })
+    })
 }
 
 /// Plans the undo of the deployment `number`.

@@ -12,8 +12,8 @@ use crate::deployments::records;
 use crate::deployments::services::unrestored_files;
 
 /// Extends the `changes` of a deployment, which `state` precedes, by those of its predecessors with
-/// one of these `outcomes`. What they have created stays, and so does what another request has
-/// changed since.
+/// one of these `outcomes`. What another request has changed since stays, and so do the services of a
+/// stack's first deployment.
 pub(super) fn take_over(
     state: &State,
     stack: &str,
@@ -66,7 +66,13 @@ pub(super) fn take_over(
         {
             return;
         }
-        for change in earlier().filter(|change| is_restorable(change) && is_untouched(change)) {
+        let follows_release = records::follows_release(parts);
+        let is_revertible = |change: &StackChange| match &change.before {
+            Some(Before::Secret(spec)) => !spec.data.is_empty(),
+            Some(_) => true,
+            None => follows_release && change.kind == ObjectKind::Service.word(),
+        };
+        for change in earlier().filter(|change| is_revertible(change) && is_untouched(change)) {
             changes.retain(|it| (&it.kind, &it.name) != (&change.kind, &change.name));
             changes.push(StackChange {
                 made_at: change.made_at.or(made_at),
@@ -85,13 +91,6 @@ fn has_served(state: &State, version: &DeployedService, now: Duration) -> bool {
     match history.find(|it| it.number == version.revision) {
         Some(replaced) => !replaced.unconverged,
         None => version.assess(state, now).phase <= Phase::Superseded,
-    }
-}
-
-fn is_restorable(change: &StackChange) -> bool {
-    match &change.before {
-        Some(Before::Secret(spec)) => !spec.data.is_empty(),
-        before => before.is_some(),
     }
 }
 

@@ -2,6 +2,7 @@
 //! if the record still has it, and runs no job.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use prost_types::Timestamp;
@@ -12,7 +13,8 @@ use swarm_proto::v1::{DeployedService, ObjectKind, Service, ServiceSpec, StackCh
 use swarm_store::{State, files_of};
 
 use crate::deployments::records;
-use crate::deployments::services::{runs_once, unused_counter};
+use crate::deployments::services::unused_counter;
+use crate::orchestrator::convergence::runs_once;
 use crate::orchestrator::rollback::{self, Obstacle};
 use crate::orchestrator::view::{created_at, is_live};
 use crate::volumes::overlap::common_data;
@@ -22,17 +24,17 @@ const STALE_MAX: usize = 1000;
 
 /// Adds to an undo record what a rollback needs besides the spec. `state` precedes the deployment.
 pub(super) fn prepare(state: &State, change: &mut StackChange, keeps_secrets: bool) {
-    if let Some((id, _)) = find(state, change) {
+    if let Some((id, _)) = find(state, change).filter(|_| change.before.is_some()) {
         change.id = id;
     }
     match &mut change.before {
+        // A change that was taken over describes an earlier version than the one in `state`.
+        _ if change.made_at.is_some() => {}
         Some(Before::Service(spec)) => {
-            change.runs_once |= spec.is_job();
-            change.runs_once |= state
-                .service(&change.id)
-                .is_some_and(|old| runs_once(state, old));
+            let old = state.service(&change.id);
+            change.runs_once = spec.is_job() || old.is_some_and(|old| runs_once(state, old));
         }
-        Some(Before::Secret(spec)) if keeps_secrets && change.made_at.is_none() => {
+        Some(Before::Secret(spec)) if keeps_secrets => {
             if let Some(old) = state.file(ObjectKind::Secret, &change.id) {
                 spec.data.clone_from(&old.data);
             }
@@ -168,7 +170,8 @@ impl Rollback {
         (reverted, notes)
     }
 
-    /// Fails if a service to restore needs an object that neither exists nor is restored with it.
+    /// Fails if a service to restore needs an object that neither exists nor is restored with it, or if
+    /// another service has its name now.
     pub(super) fn check_target(&self, state: &State) -> Result<(), Obstacle> {
         let (reverted, _) = self.select(state);
         let mut missing = BTreeSet::new();
@@ -176,6 +179,14 @@ impl Rollback {
             let Some(Before::Service(spec)) = &change.before else {
                 continue;
             };
+            let is_recreated = |now: &Arc<Service>| !change.id.is_empty() && now.id != change.id;
+            if self.deployed(change).is_none()
+                && state
+                    .service_by_name(&change.name)
+                    .is_some_and(is_recreated)
+            {
+                return Err(Obstacle::Recreated(change.name.clone()));
+            }
             for (kind, name) in references(spec) {
                 let is_restored = reverted
                     .iter()
@@ -255,15 +266,9 @@ impl Rollback {
             .filter(|id| !id.is_empty())
     }
 
-    /// Whether the restored service is a job or a one-shot service. A record of release 0.5.0 may
-    /// lack `runs_once`.
-    fn runs_once(&self, restored: &Service) -> bool {
-        let name = restored.name();
-        let change = self.change(ObjectKind::Service, name);
-        let is_awaited = self.services.get(name).is_some_and(|it| it.must_complete);
-        change.is_some_and(|it| it.runs_once)
-            || restored.is_job()
-            || (is_awaited && restored.may_complete())
+    fn ran_once(&self, name: &str) -> bool {
+        self.change(ObjectKind::Service, name)
+            .is_some_and(|change| change.runs_once)
     }
 
     /// Adapts the `spec` to restore to what has happened to the service since. Its `force_update`
@@ -329,9 +334,9 @@ impl Rollback {
         {
             return;
         }
-        let runs_once = self.runs_once(new);
-        rollback::mark(state, old, new, runs_once, at);
-        if self.is_automatic() && !runs_once {
+        let ran_once = self.ran_once(new.name());
+        rollback::mark(state, old, new, ran_once, at);
+        if self.is_automatic() && !ran_once && !new.is_job() && !new.is_dormant() {
             let cause = format!("rolled back with deployment {} of its stack", self.number);
             new.update_status = Some(rollback::status_after_failure(cause));
         }

@@ -136,10 +136,12 @@ impl Planner<'_> {
         if new.keeps_data && !old.keeps_data {
             step.get_or_insert_with(|| plain_step(name, "keeps all its data"));
         }
-        let Some(step) = step else {
+        let Some(mut step) = step else {
             self.step(StackAction::Keep, kind, name, String::new());
             return Ok(());
         };
+        // A restored job does not run.
+        step.replaces_tasks &= new.restored_revision <= old.restored_revision;
         let actions = network.into_iter();
         let actions = actions.chain([update(new)]);
         self.act(actions.collect()).map_err(named)?;

@@ -346,3 +346,153 @@ async fn a_service_that_updates_without_a_gap_rolls_back_without_one() {
     world.cluster.settle_for(30);
     assert_eq!(world.running_images("web"), ["v2"]);
 }
+
+fn stop_first(spec: ServiceSpec) -> [ServiceSpec; 1] {
+    [ServiceSpec {
+        update: None,
+        ..spec
+    }]
+}
+
+#[tokio::test]
+async fn a_migration_does_not_run_again_after_its_task_has_left_the_history() {
+    let mut world = World::new(false);
+    world
+        .release_with_migration(&stop_first(one_shot("v1")))
+        .await;
+    world.deploy("x", &stop_first(one_shot(BAD_IMAGE))).await;
+    world.cluster.settle_for(600);
+    let has_run = |world: &World| {
+        let tasks = world.cluster.tasks(&world.service("migrate").id);
+        tasks.iter().any(|it| it.container().unwrap().image == "v1")
+    };
+    assert!(!has_run(&world));
+    world.roll_back_service("migrate").await.unwrap();
+    world.cluster.settle_for(60);
+    assert!(!has_run(&world));
+}
+
+#[tokio::test]
+async fn a_server_of_which_one_replica_has_exited_with_0_is_no_one_shot_service() {
+    let mut world = World::new(false);
+    let file = |image| {
+        let mut spec = one_shot(image);
+        spec.replicate(2, None);
+        stop_first(spec)
+    };
+    world.succeeds("x", &file("v1")).await;
+    world.exit("migrate", TaskState::Complete);
+    world.succeeds("x", &file("v2")).await;
+    world.roll_back_service("migrate").await.unwrap();
+    world.cluster.settle_for(60);
+    assert_eq!(world.running_images("migrate"), ["v1", "v1"]);
+}
+
+#[tokio::test]
+async fn a_task_that_a_failure_action_has_started_with_new_data_is_replaced() {
+    let mut world = World::new(false);
+    let file = |image| {
+        let mut spec = self_reverting(image);
+        spec.update
+            .as_mut()
+            .unwrap()
+            .set_order(UpdateOrder::StopFirst);
+        [spec]
+    };
+    world.succeeds("good", &file("v1")).await;
+    world.deploy("broken", &file(BAD_IMAGE)).await;
+    world.ends(Failed, "rolled back").await;
+    world.cluster.settle_for(60);
+    let tainted = world.running("web").remove(0).id;
+    world.roll_back_stack().await.unwrap();
+    world.ends(Succeeded, "").await;
+    assert_ne!(world.running("web")[0].id, tainted);
+}
+
+#[tokio::test]
+async fn the_advised_rollback_does_not_go_further_if_a_failure_action_has_come_first() {
+    let mut world = World::new(false);
+    for image in ["v1", "v2"] {
+        world.succeeds("x", &[self_reverting(image)]).await;
+    }
+    world.deploy("x", &[self_reverting(BAD_IMAGE)]).await;
+    let (control, timeout) = (world.control(), Verdict::new(Failed, None));
+    control
+        .conclude_deployment(&world.record(), timeout)
+        .await
+        .unwrap();
+    world.adopt(&control);
+    assert!(
+        world
+            .record()
+            .rollout
+            .unwrap()
+            .message
+            .contains("stack rollback")
+    );
+    world.cluster.settle_for(60);
+    world.roll_back_stack().await.unwrap();
+    world.ends(Succeeded, "").await;
+    assert_eq!(world.running_images("web"), ["v2"]);
+}
+
+#[tokio::test]
+async fn removing_a_secret_erases_the_data_that_a_failed_deployment_has_kept() {
+    let mut world = World::new(false);
+    world.succeeds("good-data", &[server("web", "v1")]).await;
+    world.deploy("new-data", &[server("web", BAD_IMAGE)]).await;
+    world.ends(Failed, "").await;
+    let id = world.service("web").id;
+    world.cluster.remove_service(&id);
+    assert_eq!(world.copies("good-data"), 1);
+    world.remove_secret("shop_password").await.unwrap();
+    assert_eq!(world.copies("good-data"), 0);
+    // Nor is the rollback advised that would now be refused.
+    assert!(Revertible::of(&world.cluster.state, "shop", world.cluster.now).is_none());
+}
+
+#[tokio::test]
+async fn a_rollback_past_several_failed_releases_removes_the_services_that_they_added() {
+    for is_automatic in [false, true] {
+        let mut world = World::new(false);
+        world
+            .succeeds("x", &[server("web", "v1"), server("worker", "v1")])
+            .await;
+        world
+            .deploy("x", &[server("site", BAD_IMAGE), server("worker", "v2")])
+            .await;
+        world.ends(Failed, "").await;
+        world.head.rollback_on_failure = is_automatic;
+        world
+            .deploy("y", &[server("site", BAD_IMAGE), server("worker", "v3")])
+            .await;
+        if is_automatic {
+            world.ends(RolledBack, "").await;
+        } else {
+            world.ends(Failed, "stack rollback").await;
+            world.roll_back_stack().await.unwrap();
+            world.ends(Succeeded, "").await;
+        }
+        assert_eq!(world.cluster.state.service_by_name("site"), None);
+        assert_eq!(
+            [world.running_images("web"), world.running_images("worker")],
+            [["v1"]; 2]
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_rollback_does_not_put_a_removed_service_over_a_new_one() {
+    let mut world = World::new(false);
+    world.succeeds("x", &[server("web", "v1")]).await;
+    let mut spec = world.service("web").spec;
+    world.succeeds("x", &[]).await;
+    world
+        .cluster
+        .service("by-docker", 1, |it| it.spec = spec.take());
+    let refusal = world.roll_back_stack().await.unwrap_err();
+    assert!(
+        refusal.message().contains("web has been created again"),
+        "{refusal}"
+    );
+}
