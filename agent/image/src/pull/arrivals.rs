@@ -1,6 +1,7 @@
-//! The layers that this node is downloading, which other nodes can read while they arrive.
+//! The blobs of the pulls in progress, which other nodes can read before those pulls have ended.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use swarm_image_format::CHUNK_MAX;
@@ -11,67 +12,105 @@ use tokio::sync::watch;
 use super::part::{Part, Progress};
 use super::peers::BlobStream;
 
-/// The downloads in progress.
+/// The blobs of all pulls in progress.
 #[derive(Default)]
 pub(crate) struct Arrivals(watch::Sender<Vec<Arrival>>);
 
 #[derive(Clone)]
 struct Arrival {
-    /// The reference of the image for which the layer is downloaded.
-    image: String,
+    /// The reference of the image that is being pulled. Its address identifies the pull.
+    image: Arc<str>,
     digest: String,
-    path: PathBuf,
-    progress: watch::Receiver<Progress>,
+    content: Content,
 }
 
-/// Lists a download until it is dropped.
-pub(super) struct Listed<'a>(&'a Arrivals, PathBuf);
+/// Where a pull has a blob.
+#[derive(Clone)]
+pub(super) enum Content {
+    /// A manifest, an index or a configuration, which is stored only at the end of the pull.
+    Document(Bytes),
+    /// A layer's download.
+    Download(PathBuf, watch::Receiver<Progress>),
+    /// A layer that is complete.
+    Stored,
+}
 
-impl Drop for Listed<'_> {
+impl From<&Part> for Content {
+    fn from(part: &Part) -> Self {
+        Self::Download(part.path.clone(), part.progress.subscribe())
+    }
+}
+
+/// The blobs of one pull, which stay listed until this is dropped.
+pub(super) struct Listing<'a> {
+    arrivals: &'a Arrivals,
+    image: Arc<str>,
+}
+
+impl Listing<'_> {
+    /// Lists a blob of the image, in place of its earlier entry.
+    pub(super) fn add(&self, digest: &str, content: Content) {
+        self.arrivals.0.send_modify(|all| {
+            all.retain(|it| !(Arc::ptr_eq(&it.image, &self.image) && it.digest == digest));
+            all.push(Arrival {
+                image: Arc::clone(&self.image),
+                digest: digest.to_owned(),
+                content,
+            });
+        });
+    }
+}
+
+impl Drop for Listing<'_> {
     fn drop(&mut self) {
-        self.0
+        let is_own = |it: &Arrival| Arc::ptr_eq(&it.image, &self.image);
+        self.arrivals
             .0
-            .send_modify(|all| all.retain(|it| it.path != self.1));
+            .send_modify(|all| all.retain(|it| !is_own(it)));
     }
 }
 
 impl Arrivals {
-    /// Lists `part` as the download of the layer `digest` of `image`.
-    pub(super) fn list(&self, image: &str, digest: &str, part: &Part) -> Listed<'_> {
-        let arrival = Arrival {
-            image: image.to_owned(),
-            digest: digest.to_owned(),
-            path: part.path.clone(),
-            progress: part.progress.subscribe(),
-        };
-        self.0.send_modify(|all| all.push(arrival));
-        Listed(self, part.path.clone())
+    /// Begins the listing of a pull of `image`.
+    pub(super) fn of(&self, image: &str) -> Listing<'_> {
+        Listing {
+            arrivals: self,
+            image: image.into(),
+        }
     }
 
-    /// Waits until this node downloads the layer `digest` of `image`, and streams it from `offset`.
-    /// The stream fails unless the download is verified. Returns `None` if it has just ended.
+    /// Waits until a pull of `image` has reached the blob `digest`, and streams it from `offset`. The
+    /// stream of a download fails unless that is verified. Returns `None` if the download is over, so
+    /// that the blob is in the store or nowhere.
     pub(crate) async fn follow(
         &self,
         image: &str,
         digest: &str,
         offset: u64,
     ) -> Option<BlobStream> {
-        let is_wanted = |it: &Arrival| it.image == image && it.digest == digest;
+        let is_wanted = |it: &Arrival| *it.image == *image && it.digest == digest;
         let mut listed = self.0.subscribe();
-        let arrival = {
+        let content = {
             let all = listed
                 .wait_for(|all| all.iter().any(is_wanted))
                 .await
                 .ok()?;
-            all.iter().find(|it| is_wanted(it))?.clone()
+            all.iter().find(|it| is_wanted(it))?.content.clone()
         };
-        let mut file = File::open(&arrival.path).await.ok()?;
-        file.seek(std::io::SeekFrom::Start(offset)).await.ok()?;
-        let reader = Reader {
-            file,
-            progress: arrival.progress,
-        };
-        Some(Box::pin(futures::stream::try_unfold(reader, Reader::next)))
+        match content {
+            Content::Stored => None,
+            Content::Document(bytes) => {
+                let rest = bytes.get(usize::try_from(offset).ok()?..)?;
+                let chunks = rest.chunks(CHUNK_MAX / 4).map(|it| Ok(bytes.slice_ref(it)));
+                Some(Box::pin(futures::stream::iter(chunks.collect::<Vec<_>>())))
+            }
+            Content::Download(path, progress) => {
+                let mut file = File::open(path).await.ok()?;
+                file.seek(std::io::SeekFrom::Start(offset)).await.ok()?;
+                let reader = Reader { file, progress };
+                Some(Box::pin(futures::stream::try_unfold(reader, Reader::next)))
+            }
+        }
     }
 }
 
@@ -114,7 +153,8 @@ mod tests {
             let (dir, arrivals) = (tempfile::tempdir().unwrap(), Arrivals::default());
             let digest = digest_of(b"abcd");
             let mut part = Part::open(&dir.path().join("part"), 4).await.unwrap();
-            let _listed = arrivals.list("app:1", &digest, &part);
+            let listing = arrivals.of("app:1");
+            listing.add(&digest, Content::from(&part));
             assert!(
                 arrivals
                     .follow("other:1", &digest, 0)

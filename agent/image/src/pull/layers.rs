@@ -11,6 +11,7 @@ use futures::TryFutureExt as _;
 use swarm_proto::errors::chain;
 use tokio::sync::OwnedMutexGuard;
 
+use super::arrivals::Content;
 use super::download::write_error;
 use super::manifest::{Descriptor, FetchedImage};
 use super::part::Part;
@@ -133,6 +134,7 @@ impl Puller {
         } = remote.pull;
         let is_reusable = reusable.contains(diff_id) && reusable.contains(&layer.digest);
         if is_reusable && self.has_both(diff_id, &layer.digest) {
+            remote.listing.add(&layer.digest, Content::Stored);
             return Ok(());
         }
         let slots = peers.slots.as_ref().unwrap_or(&self.slots);
@@ -166,6 +168,7 @@ impl Puller {
             let reason = format!("cannot unpack layer {}: {}", layer.digest, chain(&err));
             remote.fail(truncated(reason))
         })?;
+        remote.listing.add(&layer.digest, Content::Stored);
         progress.status(id, "Pull complete").await;
         Ok(())
     }
@@ -185,7 +188,7 @@ impl Puller {
         let part = Part::open(&path, layer.size).await.map_err(failed)?;
         let follower = part.follow().await.map_err(failed)?;
         drop(turn);
-        let _listed = self.arrivals.list(remote.pull.image, &layer.digest, &part);
+        remote.listing.add(&layer.digest, Content::from(&part));
         let (guard, progress) = (Arc::new(guard), part.progress.subscribe());
         let unpack = |blob: Box<dyn Read + Send>| {
             let (diff_id, digest, path) = (diff_id.to_owned(), layer.digest.clone(), path.clone());

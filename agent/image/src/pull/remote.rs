@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::Cause;
 
+use super::arrivals::{Content, Listing};
 use super::local::Reusable;
 use super::manifest::{Descriptor, FetchedImage, Manifest, parse_manifest};
 use super::peers::Peers;
@@ -42,6 +43,8 @@ pub(super) struct Remote<'a> {
     puller: &'a Puller,
     pub pull: Pull<'a>,
     pub repository: Repository<'a>,
+    /// The blobs that other nodes can read meanwhile.
+    pub listing: Listing<'a>,
 }
 
 impl<'a> Remote<'a> {
@@ -50,6 +53,7 @@ impl<'a> Remote<'a> {
             puller,
             pull,
             repository,
+            listing: puller.arrivals.of(pull.image),
         }
     }
 
@@ -75,6 +79,7 @@ impl<'a> Remote<'a> {
             None => self.remember(fetch.await?),
         };
         let digest = verified(&body, pin)?;
+        self.share(&digest, &body);
         Ok((body, digest))
     }
 
@@ -82,7 +87,9 @@ impl<'a> Remote<'a> {
     pub(super) async fn manifest(&self, digest: &str) -> Result<Vec<u8>, RegistryError> {
         let fetch = self.repository.manifest(digest);
         let body = self.document(digest, fetch).await?;
-        verified(&body, Some(digest)).map(|_| body)
+        verified(&body, Some(digest))?;
+        self.share(digest, &body);
+        Ok(body)
     }
 
     pub(super) async fn config(&self, blob: &Descriptor) -> Result<Vec<u8>, ImageError> {
@@ -101,7 +108,14 @@ impl<'a> Remote<'a> {
                 blob.digest
             )));
         }
+        self.share(&blob.digest, &bytes);
         Ok(bytes)
+    }
+
+    /// Lets the nodes that wait for this pull read a verified document, so that they can begin with its layers.
+    fn share(&self, digest: &str, document: &[u8]) {
+        self.listing
+            .add(digest, Content::Document(document.to_vec().into()));
     }
 
     /// Returns this or another node's copy of a document, or else the unverified result of `fetch`.

@@ -195,13 +195,13 @@ impl SharedImages for ImageService {
                 let ended = pulling.wait_for(|it| !is_pulling(it));
                 let _ = timeout(PEER_PULL_TIMEOUT, ended).await.map(drop);
             };
-            tokio::select! {
-                () = ended => {}
-                Some(chunks) = self.puller.arrivals.follow(image, digest, offset) => {
-                    return Ok(Some(chunks));
-                }
-            }
-            path = self.blob_of(image, digest).await?;
+            path = tokio::select! {
+                () = ended => self.blob_of(image, digest).await?,
+                arrived = self.puller.arrivals.follow(image, digest, offset) => match arrived {
+                    Some(chunks) => return Ok(Some(chunks)),
+                    None => self.store.blob_file(digest),
+                },
+            };
         }
         let Some(path) = path else { return Ok(None) };
         let unreadable = failed("cannot read a blob");

@@ -85,3 +85,18 @@ async fn a_pinned_image_comes_from_another_node_while_the_registry_is_down() {
     assert_fails(second.task(&name).await, "503");
     second.task(&pinned).await.unwrap();
 }
+
+#[tokio::test]
+async fn a_node_that_waits_for_a_pull_gets_its_manifest_before_the_pull_has_ended() {
+    let (node, registry) = (Node::new(), public());
+    let (name, digest) = put(&registry, "web");
+    let pinned = format!("{name}@{digest}");
+    let fault = Fault::Status("503 Service Unavailable");
+    registry.lock().faults.push(("/blobs/".to_owned(), fault));
+    tokio::select! {
+        pulled = node.task(&pinned) => panic!("the pull has ended first: {pulled:?}"),
+        manifest = node.images.read_blob(&pinned, &digest, 0, true) => {
+            assert!(manifest.unwrap().is_some());
+        }
+    }
+}
