@@ -71,7 +71,7 @@ impl Meter {
         let last = std::mem::take(&mut self.containers);
         let running = containers.list().into_iter();
         for view in running.filter(ContainerView::is_running) {
-            let Ok(stats) = containers.stats_of(&view.owner).await else {
+            let Ok(stats) = containers.usage_of(&view.owner).await else {
                 continue;
             };
             // The usage of a one-off task must not scale its service.

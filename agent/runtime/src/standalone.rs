@@ -216,6 +216,12 @@ pub trait StandaloneRuntime: Runtime {
     /// Returns the resource usage of a running container.
     async fn stats(&self, owner: &Owner) -> Result<ContainerStats, RuntimeError>;
 
+    /// Like [`Self::stats`], for periodic readings. Only the total CPU time, the memory usage with its
+    /// details, and the links need be set.
+    async fn usage(&self, owner: &Owner) -> Result<ContainerStats, RuntimeError> {
+        self.stats(owner).await
+    }
+
     /// Lists the container's processes by running the host's `ps` with `arguments` (default `-ef`).
     async fn top(&self, owner: &Owner, arguments: &[String]) -> Result<ProcessTable, RuntimeError>;
 

@@ -31,6 +31,35 @@ pub(super) fn read(group: &str, pid: i32) -> io::Result<ContainerStats> {
     })
 }
 
+/// Reads only the total CPU time, the memory usage with its details, and the links. That takes four
+/// files, where [`read`] takes about twenty.
+pub(super) fn usage(group: &str, pid: i32) -> ContainerStats {
+    let of = |file: &str| cgroup::read(group, file);
+    let total = match of("cpuacct.usage") {
+        Some(nanoseconds) => number(Some(nanoseconds)),
+        None => table(of("cpu.stat"))
+            .get("usage_usec")
+            .map_or(0, |micros| micros * 1000),
+    };
+    ContainerStats {
+        read_at: SystemTime::now(),
+        cpu: CpuStats {
+            total,
+            ..CpuStats::default()
+        },
+        memory: MemoryStats {
+            usage: number(of("memory.usage_in_bytes").or_else(|| of("memory.current"))),
+            details: table(of("memory.stat")),
+            ..MemoryStats::default()
+        },
+        pids: 0,
+        pids_limit: 0,
+        disks: Vec::new(),
+        connections: 0,
+        links: links(&read_of(pid, "dev")),
+    }
+}
+
 /// Reads `/proc/PID/net/FILE`. Returns an empty string if the process has exited.
 fn read_of(pid: i32, file: &str) -> String {
     fs::read_to_string(format!("/proc/{pid}/net/{file}")).unwrap_or_default()

@@ -193,9 +193,10 @@ impl Containers {
         }
     }
 
-    /// Like [`Self::stats`], for a container that the caller has already looked up.
-    pub async fn stats_of(&self, owner: &Owner) -> Result<ContainerStats> {
-        self.0.runtime.stats(owner).await.map_err(runtime_error)
+    /// Like [`Self::stats`], with only the values that are read periodically, for a container that the
+    /// caller has already looked up.
+    pub async fn usage_of(&self, owner: &Owner) -> Result<ContainerStats> {
+        self.0.runtime.usage(owner).await.map_err(runtime_error)
     }
 
     /// Lists a container's processes by running `ps` with these arguments.

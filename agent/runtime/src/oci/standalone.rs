@@ -237,6 +237,14 @@ impl StandaloneRuntime for OciRuntime {
         blocking("read container stats", move || stats::read(&group, pid)).await
     }
 
+    async fn usage(&self, owner: &Owner) -> Result<ContainerStats, RuntimeError> {
+        let (pid, group) = (self.running(owner)?, self.cgroup(owner));
+        blocking("read container usage", move || {
+            Ok(stats::usage(&group, pid))
+        })
+        .await
+    }
+
     async fn top(&self, owner: &Owner, arguments: &[String]) -> Result<ProcessTable, RuntimeError> {
         self.running(owner)?;
         let (group, arguments) = (self.cgroup(owner), arguments.to_vec());

@@ -210,6 +210,10 @@ async fn a_container_is_paused_limited_measured_and_killed() {
     };
     runtime.update(owner, &resources, &more).await.unwrap();
     let stats = runtime.stats(owner).await.unwrap();
+    let usage = runtime.usage(owner).await.unwrap();
+    assert!(usage.cpu.total >= stats.cpu.total && usage.memory.usage > 0);
+    assert!(usage.memory.details.keys().eq(stats.memory.details.keys()));
+    assert!(usage.links.keys().eq(stats.links.keys()));
     assert_eq!((stats.memory.limit, stats.pids_limit), (64 << 20, 50));
     assert!(stats.cpu.total > 0 && stats.cpu.machine > stats.cpu.total);
     assert!(stats.pids >= 1 && stats.memory.usage > 0);
