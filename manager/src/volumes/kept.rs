@@ -98,7 +98,10 @@ pub(super) fn vacant<'a>(
                     && task.may_inherit(kept)
                     && (is_same_program || !has_heir(state, volume, former, path))
                 {
-                    found.push((Reverse((is_same_program, likeness)), &**kept));
+                    let has_own_name = kept
+                        .name()
+                        .starts_with(&format!("{}.", task.service_name()));
+                    found.push((Reverse((is_same_program, has_own_name, likeness)), &**kept));
                 }
             }
         }
@@ -259,6 +262,11 @@ pub(super) fn shortfall(
     let (name, path) = (volume.name(), &mount.target);
     let last = uses::last_run(state, &task.service_id, task.slot, &task.node_id);
     let Some(last) = last else {
+        if let Some(other) = alternative(state, task, volume, path) {
+            return Some(format!(
+                "has taken over volume {name} at {path} from a removed service with another command, but its data may be in {other}: if so, mount that volume at {path}"
+            ));
+        }
         let is_restored = |it: &&ClusterVolume| it.details.iter().any(options::is_restored);
         let restored = of_slot(state, task).find(is_restored).filter(|_| is_new)?;
         return Some(format!(
@@ -272,6 +280,17 @@ pub(super) fn shortfall(
     (replaced.is_written() && source != name).then(|| {
         format!("uses volume {name} at {path}, which lacks what was written there to {source}")
     })
+}
+
+/// Returns another vacant volume for `path`, if only the names speak for the one that the task takes.
+fn alternative(state: &State, task: &Task, taken: &ClusterVolume, path: &str) -> Option<String> {
+    let mut former = state.volume(&taken.id)?.bindings.iter();
+    if former.any(|it| it.program == program(task.container())) {
+        return None;
+    }
+    let mut vacant = describe(state, task)?.vacant.into_iter();
+    let other = vacant.find(|it| it.path == path && it.name != taken.name())?;
+    Some(other.name)
 }
 
 fn set_kept_at(volume: &mut ClusterVolume, slot: &VolumeBinding, path: &str) {

@@ -128,6 +128,7 @@ pub fn steps(state: &State, task: &Task, wanted: &[&ClusterVolume]) -> Result<St
         let is_first = wanted.first().is_some_and(|it| it.node_id == target.id);
         (elsewhere.count(), !is_first)
     });
+    obstacles.dedup();
     match best {
         Some((target, moves)) => Ok(reunion.steps(target, &moves)),
         None => Err(format!(

@@ -187,6 +187,41 @@ fn services_that_are_renamed_together_take_the_kept_volumes_of_their_own_program
 }
 
 #[test]
+fn a_choice_between_kept_volumes_that_only_names_decide_causes_a_warning() {
+    let running = |name: &str, command: &str| {
+        let mut service = keeping(name);
+        let task = service.spec.as_mut().unwrap().task.as_mut().unwrap();
+        task.container.get_or_insert_default().args = vec![command.to_owned()];
+        service
+    };
+    let (mut world, shell) = (World::with_kept_log(), running("shell", "sleep"));
+    let of_db = world.volume("log").name().to_owned();
+    world.write([create(shell.clone()), create(task("t2", &shell, 1, "n1"))]);
+    world.bind("t2", Some(copy("a", "data")), false).unwrap();
+    let of_shell = world.new_name("shell");
+    let request = BindVolumeRequest {
+        task_id: "t2".to_owned(),
+        name: of_shell.clone(),
+        copy: Some(VolumeCopy {
+            identity: "other".to_owned(),
+            ..log_copy(&of_shell)
+        }),
+        kept_at: "/log".to_owned(),
+        ..BindVolumeRequest::default()
+    };
+    world.ask(request).unwrap();
+    world.write(["db-id", "shell-id"].map(|id| remove(ObjectKind::Service, id)));
+    let influx = running("influx", "serve");
+    world.write([create(influx.clone()), create(task("t3", &influx, 1, "n1"))]);
+    world.bind("t3", Some(copy("a", "data")), false).unwrap();
+    let warning = world.keep_new("t3", &of_db, false).unwrap();
+    assert!(
+        warning.contains(&format!("may be in {of_shell}")),
+        "{warning}"
+    );
+}
+
+#[test]
 fn a_named_volume_succeeds_the_kept_one_also_after_a_rollback() {
     let mut world = World::with_kept_log();
     let name = world.volume("log").name().to_owned();
