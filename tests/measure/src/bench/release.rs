@@ -14,6 +14,7 @@ use serde_json::json;
 use swarm_lab::{IMAGE_DIR, Lab, LabConfig, Link, REGISTRY, bin_dir, host_dir};
 use swarm_proto::defaults::UPDATE_MONITOR;
 use swarm_test_registry::{Layer, Registry};
+use swarm_tests::cluster::Cluster;
 use swarm_tests::oci::images::Storage;
 
 use super::Bench;
@@ -78,10 +79,10 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
 }
 
 fn with_build(build: &Path, layers: &[Layer]) -> Result<f64> {
-    let lab = Lab::up(&LabConfig {
+    let lab = Cluster::of(Lab::up(&LabConfig {
         bin_dir: build.canonicalize()?,
         ..LabConfig::new(3, 3)?
-    })?;
+    })?);
     update(&lab, layers, |args| lab.swarm("h1", args))
 }
 
