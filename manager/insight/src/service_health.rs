@@ -109,7 +109,8 @@ pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealt
             replicas.entry((task.slot, node)).or_default().push(task);
         }
     }
-    let is_job = service.is_job();
+    // A one-shot service that a rollback has restored wants no task either.
+    let is_job = service.is_job() || service.is_dormant();
     if is_job {
         // The result of a slot that has finished is the result of the run.
         replicas.retain(|_, tasks| tasks.iter().any(|task| is_wanted(task)));

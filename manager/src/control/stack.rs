@@ -96,11 +96,12 @@ impl Control {
         if let Some(principal) = &self.principal {
             super::rights::check_stack(&state, principal, &request.name)?;
         }
-        let undone = history::last_to_undo(&state, &request.name, (self.clock)())?;
+        let now = (self.clock)();
+        let undone = history::last_to_undo(&state, &request.name, now)?;
         self.execute(
             &request.name,
             request.dry_run,
-            undone,
+            history::first_undone(&state, &request.name, undone, now),
             |state, now, budget| {
                 let mut plan = history::undo(state, &request.name, undone, now, budget)?;
                 plan.options.timeout = request.timeout;
@@ -111,7 +112,7 @@ impl Control {
     }
 
     /// Plans a deployment and commits it together with its undo record. If the deployment is an
-    /// undo, `undoes` is the number of the deployment being undone; otherwise it is 0.
+    /// undo, `undoes` is the number of the earliest deployment being undone; otherwise it is 0.
     async fn execute(
         &self,
         stack: &str,

@@ -56,7 +56,7 @@ fn missing_image(world: &mut World) {
     world.reject("image-not-found");
 }
 
-pub(super) const HEALTHY: [Situation; 6] = [
+pub(super) const HEALTHY: [Situation; 7] = [
     Situation {
         name: "a stack with a volume",
         prepare: |_| {},
@@ -118,6 +118,21 @@ pub(super) const HEALTHY: [Situation; 6] = [
                     .restart
                     .get_or_insert_default()
                     .set_condition(RestartCondition::None);
+            });
+            world.exit("migrate", "non-zero-exit", 1);
+            let mut restored = Service::clone(world.state().service("migrate").unwrap());
+            restored.restored_revision = 1;
+            world.write(update(restored));
+        },
+        findings: &[],
+        verdicts: &[("shop", "")],
+    },
+    Situation {
+        name: "a failed one-shot service that a rollback has restored",
+        prepare: |world| {
+            world.deploy("migrate", &[], |spec| {
+                let policy = task_spec(spec).restart.get_or_insert_default();
+                policy.set_condition(RestartCondition::None);
             });
             world.exit("migrate", "non-zero-exit", 1);
             let mut restored = Service::clone(world.state().service("migrate").unwrap());

@@ -7,12 +7,12 @@ use std::time::Duration;
 use swarm_proto::metadata::with_cause;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{Cause, DeploymentOutcome, ObjectKind, StackRevision};
+use swarm_proto::v1::{Cause, DeploymentOutcome, ObjectKind, StackChange, StackRevision};
 use swarm_store::State;
 use tonic::Status;
 
 use super::rollback::{Rollback, Trigger};
-use super::{DesiredStack, NAMESPACE, Plan};
+use super::{DesiredStack, NAMESPACE, Plan, predecessors};
 use crate::control::references::Budget;
 use crate::deployments::records;
 
@@ -61,20 +61,26 @@ pub(in crate::control::stack) fn last_to_undo(
 ) -> Result<u64, Status> {
     let mut heads = records::revisions(state, stack);
     heads.retain(|kept| kept.part == 0);
-    // An undo also covers the deployments that it has skipped.
-    let is_undone = |number: u64| {
-        heads
-            .iter()
-            .any(|by| by.undoes != 0 && (by.undoes..=by.number).contains(&number))
-    };
     let mut skipped = None;
-    for head in heads
-        .iter()
-        .rev()
-        .filter(|head| !is_undone(head.number) && !head.changes.is_empty())
-    {
-        if has_gone_back(state, head, now) {
-            skipped = Some(head.number);
+    // The earliest deployment that the rollbacks so far have reverted.
+    let mut reverted_from = u64::MAX;
+    for head in heads.iter().rev() {
+        if head.undoes != 0 {
+            // An undo also covers the deployments that it has skipped.
+            reverted_from = reverted_from.min(head.undoes);
+            continue;
+        }
+        if head.changes.is_empty() {
+            continue;
+        }
+        let is_undone = head.number >= reverted_from;
+        if is_undone || has_gone_back(state, head, now) {
+            if !is_undone || records::outcome(head) == DeploymentOutcome::Failed {
+                skipped = Some(head.number);
+            }
+            let parts = records::parts(state, stack, head.number);
+            let changes = parts.iter().flat_map(|part| &part.changes);
+            reverted_from = reverted_from.min(origin(state, stack, changes).unwrap_or(u64::MAX));
             continue;
         }
         // A script that answers a failed deployment with an undo must not remove the stack.
@@ -90,6 +96,61 @@ pub(in crate::control::stack) fn last_to_undo(
         "stack {stack} has no deployment that can be undone: `swarm stack history {stack}` shows them"
     ));
     Err(with_cause(status, Cause::ObjectNotFound))
+}
+
+/// Returns the earliest deployment from which one of these changes was taken over.
+fn origin<'a>(
+    state: &State,
+    stack: &str,
+    changes: impl Iterator<Item = &'a StackChange>,
+) -> Option<u64> {
+    let times: Vec<_> = changes.filter_map(|change| change.made_at).collect();
+    let revisions = records::revisions(state, stack).into_iter();
+    let mut created = revisions.filter_map(|part| Some((part.number, part.meta?.created_at?)));
+    created
+        .find(|(_, at)| times.contains(at))
+        .map(|(number, _)| number)
+}
+
+/// Returns the changes that an undo of the deployment `number` reverts. If that has failed, they
+/// include those of the deployments which it has superseded before they converged.
+fn changes_to_undo(state: &State, stack: &str, number: u64, now: Duration) -> Vec<StackChange> {
+    let parts = records::parts(state, stack, number);
+    let mut changes = changes_of(&parts);
+    if parts
+        .first()
+        .is_some_and(|head| records::outcome(head) == DeploymentOutcome::Failed)
+    {
+        let unsuccessful = [DeploymentOutcome::Failed, DeploymentOutcome::Superseded];
+        predecessors::take_over(state, stack, &unsuccessful, now, &mut changes);
+    }
+    changes
+}
+
+fn changes_of(parts: &[&Arc<StackRevision>]) -> Vec<StackChange> {
+    parts
+        .iter()
+        .flat_map(|part| &part.changes)
+        .cloned()
+        .collect()
+}
+
+/// Returns the earliest deployment that an undo of the deployment `number` reverts.
+pub(in crate::control::stack) fn first_undone(
+    state: &State,
+    stack: &str,
+    number: u64,
+    now: Duration,
+) -> u64 {
+    let changes = changes_to_undo(state, stack, number, now);
+    let has_failed =
+        |head: &&Arc<StackRevision>| records::outcome(head) == DeploymentOutcome::Failed;
+    let goes_further = records::parts(state, stack, number)
+        .first()
+        .is_some_and(has_failed);
+    origin(state, stack, changes.iter())
+        .filter(|_| goes_further)
+        .unwrap_or(number)
 }
 
 /// Whether the deployment was rolled back, as a whole or by each service that it changed.
@@ -127,7 +188,8 @@ pub(in crate::control::stack) fn undo(
     now: Duration,
     budget: &mut Budget,
 ) -> Result<Plan, Status> {
-    let rollback = Rollback::of(state, stack, number, Trigger::Command);
+    let changes = changes_to_undo(state, stack, number, now);
+    let rollback = Rollback::of(state, stack, number, changes, Trigger::Command);
     before(state, stack, rollback).plan(state, now, budget)
 }
 
@@ -142,7 +204,8 @@ pub(in crate::control::stack) fn roll_back(
             "this deployment changed no setting: `swarm stack rollback` reverts the last one that did",
         ));
     }
-    let rollback = Rollback::of(state, &head.stack, head.number, Trigger::Failure);
+    let changes = changes_of(&records::parts(state, &head.stack, head.number));
+    let rollback = Rollback::of(state, &head.stack, head.number, changes, Trigger::Failure);
     before(state, &head.stack, rollback).plan(state, now, &mut Budget::default())
 }
 

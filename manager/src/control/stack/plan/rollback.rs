@@ -61,6 +61,12 @@ fn find(state: &State, change: &StackChange) -> Option<(String, u64)> {
     (name == change.name).then_some((id, version))
 }
 
+/// Whether a recorded deployment or rollback has written the service.
+fn was_deployed(state: &State, service: &Service) -> bool {
+    let mut versions = state.stack_revisions().flat_map(|part| &part.services);
+    service.rolled_back || versions.any(|version| version.id == service.id)
+}
+
 /// Whether the change has removed a secret whose data the record no longer has.
 fn is_lost_secret(state: &State, change: &StackChange) -> bool {
     matches!(&change.before, Some(Before::Secret(spec)) if spec.data.is_empty())
@@ -110,17 +116,23 @@ pub(super) struct Rollback {
 }
 
 impl Rollback {
-    pub(super) fn of(state: &State, stack: &str, number: u64, trigger: Trigger) -> Self {
+    /// Describes the rollback of the deployment `number`, which reverts `changes`.
+    pub(super) fn of(
+        state: &State,
+        stack: &str,
+        number: u64,
+        changes: Vec<StackChange>,
+        trigger: Trigger,
+    ) -> Self {
         let parts = records::parts(state, stack, number);
         let made_at = parts.first().and_then(|head| head.meta?.created_at);
         let services = parts.iter().flat_map(|part| &part.services);
-        let changes = parts.iter().flat_map(|part| &part.changes);
         Self {
             trigger,
             number,
             index: parts.first().map_or(0, |head| head.version()),
             began: changes
-                .clone()
+                .iter()
                 .filter_map(|it| it.made_at)
                 .chain(made_at)
                 .map(|at| since_epoch(&at))
@@ -128,7 +140,8 @@ impl Rollback {
                 .unwrap_or_default(),
             services: services.map(|it| (it.name.clone(), it.clone())).collect(),
             changes: changes
-                .map(|it| ((it.kind.clone(), it.name.clone()), it.clone()))
+                .into_iter()
+                .map(|it| ((it.kind.clone(), it.name.clone()), it))
                 .collect(),
         }
     }
@@ -179,7 +192,9 @@ impl Rollback {
             let Some(Before::Service(spec)) = &change.before else {
                 continue;
             };
-            let is_recreated = |now: &Arc<Service>| !change.id.is_empty() && now.id != change.id;
+            let is_recreated = |now: &Arc<Service>| {
+                !change.id.is_empty() && now.id != change.id && !was_deployed(state, now)
+            };
             if self.deployed(change).is_none()
                 && state
                     .service_by_name(&change.name)

@@ -496,3 +496,41 @@ async fn a_rollback_does_not_put_a_removed_service_over_a_new_one() {
         "{refusal}"
     );
 }
+
+#[tokio::test]
+async fn a_repeated_rollback_of_a_failed_release_does_not_remove_the_stack() {
+    let mut world = World::new(false);
+    world.succeeds("x", &[server("web", "v1")]).await;
+    world.deploy("x", &[server("web", BAD_IMAGE)]).await;
+    world.ends(Failed, "").await;
+    world.roll_back_stack().await.unwrap();
+    let refusal = world.roll_back_stack().await.unwrap_err();
+    assert!(
+        refusal.message().contains("already rolled back"),
+        "{refusal}"
+    );
+}
+
+#[tokio::test]
+async fn each_rollback_goes_back_one_release_that_has_served() {
+    for ends_before_the_next in [false, true] {
+        let mut world = World::new(false);
+        for image in ["v1", "v2"] {
+            world.succeeds("x", &[server("web", image)]).await;
+        }
+        world.deploy("x", &[server("api", BAD_IMAGE)]).await;
+        if ends_before_the_next {
+            world.ends(Failed, "").await;
+        } else {
+            world.cluster.settle_for(2);
+        }
+        world.deploy("y", &[server("api", BAD_IMAGE)]).await;
+        world.ends(Failed, "stack rollback").await;
+        for image in ["v2", "v1"] {
+            world.roll_back_stack().await.unwrap();
+            world.ends(Succeeded, "").await;
+            assert_eq!(world.running_images("web"), [image]);
+            assert_eq!(world.cluster.state.service_by_name("api"), None);
+        }
+    }
+}
