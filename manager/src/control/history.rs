@@ -44,13 +44,11 @@ impl Control {
         warnings.extend(skipped_hooks(earlier));
         keep_credentials(old.spec.as_ref(), &mut spec);
         use_recreated_files(&state, &mut spec);
-        let refused = |obstacle| refusal(&old, earlier, &obstacle);
-        rollback::check_complete(&state, &spec).map_err(refused)?;
         privileges::check(&state, old.spec.as_ref(), &spec)?;
         super::routes::resolve(&state, old.spec.as_ref(), &mut spec)?;
         warnings.extend(super::routes::review(&state, old.name(), Some(&spec))?);
-        let mut new =
-            rollback::restore(&state, &old, earlier, spec, (self.clock)()).map_err(refused)?;
+        let mut new = rollback::restore(&state, &old, earlier, spec, (self.clock)())
+            .map_err(|obstacle| refusal(&old, earlier, &obstacle))?;
         new.meta = expecting(old.version());
         if new.restored_revision == new.revision && new.spec.iter().all(|it| it.schedule.is_none())
         {
