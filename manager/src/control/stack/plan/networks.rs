@@ -97,7 +97,7 @@ impl Planner<'_> {
             ));
         }
         // If the Compose file sets no network policy, keep the current one.
-        if spec.policy == old.policy || (spec.policy.is_none() && !self.rollback.is_some()) {
+        if spec.policy == old.policy || (spec.policy.is_none() && self.rollback.is_none()) {
             self.step(StackAction::Keep, kind, name, String::new());
             return Ok(());
         }
