@@ -172,7 +172,7 @@ fn a_task_that_its_host_ends_is_replaced_and_uses_no_attempt() -> Result<()> {
         &format!("docker run -d --restart unless-stopped {POLITE}"),
     )?;
     let all_run = "[ $(docker ps -q | wc -l) = 3 ]; swarm exec site ls /up";
-    let sweep = "pids=$(docker inspect -f '{{.State.Pid}}' $(docker ps -qf name=job)); echo kill $pids >/run/sweep";
+    let sweep = "pids=$(docker inspect -f '{{.State.Pid}}' $(docker ps -qf name=job[.])); echo kill $pids >/run/sweep";
     for (swarmd_runs, end) in [
         (false, "sh /run/sweep"),
         (true, "swarmd --shutdown"),

@@ -227,7 +227,8 @@ fn an_orderly_close_in_an_outage_does_not_wait_for_the_next_retransmission() -> 
     await_subscribers(&cluster, "jobs", 3)?;
     isolate(&cluster, "h2")?;
     // The close follows a message. After seven retransmissions, the next one is 26 s away.
-    let in_db = "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' $(swarm ps -q -f name=db))";
+    let in_db =
+        "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' $(swarm ps -q -f name=db[.]1[.]))";
     cluster.script(
         "h1",
         "swarm exec db sh -c 'redis-cli publish jobs last; redis-cli client kill type pubsub'",

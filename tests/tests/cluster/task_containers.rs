@@ -45,7 +45,7 @@ fn a_hostname_finds_the_newest_container_of_its_slot() -> Result<()> {
         for other in agent db; do docker exec $(newest $other) ping -c 1 $name >&2; done
     done; echo $name"#;
     let kept = wait(&cluster, "h1", check)?;
-    let first = run(&cluster, "h1", "docker ps -q -f name=db")?;
+    let first = run(&cluster, "h1", "docker ps -q -f name=db[.]1[.]")?;
     cluster.cli("h1", "service update --force --update-monitor 0s db")?;
     ensure!(wait(&cluster, "h1", check)? == kept);
     // The short ID of the slot's first container is not the hostname, which refers to the second.

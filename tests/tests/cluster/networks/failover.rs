@@ -69,7 +69,7 @@ fn nodes_skip_unreachable_backends_without_a_manager_and_take_them_back() -> Res
 #[test]
 fn nodes_skip_dead_and_unhealthy_tasks_without_a_manager() -> Result<()> {
     let mut cluster = without_manager("")?;
-    let task = "$(swarm ps -q --filter name=web)";
+    let task = "$(swarm ps -q --filter name=web[.])";
     cluster.script("h3", &format!("swarm exec {task} touch /sick"))?;
     expect_backends(&cluster, &["h2", "h4"])?;
     cluster.script("h4", &format!("swarm exec {task} kill 1 || true"))?;

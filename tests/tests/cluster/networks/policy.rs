@@ -20,11 +20,12 @@ fn policy_allows_listed_services_counts_denials_and_resists_spoofing() -> Result
     // Sends an IPv4 and an IPv6 ping with web's address spoofed, and returns db's ping counters.
     let forge = |cluster: &Cluster, by: &str| {
         let mac = cluster.inside("db", "ip -o link show eth0 | grep -o '02:42[^ ]*'")?;
-        for (from, to) in web.iter().zip(&db) {
+        // Without `nodad`, an IPv6 address cannot be bound until a kernel worker has run.
+        for ((from, to), flag) in web.iter().zip(&db).zip(["", "nodad"]) {
             cluster.inside(
                 by,
                 &format!(
-                    "ip address add {from} dev lo; ip neighbour replace {to} dev eth0 lladdr {mac}
+                    "ip address add {from} dev lo {flag}; ip neighbour replace {to} dev eth0 lladdr {mac}
                  ping -c 1 -W 0.3 -I {from} {to} || true; ip address flush lo scope global"
                 ),
             )?;
@@ -34,10 +35,12 @@ fn policy_allows_listed_services_counts_denials_and_resists_spoofing() -> Result
             "nstat -asz IcmpInEchos Icmp6InEchos | awk 'NR > 1 {print $2}' | xargs",
         )
     };
-    ensure!(
-        forge(&cluster, "far")? == "1 1\n",
-        "without a policy it works"
-    );
+    // Without a policy it works, once both nodes know both addresses of the tasks.
+    let unprotected = wait_until(WAIT_TIMEOUT, "both forged pings arrive", || {
+        let counts = forge(&cluster, "far")?;
+        let have_arrived = counts.split_whitespace().all(|count| count != "0");
+        Ok(have_arrived.then_some(counts))
+    })?;
 
     cluster.cli_fails("h1", "network update --allow web- net", "in quotes")?;
     cluster.cli("h1", "network update --allow 'web->db:80' net")?;
@@ -63,12 +66,12 @@ fn policy_allows_listed_services_counts_denials_and_resists_spoofing() -> Result
     cluster.start("h2")?;
     cluster.wait_output("h1", "net check", "2 × web->db:81/tcp on net")?;
     for by in ["far", "near"] {
-        ensure!(forge(&cluster, by)? == "1 1\n", "{by} can spoof web");
+        ensure!(forge(&cluster, by)? == unprotected, "{by} can spoof web");
     }
     // A task cannot bypass the policy with its own VXLAN packets over the egress interface.
     cluster.inside("far", &format!("ip link add own up type vxlan id 4096 dstport 4789 remote 172.30.99.2; ip route add {} dev own; ip link set own arp off; ip neighbour add {0} dev own lladdr ff:ff:ff:ff:ff:ff", db[0]))?;
     ensure!(
-        forge(&cluster, "far")? == "1 1\n",
+        forge(&cluster, "far")? == unprotected,
         "far writes into the network"
     );
     cluster.inside("far", "ip link del own")?;
