@@ -30,6 +30,16 @@ impl Planner<'_> {
             self.step(StackAction::Keep, kind, name, detail);
             return Ok(());
         }
+        // The user has created a pruned secret again, as the rollback's refusal advises.
+        if self.rollback.is_some()
+            && spec.data.is_empty()
+            && old
+                .as_ref()
+                .is_some_and(|old| !belongs(old.annotations.as_ref(), self.stack))
+        {
+            self.step(StackAction::Keep, kind, name, String::new());
+            return Ok(());
+        }
         let mut spec = FileSpec {
             annotations: self.labelled(spec.annotations.clone()),
             ..spec.clone()

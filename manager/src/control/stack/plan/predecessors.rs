@@ -1,11 +1,14 @@
 //! Takes over the undo records of unsuccessful deployments, so that the rollback or undo of the next
 //! one ends on a version that has served.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_proto::defaults::UPDATE_MONITOR;
 use swarm_proto::rollout::Phase;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{DeployedService, DeploymentOutcome, ObjectKind, StackChange};
+use swarm_proto::v1::{DeployedService, DeploymentOutcome, ObjectKind, StackChange, StackRevision};
 use swarm_store::State;
 
 use crate::deployments::records;
@@ -82,20 +85,44 @@ pub(super) fn take_over(
     }
 }
 
-/// Whether the version has converged, if only after its deployment had ended.
+/// Whether the version has converged, if only after its deployment had ended. Nothing shows that of a
+/// service which was removed, or of a version that was replaced within the monitor period.
 fn has_served(state: &State, version: &DeployedService, now: Duration) -> bool {
-    let mut history = state
-        .service(&version.id)
-        .into_iter()
-        .flat_map(|service| &service.history);
-    match history.find(|it| it.number == version.revision) {
-        Some(replaced) => !replaced.unconverged,
-        None => version.assess(state, now).phase <= Phase::Superseded,
-    }
+    let Some(service) = state.service(&version.id) else {
+        return false;
+    };
+    let mut history = service
+        .history
+        .iter()
+        .skip_while(|it| it.number != version.revision);
+    let Some(replaced) = history.next() else {
+        return version.assess(state, now).phase <= Phase::Superseded;
+    };
+    let until = history.next().map_or(service.revised_at, |next| next.since);
+    let [since, until] = [replaced.since, until].map(|at| since_epoch(&at.unwrap_or_default()));
+    !replaced.unconverged && until.saturating_sub(since) >= UPDATE_MONITOR
+}
+
+/// Returns when a deployment has removed the service with this ID, if one has.
+fn removed_at(state: &State, id: &str) -> Option<prost_types::Timestamp> {
+    let is_removal = |part: &&Arc<StackRevision>| {
+        let parts = records::parts(state, &part.stack, part.number);
+        part.changes.iter().any(|it| it.id == id)
+            && parts
+                .iter()
+                .flat_map(|it| &it.services)
+                .all(|it| it.id != id)
+    };
+    let created_at = |part: &Arc<StackRevision>| part.meta?.created_at;
+    let times = state
+        .stack_revisions()
+        .filter(is_removal)
+        .filter_map(created_at);
+    times.min_by_key(since_epoch)
 }
 
 /// Returns the known times at which the object's spec was written, from `change` on. For a service
-/// that was removed since, the time is `None`.
+/// that another request has removed since, the time is `None`.
 fn later_writes(
     state: &State,
     change: &StackChange,
@@ -103,7 +130,7 @@ fn later_writes(
 ) -> Vec<Option<prost_types::Timestamp>> {
     if let Some(version) = version {
         let Some(service) = state.service(&version.id) else {
-            return vec![None];
+            return vec![removed_at(state, &version.id)];
         };
         let history = service.history.iter().map(|it| (it.number, it.since));
         let all = history.chain([(service.revision, service.revised_at)]);

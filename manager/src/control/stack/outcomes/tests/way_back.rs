@@ -241,6 +241,24 @@ async fn a_rollback_needs_only_the_secrets_of_its_target() {
         "{refusal}"
     );
     assert_eq!(world.service("web"), before);
+
+    let spec = FileSpec {
+        annotations: Some(Annotations {
+            name: "key-1".to_owned(),
+            ..Annotations::default()
+        }),
+        data: b"again".as_slice().into(),
+        ..FileSpec::default()
+    };
+    let (control, spec) = (world.control(), Some(spec));
+    control
+        .create_secret(swarm_proto::v1::CreateFileRequest { spec })
+        .await
+        .unwrap();
+    world.adopt(&control);
+    world.roll_back_stack().await.unwrap();
+    world.ends(Succeeded, "").await;
+    assert_eq!(world.running_images("web"), ["v1"]);
 }
 
 #[tokio::test]
@@ -532,5 +550,25 @@ async fn each_rollback_goes_back_one_release_that_has_served() {
             assert_eq!(world.running_images("web"), [image]);
             assert_eq!(world.cluster.state.service_by_name("api"), None);
         }
+    }
+}
+
+#[tokio::test]
+async fn a_rollback_passes_a_superseded_release_whatever_its_services_were_called() {
+    for names in [
+        ["web", "app"],
+        ["site", "site"],
+        ["site", "app"],
+        ["site", "web"],
+    ] {
+        let mut world = World::new(false);
+        world.succeeds("x", &[server("web", "v1")]).await;
+        world.deploy("x", &[server(names[0], BAD_IMAGE)]).await;
+        world.deploy("y", &[server(names[1], BAD_IMAGE)]).await;
+        world.ends(Failed, "stack rollback").await;
+        world.roll_back_stack().await.unwrap();
+        world.ends(Succeeded, "").await;
+        assert_eq!(world.running_images("web"), ["v1"], "{names:?}");
+        assert_eq!(world.cluster.state.services().count(), 1, "{names:?}");
     }
 }
