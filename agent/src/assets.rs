@@ -1,28 +1,23 @@
 //! Follows this node's assets: passes the certificates of routes to the HTTPS proxy, keeps the
 //! images that the managers have placed here, and downloads those of updates ahead.
 
+mod blobs;
 mod prefetch;
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::task::Poll;
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
-use parking_lot::Mutex;
-use swarm_image::{BlobSource, BlobStream, SharedImages};
-use swarm_proto::v1::blob_relay_client::BlobRelayClient;
+use swarm_image::SharedImages;
 use swarm_proto::v1::node_assets_client::NodeAssetsClient;
 use swarm_proto::v1::{
-    Assets, ContainerSpec, GetBlobRequest, ImageCopy, KeptImage, ReportImageRequest,
-    WatchAssetsRequest,
+    Assets, ContainerSpec, ImageCopy, KeptImage, ReportImageRequest, WatchAssetsRequest,
 };
 use swarm_sys::retry::pause;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use tonic::transport::Channel;
 
-use crate::manager_link::{ManagerLink, Session};
+use self::blobs::Blobs;
 use crate::tasks::driver::Deps;
 
 /// Maximum size of a node's assets, in bytes: the largest certificate for each possible route.
@@ -125,56 +120,5 @@ impl Follower<'_> {
                 .await
         };
         self.deps.link.request(report).await.is_ok() && is_stored
-    }
-}
-
-/// Gets blobs through the session's manager, one at a time on each connection.
-struct Blobs {
-    link: ManagerLink,
-    /// Connections whose blob is complete. A new one costs two handshakes and TCP's slow start.
-    idle: Arc<Mutex<Vec<(Session, Channel)>>>,
-}
-
-impl Blobs {
-    fn through(link: &ManagerLink) -> Arc<dyn BlobSource> {
-        Arc::new(Self {
-            link: link.clone(),
-            idle: Arc::default(),
-        })
-    }
-}
-
-#[async_trait::async_trait]
-impl BlobSource for Blobs {
-    fn for_pull(&self) -> Option<Arc<dyn BlobSource>> {
-        Some(Self::through(&self.link))
-    }
-
-    async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
-        let reason = |status: Status| status.message().to_owned();
-        let request = GetBlobRequest {
-            image: image.to_owned(),
-            digest: digest.to_owned(),
-            offset,
-        };
-        // A pull turns to the registry instead of waiting for a session.
-        let session = self
-            .link
-            .current()
-            .ok_or("this node is not connected to a manager")?;
-        let reused = self.idle.lock().pop();
-        let channel = match reused {
-            Some((of, channel)) if of == session => channel,
-            _ => self.link.connect(&session.addr).map_err(reason)?,
-        };
-        let mut client = BlobRelayClient::new(channel.clone());
-        let chunks = client.get_blob(request).await.map_err(reason)?.into_inner();
-        let (idle, mut used) = (Arc::clone(&self.idle), Some((session, channel)));
-        let give_back = stream::poll_fn(move |_| {
-            idle.lock().extend(used.take());
-            Poll::Ready(None)
-        });
-        let chunks = chunks.map_ok(|chunk| chunk.data).map_err(reason);
-        Ok(Box::pin(chunks.chain(give_back)))
     }
 }

@@ -23,7 +23,7 @@ pub use assignments::{
 };
 pub use liveness::{Connect, LeaderContact, Liveness, Tracker, Verdict, heartbeat_period};
 pub use machines::Machines;
-pub use relay::Relay;
+pub use relay::{DirectRelay, Relay};
 pub use session::Sessions;
 use swarm_proto::NodeId;
 use swarm_proto::defaults::MESSAGE_MAX;

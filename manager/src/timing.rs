@@ -61,6 +61,9 @@ pub(crate) const RELAY_MAX: Duration = Duration::from_secs(5);
 /// Time after which a node that has not opened such a connection is also looked for at the other
 /// managers. A longer time delays requests after a node has moved; a shorter one adds lookups.
 pub(crate) const RELAY_LOOKUP_DELAY: Duration = Duration::from_millis(250);
+/// Time for a node to connect to a manager other than its session's. A longer time delays each layer
+/// from a node that cannot reach that manager; a shorter one sends more layers through two managers.
+pub(crate) const RELAY_INVITATION_MAX: Duration = Duration::from_secs(1);
 
 /// Time for which the leader must keep rejecting this manager's liveness reports before this
 /// manager concludes that it was demoted. A newly elected leader may not have applied this node's

@@ -49,7 +49,8 @@ pub const COPIES: u32 = 15;
 /// `UpdateStatus::awaited_member`, `ServiceRevision::runs_once` and `Rollout::keeps_secrets`.
 pub const SERVING: u32 = 15;
 
-/// First feature level at which a node downloads the images of updates ahead.
+/// First feature level at which a node downloads the images of updates ahead, and supports
+/// `OpenConnection::manager_id`.
 pub const PREFETCH: u32 = 15;
 
 /// First feature level that supports `Service::keeps_data`, kept volumes, a task's report of the

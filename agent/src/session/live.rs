@@ -12,7 +12,7 @@ use swarm_proto::v1::agent_message::Message as ToManager;
 use swarm_proto::v1::manager_message::Message as FromManager;
 use swarm_proto::v1::{
     AgentMessage, Assignments, AssignmentsAck, Goodbye, HeartbeatAck, ManagerMessage,
-    NodeDescription, SessionInfo,
+    NodeDescription, OpenConnection, SessionInfo,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -205,7 +205,7 @@ impl Live {
                 at.learn(info);
                 self.update_leader_search(at);
             }
-            Some(FromManager::Open(open)) => self.open(open.connection, at),
+            Some(FromManager::Open(open)) => self.open(&open, at),
             Some(FromManager::Assignments(piece)) => {
                 self.backlog_bytes += weight(&piece);
                 self.backlog.push_back(piece);
@@ -257,7 +257,7 @@ impl Live {
         self.path_search = Some(Box::pin(search));
     }
 
-    fn open(&mut self, connection: u64, at: &Context<'_>) {
+    fn open(&mut self, request: &OpenConnection, at: &Context<'_>) {
         if self.opening.len() >= CONNECTIONS_MAX {
             // Drop the request without a reply; it will time out on the manager.
             tracing::warn!(
@@ -265,8 +265,18 @@ impl Live {
             );
             return;
         }
-        if let Ok(channel) = at.connector.channel(&self.addr) {
-            let opening = at.relay.clone().open(channel, connection, at.end.clone());
+        let addr = if request.manager_id.is_empty() {
+            Some(self.addr.clone())
+        } else {
+            at.state.borrow().manager_addr(&request.manager_id)
+        };
+        if let Some(addr) = addr
+            && let Ok(channel) = at.connector.channel(&addr)
+        {
+            let opening = at
+                .relay
+                .clone()
+                .open(channel, request.connection, at.end.clone());
             self.opening.spawn(opening);
         }
     }

@@ -65,6 +65,13 @@ impl SessionState {
         self.info.as_ref()?.node.as_ref()
     }
 
+    /// Returns the advertised address of the node with this ID, if it is a manager.
+    pub(crate) fn manager_addr(&self, node_id: &str) -> Option<String> {
+        let mut managers = self.info.as_ref()?.managers.iter();
+        let manager = managers.find(|peer| peer.node_id == node_id)?;
+        Some(manager.addr.clone())
+    }
+
     /// Whether there is a session with a manager that can reach the leader.
     #[must_use]
     pub fn has_leader(&self) -> bool {

@@ -71,6 +71,7 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.Relay/Open", Allowed::Node),
     ("/swarm.v1.Relay/Find", Allowed::Manager),
     ("/swarm.v1.Relay/Forward", Allowed::Manager),
+    ("/swarm.v1.Relay/Invite", Allowed::Manager),
     ("/swarm.v1.Liveness/Report", Allowed::Manager),
     ("/swarm.v1.Raft/AppendEntries", Allowed::Manager),
     ("/swarm.v1.Raft/AppendStream", Allowed::Manager),

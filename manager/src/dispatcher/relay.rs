@@ -5,6 +5,8 @@
 //! the bytes. Each relayed connection is a gRPC call on its own transport connection, so a stalled
 //! reader blocks no other connection. Starts one task per forwarded connection.
 
+mod direct;
+
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,7 +24,8 @@ use swarm_proto::level::RELAY;
 use swarm_proto::v1::relay_client::RelayClient;
 use swarm_proto::v1::relay_server::{self, RelayServer};
 use swarm_proto::v1::{
-    FindNodeRequest, FindNodeResponse, ManagerMessage, OpenConnection, RelayChunk, manager_message,
+    FindNodeRequest, FindNodeResponse, InviteRequest, InviteResponse, ManagerMessage,
+    OpenConnection, RelayChunk, manager_message,
 };
 use swarm_proto::{NodeId, SessionId};
 use swarm_store::Consensus;
@@ -33,6 +36,7 @@ use tokio_util::task::TaskTracker;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+pub use self::direct::DirectRelay;
 use super::liveness::Connect;
 use crate::timing::{RELAY_LOOKUP_DELAY, RELAY_MAX};
 
@@ -64,7 +68,7 @@ struct Inner {
     sessions: Mutex<HashMap<NodeId, (SessionId, mpsc::WeakSender<SessionMessage>)>>,
     awaited: Mutex<HashMap<u64, Awaited>>,
     last: AtomicU64,
-    /// Cached channels to the other managers, for `Find` requests.
+    /// Cached channels to the other managers, for `Find` and `Invite` requests.
     managers: Mutex<HashMap<String, Channel>>,
     running: TaskTracker,
     cancel: CancellationToken,
@@ -85,11 +89,14 @@ struct Awaited {
 }
 
 /// Removes the pending connection when its requester gives up.
-struct Waiting<'a>(&'a Inner, u64);
+struct Waiting<'a> {
+    relay: &'a Inner,
+    connection: u64,
+}
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.0.awaited.lock().remove(&self.1);
+        self.relay.awaited.lock().remove(&self.connection);
     }
 }
 
@@ -209,6 +216,17 @@ impl Relay {
         node_id: &NodeId,
         session: mpsc::Sender<SessionMessage>,
     ) -> Result<Tunnel, Status> {
+        let (waiting, opening) = self.await_connection(node_id);
+        let open = OpenConnection {
+            connection: waiting.connection,
+            manager_id: String::new(),
+        };
+        request_connection(session, open).await?;
+        opening.await.map_err(|_| session_closed())?
+    }
+
+    /// Allows the node to open one connection, until the returned guard is dropped.
+    fn await_connection(&self, node_id: &NodeId) -> (Waiting<'_>, oneshot::Receiver<Opened>) {
         let connection = self.0.last.fetch_add(1, Ordering::Relaxed) + 1;
         let (opened, opening) = oneshot::channel();
         let awaited = Awaited {
@@ -216,34 +234,42 @@ impl Relay {
             opened,
         };
         self.0.awaited.lock().insert(connection, awaited);
-        let _waiting = Waiting(&self.0, connection);
-        let open = manager_message::Message::Open(OpenConnection { connection });
-        let message = Box::new(ManagerMessage {
-            message: Some(open),
-        });
-        let lost = || Status::unavailable("the node's session has just closed: try again");
-        session.send(Ok(message)).await.map_err(|_| lost())?;
-        // Drop the session's sender, so that waiting here does not keep its stream open.
-        drop(session);
-        opening.await.map_err(|_| lost())?
+        let waiting = Waiting {
+            relay: &self.0,
+            connection,
+        };
+        (waiting, opening)
     }
 
-    async fn open_via_managers(&self, node_id: &NodeId, name: &str) -> Result<Tunnel, Status> {
+    /// Returns the address of each other manager, with a channel for short requests.
+    fn other_managers(&self) -> Vec<(String, Channel)> {
         let state = self.0.consensus.store().state();
         let others = state.nodes().filter(|node| node.id != *self.0.node_id);
         let addrs = others.filter_map(|node| Some(node.manager_status.as_ref()?.addr.clone()));
-        let addrs: Vec<String> = addrs.collect();
-        self.0
-            .managers
-            .lock()
-            .retain(|addr, _| addrs.contains(addr));
+        let mut known = self.0.managers.lock();
+        let current: Vec<_> = addrs
+            .filter_map(|addr| {
+                let channel = known
+                    .remove(&addr)
+                    .or_else(|| (self.0.connect)(&addr).ok())?;
+                Some((addr, channel))
+            })
+            .collect();
+        *known = current.iter().cloned().collect();
+        current
+    }
+
+    async fn open_via_managers(&self, node_id: &NodeId, name: &str) -> Result<Tunnel, Status> {
         // Several managers may have a session, of which the node uses one.
-        let mut attempts: FuturesUnordered<_> = (addrs.into_iter())
-            .map(|addr| async move {
-                match self.has_session(&addr, node_id).await {
-                    true => Some(self.open_via(&addr, node_id).await),
-                    false => None,
-                }
+        let mut attempts: FuturesUnordered<_> = self
+            .other_managers()
+            .into_iter()
+            .map(|(addr, channel)| async move {
+                let request = FindNodeRequest {
+                    node_id: node_id.to_string(),
+                };
+                RelayClient::new(channel).find(request).await.ok()?;
+                Some(self.open_via(&addr, node_id).await)
             })
             .collect();
         while let Some(attempt) = attempts.next().await {
@@ -254,27 +280,6 @@ impl Relay {
             }
         }
         Err(not_connected(name))
-    }
-
-    /// Whether the manager at `addr` has the node's session. False if that manager is unreachable.
-    async fn has_session(&self, addr: &str, node_id: &NodeId) -> bool {
-        let known = self.0.managers.lock().get(addr).cloned();
-        let channel = match known {
-            Some(channel) => channel,
-            None => {
-                let Ok(channel) = (self.0.connect)(addr) else {
-                    return false;
-                };
-                let mut managers = self.0.managers.lock();
-                managers.insert(addr.to_owned(), channel.clone());
-                channel
-            }
-        };
-        let request = FindNodeRequest {
-            node_id: node_id.to_string(),
-        };
-        let found = RelayClient::new(channel).find(request).await;
-        found.is_ok()
     }
 
     /// Opens a connection that the manager at `addr` forwards.
@@ -344,6 +349,25 @@ impl relay_server::Relay for Relay {
         }
     }
 
+    async fn invite(
+        &self,
+        request: Request<InviteRequest>,
+    ) -> Result<Response<InviteResponse>, Status> {
+        let manager_id = Caller::of(&request)
+            .peer()
+            .map(|peer| peer.node_id.to_string())
+            .ok_or_else(|| Status::permission_denied("only a manager can invite a node"))?;
+        let invitation = request.into_inner();
+        let node_id = NodeId::from(invitation.node_id);
+        let session = self.session(&node_id).ok_or_else(no_session)?;
+        let open = OpenConnection {
+            connection: invitation.connection,
+            manager_id,
+        };
+        request_connection(session, open).await?;
+        Ok(Response::new(InviteResponse {}))
+    }
+
     type ForwardStream = Chunks;
 
     async fn forward(
@@ -369,6 +393,17 @@ impl relay_server::Relay for Relay {
     }
 }
 
+/// Sends `open` to a node. Consumes the session's sender, which would keep its stream open.
+async fn request_connection(session: Outbound, open: OpenConnection) -> Result<(), Status> {
+    let message = Box::new(ManagerMessage {
+        message: Some(manager_message::Message::Open(open)),
+    });
+    session
+        .send(Ok(message))
+        .await
+        .map_err(|_| session_closed())
+}
+
 /// Reads the first chunk of a call, which identifies the connection.
 async fn first(inbound: &mut Streaming<RelayChunk>) -> Result<RelayChunk, Status> {
     let first = tokio::time::timeout(RELAY_MAX, inbound.message()).await;
@@ -378,6 +413,10 @@ async fn first(inbound: &mut Streaming<RelayChunk>) -> Result<RelayChunk, Status
     first.ok_or_else(|| {
         Status::invalid_argument("the stream ended before the chunk that identifies the connection")
     })
+}
+
+fn session_closed() -> Status {
+    Status::unavailable("the node's session has just closed: try again")
 }
 
 fn no_session() -> Status {

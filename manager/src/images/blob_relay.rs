@@ -12,7 +12,7 @@ use swarm_store::Store;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::sources::{self, Source};
-use crate::dispatcher::Relay;
+use crate::dispatcher::{DirectRelay, Relay};
 
 pub(crate) struct Service {
     store: Arc<Store>,
@@ -30,7 +30,7 @@ pub async fn read(
     digest: &str,
     offset: u64,
 ) -> Result<Streaming<BlobChunk>, Status> {
-    let channel = channel(relay, &source.node_id).await?;
+    let channel = channel(&DirectRelay(relay.clone()), &source.node_id).await?;
     let request = ReadBlobRequest {
         blob: Some(GetBlobRequest {
             image: source.image.clone(),

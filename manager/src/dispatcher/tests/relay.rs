@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use swarm_identity::Tunnel;
 use swarm_identity::tunnel::CHUNKS;
+use swarm_node_client::Nodes as _;
 use swarm_proto::NodeId;
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::relay_client::RelayClient;
@@ -16,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Status};
 
 use super::harness::{Agent, Served, TIMEOUT};
+use crate::dispatcher::DirectRelay;
 
 /// Starts a cluster with the manager m1 and the workers w1 and w2.
 async fn served() -> Served {
@@ -123,6 +125,36 @@ async fn any_manager_reaches_a_node_and_each_direction_ends_on_its_own() {
         let (answer, question) = tokio::time::timeout(TIMEOUT, both).await.expect("in time");
         assert_eq!(question, "how much?");
         assert!(answer == much, "{} bytes of {}", answer.len(), much.len());
+    }
+    follower.stop().await;
+    leader.stop().await;
+}
+
+#[tokio::test]
+async fn an_invited_node_connects_to_the_inviter_or_else_through_its_session() {
+    let leader = served().await;
+    let mut w1 = agent(&leader, "w1").await;
+    leader
+        .until(|state| {
+            let described = state.node("w1").and_then(|node| node.description.as_ref());
+            described.is_some_and(|described| described.feature_level == LEVEL)
+        })
+        .await;
+    let follower = leader.follower().await;
+    let direct = DirectRelay(follower.dispatcher.relay().clone());
+    for reaches_inviter in [true, false] {
+        let node = async {
+            let invitation = requested(&mut w1).await;
+            if reaches_inviter {
+                return open(&follower, "w1", invitation, "").await;
+            }
+            open(&leader, "w1", requested(&mut w1).await, "").await
+        };
+        let both = async { tokio::join!(direct.connect("w1"), node) };
+        let (near, far) = tokio::time::timeout(TIMEOUT, both).await.expect("in time");
+        let (mut near, mut far) = (near.expect("connected"), far.expect("taken"));
+        far.write_u8(7).await.expect("written");
+        assert_eq!(near.read_u8().await.expect("read"), 7);
     }
     follower.stop().await;
     leader.stop().await;
