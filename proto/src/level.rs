@@ -46,7 +46,8 @@ pub const LEVEL: u32 = 15;
 pub const COPIES: u32 = 15;
 
 /// First feature level that supports a task's readiness and open ports, `UpdateConfig::order_is_default`,
-/// `UpdateStatus::awaited_member`, `ServiceRevision::runs_once` and `Rollout::keeps_secrets`.
+/// `UpdateStatus::awaited_member`, `ServiceRevision::runs_once`, `Rollout::keeps_secrets` and
+/// `StackChange::found_unconverged`.
 pub const SERVING: u32 = 15;
 
 /// First feature level at which a node downloads the images of updates ahead, and supports

@@ -259,7 +259,10 @@ fn uses_serving(object: &object::Object) -> bool {
                 .any(|it| !it.awaited_member.is_empty())
                 || service.history.iter().any(|earlier| earlier.runs_once)
         }
-        object::Object::StackRevision(part) => part.rollout.iter().any(|it| it.keeps_secrets),
+        object::Object::StackRevision(part) => {
+            part.rollout.iter().any(|it| it.keeps_secrets)
+                || part.changes.iter().any(|it| it.found_unconverged)
+        }
         object::Object::Task(task) => {
             task.predecessor_ports.is_some() || task.status.iter().any(TaskStatus::has_readiness)
         }

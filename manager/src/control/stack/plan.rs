@@ -226,6 +226,8 @@ impl DesiredStack {
                 || (level >= level::SERVING && !self.services.is_empty());
             for change in changes {
                 rollback::prepare(state, change, keeps_secrets);
+                change.found_unconverged =
+                    level >= level::SERVING && predecessors::finds_unconverged(state, change, now);
             }
         }
         Ok(())

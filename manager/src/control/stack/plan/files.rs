@@ -20,24 +20,22 @@ impl Planner<'_> {
             .as_ref()
             .and_then(|id| self.state.file(kind, id).cloned());
         let old = old.filter(|old| old.name() == name);
+        let is_foreign = |old: &FileSpec| !belongs(old.annotations.as_ref(), self.stack);
+        // The user has created a pruned file again, as a rollback's refusal advises.
+        if self.rollback.is_some() && old.as_ref().is_some_and(is_foreign) {
+            self.planned.warnings.push(format!(
+                "{} {name} has been created again outside the stack, and keeps its current data",
+                kind.word()
+            ));
+            self.step(StackAction::Keep, kind, name, String::new());
+            return Ok(());
+        }
         // As in Docker, stacks can share a file by giving it the same name and data. This would
         // let a user with limits test guesses at the data of other teams' secrets.
-        let is_shared = |old: &FileSpec| {
-            !belongs(old.annotations.as_ref(), self.stack) && !content_differs(old, spec)
-        };
+        let is_shared = |old: &FileSpec| is_foreign(old) && !content_differs(old, spec);
         if !self.rights.are_limited() && old.as_ref().is_some_and(is_shared) {
             let detail = "exists outside the stack, with the same data".to_owned();
             self.step(StackAction::Keep, kind, name, detail);
-            return Ok(());
-        }
-        // The user has created a pruned secret again, as the rollback's refusal advises.
-        if self.rollback.is_some()
-            && spec.data.is_empty()
-            && old
-                .as_ref()
-                .is_some_and(|old| !belongs(old.annotations.as_ref(), self.stack))
-        {
-            self.step(StackAction::Keep, kind, name, String::new());
             return Ok(());
         }
         let mut spec = FileSpec {

@@ -1,18 +1,16 @@
 //! Takes over the undo records of unsuccessful deployments, so that the rollback or undo of the next
 //! one ends on a version that has served.
 
-use std::sync::Arc;
+use std::collections::HashMap;
 use std::time::Duration;
 
-use swarm_proto::defaults::UPDATE_MONITOR;
 use swarm_proto::rollout::Phase;
-use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{DeployedService, DeploymentOutcome, ObjectKind, StackChange, StackRevision};
+use swarm_proto::v1::{DeployedService, DeploymentOutcome, ObjectKind, StackChange};
 use swarm_store::State;
 
 use crate::deployments::records;
-use crate::deployments::services::unrestored_files;
+use crate::deployments::services::{deployed, unrestored_files};
 
 /// Extends the `changes` of a deployment, which `state` precedes, by those of its predecessors with
 /// one of these `outcomes`. What another request has changed since stays, and so do the services of a
@@ -26,33 +24,43 @@ pub(super) fn take_over(
 ) {
     let revisions = records::revisions(state, stack);
     let mut times = Vec::new();
+    // For each service's name, its first change after the deployment that is being examined.
+    let mut next_changes: HashMap<&str, &StackChange> = HashMap::new();
     for parts in revisions.chunk_by(|a, b| a.number == b.number).rev() {
         let head = parts[0];
         let earlier = || parts.iter().flat_map(|part| &part.changes);
-        let deployed = |change: &StackChange| {
+        let version_of = |change: &StackChange| {
             let mut services = parts.iter().flat_map(|part| &part.services);
-            services.find(|it| it.name == change.name && change.kind == ObjectKind::Service.word())
+            services.find(|it| it.name == change.name && is_of_service(change))
         };
         let made_at = head.meta.and_then(|meta| meta.created_at);
         times.push(made_at);
-        // A deployment and its record are one transaction, and so have the same time.
         let is_untouched = |change: &StackChange| {
-            later_writes(state, change, deployed(change))
-                .iter()
-                .all(|at| times.contains(at))
+            let version = version_of(change);
+            // A removed service has no history, but the next deployment's record shows its fate.
+            let was_passed_on = is_of_service(change)
+                && version.is_none_or(|it| state.service(&it.id).is_none())
+                && next_changes.contains_key(change.name.as_str());
+            // A deployment and its record are one transaction, and so have the same time.
+            let writes = later_writes(state, change, version);
+            was_passed_on || writes.iter().all(|at| times.contains(at))
+        };
+        let has_served = |version: &DeployedService| {
+            let next_change = next_changes.get(version.name.as_str()).copied();
+            has_served(state, version, next_change, now)
         };
         let is_broken = match earlier().next() {
             // A retry changes no setting.
             None => parts
                 .iter()
                 .flat_map(|part| &part.services)
-                .any(|it| !has_served(state, it, now)),
+                .any(|it| !has_served(it)),
             Some(_) => earlier().any(|change| {
-                deployed(change).is_some_and(|it| {
+                version_of(change).is_some_and(|it| {
                     let has_gone_back = state
                         .service(&it.id)
                         .is_some_and(|service| service.rolled_back);
-                    (has_gone_back || is_untouched(change)) && !has_served(state, it, now)
+                    (has_gone_back || is_untouched(change)) && !has_served(it)
                 })
             }),
         };
@@ -73,7 +81,7 @@ pub(super) fn take_over(
         let is_revertible = |change: &StackChange| match &change.before {
             Some(Before::Secret(spec)) => !spec.data.is_empty(),
             Some(_) => true,
-            None => follows_release && change.kind == ObjectKind::Service.word(),
+            None => follows_release && is_of_service(change),
         };
         for change in earlier().filter(|change| is_revertible(change) && is_untouched(change)) {
             changes.retain(|it| (&it.kind, &it.name) != (&change.kind, &change.name));
@@ -82,47 +90,47 @@ pub(super) fn take_over(
                 ..change.clone()
             });
         }
+        let of_services = earlier().filter(|change| is_of_service(change));
+        next_changes.extend(of_services.map(|change| (change.name.as_str(), change)));
     }
 }
 
-/// Whether the version has converged, if only after its deployment had ended. Nothing shows that of a
-/// service which was removed, or of a version that was replaced within the monitor period.
-fn has_served(state: &State, version: &DeployedService, now: Duration) -> bool {
-    let Some(service) = state.service(&version.id) else {
-        return false;
-    };
-    let mut history = service
-        .history
-        .iter()
-        .skip_while(|it| it.number != version.revision);
-    let Some(replaced) = history.next() else {
-        return version.assess(state, now).phase <= Phase::Superseded;
-    };
-    let until = history.next().map_or(service.revised_at, |next| next.since);
-    let [since, until] = [replaced.since, until].map(|at| since_epoch(&at.unwrap_or_default()));
-    !replaced.unconverged && until.saturating_sub(since) >= UPDATE_MONITOR
+fn is_of_service(change: &StackChange) -> bool {
+    change.kind == ObjectKind::Service.word()
 }
 
-/// Returns when a deployment has removed the service with this ID, if one has.
-fn removed_at(state: &State, id: &str) -> Option<prost_types::Timestamp> {
-    let is_removal = |part: &&Arc<StackRevision>| {
-        let parts = records::parts(state, &part.stack, part.number);
-        part.changes.iter().any(|it| it.id == id)
-            && parts
-                .iter()
-                .flat_map(|it| &it.services)
-                .all(|it| it.id != id)
-    };
-    let created_at = |part: &Arc<StackRevision>| part.meta?.created_at;
-    let times = state
-        .stack_revisions()
-        .filter(is_removal)
-        .filter_map(created_at);
-    times.min_by_key(since_epoch)
+/// Whether `change`, which `state` precedes, is that of a service whose version has not converged.
+/// The deployment records this, because it may remove the service, and with it all evidence.
+pub(super) fn finds_unconverged(state: &State, change: &StackChange, now: Duration) -> bool {
+    let found = state
+        .service_by_name(&change.name)
+        .filter(|_| is_of_service(change));
+    found.is_some_and(|service| !has_converged(state, &deployed(state, service), now))
+}
+
+fn has_converged(state: &State, current: &DeployedService, now: Duration) -> bool {
+    current.assess(state, now).phase <= Phase::Superseded
+}
+
+/// Whether the version has converged, if only after its deployment had ended. For a version that was
+/// replaced or removed, the answer is the one that was recorded then.
+fn has_served(
+    state: &State,
+    version: &DeployedService,
+    next_change: Option<&StackChange>,
+    now: Duration,
+) -> bool {
+    let service = state.service(&version.id);
+    if service.is_some_and(|service| service.revision == version.revision) {
+        return has_converged(state, version, now);
+    }
+    let mut history = service.into_iter().flat_map(|service| &service.history);
+    let is_marked = history.any(|it| it.number == version.revision && it.unconverged);
+    !is_marked && next_change.is_none_or(|change| !change.found_unconverged)
 }
 
 /// Returns the known times at which the object's spec was written, from `change` on. For a service
-/// that another request has removed since, the time is `None`.
+/// that was removed since, the time is `None`.
 fn later_writes(
     state: &State,
     change: &StackChange,
@@ -130,7 +138,7 @@ fn later_writes(
 ) -> Vec<Option<prost_types::Timestamp>> {
     if let Some(version) = version {
         let Some(service) = state.service(&version.id) else {
-            return vec![removed_at(state, &version.id)];
+            return vec![None];
         };
         let history = service.history.iter().map(|it| (it.number, it.since));
         let all = history.chain([(service.revision, service.revised_at)]);

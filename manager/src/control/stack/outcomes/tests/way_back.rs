@@ -241,6 +241,19 @@ async fn a_rollback_needs_only_the_secrets_of_its_target() {
         "{refusal}"
     );
     assert_eq!(world.service("web"), before);
+}
+
+#[tokio::test]
+async fn a_rollback_accepts_a_pruned_secret_that_the_user_has_created_again() {
+    let mut world = World::new(false);
+    for (secret, name) in [("key-1", "web"), ("key-2", "site")] {
+        world
+            .deploy_with_secret(secret, &[server(name, "v1")])
+            .await;
+        world.ends(Succeeded, "").await;
+    }
+    let refusal = world.roll_back_stack().await.unwrap_err();
+    assert!(refusal.message().contains("key-1"), "{refusal}");
 
     let spec = FileSpec {
         annotations: Some(Annotations {
@@ -256,7 +269,8 @@ async fn a_rollback_needs_only_the_secrets_of_its_target() {
         .await
         .unwrap();
     world.adopt(&control);
-    world.roll_back_stack().await.unwrap();
+    let plan = world.roll_back_stack().await.unwrap();
+    assert!(plan.warnings[0].contains("key-1 has been created again"));
     world.ends(Succeeded, "").await;
     assert_eq!(world.running_images("web"), ["v1"]);
 }
@@ -553,22 +567,63 @@ async fn each_rollback_goes_back_one_release_that_has_served() {
     }
 }
 
-#[tokio::test]
-async fn a_rollback_passes_a_superseded_release_whatever_its_services_were_called() {
-    for names in [
-        ["web", "app"],
-        ["site", "site"],
-        ["site", "app"],
-        ["site", "web"],
-    ] {
-        let mut world = World::new(false);
-        world.succeeds("x", &[server("web", "v1")]).await;
-        world.deploy("x", &[server(names[0], BAD_IMAGE)]).await;
-        world.deploy("y", &[server(names[1], BAD_IMAGE)]).await;
-        world.ends(Failed, "stack rollback").await;
-        world.roll_back_stack().await.unwrap();
-        world.ends(Succeeded, "").await;
-        assert_eq!(world.running_images("web"), ["v1"], "{names:?}");
-        assert_eq!(world.cluster.state.services().count(), 1, "{names:?}");
+/// Deploys a broken service under each of the `names` in turn, each `pause` seconds after the one
+/// before, and checks that one rollback restores the release before them.
+async fn check_rollback_past(names: &[&str], pause: u64, is_scaled: bool) {
+    let case = format!("{names:?}, {pause} s apart, scaled: {is_scaled}");
+    let mut world = World::new(false);
+    world.succeeds("x", &[server("web", "v1")]).await;
+    for (index, name) in names.iter().enumerate() {
+        let data = format!("data {index}");
+        world.deploy(&data, &[server(name, BAD_IMAGE)]).await;
+        if index + 1 < names.len() {
+            world.cluster.settle_for(pause);
+        }
     }
+    world.ends(Failed, "stack rollback").await;
+    if is_scaled {
+        let id = world.service(names[names.len() - 1]).id;
+        world.cluster.scale(&id, 2);
+    }
+    world.roll_back_stack().await.expect(&case);
+    world.ends(Succeeded, "").await;
+    assert_eq!(world.cluster.state.services().count(), 1, "{case}");
+    assert_eq!(world.running_images("web"), ["v1"], "{case}");
+}
+
+#[tokio::test]
+async fn a_rollback_passes_superseded_releases_whatever_their_services_were_called() {
+    let all = ["web", "site", "app"];
+    for (first, second) in all.into_iter().flat_map(|a| all.map(|b| (a, b))) {
+        for (pause, is_scaled) in [(0, false), (0, true), (7, false)] {
+            check_rollback_past(&[first, second], pause, is_scaled).await;
+            for third in all {
+                check_rollback_past(&[first, second, third], pause, is_scaled).await;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_rollback_stops_at_a_release_that_has_served_after_its_timeout() {
+    let mut world = World::new(false);
+    world.succeeds("x", &[server("web", "v1")]).await;
+    world
+        .deploy("x", &[server("web", "v2"), server("worker", "v2")])
+        .await;
+    let (control, timeout) = (world.control(), Verdict::new(Failed, None));
+    control
+        .conclude_deployment(&world.record(), timeout)
+        .await
+        .unwrap();
+    world.adopt(&control);
+    world.cluster.settle_for(60);
+    world.deploy("x", &[server("web", BAD_IMAGE)]).await;
+    world.ends(Failed, "stack rollback").await;
+    world.roll_back_stack().await.unwrap();
+    world.ends(Succeeded, "").await;
+    assert_eq!(
+        [world.running_images("web"), world.running_images("worker")],
+        [["v2"]; 2]
+    );
 }
