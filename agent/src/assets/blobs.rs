@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use swarm_image::{BlobSource, BlobStream};
 use swarm_proto::v1::GetBlobRequest;
 use swarm_proto::v1::blob_relay_client::BlobRelayClient;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use crate::manager_link::{ManagerLink, Session};
 
@@ -89,8 +89,7 @@ impl BlobSource for Blobs {
         if let Some(route) = self.own_route(&session) {
             match self.get(route, request.clone()).await {
                 Ok(chunks) => return Ok(chunks),
-                Err(status) if status.code() == Code::NotFound => return Err(reason(&status)),
-                // The manager may be stopped, or behind the one that has assigned the image.
+                // The manager may be stopped, behind the others, or cut off from the sender.
                 Err(status) => {
                     tracing::debug!(%status, "this node's own manager does not relay a blob");
                     self.has_own_failed.store(true, Ordering::Relaxed);
