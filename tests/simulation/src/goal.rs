@@ -164,11 +164,16 @@ fn job_missing(
     let Some(run) = service.runs.last() else {
         return Some(format!("job {name} has never run"));
     };
-    if run.state() != RunState::Complete {
+    // A rollback ends the run in progress, and starts no other.
+    let was_rolled_back = service.is_dormant() && run.state() == RunState::Replaced;
+    if run.state() != RunState::Complete && !was_rolled_back {
         return Some(format!("run {} of job {name} is {run:?}", run.number));
     }
     if let Some(task) = live(state.tasks_of_service(&service.id)).next() {
         return Some(format!("task {} of job {name} is still live", task.id));
+    }
+    if was_rolled_back {
+        return None;
     }
     let tasks = state.tasks_of_service(&service.id);
     let done = tasks.filter(|task| task.run == run.number && task.state() == TaskState::Complete);
