@@ -7,6 +7,7 @@ mod accessors;
 pub mod actions;
 pub mod architecture;
 pub mod backoff;
+pub mod blocker;
 pub mod bug_injection;
 pub mod cause;
 pub mod credential_helper;

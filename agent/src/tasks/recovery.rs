@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use swarm_proto::TaskId;
+use swarm_proto::blocker::Blocker;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{ContainerStatus, Reason, Task, TaskState, TaskStatus};
 use swarm_runtime::ContainerState;
@@ -85,7 +86,7 @@ async fn fail(
     status.err = format!("task: {reason}");
     status.reason = Some(Reason {
         code: "internal-error".to_owned(),
-        object: format!("task {id}"),
+        object: Blocker::Task(&id).to_string(),
         message: status.err.clone(),
         ..Reason::default()
     });

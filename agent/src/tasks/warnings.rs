@@ -2,6 +2,7 @@
 
 use swarm_engine::tasks::spec::container_spec;
 use swarm_engine::tasks::volumes::TaskVolumes;
+use swarm_proto::blocker::Blocker;
 use swarm_proto::data::DirectoryRule;
 use swarm_proto::image_volumes;
 use swarm_proto::v1::{Mount, Reason, Task, TaskState, Volume, WrittenVolume};
@@ -87,7 +88,7 @@ pub(crate) fn options_differ(mount: &Mount, volume: &Volume) -> Option<Reason> {
     let name = &volume.name;
     Some(Reason {
         code: OPTIONS_DIFFER.to_owned(),
-        object: format!("volume {name}"),
+        object: Blocker::Volume(name).to_string(),
         message: format!(
             "volume {name} already exists on this node with other options ({differing:.200}), so the mount's options are ignored: remove the volume or use another name"
         ),

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use swarm_proto::actions::update;
+use swarm_proto::blocker::Blocker;
 use swarm_proto::liveness::REJOIN_MAX;
 use swarm_proto::task_model::Phase;
 use swarm_proto::v1::{NodeState, NodeStatus, Reason, Task, TaskState};
@@ -245,7 +246,7 @@ fn explained(task: &Task, count: usize) -> Task {
     status.message.clone_from(&message);
     status.reason = Some(Reason {
         code: "waiting-for-acknowledgement".to_owned(),
-        object: format!("task {}", task.id),
+        object: Blocker::Task(&task.id).to_string(),
         message,
         since: status.timestamp,
         diagnosis: None,

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use prost_types::Timestamp;
+use swarm_proto::blocker::Blocker;
 use swarm_proto::defaults::NO_SUITABLE_NODE;
 use swarm_proto::replace::is_up_to_date;
 use swarm_proto::task_model::is_counted;
@@ -110,7 +111,7 @@ fn check(
         (format!("waits for service {name} to {until}"), None)
     };
     Some(Hold {
-        object: format!("service {}", other.id),
+        object: Blocker::Service(&other.id).to_string(),
         message,
         failed_task,
         needs_volumes: false,

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use swarm_proto::blocker::Blocker;
 use swarm_proto::v1::{Service, Task, UpdateState};
 use swarm_store::State;
 
@@ -43,7 +44,7 @@ pub(super) fn awaited(
         None => source.to_owned(),
     };
     Some(Hold {
-        object: format!("service {}", task.service_id),
+        object: Blocker::Service(&task.service_id).to_string(),
         message: match paused {
             Some(_) => format!("service {name} could not be updated, and still writes to {place}"),
             None => format!("waits for service {name} to stop writing to {place}"),

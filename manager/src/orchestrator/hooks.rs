@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::actions::create;
+use swarm_proto::blocker::Blocker;
 use swarm_proto::rollout::excuse_of_hook;
 use swarm_proto::v1::{HookStep, Mount, MountType, OneOff, Service, Task, TaskState};
 use swarm_store::State;
@@ -99,7 +100,7 @@ fn error_of(task: &Task) -> &str {
 
 fn failed(step: HookStep, task: &Task) -> Hold {
     Hold {
-        object: format!("task {}", task.id),
+        object: Blocker::Task(&task.id).to_string(),
         message: format!(
             "pre_start hook {} has failed: {}",
             step.number(),
@@ -118,7 +119,7 @@ fn waiting(state: &State, step: HookStep, task: &Task) -> Hold {
     // The old tasks do not start again between two hooks.
     let is_due = task.state() >= TaskState::Ready || (step.index > 0 && !has_no_place(task));
     Hold {
-        object: format!("task {}", task.id),
+        object: Blocker::Task(&task.id).to_string(),
         message,
         failed_task: None,
         needs_volumes: is_due && excludes_old_tasks(state, task),

@@ -1,6 +1,7 @@
 //! The work that was in progress in a restored backup. It may have ended since, and what it needs may
 //! not be back yet, so its failures prove nothing.
 
+use swarm_proto::blocker::Blocker;
 use swarm_proto::rollout::reached;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{JobRun, RunState, Service, Task, TaskState};
@@ -47,7 +48,7 @@ pub(super) fn awaited(state: &State, service: &Service, decision: &mut Decision)
     let other = reached(state, service).into_iter().find(is_absent)?;
     decision.waits_for.push(other.name().to_owned());
     Some(Hold {
-        object: format!("service {}", other.id),
+        object: Blocker::Service(&other.id).to_string(),
         message: format!("waits for {} to return after the restore", other.name()),
         ..Hold::default()
     })

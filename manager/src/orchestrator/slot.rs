@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::actions::{create, update};
+use swarm_proto::blocker::Blocker;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::RESTART_DELAYED;
 use swarm_proto::time::timestamp;
@@ -608,7 +609,7 @@ fn retry_reason(last: &Task, at: Duration, now: Duration) -> Reason {
     let refusal = last.status.as_ref().map_or("", |status| &status.err);
     Reason {
         code: RESTART_DELAYED.to_owned(),
-        object: format!("task {}", last.id),
+        object: Blocker::Task(&last.id).to_string(),
         message: format!("{refusal} (tried again after {:?})", at.saturating_sub(now)),
         diagnosis: Some(Diagnosis::new(Cause::RetryDelayed, "", refusal)),
         since: Some(timestamp(now)),

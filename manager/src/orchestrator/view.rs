@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use swarm_proto::actions::update;
+use swarm_proto::blocker::Blocker;
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
 use swarm_proto::network::Driver;
 pub use swarm_proto::task_model::{is_live, is_serving, is_wanted};
@@ -98,7 +99,10 @@ pub(crate) fn has_no_place(task: &Task) -> bool {
 /// Returns the ID of the task for whose exit this one waits on its node, such as to copy its files.
 pub(crate) fn awaited_writer(task: &Task) -> Option<&str> {
     let reason = task.reason().filter(|it| it.code == WAITS_FOR_WRITER)?;
-    reason.object.strip_prefix("task ")
+    match reason.blocker()? {
+        Blocker::Task(id) => Some(id),
+        _ => None,
+    }
 }
 
 /// Whether the scheduler has left the task pending with this reason code.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use swarm_proto::blocker::Blocker;
 use swarm_proto::directories::record_name;
 use swarm_proto::level;
 use swarm_proto::task_model::is_live;
@@ -449,7 +450,7 @@ impl<'a> Mounting<'a> {
         };
         Some(Reason {
             code: code.to_owned(),
-            object: format!("volume {}", volume.id),
+            object: Blocker::Volume(&volume.id).to_string(),
             message,
             ..Reason::default()
         })

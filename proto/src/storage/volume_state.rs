@@ -1,6 +1,7 @@
 //! How volumes are presented to users: the states, names and warnings that the CLI, the diagnostics
 //! and the metrics have in common.
 
+use crate::blocker::Blocker;
 use crate::v1::{
     ClusterVolume, Node, NodeState, TaskState, TaskStatus, VolumeBinding, VolumeScope,
 };
@@ -116,7 +117,8 @@ impl TaskStatus {
         // An agent joins several warnings into one reason with the code of the first, so the code
         // alone does not identify them all.
         let is_warning = [EMPTY_COPY, OPTIONS_DIFFER].contains(&reason.code.as_str())
-            || (self.state() == TaskState::Running && reason.object.starts_with("volume "));
+            || (self.state() == TaskState::Running
+                && matches!(reason.blocker(), Some(Blocker::Volume(_))));
         is_warning.then_some(&reason.message)
     }
 }

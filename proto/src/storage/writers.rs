@@ -2,15 +2,13 @@
 
 use std::path::Path;
 
+use crate::blocker::Blocker;
 use crate::template::Input;
 use crate::v1::{Mount, MountConsistency, MountType, Reason, Task, TaskSpec};
 use crate::{docker_paths, mount};
 
 /// Reason code of a task that waits for an earlier writer of its mounts to exit.
 pub const WAITS_FOR_WRITER: &str = "waiting-for-writer";
-
-/// Prefix of `Reason::object` in [`bound_volume`]. The object survives when reasons are joined.
-const BIND: &str = "bind ";
 
 /// The values of the mount option `consistency`, with [`Mount::shared`] and the consistency.
 const OPTIONS: [(&str, bool, MountConsistency); 6] = [
@@ -111,12 +109,10 @@ impl Task {
     /// Returns the target of the bind mount that the task's node has reported with [`bound_volume`].
     #[must_use]
     pub fn bound_volume(&self) -> Option<&str> {
-        self.status
-            .as_ref()?
-            .reason
-            .as_ref()?
-            .object
-            .strip_prefix(BIND)
+        match self.status.as_ref()?.reason.as_ref()?.blocker()? {
+            Blocker::Bind(target) => Some(target),
+            _ => None,
+        }
     }
 }
 
@@ -132,7 +128,8 @@ pub fn bound_volume(declared: &[String], mounts: &[Mount]) -> Option<Reason> {
         .target;
     Some(Reason {
         code: "bound-volume".to_owned(),
-        object: format!("{BIND}{target}"),
+        // The object survives when reasons are joined.
+        object: Blocker::Bind(target).to_string(),
         message: "a VOLUME of the image is a bind mount".to_owned(),
         ..Reason::default()
     })

@@ -8,6 +8,7 @@ use std::path::Path;
 use swarm_engine::ContainerError;
 use swarm_engine::tasks::spec::container_spec;
 use swarm_engine::tasks::volumes::{make_source, redirect_docker_volumes};
+use swarm_proto::blocker::Blocker;
 use swarm_proto::docker_paths::is_socket;
 use swarm_proto::image_volumes::{PATHS_MAX, unmounted};
 use swarm_proto::v1::{
@@ -346,7 +347,7 @@ impl<'a> Mounting<'a> {
 
     /// Adds a warning, unless the volume has one of that kind already.
     fn warn(&mut self, volume: &str, mut warning: Reason) {
-        warning.object = format!("volume {volume}");
+        warning.object = Blocker::Volume(volume).to_string();
         let is_same = |known: &Reason| known.code == warning.code && known.object == warning.object;
         if !self.mounted.warnings.iter().any(is_same) {
             self.mounted.warnings.push(warning);

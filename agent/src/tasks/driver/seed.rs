@@ -5,6 +5,7 @@ use std::io;
 use swarm_engine::tasks::spec::anonymous_name;
 use swarm_engine::tasks::view::TaskView;
 use swarm_engine::tasks::volumes::TaskVolumes;
+use swarm_proto::blocker::Blocker;
 use swarm_proto::image_volumes;
 use swarm_proto::v1::{KeptVolume, KeptVolumes, Mount, Reason, Task, VolumeTakeover};
 use swarm_proto::volume_record::EMPTY_COPY;
@@ -90,7 +91,7 @@ fn hidden(seed: &Seed) -> Reason {
     };
     Reason {
         code: EMPTY_COPY.to_owned(),
-        object: format!("volume {}", seed.to),
+        object: Blocker::Volume(&seed.to).to_string(),
         message: format!(
             "volume {} already has data, so it does not get the files that were{place}: they stay in volume {}",
             seed.to, seed.from

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use swarm_proto::TaskId;
+use swarm_proto::blocker::Blocker;
 use swarm_proto::task_restart::KILLED_AFTER_GRACE;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{ContainerStatus, HealthResult, Reason, TaskState, TaskStatus};
@@ -165,7 +166,7 @@ pub(super) fn terminal(status: &TaskStatus) -> bool {
 pub(super) fn reason(code: &str, task: &TaskId, text: &str) -> Reason {
     Reason {
         code: code.to_owned(),
-        object: format!("task {task}"),
+        object: Blocker::Task(task).to_string(),
         message: text.to_owned(),
         ..Reason::default()
     }

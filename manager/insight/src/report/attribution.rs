@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use swarm_manager::orchestrator::view::{has_ended, is_lost, is_wanted, updated_at};
 use swarm_manager::scheduler::volume_affinity::{Affinity, affinity};
+use swarm_proto::blocker::Blocker;
 use swarm_proto::defaults::{NO_SUITABLE_NODE, WAITS_FOR_SERVICE};
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{Reason, Service, Severity, Task};
@@ -92,7 +93,10 @@ pub(super) fn of_replica(
 
 /// Returns the finding for the address pool that `reason` refers to, if it does.
 pub(super) fn address_pool(state: &State, reason: &Reason, found: &mut Findings) -> Option<Handle> {
-    let network = state.network(reason.object.strip_prefix("network ")?)?;
+    let Blocker::Network(id) = reason.blocker()? else {
+        return None;
+    };
+    let network = state.network(id)?;
     let is_exhausted = reason.code == Code::AddressPoolExhausted.as_str();
     is_exhausted.then(|| networks::exhausted(state, network, found))
 }
@@ -100,7 +104,10 @@ pub(super) fn address_pool(state: &State, reason: &Reason, found: &mut Findings)
 /// Returns the service that a replica is waiting for because of `depends_on`.
 pub(super) fn dependency<'a>(state: &'a State, replica: &Replica<'_>) -> Option<&'a Service> {
     let reason = replica.task()?.reason()?;
-    let service = state.service(reason.object.strip_prefix("service ")?)?;
+    let Blocker::Service(id) = reason.blocker()? else {
+        return None;
+    };
+    let service = state.service(id)?;
     (reason.code == WAITS_FOR_SERVICE).then_some(&**service)
 }
 

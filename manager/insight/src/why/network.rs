@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use swarm_manager::orchestrator::view::has_ended;
+use swarm_proto::blocker::Blocker;
 use swarm_proto::v1::{Finding, Network};
 
 use super::{Explained, bad, good, headline};
@@ -30,7 +31,8 @@ pub(super) fn explain(view: &View<'_>, network: &Network, cause: Option<&Finding
         .filter(|task| {
             let reason = task.reason();
             reason.is_some_and(|reason| {
-                reason.code == "address-pool-exhausted" && reason.object.ends_with(&network.id)
+                reason.code == "address-pool-exhausted"
+                    && reason.blocker() == Some(Blocker::Network(&network.id))
             })
         })
         .map(|task| display::task(state, task))

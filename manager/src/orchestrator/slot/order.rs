@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use swarm_proto::blocker::Blocker;
 use swarm_proto::level;
 use swarm_proto::task_model::Phase;
 use swarm_proto::v1::{Task, TaskState, UpdateOrder};
@@ -95,8 +96,8 @@ impl Pass<'_> {
 /// Whether `new` waits for an address of a full network on which `old` has one.
 fn frees_address_for(old: &Task, new: &Task) -> bool {
     let reason = new.reason().filter(|_| new.state() == TaskState::New);
-    let full = reason.and_then(|reason| reason.object.strip_prefix("network "));
+    let full = reason.and_then(|reason| reason.blocker());
     old.networks
         .iter()
-        .any(|held| Some(&*held.network_id) == full)
+        .any(|held| full == Some(Blocker::Network(&held.network_id)))
 }

@@ -1,6 +1,7 @@
 //! Allocates addresses to tasks and services, and queues them when a network is exhausted.
 
 use prost_types::Timestamp;
+use swarm_proto::blocker::Blocker;
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
 use swarm_proto::network::{Driver, is_ipv6};
 use swarm_proto::task_state::is_terminal;
@@ -301,7 +302,7 @@ impl Draft {
     fn exhausted_reason(&self, network: &NetworkId, since: Option<Timestamp>) -> Reason {
         Reason {
             code: "address-pool-exhausted".into(),
-            object: format!("network {network}"),
+            object: Blocker::Network(network).to_string(),
             message: self.exhausted_message(network),
             since: since.or(self.at),
             diagnosis: None,
