@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use http::StatusCode;
+use swarm_backup::inventory::ListError;
 use swarm_proto::v1::Cause;
 use tonic::{Code, Status};
 
@@ -49,6 +50,12 @@ impl From<Status> for Failure {
             Some(_) => Self::ConnectionLost,
             None => Self::Daemon(Box::new(status)),
         }
+    }
+}
+
+impl From<ListError> for Failure {
+    fn from(error: ListError) -> Self {
+        Self::Plain(error.to_string())
     }
 }
 

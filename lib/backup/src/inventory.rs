@@ -1,5 +1,7 @@
 //! The backups in a directory or a bucket, as their names describe them.
 
+use std::io;
+
 use jiff::Timestamp;
 
 use crate::destination::{Destination, Entry};
@@ -38,15 +40,28 @@ pub struct Stored<F> {
     pub is_archived: bool,
 }
 
+/// A directory of a destination that cannot be listed.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot list {place}: {cause}")]
+pub struct ListError {
+    /// The directory's path or URL.
+    pub place: String,
+    /// Why the listing has failed.
+    pub cause: io::Error,
+}
+
 /// Lists the backups, and ignores other files. A directory that does not exist has none.
 ///
 /// # Errors
-/// Fails with a text that names the destination if it cannot be listed.
-pub async fn read(destination: &Destination) -> Result<Inventory, String> {
+/// Fails if the destination cannot be listed.
+pub async fn read(destination: &Destination) -> Result<Inventory, ListError> {
     let mut entries = Vec::new();
     for (dir, is_recursive) in [("", false), (VOLUMES, true), (IMAGES, false)] {
         let listed = destination.list(dir, is_recursive).await;
-        let failed = |error| format!("cannot list {}: {error}", destination.show(dir));
+        let failed = |cause| ListError {
+            place: destination.show(dir),
+            cause,
+        };
         entries.extend(listed.map_err(failed)?);
     }
     Ok(Inventory::of(&entries, Timestamp::now()))
