@@ -90,7 +90,7 @@ pub(crate) async fn query_replica(identity: &Arc<Identity>, addr: String) -> Rep
         Ok(server) => server.replica,
         Err(error) => Replica {
             addr,
-            error,
+            error: error.to_string(),
             ..Replica::default()
         },
     }

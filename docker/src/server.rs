@@ -244,9 +244,9 @@ fn authorize(
     path: &str,
 ) -> Result<Api, ApiError> {
     let what = format!("{method} /{path}");
-    if let Err(reason) = principal.check(route.need, &what) {
+    if let Err(denied) = principal.check(route.need, &what) {
         principal.log(&format!("{what}: refused"));
-        return Err(ApiError::forbidden(reason));
+        return Err(ApiError::forbidden(denied.to_string()));
     }
     if !method.is_safe() || route.need == Permission::Admin {
         principal.log(&what);

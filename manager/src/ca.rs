@@ -234,8 +234,9 @@ fn replaced_by<'a>(state: &'a State, hostname: &'a str) -> impl Iterator<Item = 
 #[must_use]
 pub fn admission(store: Arc<Store>) -> Check {
     Arc::new(move |peer: &PeerIdentity| {
-        let standing = (store.state()).effective_role(&peer.node_id, peer.role, peer.as_of);
-        standing.ok_or_else(|| format!("node {} was removed from the cluster", peer.node_id))
+        store
+            .state()
+            .effective_role(&peer.node_id, peer.role, peer.as_of)
     })
 }
 

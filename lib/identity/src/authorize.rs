@@ -557,8 +557,8 @@ pub fn authorize(path: &str, caller: &Caller) -> Result<(), AuthError> {
 }
 
 /// A callback that runs on each request of a peer. It returns the peer's current role (never higher
-/// than its certificate's), or an error message if the node was removed from the cluster.
-pub type Check = Arc<dyn Fn(&PeerIdentity) -> Result<NodeRole, String> + Send + Sync>;
+/// than its certificate's), or `None` if the node was removed from the cluster.
+pub type Check = Arc<dyn Fn(&PeerIdentity) -> Option<NodeRole> + Send + Sync>;
 
 /// The server's [`Check`], for a handler that authorizes each message of a long-lived stream.
 #[derive(Clone)]
@@ -568,7 +568,7 @@ impl Recheck {
     /// Whether the cluster still regards `peer` as a manager.
     #[must_use]
     pub fn is_manager(&self, peer: &PeerIdentity) -> bool {
-        (self.0)(peer).is_ok_and(|role| role == NodeRole::Manager)
+        (self.0)(peer) == Some(NodeRole::Manager)
     }
 }
 
@@ -617,8 +617,11 @@ impl<S> Authorize<S> {
         if let (Caller::Peer(peer), Some(check)) = (&mut caller, &self.check)
             && allowed(path) != Some(Allowed::Certified)
         {
-            let granted = check(peer).map_err(|reason| {
-                AuthError::Removed(format!("access to {path} denied: {reason}"))
+            let granted = check(peer).ok_or_else(|| {
+                AuthError::Removed(format!(
+                    "access to {path} denied: node {} was removed from the cluster",
+                    peer.node_id
+                ))
             })?;
             if granted == NodeRole::Worker && allowed(path) != Some(Allowed::Former) {
                 peer.role = NodeRole::Worker;
@@ -631,7 +634,7 @@ impl<S> Authorize<S> {
             let method = path.rsplit('/').next().unwrap_or(path);
             principal
                 .check(permission, method)
-                .map_err(AuthError::Denied)?;
+                .map_err(|denied| AuthError::Denied(denied.to_string()))?;
             if permission == Admin && !POLLED.contains(&path) {
                 principal.log(path);
             }

@@ -27,6 +27,21 @@ pub enum Permission {
     Admin,
 }
 
+/// The refusal of an operation for which a principal lacks the permission.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct PermissionDenied {
+    /// The permission that the operation needs.
+    pub needed: Permission,
+    message: String,
+}
+
+impl From<PermissionDenied> for tonic::Status {
+    fn from(denied: PermissionDenied) -> Self {
+        Self::permission_denied(denied.message)
+    }
+}
+
 impl Principal {
     /// Creates a local principal with full rights.
     #[must_use]
@@ -78,8 +93,8 @@ impl Principal {
     /// Checks that the principal has the permission for the operation named `what`.
     ///
     /// # Errors
-    /// Fails with the message of [`Principal::denial_message`] if the permission is missing.
-    pub fn check(&self, permission: Permission, what: &str) -> Result<(), String> {
+    /// Fails if the permission is missing.
+    pub fn check(&self, permission: Permission, what: &str) -> Result<(), PermissionDenied> {
         let needed = match permission {
             _ if self.has(permission) => return Ok(()),
             Permission::Read => "the read role",
@@ -87,7 +102,10 @@ impl Principal {
             Permission::Deploy => "the deploy role",
             Permission::Admin => "the admin role",
         };
-        Err(self.denial_message(&format!("{what} needs {needed}")))
+        Err(PermissionDenied {
+            needed: permission,
+            message: self.denial_message(&format!("{what} needs {needed}")),
+        })
     }
 
     /// Writes an audit log line with the user, the source address and the operation.

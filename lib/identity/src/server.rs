@@ -18,6 +18,7 @@ use futures::stream::{self, Stream};
 use http_body_util::BodyExt as _;
 use swarm_proto::v1::NodeRole;
 use swarm_proto::windows;
+use swarm_proto::{ClusterId, NodeId};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{UnixListener, UnixStream};
@@ -229,13 +230,28 @@ impl Accepting {
             let admitted = match handshake {
                 Ok(stream) => admit(stream, peer, ticket, &identity, &nodes),
                 Err(error) if is_eviction(&error) => return None,
-                Err(error) => Err(error.to_string()),
+                Err(error) => Err(AdmitError::Handshake(error)),
             };
             admitted
-                .inspect_err(|reason| tracing::warn!(%peer, reason, "connection refused"))
+                .inspect_err(
+                    |error| tracing::warn!(%peer, reason = error.to_string(), "connection refused"),
+                )
                 .ok()
         });
     }
+}
+
+/// Why a connection is refused.
+#[derive(Debug, thiserror::Error)]
+enum AdmitError {
+    #[error(transparent)]
+    Handshake(std::io::Error),
+    #[error(transparent)]
+    Certificate(#[from] crate::cert::CertError),
+    #[error("the peer's certificate is for cluster {theirs}, but this node is in cluster {ours}")]
+    OtherCluster { theirs: ClusterId, ours: ClusterId },
+    #[error("node {0} has too many connections")]
+    TooManyConnections(NodeId),
 }
 
 /// Identifies the peer of a finished handshake. A node's connection then counts against that node's
@@ -246,7 +262,7 @@ fn admit(
     ticket: Ticket,
     identity: &Identity,
     nodes: &Quota,
-) -> Result<Connection, String> {
+) -> Result<Connection, AdmitError> {
     let certificate = stream
         .get_ref()
         .1
@@ -254,13 +270,13 @@ fn admit(
         .and_then(<[_]>::first);
     let caller = match certificate {
         Some(der) => {
-            let leaf = Leaf::from_der(der).map_err(|error| error.to_string())?;
+            let leaf = Leaf::from_der(der)?;
             let cluster = identity.cluster_id();
             if leaf.identity.cluster_id != cluster {
-                return Err(format!(
-                    "the peer's certificate is for cluster {}, but this node is in cluster {cluster}",
-                    leaf.identity.cluster_id
-                ));
+                return Err(AdmitError::OtherCluster {
+                    theirs: leaf.identity.cluster_id,
+                    ours: cluster,
+                });
             }
             Caller::Peer(leaf.identity)
         }
@@ -269,7 +285,7 @@ fn admit(
     let (slot, anonymous) = match caller.peer() {
         Some(PeerIdentity { node_id, .. }) => {
             let permit = nodes.acquire(node_id.as_str());
-            let permit = permit.map_err(|_| format!("node {node_id} has too many connections"))?;
+            let permit = permit.map_err(|_| AdmitError::TooManyConnections(node_id.clone()))?;
             ticket.authenticated();
             let _permit = Arc::new(permit);
             (Slot::Node { _permit }, None)

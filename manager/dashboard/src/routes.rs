@@ -60,9 +60,7 @@ struct User {
 
 impl User {
     fn check(&self, permission: Permission, what: &str) -> Result<(), Status> {
-        self.principal
-            .check(permission, what)
-            .map_err(Status::permission_denied)
+        Ok(self.principal.check(permission, what)?)
     }
 
     /// Builds a streaming response that ends with the session.

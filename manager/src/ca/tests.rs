@@ -241,10 +241,10 @@ async fn a_node_that_was_removed_is_refused_and_gets_no_renewal() {
     let response = service.issue_certificate(Request::new(request(token)));
     let response = response.await.unwrap().into_inner();
     let leaf = Leaf::from_chain_pem(&response.cert_chain_pem).unwrap();
-    assert_eq!(check(&leaf.identity), Ok(NodeRole::Manager));
+    assert_eq!(check(&leaf.identity), Some(NodeRole::Manager));
     let removal = swarm_store::testing::remove(ObjectKind::Node, &response.node_id);
     consensus.write([removal]).unwrap();
-    assert!(check(&leaf.identity).is_err());
+    assert!(check(&leaf.identity).is_none());
     let error = service
         .issue_certificate(from_peer(&response.node_id, NodeRole::Manager))
         .await
@@ -257,19 +257,19 @@ async fn a_manager_that_was_demoted_needs_a_new_certificate_to_be_one_again() {
     let (consensus, service, bootstrap) = service().await;
     let check = admission(consensus.store().clone());
     let old = Leaf::from_chain_pem(bootstrap.material.chain_pem.as_bytes()).unwrap();
-    assert_eq!(check(&old.identity), Ok(NodeRole::Manager));
+    assert_eq!(check(&old.identity), Some(NodeRole::Manager));
     for role in [NodeRole::Worker, NodeRole::Manager] {
         let mut node = (**consensus.store().state().node(&bootstrap.node_id).unwrap()).clone();
         node.role = role.into();
         update(&consensus, object::Object::Node(node)).await;
-        assert_eq!(check(&old.identity), Ok(NodeRole::Worker));
+        assert_eq!(check(&old.identity), Some(NodeRole::Worker));
         let renewed = service
             .issue_certificate(from_peer(&bootstrap.node_id, NodeRole::Manager))
             .await
             .unwrap()
             .into_inner();
         let renewed = Leaf::from_chain_pem(&renewed.cert_chain_pem).unwrap();
-        assert_eq!(check(&renewed.identity), Ok(role));
+        assert_eq!(check(&renewed.identity), Some(role));
     }
 }
 

@@ -117,9 +117,7 @@ pub(super) fn check(
     if principal.has(Permission::Admin) {
         return Ok(());
     }
-    principal
-        .check(Permission::Deploy, "a change")
-        .map_err(Status::permission_denied)?;
+    principal.check(Permission::Deploy, "a change")?;
     let deployer = Deployer::new(state, &principal.rights);
     for action in actions {
         let Err(Denial { why, field }) = deployer.may(action) else {

@@ -132,7 +132,7 @@ fn methods_missing_from_the_table_are_denied() {
 
 #[test]
 fn a_demoted_manager_keeps_only_worker_methods_and_raft_join() {
-    let layer = AuthorizeLayer::with_check(Arc::new(|_| Ok(NodeRole::Worker)));
+    let layer = AuthorizeLayer::with_check(Arc::new(|_| Some(NodeRole::Worker)));
     let authorize = layer.layer(());
     let info = ConnectionInfo {
         principal: None,

@@ -18,9 +18,9 @@ use swarm_proto::errors::with_causes;
 use swarm_proto::v1::survivor_client::SurvivorClient;
 use swarm_proto::v1::{ManagerPeer, Nothing, Replica, SessionInfo};
 use tokio::time::timeout;
-use tonic::Code;
+use tonic::{Code, Status};
 
-use super::{CALLS, Identity, connect_checked};
+use super::{AddrError, CALLS, Identity, connect_checked};
 use crate::ca::RootDigest;
 
 /// Timeout for querying a manager's status. It must exceed the two seconds that a manager needs to
@@ -178,12 +178,29 @@ fn objects(known: &Known, other: &Replica, server: &Server) -> bool {
         && !server.succeeds(&other.managers)
 }
 
+/// Why a server has not reported its status.
+#[derive(Debug, thiserror::Error)]
+pub enum QueryError {
+    /// The address is invalid.
+    #[error(transparent)]
+    Address(#[from] AddrError),
+    /// The connection or the request has failed.
+    #[error("{}", with_causes(.0.message().to_owned(), .0))]
+    Request(Status),
+    /// The server has not responded in time.
+    #[error("the manager status request timed out")]
+    TimedOut,
+    /// The server has not identified itself.
+    #[error("the server presented no certificate")]
+    NoCertificate,
+}
+
 /// Asks the server at `addr` for the number of the cluster's latest disaster recovery and whether
 /// it has a quorum. Verifies the server's certificate, but not that it is a current manager.
 ///
 /// # Errors
 /// Fails with the cause if the server does not respond.
-pub async fn query(identity: &Arc<Identity>, addr: &str) -> Result<Server, String> {
+pub async fn query(identity: &Arc<Identity>, addr: &str) -> Result<Server, QueryError> {
     let seen = Arc::new(Mutex::new(None));
     let (own, record) = (Arc::clone(identity), Arc::clone(&seen));
     let channel = connect_checked(
@@ -196,7 +213,7 @@ pub async fn query(identity: &Arc<Identity>, addr: &str) -> Result<Server, Strin
             ready(Ok(())).boxed()
         })),
     );
-    let mut client = SurvivorClient::new(channel.map_err(|error| error.to_string())?);
+    let mut client = SurvivorClient::new(channel?);
     let replica = match timeout(QUERY_MAX, client.get_replica(Nothing {})).await {
         Ok(Ok(response)) => response.into_inner(),
         // Old swarmd versions lack both this RPC and disaster recovery, so use recovery number 0.
@@ -205,13 +222,10 @@ pub async fn query(identity: &Arc<Identity>, addr: &str) -> Result<Server, Strin
         {
             Replica::default()
         }
-        Ok(Err(status)) => return Err(with_causes(status.message().to_owned(), &status)),
-        Err(_) => return Err("the manager status request timed out".to_owned()),
+        Ok(Err(status)) => return Err(QueryError::Request(status)),
+        Err(_) => return Err(QueryError::TimedOut),
     };
-    let node_id = seen
-        .lock()
-        .take()
-        .ok_or("the server presented no certificate")?;
+    let node_id = seen.lock().take().ok_or(QueryError::NoCertificate)?;
     Ok(Server {
         node_id,
         replica: Replica {
@@ -235,7 +249,7 @@ pub fn verify<'a>(
             .await
             .map_err(|error| Distrust::Unreachable {
                 addr: addr.to_owned(),
-                error,
+                error: error.to_string(),
             })?;
         let (trust, own_id) = (identity.trust(), identity.node_id());
         let known = trust.known();

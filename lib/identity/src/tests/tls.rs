@@ -366,13 +366,8 @@ async fn half_open_handshakes_time_out_and_block_no_other_client() {
 async fn a_node_that_the_check_refuses_is_refused_at_each_request() {
     let (removed, seen) = watch::channel(false);
     let check: Check = Arc::new(move |peer| {
-        if *seen.borrow() {
-            return Err(format!(
-                "node {} was removed from the cluster",
-                peer.node_id
-            ));
-        }
-        Ok(peer.role)
+        let is_removed = *seen.borrow();
+        (!is_removed).then_some(peer.role)
     });
     let layer = AuthorizeLayer::with_check(check);
     let manager = manager_with(Limits::default(), layer, NodeRole::Manager).await;
@@ -394,7 +389,7 @@ async fn a_node_that_the_check_refuses_is_refused_at_each_request() {
 
 #[tokio::test]
 async fn a_demoted_manager_has_a_worker_s_rights_at_once() {
-    let layer = AuthorizeLayer::with_check(Arc::new(|_| Ok(NodeRole::Worker)));
+    let layer = AuthorizeLayer::with_check(Arc::new(|_| Some(NodeRole::Worker)));
     let manager = manager_with(Limits::default(), layer, NodeRole::Manager).await;
     let member = identity(&manager.root, "n2", NodeRole::Manager);
     let rejection = report(&member, &manager.addr).await.unwrap_err();

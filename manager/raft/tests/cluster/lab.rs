@@ -332,9 +332,9 @@ impl Host {
             let listener = Listener::bind(&addr, identity).await.unwrap();
             let store = node.store().clone();
             let role = move |peer: &PeerIdentity| {
-                let effective_role =
-                    (store.state()).effective_role(&peer.node_id, peer.role, peer.as_of);
-                effective_role.ok_or_else(|| "removed".to_owned())
+                store
+                    .state()
+                    .effective_role(&peer.node_id, peer.role, peer.as_of)
             };
             let server = swarm_identity::grpc_server()
                 .layer(AuthorizeLayer::with_check(Arc::new(role)))
