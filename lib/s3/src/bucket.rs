@@ -9,6 +9,7 @@ use swarm_proto::v1::S3Credentials;
 use crate::address::Address;
 use crate::client::{Client, header};
 use crate::download::Download;
+use crate::error::code_of;
 use crate::responses::{self, Next, Object};
 use crate::upload::Upload;
 
@@ -119,7 +120,7 @@ impl Bucket {
 
 /// A server takes a listing for the request of an object if the bucket's name is in the path twice.
 fn explain_listing(error: io::Error) -> io::Error {
-    match error.to_string().contains("NoSuchKey") {
+    match code_of(&error) == Some("NoSuchKey") {
         true => io::Error::other(format!(
             "{error}; remove the bucket's name from the endpoint. Backups that were written with it are at s3://BUCKET/BUCKET/PATH"
         )),

@@ -1,6 +1,6 @@
 //! Why a request has failed, whether to repeat it, and what the user can do. No I/O.
 
-use std::io;
+use std::{fmt, io};
 
 use swarm_proto::errors::chain;
 
@@ -188,20 +188,40 @@ fn parse(body: &str) -> Option<Body> {
     read.ok().flatten()
 }
 
+impl fmt::Display for Failure {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Transport(why) => write!(formatter, "no response from the S3 server: {why}")?,
+            Self::Invalid(why) => {
+                write!(formatter, "the response is not one of an S3 server: {why}")?
+            }
+            Self::Refused { status, code, .. } if code.is_empty() => {
+                write!(formatter, "the S3 server responded with status {status}")?;
+            }
+            Self::Refused { code, message, .. } => {
+                write!(formatter, "the S3 server responded with {code} ({message})")?;
+            }
+        }
+        match self.remedy() {
+            Some(remedy) => write!(formatter, "; {remedy}"),
+            None => Ok(()),
+        }
+    }
+}
+
+impl std::error::Error for Failure {}
+
 impl From<Failure> for io::Error {
     fn from(failure: Failure) -> Self {
-        let cause = match &failure {
-            Failure::Transport(why) => format!("no response from the S3 server: {why}"),
-            Failure::Invalid(why) => format!("the response is not one of an S3 server: {why}"),
-            Failure::Refused { status, code, .. } if code.is_empty() => {
-                format!("the S3 server responded with status {status}")
-            }
-            Failure::Refused { code, message, .. } => {
-                format!("the S3 server responded with {code} ({message})")
-            }
-        };
-        let remedy = failure.remedy().map(|remedy| format!("; {remedy}"));
-        Self::new(failure.kind(), cause + &remedy.unwrap_or_default())
+        Self::new(failure.kind(), failure)
+    }
+}
+
+/// Returns the server's error code, if `error` was converted from its refusal.
+pub(crate) fn code_of(error: &io::Error) -> Option<&str> {
+    match error.get_ref()?.downcast_ref()? {
+        Failure::Refused { code, .. } => Some(code),
+        Failure::Transport(_) | Failure::Invalid(_) => None,
     }
 }
 

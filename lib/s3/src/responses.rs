@@ -36,7 +36,7 @@ pub(crate) enum Next {
 }
 
 fn read<T>(body: &str, read: impl FnOnce(Node<'_, '_>) -> T) -> Result<T, Failure> {
-    xml::read(body, read).map_err(Failure::Invalid)
+    xml::read(body, read).map_err(|error| Failure::Invalid(format!("{:.200}", error.to_string())))
 }
 
 /// Reads a page, and keeps the objects whose keys start with `root`.

@@ -6,10 +6,12 @@
 use roxmltree::{Document, Node};
 
 /// Passes the root element to `read`.
-pub(crate) fn read<T>(body: &str, read: impl FnOnce(Node<'_, '_>) -> T) -> Result<T, String> {
+pub(crate) fn read<T>(
+    body: &str,
+    read: impl FnOnce(Node<'_, '_>) -> T,
+) -> Result<T, roxmltree::Error> {
     // A server sends spaces to keep the connection open during a long operation.
-    let document = Document::parse(body.trim_start_matches('\u{feff}').trim());
-    let document = document.map_err(|error| format!("{:.200}", error.to_string()))?;
+    let document = Document::parse(body.trim_start_matches('\u{feff}').trim())?;
     Ok(read(document.root_element()))
 }
 
