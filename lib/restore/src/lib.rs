@@ -9,6 +9,7 @@ mod explain;
 mod history;
 mod inventory;
 mod plan;
+mod refusal;
 mod selection;
 mod single;
 mod standbys;

@@ -7,6 +7,7 @@ use swarm_proto::v1::{
 };
 
 use crate::inventory::Inventory;
+use crate::refusal::Refusal;
 use crate::selection::{Scope, select};
 use crate::steps::{Giving, Skip, Step};
 use crate::wording::Wording;
@@ -73,15 +74,15 @@ pub fn plan(
 
 fn of_single(
     words: &Wording<'_>,
-    given: Result<Giving<'_>, String>,
+    given: Result<Giving<'_>, Refusal>,
     request: &PlanRestoreRequest,
 ) -> RestoreStep {
     let given = match given {
         Ok(given) => given,
-        Err(message) => {
+        Err(refusal) => {
             return RestoreStep {
                 kind: RestoreStepKind::Problem.into(),
-                message,
+                message: refusal.to_string(),
                 ..RestoreStep::default()
             };
         }

@@ -7,6 +7,7 @@ use swarm_proto::v1::{
 
 use crate::history::{Unserved, newer_than, tier, unserved};
 use crate::inventory::{Inventory, refers_to_node};
+use crate::refusal::Refusal;
 use crate::steps::Giving;
 use crate::wording::{Wording, listed_name, slot_names};
 
@@ -44,25 +45,26 @@ fn named_on<'a>(
     inventory: &'a Inventory,
     name: &str,
     from: &str,
-) -> Result<Vec<&'a ClusterVolume>, String> {
+) -> Result<Vec<&'a ClusterVolume>, Refusal> {
     let mut all = Vec::from_iter(inventory.named(name));
     if !from.is_empty() {
         all.retain(|one| refers_to_node(from, &one.node_id, &one.hostname));
         if all.is_empty() {
-            return Err(format!(
-                "this node knows of no volume {name} on node {from}"
-            ));
+            return Err(Refusal::NoVolume {
+                name: name.to_owned(),
+                node: from.to_owned(),
+            });
         }
     }
     Ok(all)
 }
 
-/// Plans the restore of one backup. Errors are messages for the user.
+/// Plans the restore of one backup.
 pub(crate) fn backup<'a>(
     inventory: &'a Inventory,
     backup: &'a DataCopy,
     request: &'a PlanRestoreRequest,
-) -> Result<Giving<'a>, String> {
+) -> Result<Giving<'a>, Refusal> {
     let (name, has_from) = (request.name.as_str(), !request.from.is_empty());
     let is_own_name = backup.volume_name == name;
     let mut all = named_on(inventory, name, &request.from)?;
@@ -77,9 +79,10 @@ pub(crate) fn backup<'a>(
         [holder] if is_up(holder) => Some(&*holder.node_id),
         several if several.iter().any(is_up) => {
             let nodes = hostnames(several);
-            return Err(format!(
-                "several nodes have a volume {name}: choose with --node ({nodes})"
-            ));
+            return Err(Refusal::SeveralNodes {
+                name: name.to_owned(),
+                nodes,
+            });
         }
         _ => None,
     };
@@ -110,9 +113,10 @@ pub(crate) fn backup<'a>(
     }
     if all.len() > 1 {
         let nodes = hostnames(&all);
-        return Err(format!(
-            "slots wait for several volumes named {name}: choose the one to restore with --from ({nodes})"
-        ));
+        return Err(Refusal::SeveralAwaited {
+            name: name.to_owned(),
+            nodes,
+        });
     }
     let instead_of = all.pop().or(replaced);
     let slots = match instead_of {
@@ -140,7 +144,7 @@ pub(crate) fn backup<'a>(
 fn find<'a>(
     inventory: &'a Inventory,
     request: &PlanRestoreRequest,
-) -> Result<Option<&'a DataCopy>, String> {
+) -> Result<Option<&'a DataCopy>, Refusal> {
     let name = &request.name;
     let mut matching = Vec::from_iter(inventory.copies().filter(|it| {
         (listed_name(it) == name || it.id == *name)
@@ -174,9 +178,10 @@ fn find<'a>(
             now: None,
         }
         .offers(&matching, None);
-        return Err(format!(
-            "that node has copies of several volumes named {name}: choose {offers}"
-        ));
+        return Err(Refusal::SeveralCopies {
+            name: name.clone(),
+            offers,
+        });
     }
     Ok(best)
 }
@@ -186,7 +191,7 @@ fn find<'a>(
 pub(crate) fn copy<'a>(
     inventory: &'a Inventory,
     request: &'a PlanRestoreRequest,
-) -> Result<Option<Giving<'a>>, String> {
+) -> Result<Option<Giving<'a>>, Refusal> {
     let Some(source) = find(inventory, request)? else {
         return Ok(None);
     };
@@ -213,9 +218,10 @@ pub(crate) fn copy<'a>(
         (_, Some(origin)) => Some(origin),
         (several, None) => {
             let nodes = hostnames(several);
-            return Err(format!(
-                "slots use several volumes named {name}: choose the node with --from ({nodes})"
-            ));
+            return Err(Refusal::SeveralInUse {
+                name: name.to_owned(),
+                nodes,
+            });
         }
     };
     if !is_ready_for_use {
@@ -240,7 +246,7 @@ pub(crate) fn copy<'a>(
 }
 
 /// Fails if `source` has its slots already, and has taken its name from a copy with other writes.
-fn check_is_meant(inventory: &Inventory, source: &DataCopy) -> Result<(), String> {
+fn check_is_meant(inventory: &Inventory, source: &DataCopy) -> Result<(), Refusal> {
     let own = inventory.record(&source.name, &source.id);
     let Some(used) = own.filter(|it| it.bindings.iter().any(|it| !it.disputed)) else {
         return Ok(());
@@ -251,17 +257,16 @@ fn check_is_meant(inventory: &Inventory, source: &DataCopy) -> Result<(), String
     if copies.is_empty() {
         return Ok(());
     }
-    Err(format!(
-        "{} already uses volume {} on {}; for other data there, scale its service to 0, and choose {}",
-        slot_names(&slots_of(used)),
-        used.name(),
-        used.hostname,
-        Wording {
-            inventory,
-            now: None
-        }
-        .offers(&copies, Some(used))
-    ))
+    let words = Wording {
+        inventory,
+        now: None,
+    };
+    Err(Refusal::AlreadyInUse {
+        slots: slot_names(&slots_of(used)),
+        name: used.name().to_owned(),
+        host: used.hostname.clone(),
+        offers: words.offers(&copies, Some(used)),
+    })
 }
 
 /// Checks that `source` can become the volume `name` on its node, in place of `holder`. Whether a container
@@ -270,12 +275,10 @@ fn check_name_is_free(
     inventory: &Inventory,
     (name, source): (&str, &DataCopy),
     holder: Option<&ClusterVolume>,
-) -> Result<(), String> {
+) -> Result<(), Refusal> {
     let host = &source.hostname;
     if !source.is_available() {
-        return Err(format!(
-            "node {host} is not Ready: start it, and run the command again"
-        ));
+        return Err(Refusal::NodeNotReady { host: host.clone() });
     }
     let mut named = inventory.named(name).iter();
     let Some(other) = named.find(|it| it.node_id == source.node_id && !it.missing) else {
@@ -283,9 +286,11 @@ fn check_name_is_free(
     };
     let slots = slot_names(&slots_of(other));
     if !other.bindings.is_empty() && holder.is_none_or(|it| it.id != other.id) {
-        return Err(format!(
-            "{slots} uses another volume {name} on {host}: first move that with `swarm volume move {name} NODE --from {host}`"
-        ));
+        return Err(Refusal::NameTaken {
+            slots,
+            name: name.to_owned(),
+            host: host.clone(),
+        });
     }
     Ok(())
 }

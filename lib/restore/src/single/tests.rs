@@ -21,7 +21,7 @@ fn a_restored_volume_takes_the_slots_of_a_lost_one_only() {
             legacy("h9"),
         );
         backup(&inventory, &file, &request).map_or_else(
-            |refusal| refusal,
+            |refusal| refusal.to_string(),
             |it| {
                 format!(
                     "{} {}",
@@ -104,7 +104,7 @@ fn a_copy_cannot_take_the_name_of_another_slots_volume() {
     known.volumes[1].bindings[0].slot = 2;
     known.stored.push(set_aside("h2", "h4", 12));
     let (inventory, request) = (known.inventory(), request("db.superseded-0", "h2", ""));
-    let refusal = copy(&inventory, &request).unwrap_err();
+    let refusal = copy(&inventory, &request).unwrap_err().to_string();
     assert!(refusal.contains("db.2 uses another volume"), "{refusal}");
 }
 
@@ -211,6 +211,7 @@ fn standbys_of_two_volumes_on_one_node_are_told_apart_by_their_ids() {
     assert!(
         copy(&inventory, &by_name)
             .unwrap_err()
+            .to_string()
             .contains("adopt aside-h2 h2")
     );
 }
@@ -223,6 +224,7 @@ fn adopting_the_volume_that_has_displaced_a_copy_names_that_copy() {
     assert!(
         copy(&inventory, &request)
             .unwrap_err()
+            .to_string()
             .contains("adopt db.superseded-0 h2 --from h2")
     );
 }
