@@ -7,7 +7,9 @@ use swarm_proto::replace::concerns_tasks;
 use swarm_proto::settings::FORCED_UPDATES;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{ObjectKind, Service, ServiceSpec, StackAction, StackStep, VolumeClaim};
+use swarm_proto::v1::{
+    ObjectKind, Service, ServiceSpec, StackAction, StackStep, StoreAction, VolumeClaim,
+};
 use swarm_store::State;
 use tonic::Status;
 
@@ -29,129 +31,165 @@ impl Planner<'_> {
         spec: &ServiceSpec,
         claims: &[VolumeClaim],
     ) -> Result<(), Status> {
-        let (kind, name) = (ObjectKind::Service, spec.name());
-        let named = |status| of_service(name, status);
         let mut spec = ServiceSpec {
             annotations: self.labelled(spec.annotations.clone()),
             ..spec.clone()
         };
-        let old = self.state.service_by_name(name).cloned();
-        let mut image = pull_rules::Choice::default();
+        let old = self.state.service_by_name(spec.name()).cloned();
         // An undo restores the addresses, ports and pull rules as they were stored.
-        if self.rollback.is_none() {
-            let id = old.as_ref().map_or("", |old| &old.id);
-            let mut warnings = addresses::drop_unavailable(&self.state, id, &mut spec);
-            warnings.extend(pull_rules::warnings(&self.state, &spec));
-            image = pull_rules::assign(&self.state, self.rights, old.as_deref(), &mut spec)
-                .map_err(named)?;
-            warnings.append(&mut image.warnings);
-            let before = old.as_ref().and_then(|old| old.spec.as_ref());
-            let before = before.map_or(&[][..], ServiceSpec::routes);
-            warnings.extend(routes::warnings(&self.state, before, spec.routes()));
-            self.planned.warnings.extend(about_service(name, warnings));
-            dual_stack::assign(&self.state, old.as_deref(), &mut spec);
-        }
-        let Some(old) = old else {
-            let (mut new, network) =
-                service::creation(&self.state, spec, self.budget).map_err(named)?;
-            new.volume_claims = claims.to_vec();
-            if let Some(rollback) = self.rollback {
-                rollback.mark(&self.state, None, &mut new, self.at);
-            }
-            let notice = service::data_notice(&self.state, &new);
-            self.planned.warnings.extend(notice);
-            let actions = network.into_iter();
-            let actions = actions.chain([create(new)]);
-            self.act(actions.collect()).map_err(named)?;
-            self.step(StackAction::Create, kind, name, String::new());
-            self.record_undo(kind, name, None);
-            return Ok(());
+        let image = if self.rollback.is_none() {
+            self.apply_cluster_rules(old.as_deref(), &mut spec)?
+        } else {
+            pull_rules::Choice::default()
         };
+        match old {
+            None => self.create_service(spec, claims),
+            Some(old) => self.update_service(&old, spec, &image, claims),
+        }
+    }
+
+    /// Completes a deployed `spec` with what the cluster decides: its addresses, its pull rules and the
+    /// address families of its ports.
+    fn apply_cluster_rules(
+        &mut self,
+        old: Option<&Service>,
+        spec: &mut ServiceSpec,
+    ) -> Result<pull_rules::Choice, Status> {
+        let id = old.map_or("", |old| &old.id);
+        let mut warnings = addresses::drop_unavailable(&self.state, id, spec);
+        warnings.extend(pull_rules::warnings(&self.state, spec));
+        let mut image = pull_rules::assign(&self.state, self.rights, old, spec)
+            .map_err(|status| of_service(spec.name(), status))?;
+        warnings.append(&mut image.warnings);
+        let before = old.and_then(|old| old.spec.as_ref());
+        let before = before.map_or(&[][..], ServiceSpec::routes);
+        warnings.extend(routes::warnings(&self.state, before, spec.routes()));
+        self.planned
+            .warnings
+            .extend(about_service(spec.name(), warnings));
+        dual_stack::assign(&self.state, old, spec);
+        Ok(image)
+    }
+
+    fn create_service(&mut self, spec: ServiceSpec, claims: &[VolumeClaim]) -> Result<(), Status> {
+        let name = spec.name().to_owned();
+        let named = |status| of_service(&name, status);
+        let (mut new, network) =
+            service::creation(&self.state, spec, self.budget).map_err(named)?;
+        new.volume_claims = claims.to_vec();
+        if let Some(rollback) = self.rollback {
+            rollback.mark(&self.state, None, &mut new, self.at);
+        }
+        let notice = service::data_notice(&self.state, &new);
+        self.planned.warnings.extend(notice);
+        let actions = network.into_iter().chain([create(new)]);
+        self.act(actions.collect()).map_err(named)?;
+        self.step(
+            StackAction::Create,
+            ObjectKind::Service,
+            &name,
+            String::new(),
+        );
+        self.record_undo(ObjectKind::Service, &name, None);
+        Ok(())
+    }
+
+    fn update_service(
+        &mut self,
+        old: &Service,
+        mut spec: ServiceSpec,
+        image: &pull_rules::Choice,
+        claims: &[VolumeClaim],
+    ) -> Result<(), Status> {
+        let (kind, name) = (ObjectKind::Service, old.name());
+        let named = |status| of_service(name, status);
         let old_spec = old.spec.clone().unwrap_or_default();
         self.check_owner(kind, name, old_spec.annotations.as_ref())?;
-        // A stack file cannot state these fields, which an import or a Docker client has left.
-        // They also tell the CLI to keep an import's pull policy, so a file's own policy ends them.
-        let pull_policy = |spec: &ServiceSpec| spec.container().map(|it| it.pull_policy);
-        if spec.docker_extra.is_empty() && pull_policy(&spec) == pull_policy(&old_spec) {
-            spec.docker_extra.clone_from(&old_spec.docker_extra);
-        }
-        // Keep the replica count that the autoscaler chose.
-        if let (Some(range), Some(now)) = (spec.autoscale(), old_spec.replicated()) {
-            spec.replicate(now.replicas.unwrap_or(1), Some(range));
-        }
-        let is_renewed = self.renewed.remove(&old.id);
-        let mut stale_tasks = Vec::new();
-        if let Some(rollback) = self.rollback {
-            stale_tasks = rollback.adapt(&self.state, &old, &mut spec, is_renewed);
-        } else if is_renewed {
-            set_counter(&mut spec, unused_counter(&old));
-        } else {
-            set_counter(&mut spec, old_spec.force_update());
-        }
-        let now = since_epoch(&self.at);
-        let mut change = |spec: ServiceSpec| {
-            service::change(
-                &self.state,
-                Service::clone(&old),
-                spec,
-                keep_spelling,
-                now,
-                self.budget,
-            )
-            .map_err(named)
-        };
-        let (mut new, mut network) = change(spec.clone())?;
+        keep_unstated(&old_spec, &mut spec);
+        let stale_tasks = self.choose_tasks_to_keep(old, &mut spec);
+
+        let (mut new, mut network) = self.change(old, spec.clone())?;
         let new_spec = new.spec.clone().unwrap_or_default();
         let mut step = update_step(&self.state, &old.id, &old_spec, &new_spec);
         let is_changed = step.is_some();
-        let is_retried = match concerns_tasks(&old_spec, &new_spec) {
-            // The last task of a restored one-shot service may have failed with this very spec.
-            true => old.is_dormant() && !old.is_job(),
-            false => needs_retry(&self.state, &old, now),
-        };
-        if is_retried && self.rollback.is_none() {
-            set_counter(&mut spec, unused_counter(&old));
-            (new, network) = change(spec)?;
-            step.get_or_insert_with(|| plain_step(name, "retry after a failure"))
-                .replaces_tasks = true;
-        }
         if let Some(rollback) = self.rollback {
             if self.state.feature_level() >= DEPLOYMENTS {
                 new.stale_tasks = stale_tasks;
             }
-            rollback.mark(&self.state, Some(&*old), &mut new, self.at);
+            rollback.mark(&self.state, Some(old), &mut new, self.at);
+        } else if self.is_retry(old, &old_spec, &new_spec) {
+            set_counter(&mut spec, unused_counter(old));
+            (new, network) = self.change(old, spec)?;
+            step.get_or_insert_with(|| plain_step(name, "retry after a failure"))
+                .replaces_tasks = true;
         }
         image.check(&self.state, &new).map_err(named)?;
-        for claim in claims {
-            if !new
-                .volume_claims
-                .iter()
-                .any(|known| known.source == claim.source)
-            {
-                new.volume_claims.push(claim.clone());
-            }
-        }
+        restore_claims(&mut new, claims);
         let notice = service::data_notice(&self.state, &new);
         self.planned.warnings.extend(notice);
         if new.keeps_data && !old.keeps_data {
             step.get_or_insert_with(|| plain_step(name, "keeps all its data"));
         }
+
         let Some(mut step) = step else {
             self.step(StackAction::Keep, kind, name, String::new());
             return Ok(());
         };
         // A restored job does not run.
         step.replaces_tasks &= new.restored_revision <= old.restored_revision;
-        let actions = network.into_iter();
-        let actions = actions.chain([update(new)]);
+        let actions = network.into_iter().chain([update(new)]);
         self.act(actions.collect()).map_err(named)?;
         self.planned.steps.push(step);
         if is_changed {
             let before = with_names(&self.state, old_spec);
             self.record_undo(kind, name, Some(Before::Service(before)));
-            self.record_claims(&old);
+            self.record_claims(old);
         }
         Ok(())
+    }
+
+    /// Sets the `force_update` counter of `spec`, which decides whether unchanged tasks stay. Returns
+    /// the tasks that a rollback must replace nevertheless.
+    fn choose_tasks_to_keep(&mut self, old: &Service, spec: &mut ServiceSpec) -> Vec<String> {
+        let has_new_files = self.renewed.remove(&old.id);
+        if let Some(rollback) = self.rollback {
+            return rollback.adapt(&self.state, old, spec, has_new_files);
+        }
+        let counter = if has_new_files {
+            unused_counter(old)
+        } else {
+            old.spec.as_ref().map_or(0, ServiceSpec::force_update)
+        };
+        set_counter(spec, counter);
+        Vec::new()
+    }
+
+    /// Returns `old` with the new `spec`, and the action that creates a network for it, if it needs one.
+    fn change(
+        &mut self,
+        old: &Service,
+        spec: ServiceSpec,
+    ) -> Result<(Service, Option<StoreAction>), Status> {
+        let now = since_epoch(&self.at);
+        service::change(
+            &self.state,
+            old.clone(),
+            spec,
+            keep_spelling,
+            now,
+            self.budget,
+        )
+        .map_err(|status| of_service(old.name(), status))
+    }
+
+    /// Whether a deployment must start the service's tasks again, although their spec alone would not.
+    fn is_retry(&self, old: &Service, old_spec: &ServiceSpec, new_spec: &ServiceSpec) -> bool {
+        if concerns_tasks(old_spec, new_spec) {
+            // The last task of a restored one-shot service may have failed with this very spec.
+            old.is_dormant() && !old.is_job()
+        } else {
+            needs_retry(&self.state, old, since_epoch(&self.at))
+        }
     }
 
     /// Replaces the tasks of services outside the stack that use a secret or config changed by this
@@ -173,6 +211,30 @@ impl Planner<'_> {
             }
         }
         Ok(())
+    }
+}
+
+/// Copies the settings that a stack file does not determine from `old` to `spec`.
+fn keep_unstated(old: &ServiceSpec, spec: &mut ServiceSpec) {
+    // A stack file cannot state these fields, which an import or a Docker client has left.
+    // They also tell the CLI to keep an import's pull policy, so a file's own policy ends them.
+    let pull_policy = |spec: &ServiceSpec| spec.container().map(|it| it.pull_policy);
+    if spec.docker_extra.is_empty() && pull_policy(spec) == pull_policy(old) {
+        spec.docker_extra.clone_from(&old.docker_extra);
+    }
+    // Keep the replica count that the autoscaler chose.
+    if let (Some(range), Some(now)) = (spec.autoscale(), old.replicated()) {
+        spec.replicate(now.replicas.unwrap_or(1), Some(range));
+    }
+}
+
+/// Adds those of the `claims` for whose volumes the service has none.
+fn restore_claims(service: &mut Service, claims: &[VolumeClaim]) {
+    for claim in claims {
+        let mut known = service.volume_claims.iter();
+        if !known.any(|it| it.source == claim.source) {
+            service.volume_claims.push(claim.clone());
+        }
     }
 }
 
