@@ -56,7 +56,7 @@ fn every_dependency_is_used() {
     for package in metadata().packages {
         let read = |name| code(&package.manifest_path.with_file_name(name));
         let (library, script) = (read("src"), read("build.rs"));
-        let tests = read("tests") + &read("benches") + &library;
+        let tests = read("tests") + &read("benches") + &read("examples") + &library;
         for dependency in &package.dependencies {
             let code = match dependency.kind.as_deref() {
                 // These only enable features.
