@@ -27,7 +27,7 @@ pub use self::client::{Internet, Web};
 use self::records::Records;
 use self::renewal_info::Inquiries;
 use crate::assets::AssetChanges;
-use crate::certificates::{self, upkeep};
+use crate::certificates::{self, reconciler};
 use crate::leader::{LeaderLoop, LoopContext, sleep_until};
 use crate::timing::RENEWAL_CHECK_INTERVAL;
 
@@ -59,7 +59,7 @@ async fn run(context: LoopContext, mut changed: watch::Receiver<()>, web: Arc<dy
     loop {
         changed.mark_unchanged();
         let (state, now) = (context.consensus.store().state(), context.now());
-        let (writes, mut later) = upkeep::plan(&state, now);
+        let (writes, mut later) = reconciler::plan(&state, now);
         let orders = certificates::schedule(&state);
         for (host, due) in inquiries.schedule(&state, &orders, now) {
             if due > now {

@@ -9,7 +9,7 @@ use swarm_proto::v1::{
 use swarm_store::{Change, Event, State, Store, WatchError};
 use tokio::sync::watch;
 
-use crate::images::{digests_in_cluster, kept, upcoming, upkeep};
+use crate::images::{digests_in_cluster, kept, reconciler, upcoming};
 use crate::routing::served;
 use crate::{certificates, htpasswd};
 
@@ -125,7 +125,7 @@ fn is_relevant(change: &Change) -> bool {
             new: Some(new),
         } if level(old) != level(new) => true,
         Event::Node { old, new } => {
-            let [old, new] = [old, new].map(|node| node.as_deref().map(upkeep::can_keep));
+            let [old, new] = [old, new].map(|node| node.as_deref().map(reconciler::can_keep));
             new.is_none() || (old != new && has_images())
         }
         _ => false,

@@ -1,6 +1,6 @@
 //! Decides where the certificate of each routed host name comes from, and when to order one. Pure.
 
-pub(crate) mod upkeep;
+pub(crate) mod reconciler;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -96,7 +96,7 @@ pub fn expiry(certificate: &IssuedCertificate) -> Duration {
 /// Returns the chain and the key that the nodes serve for a host name. `is_kept` says whether the
 /// managers have level [`SITES`].
 ///
-/// At that level a secret is served through its copy in the record, which [`upkeep`] replaces only
+/// At that level a secret is served through its copy in the record, which [`reconciler`] replaces only
 /// with a usable certificate. Each source also stands in while the other has none. Without a
 /// secret, the copy lasts until it expires, or until the ACME certificate is not due for renewal.
 #[must_use]

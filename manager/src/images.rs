@@ -1,19 +1,19 @@
 //! The images that users push to the cluster: which one a name means, and who uses it. Pure.
 //!
-//! The managers store only a record of each image. [`upkeep`] chooses the nodes that keep its
+//! The managers store only a record of each image. [`reconciler`] chooses the nodes that keep its
 //! content, and [`sources`] those from which another node gets it through the [`blob_relay`].
 //! The same holds for the images from registries that are [`kept`] for services.
 
 pub mod blob_relay;
 pub mod kept;
 pub mod reach;
+pub mod reconciler;
 pub(crate) mod reported;
 pub mod sources;
 pub mod tags;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod upcoming;
-pub mod upkeep;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -84,7 +84,7 @@ pub fn is_lost_and_idle(state: &State, image: &ClusterImage) -> bool {
     let specs = state.services().filter_map(|service| service.spec.as_ref());
     let live = state.tasks().filter(|task| !is_terminal(task.state()));
     let mut running = live.filter_map(|task| task.container());
-    upkeep::reachable_copies(state, image) == 0
+    reconciler::reachable_copies(state, image) == 0
         && specs
             .flat_map(digests_in_cluster)
             .all(|digest| digest != image.digest)

@@ -177,7 +177,7 @@ impl Manager {
         loops.push(acme::leader_loop(asset_changes.clone(), web));
         let changes = asset_changes.clone();
         loops.push(LeaderLoop::new("images", move |context| {
-            images::upkeep::run(context, changes.subscribe())
+            images::reconciler::run(context, changes.subscribe())
         }));
         let api = control.clone();
         loops.push(LeaderLoop::new("deployments", move |context| {
@@ -264,7 +264,7 @@ pub fn deciding_loops() -> Vec<LeaderLoop> {
         LeaderLoop::new("orchestrator", orchestrator::run::run),
         LeaderLoop::new("scheduler", scheduler::run::run),
         LeaderLoop::new("moves", moves::run::run),
-        LeaderLoop::new("volumes", volumes::upkeep::run),
+        LeaderLoop::new("volumes", volumes::reconciler::run),
         LeaderLoop::new("standbys", standbys::run::run),
         LeaderLoop::new("restores", restores::run::run),
         LeaderLoop::new("roles", orchestrator::roles::run),

@@ -1,6 +1,6 @@
 //! Decides how the cluster's volume records change, and what users and agents are told about them.
 //!
-//! Except for the loop in [`upkeep`], every function maps the state and a request to store actions or
+//! Except for the loop in [`reconciler`], every function maps the state and a request to store actions or
 //! messages, and performs no I/O.
 //!
 //! The gRPC services in [`crate::control`] commit the actions, and decide again after a version
@@ -23,6 +23,7 @@ pub(crate) mod kept;
 pub(crate) mod lookup;
 pub(crate) mod options;
 pub mod overlap;
+pub(crate) mod reconciler;
 pub(crate) mod record;
 pub(crate) mod report;
 pub mod rivals;
@@ -32,7 +33,6 @@ pub mod spread;
 pub(crate) mod succession;
 #[cfg(test)]
 pub(crate) mod testing;
-pub(crate) mod upkeep;
 pub(crate) mod uses;
 pub(crate) mod warnings;
 

@@ -11,7 +11,7 @@ use swarm_image::{BlobSource, BlobStream, SharedImages};
 use swarm_image_format::document::Document;
 use swarm_image_format::{CHUNK_MAX, MAX_JSON};
 use swarm_manager::Relay;
-use swarm_manager::images::upkeep;
+use swarm_manager::images::reconciler;
 use swarm_proto::v1::image_transfer_client::ImageTransferClient;
 use swarm_proto::v1::push_request::Message;
 use swarm_proto::v1::{BlobChunk, ClusterImage, PushHead, PushRequest, WantedBlob, push_response};
@@ -75,7 +75,7 @@ impl Forwarder {
         let size = blobs.iter().map(|it| it.1).fold(0, u64::saturating_add);
         image.blobs = blobs.iter().map(|it| it.0.clone()).collect();
         image.copies.entry(own.to_owned()).or_default();
-        upkeep::place(state, &mut image);
+        reconciler::place(state, &mut image);
         let node_id = image.copies.into_keys().find(|id| id != own)?;
         (size >= SIZE_MIN).then(|| Self {
             node_id,

@@ -15,8 +15,8 @@ use swarm_image::{BlobSource, SharedImages};
 use swarm_image_format::digest::digest_of;
 use swarm_manager::control::Control;
 use swarm_manager::images::reach;
+use swarm_manager::images::reconciler::{self, COPIES};
 use swarm_manager::images::sources::Source;
-use swarm_manager::images::upkeep::{self, COPIES};
 use swarm_manager::{Manager, Relay};
 use swarm_proto::NodeId;
 use swarm_proto::image::ImageRef;
@@ -190,11 +190,11 @@ impl Push {
             let removed = || Status::aborted("the image was removed during the push");
             let mut image = ClusterImage::clone(state.image(id).ok_or_else(removed)?);
             // Include the nodes that the leader is about to choose.
-            upkeep::place(&state, &mut image);
+            reconciler::place(&state, &mut image);
             let pending = (image.copies.iter()).filter(|(_, it)| !it.stored && it.error.is_empty());
             let pending = pending.filter_map(|(id, _)| state.node(id));
             let pending: Vec<_> = pending.filter(|node| reach::is_reachable(node)).collect();
-            let is_safe = upkeep::reachable_copies(&state, &image) >= COPIES;
+            let is_safe = reconciler::reachable_copies(&state, &image) >= COPIES;
             if is_safe || pending.is_empty() || deadline <= Instant::now() {
                 return outcome(&state, &image);
             }

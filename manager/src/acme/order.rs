@@ -19,7 +19,7 @@ use super::explain::explain;
 use super::fault::{Fault, Progress, Remedy, Step, Stop};
 use super::records::Records;
 use super::{probe, renewal_info};
-use crate::certificates::{self, RETRY_MAX, RETRY_SOON, backed_off, expiry, upkeep};
+use crate::certificates::{self, RETRY_MAX, RETRY_SOON, backed_off, expiry, reconciler};
 use crate::timing::{ACME_LAG_RETRY, ACME_STEP_TIMEOUT, ORDER_RETRY};
 
 /// ACME has no notifications, so the state of an order is polled.
@@ -321,7 +321,7 @@ fn accept(
         .filter(|_| served.any(|it| expiry(it) > now))
     else {
         // If nothing works anyway, the certificate is stored: our own clock may be wrong.
-        return Ok(upkeep::stored(pem, &leaf));
+        return Ok(reconciler::stored(pem, &leaf));
     };
     let is_early = (now..now + RETRY_MAX).contains(&leaf.not_before);
     let step = if is_early { Step::Mature } else { Step::Check };

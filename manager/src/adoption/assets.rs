@@ -15,7 +15,7 @@ use swarm_proto::v1::{
 
 use super::vote::{dispute, tally};
 use super::{Adoption, Source};
-use crate::certificates::{hosts, secret_named, upkeep};
+use crate::certificates::{hosts, reconciler, secret_named};
 use crate::images::reported;
 
 /// The tag of an image that its service names only by its digest.
@@ -51,7 +51,7 @@ impl Adoption {
                     meta: host.service.meta,
                     host: name.to_owned(),
                     // It has no directory, so it is replaced as soon as an admin names one.
-                    issued: Some(upkeep::stored(pem, &leaf)),
+                    issued: Some(reconciler::stored(pem, &leaf)),
                     ..Certificate::default()
                 }),
             };

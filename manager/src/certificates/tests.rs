@@ -1,4 +1,4 @@
-//! Tests of the schedule and of the upkeep, and certificates for other tests.
+//! Tests of the schedule and of the reconciler, and certificates for other tests.
 
 use swarm_proto::v1::{Annotations, ExternalAccount, FileSpec, Route, StoreAction, TrustedProxies};
 use swarm_store::testing::{create, network, remove, service, transaction, update};
@@ -45,11 +45,11 @@ pub(crate) fn secret_spec(pem: &str) -> Option<FileSpec> {
     })
 }
 
-/// Applies the upkeep that is due on `day`, which must leave nothing to do.
+/// Applies the reconciler's changes that are due on `day`, which must leave nothing to do.
 fn kept(state: &State, day: u32) -> State {
-    let actions = upkeep::plan(state, day * DAY).0.into_iter();
+    let actions = reconciler::plan(state, day * DAY).0.into_iter();
     let state = actions.fold(state.clone(), |state, action| after(&state, action));
-    assert_eq!(upkeep::plan(&state, day * DAY).0, []);
+    assert_eq!(reconciler::plan(&state, day * DAY).0, []);
     state
 }
 
@@ -220,7 +220,7 @@ fn a_certificate_without_a_route_is_kept_until_it_expires_but_not_served() {
     let state = issued("other", None);
     assert!(kept(&state, 99).certificates().count() == 1 && served(&state).certificates.len() == 1);
     let state = after(&state, remove(ObjectKind::Service, "web"));
-    assert_eq!(upkeep::plan(&state, DAY), (Vec::new(), vec![90 * DAY]));
+    assert_eq!(reconciler::plan(&state, DAY), (Vec::new(), vec![90 * DAY]));
     assert_eq!(kept(&state, 90).certificates().count(), 0);
     assert_eq!(served(&state).certificates, []);
 }
@@ -280,7 +280,7 @@ fn a_comment_does_not_turn_a_certificate_into_a_key() {
     let end = "-----END CERTIFICATE-----";
     let text = pem("a.example", 0, 50).replace(end, &format!("{end}\n# PRIVATE KEY"));
     let leaf = host_certificate::read(text.as_bytes()).unwrap();
-    let stored = upkeep::stored(text.as_bytes(), &leaf);
+    let stored = reconciler::stored(text.as_bytes(), &leaf);
     assert!(stored.chain_pem.starts_with(b"-----BEGIN CERTIFICATE"));
     assert!(stored.key_pem.starts_with(b"-----BEGIN PRIVATE KEY"));
 }

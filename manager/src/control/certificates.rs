@@ -183,7 +183,7 @@ fn outcome(
         ))));
     }
     let hosts = hosts(state);
-    // The upkeep is about to remove the copy of a secret, which is served until then.
+    // The reconciler is about to remove the copy of a secret, which is served until then.
     if record.supplied.is_some()
         && hosts
             .get(name)

@@ -18,7 +18,7 @@ use swarm_store::State;
 use tonic::{Request, Response, Status};
 
 use super::{Control, bounded, error};
-use crate::images::{self, reported, upkeep};
+use crate::images::{self, reconciler, reported};
 
 /// Maximum number of images in a cluster.
 const IMAGES_MAX: usize = 5000;
@@ -83,7 +83,7 @@ impl Control {
         };
         let decide = |state: &State| {
             let mut image = recorded(state, id)?;
-            upkeep::add_copy(state, &mut image, &self.node_id);
+            reconciler::add_copy(state, &mut image, &self.node_id);
             Ok((vec![vec![update(image)]], ()))
         };
         control.write_decided(|| async {}, decide).await
@@ -117,7 +117,7 @@ impl Control {
             if state.feature_level() < DEPLOYMENTS {
                 new.pusher.clear();
             }
-            upkeep::add_copy(state, &mut new, node_id);
+            reconciler::add_copy(state, &mut new, node_id);
             let (id, new) = (new.id.clone(), object::Object::ClusterImage(new));
             let action = if old.is_some() {
                 update(new)

@@ -80,7 +80,7 @@ fn with_tasks(state: &State, spec: &TaskSpec, nodes: &[&str]) -> State {
 }
 
 fn settled(state: &State, now: Duration) -> State {
-    match upkeep::plan(state, now).0 {
+    match reconciler::plan(state, now).0 {
         actions if actions.is_empty() => state.clone(),
         actions => after(state, actions),
     }
@@ -118,7 +118,7 @@ fn a_lost_copy_is_replaced_and_dropped_only_once_its_replacement_is_stored() {
     let state = settled(&state, HOUR);
     let mut record = ClusterImage::clone(state.image("i1").unwrap());
     assert_eq!(Vec::from_iter(record.copies.keys()), ["n1", "n2", "n3"]);
-    assert_eq!(upkeep::plan(&state, HOUR).0, []);
+    assert_eq!(reconciler::plan(&state, HOUR).0, []);
 
     record.copies.get_mut("n3").unwrap().error = "the disk is full".into();
     let state = settled(&after(&state, [update(record)]), HOUR);
@@ -248,9 +248,9 @@ fn a_node_describes_only_the_content_of_an_image() {
     assert!(reported::record("app:1", &given).is_err());
 }
 
-/// Applies the upkeep's changes, and lets every node store its copies.
+/// Applies the reconciler's changes, and lets every node store its copies.
 fn kept_up(state: &State) -> State {
-    let state = after(state, upkeep::plan(state, HOUR).0);
+    let state = after(state, reconciler::plan(state, HOUR).0);
     let stored = state.all_images().map(|image| {
         let mut image = ClusterImage::clone(image);
         image

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_proto::level::STANDBYS;
-use swarm_proto::standby::{LABEL, Wish, wish};
+use swarm_proto::standby::{LABEL, StandbySetting, setting};
 use swarm_proto::v1::{
     ClusterVolume, Node, NodeAvailability, Standby, StandbyCopy, StoreAction, Task, VolumeScope,
 };
@@ -91,18 +91,25 @@ fn concerned(state: &State) -> impl Iterator<Item = &ClusterVolume> {
 
 /// Returns what the mounts of the volume ask for, or else its own label. `None` leaves it to the
 /// volumes that are mounted with it.
-fn wish_of(state: &State, volume: &ClusterVolume, set: &MoveSet<'_>, node: &Node) -> Option<Wish> {
+fn setting_of(
+    state: &State,
+    volume: &ClusterVolume,
+    set: &MoveSet<'_>,
+    node: &Node,
+) -> Option<StandbySetting> {
     let tasks = set.followers.iter().map(|it| &it.task);
     let mounts = Vec::from_iter(tasks.flat_map(|task| uses::mounts_of(task, node, volume.name())));
-    let of_mounts = mounts.iter().filter_map(|it| wish(&it.volume_labels).ok()?);
-    let own = || wish(&volume.details.as_ref()?.labels).ok()?;
+    let of_mounts = mounts
+        .iter()
+        .filter_map(|it| setting(&it.volume_labels).ok()?);
+    let own = || setting(&volume.details.as_ref()?.labels).ok()?;
     // The data of a removed service stays protected.
     let unmounted = || {
         let mut slots = volume.bindings.iter();
         let is_orphan = slots.all(|it| state.service_by_name(&it.service_name).is_none());
         let has_node = volume.standby_nodes().next().is_some();
         let former = volume.standby.as_ref().filter(|_| is_orphan && has_node);
-        former.map_or(Wish::Off, |it| Wish::Every(it.every()))
+        former.map_or(StandbySetting::Off, |it| StandbySetting::Every(it.every()))
     };
     let mut tasks = set.followers.iter().map(|it| &it.task);
     let is_mounted = !mounts.is_empty() || tasks.any(|it| it.kept_path(volume).is_some());
@@ -126,9 +133,9 @@ impl Planner<'_> {
         }
         let (mut members, mut interval) = (Vec::new(), None::<Duration>);
         for volume in set.volumes.iter().copied().filter(|it| is_eligible(it)) {
-            match wish_of(self.state, volume, set, source) {
-                Some(Wish::Off) => continue,
-                Some(Wish::Every(it)) => interval = Some(it.min(interval.unwrap_or(it))),
+            match setting_of(self.state, volume, set, source) {
+                Some(StandbySetting::Off) => continue,
+                Some(StandbySetting::Every(it)) => interval = Some(it.min(interval.unwrap_or(it))),
                 None => {}
             }
             members.push(volume);

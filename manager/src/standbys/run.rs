@@ -4,7 +4,7 @@ use swarm_store::Event;
 
 use super::plan;
 use crate::leader::LoopContext;
-use crate::volumes::upkeep::keep_decided;
+use crate::volumes::reconciler::keep_decided;
 
 /// Runs until the term ends.
 pub(crate) async fn run(context: LoopContext) {

@@ -271,13 +271,13 @@ fn the_standbys_node_keeps_a_pushed_image_if_the_task_may_run_there() {
         db
     });
     let mut pinned = image.clone();
-    images::upkeep::place(&world.state, &mut image);
+    images::reconciler::place(&world.state, &mut image);
     assert_eq!(image.copies.len(), 3);
     image.copies.get_mut(standby).unwrap().stored = true;
-    images::upkeep::place(&world.state, &mut image);
+    images::reconciler::place(&world.state, &mut image);
     assert_eq!(Vec::from_iter(image.copies.keys()), ["n1", standby]);
 
     edit(&mut world, |db| constrained(db, "node.id==n1"));
-    images::upkeep::place(&world.state, &mut pinned);
+    images::reconciler::place(&world.state, &mut pinned);
     assert_eq!(Vec::from_iter(pinned.copies.keys()), ["n1", other]);
 }

@@ -159,7 +159,7 @@ fn uses_backups(object: &object::Object) -> bool {
 }
 
 /// Whether the object has a field about certificates that was introduced at feature level [`SITES`].
-fn has_certificate_upkeep(object: &object::Object) -> bool {
+fn has_certificate_renewal(object: &object::Object) -> bool {
     match object {
         object::Object::Cluster(cluster) => {
             let mut configs = cluster.spec.iter().flat_map(|spec| &spec.acme);
@@ -296,7 +296,7 @@ fn of_object(object: &Object) -> u32 {
     if object.object.iter().any(uses_data) {
         return DATA;
     }
-    if object.object.iter().any(has_certificate_upkeep) {
+    if object.object.iter().any(has_certificate_renewal) {
         return SITES;
     }
     if object.object.iter().any(uses_site_options) {

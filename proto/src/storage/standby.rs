@@ -17,9 +17,9 @@ const INTERVALS: RangeInclusive<Duration> = INTERVAL_MIN..=Duration::from_secs(2
 /// The longest time for which a round may pause containers.
 pub const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// What a label asks for. Of several wishes for one volume, the least counts.
+/// What a label asks for. Of several settings for one volume, the least counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Wish {
+pub enum StandbySetting {
     /// A round at this interval.
     Every(Duration),
     /// No standby, even if a volume that is mounted with this one has one.
@@ -30,12 +30,12 @@ pub enum Wish {
 ///
 /// # Errors
 /// Returns a message for the user.
-pub fn wish(labels: &BTreeMap<String, String>) -> Result<Option<Wish>, String> {
+pub fn setting(labels: &BTreeMap<String, String>) -> Result<Option<StandbySetting>, String> {
     let parse = |text: &String| {
         let interval = text.parse::<jiff::SignedDuration>().ok();
         match interval.and_then(|it| Duration::try_from(it).ok()) {
-            Some(interval) if INTERVALS.contains(&interval) => Ok(Wish::Every(interval)),
-            _ if text == "off" => Ok(Wish::Off),
+            Some(interval) if INTERVALS.contains(&interval) => Ok(StandbySetting::Every(interval)),
+            _ if text == "off" => Ok(StandbySetting::Off),
             _ => Err(format!(
                 "invalid volume label {LABEL}={:?}: use an interval from 2s to 24h, such as 1m, or \"off\"",
                 format!("{text:.100}")
@@ -50,8 +50,8 @@ pub fn wish(labels: &BTreeMap<String, String>) -> Result<Option<Wish>, String> {
 /// # Errors
 /// Returns a message for the user.
 pub fn check_label(labels: &BTreeMap<String, String>, is_eligible: bool) -> Result<(), String> {
-    match wish(labels)? {
-        Some(Wish::Every(_)) if !is_eligible => Err(format!(
+    match setting(labels)? {
+        Some(StandbySetting::Every(_)) if !is_eligible => Err(format!(
             "the volume label {LABEL} needs a named, local volume without a plugin or options: use such a volume, or remove the label"
         )),
         _ => Ok(()),
@@ -108,11 +108,11 @@ mod tests {
 
     #[test]
     fn a_label_is_an_interval_within_bounds_or_off() {
-        let of = |text: &str| wish(&[(LABEL.to_owned(), text.to_owned())].into());
-        let every = |seconds| Ok(Some(Wish::Every(Duration::from_secs(seconds))));
+        let of = |text: &str| setting(&[(LABEL.to_owned(), text.to_owned())].into());
+        let every = |seconds| Ok(Some(StandbySetting::Every(Duration::from_secs(seconds))));
         assert_eq!((of("1m"), of("1m30s")), (every(60), every(90)));
         assert_eq!((of("2s"), of("24h")), (every(2), every(86_400)));
-        assert_eq!(of("off"), Ok(Some(Wish::Off)));
+        assert_eq!(of("off"), Ok(Some(StandbySetting::Off)));
         for invalid in ["", "60", "true", "1s", "25h", "-1m", "1d"] {
             assert!(of(invalid).unwrap_err().contains("such as 1m"), "{invalid}");
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use swarm_identity::host_certificate;
 use swarm_manager::certificates::{self, Host, expiry, secret_data};
-use swarm_manager::images::{self, reach, upkeep};
+use swarm_manager::images::{self, reach, reconciler};
 use swarm_proto::level::SITES;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{AcmeConfig, ClusterImage, Finding, Severity};
@@ -211,11 +211,11 @@ fn of_order(view: &View<'_>, host: &str) -> Option<Trouble> {
 
 fn of_image(state: &State, image: &ClusterImage, found: &mut Findings) {
     let is_reachable = |id: &&str| state.node(id).is_some_and(|it| reach::is_reachable(it));
-    let copies = upkeep::reachable_copies(state, image);
+    let copies = reconciler::reachable_copies(state, image);
     let mut pending = (image.copies.iter()).filter(|(_, it)| !it.stored && it.error.is_empty());
     let is_copying = pending.any(|(id, _)| is_reachable(&id.as_str()));
     let nodes = state.nodes().filter(|node| images::kept::fits(image, node));
-    if copies >= upkeep::COPIES.min(nodes.count()) || is_copying {
+    if copies >= reconciler::COPIES.min(nodes.count()) || is_copying {
         return;
     }
     let digest = image.digest.get(..19).unwrap_or_default();

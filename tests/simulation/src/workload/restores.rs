@@ -123,7 +123,7 @@ impl User {
             (volumes::Operation::Deploy, 8),
             (volumes::Operation::Move, 8),
         ]);
-        self.begin_upkeep();
+        self.begin_routine();
         self.client().deploy_missing().await;
         world::sleep(5 * SECOND).await;
         while !scenario::healing() {
@@ -149,14 +149,14 @@ impl User {
             } else if let Some(loss) = managers::Loss::plan(operation, &mut self.rng) {
                 self.commands.shutdown().await;
                 loss.recover(self).await?;
-                self.begin_upkeep();
+                self.begin_routine();
             }
         }
         self.finish().await
     }
 
     /// Starts to look after the nodes, and to follow the advice of waiting tasks.
-    fn begin_upkeep(&mut self) {
+    fn begin_routine(&mut self) {
         let (nodes, advice) = (self.client(), self.client());
         self.commands.spawn(nodes.keep_nodes());
         self.commands.spawn(advice.follow_advice());
@@ -167,7 +167,7 @@ impl User {
         // Commands in progress may still take a node down.
         world::sleep(nodes::OUTAGE_MAX).await;
         self.commands.shutdown().await;
-        self.begin_upkeep();
+        self.begin_routine();
         settle(unconverged).await?;
         if scenario::machines() == 1 {
             return Ok(());
