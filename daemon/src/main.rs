@@ -61,7 +61,7 @@ fn main() -> ExitCode {
         };
     }
     start_log(&args);
-    #[cfg(feature = "museum")]
+    #[cfg(feature = "bug-injection")]
     if let Ok(bug) = std::env::var(swarm_proto::bug_injection::VARIABLE)
         && let Err(reason) = swarm_proto::bug_injection::enable_by_name(&bug)
     {

@@ -1,7 +1,7 @@
 //! Bug injection: known bugs of similar systems, which a simulation can enable to verify that its
 //! invariant checks catch them.
 //!
-//! Needs the feature `museum`, which no default build has. Without it, [`Bug::enabled`] is always
+//! Needs the feature `bug-injection`, which no default build has. Without it, [`Bug::enabled`] is always
 //! false and the compiler removes the buggy code. A process has at most one bug, chosen at startup.
 //! Each injection point is next to the code that prevents that bug.
 
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Instant, SystemTime};
 
 /// Marker string that is present only in binaries built with bug injection.
-pub const MARK: &str = "swarm-museum: known bugs can be put back";
+pub const MARK: &str = "swarm-bug-injection: this build can inject known bugs";
 
 /// An injectable bug: its description, its source and the invariant that catches it.
 #[derive(Clone, Copy, Debug)]
@@ -200,8 +200,8 @@ pub fn enable(bug: Bug) {
     ENABLED.store(bug as usize + 1, Ordering::Relaxed);
 }
 
-/// Environment variable that names the bug to enable in a `swarmd` built with `museum`.
-pub const VARIABLE: &str = "SWARM_MUSEUM";
+/// Environment variable that names the bug to enable in a `swarmd` built with `bug-injection`.
+pub const VARIABLE: &str = "SWARM_INJECTED_BUG";
 
 /// Enables the bug with this name.
 ///
@@ -218,7 +218,7 @@ pub fn enable_by_name(name: &str) -> Result<(), String> {
 
 impl Bug {
     /// Whether this bug is enabled.
-    #[cfg(feature = "museum")]
+    #[cfg(feature = "bug-injection")]
     #[must_use]
     pub fn enabled(self) -> bool {
         // Keeps the mark in the binary.
@@ -227,7 +227,7 @@ impl Bug {
     }
 
     /// Always false: this build has no bug injection.
-    #[cfg(not(feature = "museum"))]
+    #[cfg(not(feature = "bug-injection"))]
     #[inline(always)]
     #[must_use]
     pub const fn enabled(self) -> bool {
@@ -256,7 +256,7 @@ pub fn by_name(name: &str) -> Option<&'static BugInfo> {
 mod tests {
     use super::*;
 
-    #[cfg(feature = "museum")]
+    #[cfg(feature = "bug-injection")]
     #[test]
     fn bugs_have_unique_names_and_only_one_is_enabled() {
         assert!(ALL.len() >= 18);

@@ -1,4 +1,4 @@
-//! Bug injection for real processes: requires a `swarmd` built with the `museum` feature.
+//! Bug injection for real processes: requires a `swarmd` built with the `bug-injection` feature.
 
 use std::process::Command;
 
@@ -6,9 +6,9 @@ use anyhow::{Result, ensure};
 use swarm_lab::bin_dir;
 
 /// Marker string in binaries that support bug injection; must match `MARK` in `swarm_proto`.
-pub const MARK: &str = "swarm-museum: known bugs can be put back";
+pub const MARK: &str = "swarm-bug-injection: this build can inject known bugs";
 /// Environment variable that names the bug to inject; must match `VARIABLE` in `swarm_proto`.
-const VARIABLE: &str = "SWARM_MUSEUM";
+const VARIABLE: &str = "SWARM_INJECTED_BUG";
 
 /// Whether the binary `name` under test contains `text`.
 ///
@@ -32,11 +32,11 @@ pub fn program_has(name: &str, text: &str) -> Result<bool> {
 /// Injects `bug` into every `swarmd` started later. Must be called before any thread is started.
 ///
 /// # Errors
-/// Fails if `swarmd` was built without the `museum` feature.
+/// Fails if `swarmd` was built without the `bug-injection` feature.
 pub fn inject(bug: &str) -> Result<()> {
     ensure!(
         program_has("swarmd", MARK)?,
-        "this swarmd does not support bug injection: build it with `--features museum`, or use tests/fire"
+        "this swarmd does not support bug injection: build it with `--features bug-injection`, or use tests/fire"
     );
     // SAFETY: no other thread exists yet to read or write the environment.
     unsafe { std::env::set_var(VARIABLE, bug) };

@@ -1,11 +1,11 @@
-//! `sim museum`: injects known bugs one at a time, to check that the simulation catches them.
+//! `sim bugs`: injects known bugs one at a time, to check that the simulation catches them.
 
-#[cfg(not(feature = "museum"))]
+#[cfg(not(feature = "bug-injection"))]
 pub use disabled::{inject, run};
-#[cfg(feature = "museum")]
+#[cfg(feature = "bug-injection")]
 pub use enabled::{inject, run};
 
-#[cfg(feature = "museum")]
+#[cfg(feature = "bug-injection")]
 mod enabled {
     use std::io::Write as _;
     use std::process::ExitCode;
@@ -72,7 +72,7 @@ mod enabled {
     }
 }
 
-#[cfg(not(feature = "museum"))]
+#[cfg(not(feature = "bug-injection"))]
 mod disabled {
     use std::process::ExitCode;
 
@@ -80,12 +80,12 @@ mod disabled {
 
     /// Always fails, because this build has no bug injection.
     pub fn inject(_: &str) -> Result<(), String> {
-        Err("this build has no bug injection: build with --features museum".to_owned())
+        Err("this build has no bug injection: build with --features bug-injection".to_owned())
     }
 
     /// Always fails, because this build has no bug injection.
     pub fn run(_: &Args) -> ExitCode {
-        eprintln!("sim: this build has no bug injection: build with --features museum");
+        eprintln!("sim: this build has no bug injection: build with --features bug-injection");
         ExitCode::FAILURE
     }
 }

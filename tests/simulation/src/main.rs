@@ -40,18 +40,18 @@ use crate::units::SECOND;
 /// Runs the deterministic simulation. Each seed simulates a whole cluster under random faults.
 #[derive(Clone, Debug, Parser)]
 struct Args {
-    /// "museum": inject each known bug in turn and check that it is caught.
+    /// "bugs": inject each known bug in turn and check that it is caught.
     what: Option<What>,
     /// Inject this bug (see docs/internals/bug-injection.md).
     #[arg(long)]
     bug: Option<String>,
-    /// With "museum", test only this bug.
+    /// With "bugs", test only this bug.
     #[arg(long)]
     only: Option<String>,
     /// Run only this seed, and print its statistics.
     #[arg(long)]
     seed: Option<u64>,
-    /// Number of seeds (default 20; 1 with --twice; up to 1000 per bug with "museum").
+    /// Number of seeds (default 20; 1 with --twice; up to 1000 per bug with "bugs").
     #[arg(long)]
     seeds: Option<u64>,
     /// The first seed.
@@ -92,7 +92,8 @@ struct Args {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum What {
     /// Inject each known bug in turn.
-    Museum,
+    #[value(alias = "museum")]
+    Bugs,
 }
 
 /// Default duration of fault injection, in simulated seconds.
@@ -146,7 +147,7 @@ fn main() -> ExitCode {
     if let Some(seed) = args.one.or(if args.twice { None } else { args.seed }) {
         return reexec_without_aslr().unwrap_or_else(|| one(&args, seed));
     }
-    if args.what == Some(What::Museum) {
+    if args.what == Some(What::Bugs) {
         return bug_injection::run(&args);
     }
     if args.twice {

@@ -1,6 +1,6 @@
 //! Runs each seed in its own process and reports the results.
 
-#[cfg(feature = "museum")]
+#[cfg(feature = "bug-injection")]
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -159,7 +159,7 @@ pub fn many(args: &Args, first: u64, count: u64) -> ExitCode {
 /// Runs seeds until one fails with the bug in `args` and passes without it. Returns the lowest such
 /// seed among those started, with its failure. `baseline` caches the results without a bug, by
 /// seed and scenario.
-#[cfg(feature = "museum")]
+#[cfg(feature = "bug-injection")]
 pub fn until_caught(
     args: &Args,
     first: u64,
