@@ -16,6 +16,7 @@ pub(crate) mod copy;
 mod cut_off;
 pub mod data_rule;
 pub mod directories;
+pub(crate) mod handover;
 mod history;
 pub mod hostnames;
 pub mod inventory;
@@ -30,7 +31,6 @@ pub mod rivals;
 pub mod siblings;
 pub(crate) mod spares;
 pub mod spread;
-pub(crate) mod succession;
 #[cfg(test)]
 pub(crate) mod testing;
 pub(crate) mod uses;

@@ -56,7 +56,7 @@ pub use spec::{
     settings, signal, task_restart, template, validate,
 };
 pub use storage::{
-    data, directories, hostnames, image_volumes, lineage, restores, standby, succession,
+    data, data_choice, directories, hostnames, image_volumes, lineage, restores, standby,
     volume_record, volume_state, volumes, writers,
 };
 pub use wire::assignments::{ChangesError, pack};

@@ -1,11 +1,11 @@
 //! Decides which copies and backups are restored, and for which slots.
 //!
-//! [`succession::decide`] chooses the data of each slot. The managers choose the nodes later.
+//! [`data_choice::decide`] chooses the data of each slot. The managers choose the nodes later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::bug_injection::Bug;
-use swarm_proto::succession::{self, Evidence, Source, Verdict};
+use swarm_proto::data_choice::{self, Evidence, Source, Verdict};
 use swarm_proto::v1::{
     ClaimedSlot, ClusterVolume, CopyReach, CopyState, DataCopy, HistoryPoint, VolumeScope,
 };
@@ -336,7 +336,7 @@ impl<'a> Namesakes<'a, '_> {
     ) -> Result<Option<&'a DataCopy>, Vec<&'a DataCopy>> {
         let decide = |uses_volumes| {
             let (evidence, copies) = self.evidence(records, holder, slot, host, uses_volumes);
-            match succession::decide(&evidence) {
+            match data_choice::decide(&evidence) {
                 Verdict::Unused => Ok(None),
                 Verdict::Use(at) | Verdict::Lost(at) => Ok(Some(copies[at])),
                 Verdict::Diverged(choices) => {
@@ -579,7 +579,7 @@ impl<'a> Namesakes<'a, '_> {
         let record = self.record(id);
         let no_slot = ClaimedSlot::default();
         let (evidence, copies) = self.evidence(record.as_slice(), None, &no_slot, None, false);
-        let backup = succession::data_of(&evidence, id).map_or(newest, |at| copies[at]);
+        let backup = data_choice::data_of(&evidence, id).map_or(newest, |at| copies[at]);
         let existing = record.filter(|it| self.is_available(it));
         let restore = Step::Give(Giving {
             instead_of: record,

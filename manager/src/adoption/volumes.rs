@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_proto::succession::{self, Evidence, Verdict};
+use swarm_proto::data_choice::{self, Evidence, Verdict};
 use swarm_proto::template::Input;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::{
@@ -117,7 +117,7 @@ impl Candidates {
             for need in BTreeSet::from_iter(claim.slots.iter().map(need)) {
                 self.evidence.entry(need).or_default().push(Evidence {
                     volume_id: id.clone(),
-                    source: succession::Source::Available,
+                    source: data_choice::Source::Available,
                     ancestry: record.ancestry(),
                     has_slot: true,
                     as_of: claim.as_of.clone(),
@@ -322,7 +322,7 @@ impl Adoption {
         records: &mut BTreeMap<String, ClusterVolume>,
         spare_hosts: &BTreeMap<String, String>,
     ) {
-        let verdict = succession::decide(evidence);
+        let verdict = data_choice::decide(evidence);
         let mut choices = match &verdict {
             Verdict::Unused => return,
             Verdict::Use(at) | Verdict::Lost(at) => vec![*at],

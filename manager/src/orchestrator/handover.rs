@@ -14,7 +14,7 @@ use super::Decision;
 use super::hold::{Hold, is_released, serving_task};
 use super::node_down::runs_until;
 use super::view::{current_update, is_wanted, occupies};
-use crate::volumes::succession::{sources, successors, takes_over, writes};
+use crate::volumes::handover::{sources, successors, takes_over, writes};
 
 /// Returns the former writer that holds back the service's current version.
 pub(super) fn awaited(

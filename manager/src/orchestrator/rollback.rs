@@ -19,8 +19,8 @@ use swarm_store::{State, files_of};
 use super::convergence::{history_mark, runs_once};
 use crate::certificates::secret_named;
 use crate::images;
+use crate::volumes::handover::successors;
 use crate::volumes::overlap;
-use crate::volumes::succession::successors;
 
 /// Why a service cannot return to an earlier version.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

@@ -35,15 +35,15 @@ use super::view::{
 use super::{Decision, Ids, dirty, enforcer, node_down};
 use crate::leader::ActionGroup;
 use crate::scheduler::constraint::Constraint;
+use crate::volumes::handover::has_successor;
 use crate::volumes::overlap::{self, Protection};
-use crate::volumes::succession::has_successor;
 
 /// Maximum number of tasks that one action creates atomically.
 const CREATE_TOGETHER: usize = 500;
 
 /// The restart parameters of a successor task.
 #[derive(Clone, Debug, Default)]
-struct Succession {
+struct Attempt {
     /// The successor's restart count.
     restarts: u32,
     not_before: Option<Duration>,
@@ -200,7 +200,7 @@ impl<'a> Pass<'a> {
                 self.new.push(NewTask { id, slot });
             }
             SlotKey::Number(_) | SlotKey::Node(_) => {
-                let action = create(self.make(place, Succession::default(), waits, None));
+                let action = create(self.make(place, Attempt::default(), waits, None));
                 self.decision.push(vec![action]);
             }
         }
@@ -363,12 +363,12 @@ impl<'a> Pass<'a> {
         } else {
             waits |= slot.dirty.is_some() && self.protection == Protection::DependsOnNode;
         }
-        let succession = self
+        let attempt = self
             .failed_beside(slot)
-            .and_then(|failed| self.succession(failed, slot, true));
+            .and_then(|failed| self.next_attempt(failed, slot, true));
         group.push(create(self.make(
             slot.place,
-            succession.unwrap_or_default(),
+            attempt.unwrap_or_default(),
             waits,
             slot.dirty.or(slot.tasks.last().copied()).map(|it| &**it),
         )));
@@ -396,7 +396,7 @@ impl<'a> Pass<'a> {
         slot.dirty.is_some()
             && self
                 .failed_beside(slot)
-                .is_some_and(|failed| self.succession(failed, slot, true).is_none())
+                .is_some_and(|failed| self.next_attempt(failed, slot, true).is_none())
     }
 
     /// Advances the desired state of a waiting task once its restart delay has passed and its
@@ -470,15 +470,15 @@ impl<'a> Pass<'a> {
         // not apply.
         let mut tasks = slot.tasks.iter();
         let is_moved = tasks.any(|task| enforcer::blocks_volume_move(self.state, task));
-        let succession = match is_moved || self.is_obsolete(last) {
-            true => Succession {
+        let attempt = match is_moved || self.is_obsolete(last) {
+            true => Attempt {
                 restarts: if same_spec { last.restarts } else { 0 },
-                ..Succession::default()
+                ..Attempt::default()
             },
-            false => self.succession(last, slot, same_spec)?,
+            false => self.next_attempt(last, slot, same_spec)?,
         };
         let waits = slot.tasks.iter().any(|task| self.occupies(task));
-        Some(create(self.make(slot.place, succession, waits, Some(last))))
+        Some(create(self.make(slot.place, attempt, waits, Some(last))))
     }
 
     /// Returns the predecessor of an unassigned `task`, if it has ended by itself on the draining
@@ -497,12 +497,12 @@ impl<'a> Pass<'a> {
     }
 
     /// Applies the restart policy to `last`; `None` if it forbids a successor.
-    fn succession(&self, last: &Task, slot: &Slot<'a>, same_spec: bool) -> Option<Succession> {
+    fn next_attempt(&self, last: &Task, slot: &Slot<'a>, same_spec: bool) -> Option<Attempt> {
         match restart::next(&self.policy, last, &slot.tasks, same_spec) {
             Next::Never => None,
-            Next::Now { restarts } => Some(Succession {
+            Next::Now { restarts } => Some(Attempt {
                 restarts,
-                ..Succession::default()
+                ..Attempt::default()
             }),
             Next::After { delay, restarts } => {
                 let refused = restart::was_rejected(last);
@@ -510,7 +510,7 @@ impl<'a> Pass<'a> {
                 // successor must also wait until that delay ends.
                 let held_until = restart::was_held_until(last, self.now).filter(|_| refused);
                 let at = (self.now + delay).max(held_until.unwrap_or_default());
-                Some(Succession {
+                Some(Attempt {
                     restarts,
                     not_before: Some(at),
                     refused: refused.then(|| retry_reason(last, at, self.now)),
@@ -523,15 +523,15 @@ impl<'a> Pass<'a> {
     fn make(
         &mut self,
         place: SlotKey<'_>,
-        succession: Succession,
+        attempt: Attempt,
         waits: bool,
         predecessor: Option<&Task>,
     ) -> Task {
-        let Succession {
+        let Attempt {
             restarts,
             not_before,
             refused,
-        } = succession;
+        } = attempt;
         // Otherwise report the unmet dependency, if any. The two reasons do not overlap, because a
         // service that waits for a dependency has not run any task yet.
         let refused = refused.or_else(|| self.held.clone());

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use swarm_identity::proof;
+use swarm_proto::data_choice::{self, Evidence, Source, Verdict};
 use swarm_proto::level;
-use swarm_proto::succession::{self, Evidence, Source, Verdict};
 use swarm_proto::v1::{
     ClaimedSlot, Cluster, ClusterVolume, HistoryPoint, SlotClaim, StoreAction, TaskState,
     VolumeBinding, VolumeScope,
@@ -257,7 +257,7 @@ fn judge(
         as_of: Some(as_of.clone()),
         ..Evidence::default()
     });
-    match succession::decide(&evidence) {
+    match data_choice::decide(&evidence) {
         Verdict::Use(at) if at == records.len() => Outcome::TakesOver,
         Verdict::Diverged(_) => Outcome::Disputes,
         Verdict::Use(_) | Verdict::Lost(_) | Verdict::Unused => Outcome::Displaced,

@@ -12,7 +12,7 @@ use swarm_proto::actions::create;
 use swarm_proto::task_model::Phase;
 use swarm_proto::v1::{Node, RestartCondition, StoreAction, Task, TaskState};
 
-use super::{Pass, Slot, SlotKey, Succession, take_best};
+use super::{Attempt, Pass, Slot, SlotKey, take_best};
 use crate::orchestrator::view::{
     changed, desire, ended_by_itself, is_live, is_serving, is_wanted, on_lost_node,
 };
@@ -143,15 +143,15 @@ impl<'a> Pass<'a> {
         let failed = last.filter(|it| {
             stranded.phase() == Phase::Covered && ended_by_itself(it) && !self.is_dirty(it)
         });
-        let succession = match failed {
-            Some(failed) => self.succession(failed, slot, true)?,
-            None if self.is_dirty(stranded) => Succession::default(),
-            None => Succession {
+        let attempt = match failed {
+            Some(failed) => self.next_attempt(failed, slot, true)?,
+            None if self.is_dirty(stranded) => Attempt::default(),
+            None => Attempt {
                 restarts: stranded.restarts,
-                ..Succession::default()
+                ..Attempt::default()
             },
         };
-        let mut stand_in = self.make(slot.place, succession, waits, Some(stranded));
+        let mut stand_in = self.make(slot.place, attempt, waits, Some(stranded));
         stand_in.stand_in_for(stranded, defers);
         Some(create(stand_in))
     }

@@ -14,7 +14,7 @@ use crate::orchestrator::hold::{runs_revision, version_of};
 use crate::orchestrator::rollback::check_complete;
 use crate::orchestrator::slot::{SlotKey, Versions};
 use crate::orchestrator::view::{current_update, ended_by_program, is_wanted, updated_at};
-use crate::volumes::succession::has_successor;
+use crate::volumes::handover::has_successor;
 
 /// Returns the slots that keep an earlier version. There are none unless the update is paused.
 pub(crate) fn versions<'a>(state: &'a State, service: &'a Service) -> Versions<'a> {
