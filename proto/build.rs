@@ -1,6 +1,17 @@
 //! Compiles the .proto files without protoc.
 use prost::Message as _;
 
+/// Rust names that replace those which prost derives from released names in the .proto files.
+const RENAMED: [(&str, &str); 7] = [
+    ("VolumeClaim", "MountGrant"),
+    ("pub volume_claims:", "pub mount_grants:"),
+    ("pub well:", "pub healthy:"),
+    ("Well = 0", "Healthy = 0"),
+    ("Self::Well", "Self::Healthy"),
+    ("Mended = 1", "Repaired = 1"),
+    ("Self::Mended", "Self::Repaired"),
+];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");
     let files = [
@@ -62,7 +73,19 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .compile_fds(descriptors)?;
     let generated = out.join("swarm.v1.rs");
     let code = share(&std::fs::read_to_string(&generated)?, 4)?;
-    Ok(std::fs::write(generated, without_async_trait(&code))?)
+    let code = rename(without_async_trait(&code))?;
+    Ok(std::fs::write(generated, code)?)
+}
+
+/// Applies [`RENAMED`]. Tags, descriptors and the text of enum values stay as they were released.
+fn rename(mut code: String) -> Result<String, Box<dyn std::error::Error>> {
+    for (released, name) in RENAMED {
+        if !code.contains(released) {
+            return Err(format!("the generated code has no `{released}`").into());
+        }
+        code = code.replace(released, name);
+    }
+    Ok(code)
 }
 
 /// Replaces every `Box` in the generated code with the reference-counted `Shared`, which prost

@@ -261,20 +261,20 @@ impl Control {
         principal.try_for_each(|principal| rights::check(state, principal, actions))
     }
 
-    fn record_claims(&self, state: &State, actions: &mut Vec<StoreAction>, is_undo: bool) {
+    fn record_grants(&self, state: &State, actions: &mut Vec<StoreAction>, is_undo: bool) {
         if let Some(principal) = &self.principal {
-            rights::claims::record(state, principal, actions, is_undo);
+            rights::grants::record(state, principal, actions, is_undo);
         }
     }
 
     /// Commits the actions, and returns this replica's state once it has applied them.
     async fn write(&self, mut actions: Vec<StoreAction>) -> Result<Arc<State>, Status> {
-        self.record_claims(&self.consensus.store().state(), &mut actions, false);
+        self.record_grants(&self.consensus.store().state(), &mut actions, false);
         self.commit(actions).await
     }
 
     /// Like [`Self::write`], but the actions must already record which user mounts each volume (the
-    /// volume claims).
+    /// mount grants).
     async fn commit(&self, actions: Vec<StoreAction>) -> Result<Arc<State>, Status> {
         let here = self.consensus.store().state();
         if here.is_gathering() {

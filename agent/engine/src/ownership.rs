@@ -14,14 +14,14 @@ use crate::shared::{Shared, volumes_of};
 /// Fails if the task may not mount the volume. The message includes the command that grants access.
 pub(super) async fn admit(shared: &Shared, task: &Task, volume: &Volume) -> Result<(), String> {
     let name = &volume.name;
-    for claim in (task.volume_claims.iter()).filter(|claim| claim.source == *name) {
+    for grant in (task.mount_grants.iter()).filter(|grant| grant.source == *name) {
         let standalone = (shared.registry.standalone().iter())
             .any(|container| volumes_of(container).any(|used| used == name));
-        let checked = volume.check_claim(claim, &task.service_id, standalone);
+        let checked = volume.check_grant(grant, &task.service_id, standalone);
         checked.map_err(|why| {
             format!(
                 "permission denied: volume {name} {why}: use another name, or have an admin run {} on this node",
-                assign_command(name, &claim.limits)
+                assign_command(name, &grant.limits)
             )
         })?;
     }
@@ -36,13 +36,13 @@ pub(super) async fn derive(shared: &Shared, tasks: &[Arc<Task>]) {
     for task in tasks {
         // Skip volumes that a non-admin deployer newly added to the service. Access to those is
         // checked, and may be denied, when the task mounts the volume.
-        let is_claimed = |name: &str| {
-            let mut claims = task.volume_claims.iter();
-            claims.any(|claim| claim.source == name && !claim.inherited)
+        let is_granted = |name: &str| {
+            let mut grants = task.mount_grants.iter();
+            grants.any(|grant| grant.source == name && !grant.inherited)
         };
         let containers = task.spec.iter().flat_map(|spec| &spec.container);
         for mount in containers.flat_map(|container| &container.mounts) {
-            if mount.r#type() == MountType::Volume && !is_claimed(&mount.source) {
+            if mount.r#type() == MountType::Volume && !is_granted(&mount.source) {
                 users.entry(&mount.source).or_default().push(task);
             }
         }

@@ -79,7 +79,7 @@ fn kind(word: &str) -> std::result::Result<ObjectKind, String> {
 
 fn as_json(explanation: &Explanation) -> serde_json::Value {
     let parts = explanation.parts.iter().map(|part| {
-        json!({"Subject": part.subject, "Well": part.well, "Text": part.text, "Lines": part.lines})
+        json!({"Subject": part.subject, "Well": part.healthy, "Text": part.text, "Lines": part.lines})
     });
     let kind = match explanation.kind() {
         ObjectKind::Unspecified => "stack",
@@ -89,7 +89,7 @@ fn as_json(explanation: &Explanation) -> serde_json::Value {
         "Kind": kind,
         "ID": explanation.id,
         "Name": explanation.name,
-        "Well": explanation.well,
+        "Well": explanation.healthy,
         "Summary": explanation.summary,
         "Code": explanation.code,
         "Parts": parts.collect::<Vec<_>>(),
@@ -108,7 +108,7 @@ fn text(explanation: &Explanation) -> Text {
     let width = width.max().unwrap_or(0).min(24);
     let mut text = Text::from_iter([explanation.summary.as_str(), ""]);
     for part in &explanation.parts {
-        let mark = if part.well { ' ' } else { '!' };
+        let mark = if part.healthy { ' ' } else { '!' };
         text.line(&format!(
             "{mark} {:width$}  {}",
             escape(part.title()),
@@ -138,9 +138,9 @@ mod tests {
 
     #[test]
     fn the_cause_comes_first_and_unhealthy_parts_are_marked() {
-        let part = |subject: &str, well, lines: &[&str]| ExplanationPart {
+        let part = |subject: &str, healthy, lines: &[&str]| ExplanationPart {
             subject: subject.to_owned(),
-            well,
+            healthy,
             text: "text".to_owned(),
             lines: lines.iter().map(|line| (*line).to_owned()).collect(),
         };

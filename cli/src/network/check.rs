@@ -78,8 +78,8 @@ fn state(path: &CheckedPath) -> HopState {
 
 fn word(state: HopState) -> &'static str {
     match state {
-        HopState::Well => "ok",
-        HopState::Mended => "mended",
+        HopState::Healthy => "ok",
+        HopState::Repaired => "mended",
         HopState::Broken => "broken",
     }
 }
@@ -87,7 +87,7 @@ fn word(state: HopState) -> &'static str {
 /// Returns the name of a hop state for text output. JSON output uses [`word`] instead.
 fn label(state: HopState) -> &'static str {
     match state {
-        HopState::Mended => "repaired",
+        HopState::Repaired => "repaired",
         other => word(other),
     }
 }
@@ -97,7 +97,7 @@ fn text(report: &CheckNetworksResponse, verbose: bool) -> output::Text {
     let worst = report.paths.first().map(state).unwrap_or_default();
     let hops = report.paths.iter().flat_map(|path| &path.hops);
     let first = hops
-        .filter(|hop| hop.state() == worst && worst != HopState::Well)
+        .filter(|hop| hop.state() == worst && worst != HopState::Healthy)
         .min_by_key(|hop| hop.kind);
     let mut lines = first.map_or(vec!["No problems found.".to_owned()], |hop| {
         let verdict = if worst == HopState::Broken {
@@ -128,7 +128,7 @@ fn text(report: &CheckNetworksResponse, verbose: bool) -> output::Text {
         let shown = path
             .hops
             .iter()
-            .filter(|hop| whole || !hop.via.is_empty() || hop.state() != HopState::Well);
+            .filter(|hop| whole || !hop.via.is_empty() || hop.state() != HopState::Healthy);
         lines.extend(shown.map(|hop| {
             format!(
                 "  {:8}  {:10}  {:width$}  {}",

@@ -40,11 +40,11 @@ pub async fn why(services: &Services, section: &str, id: &str) -> Result<Value, 
     };
     let explanation = insight(services).explain(request).await?.into_inner();
     let parts = explanation.parts.iter().map(|part| {
-        json!({"subject": part.title(), "well": part.well, "text": part.text, "lines": part.lines})
+        json!({"subject": part.title(), "well": part.healthy, "text": part.text, "lines": part.lines})
     });
     Ok(json!({
         "name": explanation.name,
-        "well": explanation.well,
+        "well": explanation.healthy,
         "summary": explanation.summary,
         "parts": parts.collect::<Vec<_>>(),
         "advice": explanation.advice,

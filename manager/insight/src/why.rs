@@ -139,7 +139,7 @@ fn conclude(explanation: &mut Explanation, report: &Report, findings: &[&Finding
     let quorum = all.find(|finding| Code::of(finding) == Some(Code::QuorumLost));
     // Report a lost quorum first, because no other problem can be fixed without one.
     let verdict = quorum.or(cause(findings));
-    explanation.well = verdict.is_none();
+    explanation.healthy = verdict.is_none();
     explanation.code = verdict.map_or_else(String::new, |finding| finding.code.clone());
     if let Some(quorum) = quorum {
         explanation.summary = format!(
@@ -178,7 +178,8 @@ fn conclude(explanation: &mut Explanation, report: &Report, findings: &[&Finding
                 &finding.subject
             }
             .clone(),
-            well: finding.severity() == Severity::Note && code.is_some_and(Code::is_informational),
+            healthy: finding.severity() == Severity::Note
+                && code.is_some_and(Code::is_informational),
             text: finding.text.clone(),
             lines: details.collect(),
         });
@@ -221,7 +222,7 @@ fn headline(name: &str, id: &str, cause: &Finding) -> String {
 fn good(subject: impl Into<String>, text: impl Into<String>) -> ExplanationPart {
     ExplanationPart {
         subject: subject.into(),
-        well: true,
+        healthy: true,
         text: text.into(),
         lines: Vec::new(),
     }
@@ -231,7 +232,7 @@ fn good(subject: impl Into<String>, text: impl Into<String>) -> ExplanationPart 
 fn bad(subject: impl Into<String>, text: impl Into<String>, lines: Vec<String>) -> ExplanationPart {
     ExplanationPart {
         subject: subject.into(),
-        well: false,
+        healthy: false,
         text: text.into(),
         lines,
     }

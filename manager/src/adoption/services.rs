@@ -9,8 +9,8 @@ use swarm_proto::network::Driver;
 use swarm_proto::privileges::host_privilege;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::{
-    GlobalMode, LogDriver, NetworkSpec, ObjectKind, PublishMode, Service, ServiceSpec, Task,
-    TaskState, VirtualIp, VolumeClaim, service_mode,
+    GlobalMode, LogDriver, MountGrant, NetworkSpec, ObjectKind, PublishMode, Service, ServiceSpec,
+    Task, TaskState, VirtualIp, service_mode,
 };
 use swarm_store::{State, files_of};
 
@@ -201,16 +201,12 @@ impl Adoption {
             .any(|network| network.kind() == Driver::Macvlan || network.is(NetworkSpec::is_routed));
         let mut logs = spec.log_driver.iter().flat_map(LogDriver::destination);
         let is_logged_remotely = logs.any(|destination| destination.is_on_the_network());
-        // A volume claim restricts a mount to one team's volumes. Without a claim, the mount can
+        // A grant restricts a mount to one team's volumes. Without a grant, the mount can
         // access any volume of that name, on every node.
-        let is_unclaimed = |source: &str| {
-            !task
-                .volume_claims
-                .iter()
-                .any(|claim| claim.source == source)
-        };
+        let lacks_grant =
+            |source: &str| !task.mount_grants.iter().any(|grant| grant.source == source);
         let opens_volumes = task.slot == 0
-            && swarm_proto::volumes::sources(&service_spec(task, 1)).any(is_unclaimed);
+            && swarm_proto::volumes::sources(&service_spec(task, 1)).any(lacks_grant);
         let privilege = host_privilege(spec)
             .or(opens_volumes.then_some("an admin's access to named volumes"))
             .or(is_on_lan.then_some("a macvlan or routed network"))
@@ -311,7 +307,7 @@ impl Adoption {
             spec: Some(spec),
             spec_version: newest.spec_version,
             endpoint: Some(endpoint),
-            volume_claims: newest.volume_claims.clone(),
+            mount_grants: newest.mount_grants.clone(),
             binds_directories: newest.binds_directories,
             keeps_data: newest.keeps_data,
             revision: 1,
@@ -348,11 +344,11 @@ fn service_spec(task: &Task, replicas: u64) -> ServiceSpec {
 }
 
 /// Returns what a task claims about its service. Nodes agree only if this is identical.
-fn claimed(task: &Task) -> (ServiceSpec, &[VolumeClaim]) {
+fn claimed(task: &Task) -> (ServiceSpec, &[MountGrant]) {
     let mut spec = service_spec(task, 1);
     // A later restart policy may not have reached every node.
     spec.task.clone_from(&task.spec);
-    (spec, &task.volume_claims)
+    (spec, &task.mount_grants)
 }
 
 /// Lists the topics on which the claims of two tasks differ.

@@ -4,8 +4,8 @@
 //! a write, regardless of the request that produced it. A service is authorized by what its tasks
 //! could access ([`Effects`]), not by the text of its spec.
 
-pub(super) mod claims;
 mod effects;
+pub(super) mod grants;
 mod names;
 mod routes;
 #[cfg(test)]

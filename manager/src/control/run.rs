@@ -81,19 +81,19 @@ impl Control {
     }
 
     /// Checks that the caller could change the service's command, and gives `service` the volume
-    /// claims that such a change would record.
+    /// grants that such a change would record.
     fn authorize_command(&self, state: &State, service: &mut Service) -> Result<(), Status> {
         let mut change = vec![update(Service {
             revision: service.revision + 1,
             ..with_new_tasks(service)
         })];
-        self.record_claims(state, &mut change, false);
+        self.record_grants(state, &mut change, false);
         self.check_rights(state, &change)?;
         if let Some(Action::Update(Object {
             object: Some(Kind::Service(changed)),
         })) = change.swap_remove(0).action
         {
-            service.volume_claims = changed.volume_claims;
+            service.mount_grants = changed.mount_grants;
         }
         Ok(())
     }

@@ -138,7 +138,7 @@ impl Control {
                 let warnings = self.review_certificates(&state, &planned.actions)?;
                 planned.warnings.extend(warnings);
             }
-            self.record_claims(&state, &mut planned.actions, undoes != 0);
+            self.record_grants(&state, &mut planned.actions, undoes != 0);
             let last = records::latest(&state, stack);
             let outcome = last.map(records::outcome).unwrap_or_default();
             let last_number = last.map_or(0, |last| last.number);

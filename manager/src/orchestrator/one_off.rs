@@ -49,7 +49,7 @@ pub(crate) fn new_task(
         // Without an endpoint, the task would get its service's ports and routes.
         endpoint: Some(Endpoint::default()),
         spec_version: service.spec_version,
-        volume_claims: service.task_claims(),
+        mount_grants: service.task_grants(),
         one_off: Some(origin),
         ..next_task(service, slot)
     }

@@ -598,7 +598,7 @@ impl<'a> Pass<'a> {
             restarts,
             endpoint: self.endpoint.cloned(),
             run: self.run,
-            volume_claims: self.service.task_claims(),
+            mount_grants: self.service.task_grants(),
             ..Task::default()
         }
     }

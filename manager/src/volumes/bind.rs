@@ -182,7 +182,7 @@ impl Bind {
 /// Whether the user who deployed the task's service may mount a volume with options or a plugin.
 fn may_mount(task: &Task, mount: &Mount, volume: &ClusterVolume) -> bool {
     let ownership = volume.details.as_ref().and_then(|it| it.ownership.as_ref());
-    let claims = task.volume_claims.iter();
+    let claims = task.mount_grants.iter();
     claims
         .filter(|claim| claim.source == mount.source)
         .all(|claim| ownership.is_some_and(|it| it.check(&claim.limits).is_ok()))
@@ -462,7 +462,7 @@ impl<'a> Mounting<'a> {
         let details =
             (volume.details.iter()).find(|it| !self.creates && !options::is_restored(it))?;
         let difference = options::difference(self.task, self.mount, self.node, details)?;
-        let claims = self.task.volume_claims.iter();
+        let claims = self.task.mount_grants.iter();
         let mut own = claims.filter(|claim| claim.source == self.mount.source);
         let may_see = own.all(|claim| {
             let rights = Rights {

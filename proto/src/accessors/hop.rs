@@ -23,7 +23,7 @@ impl HopKind {
     /// Returns a finding for a fault that was repaired.
     pub fn repaired(self, text: impl Into<String>, advice: impl Into<String>) -> Hop {
         Hop {
-            state: HopState::Mended.into(),
+            state: HopState::Repaired.into(),
             advice: advice.into(),
             ..self.healthy(text)
         }

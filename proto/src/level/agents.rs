@@ -42,9 +42,9 @@ pub fn to_run(task: &Task) -> u32 {
     if ports.any(needs_proxy) {
         return DUAL_STACK;
     }
-    // An older agent does not check volume permissions (claims). It may therefore run the task only
-    // if all claims are inherited, meaning that the service already had access to those volumes.
-    if task.volume_claims.iter().any(|claim| !claim.inherited) {
+    // An older agent does not check mount grants. It may therefore run the task only
+    // if all grants are inherited, meaning that the service already had access to those volumes.
+    if task.mount_grants.iter().any(|grant| !grant.inherited) {
         return OWNERSHIP;
     }
     if task

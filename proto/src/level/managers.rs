@@ -50,11 +50,11 @@ fn has_operations(object: &object::Object) -> bool {
 fn has_ownership(object: &object::Object) -> bool {
     match object {
         object::Object::Node(node) => !node.restricted_volumes.is_empty(),
-        object::Object::Service(service) => !service.volume_claims.is_empty(),
-        object::Object::Task(task) => !task.volume_claims.is_empty(),
+        object::Object::Service(service) => !service.mount_grants.is_empty(),
+        object::Object::Task(task) => !task.mount_grants.is_empty(),
         object::Object::StackRevision(revision) => {
             let mut changes = revision.changes.iter();
-            changes.any(|change| !change.volume_claims.is_empty())
+            changes.any(|change| !change.mount_grants.is_empty())
         }
         _ => false,
     }
@@ -506,7 +506,7 @@ fn of_action(action: &StoreAction) -> u32 {
             if task.spec.as_deref().is_some_and(needs_level_11) {
                 return PULL_POLICY;
             }
-            if !task.volume_claims.is_empty() {
+            if !task.mount_grants.is_empty() {
                 return OWNERSHIP;
             }
             let needed = to_run(task);
@@ -547,8 +547,8 @@ fn of_action(action: &StoreAction) -> u32 {
 mod tests {
     use super::*;
     use crate::v1::{
-        ContainerSpec, CreateTasks, Mount, PullPolicy, Service, ServiceRevision, Task, TaskSpec,
-        VolumeClaim,
+        ContainerSpec, CreateTasks, Mount, MountGrant, PullPolicy, Service, ServiceRevision, Task,
+        TaskSpec,
     };
 
     #[test]
@@ -645,13 +645,13 @@ mod tests {
     }
 
     #[test]
-    fn every_claim_needs_new_managers_and_only_a_new_volume_needs_a_new_agent() {
+    fn every_grant_needs_new_managers_and_only_a_new_volume_needs_a_new_agent() {
         for (inherited, agent) in [(true, 1), (false, OWNERSHIP)] {
             let task = Task {
                 service_id: "web".to_owned(),
-                volume_claims: vec![VolumeClaim {
+                mount_grants: vec![MountGrant {
                     inherited,
-                    ..VolumeClaim::default()
+                    ..MountGrant::default()
                 }],
                 ..Task::default()
             };

@@ -127,10 +127,10 @@ impl Task {
     #[must_use]
     pub fn may_inherit(&self, volume: &ClusterVolume) -> bool {
         let ownership = volume.details.as_ref().and_then(|it| it.ownership.as_ref());
-        self.volume_claims.iter().all(|claim| match ownership {
-            Some(it) if it.access() == VolumeAccess::Owners => it.has_owner_within(&claim.limits),
-            Some(it) => it.check(&claim.limits).is_ok(),
-            None => claim.limits.is_empty(),
+        self.mount_grants.iter().all(|grant| match ownership {
+            Some(it) if it.access() == VolumeAccess::Owners => it.has_owner_within(&grant.limits),
+            Some(it) => it.check(&grant.limits).is_ok(),
+            None => grant.limits.is_empty(),
         })
     }
 

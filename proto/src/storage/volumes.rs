@@ -1,15 +1,15 @@
 //! Volume ownership, and which users with the deploy role ("deployers") may mount a volume. No I/O.
 //!
 //! A node records the owners with each volume. For each volume that a deployer's service mounts,
-//! managers record the deployer's access scope in a [`VolumeClaim`]. The task's node checks that
-//! claim against the volume's owners.
+//! managers record the deployer's access scope in a [`MountGrant`]. The task's node checks that
+//! grant against the volume's owners.
 
 use std::collections::BTreeMap;
 
 use crate::accessors::rights::covers;
 use crate::privileges;
 use crate::v1::{
-    MountType, Service, ServiceSpec, Task, Volume, VolumeAccess, VolumeClaim, VolumeOwner,
+    MountGrant, MountType, Service, ServiceSpec, Task, Volume, VolumeAccess, VolumeOwner,
     VolumeOwnership,
 };
 use crate::volume_record::is_built_in;
@@ -43,15 +43,15 @@ pub fn assign_command(volume: &str, limits: &BTreeMap<String, String>) -> String
 }
 
 impl Service {
-    /// Returns the service's volume access records (claims) to copy to a new task: only those for
+    /// Returns the service's mount grants to copy to a new task: only those for
     /// volumes that the current spec mounts.
     #[must_use]
-    pub fn task_claims(&self) -> Vec<VolumeClaim> {
-        let is_mounted = |claim: &&VolumeClaim| {
+    pub fn task_grants(&self) -> Vec<MountGrant> {
+        let is_mounted = |grant: &&MountGrant| {
             let mut mounted = self.spec.iter().flat_map(sources);
-            mounted.any(|source| source == claim.source)
+            mounted.any(|source| source == grant.source)
         };
-        self.volume_claims
+        self.mount_grants
             .iter()
             .filter(is_mounted)
             .cloned()
@@ -96,29 +96,29 @@ impl Volume {
     }
 
     /// Checks whether a task of this service may mount the volume, given the access scope of the
-    /// deploying user in `claim`. `standalone` is true if a standalone container also mounts it.
+    /// deploying user in `grant`. `standalone` is true if a standalone container also mounts it.
     ///
     /// # Errors
     /// Returns the reason for the denial, as a phrase that the caller puts after the volume's name.
-    pub fn check_claim(
+    pub fn check_grant(
         &self,
-        claim: &VolumeClaim,
+        grant: &MountGrant,
         service_id: &str,
         standalone: bool,
     ) -> Result<(), &'static str> {
         if let Some(restriction) = self.restriction() {
-            return restriction.check(&claim.limits);
+            return restriction.check(&grant.limits);
         }
-        let labelled = covers(&claim.limits, &self.labels);
+        let labelled = covers(&grant.limits, &self.labels);
         match &self.ownership {
-            _ if claim.inherited => Ok(()),
+            _ if grant.inherited => Ok(()),
             _ if self.anonymous => Err("is the anonymous volume of another container"),
             None if standalone => Err("is mounted by a standalone container"),
             None if labelled => Ok(()),
             None => Err("has no owner"),
             Some(ownership) => {
                 let is_own = (ownership.owners.iter()).any(|owner| owner.service_id == service_id);
-                match is_own || labelled || ownership.has_owner_within(&claim.limits) {
+                match is_own || labelled || ownership.has_owner_within(&grant.limits) {
                     true => Ok(()),
                     false => Err("belongs to another owner"),
                 }
@@ -211,7 +211,7 @@ mod tests {
         volume
     }
 
-    /// Checks access for an unlimited deployer, shop, shop with an inherited claim, and blog.
+    /// Checks access for an unlimited deployer, shop, shop with an inherited grant, and blog.
     fn permitted(volume: &Volume) -> [bool; 4] {
         [
             ("", false),
@@ -220,12 +220,12 @@ mod tests {
             ("blog", false),
         ]
         .map(|(of, inherited)| {
-            let claim = VolumeClaim {
+            let grant = MountGrant {
                 source: String::new(),
                 limits: team(of),
                 inherited,
             };
-            volume.check_claim(&claim, "new", false).is_ok()
+            volume.check_grant(&grant, "new", false).is_ok()
         })
     }
 
@@ -279,12 +279,12 @@ mod tests {
 
     #[test]
     fn volumes_of_standalone_containers_and_anonymous_ones_cannot_be_named() {
-        let claim = VolumeClaim::default();
-        assert!(Volume::default().check_claim(&claim, "new", true).is_err());
+        let grant = MountGrant::default();
+        assert!(Volume::default().check_grant(&grant, "new", true).is_err());
         let anonymous = Volume {
             anonymous: true,
             ..Volume::default()
         };
-        assert!(anonymous.check_claim(&claim, "new", false).is_err());
+        assert!(anonymous.check_grant(&grant, "new", false).is_err());
     }
 }

@@ -15,7 +15,7 @@ use super::spec::container_spec;
 #[derive(Clone, Debug)]
 pub struct Expanded {
     /// The task with the templates in its hostname and mounts (and their access checks,
-    /// `volume_claims`) expanded. Its environment is left unexpanded.
+    /// `mount_grants`) expanded. Its environment is left unexpanded.
     pub task: Arc<Task>,
     /// The environment template; `None` if the environment has no placeholders.
     pub env: Option<Arc<EnvTemplate>>,
@@ -71,12 +71,12 @@ pub fn expand(
         return Ok(Expanded { task, env });
     }
     let mut filled = Task::clone(task);
-    // A volume claim (the access check for a mount) names its volume by the same template as
+    // A mount grant names its volume by the same template as
     // the mount. Expand it too, so that the two still match.
     let mounts = assigned.mounts.iter().zip(&container.mounts);
-    for claim in &mut filled.volume_claims {
-        if let Some((_, mount)) = mounts.clone().find(|(raw, _)| raw.source == claim.source) {
-            claim.source.clone_from(&mount.source);
+    for grant in &mut filled.mount_grants {
+        if let Some((_, mount)) = mounts.clone().find(|(raw, _)| raw.source == grant.source) {
+            grant.source.clone_from(&mount.source);
         }
     }
     filled.spec.get_or_insert_default().container = Some(container);

@@ -93,7 +93,7 @@ impl TaskView {
             }),
             running_since: self.started_at.or(self.task.running_since),
             endpoint: None,
-            volume_claims: Vec::new(),
+            mount_grants: Vec::new(),
             ..Task::clone(&self.task)
         };
         task.networks.iter_mut().for_each(|it| it.addresses.clear());

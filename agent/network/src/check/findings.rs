@@ -23,7 +23,7 @@ pub struct Findings {
 fn replace(known: &mut Vec<Hop>, found: Vec<Hop>) {
     for hop in found
         .iter()
-        .filter(|hop| hop.state() != HopState::Well && !known.contains(hop))
+        .filter(|hop| hop.state() != HopState::Healthy && !known.contains(hop))
     {
         tracing::warn!("{}", hop.text);
     }
@@ -40,7 +40,7 @@ impl Findings {
     pub fn set_audited(&mut self, found: Vec<Hop>) {
         let (repaired, mut broken): (Vec<_>, Vec<_>) = found
             .into_iter()
-            .partition(|hop| hop.state() == HopState::Mended);
+            .partition(|hop| hop.state() == HopState::Repaired);
         broken.truncate(REPORTED_MAX);
         replace(&mut self.broken, broken);
         self.repaired
@@ -76,7 +76,7 @@ impl Findings {
     pub fn faults(&self) -> Vec<Hop> {
         self.all()
             .into_iter()
-            .filter(|hop| hop.state() != HopState::Well)
+            .filter(|hop| hop.state() != HopState::Healthy)
             .collect()
     }
 }

@@ -61,8 +61,8 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
                 _ if hop.peer_id == from || !candidates.contains(hop.peer_id.as_str()) => {}
                 _ if is_on_standby_path(state, hop) => {}
                 HopState::Broken => broken.push(PathReport { from, hop }),
-                HopState::Mended => narrow.push(PathReport { from, hop }),
-                HopState::Well => {}
+                HopState::Repaired => narrow.push(PathReport { from, hop }),
+                HopState::Healthy => {}
             }
         }
     }

@@ -65,7 +65,7 @@ fn differences(situation: &Situation) -> Vec<String> {
     }
     for (name, code) in situation.verdicts {
         let explanation = explain(&world, name);
-        if (explanation.code.as_str(), explanation.well) != (*code, code.is_empty()) {
+        if (explanation.code.as_str(), explanation.healthy) != (*code, code.is_empty()) {
             wrong.push(format!(
                 "why {name}: [{}] {}",
                 explanation.code, explanation.summary

@@ -62,7 +62,7 @@ pub(super) fn explain(
             _ => good(service.name(), health.counts()),
         };
         for finding in findings.iter().filter(|one| affects(one, &service.id)) {
-            part.well &= finding.severity() == Severity::Note;
+            part.healthy &= finding.severity() == Severity::Note;
             part.text = format!("{}, {}", part.text, finding.code);
         }
         explanation.parts.push(part);

@@ -28,20 +28,20 @@ pub(super) fn combine(
 ) -> Option<Explained> {
     each.sort_by(|(a, _), (b, _)| a.hostname.cmp(&b.hostname));
     let hosts: Vec<String> = each.iter().map(|(one, _)| one.hostname.clone()).collect();
-    each.sort_by_key(|(_, one)| one.well);
+    each.sort_by_key(|(_, one)| one.healthy);
     let worst = &each.first()?.1;
     let mut explained = Explained::default();
     let all = &mut explained.explanation;
     all.set_kind(ObjectKind::ClusterVolume);
-    (all.name, all.well, all.code) = (name.to_owned(), worst.well, worst.code.clone());
+    (all.name, all.healthy, all.code) = (name.to_owned(), worst.healthy, worst.code.clone());
     let (count, hosts) = (each.len(), display::short_list(&hosts, NAMES_SHOWN));
-    all.summary = match worst.well {
+    all.summary = match worst.healthy {
         true => format!("{count} volumes are named {name}, on {hosts}"),
         false => format!("{count} volumes are named {name}; {}", worst.summary),
     };
     for (volume, one) in each.into_iter().take(VOLUMES_SHOWN) {
         let mut part = good(&volume.hostname, format!("volume {}", volume.id));
-        part.well = one.well;
+        part.healthy = one.healthy;
         for detail in one.parts.into_iter().filter(|it| it.subject != SAME_NAME) {
             part.lines
                 .push(format!("{}: {}", detail.subject, detail.text));
@@ -186,7 +186,7 @@ mod tests {
         let db = why(&state, ObjectKind::Service, "db");
         assert!(db.advice[0].starts_with("restore the volume"), "{db:?}");
         let data = why(&state, ObjectKind::ClusterVolume, "data-h3");
-        assert_eq!((data.well, data.code.as_str()), (false, "node-removed"));
+        assert_eq!((data.healthy, data.code.as_str()), (false, "node-removed"));
     }
 
     #[test]
@@ -266,7 +266,7 @@ mod tests {
         for copy in [restored, revived, sibling] {
             let state = state_with([returned.clone(), copy]);
             assert!(findings(&state, Severity::Warning).contains("h1 has a diverged copy"));
-            assert!(!why(&state, ObjectKind::Service, "db").well);
+            assert!(!why(&state, ObjectKind::Service, "db").healthy);
             assert_eq!(
                 why(&state, ObjectKind::ClusterVolume, "data-h1").code,
                 "diverged"
@@ -287,9 +287,9 @@ mod tests {
         let all = crate::why::volumes_named(&view, &report(&view, &Facts::default()), "data")
             .unwrap()
             .explanation;
-        let parts = all.parts.iter().map(|part| (&*part.subject, part.well));
+        let parts = all.parts.iter().map(|part| (&*part.subject, part.healthy));
         assert_eq!(parts.collect::<Vec<_>>(), [("h3", false), ("h1", true)]);
-        assert_eq!((all.well, all.code.as_str()), (false, "node-removed"));
+        assert_eq!((all.healthy, all.code.as_str()), (false, "node-removed"));
     }
 
     #[test]

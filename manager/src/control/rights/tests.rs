@@ -132,11 +132,11 @@ async fn update_program(user: &Control) -> Result<(), Status> {
     user.update_config(request).await.map(drop)
 }
 
-/// Returns the source of each claim and whether it is inherited.
-fn claims(user: &Control, name: &str) -> Vec<(String, bool)> {
-    let claims = stored(user, name).task_claims().into_iter();
-    claims
-        .map(|claim| (claim.source, claim.inherited))
+/// Returns the source of each grant and whether it is inherited.
+fn grants(user: &Control, name: &str) -> Vec<(String, bool)> {
+    let grants = stored(user, name).task_grants().into_iter();
+    grants
+        .map(|grant| (grant.source, grant.inherited))
         .collect()
 }
 
@@ -289,22 +289,22 @@ async fn restricted_volumes_are_refused_however_they_are_spelt() {
 }
 
 #[tokio::test]
-async fn a_claim_outlives_an_admins_restart_and_rollback() {
+async fn a_grant_outlives_an_admins_restart_and_rollback() {
     let fixture = Fixture::new();
     let (root, shop) = (admin(&fixture), deployer(&fixture, "shop"));
     make(&shop, spec("shop", "web", &["shop_data"]))
         .await
         .unwrap();
-    let claimed = [("shop_data".to_owned(), false)];
+    let granted = [("shop_data".to_owned(), false)];
     change(&root, "web", new_image).await.unwrap();
     change(&shop, "web", new_image).await.unwrap();
-    assert_eq!(claims(&root, "web"), claimed);
+    assert_eq!(grants(&root, "web"), granted);
     change(&root, "web", |spec| container(spec).mounts.clear())
         .await
         .unwrap();
-    assert_eq!(claims(&root, "web"), []);
+    assert_eq!(grants(&root, "web"), []);
     roll_back(&root, "web").await.unwrap();
-    assert_eq!(claims(&root, "web"), claimed);
+    assert_eq!(grants(&root, "web"), granted);
     // An admin who adds the mount grants it.
     change(&root, "web", |spec| container(spec).mounts.clear())
         .await
@@ -314,31 +314,31 @@ async fn a_claim_outlives_an_admins_restart_and_rollback() {
     })
     .await
     .unwrap();
-    assert_eq!(claims(&root, "web"), []);
+    assert_eq!(grants(&root, "web"), []);
 }
 
 #[tokio::test]
 async fn a_team_keeps_the_volumes_that_its_services_had() {
     let fixture = Fixture::new();
     let (root, shop) = (admin(&fixture), deployer(&fixture, "shop"));
-    // Without claims, as before feature level 8.
+    // Without grants, as before feature level 8.
     make(&root, spec("shop", "db", &["pgdata"])).await.unwrap();
     change(&shop, "db", |spec| spec.replicate(2, None))
         .await
         .unwrap();
-    assert_eq!(claims(&root, "db"), []);
+    assert_eq!(grants(&root, "db"), []);
     let inherited = [("pgdata".to_owned(), true)];
     change(&shop, "db", new_image).await.unwrap();
-    assert_eq!(claims(&root, "db"), inherited);
+    assert_eq!(grants(&root, "db"), inherited);
     change(&shop, "db", |spec| container(spec).mounts.clear())
         .await
         .unwrap();
     roll_back(&shop, "db").await.unwrap();
-    assert_eq!(claims(&root, "db"), inherited);
+    assert_eq!(grants(&root, "db"), inherited);
     make(&shop, spec("shop", "dump", &["pgdata"]))
         .await
         .unwrap();
-    assert_eq!(claims(&root, "dump"), inherited);
+    assert_eq!(grants(&root, "dump"), inherited);
     // The team loses the volume once an admin has removed its mounts.
     for name in ["db", "dump"] {
         change(&root, name, |spec| container(spec).mounts.clear())
@@ -349,7 +349,7 @@ async fn a_team_keeps_the_volumes_that_its_services_had() {
 }
 
 #[tokio::test]
-async fn a_new_file_claims_the_volumes_of_a_job() {
+async fn a_new_file_grants_the_volumes_of_a_job() {
     let fixture = Fixture::new();
     let (root, dan) = (admin(&fixture), deployer(&fixture, ""));
     create_program(&root).await;
@@ -360,7 +360,7 @@ async fn a_new_file_claims_the_volumes_of_a_job() {
     });
     make(&root, job).await.unwrap();
     update_program(&dan).await.unwrap();
-    assert_eq!(claims(&root, "job"), [("data".to_owned(), true)]);
+    assert_eq!(grants(&root, "job"), [("data".to_owned(), true)]);
     assert_eq!(stored(&root, "job").runs.len(), 1);
 }
 
@@ -378,7 +378,7 @@ async fn nothing_new_is_written_while_a_manager_has_level_7() {
     make(&shop, spec("shop", "web", &["shop_data"]))
         .await
         .unwrap();
-    assert_eq!(claims(&shop, "web"), []);
+    assert_eq!(grants(&shop, "web"), []);
     let report = UsageReport {
         node_id: "n1".to_owned(),
         restricted_volumes: [("nfs".to_owned(), VolumeOwnership::default())].into(),
@@ -459,14 +459,20 @@ async fn an_image_is_restricted_if_a_user_with_limits_chose_it() {
     let is_restricted = |service: Result<Service, Status>| {
         container(service.unwrap().spec.as_mut().unwrap()).image_restricted
     };
-    let claim = |value| move |spec: &mut ServiceSpec| container(spec).image_restricted = value;
+    let restrict = |value| move |spec: &mut ServiceSpec| container(spec).image_restricted = value;
     assert!(is_restricted(
         make(&dan, spec("shop", "shop_web", &[])).await
     ));
-    assert!(is_restricted(change(&dan, "shop_web", claim(false)).await));
-    assert!(is_restricted(change(&root, "shop_web", claim(false)).await));
+    assert!(is_restricted(
+        change(&dan, "shop_web", restrict(false)).await
+    ));
+    assert!(is_restricted(
+        change(&root, "shop_web", restrict(false)).await
+    ));
     assert!(!is_restricted(change(&root, "shop_web", new_image).await));
-    assert!(!is_restricted(change(&dan, "shop_web", claim(true)).await));
+    assert!(!is_restricted(
+        change(&dan, "shop_web", restrict(true)).await
+    ));
     assert!(is_restricted(change(&dan, "shop_web", new_image).await));
     assert!(!is_restricted(roll_back(&dan, "shop_web").await));
     assert!(is_restricted(roll_back(&root, "shop_web").await));

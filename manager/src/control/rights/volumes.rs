@@ -2,12 +2,12 @@
 //! shows. Performs no I/O.
 //!
 //! These checks reject a write before it can stop a running task. The node that has the volume
-//! makes the remaining checks, using the access scope recorded in the task ([`super::claims`]).
+//! makes the remaining checks, using the access scope recorded in the task ([`super::grants`]).
 
 use std::cell::OnceCell;
 
 use swarm_proto::level::OWNERSHIP;
-use swarm_proto::v1::{Rights, Service, VolumeClaim};
+use swarm_proto::v1::{MountGrant, Rights, Service};
 use swarm_proto::volumes::assign_command;
 use swarm_store::{State, is_older_than};
 
@@ -69,7 +69,7 @@ impl<'a> Volumes<'a> {
             }
         }
         if let Some(node) = old.and_then(|old| self.older_node_of(old))
-            && !self.claim_is_inherited(old, volume, kept)
+            && !self.grant_is_inherited(old, volume, kept)
         {
             return Err(format!(
                 "node {node} has tasks of the service and cannot check who owns volume {}: upgrade its swarmd first",
@@ -96,8 +96,8 @@ impl<'a> Volumes<'a> {
     }
 
     /// Whether the user keeps access to the volume because one of the user's services already
-    /// mounts it. The result is stored in [`VolumeClaim::inherited`].
-    pub(super) fn claim_is_inherited(
+    /// mounts it. The result is stored in [`MountGrant::inherited`].
+    pub(super) fn grant_is_inherited(
         &self,
         old: Option<&Service>,
         volume: &NamedVolume<'_>,
@@ -123,7 +123,7 @@ impl<'a> Volumes<'a> {
         let gives = |service: &Service, has: &Effects<'_>| {
             has.volumes.iter().any(|other| {
                 other.name == volume.name
-                    && claim_of(service, other.source).is_none_or(|claim| claim.inherited)
+                    && grant_of(service, other.source).is_none_or(|grant| grant.inherited)
             })
         };
         let is_own = |service: &Service| {
@@ -131,11 +131,11 @@ impl<'a> Volumes<'a> {
             annotations.any(|named| self.rights.cover(&named.labels))
         };
         // An admin may have removed the mount on purpose. A mount found only in earlier specs
-        // therefore counts only if the service still has an ownership record (volume claim) for it,
+        // therefore counts only if the service still has an grant for it,
         // or if the user may use the volume's name.
         let in_history = |old: &Service| {
-            let has_claim = claim_of(old, volume.source).is_some();
-            (has_claim || self.names.check_volume(&volume.name).is_ok())
+            let has_grant = grant_of(old, volume.source).is_some();
+            (has_grant || self.names.check_volume(&volume.name).is_ok())
                 && old.history.iter().any(|earlier| {
                     gives(
                         old,
@@ -163,7 +163,7 @@ impl<'a> Volumes<'a> {
     }
 }
 
-fn claim_of<'a>(service: &'a Service, source: &str) -> Option<&'a VolumeClaim> {
-    let mut claims = service.volume_claims.iter();
-    claims.find(|claim| claim.source == source)
+fn grant_of<'a>(service: &'a Service, source: &str) -> Option<&'a MountGrant> {
+    let mut grants = service.mount_grants.iter();
+    grants.find(|grant| grant.source == source)
 }

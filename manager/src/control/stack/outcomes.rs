@@ -101,7 +101,7 @@ impl Control {
             principal: Some(Arc::new(former)),
             ..self.clone()
         };
-        author.record_claims(state, &mut plan.actions, true);
+        author.record_grants(state, &mut plan.actions, true);
         author.check_rights(state, &plan.actions)?;
         notes.append(&mut plan.warnings);
         Ok((author, plan.actions))

@@ -22,9 +22,8 @@ use swarm_proto::v1::DeploymentOutcome::{Failed, Running, Superseded};
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
-    Annotations, DeployedService, FileSpec, NetworkSpec, ObjectKind, Rights, Rollout, Service,
-    ServiceSpec, StackAction, StackChange, StackPlan, StackStep, StoreAction, Transaction,
-    VolumeClaim,
+    Annotations, DeployedService, FileSpec, MountGrant, NetworkSpec, ObjectKind, Rights, Rollout,
+    Service, ServiceSpec, StackAction, StackChange, StackPlan, StackStep, StoreAction, Transaction,
 };
 use swarm_proto::{level, rollout};
 use swarm_store::{ProposeError, State};
@@ -57,8 +56,8 @@ pub(super) struct DesiredStack {
     pub services: Vec<ServiceSpec>,
     /// Kinds and names of objects to remove.
     gone: BTreeSet<(String, String)>,
-    /// For a rollback, the volume ownership records to restore, by service name.
-    claims: BTreeMap<String, Vec<VolumeClaim>>,
+    /// For a rollback, the mount grants to restore, by service name.
+    grants: BTreeMap<String, Vec<MountGrant>>,
     /// Set if this reverts a deployment. The stack's other objects are then left alone.
     rollback: Option<Rollback>,
     /// The timeout, and whether to roll back on failure.
@@ -165,8 +164,8 @@ impl DesiredStack {
             planned.map_err(|status| with_object(status, *kind, spec.name()))?;
         }
         for spec in services::in_order(state, &self.services) {
-            let claims = self.claims.get(spec.name()).map_or(&[][..], Vec::as_slice);
-            let planned = planner.service(spec, claims);
+            let grants = self.grants.get(spec.name()).map_or(&[][..], Vec::as_slice);
+            let planned = planner.service(spec, grants);
             planned.map_err(|status| with_object(status, ObjectKind::Service, spec.name()))?;
         }
         for (kind, spec) in &self.files {
@@ -340,10 +339,10 @@ impl Planner<'_> {
         });
     }
 
-    /// Saves the service's volume ownership records in the latest undo entry.
-    fn record_claims(&mut self, old: &Service) {
+    /// Saves the service's mount grants in the latest undo entry.
+    fn record_grants(&mut self, old: &Service) {
         if let Some(change) = self.planned.changes.last_mut() {
-            change.volume_claims = old.task_claims();
+            change.mount_grants = old.task_grants();
         }
     }
 

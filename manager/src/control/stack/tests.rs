@@ -160,7 +160,7 @@ async fn a_stack_that_is_larger_than_a_transaction_is_applied_at_once() {
 }
 
 #[tokio::test]
-async fn an_admins_undo_restores_a_deployers_volume_claims() {
+async fn an_admins_undo_restores_a_deployers_mount_grants() {
     use swarm_identity::Principal;
     use swarm_proto::v1::{Mount, MountType, PersonRole};
     let mut fixture = Fixture::new();
@@ -188,7 +188,7 @@ async fn an_admins_undo_restores_a_deployers_volume_claims() {
             state
                 .service_by_name("shop_web")
                 .unwrap()
-                .task_claims()
+                .task_grants()
                 .len(),
             1
         );

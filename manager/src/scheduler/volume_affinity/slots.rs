@@ -17,7 +17,7 @@ pub fn next_task(service: &Service, slot: u64) -> Task {
         slot,
         binds_directories: service.binds_directories,
         keeps_data: service.keeps_data,
-        volume_claims: service.task_claims(),
+        mount_grants: service.task_grants(),
         spec: spec.and_then(|spec| spec.task.clone()),
         endpoint: endpoint.map(|endpoint| Endpoint {
             ports: endpoint.ports.clone(),

@@ -2,7 +2,7 @@ use swarm_proto::image_volumes::KEPT_LABEL;
 use swarm_proto::level;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    AdoptVolumeRequest, BindVolumeRequest, ObjectKind, TaskState, VolumeClaim, VolumeCopy,
+    AdoptVolumeRequest, BindVolumeRequest, MountGrant, ObjectKind, TaskState, VolumeCopy,
     VolumeOwner, VolumeRef, VolumeReport, WrittenVolume,
 };
 use swarm_proto::volume_record::volume_id;
@@ -283,7 +283,7 @@ fn another_team_gets_no_kept_volume_by_naming_its_service_alike() {
         });
         let mut other = keeping("db");
         other.id = "other-id".to_owned();
-        other.volume_claims.push(VolumeClaim {
+        other.mount_grants.push(MountGrant {
             source: "data".to_owned(),
             limits: pairs(&[("team", team)]),
             inherited: false,

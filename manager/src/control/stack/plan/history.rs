@@ -221,8 +221,8 @@ fn before(state: &State, stack: &str, rollback: Rollback) -> DesiredStack {
         match change.before.clone() {
             Some(Before::Service(spec)) => {
                 wanted
-                    .claims
-                    .insert(change.name.clone(), change.volume_claims.clone());
+                    .grants
+                    .insert(change.name.clone(), change.mount_grants.clone());
                 wanted.services.push(spec);
             }
             Some(Before::Network(spec)) => wanted.networks.push(spec),

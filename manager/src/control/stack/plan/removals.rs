@@ -55,7 +55,7 @@ impl Planner<'_> {
                 }
                 let before = Before::Service(with_names(&self.state, spec));
                 self.remove(ObjectKind::Service, &old.id, old.name(), before)?;
-                self.record_claims(&old);
+                self.record_grants(&old);
             } else if is_ours
                 && wanted.rollback.is_none()
                 && !wanted.services.iter().any(|spec| spec.name() == old.name())

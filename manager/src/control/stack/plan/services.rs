@@ -8,7 +8,7 @@ use swarm_proto::settings::FORCED_UPDATES;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::stack_change::Before;
 use swarm_proto::v1::{
-    ObjectKind, Service, ServiceSpec, StackAction, StackStep, StoreAction, VolumeClaim,
+    MountGrant, ObjectKind, Service, ServiceSpec, StackAction, StackStep, StoreAction,
 };
 use swarm_store::State;
 use tonic::Status;
@@ -24,12 +24,12 @@ use crate::volumes::data_rule;
 const CHANGES_MAX: usize = 50;
 
 impl Planner<'_> {
-    /// Plans the creation or update of a service. For an undo, `claims` are the volume ownership
-    /// records to restore.
+    /// Plans the creation or update of a service. For an undo, `grants` are the mount grants
+    /// to restore.
     pub(super) fn service(
         &mut self,
         spec: &ServiceSpec,
-        claims: &[VolumeClaim],
+        grants: &[MountGrant],
     ) -> Result<(), Status> {
         let mut spec = ServiceSpec {
             annotations: self.labelled(spec.annotations.clone()),
@@ -43,8 +43,8 @@ impl Planner<'_> {
             pull_rules::Choice::default()
         };
         match old {
-            None => self.create_service(spec, claims),
-            Some(old) => self.update_service(&old, spec, &image, claims),
+            None => self.create_service(spec, grants),
+            Some(old) => self.update_service(&old, spec, &image, grants),
         }
     }
 
@@ -71,12 +71,12 @@ impl Planner<'_> {
         Ok(image)
     }
 
-    fn create_service(&mut self, spec: ServiceSpec, claims: &[VolumeClaim]) -> Result<(), Status> {
+    fn create_service(&mut self, spec: ServiceSpec, grants: &[MountGrant]) -> Result<(), Status> {
         let name = spec.name().to_owned();
         let named = |status| of_service(&name, status);
         let (mut new, network) =
             service::creation(&self.state, spec, self.budget).map_err(named)?;
-        new.volume_claims = claims.to_vec();
+        new.mount_grants = grants.to_vec();
         if let Some(rollback) = self.rollback {
             rollback.mark(&self.state, None, &mut new, self.at);
         }
@@ -99,7 +99,7 @@ impl Planner<'_> {
         old: &Service,
         mut spec: ServiceSpec,
         image: &pull_rules::Choice,
-        claims: &[VolumeClaim],
+        grants: &[MountGrant],
     ) -> Result<(), Status> {
         let (kind, name) = (ObjectKind::Service, old.name());
         let named = |status| of_service(name, status);
@@ -124,7 +124,7 @@ impl Planner<'_> {
                 .replaces_tasks = true;
         }
         image.check(&self.state, &new).map_err(named)?;
-        restore_claims(&mut new, claims);
+        restore_grants(&mut new, grants);
         let notice = service::data_notice(&self.state, &new);
         self.planned.warnings.extend(notice);
         if new.keeps_data && !old.keeps_data {
@@ -143,7 +143,7 @@ impl Planner<'_> {
         if is_changed {
             let before = with_names(&self.state, old_spec);
             self.record_undo(kind, name, Some(Before::Service(before)));
-            self.record_claims(old);
+            self.record_grants(old);
         }
         Ok(())
     }
@@ -228,12 +228,12 @@ fn keep_unstated(old: &ServiceSpec, spec: &mut ServiceSpec) {
     }
 }
 
-/// Adds those of the `claims` for whose volumes the service has none.
-fn restore_claims(service: &mut Service, claims: &[VolumeClaim]) {
-    for claim in claims {
-        let mut known = service.volume_claims.iter();
-        if !known.any(|it| it.source == claim.source) {
-            service.volume_claims.push(claim.clone());
+/// Adds those of the `grants` for whose volumes the service has none.
+fn restore_grants(service: &mut Service, grants: &[MountGrant]) {
+    for grant in grants {
+        let mut known = service.mount_grants.iter();
+        if !known.any(|it| it.source == grant.source) {
+            service.mount_grants.push(grant.clone());
         }
     }
 }

@@ -47,11 +47,11 @@ fn make(world: &mut TestCluster, fault: &Fault) {
                 world.set_availability(&format!("n{node}"), availability);
             }
         }
-        Fault::End(at, well) => {
+        Fault::End(at, succeeds) => {
             let mut tasks = world.tasks("s");
             tasks.retain(|t| (TaskState::Assigned..=TaskState::Running).contains(&t.state()));
             if !tasks.is_empty() {
-                let state = if *well {
+                let state = if *succeeds {
                     TaskState::Complete
                 } else {
                     TaskState::Failed

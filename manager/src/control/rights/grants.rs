@@ -1,7 +1,7 @@
-//! Maintains a service's volume claims. A claim records that a user with the deploy role added a
+//! Maintains a service's mount grants. A grant records that a user with the deploy role added a
 //! volume mount, so that nodes limit the mount to that user's volumes. Performs no I/O.
 //!
-//! A claim persists through later writes and rollbacks, even by admins: otherwise restarting a
+//! A grant persists through later writes and rollbacks, even by admins: otherwise restarting a
 //! service could give it a volume that a node had refused to mount.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use swarm_proto::actions::update;
 use swarm_proto::level::OWNERSHIP;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
-use swarm_proto::v1::{Object, Rights, Service, ServiceSpec, StoreAction, VolumeClaim};
+use swarm_proto::v1::{MountGrant, Object, Rights, Service, ServiceSpec, StoreAction};
 use swarm_proto::volumes::sources;
 use swarm_store::{State, uses};
 
@@ -21,7 +21,7 @@ use super::effects::{Effects, rollback_target};
 use super::is_only_scaled;
 use super::volumes::Volumes;
 
-/// Sets the volume claims (records of which user added each mount) of the services that `actions`
+/// Sets the mount grants of the services that `actions`
 /// write. If a non-admin user changes a secret or config, also adds updates for the services that
 /// use it. `is_undo` means that the actions restore a stack's earlier specs.
 pub(in crate::control) fn record(
@@ -76,7 +76,7 @@ pub(in crate::control) fn record(
             ..old.clone()
         };
         by_deployer(state, &volumes, &principal.rights, Some(old), &mut new);
-        if new.volume_claims != old.volume_claims {
+        if new.mount_grants != old.mount_grants {
             actions.push(update(new));
         }
     }
@@ -103,8 +103,8 @@ fn with_new_files<'a>(state: &'a State, actions: &[StoreAction]) -> BTreeMap<&'a
     users.map(|user| (user.id.as_str(), &**user)).collect()
 }
 
-/// Restricts each volume mount to the user's access scope by recording a volume claim. Covers the
-/// new spec and the spec that a rollback would restore. Existing mounts keep their claims.
+/// Restricts each volume mount to the user's access scope by recording a mount grant. Covers the
+/// new spec and the spec that a rollback would restore. Existing mounts keep their grants.
 fn by_deployer(
     state: &State,
     volumes: &Volumes<'_>,
@@ -115,29 +115,29 @@ fn by_deployer(
     let had = Effects::of(state, &new.id, old.and_then(|old| old.spec.as_ref())).volumes;
     let specs = [new.spec.as_ref(), rollback_target(old, new)];
     let wanted = specs.map(|spec| Effects::of(state, &new.id, spec).volumes);
-    let mut claims: BTreeMap<String, VolumeClaim> = (new.volume_claims.iter())
-        .map(|claim| (claim.source.clone(), claim.clone()))
+    let mut grants: BTreeMap<String, MountGrant> = (new.mount_grants.iter())
+        .map(|grant| (grant.source.clone(), grant.clone()))
         .collect();
     for volume in wanted.iter().flatten() {
         let kept = had.contains(volume);
-        if kept && claims.contains_key(volume.source) {
+        if kept && grants.contains_key(volume.source) {
             continue;
         }
-        let claim = VolumeClaim {
+        let grant = MountGrant {
             source: volume.source.to_owned(),
             limits: rights.labels.clone(),
-            inherited: volumes.claim_is_inherited(old, volume, kept),
+            inherited: volumes.grant_is_inherited(old, volume, kept),
         };
-        claims.insert(claim.source.clone(), claim);
+        grants.insert(grant.source.clone(), grant);
     }
-    new.volume_claims = claims.into_values().collect();
+    new.mount_grants = grants.into_values().collect();
 }
 
-/// Updates the volume claims (per-user mount restrictions) for an admin's write. Mounts that the
+/// Updates the mount grants for an admin's write. Mounts that the
 /// admin adds are unrestricted. So are all mounts of a privileged spec, because only admins can
 /// change such a spec.
 fn by_admin(state: &State, old: Option<&Service>, new: &mut Service, is_undo: bool) {
-    let Some(spec) = new.spec.as_ref().filter(|_| !new.volume_claims.is_empty()) else {
+    let Some(spec) = new.spec.as_ref().filter(|_| !new.mount_grants.is_empty()) else {
         return;
     };
     let mounts = |spec: Option<&ServiceSpec>, source: &str| {
@@ -146,15 +146,15 @@ fn by_admin(state: &State, old: Option<&Service>, new: &mut Service, is_undo: bo
     let is_privileged = Effects::of(state, &new.id, Some(spec)).privilege.is_some();
     let labels = spec.annotations.as_ref().map(|named| &named.labels);
     let is_restored = new.rolled_back || is_undo;
-    new.volume_claims.retain_mut(|claim| {
-        let had = mounts(old.and_then(|old| old.spec.as_ref()), &claim.source);
-        let has = mounts(Some(spec), &claim.source);
+    new.mount_grants.retain_mut(|grant| {
+        let had = mounts(old.and_then(|old| old.spec.as_ref()), &grant.source);
+        let has = mounts(Some(spec), &grant.source);
         // If an admin removes the mount, revoke the access that the user had only because the
         // service already mounted the volume.
-        claim.inherited &= has || !had;
+        grant.inherited &= has || !had;
         // If the admin relabels the service for another team, restrict the mount to that team's
         // volumes instead.
-        for (key, value) in &mut claim.limits {
+        for (key, value) in &mut grant.limits {
             if let Some(label) = labels.and_then(|labels| labels.get(key)) {
                 value.clone_from(label);
             }
@@ -163,10 +163,10 @@ fn by_admin(state: &State, old: Option<&Service>, new: &mut Service, is_undo: bo
     });
 }
 
-/// Drops the volume claims (per-user mount restrictions) for volumes that neither the current nor
+/// Drops the mount grants for volumes that neither the current nor
 /// any earlier spec mounts.
 fn forget_unused(old: Option<&Service>, new: &mut Service) {
-    if new.volume_claims.is_empty() {
+    if new.mount_grants.is_empty() {
         return;
     }
     let earlier = old.into_iter().flat_map(|old| {
@@ -177,6 +177,6 @@ fn forget_unused(old: Option<&Service>, new: &mut Service) {
         history.chain(&old.spec)
     });
     let used: BTreeSet<&str> = earlier.chain(&new.spec).flat_map(sources).collect();
-    new.volume_claims
-        .retain(|claim| used.contains(claim.source.as_str()));
+    new.mount_grants
+        .retain(|grant| used.contains(grant.source.as_str()));
 }
