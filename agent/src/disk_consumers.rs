@@ -72,9 +72,12 @@ fn largest(disk: &DiskUse, mut all: Vec<DiskConsumer>) -> Vec<DiskConsumer> {
         other.inodes = other.inodes.saturating_sub(one.inodes);
     }
     all.push(other);
-    let scarce = |bytes, inodes| match disk.is_short_of_inodes() {
-        true => inodes,
-        false => bytes,
+    let scarce = |bytes, inodes| {
+        if disk.is_short_of_inodes() {
+            inodes
+        } else {
+            bytes
+        }
     };
     let least = scarce(disk.total_bytes, disk.total_inodes) / 100;
     // Listing the spare space would invite its deletion.
@@ -99,9 +102,10 @@ fn measure(data_dir: &Path, views: &[ContainerView]) -> Vec<DiskConsumer> {
             todo.extend(children(&path));
             continue;
         };
-        let below = match file.is_dir() {
-            true => tree::usage(&path).unwrap_or_default(),
-            false => Usage::default(),
+        let below = if file.is_dir() {
+            tree::usage(&path).unwrap_or_default()
+        } else {
+            Usage::default()
         };
         let key = (consumer.kind(), consumer.name.clone());
         let sum = all.entry(key).or_insert(consumer);

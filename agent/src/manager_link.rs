@@ -121,9 +121,10 @@ impl ManagerLink {
             .map_err(|status| {
                 // The connection may have been authenticated with a certificate that no longer counts.
                 self.shared.lock().take();
-                match is_unknown_method(&status) {
-                    true => Status::unimplemented(status.message()),
-                    false => status,
+                if is_unknown_method(&status) {
+                    Status::unimplemented(status.message())
+                } else {
+                    status
                 }
             })
     }
@@ -171,9 +172,10 @@ impl ManagerLink {
             };
             if let Some(Err(status)) = self.during(Some(&session), receiving).await {
                 tracing::debug!(%status, "the watch of {what} has ended");
-                let delay = match is_unknown_method(&status) {
-                    true => OLD_MANAGER_RETRY,
-                    false => backoff.next_delay(),
+                let delay = if is_unknown_method(&status) {
+                    OLD_MANAGER_RETRY
+                } else {
+                    backoff.next_delay()
                 };
                 self.during(Some(&session), sleep(delay)).await;
             }

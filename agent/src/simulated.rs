@@ -156,9 +156,10 @@ impl Runner {
                     let state = session.borrow_and_update();
                     if state.manager.is_some() != registered {
                         registered = state.manager.is_some();
-                        match registered {
-                            true => self.observer.registered(),
-                            false => self.observer.lost(state.last_error.as_deref().unwrap_or("")),
+                        if registered {
+                            self.observer.registered()
+                        } else {
+                            self.observer.lost(state.last_error.as_deref().unwrap_or(""))
                         }
                     }
                 }

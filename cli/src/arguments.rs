@@ -136,9 +136,12 @@ fn adapted_for(command: Command, words: &[OsString]) -> Command {
     };
     command
         .mut_args(next_word_is_the_value)
-        .mut_subcommands(|inner| match is_named(&inner) {
-            true => adapted_for(inner, words),
-            false => inner,
+        .mut_subcommands(|inner| {
+            if is_named(&inner) {
+                adapted_for(inner, words)
+            } else {
+                inner
+            }
         })
 }
 
@@ -151,9 +154,10 @@ fn next_word_is_the_value(arg: Arg) -> Arg {
         _ => arg,
     };
     let takes_a_word = arg.get_action().takes_values() && !arg.is_require_equals_set();
-    match takes_a_word && !arg.is_positional() {
-        true => arg.allow_hyphen_values(true),
-        false => arg,
+    if takes_a_word && !arg.is_positional() {
+        arg.allow_hyphen_values(true)
+    } else {
+        arg
     }
 }
 

@@ -77,9 +77,10 @@ async fn renew(host: String, revoke: bool, daemon: &Daemon) -> Result {
             "{host} has the new certificate {serial}, valid until {end}."
         ))?;
     }
-    match revoke {
-        true => output::line("The old certificate is revoked."),
-        false => Ok(()),
+    if revoke {
+        output::line("The old certificate is revoked.")
+    } else {
+        Ok(())
     }
 }
 

@@ -99,17 +99,17 @@ fn completed(command: &str, argument: Arg) -> Arg {
         },
         has_paths: command == "cp",
     };
-    match completer.values.is_empty() && completer.kinds.is_empty() {
-        true => argument,
+    if completer.values.is_empty() && completer.kinds.is_empty() {
+        argument
+    } else if argument.is_trailing_var_arg_set() {
         // Only the first word is a name, as in "exec web ls -l".
-        false if argument.is_trailing_var_arg_set() => {
-            let name = argument
-                .trailing_var_arg(false)
-                .num_args(1)
-                .value_name("NAME");
-            name.add(ArgValueCompleter::new(completer))
-        }
-        false => argument.add(ArgValueCompleter::new(completer)),
+        let name = argument
+            .trailing_var_arg(false)
+            .num_args(1)
+            .value_name("NAME");
+        name.add(ArgValueCompleter::new(completer))
+    } else {
+        argument.add(ArgValueCompleter::new(completer))
     }
 }
 

@@ -96,12 +96,13 @@ fn check_name(name: &str) -> Result {
     if name == DEFAULT {
         return Err("\"default\" is a reserved context name".into());
     }
-    match (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {
-        true => Ok(()),
-        false => Err(format!(
+    if (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {
+        Ok(())
+    } else {
+        Err(format!(
             "invalid context name {name:?}: expected at most {NAME_MAX} letters, digits, -, _ or ."
         )
-        .into()),
+        .into())
     }
 }
 

@@ -239,9 +239,10 @@ pub fn chunks(file: &Bytes) -> std::vec::IntoIter<Bytes> {
 }
 
 async fn open(target: &Target) -> Result<Either<UnixStream, TokioIo<Upgraded>>> {
-    match target.tls_host().is_some() || target.task.is_some() {
-        true => Engine::of(target).grpc().await.map(Either::Right),
-        false => target.open_socket(Api::Grpc).await.map(Either::Left),
+    if target.tls_host().is_some() || target.task.is_some() {
+        Engine::of(target).grpc().await.map(Either::Right)
+    } else {
+        target.open_socket(Api::Grpc).await.map(Either::Left)
     }
 }
 

@@ -111,12 +111,13 @@ pub fn command_line() -> Result<Vec<OsString>> {
         let error = std::process::Command::new(&docker).args(rest).exec();
         return Err(format!("cannot run {}: {error}", docker.display()).into());
     }
-    match rest.ends_with(&["system".into(), "dial-stdio".into()]) {
-        true => Ok(["swarm", "system", "dial-stdio"].map(Into::into).into()),
-        false => Err(Failure::WithCode(
+    if rest.ends_with(&["system".into(), "dial-stdio".into()]) {
+        Ok(["swarm", "system", "dial-stdio"].map(Into::into).into())
+    } else {
+        Err(Failure::WithCode(
             Box::new("Docker is not installed; this `docker` is a link to swarm, which only serves `docker -H ssh://…`".into()),
             127,
-        )),
+        ))
     }
 }
 

@@ -119,9 +119,10 @@ impl ApiRequest {
     fn request(self, body: Body) -> Result<Request<Body>> {
         let mut query = form_urlencoded::Serializer::new(String::new());
         let query = query.extend_pairs(self.query).finish();
-        let uri = match query.is_empty() {
-            true => self.path,
-            false => format!("{}?{query}", self.path),
+        let uri = if query.is_empty() {
+            self.path
+        } else {
+            format!("{}?{query}", self.path)
         };
         let mut request = Request::builder()
             .method(self.method)

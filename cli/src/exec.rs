@@ -244,12 +244,13 @@ async fn in_task(
     };
     let in_raw_mode = flags.tty && flags.interactive && std::io::stdin().is_terminal();
     // Catch these signals in raw mode, so that the terminal is restored on exit.
-    let mut ended = match in_raw_mode {
-        true => Some((
+    let mut ended = if in_raw_mode {
+        Some((
             watch(SignalKind::terminate())?,
             watch(SignalKind::hangup())?,
-        )),
-        false => None,
+        ))
+    } else {
+        None
     };
     // Enter raw mode only now, so that Ctrl-C can interrupt the wait for the response.
     let raw = in_raw_mode.then(Raw::enter).flatten();
@@ -282,9 +283,12 @@ async fn in_task(
 
 /// Expands `--env` values. A bare name takes its value from the local environment, or is dropped.
 pub fn environment(flags: &[String], own: impl Fn(&str) -> Option<String>) -> Vec<String> {
-    let entry = |flag: &String| match flag.contains('=') {
-        true => Some(flag.clone()),
-        false => own(flag).map(|value| format!("{flag}={value}")),
+    let entry = |flag: &String| {
+        if flag.contains('=') {
+            Some(flag.clone())
+        } else {
+            own(flag).map(|value| format!("{flag}={value}"))
+        }
     };
     flags.iter().filter_map(entry).collect()
 }

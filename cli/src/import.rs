@@ -189,9 +189,10 @@ fn approve<'a>(
 
 /// Fails unless the user agrees. The end of standard input is a refusal.
 fn confirm(flags: &Import, warning: &str) -> Result {
-    match flags.yes || output::confirmed(warning)? {
-        true => Ok(()),
-        false => Err("cancelled; nothing was changed. To skip the question, use --yes".into()),
+    if flags.yes || output::confirmed(warning)? {
+        Ok(())
+    } else {
+        Err("cancelled; nothing was changed. To skip the question, use --yes".into())
     }
 }
 

@@ -194,9 +194,10 @@ pub fn main() -> ExitCode {
                     let usage = arguments::usage(&error);
                     output::eprint(&Text::document(&format!("{usage}\n")));
                     // Use 125 for `run`: 1 could be mistaken for the container's exit status.
-                    match arguments::command_path(&error) == "swarm run" {
-                        true => ExitCode::from(container::EXIT_DAEMON_ERROR),
-                        false => ExitCode::FAILURE,
+                    if arguments::command_path(&error) == "swarm run" {
+                        ExitCode::from(container::EXIT_DAEMON_ERROR)
+                    } else {
+                        ExitCode::FAILURE
                     }
                 }
             };

@@ -216,9 +216,10 @@ async fn search(reference: &str, target: &Target, scope: Scope) -> Result<Matche
     if local.is_final {
         return Ok(local.found);
     }
-    let patience = match local.found.is_empty() {
-        true => QUORUM_TIMEOUT,
-        false => FALLBACK_TIMEOUT,
+    let patience = if local.found.is_empty() {
+        QUORUM_TIMEOUT
+    } else {
+        FALLBACK_TIMEOUT
     };
     let cluster = search_cluster(reference, target, local.refusal.is_none(), patience);
     let unknown = match cluster.await {
@@ -390,8 +391,9 @@ fn reachable(tasks: Vec<Candidate>) -> Result<Matches> {
 
 fn named(task: Candidate) -> (String, Location) {
     let name = task.name.clone();
-    match task.is_local {
-        true => (name, Location::Local(task)),
-        false => (name, Location::Remote(task)),
+    if task.is_local {
+        (name, Location::Local(task))
+    } else {
+        (name, Location::Remote(task))
     }
 }

@@ -76,9 +76,10 @@ pub async fn login(flags: Login, engine: &Engine) -> Result {
 /// Removes the stored credentials.
 pub fn logout(flags: &Logout) -> Result {
     let server = auth::server(flags.registry.as_deref().unwrap_or_default())?;
-    output::line(&match store::remove(&server)? {
-        true => format!("Removing login credentials for {server}"),
-        false => format!("Not logged in to {server}"),
+    output::line(&if store::remove(&server)? {
+        format!("Removing login credentials for {server}")
+    } else {
+        format!("Not logged in to {server}")
     })
 }
 

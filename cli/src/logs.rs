@@ -183,9 +183,10 @@ async fn from_docker_api(
 
 /// Writes log bytes to standard output or standard error.
 pub fn show(stderr: bool, text: &[u8]) -> Result {
-    match stderr {
-        true => drop(std::io::stderr().lock().write_all(text)),
-        false => write(text)?,
+    if stderr {
+        drop(std::io::stderr().lock().write_all(text))
+    } else {
+        write(text)?
     }
     Ok(())
 }
@@ -210,9 +211,10 @@ impl Log {
             frames: Frames::new(!tty),
             tty,
             entry: BytesMut::new(),
-            closed: match follow {
-                true => stdout_closed().boxed(),
-                false => std::future::pending().boxed(),
+            closed: if follow {
+                stdout_closed().boxed()
+            } else {
+                std::future::pending().boxed()
             },
         })
     }

@@ -150,9 +150,10 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
             let response = daemon.notifier().test_webhooks(request).await?;
             let mut errors = Vec::new();
             for (name, failure) in response.into_inner().failures {
-                match failure.is_empty() {
-                    true => output::line(&format!("{name}: delivered"))?,
-                    false => errors.push(format!("{name}: not delivered: {failure}")),
+                if failure.is_empty() {
+                    output::line(&format!("{name}: delivered"))?
+                } else {
+                    errors.push(format!("{name}: not delivered: {failure}"))
                 }
             }
             list::finish(&errors)

@@ -83,9 +83,10 @@ pub fn lines<S: AsRef<str>>(lines: impl IntoIterator<Item = S>) -> Result {
 /// Writes a value selected with `inspect --format`: escaped on a terminal, otherwise unchanged.
 pub fn value(text: &str) -> Result {
     let text = format!("{text}\n");
-    match std::io::stdout().is_terminal() {
-        true => print(&Text::document(&text)),
-        false => write(&text),
+    if std::io::stdout().is_terminal() {
+        print(&Text::document(&text))
+    } else {
+        write(&text)
     }
 }
 

@@ -78,9 +78,10 @@ impl Passphrase {
                 forms(&typed)
             }
         };
-        match forms.first().is_none_or(String::is_empty) {
-            true => Err("a backup needs a passphrase: enter one at the prompt, use --passphrase-file, or set SWARM_PASSPHRASE".into()),
-            false => Ok(forms),
+        if forms.first().is_none_or(String::is_empty) {
+            Err("a backup needs a passphrase: enter one at the prompt, use --passphrase-file, or set SWARM_PASSPHRASE".into())
+        } else {
+            Ok(forms)
         }
     }
 }

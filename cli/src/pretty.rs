@@ -35,9 +35,10 @@ impl Pretty {
     }
 
     fn field(&mut self, label: &str, is_short: bool, value: &str) {
-        match is_short {
-            true => self.tabbed(&[label, "", value]),
-            false => self.tabbed(&[label, value]),
+        if is_short {
+            self.tabbed(&[label, "", value])
+        } else {
+            self.tabbed(&[label, value])
         }
     }
 

@@ -228,13 +228,14 @@ fn starts_later(task: &Task, now: Duration) -> String {
         .map_or(Duration::ZERO, human::since_epoch);
     let held = task.desired_state() < TaskState::Running;
     let left = at.saturating_sub(now);
-    match held && !left.is_zero() {
-        true => format!(
+    if held && !left.is_zero() {
+        format!(
             "starts in {}s (consecutive restarts: {})",
             left.as_secs() + 1,
             task.restarts
-        ),
-        false => String::new(),
+        )
+    } else {
+        String::new()
     }
 }
 

@@ -45,9 +45,10 @@ pub fn size() -> Option<(u16, u16)> {
 
 /// Rejects an interactive TTY session if standard input is not a terminal.
 pub fn check(tty: bool, interactive: bool) -> Result {
-    match tty && interactive && !std::io::stdin().is_terminal() {
-        true => Err("the input device is not a TTY".into()),
-        false => Ok(()),
+    if tty && interactive && !std::io::stdin().is_terminal() {
+        Err("the input device is not a TTY".into())
+    } else {
+        Ok(())
     }
 }
 
@@ -160,9 +161,10 @@ const LINE_MAX: u64 = 1 << 20;
 /// Prompts for a line without echoing it, or reads a line from stdin if that is not a terminal.
 pub fn prompt_secret(prompt: &str) -> Result<String> {
     activity::erase();
-    let read = match std::io::stdin().is_terminal() {
-        true => rpassword::prompt_password(prompt),
-        false => read_line(std::io::stdin().lock()),
+    let read = if std::io::stdin().is_terminal() {
+        rpassword::prompt_password(prompt)
+    } else {
+        read_line(std::io::stdin().lock())
     };
     read.map_err(|error| format!("cannot read the input: {error}").into())
 }

@@ -178,9 +178,10 @@ async fn inspect(flags: Inspect, target: &Target) -> Result {
 async fn ls(flags: Ls, target: &Target) -> Result {
     let call = ApiRequest::get(&["volumes"]).some("filters", filters(&flags.filter)?.as_deref());
     let VolumeList { mut volumes, .. } = Engine::of(target).fetch(call).await?;
-    let standbys = match volumes.is_empty() || flags.format.quiet || flags.format.format.is_some() {
-        true => BTreeMap::new(),
-        false => all_nodes::standby_notes(target).await,
+    let standbys = if volumes.is_empty() || flags.format.quiet || flags.format.format.is_some() {
+        BTreeMap::new()
+    } else {
+        all_nodes::standby_notes(target).await
     };
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
     let rows = volumes.iter().map(|volume| {
@@ -214,11 +215,10 @@ fn marked_name(volume: &Volume, standby: Option<&String>) -> String {
 }
 
 async fn prune(flags: Prune, engine: &Engine) -> Result {
-    let what = match flags.all {
-        true => "all local volumes not used by at least one container",
-        false => {
-            "anonymous local volumes not used by at least one container, and the old copies of moved volumes"
-        }
+    let what = if flags.all {
+        "all local volumes not used by at least one container"
+    } else {
+        "anonymous local volumes not used by at least one container, and the old copies of moved volumes"
     };
     if !flags.force && !output::confirmed(&format!("WARNING! This will remove {what}."))? {
         return Ok(());

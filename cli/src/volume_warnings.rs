@@ -56,12 +56,13 @@ impl TaskWarnings {
             if self.seen.len() > TASKS_SHOWN || !self.seen.insert(message.to_owned()) {
                 continue;
             }
-            lines.push(match self.seen.len() > TASKS_SHOWN {
-                false => format!("task {}: {message}", task_short_name(task)),
-                true => format!(
+            lines.push(if self.seen.len() > TASKS_SHOWN {
+                format!(
                     "more tasks have warnings about their volumes: see `swarm service ps --no-trunc {}`",
                     task.service_name()
-                ),
+                )
+            } else {
+                format!("task {}: {message}", task_short_name(task))
             });
         }
         lines

@@ -157,9 +157,12 @@ pub fn advertise(text: &str, local: &[LocalAddress]) -> Result<SocketAddr, Addre
     };
     let candidates: Vec<&LocalAddress> = local
         .iter()
-        .filter(|a| match name.is_empty() {
-            true => !is_container_bridge(&a.interface),
-            false => a.interface == name,
+        .filter(|a| {
+            if name.is_empty() {
+                !is_container_bridge(&a.interface)
+            } else {
+                a.interface == name
+            }
         })
         .collect();
     if candidates.is_empty() && !name.is_empty() {
@@ -178,9 +181,10 @@ pub fn advertise(text: &str, local: &[LocalAddress]) -> Result<SocketAddr, Addre
                 .collect::<Vec<_>>()
                 .join(" and ");
             let first = &candidates[0].interface;
-            let place = match candidates.iter().all(|a| a.interface == *first) {
-                true => format!("on interface {first}"),
-                false => "on different interfaces".to_owned(),
+            let place = if candidates.iter().all(|a| a.interface == *first) {
+                format!("on interface {first}")
+            } else {
+                "on different interfaces".to_owned()
             };
             return Err(AddressError::Several { place, list });
         }
@@ -236,16 +240,17 @@ pub fn rediscover(
             .filter(|address| !is_container_bridge(&address.interface))
             .map(|address| format!("{} on {}", address.addr, address.interface))
             .collect();
-        match list.is_empty() {
-            true => format!(
+        if list.is_empty() {
+            format!(
                 "this host has no address yet that other nodes could reach; the node keeps {known} as its \
                  address and resumes as soon as the network is up"
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "this host no longer has the node's address {known} (it has {}): restore that \
                  address, or leave the swarm and join again",
                 list.join(", ")
-            ),
+            )
         }
     })
 }

@@ -22,9 +22,10 @@ pub(crate) fn resolve(
     };
     let hinted = [listen.ip()].iter().chain(hints).find_map(usable);
     let candidates = hinted.map_or(local, std::slice::from_ref);
-    let mut advertise = match flags.advertise_addr.is_empty() {
-        true => address::advertise("", candidates)?,
-        false => address::advertise(&flags.advertise_addr, local)?,
+    let mut advertise = if flags.advertise_addr.is_empty() {
+        address::advertise("", candidates)?
+    } else {
+        address::advertise(&flags.advertise_addr, local)?
     };
     let advertise_from = address::origin(&flags.advertise_addr, advertise.ip(), local);
     let is_local = advertise_from.is_some() || advertise.ip().is_loopback();

@@ -32,9 +32,10 @@ impl LocalConnector {
     /// Returns the address to dial for the manager that advertises `addr`.
     pub(crate) fn route<'a>(&'a self, addr: &'a str) -> &'a str {
         // A worker may advertise the same address as a manager behind the same NAT.
-        match addr == self.advertised && self.identity.role() == NodeRole::Manager {
-            true => &self.local,
-            false => addr,
+        if addr == self.advertised && self.identity.role() == NodeRole::Manager {
+            &self.local
+        } else {
+            addr
         }
     }
 }

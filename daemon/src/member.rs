@@ -198,9 +198,10 @@ impl Membership {
         let info = self.agent.session().borrow().info.clone();
         let advertised = info.into_iter().flat_map(|info| info.managers);
         let advertised: Vec<String> = advertised.map(|peer| peer.addr).collect();
-        match advertised.is_empty() {
-            true => self.managers.borrow().clone(),
-            false => advertised,
+        if advertised.is_empty() {
+            self.managers.borrow().clone()
+        } else {
+            advertised
         }
     }
 

@@ -184,9 +184,10 @@ impl Node {
         let (Some(stored), Some(settings)) = (stored, settings) else {
             // A crash during a join can leave the key file without `node.json`, or the reverse.
             // That join was never acknowledged, so discard it.
-            let reason = match Settings::needs_cleanup(&self.env.data_dir) {
-                true => Reason::Left,
-                false => Reason::Unexplained,
+            let reason = if Settings::needs_cleanup(&self.env.data_dir) {
+                Reason::Left
+            } else {
+                Reason::Unexplained
             };
             self.forget(reason).await?;
             if let Some(warning) = self.clean().await {
@@ -382,9 +383,10 @@ impl Node {
         if self.is_copy() {
             return Err(Status::failed_precondition(COPY));
         }
-        match member.is_some() || self.is_locked() {
-            true => Err(Status::failed_precondition(ALREADY_A_MEMBER)),
-            false => Ok(()),
+        if member.is_some() || self.is_locked() {
+            Err(Status::failed_precondition(ALREADY_A_MEMBER))
+        } else {
+            Ok(())
         }
     }
 }

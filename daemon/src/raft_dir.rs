@@ -94,9 +94,10 @@ impl RaftDir {
     /// Moves a log whose `member` file is missing to `kept-logs`, because joining the Raft group
     /// would otherwise erase it.
     pub(crate) async fn keep_orphan(&self) -> Result<()> {
-        match !self.has_log() && self.has_data(&self.path()) {
-            true => self.retire(Reason::Unexplained).await,
-            false => Ok(()),
+        if !self.has_log() && self.has_data(&self.path()) {
+            self.retire(Reason::Unexplained).await
+        } else {
+            Ok(())
         }
     }
 

@@ -52,9 +52,10 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
     let data_watch = DataWatch::new(&args.data_dir);
     let listeners = Listeners::bind(&args.run_dir, &file).await?;
     swarm_space::spare::set_aside(&args.data_dir).context("cannot set disk space aside")?;
-    let docker_tls = match listeners.remote_docker.is_some() || listeners.remote_cluster.is_some() {
-        true => DockerTls::new(file.docker_names.clone()),
-        false => DockerTls::default(),
+    let docker_tls = if listeners.remote_docker.is_some() || listeners.remote_cluster.is_some() {
+        DockerTls::new(file.docker_names.clone())
+    } else {
+        DockerTls::default()
     };
     let (fatal, mut fatal_reason) = mpsc::channel(1);
     let (local, tunnels) = Components::open(&args, &file, &process, docker_tls, fatal).await?;
@@ -80,9 +81,10 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
     // Subscribe before `resume` reads the addresses, so that no change is missed.
     let mut changes = HostChanges::watch().context("cannot watch this host's IP addresses")?;
     if let Err(error) = node.resume(guard).await {
-        return Err(match data_watch.is_remounted(node) {
-            true => start_again(process),
-            false => error,
+        return Err(if data_watch.is_remounted(node) {
+            start_again(process)
+        } else {
+            error
         });
     }
     let following = async {

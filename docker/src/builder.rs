@@ -43,9 +43,10 @@ pub async fn prune(_: ApiRequest) -> ApiResult {
 pub fn check_container(name: &str, request: &CreateRequest) -> Result<(), ApiError> {
     let name = name.trim_start_matches('/');
     let has_flags = request.config.cmd.iter().any(|it| !it.is_empty());
-    match name == "buildx_buildkit_default" || name.starts_with("buildx_buildkit_") && !has_flags {
-        true => Err(ApiError::unsupported(remedy())),
-        false => Ok(()),
+    if name == "buildx_buildkit_default" || name.starts_with("buildx_buildkit_") && !has_flags {
+        Err(ApiError::unsupported(remedy()))
+    } else {
+        Ok(())
     }
 }
 

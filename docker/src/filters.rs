@@ -161,9 +161,10 @@ impl Filters {
     /// Encodes the filters for a query. Returns an empty string if there are none.
     #[must_use]
     pub fn text(&self) -> String {
-        match self.is_empty() {
-            true => String::new(),
-            false => serde_json::json!(self.0).to_string(),
+        if self.is_empty() {
+            String::new()
+        } else {
+            serde_json::json!(self.0).to_string()
         }
     }
 

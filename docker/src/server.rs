@@ -221,9 +221,10 @@ async fn dispatch(
         body: RequestBody::new(body),
         upgrade,
     };
-    match route.is_cached && principal.is_none_or(|principal| principal.has(Permission::ReadAll)) {
-        true => call_cached(route, req).await,
-        false => route.call(req).await,
+    if route.is_cached && principal.is_none_or(|principal| principal.has(Permission::ReadAll)) {
+        call_cached(route, req).await
+    } else {
+        route.call(req).await
     }
 }
 

@@ -374,9 +374,10 @@ impl Adoption {
             let mut spec = node.spec.take().unwrap_or_default();
             spec.excused_until = None;
             let checked = validate::node_spec(&spec);
-            node.spec = match self.is_valid("the node spec", &source.name, checked) {
-                true => Some(spec),
-                false => source.admitted.spec.clone(),
+            node.spec = if self.is_valid("the node spec", &source.name, checked) {
+                Some(spec)
+            } else {
+                source.admitted.spec.clone()
             };
             let annotations = node.spec.iter().flat_map(|spec| &spec.annotations);
             let labels: Vec<String> = annotations

@@ -24,13 +24,14 @@ pub fn of(state: &State, node_id: &str, wants_certificates: bool) -> Assets {
         })
     });
     Assets {
-        certificates: Some(match wants_certificates {
-            true => HostCertificates {
+        certificates: Some(if wants_certificates {
+            HostCertificates {
                 trusted_proxies: trusted_proxies(state).cloned(),
                 users: users(state),
                 ..certificates::served(state)
-            },
-            false => HostCertificates::default(),
+            }
+        } else {
+            HostCertificates::default()
         }),
         images: images.collect(),
         upcoming: upcoming::of_node(state, node_id),

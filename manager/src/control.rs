@@ -253,9 +253,10 @@ impl Control {
         let mut principal = self.principal.iter();
         if self.unconfirmed_read().is_some() {
             // A refused request runs again. Only that run explains and logs the refusal.
-            return match principal.all(|principal| rights::allows(state, principal, actions)) {
-                true => Ok(()),
-                false => Err(Status::permission_denied("permission denied")),
+            return if principal.all(|principal| rights::allows(state, principal, actions)) {
+                Ok(())
+            } else {
+                Err(Status::permission_denied("permission denied"))
             };
         }
         principal.try_for_each(|principal| rights::check(state, principal, actions))

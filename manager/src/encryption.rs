@@ -147,10 +147,14 @@ pub fn waits(state: &State) -> Vec<EncryptionWait> {
             .take(WAITS_MAX)
         {
             let other = peer.hostname();
-            match is_broken && confirmation(cluster, peer).is_some() {
-                true if cluster.encryption_goal() == EncryptionStage::Off && is_masqueraded(peer) => blocked.push(format!("{name} does not reach {other} on UDP port {port}: {other} is behind NAT, which only encrypted networks cross")),
-                true => blocked.push(format!("{name} does not reach {other}: let UDP port {port} through every firewall and NAT between them")),
-                false => pending.push(format!("{name} is probing {other} on UDP port {port}")),
+            if is_broken && confirmation(cluster, peer).is_some() {
+                if cluster.encryption_goal() == EncryptionStage::Off && is_masqueraded(peer) {
+                    blocked.push(format!("{name} does not reach {other} on UDP port {port}: {other} is behind NAT, which only encrypted networks cross"))
+                } else {
+                    blocked.push(format!("{name} does not reach {other}: let UDP port {port} through every firewall and NAT between them"))
+                }
+            } else {
+                pending.push(format!("{name} is probing {other} on UDP port {port}"))
             }
         }
     }

@@ -45,9 +45,10 @@ pub(crate) fn parse(data: &[u8]) -> Result<BTreeMap<String, String>, String> {
             return Err(format!("repeats a user in line {number}: keep one line"));
         }
     }
-    match users.is_empty() {
-        true => Err(format!("has no users: {REMEDY}")),
-        false => Ok(users),
+    if users.is_empty() {
+        Err(format!("has no users: {REMEDY}"))
+    } else {
+        Ok(users)
     }
 }
 

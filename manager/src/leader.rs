@@ -100,9 +100,10 @@ impl LoopContext {
                 actions,
                 proposed_at: Some(timestamp(self.now())),
                 proposer: self.node_id.as_str().to_owned(),
-                term: match Bug::LoopsGoOn.enabled() {
-                    true => 0,
-                    false => self.term,
+                term: if Bug::LoopsGoOn.enabled() {
+                    0
+                } else {
+                    self.term
                 },
                 ..Transaction::default()
             })

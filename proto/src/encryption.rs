@@ -89,9 +89,10 @@ impl Network {
     /// The network's stage, by its own option or by the cluster's setting.
     #[must_use]
     pub fn encryption_stage(&self) -> EncryptionStage {
-        match self.is(NetworkSpec::asks_for_encryption) {
-            true => EncryptionStage::On,
-            false => self.encryption.unwrap_or_default().stage(),
+        if self.is(NetworkSpec::asks_for_encryption) {
+            EncryptionStage::On
+        } else {
+            self.encryption.unwrap_or_default().stage()
         }
     }
 

@@ -98,9 +98,10 @@ impl Task {
     pub fn shown_desired_state(&self) -> TaskState {
         let wanted = self.desired_state();
         let is_complete = wanted == TaskState::Shutdown && self.state() == TaskState::Complete;
-        match self.run > 0 && (wanted == TaskState::Running || is_complete) {
-            true => TaskState::Complete,
-            false => wanted,
+        if self.run > 0 && (wanted == TaskState::Running || is_complete) {
+            TaskState::Complete
+        } else {
+            wanted
         }
     }
 }

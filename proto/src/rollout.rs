@@ -31,9 +31,10 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 /// # Errors
 /// Fails if it is zero or longer than a day.
 pub fn check_timeout(timeout: Duration) -> Result<Duration, String> {
-    match timeout.is_zero() || timeout > TIMEOUT_MAX {
-        true => Err("the timeout must be more than 0s and at most 24h".to_owned()),
-        false => Ok(timeout),
+    if timeout.is_zero() || timeout > TIMEOUT_MAX {
+        Err("the timeout must be more than 0s and at most 24h".to_owned())
+    } else {
+        Ok(timeout)
     }
 }
 

@@ -346,13 +346,14 @@ fn stalls(
 ) -> Result<()> {
     for of_leader in [false, true] {
         let leads = leader(lab)?;
-        let host = match of_leader {
-            true => leads,
-            false => ["h1", "h2", "h3"]
+        let host = if of_leader {
+            leads
+        } else {
+            ["h1", "h2", "h3"]
                 .into_iter()
                 .find(|host| *host != leads)
                 .unwrap_or("h1")
-                .to_owned(),
+                .to_owned()
         };
         let shared = Shared::new(&[], busybox());
         let clients: Vec<_> = (0..CLIENTS)
@@ -381,9 +382,10 @@ fn stalls(
             .counts
             .answered
             .load(std::sync::atomic::Ordering::Relaxed);
-        match of_leader {
-            false => (report.stalled_follower, report.writes.0) = (elections, answered),
-            true => (report.stalled_leader, report.writes.1) = (elections, answered),
+        if of_leader {
+            (report.stalled_leader, report.writes.1) = (elections, answered);
+        } else {
+            (report.stalled_follower, report.writes.0) = (elections, answered);
         }
     }
     Ok(())

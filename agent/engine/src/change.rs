@@ -131,13 +131,12 @@ fn connect(
     let network = &shared.networks.name_of(&endpoint);
     let mut endpoints = networking.endpoints.iter();
     if runs && endpoints.any(|one| one.network_id == endpoint.network_id) {
-        return Err(match is_on_cluster_network(&endpoint) {
-            false => ContainerError::forbidden(format!(
+        return Err(if is_on_cluster_network(&endpoint) {
+            ContainerError::conflict(format!("{name} is already attached to network {network}"))
+        } else {
+            ContainerError::forbidden(format!(
                 "endpoint with name {name} already exists in network {network}"
-            )),
-            true => {
-                ContainerError::conflict(format!("{name} is already attached to network {network}"))
-            }
+            ))
         });
     }
     if !runs && !network.is_empty() {

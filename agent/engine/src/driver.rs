@@ -311,9 +311,10 @@ impl Driver {
                 Done::Event(Event::Signalled(request_id, signal, sent))
             }),
             Action::Freeze(request_id, frozen) => self.step(async move {
-                let done = match frozen {
-                    true => shared.runtime.pause(&owner).await,
-                    false => shared.runtime.unpause(&owner).await,
+                let done = if frozen {
+                    shared.runtime.pause(&owner).await
+                } else {
+                    shared.runtime.unpause(&owner).await
                 };
                 Done::Event(Event::Frozen(request_id, frozen, done.map_err(steps::runtime_error)))
             }),

@@ -96,10 +96,13 @@ pub(crate) async fn resolve_or_defer(
     let name = endpoint.network_id.as_str();
     let may_appear = !name.is_empty() && !PREDEFINED.contains(&name);
     match resolve_network(shared, endpoint).await {
-        Err(error) if error.kind == ErrorKind::NotFound => match may_appear {
-            true => Ok(()),
-            false => Err(ContainerError::invalid(error.message)),
-        },
+        Err(error) if error.kind == ErrorKind::NotFound => {
+            if may_appear {
+                Ok(())
+            } else {
+                Err(ContainerError::invalid(error.message))
+            }
+        }
         resolved => resolved,
     }
 }

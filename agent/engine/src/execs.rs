@@ -121,9 +121,10 @@ impl Execs {
         let exec =
             exec.ok_or_else(|| ContainerError::not_found(format!("No such exec instance: {id}")))?;
         if exec.started {
-            let text = match exec.view.running {
-                true => format!("exec {id} is already running"),
-                false => format!("exec command {id} has already run"),
+            let text = if exec.view.running {
+                format!("exec {id} is already running")
+            } else {
+                format!("exec command {id} has already run")
             };
             return Err(ContainerError::conflict(text));
         }

@@ -508,9 +508,12 @@ impl Containers {
             change,
             response,
         };
-        let lost = || match self.0.cancel.is_cancelled() {
-            true => ContainerError::unavailable("swarmd is stopping"),
-            false => missing(reference),
+        let lost = || {
+            if self.0.cancel.is_cancelled() {
+                ContainerError::unavailable("swarmd is stopping")
+            } else {
+                missing(reference)
+            }
         };
         entry.requests.send(pending).await.map_err(|_| lost())?;
         receiver.await.map_err(|_| lost())?

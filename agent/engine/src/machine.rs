@@ -129,9 +129,10 @@ impl Machine {
                 let progress = machine.progress_mut();
                 progress.pid = pid;
                 progress.started_at.get_or_insert(now);
-                progress.set_phase(match paused {
-                    true => ContainerPhase::Paused,
-                    false => ContainerPhase::Running,
+                progress.set_phase(if paused {
+                    ContainerPhase::Paused
+                } else {
+                    ContainerPhase::Running
                 });
                 actions.extend([Action::Watch, Action::CheckHealth]);
             }
@@ -275,9 +276,10 @@ impl Machine {
             Event::Frozen(request_id, frozen, result) => {
                 self.busy = None;
                 if result.is_ok() {
-                    let (phase, emitted) = match frozen {
-                        true => (ContainerPhase::Paused, LifecycleEvent::Pause),
-                        false => (ContainerPhase::Running, LifecycleEvent::Unpause),
+                    let (phase, emitted) = if frozen {
+                        (ContainerPhase::Paused, LifecycleEvent::Pause)
+                    } else {
+                        (ContainerPhase::Running, LifecycleEvent::Unpause)
                     };
                     self.progress_mut().set_phase(phase);
                     actions.push(Action::Emit(emitted));
@@ -591,9 +593,10 @@ impl Machine {
         self.progress_mut().error = error.to_string();
         let responses = (self.starting.drain(..))
             .map(|(request_id, _)| Action::Respond(request_id, Err(error.clone())));
-        match self.container.auto_remove {
-            true => self.deferred.extend(responses),
-            false => actions.extend(responses),
+        if self.container.auto_remove {
+            self.deferred.extend(responses)
+        } else {
+            actions.extend(responses)
         }
         if error.is_temporary && self.phase() == ContainerPhase::Restarting {
             // The program has not run, so this attempt does not count toward `on-failure:N`.

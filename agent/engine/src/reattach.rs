@@ -44,9 +44,10 @@ pub(crate) async fn reattach(
                 .await;
             stays = granted(asked)?.is_some() || !may_move;
         }
-        match stays {
-            true => after.push(endpoint.clone()),
-            false => after.extend(moved(shared, container, endpoint).await?),
+        if stays {
+            after.push(endpoint.clone())
+        } else {
+            after.extend(moved(shared, container, endpoint).await?)
         }
     }
     let pid = container

@@ -95,12 +95,13 @@ pub(crate) fn sandbox_spec(container: &Container) -> Result<Option<SandboxSpec>,
             _ => endpoint.address,
         };
         // The default bridge has no embedded DNS, so `--link` aliases go into `/etc/hosts` instead.
-        let links = match endpoint.network_id == bridges::DEFAULT {
-            true => Vec::new(),
-            false => (endpoint.links.iter())
+        let links = if endpoint.network_id == bridges::DEFAULT {
+            Vec::new()
+        } else {
+            (endpoint.links.iter())
                 .map(|text| Link::parse(text))
                 .map(|link| (link.alias.to_owned(), link.name.to_owned()))
-                .collect(),
+                .collect()
         };
         SandboxAttachment {
             addr6: match endpoint.address6.as_str() {
@@ -250,9 +251,10 @@ pub(crate) fn container_config(
             let of_spec = of.spec.clone().unwrap_or_default();
             let hosts = etc_hosts(&own, &of_spec, sandbox, &full_name(of, &hostname))
                 .map_err(ContainerError::invalid)?;
-            let direct = match only_on_default_bridge(of) {
-                true => direct_dns_servers(&of_spec, &sandbox.resolver),
-                false => Vec::new(),
+            let direct = if only_on_default_bridge(of) {
+                direct_dns_servers(&of_spec, &sandbox.resolver)
+            } else {
+                Vec::new()
             };
             let resolv_conf = resolv_conf(&of_spec, &sandbox.resolver, &direct);
             (hostname, hosts, resolv_conf, sandbox.netns.clone())

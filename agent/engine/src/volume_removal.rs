@@ -118,9 +118,10 @@ pub(crate) async fn remove(
             }
             Reason::Pruned(_) | Reason::Requested { .. } => {}
         }
-        match users.is_empty() {
-            true => Ok(()),
-            false => Err(in_use(name, &users)),
+        if users.is_empty() {
+            Ok(())
+        } else {
+            Err(in_use(name, &users))
         }
     };
     let force = matches!(reason, Reason::Requested { force: true });

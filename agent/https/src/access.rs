@@ -53,9 +53,10 @@ pub fn guards(host: &Host, route: &Route, path: &str) -> Option<Vec<Arc<Route>>>
         return (own.is_empty() || !spelling::has_parent_segment(path)).then(Vec::new);
     }
     let readings = Readings::of(path)?;
-    let stripped = match route.spec.strip_prefix {
-        true => Some(Readings::of(path.get(own.len()..)?)?),
-        false => None,
+    let stripped = if route.spec.strip_prefix {
+        Some(Readings::of(path.get(own.len()..)?)?)
+    } else {
+        None
     };
     let direct = (host.guarded.above(&readings)).filter(|other| other.spec.path.len() >= own.len());
     // The task cannot tell a stripped path from one that has come through `other`.

@@ -151,9 +151,10 @@ impl AccessLog {
         if queue.lines.is_empty() {
             let _ = self.wake.try_send(());
         }
-        match queue.lines.len() < LOG_QUEUE_MAX {
-            true => queue.lines.extend_from_slice(&text),
-            false => queue.dropped += 1,
+        if queue.lines.len() < LOG_QUEUE_MAX {
+            queue.lines.extend_from_slice(&text)
+        } else {
+            queue.dropped += 1
         }
     }
 
@@ -197,8 +198,9 @@ fn append(path: &Path, lines: &[u8]) -> io::Result<()> {
         .mode(0o600)
         .open(path)?;
     file.write_all(lines)?;
-    match file.metadata()?.len() >= LOG_FILE_MAX {
-        true => fs::rename(path, path.with_extension("log.1")),
-        false => Ok(()),
+    if file.metadata()?.len() >= LOG_FILE_MAX {
+        fs::rename(path, path.with_extension("log.1"))
+    } else {
+        Ok(())
     }
 }

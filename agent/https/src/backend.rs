@@ -61,9 +61,10 @@ struct Pool {
 
 impl Pool {
     fn http2(&mut self, is_wide: bool) -> &mut Connections {
-        match is_wide {
-            true => &mut self.wide,
-            false => &mut self.shared,
+        if is_wide {
+            &mut self.wide
+        } else {
+            &mut self.shared
         }
     }
 }

@@ -161,9 +161,10 @@ impl Uploading {
             Some(None) => return self.fail(StatusCode::PAYLOAD_TOO_LARGE),
             left => left.flatten(),
         };
-        *self.state.lock() = match frame.is_none() || self.body.has_ended() {
-            true => Upload::Complete(Instant::now()),
-            false => Upload::Running(Instant::now()),
+        *self.state.lock() = if frame.is_none() || self.body.has_ended() {
+            Upload::Complete(Instant::now())
+        } else {
+            Upload::Running(Instant::now())
         };
         Poll::Ready(frame.map(Ok))
     }

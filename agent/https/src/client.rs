@@ -37,9 +37,10 @@ impl Client {
         Entry {
             started: Instant::now(),
             client,
-            client_text: match client == self.sender {
-                true => self.sender_text.clone(),
-                false => address_value(client),
+            client_text: if client == self.sender {
+                self.sender_text.clone()
+            } else {
+                address_value(client)
             },
             scheme,
             method: request.method().clone(),

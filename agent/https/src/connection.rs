@@ -58,13 +58,12 @@ async fn serve(
         let header = timeout(FIRST_REQUEST_TIMEOUT, proxy_protocol::read(&mut stream));
         sender = Box::pin(header).await??.unwrap_or(peer);
     }
-    let (admission, tls) = match is_trusted(sender) {
-        true => (None, &shared.tls_for_proxies),
-        false => {
-            let admission = shared.quotas.admit(sender);
-            let admission = admission.ok_or(io::ErrorKind::QuotaExceeded)?;
-            (Some(admission), &shared.tls)
-        }
+    let (admission, tls) = if is_trusted(sender) {
+        (None, &shared.tls_for_proxies)
+    } else {
+        let admission = shared.quotas.admit(sender);
+        let admission = admission.ok_or(io::ErrorKind::QuotaExceeded)?;
+        (Some(admission), &shared.tls)
     };
     let client = Arc::new(Client {
         shared: Arc::clone(&shared),
@@ -115,15 +114,16 @@ pub async fn serve_http1(
 
 /// Returns what hyper has told a client whose request it could not parse.
 fn refusal_of(error: &hyper::Error) -> Refusal {
-    match error.is_parse_too_large() {
-        true => (
+    if error.is_parse_too_large() {
+        (
             StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             "the request's target or headers are too large",
-        ),
-        false => (
+        )
+    } else {
+        (
             StatusCode::BAD_REQUEST,
             "the request line or a header is not valid HTTP/1.1, or the body's length is ambiguous",
-        ),
+        )
     }
 }
 
@@ -163,9 +163,10 @@ async fn drive<C: Future>(
         return Some(ended);
     }
     close(connection.as_mut());
-    let limit = match is_stopping && client.activity.is_busy() {
-        true => CLOSE_TIMEOUT,
-        false => IDLE_CLOSE_TIMEOUT,
+    let limit = if is_stopping && client.activity.is_busy() {
+        CLOSE_TIMEOUT
+    } else {
+        IDLE_CLOSE_TIMEOUT
     };
     let _ = timeout(limit, connection).await;
     None

@@ -58,9 +58,12 @@ fn escaped(target: &[u8]) -> Option<Vec<u8>> {
         _ => !is_utf8 && !byte.is_ascii(),
     };
     target.iter().enumerate().any(is_refused).then(|| {
-        let parts = target.iter().enumerate().map(|it| match is_refused(it) {
-            true => percent_encode_byte(*it.1).as_bytes(),
-            false => std::slice::from_ref(it.1),
+        let parts = target.iter().enumerate().map(|it| {
+            if is_refused(it) {
+                percent_encode_byte(*it.1).as_bytes()
+            } else {
+                std::slice::from_ref(it.1)
+            }
         });
         parts.flatten().copied().collect()
     })

@@ -40,9 +40,10 @@ impl Credentials {
         let Some(name) = helpers.get(registry) else {
             return given;
         };
-        let program = match name.starts_with('/') {
-            true => name.clone(),
-            false => format!("docker-credential-{name}"),
+        let program = if name.starts_with('/') {
+            name.clone()
+        } else {
+            format!("docker-credential-{name}")
         };
         let response = tokio::time::timeout(TIMEOUT, run(&program, registry)).await;
         match response

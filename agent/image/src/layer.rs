@@ -73,9 +73,10 @@ fn decompress_into(
         over: false,
     };
     feeder.feed(&mut reader);
-    match reader.over {
-        true => Err(LayerError::TooLarge { limit: max_bytes }),
-        false => Ok(reader.hash.digest()),
+    if reader.over {
+        Err(LayerError::TooLarge { limit: max_bytes })
+    } else {
+        Ok(reader.hash.digest())
     }
 }
 
@@ -94,12 +95,13 @@ fn write_files(
 /// Fails unless the digest of the uncompressed `archive` is `diff_id`.
 pub(crate) fn verify(archive: impl Read, diff_id: &str, max_bytes: u64) -> Result<(), LayerError> {
     let (found, _) = crate::digest::copy(decompress(archive)?, io::sink(), max_bytes)?;
-    match found == diff_id {
-        true => Ok(()),
-        false => Err(LayerError::WrongContents {
+    if found == diff_id {
+        Ok(())
+    } else {
+        Err(LayerError::WrongContents {
             expected: diff_id.to_owned(),
             found,
-        }),
+        })
     }
 }
 

@@ -58,9 +58,10 @@ impl Push<'_> {
         let root = documents.last().ok_or("the image's manifest is missing")?;
         self.put_blobs(&image.store, &documents).await?;
         for document in &documents {
-            let name = match document.digest == root.digest {
-                true => tag,
-                false => &document.digest,
+            let name = if document.digest == root.digest {
+                tag
+            } else {
+                &document.digest
             };
             let media_type = document.descriptor().media_type;
             let sent = (self.repository).put_manifest(name, &media_type, &document.bytes);

@@ -200,11 +200,12 @@ impl ImageService {
             let mut steps = Vec::new();
             for step in config["history"].as_array().into_iter().flatten() {
                 let text = |name: &str| step[name].as_str().unwrap_or_default().to_owned();
-                let size = match step["empty_layer"] == true {
-                    true => 0,
-                    false => layers
+                let size = if step["empty_layer"] == true {
+                    0
+                } else {
+                    layers
                         .next()
-                        .map_or(Ok(0), |layer| store.layer_size(layer))?,
+                        .map_or(Ok(0), |layer| store.layer_size(layer))?
                 };
                 steps.push(HistoryEntry {
                     id: "<missing>".to_owned(),

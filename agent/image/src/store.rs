@@ -366,9 +366,10 @@ impl ImageStore {
         let mut record = before.clone();
         change(&mut record);
         let stored = read_record(&self.record_path(&before.reference));
-        match stored.as_ref() == Some(before) && record != *before {
-            true => self.write_record(&record),
-            false => Ok(()),
+        if stored.as_ref() == Some(before) && record != *before {
+            self.write_record(&record)
+        } else {
+            Ok(())
         }
     }
 

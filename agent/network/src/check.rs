@@ -238,9 +238,10 @@ impl Checker {
         };
         let rounds = blocking(self, begin).await?.into_iter();
         let running = rounds.map(|round| async move {
-            match round.is_empty() {
-                true => Ok(round),
-                false => blocking(meshes, move |_| round.run().map_err(failed())).await,
+            if round.is_empty() {
+                Ok(round)
+            } else {
+                blocking(meshes, move |_| round.run().map_err(failed())).await
             }
         });
         let rounds = try_join_all(running).await?;

@@ -241,9 +241,10 @@ impl Dataplane for FakeDataplane {
         self.begin(format!("remove bridge {id}")).await;
         self.look(|state| {
             let mut attachments = state.sandboxes.values().flat_map(|spec| &spec.attachments);
-            match attachments.any(|attachment| attachment.network_id == *id) {
-                true => Err(NetworkError::InUse(id.to_string())),
-                false => Ok(()),
+            if attachments.any(|attachment| attachment.network_id == *id) {
+                Err(NetworkError::InUse(id.to_string()))
+            } else {
+                Ok(())
             }
         })?;
         self.change(|state| {

@@ -94,9 +94,10 @@ impl Meshes {
         let Some(view) = self.tables.assigned(network) else {
             return;
         };
-        let monitor = match view.is_encrypted() {
-            true => &self.monitors.encrypted,
-            false => &self.monitors.plain,
+        let monitor = if view.is_encrypted() {
+            &self.monitors.encrypted
+        } else {
+            &self.monitors.plain
         };
         let backends = view.endpoints.values().filter(|row| row.ready);
         monitor.record_traffic(&backends.map(|row| row.node_id.as_str()).collect());

@@ -292,11 +292,10 @@ impl Tables {
         let mut new = Vec::new();
         for (id, state) in failed {
             if reach.failures.remote.get(&id) < Some(&state) && is_on_node(&id) {
-                match state.is_down() {
-                    true => {
-                        tracing::info!(task = %id, %node, "task has stopped serving; skipping it")
-                    }
-                    false => tracing::info!(task = %id, %node, "task serves again"),
+                if state.is_down() {
+                    tracing::info!(task = %id, %node, "task has stopped serving; skipping it")
+                } else {
+                    tracing::info!(task = %id, %node, "task serves again")
                 }
                 Arc::make_mut(&mut reach.failures)
                     .remote

@@ -61,9 +61,10 @@ impl Underlay {
     /// Returns the largest container packet that fits each path of `network`, in bytes.
     #[must_use]
     pub fn max_payload_of(self, network: &Network) -> u32 {
-        match network.has_tunnel() {
-            true => self.in_tunnel().max_payload(),
-            false => self.max_payload(),
+        if network.has_tunnel() {
+            self.in_tunnel().max_payload()
+        } else {
+            self.max_payload()
         }
     }
 
@@ -173,9 +174,10 @@ impl DataPath {
             mesh: mesh_addr(&node),
             mtu: link.mtu.min(u32::from(u16::MAX)),
         };
-        Ok(match self.underlay.lock().replace(found) == Some(found) {
-            true => Detection::Unchanged,
-            false => Detection::Changed,
+        Ok(if self.underlay.lock().replace(found) == Some(found) {
+            Detection::Unchanged
+        } else {
+            Detection::Changed
         })
     }
 }

@@ -26,9 +26,10 @@ fn hierarchies() -> io::Result<&'static [PathBuf]> {
     }
     let found = parse_hierarchies(&fs::read_to_string("/proc/self/mountinfo")?);
     // An init script may not have mounted them yet.
-    Ok(match found.is_empty() {
-        true => &[],
-        false => KNOWN.get_or_init(|| found),
+    Ok(if found.is_empty() {
+        &[]
+    } else {
+        KNOWN.get_or_init(|| found)
     })
 }
 

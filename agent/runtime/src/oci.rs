@@ -283,9 +283,10 @@ impl OciRuntime {
     /// Returns the container's directory if the container was created completely.
     fn existing(&self, owner: &Owner) -> Result<PathBuf, RuntimeError> {
         let dir = self.dir(owner);
-        match swarm_proto::id::is_id(owner.as_str()) && in_use::is_complete(&dir) {
-            true => Ok(dir),
-            false => Err(RuntimeError::NotFound(owner.clone())),
+        if swarm_proto::id::is_id(owner.as_str()) && in_use::is_complete(&dir) {
+            Ok(dir)
+        } else {
+            Err(RuntimeError::NotFound(owner.clone()))
         }
     }
 

@@ -191,13 +191,10 @@ fn failed(why: NoSnapshot) -> Status {
 }
 
 fn too_slow(has_reflinks: bool) -> Status {
-    let remedy = match has_reflinks {
-        true => {
-            "the pause grows with the number of files and their fragments: keep rarely changed files in a volume with the label swarm.standby=off, or use backups"
-        }
-        false => {
-            "without reflinks, the pause grows with the size of the changed files: put the node's data directory on XFS or Btrfs, or use backups"
-        }
+    let remedy = if has_reflinks {
+        "the pause grows with the number of files and their fragments: keep rarely changed files in a volume with the label swarm.standby=off, or use backups"
+    } else {
+        "without reflinks, the pause grows with the size of the changed files: put the node's data directory on XFS or Btrfs, or use backups"
     };
     Status::deadline_exceeded(format!(
         "the round was abandoned after pausing the containers for {PAUSE_MAX:?}; {remedy}"

@@ -265,9 +265,10 @@ impl Export {
         let archiving = tokio::task::spawn_blocking(move || {
             archive(&manifest, &root, &data_dir, &progress, sender)
         });
-        let (idle_max, mut patience) = match is_quiet {
-            true => (QUIET_IDLE_MAX, QUIET_WAIT_MAX),
-            false => (BACKUP_IDLE_MAX, Duration::MAX),
+        let (idle_max, mut patience) = if is_quiet {
+            (QUIET_IDLE_MAX, QUIET_WAIT_MAX)
+        } else {
+            (BACKUP_IDLE_MAX, Duration::MAX)
         };
         loop {
             let (since, was_full) = (Instant::now(), spool.is_full());
@@ -361,11 +362,10 @@ fn gone() -> Status {
 }
 
 fn too_slow(is_quiet: bool) -> Status {
-    Status::deadline_exceeded(match is_quiet {
-        true => {
-            "the backup is received too slowly, and the node has no space to buffer it; free some space, or use --no-pause"
-        }
-        false => "the client has stopped receiving the backup",
+    Status::deadline_exceeded(if is_quiet {
+        "the backup is received too slowly, and the node has no space to buffer it; free some space, or use --no-pause"
+    } else {
+        "the client has stopped receiving the backup"
     })
 }
 

@@ -105,18 +105,20 @@ async fn receive(
     let reader = reader.map_err(internal)?.map_err(refused)?;
     let mut volume = manifest::restored(reader.manifest().clone(), name);
     volume.rehearsal = options.rehearsal;
-    let staged = match replaces {
-        true => volumes.stage_replacement(volume).await.map_err(status)?,
-        false => (volumes.stage(volume).await).map_err(Status::failed_precondition)?,
+    let staged = if replaces {
+        volumes.stage_replacement(volume).await.map_err(status)?
+    } else {
+        (volumes.stage(volume).await).map_err(Status::failed_precondition)?
     };
     let activate = async {
         unpack(reader, staged.data).await?;
-        match replaces {
-            true => volumes.replace_data(name).await.map_err(status),
-            false => match volumes.promote(name).await {
+        if replaces {
+            volumes.replace_data(name).await.map_err(status)
+        } else {
+            match volumes.promote(name).await {
                 Ok(()) => Ok(staged.volume),
                 Err(error) => Err(Status::failed_precondition(error)),
-            },
+            }
         }
     };
     let activated = activate.await;

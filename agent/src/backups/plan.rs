@@ -63,9 +63,10 @@ impl Step {
     }
 
     pub fn owner(&self) -> Owner {
-        match self.is_task {
-            true => Owner::Task(self.id.as_str().into()),
-            false => Owner::Container(self.id.as_str().into()),
+        if self.is_task {
+            Owner::Task(self.id.as_str().into())
+        } else {
+            Owner::Container(self.id.as_str().into())
         }
     }
 }

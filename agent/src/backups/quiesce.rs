@@ -168,11 +168,12 @@ async fn check_undisturbed(
     for owner in frozen {
         is_same &= runtime.is_paused(owner).await.unwrap_or(false);
     }
-    match is_same {
-        true => Ok(()),
-        false => Err(Status::aborted(
+    if is_same {
+        Ok(())
+    } else {
+        Err(Status::aborted(
             "a container that uses the volume was stopped or resumed while the volume was read; try again",
-        )),
+        ))
     }
 }
 

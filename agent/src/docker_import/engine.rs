@@ -33,13 +33,14 @@ pub(super) struct Engine {
 
 impl Engine {
     pub fn new(socket: &str) -> Result<Self, Status> {
-        match socket.starts_with('/') {
-            true => Ok(Self {
+        if socket.starts_with('/') {
+            Ok(Self {
                 socket: socket.into(),
-            }),
-            false => Err(Status::invalid_argument(format!(
+            })
+        } else {
+            Err(Status::invalid_argument(format!(
                 "invalid Docker socket {socket:?}: expected an absolute path"
-            ))),
+            )))
         }
     }
 

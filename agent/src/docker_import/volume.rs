@@ -214,9 +214,10 @@ fn record(source: &DockerVolume, info: &Value) -> Result<Volume, Status> {
         name: source.name.clone(),
         driver: source.driver.clone(),
         labels: source.labels.clone(),
-        options: match source.is_plain() {
-            true => Default::default(),
-            false => source.options.clone(),
+        options: if source.is_plain() {
+            Default::default()
+        } else {
+            source.options.clone()
         },
         imported_from: engine_id.to_owned(),
         ..Volume::default()

@@ -53,9 +53,10 @@ impl SessionState {
     /// Returns how long a task waits to be removed from load balancing. Distance extends it only
     /// while the node is in contact with a leader, so that it does not delay `--on-silence stop`.
     pub(crate) fn withdrawal_timeout(&self) -> Duration {
-        match self.has_leader() && self.timing.lease_end > Some(Instant::now()) {
-            true => WITHDRAWAL_TIMEOUT + self.timing.allowance,
-            false => WITHDRAWAL_TIMEOUT,
+        if self.has_leader() && self.timing.lease_end > Some(Instant::now()) {
+            WITHDRAWAL_TIMEOUT + self.timing.allowance
+        } else {
+            WITHDRAWAL_TIMEOUT
         }
     }
 

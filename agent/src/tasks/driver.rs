@@ -442,10 +442,12 @@ impl Driver {
                 self.step("watch", async move {
                     tokio::select! {
                         () = stop.cancelled() => Done::Nothing,
-                        exit = watch_exit(&*deps.runtime, &owner) => match deps.runtime.is_interrupted(&owner) {
-                            _ if deps.runtime.fence(&owner) == Fence::Tripped => Done::Event(Event::Fenced(exit)),
-                            true => Done::Event(Event::Interrupted(exit)),
-                            false => Done::Event(Event::Exited(exit)),
+                        exit = watch_exit(&*deps.runtime, &owner) => if deps.runtime.fence(&owner) == Fence::Tripped {
+                            Done::Event(Event::Fenced(exit))
+                        } else if deps.runtime.is_interrupted(&owner) {
+                            Done::Event(Event::Interrupted(exit))
+                        } else {
+                            Done::Event(Event::Exited(exit))
                         },
                     }
                 });

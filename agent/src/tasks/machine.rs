@@ -312,9 +312,10 @@ impl Machine {
             Event::ImageReady => self.image = Image::Present,
             Event::SandboxReady(ports) => {
                 // A port may have been published meanwhile, which adds the ingress network.
-                self.net = match self.sandbox_networks == self.target.networks {
-                    true => SandboxStep::Created,
-                    false => SandboxStep::Unknown,
+                self.net = if self.sandbox_networks == self.target.networks {
+                    SandboxStep::Created
+                } else {
+                    SandboxStep::Unknown
                 };
                 self.ports = ports;
             }

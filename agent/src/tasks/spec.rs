@@ -41,9 +41,10 @@ pub fn sandbox_spec(task: &Task) -> Result<SandboxSpec, String> {
             addr6: attachment.addresses.get(1).cloned().unwrap_or_default(),
             ..SandboxAttachment::new(network, addr.as_str())
         };
-        match attachment.ingress {
-            true => ingress = Some(place),
-            false => attachments.push(place),
+        if attachment.ingress {
+            ingress = Some(place);
+        } else {
+            attachments.push(place)
         }
     }
     let mut nameservers = Vec::new();

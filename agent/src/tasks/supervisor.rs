@@ -196,9 +196,10 @@ impl Runner {
     fn stop_tasks_without_leader(&mut self) -> Option<Instant> {
         let now = Instant::now();
         let lease_end = self.session.borrow().timing.lease_end;
-        self.leaderless_since = match self.session.borrow().has_leader() {
-            true => None,
-            false => self.leaderless_since.or(Some(now)),
+        self.leaderless_since = if self.session.borrow().has_leader() {
+            None
+        } else {
+            self.leaderless_since.or(Some(now))
         };
         let waiting = self.actors.iter().filter_map(|(id, wanted)| {
             let task = Arc::clone(&wanted.borrow().task);

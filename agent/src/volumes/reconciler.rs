@@ -242,9 +242,10 @@ impl Reconciler {
             changing: changing.clone(),
         };
         let side = async move {
-            let ended = match is_source {
-                true => caught(source::run(&attempt)).await,
-                false => caught(target::run(&attempt)).await,
+            let ended = if is_source {
+                caught(source::run(&attempt)).await
+            } else {
+                caught(target::run(&attempt)).await
             };
             if let Err(reason) = ended.flatten() {
                 tracing::warn!(reason, "the move has failed");

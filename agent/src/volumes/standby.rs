@@ -113,9 +113,10 @@ fn start(
     };
     let work = async move {
         loop {
-            let Err(error) = match is_source {
-                true => caught(source::run(&side)).await,
-                false => caught(target::run(&side)).await,
+            let Err(error) = if is_source {
+                caught(source::run(&side)).await
+            } else {
+                caught(target::run(&side)).await
             };
             tracing::error!(error, "the standby has stopped; restarting it");
             sleep(every).await;

@@ -10,9 +10,10 @@ pub type Register = u8;
 pub fn instruction(code: u8, to: Register, from: Register, offset: i16, value: i32) -> u64 {
     let [offset0, offset1] = offset.to_ne_bytes();
     let [a, b, c, d] = value.to_ne_bytes();
-    let registers = match cfg!(target_endian = "little") {
-        true => to | from << 4,
-        false => to << 4 | from,
+    let registers = if cfg!(target_endian = "little") {
+        to | from << 4
+    } else {
+        to << 4 | from
     };
     u64::from_ne_bytes([code, registers, offset0, offset1, a, b, c, d])
 }

@@ -112,9 +112,10 @@ pub enum Kind {
 impl Kind {
     /// Returns the kind of a block or character device.
     pub fn device(is_block: bool, major: u32, minor: u32) -> Self {
-        match is_block {
-            true => Self::BlockDevice(rustix::fs::makedev(major, minor)),
-            false => Self::CharacterDevice(rustix::fs::makedev(major, minor)),
+        if is_block {
+            Self::BlockDevice(rustix::fs::makedev(major, minor))
+        } else {
+            Self::CharacterDevice(rustix::fs::makedev(major, minor))
         }
     }
 

@@ -158,9 +158,10 @@ impl<W: Write> Packer<W> {
             return Ok(());
         };
         let is_backup = self.purpose == Purpose::Backup;
-        let order = match is_backup {
-            true => Order::Stored,
-            false => Order::Sorted,
+        let order = if is_backup {
+            Order::Stored
+        } else {
+            Order::Sorted
         };
         walk(top, name.to_vec(), order, |dir, own, path| {
             match self.entry(dir, own, path) {

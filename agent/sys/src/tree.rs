@@ -53,9 +53,10 @@ const LINKED_MAX: usize = 100_000;
 pub fn open(root: impl AsFd, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
     // `O_NOCTTY` keeps a terminal from becoming the controlling terminal. Omit the flag with
     // `O_PATH`, because `openat2` rejects the combination.
-    let terminal = match flags.contains(OFlag::O_PATH) {
-        true => OFlag::empty(),
-        false => OFlag::O_NOCTTY,
+    let terminal = if flags.contains(OFlag::O_PATH) {
+        OFlag::empty()
+    } else {
+        OFlag::O_NOCTTY
     };
     let how = OpenHow::new()
         .flags(flags | terminal | OFlag::O_CLOEXEC)
@@ -258,9 +259,10 @@ impl Level {
                 Some(kind) => kind == Type::Directory,
                 None => kind(&fstatat(dir, name, AtFlags::AT_SYMLINK_NOFOLLOW)?) == libc::S_IFDIR,
             };
-            match is_dir {
-                true => self.add(name.to_owned()),
-                false => unlinkat(dir, name, UnlinkatFlags::NoRemoveDir)?,
+            if is_dir {
+                self.add(name.to_owned())
+            } else {
+                unlinkat(dir, name, UnlinkatFlags::NoRemoveDir)?
             }
             if self.has_more {
                 break;
@@ -270,9 +272,10 @@ impl Level {
     }
 
     fn add(&mut self, subdirectory: PathBuf) {
-        match self.subdirectories.len() < REMOVAL_BATCH {
-            true => self.subdirectories.push(subdirectory),
-            false => self.has_more = true,
+        if self.subdirectories.len() < REMOVAL_BATCH {
+            self.subdirectories.push(subdirectory)
+        } else {
+            self.has_more = true;
         }
     }
 }
@@ -437,9 +440,10 @@ pub fn with_path(path: &Path, err: io::Error) -> io::Error {
 
 fn relative(path: &Path) -> &Path {
     let path = path.strip_prefix("/").unwrap_or(path);
-    match path.as_os_str().is_empty() {
-        true => Path::new("."),
-        false => path,
+    if path.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        path
     }
 }
 

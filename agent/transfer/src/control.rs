@@ -24,9 +24,10 @@ impl Control {
     /// Counts work. Fails if the copy must stop.
     pub(crate) fn advance(&self, bytes: u64) -> io::Result<()> {
         self.work.fetch_add(bytes, Ordering::Relaxed);
-        match self.is_stopped.load(Ordering::Relaxed) {
-            true => Err(io::Error::other("the copy was stopped")),
-            false => Ok(()),
+        if self.is_stopped.load(Ordering::Relaxed) {
+            Err(io::Error::other("the copy was stopped"))
+        } else {
+            Ok(())
         }
     }
 }

@@ -152,9 +152,10 @@ pub fn builds<'a>(
 fn build(service: &Fields<'_>, name: &str, is_deployed: bool) -> Option<Build> {
     let field = given(service)?;
     let fields = field.unchecked();
-    let context = match field.is_map() {
-        true => fields.get("context"),
-        false => Some(field.clone()),
+    let context = if field.is_map() {
+        fields.get("context")
+    } else {
+        Some(field.clone())
     };
     let context = match &context {
         Some(context) => resolved(context, context.text()?)?,
@@ -162,9 +163,10 @@ fn build(service: &Fields<'_>, name: &str, is_deployed: bool) -> Option<Build> {
     };
     let mut flags = flags(&fields);
     if let Some(file) = fields.non_empty("dockerfile").and_then(|it| it.text()) {
-        let file = match is_path(&context) {
-            true => clean(&Path::new(&context).join(file)),
-            false => PathBuf::from(file),
+        let file = if is_path(&context) {
+            clean(&Path::new(&context).join(file))
+        } else {
+            PathBuf::from(file)
         };
         flags.push(format!("--file={}", file.display()));
     }

@@ -148,9 +148,10 @@ fn exists(
         let reason = format!("there is no service {name:?} in this stack");
         dependency.field.ignore(&reason);
     } else if !exists && dependency.is_required {
-        dependency.field.problem(match inactive.contains(name) {
-            true => format!("the service {name:?} is in an inactive profile: enable it with --profile, or set required: false"),
-            false => format!("there is no service {name:?} in this stack"),
+        dependency.field.problem(if inactive.contains(name) {
+            format!("the service {name:?} is in an inactive profile: enable it with --profile, or set required: false")
+        } else {
+            format!("there is no service {name:?} in this stack")
         });
     }
     exists

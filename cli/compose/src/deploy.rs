@@ -310,9 +310,10 @@ impl<'a> Deploy<'a> {
             let condition = field.keyword(RestartCondition::WORDS)?;
             Some(self.effective(&field, condition))
         });
-        let default = match self.is_job() {
-            true => RestartCondition::OnFailure,
-            false => RestartCondition::Any,
+        let default = if self.is_job() {
+            RestartCondition::OnFailure
+        } else {
+            RestartCondition::Any
         };
         let attempts = fields.get("max_attempts").and_then(|field| field.integer());
         RestartPolicy {
@@ -415,15 +416,14 @@ impl<'a> Deploy<'a> {
         if !self.is_job() {
             field.problem("a schedule applies only to jobs: add `mode: replicated-job`");
         }
-        let (cron, zone, overlap) = match field.is_map() {
-            false => (Some(field.clone()), String::new(), None),
-            true => {
-                let fields = field.map(&["cron", "overlap", "time_zone"]);
-                let overlap = fields
-                    .get("overlap")
-                    .and_then(|field| field.keyword(Overlap::WORDS));
-                (fields.get("cron"), fields.text("time_zone"), overlap)
-            }
+        let (cron, zone, overlap) = if field.is_map() {
+            let fields = field.map(&["cron", "overlap", "time_zone"]);
+            let overlap = fields
+                .get("overlap")
+                .and_then(|field| field.keyword(Overlap::WORDS));
+            (fields.get("cron"), fields.text("time_zone"), overlap)
+        } else {
+            (Some(field.clone()), String::new(), None)
         };
         let rule =
             "must be a cron expression (minute, hour, day, month, weekday), e.g. \"*/5 * * * *\"";

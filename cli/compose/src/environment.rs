@@ -110,9 +110,12 @@ enum Format {
 }
 
 fn files<'a>(service: &Fields<'a>, key: &str) -> Vec<File<'a>> {
-    let entries = service.get(key).map(|field| match field.is_map() {
-        true => vec![field],
-        false => field.one_or_more(),
+    let entries = service.get(key).map(|field| {
+        if field.is_map() {
+            vec![field]
+        } else {
+            field.one_or_more()
+        }
     });
     let entries = entries.into_iter().flatten();
     entries.filter_map(File::of).collect()

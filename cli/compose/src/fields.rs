@@ -336,9 +336,10 @@ impl<'a> Field<'a> {
     }
 
     fn unknown(&self, name: &str, known: &[&str]) {
-        let near = match self.context.is_full() {
-            true => None,
-            false => swarm_text::spelling::nearest(name, known),
+        let near = if self.context.is_full() {
+            None
+        } else {
+            swarm_text::spelling::nearest(name, known)
         };
         self.problem(match near {
             Some(near) => format!("unknown key: did you mean `{near}`?"),
@@ -357,9 +358,10 @@ impl<'a> Field<'a> {
         }
         let pair = |(name, field): (&str, Field<'a>)| Pair {
             name: name.to_owned(),
-            value: match field.node.is_null() {
-                true => None,
-                false => field.text().map(str::to_owned).or(Some(String::new())),
+            value: if field.node.is_null() {
+                None
+            } else {
+                field.text().map(str::to_owned).or(Some(String::new()))
             },
             field,
         };

@@ -118,18 +118,17 @@ fn microseconds(service: &Fields<'_>, key: &str) -> i64 {
 
 /// Reads a device mapping, e.g. "/dev/ttyUSB0:/dev/serial:rw", or a CDI device name.
 fn device(field: &Field<'_>) -> Option<HostDevice> {
-    let device = match field.is_map() {
-        true => {
-            let fields = field.map(&["permissions", "source", "target"]);
-            let given = |key| Some(fields.text(key)).filter(|text| !text.is_empty());
-            let source = fields.text("source");
-            Some(HostDevice {
-                path_in_container: given("target").unwrap_or_else(|| source.clone()),
-                path_on_host: source,
-                access: given("permissions").unwrap_or_else(|| "rwm".to_owned()),
-            })
-        }
-        false => flag_values::device(field.text()?).ok(),
+    let device = if field.is_map() {
+        let fields = field.map(&["permissions", "source", "target"]);
+        let given = |key| Some(fields.text(key)).filter(|text| !text.is_empty());
+        let source = fields.text("source");
+        Some(HostDevice {
+            path_in_container: given("target").unwrap_or_else(|| source.clone()),
+            path_on_host: source,
+            access: given("permissions").unwrap_or_else(|| "rwm".to_owned()),
+        })
+    } else {
+        flag_values::device(field.text()?).ok()
     };
     let device = device.filter(|device| {
         let paths = [&device.path_on_host, &device.path_in_container];
@@ -174,17 +173,14 @@ fn security(service: &Fields<'_>) -> Vec<String> {
 fn ulimits(service: &Fields<'_>) -> Vec<Ulimit> {
     let limits = service.get("ulimits").map(|field| field.entries());
     let limit = |(name, field): (&str, Field<'_>)| {
-        let (soft, hard) = match field.is_map() {
-            true => {
-                let fields = field.map(&["hard", "soft"]);
-                let get = |key: &str| fields.get(key).and_then(|field| field.integer::<i64>());
-                let (soft, hard) = (get("soft"), get("hard"));
-                (soft.or(hard)?, hard.or(soft)?)
-            }
-            false => {
-                let both = field.integer::<i64>()?;
-                (both, both)
-            }
+        let (soft, hard) = if field.is_map() {
+            let fields = field.map(&["hard", "soft"]);
+            let get = |key: &str| fields.get(key).and_then(|field| field.integer::<i64>());
+            let (soft, hard) = (get("soft"), get("hard"));
+            (soft.or(hard)?, hard.or(soft)?)
+        } else {
+            let both = field.integer::<i64>()?;
+            (both, both)
         };
         let limit = Ulimit {
             name: name.to_owned(),

@@ -147,9 +147,10 @@ fn closing_brace(text: &str) -> Option<usize> {
 pub fn name(text: &str) -> &str {
     let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let name = &text[..end.unwrap_or(text.len())];
-    match name.starts_with(|c: char| c.is_ascii_digit()) {
-        true => "",
-        false => name,
+    if name.starts_with(|c: char| c.is_ascii_digit()) {
+        ""
+    } else {
+        name
     }
 }
 

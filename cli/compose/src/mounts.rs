@@ -35,9 +35,10 @@ pub fn mounts(service: &Fields<'_>, volumes: &Volumes) -> Vec<Mount> {
     };
     let mut all = Vec::new();
     for field in service.items("volumes") {
-        let mount = match field.is_map() {
-            true => long(&field, volumes),
-            false => short(&field, volumes),
+        let mount = if field.is_map() {
+            long(&field, volumes)
+        } else {
+            short(&field, volumes)
         };
         all.extend(mount.map(|mount| checked(&field, mount)));
     }
@@ -73,9 +74,10 @@ fn short(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
         field.invalid("must be SOURCE:TARGET or SOURCE:TARGET:ro, e.g. data:/var/lib/data:ro");
         return None;
     };
-    let mut mount = match source.starts_with(['/', '.', '~']) {
-        true => bind(field, source)?,
-        false => volume(field, source, volumes)?,
+    let mut mount = if source.starts_with(['/', '.', '~']) {
+        bind(field, source)?
+    } else {
+        volume(field, source, volumes)?
     };
     target.clone_into(&mut mount.target);
     for option in options.split(',') {
@@ -175,11 +177,12 @@ fn long(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
         let Some(options) = fields.get(key).filter(|field| !field.is_empty_or_false()) else {
             continue;
         };
-        match kind == of {
-            true => self::options(&options, kind, &mut mount),
-            false => options.problem(format!(
+        if kind == of {
+            self::options(&options, kind, &mut mount)
+        } else {
+            options.problem(format!(
                 "these options are valid only for a mount with `type: {key}`"
-            )),
+            ))
         }
     }
     Some(mount)

@@ -176,9 +176,12 @@ fn naming(short: &str, fields: &Fields<'_>) -> (String, bool) {
         }
     }
     let stack = fields.field.context.stack;
-    let name = name.unwrap_or_else(|| match is_external {
-        true => short.to_owned(),
-        false => format!("{stack}_{short}"),
+    let name = name.unwrap_or_else(|| {
+        if is_external {
+            short.to_owned()
+        } else {
+            format!("{stack}_{short}")
+        }
     });
     (name, is_external)
 }

@@ -27,9 +27,10 @@ pub fn ports(service: &Fields<'_>) -> Vec<PortConfig> {
     };
     let mut indices: BTreeMap<_, usize> = BTreeMap::new();
     for field in service.items("ports") {
-        let found = match field.is_map() {
-            true => long(&field),
-            false => short(&field),
+        let found = if field.is_map() {
+            long(&field)
+        } else {
+            short(&field)
         };
         let found = found.unwrap_or_default();
         let address = found.first().and_then(PortConfig::host_ip);

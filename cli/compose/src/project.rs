@@ -123,9 +123,10 @@ impl Reader<'_> {
             return Err((Location::new(source, line).line, message.to_owned()));
         }
         let documents = yaml::documents(self.context, &decoded.text, source)?;
-        match documents.is_empty() {
-            true => Err((0, "this file is empty".to_owned())),
-            false => Ok(documents),
+        if documents.is_empty() {
+            Err((0, "this file is empty".to_owned()))
+        } else {
+            Ok(documents)
         }
     }
 

@@ -20,13 +20,12 @@ pub fn files(service: &Fields<'_>, key: &str, declared: &Files<'_>) -> Vec<FileR
 }
 
 fn file(field: &Field<'_>, key: &str, declared: &Files<'_>) -> Option<FileReference> {
-    let (long, short) = match field.is_map() {
-        true => {
-            let long = field.open_map(&["gid", "mode", "source", "target", "uid"]);
-            let short = long.text("source");
-            (long, short)
-        }
-        false => (field.unchecked(), field.text()?.to_owned()),
+    let (long, short) = if field.is_map() {
+        let long = field.open_map(&["gid", "mode", "source", "target", "uid"]);
+        let short = long.text("source");
+        (long, short)
+    } else {
+        (field.unchecked(), field.text()?.to_owned())
     };
     let Some(file) = declared.get(&short) else {
         field.problem(format!(

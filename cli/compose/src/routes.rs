@@ -54,9 +54,10 @@ pub fn secret_names(item: &Node) -> Vec<String> {
 }
 
 fn route(field: &Field<'_>, secrets: &Secrets<'_>, services: &[&str]) -> Option<Route> {
-    let route = match field.is_map() {
-        true => long(&field.map(&[&OTHER_KEYS[..], &OPTIONS].concat())),
-        false => flag_values::route(field.text()?),
+    let route = if field.is_map() {
+        long(&field.map(&[&OTHER_KEYS[..], &OPTIONS].concat()))
+    } else {
+        flag_values::route(field.text()?)
     };
     let mut route = route.map_err(|message| field.problem(message)).ok()?;
     for name in [&mut route.tls_secret, &mut route.basic_auth] {
@@ -114,9 +115,10 @@ fn long(fields: &Fields<'_>) -> Result<Route, String> {
 
 /// Returns "Name: value" for each header. Without quotes, YAML reads that text as a map.
 fn headers(given: &Field<'_>) -> Vec<String> {
-    let items = match given.is_map() {
-        true => vec![given.clone()],
-        false => given.one_or_more(),
+    let items = if given.is_map() {
+        vec![given.clone()]
+    } else {
+        given.one_or_more()
     };
     let mut lines = Vec::new();
     for item in items {

@@ -41,9 +41,10 @@ pub fn scope(
         };
         let location = Location::new(source, line);
         // `docker stack deploy` does not read `.env`, so a faulty one must not reject the stack.
-        match files.is_none() && parent.is_none() {
-            true => context.warn(location, "", format!("{message}; the file is ignored")),
-            false => context.problem(location, "", message),
+        if files.is_none() && parent.is_none() {
+            context.warn(location, "", format!("{message}; the file is ignored"))
+        } else {
+            context.problem(location, "", message)
         }
     }
     context.scope(parent, variables)

@@ -184,11 +184,12 @@ impl Builder<'_> {
     }
 
     fn count(&self, values: usize) -> Result<(), String> {
-        match self.context.take(values) {
-            true => Ok(()),
-            false => Err(format!(
+        if self.context.take(values) {
+            Ok(())
+        } else {
+            Err(format!(
                 "the files contain more than {VALUES_MAX} values after expanding aliases"
-            )),
+            ))
         }
     }
 
@@ -226,9 +227,10 @@ impl Builder<'_> {
             mark,
         };
         self.remember(anchor, &node, 0)?;
-        match self.wants_key() {
-            true => self.key(text, !is_quoted && text == "<<", location),
-            false => self.put(node, 0),
+        if self.wants_key() {
+            self.key(text, !is_quoted && text == "<<", location)
+        } else {
+            self.put(node, 0)
         }
     }
 
@@ -332,11 +334,12 @@ impl Builder<'_> {
     fn put(&mut self, mut node: Node, height: usize) -> Result<(), String> {
         let Some(frame) = self.frames.last_mut() else {
             self.done.extend(Some(node).filter(|node| !node.is_null()));
-            return match self.done.len() > DOCUMENTS_MAX {
-                true => Err(format!(
+            return if self.done.len() > DOCUMENTS_MAX {
+                Err(format!(
                     "the file contains more than {DOCUMENTS_MAX} documents"
-                )),
-                false => Ok(()),
+                ))
+            } else {
+                Ok(())
             };
         };
         frame.height = frame.height.max(height + 1);

@@ -54,9 +54,10 @@ pub fn file_reference(text: &str) -> Result<FileReference, String> {
         file.target =
             target(&file, kind, variable).map_err(|rule| format!("invalid {text:?}: {rule}"))?;
     }
-    match file.id.is_empty() {
-        true => Err(format!("source is required in {text:?}")),
-        false => Ok(file),
+    if file.id.is_empty() {
+        Err(format!("source is required in {text:?}"))
+    } else {
+        Ok(file)
     }
 }
 

@@ -43,9 +43,10 @@ pub fn ulimit(text: &str) -> Result<Ulimit, String> {
 /// device name ("nvidia.com/gpu=all").
 pub fn device(text: &str) -> Result<HostDevice, String> {
     let device = service_device(text);
-    match split_source(text).1.count() <= 2 && is_device_access(&device.access) {
-        true => Ok(device),
-        false => Err(format!("invalid device specification: {text}")),
+    if split_source(text).1.count() <= 2 && is_device_access(&device.access) {
+        Ok(device)
+    } else {
+        Err(format!("invalid device specification: {text}"))
     }
 }
 
@@ -82,9 +83,10 @@ fn split_source(text: &str) -> (&str, impl Iterator<Item = &str>) {
 /// Returns the GPU with this ID. "all", "0" and "0:1" select NVIDIA devices; other vendors need a
 /// full Container Device Interface (CDI) name.
 pub fn gpu(id: &str) -> HostDevice {
-    match is_cdi_name(id) {
-        true => service_device(id),
-        false => service_device(&format!("nvidia.com/gpu={id}")),
+    if is_cdi_name(id) {
+        service_device(id)
+    } else {
+        service_device(&format!("nvidia.com/gpu={id}"))
     }
 }
 

@@ -54,9 +54,10 @@ pub fn network_fields(text: &str) -> Result<(String, Vec<NetworkField>), String>
             other => return Err(format!("invalid field key {other} of network {text:?}")),
         }
     }
-    match name.is_empty() {
-        true => Err(format!("network name/id is not specified in {text:?}")),
-        false => Ok((name, fields)),
+    if name.is_empty() {
+        Err(format!("network name/id is not specified in {text:?}"))
+    } else {
+        Ok((name, fields))
     }
 }
 

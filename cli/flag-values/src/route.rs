@@ -24,9 +24,10 @@ pub fn route(text: &str) -> Result<Route, String> {
             None => Err("expected key=value".to_owned()),
         };
         let follows_header = index > 0 && fields[index - 1].starts_with("header=");
-        let hint = match follows_header {
-            true => "; if a header has a comma, quote its whole field: \"header=A: b, c\"",
-            false => "",
+        let hint = if follows_header {
+            "; if a header has a comma, quote its whole field: \"header=A: b, c\""
+        } else {
+            ""
         };
         set.map_err(|rule| format!("invalid field {field:?} in {text:?}: {rule}{hint}"))?;
     }

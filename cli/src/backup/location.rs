@@ -76,9 +76,10 @@ pub async fn open_scheduled(access: &Access, daemon: &Daemon) -> Result<Destinat
         return directory(&location);
     }
     // The environment may hold the credentials for another server.
-    let credentials = match access.is_given() {
-        true => with_ca(access.credentials()?.unwrap_or_default())?,
-        false => of_schedule(daemon).await?,
+    let credentials = if access.is_given() {
+        with_ca(access.credentials()?.unwrap_or_default())?
+    } else {
+        of_schedule(daemon).await?
     };
     bucket(location.parse::<Address>()?, credentials).await
 }
@@ -123,9 +124,10 @@ pub async fn resolve(
     // A node that is no manager has no schedule.
     let schedule = (daemon.cluster().await.ok()).and_then(|cluster| cluster.backup_schedule);
     let known = schedule.and_then(|schedule| schedule.dir.parse::<Address>().ok());
-    match known.is_some_and(|known| address.complete_from(&known)) {
-        true => Ok((address, of_schedule(daemon).await?)),
-        false => Err(NO_CREDENTIALS.into()),
+    if known.is_some_and(|known| address.complete_from(&known)) {
+        Ok((address, of_schedule(daemon).await?))
+    } else {
+        Err(NO_CREDENTIALS.into())
     }
 }
 

@@ -91,9 +91,10 @@ pub async fn run(flags: Schedule, daemon: &Daemon) -> Result {
         .as_ref()
         .map_or((0, 0), |it| (it.keep_daily, it.keep_weekly));
     show(stored)?;
-    match periods == (flags.keep_daily, flags.keep_weekly) {
-        true => Ok(()),
-        false => Err("the managers are too old for --keep-daily and --keep-weekly: upgrade them, and set the schedule again".into()),
+    if periods == (flags.keep_daily, flags.keep_weekly) {
+        Ok(())
+    } else {
+        Err("the managers are too old for --keep-daily and --keep-weekly: upgrade them, and set the schedule again".into())
     }
 }
 
@@ -171,9 +172,10 @@ fn show(schedule: Option<BackupSchedule>) -> Result {
         Some(volumes) if volumes.names.is_empty() => "All local volumes".to_owned(),
         Some(volumes) => format!("The volumes named {}", volumes.names.join(", ")),
     };
-    let keeper = match is_url(&dir) {
-        true => "",
-        false => " The first manager by hostname that does not hold a volume stores its backups.",
+    let keeper = if is_url(&dir) {
+        ""
+    } else {
+        " The first manager by hostname that does not hold a volume stores its backups."
     };
     output::line(&format!("{which} are included.{keeper}"))
 }

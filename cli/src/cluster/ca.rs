@@ -74,9 +74,10 @@ pub async fn run(flags: Ca, daemon: &Daemon) -> Result {
     }
     let root = daemon.cluster().await?.root_ca.unwrap_or_default();
     let pem = String::from_utf8_lossy(&root.cert_pem);
-    match flags.json.is_set() {
-        true => output::json(&json!({"Certificate": pem, "Digest": root.digest})),
-        false => output::lines(pem.trim().lines()),
+    if flags.json.is_set() {
+        output::json(&json!({"Certificate": pem, "Digest": root.digest}))
+    } else {
+        output::lines(pem.trim().lines())
     }
 }
 

@@ -34,9 +34,10 @@ pub(super) async fn wait(on: bool, daemon: &Daemon) -> Result {
             node.hostname()
         ));
     }
-    output::line(match on {
-        true => "All overlay traffic is encrypted.",
-        false => "Only networks with the option `encrypted` are encrypted.",
+    output::line(if on {
+        "All overlay traffic is encrypted."
+    } else {
+        "Only networks with the option `encrypted` are encrypted."
     })
 }
 

@@ -64,9 +64,10 @@ pub async fn run(flags: Init, daemon: &Daemon) -> Result {
             data_path_addr: flags.data_path_addr,
         };
         crate::recovery::recover::begin_epoch(addresses, true, daemon).await?;
-        return match flags.autolock {
-            true => super::update::lock(daemon).await,
-            false => Ok(()),
+        return if flags.autolock {
+            super::update::lock(daemon).await
+        } else {
+            Ok(())
         };
     }
     let span = |given: Option<Duration>| given.and_then(|span| span.try_into().ok());

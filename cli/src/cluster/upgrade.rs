@@ -127,12 +127,12 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
         let before = staged
             .map_err(|failure| unchanged(format!("{}: {}", node.hostname(), failure.reason())))?;
         let (name, is_current) = (node.hostname(), before == build.swarmd.digest);
-        output::line(&match is_current {
-            _ if rollout.flags.format.is_json(rollout.flags.dry_run) => {
-                json!({"Node": name, "UpToDate": is_current}).to_string()
-            }
-            true => format!("{name}: already up to date"),
-            false => format!("{name}: checked"),
+        output::line(&if rollout.flags.format.is_json(rollout.flags.dry_run) {
+            json!({"Node": name, "UpToDate": is_current}).to_string()
+        } else if is_current {
+            format!("{name}: already up to date")
+        } else {
+            format!("{name}: checked")
         })?;
         pending.extend((!is_current).then_some((node, build, before)));
     }
@@ -496,13 +496,14 @@ impl Rollout<'_> {
                 break;
             }
         }
-        Err(match left.is_empty() {
-            true => "The upgrade failed and was rolled back.".into(),
-            false => format!(
+        Err(if left.is_empty() {
+            "The upgrade failed and was rolled back.".into()
+        } else {
+            format!(
                 "The upgrade failed. These nodes may still run the new build: {}",
                 left.join(" ")
             )
-            .into(),
+            .into()
         })
     }
 }

@@ -108,9 +108,10 @@ impl Cp {
         let source = PathBuf::from(&self.source);
         let follow = self.follow_link;
         let about = |error: io::Error| format!("{}: {error}", self.source);
-        let found = match follow || self.source.ends_with('/') {
-            true => fs::metadata(&source),
-            false => fs::symlink_metadata(&source),
+        let found = if follow || self.source.ends_with('/') {
+            fs::metadata(&source)
+        } else {
+            fs::symlink_metadata(&source)
         };
         let is_directory = found.map_err(about)?.is_dir();
         let mut there = stat(container, path, engine).await?;

@@ -18,9 +18,10 @@ pub async fn changes(container: &str, is_json: bool, engine: &Engine) -> Result 
             FilesystemChange::ADDED => 'A',
             _ => 'D',
         };
-        match is_json {
-            true => json!({"Kind": kind, "Path": change.path}).to_string(),
-            false => format!("{kind} {}", change.path),
+        if is_json {
+            json!({"Kind": kind, "Path": change.path}).to_string()
+        } else {
+            format!("{kind} {}", change.path)
         }
     });
     output::lines(lines)

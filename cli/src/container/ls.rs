@@ -83,14 +83,14 @@ impl Ps {
 
     fn row(&self, one: ContainerSummary) -> Row {
         let id = shown_id(&one.id, self.no_trunc);
-        let command = match one.command.chars().count() > COMMAND_SHOWN && !self.no_trunc {
-            true => one
-                .command
+        let command = if one.command.chars().count() > COMMAND_SHOWN && !self.no_trunc {
+            one.command
                 .chars()
                 .take(COMMAND_SHOWN - 1)
                 .chain(['…'])
-                .collect(),
-            false => one.command.clone(),
+                .collect()
+        } else {
+            one.command.clone()
         };
         let created = prost_types::Timestamp {
             seconds: one.created,

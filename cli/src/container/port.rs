@@ -60,9 +60,10 @@ fn bindings<'a>(
 fn mappings(ports: &PortMap, one: Option<&str>) -> output::Text {
     let lines = bindings(ports, one).map(|(port, binding)| {
         let (ip, number) = (&binding.host_ip, &binding.host_port);
-        let address = match ip.contains(':') {
-            true => format!("[{ip}]:{number}"),
-            false => format!("{ip}:{number}"),
+        let address = if ip.contains(':') {
+            format!("[{ip}]:{number}")
+        } else {
+            format!("{ip}:{number}")
         };
         match one {
             Some(_) => address,

@@ -99,9 +99,10 @@ impl Stats {
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             }
-            let mut text = match redraws && !self.no_stream {
-                true => output::Text::clear_screen(),
-                false => output::Text::new(),
+            let mut text = if redraws && !self.no_stream {
+                output::Text::clear_screen()
+            } else {
+                output::Text::new()
             };
             text.append(&list::render(&format, COLUMNS, &rows)?);
             output::print(&text)?;
@@ -197,9 +198,10 @@ fn cpu_percent(one: &stats::Stats) -> f64 {
     let grown = |read: fn(&CpuStats) -> u64| read(now).saturating_sub(read(before)) as f64;
     let own = grown(|cpu| cpu.cpu_usage.total_usage);
     let machine = grown(|cpu| cpu.system_cpu_usage.unwrap_or(0));
-    match machine > 0.0 {
-        true => own / machine * f64::from(now.online_cpus.unwrap_or(1)) * 100.0,
-        false => 0.0,
+    if machine > 0.0 {
+        own / machine * f64::from(now.online_cpus.unwrap_or(1)) * 100.0
+    } else {
+        0.0
     }
 }
 

@@ -82,9 +82,10 @@ pub async fn relay(
             },
         }
     }
-    Ok(match left.get() {
-        true => End::Detached,
-        false => End::Closed,
+    Ok(if left.get() {
+        End::Detached
+    } else {
+        End::Closed
     })
 }
 
@@ -110,9 +111,10 @@ async fn forward_input(
 ) -> std::convert::Infallible {
     if options.input {
         let mut typed = terminal::input();
-        let mut keys = DetachKeys::of(match options.tty {
-            true => &options.detach_keys,
-            false => "none",
+        let mut keys = DetachKeys::of(if options.tty {
+            &options.detach_keys
+        } else {
+            "none"
         });
         while let Some(chunk) = typed.recv().await {
             if keys.detect(&chunk) {
@@ -228,9 +230,10 @@ impl DetachKeys {
             let Some(next) = self.keys.get(self.seen) else {
                 return false;
             };
-            self.seen = match byte == next {
-                true => self.seen + 1,
-                false => usize::from(self.keys.first() == Some(byte)),
+            self.seen = if byte == next {
+                self.seen + 1
+            } else {
+                usize::from(self.keys.first() == Some(byte))
             };
             if self.seen == self.keys.len() {
                 self.seen = 0;

@@ -159,9 +159,10 @@ impl Target {
     }
 
     fn docker_api(&self) -> Api {
-        match self.whole_cluster {
-            true => Api::Cluster,
-            false => Api::Docker,
+        if self.whole_cluster {
+            Api::Cluster
+        } else {
+            Api::Docker
         }
     }
 

@@ -35,11 +35,12 @@ pub fn check() -> Result<(), String> {
     }
     let server: serde_json::Value = serde_json::from_slice(&version.stdout).unwrap_or_default();
     let has_builder = std::env::var_os("BUILDX_BUILDER").is_some_and(|it| !it.is_empty());
-    match server["Platform"]["Name"] == "swarm" && !has_builder {
-        true => Err(format!(
+    if server["Platform"]["Name"] == "swarm" && !has_builder {
+        Err(format!(
             "docker is connected to swarmd, which cannot build images without a builder ({CREATE_BUILDER})"
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

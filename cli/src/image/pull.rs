@@ -58,9 +58,10 @@ pub fn split(image: &str) -> (&str, Option<&str>) {
 
 /// Appends ":latest" to a reference that has neither tag nor digest.
 pub fn tagged(image: &str) -> String {
-    match image.contains('@') || split(image).1.is_some() {
-        true => image.to_owned(),
-        false => format!("{image}:latest"),
+    if image.contains('@') || split(image).1.is_some() {
+        image.to_owned()
+    } else {
+        format!("{image}:latest")
     }
 }
 
@@ -127,9 +128,10 @@ pub struct Progress {
 impl Progress {
     /// Creates an empty display.
     pub fn new(quiet: bool, to_stderr: bool) -> Self {
-        let terminal = match to_stderr {
-            true => std::io::stderr().is_terminal(),
-            false => std::io::stdout().is_terminal(),
+        let terminal = if to_stderr {
+            std::io::stderr().is_terminal()
+        } else {
+            std::io::stdout().is_terminal()
         };
         Self {
             quiet,
@@ -144,10 +146,7 @@ impl Progress {
         if let Some(error) = &step.error {
             return Err(format!("Error response from daemon: {error}").into());
         }
-        let text = match self.quiet {
-            true => None,
-            false => self.text(step),
-        };
+        let text = if self.quiet { None } else { self.text(step) };
         match text {
             Some(text) if self.to_stderr => {
                 output::eprint(&text);

@@ -83,9 +83,10 @@ impl Source {
             Ok(Self::Archive(Box::new(io::stdin())))
         } else if may_be_archive(path) || is_archive || ImageRef::parse(text).is_err() {
             let file = File::open(path).map_err(|error| format!("open {text}: {error}"))?;
-            Ok(match path.is_file() {
-                true => Self::File(file, path.to_owned()),
-                false => Self::Archive(Box::new(file)),
+            Ok(if path.is_file() {
+                Self::File(file, path.to_owned())
+            } else {
+                Self::Archive(Box::new(file))
             })
         } else {
             Ok(Self::Docker(tagged(text)))
@@ -95,19 +96,21 @@ impl Source {
 
 /// Whether `path` may hold an archive, unlike a program or a directory with the name of its image.
 fn may_be_archive(path: &Path) -> bool {
-    match path.is_file() {
-        true => File::open(path).map_or(true, archive::is_archive),
+    if path.is_file() {
+        File::open(path).map_or(true, archive::is_archive)
+    } else {
         // A pipe can be read only once.
-        false => path.exists() && !path.is_dir(),
+        path.exists() && !path.is_dir()
     }
 }
 
 /// Adds the default tag to a name. Without one, `docker save` exports every tag.
 fn tagged(name: &str) -> String {
     let is_id = name.len() >= 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-    match is_id || name.rsplit('/').take(1).any(|last| last.contains(':')) {
-        true => name.to_owned(),
-        false => format!("{name}:latest"),
+    if is_id || name.rsplit('/').take(1).any(|last| last.contains(':')) {
+        name.to_owned()
+    } else {
+        format!("{name}:latest")
     }
 }
 

@@ -90,11 +90,12 @@ pub async fn send(
 
 /// Fails unless the blob matches its digest. Blocks.
 fn verify(blob: &Extracted) -> io::Result<()> {
-    match blob.compute_digest()? == blob.digest {
-        true => Ok(()),
-        false => Err(io::Error::other(
+    if blob.compute_digest()? == blob.digest {
+        Ok(())
+    } else {
+        Err(io::Error::other(
             "digest mismatch: the archive is damaged, or has changed during the push; export the image again",
-        )),
+        ))
     }
 }
 

@@ -37,13 +37,14 @@ fn check_unchanged(host: &Host, task: &Container, batch: &Batch) -> Result {
         let mut volumes = batch.volumes.iter();
         volumes.any(|it| it.place == host.place && it.name == mount.name && !it.nested.is_empty())
     };
-    match is_new && task.mounts.iter().any(has_nested) {
-        true => Err(format!(
+    if is_new && task.mounts.iter().any(has_nested) {
+        Err(format!(
             "Docker has started task {} meanwhile; try again",
             task.name()
         )
-        .into()),
-        false => Ok(()),
+        .into())
+    } else {
+        Ok(())
     }
 }
 

@@ -42,9 +42,10 @@ pub async fn run(daemon: &Daemon, snapshot: &Snapshot) -> Result {
         &remains.dispensable,
     ))?;
     output::lines(section("Still needed", &remains.needed))?;
-    match remains.needed.is_empty() {
-        true => output::line("Docker's data can be deleted."),
-        false => Err("Docker's data is still needed: import what is listed, or remove it in Docker if you do not want it".into()),
+    if remains.needed.is_empty() {
+        output::line("Docker's data can be deleted.")
+    } else {
+        Err("Docker's data is still needed: import what is listed, or remove it in Docker if you do not want it".into())
     }
 }
 

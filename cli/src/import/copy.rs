@@ -109,9 +109,10 @@ pub async fn volume(
         progress(&message);
         last = message;
     }
-    match last.outcome() == ImportOutcome::Unspecified && pass != ImportPass::Discard {
-        true => Err(failed(Status::aborted("the node did not finish"))),
-        false => Ok(last),
+    if last.outcome() == ImportOutcome::Unspecified && pass != ImportPass::Discard {
+        Err(failed(Status::aborted("the node did not finish")))
+    } else {
+        Ok(last)
     }
 }
 

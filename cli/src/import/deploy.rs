@@ -74,14 +74,15 @@ async fn check_detached(daemon: &Daemon, detached: &Detached, batch: &mut Batch)
     if found.is_ok_and(|it| copy::is_empty(&it)) {
         return;
     }
-    match detached.may_leave {
-        true => batch.warn(format!(
+    if detached.may_leave {
+        batch.warn(format!(
             "{subject}: the new task starts without its data, and {}",
             detached.way_back
-        )),
-        false => batch.refuse(format!(
+        ))
+    } else {
+        batch.refuse(format!(
             "{subject}, whose data the new task would lack: agree with --leave-anonymous-volumes, or copy it to an unmounted volume with --volume {name}"
-        )),
+        ))
     }
 }
 

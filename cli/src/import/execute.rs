@@ -187,8 +187,9 @@ async fn converge(daemon: &Daemon, batch: &Batch) -> Result {
     let awaited = sources.filter(|it| it.replicas() > 0 && !it.is_down);
     let ended = stream::iter(awaited).map(wait).buffer_unordered(WAITS_MAX);
     let lines: Vec<String> = ended.filter_map(std::future::ready).collect().await;
-    match lines.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::Lines(lines)),
+    if lines.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::Lines(lines))
     }
 }

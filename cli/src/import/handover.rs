@@ -107,11 +107,10 @@ pub async fn stop_here(daemon: &Daemon, names: &BTreeSet<String>) -> Result {
                 continue;
             };
             let host = node.hostname();
-            match node.status.iter().any(|it| it.state() == NodeState::Down) {
-                true => {
-                    output::warn_once(&format!("node {host} is down, and may still run {name}"))
-                }
-                false => lines.push(format!("{name} runs on {host}")),
+            if node.status.iter().any(|it| it.state() == NodeState::Down) {
+                output::warn_once(&format!("node {host} is down, and may still run {name}"))
+            } else {
+                lines.push(format!("{name} runs on {host}"))
             }
         }
         Ok(lines)

@@ -57,9 +57,10 @@ pub fn after(snapshot: &Snapshot, survey: &Survey, batches: &[Batch]) -> BTreeSe
         };
         let mut anonymous = 0;
         for volume in host.volumes.iter().filter(|it| !is_planned(&it.name)) {
-            match mounts::is_anonymous(&volume.name) {
-                true => anonymous += usize::from(snapshot.import_of(host, &volume.name).is_none()),
-                false => remains.add_volume(snapshot, survey, host, volume),
+            if mounts::is_anonymous(&volume.name) {
+                anonymous += usize::from(snapshot.import_of(host, &volume.name).is_none())
+            } else {
+                remains.add_volume(snapshot, survey, host, volume)
             }
         }
         let node = host.docker.hostname();
@@ -151,9 +152,12 @@ impl Remains {
             ));
         }
         let images = host.images.iter().filter(|it| !copied.contains(&it.id));
-        let tags = images.flat_map(|it| match survey.unpulled.contains(&it.id) {
-            true => Vec::from_iter(&it.repo_tags),
-            false => versions::local_tags(it).collect(),
+        let tags = images.flat_map(|it| {
+            if survey.unpulled.contains(&it.id) {
+                Vec::from_iter(&it.repo_tags)
+            } else {
+                versions::local_tags(it).collect()
+            }
         });
         for tag in tags.filter(|tag| !tag.starts_with(SECRET_READER)) {
             self.needed.insert(format!(

@@ -168,9 +168,10 @@ impl Revert {
             .problems
             .iter()
             .map(|why| format!("cannot revert: {why}"));
-        match self.problems.is_empty() {
-            true => Ok(()),
-            false => Err(Failure::Lines(lines.collect())),
+        if self.problems.is_empty() {
+            Ok(())
+        } else {
+            Err(Failure::Lines(lines.collect()))
         }
     }
 

@@ -28,9 +28,10 @@ impl Group {
             let list = Vec::from_iter(names.iter().cloned()).join(", ");
             parts.extend((!names.is_empty()).then(|| format!("{kind}{plural} {list}")));
         }
-        match parts.is_empty() {
-            true => "objects that no service uses".to_owned(),
-            false => parts.join(" and "),
+        if parts.is_empty() {
+            "objects that no service uses".to_owned()
+        } else {
+            parts.join(" and ")
         }
     }
 

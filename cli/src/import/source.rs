@@ -130,10 +130,11 @@ impl Source {
     }
 
     fn lacks_tasks(&self, tasks: &[&Task]) -> bool {
-        match self.is_global() {
-            true => (tasks.iter())
-                .any(|it| matches!(&*it.desired_state, "ready" | "running") && !it.is_serving()),
-            false => (tasks.iter().filter(|it| it.is_serving()).count() as u64) < self.replicas(),
+        if self.is_global() {
+            (tasks.iter())
+                .any(|it| matches!(&*it.desired_state, "ready" | "running") && !it.is_serving())
+        } else {
+            (tasks.iter().filter(|it| it.is_serving()).count() as u64) < self.replicas()
         }
     }
 
@@ -196,9 +197,10 @@ impl Source {
     /// [`Self::stopped_after`].
     pub fn stopped_spec(&self, deployment: Option<u64>) -> Value {
         let mut spec = self.labelled_spec(&self.slots, deployment, self.is_down);
-        match self.is_global() {
-            true => spec["TaskTemplate"]["Placement"]["Constraints"] = json!([NO_NODE]),
-            false => spec["Mode"] = json!({"Replicated": {"Replicas": 0}}),
+        if self.is_global() {
+            spec["TaskTemplate"]["Placement"]["Constraints"] = json!([NO_NODE]);
+        } else {
+            spec["Mode"] = json!({"Replicated": {"Replicas": 0}});
         }
         if let Some(endpoint) = spec.get_mut("EndpointSpec") {
             set(endpoint, "Ports", Value::Null);
@@ -316,9 +318,10 @@ impl Source {
         let count = self.slots.len() as u64;
         let mut free = (1..=count).filter(|slot| !self.slots.contains_key(slot));
         self.slots.iter().map(move |(&theirs, node)| {
-            let ours = match (1..=count).contains(&theirs) {
-                true => theirs,
-                false => free.next().unwrap_or(theirs),
+            let ours = if (1..=count).contains(&theirs) {
+                theirs
+            } else {
+                free.next().unwrap_or(theirs)
             };
             (theirs, ours, node.as_deref())
         })

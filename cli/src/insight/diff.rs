@@ -94,9 +94,10 @@ pub async fn run(flags: Diff, daemon: &Daemon) -> Result {
             .filter_map(|one| Change::of(one, &networks))
         {
             is_empty = false;
-            match is_json {
-                true => output::line(&change.as_json().to_string())?,
-                false => output::print(&change.text())?,
+            if is_json {
+                output::line(&change.as_json().to_string())?
+            } else {
+                output::print(&change.text())?
             }
         }
     }

@@ -73,9 +73,12 @@ pub async fn run(flags: Events, by_users: bool, daemon: &Daemon) -> Result {
             .events
             .iter()
             .filter(|event| matches_each_key(event, &objects));
-        output::lines(wanted.map(|event| match is_json {
-            true => as_json(event).to_string(),
-            false => line(event, by_users),
+        output::lines(wanted.map(|event| {
+            if is_json {
+                as_json(event).to_string()
+            } else {
+                line(event, by_users)
+            }
         }))?;
     }
     match until {

@@ -33,9 +33,10 @@ pub fn end(
 ) -> Result<Timestamp, String> {
     let at = parse(flag, text, now)?;
     let is_before_start = start.is_some_and(|start| since_epoch(&at) < since_epoch(start));
-    match is_time_of_day(text) && is_before_start {
-        true => parse(flag, text, now + DAY),
-        false => Ok(at),
+    if is_time_of_day(text) && is_before_start {
+        parse(flag, text, now + DAY)
+    } else {
+        Ok(at)
     }
 }
 

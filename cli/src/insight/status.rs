@@ -31,14 +31,16 @@ const EXIT_ERROR: u8 = 2;
 /// Prints the status report, which has only three lines for a healthy cluster on a LAN.
 pub async fn run(flags: Status, daemon: &Daemon) -> Result {
     let report = findings::fetch(daemon, GetReportRequest::default()).await?;
-    match is_json(flags.format.as_deref())? {
-        true => output::json(&as_json(&report))?,
-        false => output::print(&text(&report))?,
+    if is_json(flags.format.as_deref())? {
+        output::json(&as_json(&report))?
+    } else {
+        output::print(&text(&report))?
     }
     let is_error = |finding: &Finding| finding.severity() == Severity::Error;
-    match report.findings.iter().any(is_error) {
-        true => Err(Failure::Exit(EXIT_ERROR)),
-        false => Ok(()),
+    if report.findings.iter().any(is_error) {
+        Err(Failure::Exit(EXIT_ERROR))
+    } else {
+        Ok(())
     }
 }
 
@@ -165,9 +167,10 @@ fn text(report: &Report) -> Text {
     if report.findings.iter().all(|it| it.code == "no-backup") {
         text.line("No problems found.");
     }
-    let survives = match report.survives_any_node {
-        true => "yes".to_owned(),
-        false => format!("no, because {}", report.because),
+    let survives = if report.survives_any_node {
+        "yes".to_owned()
+    } else {
+        format!("no, because {}", report.because)
     };
     text.line(&format!("Survives the loss of any one node: {survives}"));
     text

@@ -43,12 +43,13 @@ pub async fn run(flags: Whatif, daemon: &Daemon) -> Result {
         return output::json(&as_json(response.get_ref()));
     }
     output::print(&text(&response.into_inner()))?;
-    match flags.image.is_empty() {
-        true => Ok(()),
-        false => output::lines([
+    if flags.image.is_empty() {
+        Ok(())
+    } else {
+        output::lines([
             "",
             "The simulation does not check that the image exists or that it runs.",
-        ]),
+        ])
     }
 }
 

@@ -43,9 +43,10 @@ pub async fn run(flags: Why, daemon: &Daemon) -> Result {
         }
         explained => explained?.into_inner(),
     };
-    match is_json(flags.format.as_deref())? {
-        true => output::json(&as_json(&explanation)),
-        false => output::print(&text(&explanation)),
+    if is_json(flags.format.as_deref())? {
+        output::json(&as_json(&explanation))
+    } else {
+        output::print(&text(&explanation))
     }
 }
 

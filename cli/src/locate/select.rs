@@ -133,9 +133,10 @@ pub fn by_name(tasks: &[Candidate], reference: &str) -> Vec<Candidate> {
         }
     }
     let mut found: Vec<Candidate> = slots.into_values().cloned().collect();
-    match found.iter().any(|task| task.is_running) {
-        true => found.retain(|task| task.is_running),
-        false => found.sort_by_key(|task| (task.is_node_down, Reverse(task.rank()))),
+    if found.iter().any(|task| task.is_running) {
+        found.retain(|task| task.is_running)
+    } else {
+        found.sort_by_key(|task| (task.is_node_down, Reverse(task.rank())))
     }
     found
 }

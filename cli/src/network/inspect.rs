@@ -41,9 +41,10 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
         if !worker {
             match daemon.network(reference, flags.verbose).await {
                 Ok(detail) => {
-                    let network = match flags.verbose {
-                        true => Network::extended_verbose(&detail),
-                        false => Network::extended(&detail.network.unwrap_or_default()),
+                    let network = if flags.verbose {
+                        Network::extended_verbose(&detail)
+                    } else {
+                        Network::extended(&detail.network.unwrap_or_default())
                     };
                     found.push(with_containers(network, daemon).await);
                     continue;

@@ -300,9 +300,10 @@ fn closed_ports(
         if *role == NodeRole::Manager {
             managers.push(machine.name.to_string());
         } else if machine.is_behind_nat {
-            warnings.push(machine.about(match is_encrypted {
-                true => "is behind NAT, and can only be a worker",
-                false => "is behind NAT, where only encrypted networks work: run `swarm cluster update --encrypt-overlays`",
+            warnings.push(machine.about(if is_encrypted {
+                "is behind NAT, and can only be a worker"
+            } else {
+                "is behind NAT, where only encrypted networks work: run `swarm cluster update --encrypt-overlays`"
             }));
         }
     }
@@ -338,9 +339,10 @@ async fn check(
         let mut warnings = Vec::new();
         if machine.membership().is_none() {
             let problems = facts.problems(role == NodeRole::Manager, data_port);
-            match flags.force || may_be_member {
-                true => warnings.extend(problems),
-                false => errors.extend(problems.iter().map(|text| machine.about(text))),
+            if flags.force || may_be_member {
+                warnings.extend(problems)
+            } else {
+                errors.extend(problems.iter().map(|text| machine.about(text)))
             }
         }
         warnings.extend(facts.warnings().filter(|_| !may_be_member));

@@ -124,9 +124,10 @@ pub async fn wait_until_gone(
         }
         if let Some((drained, node)) = drained.zip(node).filter(|_| are_stuck(&waiting)) {
             let records =
-                match node.volumes_recorded || waiting.iter().any(|it| it.old.binds_directories) {
-                    true => Inventory::fetch(daemon, inventory::on_node(&node.id)).await?,
-                    false => Inventory::default(),
+                if node.volumes_recorded || waiting.iter().any(|it| it.old.binds_directories) {
+                    Inventory::fetch(daemon, inventory::on_node(&node.id)).await?
+                } else {
+                    Inventory::default()
                 };
             if let Some(mut lines) = held_by_volumes(&waiting, node, &records) {
                 let held = Vec::from_iter(waiting.iter().map(|it| it.volumes(node, &records)));
@@ -226,9 +227,10 @@ fn check_halted(
     if !others.is_empty() && !are_stuck(&others) {
         return Ok(());
     }
-    let (what, alternative) = match is_drain {
-        true => ("drain", ", or use --force to stop the remaining tasks"),
-        false => ("rebalancing", ""),
+    let (what, alternative) = if is_drain {
+        ("drain", ", or use --force to stop the remaining tasks")
+    } else {
+        ("rebalancing", "")
     };
     let mut lines = vec![format!("the {what} cannot finish:")];
     lines.extend(
@@ -339,9 +341,10 @@ fn held_by_volumes(
             [name] => format!("volume {name} is"),
             names => format!("volumes {} are", names.join(", ")),
         };
-        let outcome = match fills_slot(one.old) {
-            true => "keeps running because",
-            false => "has stopped, and",
+        let outcome = if fills_slot(one.old) {
+            "keeps running because"
+        } else {
+            "has stopped, and"
         };
         lines.push(format!(
             "  {}: {outcome} its replacement cannot start: {volumes} on {host}",

@@ -77,19 +77,18 @@ pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
         };
         let (limit, began) = (flags.timeout.unwrap_or(Duration::MAX), Instant::now());
         let wait = async {
-            match flags.move_volumes {
-                true => moves::until_interrupted(evacuate(daemon, &node, leaves), "NAME").await,
-                false => {
-                    let advice = vec![format!(
-                        "Run `swarm node drain --move-volumes {}` to move these tasks with their volumes.",
-                        flags.node
-                    )];
-                    let drained = Drained {
-                        node_id: &node.id,
-                        advice,
-                    };
-                    wait_until_gone(daemon, leaves, Some(&drained)).await
-                }
+            if flags.move_volumes {
+                moves::until_interrupted(evacuate(daemon, &node, leaves), "NAME").await
+            } else {
+                let advice = vec![format!(
+                    "Run `swarm node drain --move-volumes {}` to move these tasks with their volumes.",
+                    flags.node
+                )];
+                let drained = Drained {
+                    node_id: &node.id,
+                    advice,
+                };
+                wait_until_gone(daemon, leaves, Some(&drained)).await
             }
         };
         let waited = tokio::time::timeout(limit, wait).await;
@@ -107,9 +106,10 @@ pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
             limit.saturating_sub(began.elapsed()),
             true,
         );
-        match flags.move_volumes {
-            true => moves::until_interrupted(running, "NAME").await?,
-            false => running.await?,
+        if flags.move_volumes {
+            moves::until_interrupted(running, "NAME").await?
+        } else {
+            running.await?
         }
     } else if !flags.force {
         warn_of_bound_tasks(daemon, &node, &own).await;
@@ -130,12 +130,13 @@ async fn warn_of_bound_tasks(daemon: &Daemon, node: &Node, tasks: &[Task]) {
         let Some(volume) = holders.max_by_key(|it| it.is_directory()) else {
             continue;
         };
-        let (kind, advice) = match volume.is_directory() {
-            true => ("the bind mount", volume.release_advice()),
-            false => (
+        let (kind, advice) = if volume.is_directory() {
+            ("the bind mount", volume.release_advice())
+        } else {
+            (
                 "volume",
                 format!("`swarm node drain --move-volumes {host}` moves both"),
-            ),
+            )
         };
         output::warn(&format!(
             "{} keeps running because {kind} {} is on {host}: {advice}",
@@ -160,8 +161,9 @@ async fn evacuate(daemon: &Daemon, node: &Node, leaves: impl Fn(&Task) -> bool) 
     let replaced =
         retry::across_failover(async || wait_until_gone(daemon, &leaves, Some(&drained)).await)
             .await?;
-    match skipped.is_empty() {
-        true => Ok(&moved | &replaced),
-        false => Err(Failure::Lines(drained.advice)),
+    if skipped.is_empty() {
+        Ok(&moved | &replaced)
+    } else {
+        Err(Failure::Lines(drained.advice))
     }
 }

@@ -37,9 +37,10 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
         }
     }
     if !flags.pretty {
-        let root_ca = match found.is_empty() {
-            true => None,
-            false => daemon.cluster().await?.root_ca,
+        let root_ca = if found.is_empty() {
+            None
+        } else {
+            daemon.cluster().await?.root_ca
         };
         let objects: Vec<_> = found
             .iter()

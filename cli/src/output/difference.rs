@@ -57,9 +57,10 @@ impl FieldChange {
 
     /// Returns the field's name and, unless it is long, its change. Scripts rely on this form.
     pub fn summary(&self) -> String {
-        match self.change.chars().count() <= SUMMARY_MAX {
-            true => self.line(),
-            false => self.field.clone(),
+        if self.change.chars().count() <= SUMMARY_MAX {
+            self.line()
+        } else {
+            self.field.clone()
         }
     }
 }
@@ -132,9 +133,10 @@ fn change(name: &str, old: &Value, new: &Value) -> Option<String> {
     }
     let (before, after) = (text(name, old), text(name, new));
     // Short forms can be equal, such as those of an image with a new digest.
-    Some(match before == after {
-        true => format!("{old} → {new}"),
-        false => format!("{before} → {after}"),
+    Some(if before == after {
+        format!("{old} → {new}")
+    } else {
+        format!("{before} → {after}")
     })
 }
 

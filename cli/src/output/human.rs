@@ -43,10 +43,7 @@ pub fn parse_time(text: &str, now: Duration) -> Result<Timestamp, String> {
         let now = jiff::Timestamp::new(i64::try_from(now.as_secs()).ok()?, 0).ok()?;
         let today = now.to_zoned(jiff::tz::TimeZone::system());
         let at = today.with().time(time).build().ok()?;
-        let at = match at > today {
-            true => at.yesterday().ok()?,
-            false => at,
-        };
+        let at = if at > today { at.yesterday().ok()? } else { at };
         Some(at.timestamp())
     };
     let at = text
@@ -95,9 +92,10 @@ pub fn show_decimal(bytes: i64) -> String {
         _ => 0,
     };
     let text = format!("{number:.decimals$}");
-    let text = match text.contains('.') {
-        true => text.trim_end_matches('0').trim_end_matches('.'),
-        false => &text,
+    let text = if text.contains('.') {
+        text.trim_end_matches('0').trim_end_matches('.')
+    } else {
+        &text
     };
     format!("{text}{unit}")
 }

@@ -234,11 +234,12 @@ pub async fn each<T>(references: &[String], act: impl AsyncFn(&str) -> Result<T>
 
 /// Fails with one line for each error, if there are any.
 pub fn finish(errors: &[impl Clone + Into<Failure>]) -> Result {
-    match errors.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::Several(
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::Several(
             errors.iter().cloned().map(Into::into).collect(),
-        )),
+        ))
     }
 }
 

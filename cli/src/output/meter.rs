@@ -29,9 +29,10 @@ impl Meter {
             return;
         }
         self.updated = Instant::now();
-        let of = match done <= total {
-            true => format!(" of {}", show_bytes(total)),
-            false => String::new(),
+        let of = if done <= total {
+            format!(" of {}", show_bytes(total))
+        } else {
+            String::new()
         };
         activity::show(&format!("{} {}{of}", self.verb, show_bytes(done)));
     }

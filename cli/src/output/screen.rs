@@ -49,9 +49,10 @@ impl Screen {
 
     /// Blanks the line called `name`, if it has been drawn.
     pub fn erase(&mut self, name: &str) -> Result {
-        match self.drawn.iter().any(|(known, _)| known == name) {
-            true => self.draw(name, ""),
-            false => Ok(()),
+        if self.drawn.iter().any(|(known, _)| known == name) {
+            self.draw(name, "")
+        } else {
+            Ok(())
         }
     }
 

@@ -49,11 +49,12 @@ impl Tunnel {
             .local()
             .port_forward(ReceiverStream::new(queue))
             .await;
-        let response = response.map_err(|status| match is_unknown_method(&status) {
-            true => Failure::from(format!(
+        let response = response.map_err(|status| if is_unknown_method(&status) {
+            Failure::from(format!(
                 "the node of task {task} is too old for port-forward: upgrade it with `swarm upgrade`"
-            )),
-            false => Failure::from(status),
+            ))
+        } else {
+            Failure::from(status)
         })?;
         Ok(Self {
             requests,

@@ -120,9 +120,10 @@ pub async fn run(flags: Recover, daemon: &Daemon) -> Result {
         }
         Ok(found) => {
             output::lines(adopted_lines(found.get_ref(), dry_run))?;
-            match dry_run || found.get_ref().without_data.is_empty() {
-                true => Ok(()),
-                false => Err(WITHOUT_DATA_ERROR.into()),
+            if dry_run || found.get_ref().without_data.is_empty() {
+                Ok(())
+            } else {
+                Err(WITHOUT_DATA_ERROR.into())
             }
         }
         // The error message lists problems that the user must review, one per line.
@@ -137,14 +138,16 @@ pub async fn run(flags: Recover, daemon: &Daemon) -> Result {
 }
 
 fn adopted_lines(found: &Adopted, dry_run: bool) -> Vec<String> {
-    let verb = match dry_run {
-        true => "`swarm recover --finish` would adopt",
-        false => "Adopted",
+    let verb = if dry_run {
+        "`swarm recover --finish` would adopt"
+    } else {
+        "Adopted"
     };
     // A node that is still missing may have these objects.
-    let absent = match dry_run && !found.missing.is_empty() {
-        true => "Not handed over yet",
-        false => "Lost",
+    let absent = if dry_run && !found.missing.is_empty() {
+        "Not handed over yet"
+    } else {
+        "Lost"
     };
     let (objects, nodes) = (counted(&found.objects), found.nodes.join(" "));
     let mut lines = vec![format!("{verb} {objects}. Nodes: {nodes}")];
@@ -276,13 +279,14 @@ async fn recover_quorum(flags: Recover, daemon: &Daemon) -> Result {
         output::line(&format!("Retained log: {name}"))?;
     }
     if survey.replicas.is_empty() {
-        return match flags.dry_run {
-            true => Ok(()),
-            false => Err(format!(
+        return if flags.dry_run {
+            Ok(())
+        } else {
+            Err(format!(
                 "{} To restore from a retained log, run `swarm recover --from-log NAME`.",
                 survey.objection
             )
-            .into()),
+            .into())
         };
     }
     let head = ["MANAGER", "ADDRESS", "TERM", "LAST ENTRY", "HAS"]

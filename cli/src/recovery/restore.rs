@@ -93,11 +93,10 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     };
     let keys = flags.passphrase.for_reading()?;
     let (parent, name) = location::open_parent(file, &flags.access, Some(daemon)).await?;
-    let is_file = match location::is_url(file) {
-        true => {
-            name == CLUSTER_FILE || StateFile::parse(&name).is_some() || name.ends_with(".backup")
-        }
-        false => !Path::new(file).is_dir(),
+    let is_file = if location::is_url(file) {
+        name == CLUSTER_FILE || StateFile::parse(&name).is_some() || name.ends_with(".backup")
+    } else {
+        !Path::new(file).is_dir()
     };
     if !is_file {
         let destination = location::open(file, &flags.access, Some(daemon)).await?;
@@ -178,9 +177,10 @@ async fn everything(
     let (began, destination, keys) = (Instant::now(), &archive.destination, &archive.keys);
     let mut inspected = states::inspect(daemon, (destination, paths), keys, flags.rehearse).await?;
     let earlier = nodes_before_restore(&inspected);
-    let resumed = match flags.dry_run {
-        true => None,
-        false => origin(daemon, &mut inspected, flags.rehearse).await?,
+    let resumed = if flags.dry_run {
+        None
+    } else {
+        origin(daemon, &mut inspected, flags.rehearse).await?
     };
     let state = if let Some(state) = resumed {
         output::line(
@@ -203,9 +203,10 @@ async fn everything(
         output::line(&format!("Restoring {}.", destination.show(path)))?;
         let done =
             output::warned(states::send(daemon, (destination, path), keys, flags.options()).await?);
-        match flags.rehearse {
-            true => rehearsal::show_start(&done, flags.node_count)?,
-            false => show_join(&done)?,
+        if flags.rehearse {
+            rehearsal::show_start(&done, flags.node_count)?
+        } else {
+            show_join(&done)?
         }
         state
     };
@@ -325,11 +326,10 @@ async fn origin(
     }
     let cluster = daemon.cluster().await?;
     if cluster.rehearsal != is_rehearsal {
-        return Err(match is_rehearsal {
-            true => "this node is a manager of a real swarm: rehearse on a host that is in none",
-            false => {
-                "this node runs a rehearsal: end it with `swarm leave --force`, and then restore"
-            }
+        return Err(if is_rehearsal {
+            "this node is a manager of a real swarm: rehearse on a host that is in none"
+        } else {
+            "this node runs a rehearsal: end it with `swarm leave --force`, and then restore"
         }
         .into());
     }

@@ -80,9 +80,10 @@ pub(super) fn candidates(destination: &Destination, inventory: &Inventory) -> Ve
         let series = (&it.file.writer, is_from_the_future(it.file.time, now));
         let count: &mut usize = counts.entry(series).or_default();
         *count += 1;
-        match it.file.writer == MANUAL {
-            true => *count <= OF_COMMANDS_MAX,
-            false => *count <= OF_MANAGER_MAX,
+        if it.file.writer == MANUAL {
+            *count <= OF_COMMANDS_MAX
+        } else {
+            *count <= OF_MANAGER_MAX
         }
     });
     let dated = last.map(|it| it.path.clone()).take(CANDIDATES_MAX);

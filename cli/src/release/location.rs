@@ -86,9 +86,10 @@ async fn download(url: &str, limit: u64) -> io::Result<Vec<u8>> {
 /// Starts the first downloader that is installed. A transfer times out if it stalls for a minute.
 fn start_download(url: &str) -> io::Result<Child> {
     // HTTPS must not be redirected to HTTP, and wget cannot limit the protocols.
-    let (redirects, wget) = match url.starts_with("https:") {
-        true => ("=https", "-q -T 60 -O - --max-redirect=0"),
-        false => ("=https,http", "-q -T 60 -O -"),
+    let (redirects, wget) = if url.starts_with("https:") {
+        ("=https", "-q -T 60 -O - --max-redirect=0")
+    } else {
+        ("=https,http", "-q -T 60 -O -")
     };
     let curl =
         format!("-fsSL --globoff --proto-redir {redirects} --connect-timeout 30 --speed-time 60");

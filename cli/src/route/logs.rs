@@ -58,9 +58,12 @@ pub async fn run(flags: Logs, daemon: &Daemon) -> Result {
     let may_be_cut = wanted.is_none_or(|lines| lines > LOG_TAIL_MAX);
     while let Some(message) = messages.message().await? {
         count += message.lines.len();
-        output::lines(message.lines.iter().map(|line| match is_json {
-            true => as_json(line).to_string(),
-            false => text(line),
+        output::lines(message.lines.iter().map(|line| {
+            if is_json {
+                as_json(line).to_string()
+            } else {
+                text(line)
+            }
         }))?;
         for why in message.missing {
             output::warn(&format!("the log lacks the requests to {why}"));
@@ -71,9 +74,10 @@ pub async fn run(flags: Logs, daemon: &Daemon) -> Result {
             ));
         }
     }
-    match flags.follow {
-        true => Err("the access logs of all nodes have ended".into()),
-        false => Ok(()),
+    if flags.follow {
+        Err("the access logs of all nodes have ended".into())
+    } else {
+        Ok(())
     }
 }
 

@@ -347,9 +347,10 @@ fn route_lines(route: &Route) -> Vec<String> {
         put("ForwardAuthHeaders", &auth.headers.join(", "));
     }
     for (name, value) in &route.response_headers {
-        match value.is_empty() {
-            true => put("RemovedHeader", name),
-            false => put("Header", &format!("{name}: {value}")),
+        if value.is_empty() {
+            put("RemovedHeader", name)
+        } else {
+            put("Header", &format!("{name}: {value}"))
         }
     }
     put(

@@ -70,9 +70,12 @@ pub async fn run(flags: Logs, daemon: &Daemon) -> Result {
     {
         Err(failure) if failure.is_missing() => {
             let task = task(&flags.service, &engine).await;
-            let explain = |other: Failure| match other.is_missing() {
-                true => Failure::Several(vec![failure, NO_TASK.into()]),
-                false => other,
+            let explain = |other: Failure| {
+                if other.is_missing() {
+                    Failure::Several(vec![failure, NO_TASK.into()])
+                } else {
+                    other
+                }
             };
             ("tasks", task.map_err(explain)?)
         }
@@ -110,9 +113,10 @@ pub async fn run(flags: Logs, daemon: &Daemon) -> Result {
         return Ok(());
     }
     while let Some(entry) = log.next_entry().await? {
-        match flags.json.is_set() {
-            true => output::json(&names.as_json(&entry.data, entry.stderr).await)?,
-            false => show(entry.stderr, &names.shown(&entry.data).await)?,
+        if flags.json.is_set() {
+            output::json(&names.as_json(&entry.data, entry.stderr).await)?
+        } else {
+            show(entry.stderr, &names.shown(&entry.data).await)?
         }
     }
     Ok(())
@@ -176,9 +180,10 @@ impl<'a> Names<'a> {
     /// Formats a log line for display. In `line`, the daemon has put the timestamp (if requested)
     /// and the task details before the message.
     async fn shown(&mut self, line: &[u8]) -> Vec<u8> {
-        let (time, rest) = match self.flags.timestamps {
-            true => first_word(line),
-            false => (String::new(), line),
+        let (time, rest) = if self.flags.timestamps {
+            first_word(line)
+        } else {
+            (String::new(), line)
         };
         let (details, text) = first_word(rest);
         let mut shown = Vec::with_capacity(line.len() + 64);
@@ -245,9 +250,12 @@ impl<'a> Names<'a> {
             return name.clone();
         }
         let no_trunc = self.flags.no_trunc;
-        let short = |id: &str| match no_trunc {
-            true => id.to_owned(),
-            false => id.chars().take(SHORT_ID).collect(),
+        let short = |id: &str| {
+            if no_trunc {
+                id.to_owned()
+            } else {
+                id.chars().take(SHORT_ID).collect()
+            }
         };
         let mut name = service.clone();
         let mut host = short(&node);

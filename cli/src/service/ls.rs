@@ -224,9 +224,10 @@ fn show_ports(ports: &[PortConfig]) -> String {
     let shown: Vec<_> = runs
         .into_iter()
         .map(|(published, target, length, (address, protocol))| {
-            let address = match address.contains(':') {
-                true => format!("[{address}]"),
-                false => address.to_owned(),
+            let address = if address.contains(':') {
+                format!("[{address}]")
+            } else {
+                address.to_owned()
             };
             format!(
                 "{address}:{}->{}/{protocol}",
@@ -251,9 +252,10 @@ fn show_route(route: &swarm_proto::v1::Route) -> String {
         ("timeout", route.timeout.is_some()),
     ];
     let names: Vec<&str> = options.iter().filter(|it| it.1).map(|it| it.0).collect();
-    match names.is_empty() {
-        true => route.to_string(),
-        false => format!("{route} ({})", names.join(" ")),
+    if names.is_empty() {
+        route.to_string()
+    } else {
+        format!("{route} ({})", names.join(" "))
     }
 }
 

@@ -199,9 +199,10 @@ impl Display {
             };
             return Err(self.progress.hook_failure().unwrap_or_else(why).into());
         }
-        let text = match self.progress.is_job() {
-            true => "job complete".to_owned(),
-            false => format!("verify: Service {shown} converged"),
+        let text = if self.progress.is_job() {
+            "job complete".to_owned()
+        } else {
+            format!("verify: Service {shown} converged")
         };
         if !self.progress.awaits_first_run() {
             self.screen.draw("verify", &text)?;

@@ -32,9 +32,10 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
         };
     }
     let old = get(daemon, &flags.service).await?.spec.unwrap_or_default();
-    let networks = match flags.network_rm.is_empty() {
-        true => Vec::new(),
-        false => daemon.networks(Default::default()).await?,
+    let networks = if flags.network_rm.is_empty() {
+        Vec::new()
+    } else {
+        daemon.networks(Default::default()).await?
     };
     let shown = |text: &String| {
         networks

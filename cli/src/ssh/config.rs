@@ -53,9 +53,10 @@ impl Config {
         let own = self
             .get("connecttimeout")
             .and_then(|it| it.parse::<u32>().ok());
-        Duration::from_secs(own.map_or(0, u64::from)).max(match is_attended {
-            true => ATTENDED_TIMEOUT,
-            false => UNATTENDED_TIMEOUT,
+        Duration::from_secs(own.map_or(0, u64::from)).max(if is_attended {
+            ATTENDED_TIMEOUT
+        } else {
+            UNATTENDED_TIMEOUT
         })
     }
 

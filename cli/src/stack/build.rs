@@ -42,9 +42,10 @@ pub async fn possible(daemon: &Daemon, mut builds: ByService<Build>) -> Result<B
             return true;
         };
         let image = &build.image;
-        match build.is_named {
-            true => output::warn(&at(build, format!("is ignored, so {image} must already be in the cluster or its registry: {why}"))),
-            false => errors.push(at(build, format!("cannot build the image: {why}; use --no-build for the {image} that was last pushed"))),
+        if build.is_named {
+            output::warn(&at(build, format!("is ignored, so {image} must already be in the cluster or its registry: {why}")))
+        } else {
+            errors.push(at(build, format!("cannot build the image: {why}; use --no-build for the {image} that was last pushed")))
         }
         false
     });

@@ -174,28 +174,29 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
     }
     stack.warnings.iter().for_each(|text| output::warn(text));
     warn_about_external_volumes(daemon, &stack.external_volumes).await;
-    let builds = match flags.no_build {
-        true => BTreeMap::new(),
-        false => build::possible(daemon, std::mem::take(&mut stack.builds)).await?,
+    let builds = if flags.no_build {
+        BTreeMap::new()
+    } else {
+        build::possible(daemon, std::mem::take(&mut stack.builds)).await?
     };
-    let pushed = match flags.dry_run {
-        true => BTreeMap::new(),
-        false => {
-            build::run(
-                daemon,
-                &flags.stack,
-                &stack.services,
-                &builds,
-                flags.waiting.quiet,
-            )
-            .await?
-        }
+    let pushed = if flags.dry_run {
+        BTreeMap::new()
+    } else {
+        build::run(
+            daemon,
+            &flags.stack,
+            &stack.services,
+            &builds,
+            flags.waiting.quiet,
+        )
+        .await?
     };
     let known = services_of(daemon, &flags.stack).await?;
     let cluster = daemon.cluster().await?.spec.unwrap_or_default();
-    let networks = match known.is_empty() {
-        true => Vec::new(),
-        false => daemon.networks(Default::default()).await?,
+    let networks = if known.is_empty() {
+        Vec::new()
+    } else {
+        daemon.networks(Default::default()).await?
     };
     for spec in &mut stack.networks {
         equivalent::keep_gateways(spec, &networks);
@@ -240,10 +241,11 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
         .chain(stack.configs.into_iter().map(Part::Config))
         .chain(stack.services.into_iter().map(Part::Service));
     let parts: Vec<Part> = parts.collect();
-    let plan = match flags.waiting.detach {
-        true => send(daemon, parts).await,
+    let plan = if flags.waiting.detach {
+        send(daemon, parts).await
+    } else {
         // If the first request was committed after all, the next one joins its deployment.
-        false => retry::across_failover(async || send(daemon, parts.clone()).await).await,
+        retry::across_failover(async || send(daemon, parts.clone()).await).await
     };
     let plan = plan.map_err(|failure| errors::located(failure, &stack.places))?;
     if flags.format.is_json(flags.dry_run) {
@@ -270,9 +272,10 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
 
 /// Fails if the managers are too old for `--rollback-on-failure`, which they would ignore.
 async fn check_rollback(daemon: &Daemon, stack: &str) -> Result {
-    match history::get(daemon, stack).await?.records_outcomes {
-        true => Ok(()),
-        false => Err("--rollback-on-failure needs a newer swarmd on every manager: upgrade them, or deploy without it".into()),
+    if history::get(daemon, stack).await?.records_outcomes {
+        Ok(())
+    } else {
+        Err("--rollback-on-failure needs a newer swarmd on every manager: upgrade them, or deploy without it".into())
     }
 }
 
@@ -385,9 +388,10 @@ fn show(plan: &StackPlan, dry_run: bool) -> Result {
         .steps
         .iter()
         .any(|step| step.action() != StackAction::Keep);
-    match changes {
-        true => Ok(()),
-        false => output::line("Nothing to change."),
+    if changes {
+        Ok(())
+    } else {
+        output::line("Nothing to change.")
     }
 }
 
@@ -405,9 +409,10 @@ fn line(step: &StackStep, verb: &str) -> String {
         detail => format!(" ({detail})"),
     };
     let line = format!("{verb} {} {}{detail}", step.kind().word(), step.name);
-    match step.replaces_tasks {
-        true => format!("{line}: {REPLACES_TASKS}"),
-        false => line,
+    if step.replaces_tasks {
+        format!("{line}: {REPLACES_TASKS}")
+    } else {
+        line
     }
 }
 

@@ -92,9 +92,10 @@ pub fn keep_gateways(new: &mut NetworkSpec, networks: &[Network]) {
         {
             let default = subnet.hosts().find(|address| *address != subnet.network());
             keep_if(&old.gateway, &mut pool.gateway, |text| {
-                match text.is_empty() {
-                    true => default,
-                    false => text.parse().ok(),
+                if text.is_empty() {
+                    default
+                } else {
+                    text.parse().ok()
                 }
             });
         }

@@ -99,9 +99,12 @@ networks:
             env: &|_| None,
             env_files: &[],
             profiles: &[],
-            read: &|path| match path.ends_with("compose.yaml") {
-                true => Ok(FILE.into()),
-                false => Err(std::io::ErrorKind::NotFound.into()),
+            read: &|path| {
+                if path.ends_with("compose.yaml") {
+                    Ok(FILE.into())
+                } else {
+                    Err(std::io::ErrorKind::NotFound.into())
+                }
             },
         };
         swarm_compose::load("shop", &input).unwrap().places

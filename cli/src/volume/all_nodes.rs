@@ -167,11 +167,12 @@ fn copies_on<'a>(inventory: &'a Inventory, node: &str) -> Result<Vec<VolumeCopy<
     }
     found.retain(|copy| copy.is_on(node));
     let mut members = inventory.nodes.values();
-    match found.is_empty() && !members.any(|one| refers_to_node(node, &one.id, one.hostname())) {
-        true => Err(Failure::Missing(format!(
+    if found.is_empty() && !members.any(|one| refers_to_node(node, &one.id, one.hostname())) {
+        Err(Failure::Missing(format!(
             "Error response from daemon: node {node} not found"
-        ))),
-        false => Ok(found),
+        )))
+    } else {
+        Ok(found)
     }
 }
 
@@ -234,9 +235,10 @@ async fn removed_services<'a>(
 /// Lists the first few slots, and marks those of the `removed` services.
 fn used_by(bindings: &[VolumeBinding], removed: &BTreeSet<&str>) -> String {
     slot_list(bindings, |binding| {
-        match removed.contains(binding.service_name.as_str()) {
-            true => format!("{} (removed)", binding.slot_name()),
-            false => binding.slot_name(),
+        if removed.contains(binding.service_name.as_str()) {
+            format!("{} (removed)", binding.slot_name())
+        } else {
+            binding.slot_name()
         }
     })
 }

@@ -49,9 +49,10 @@ impl Locations {
     /// Like [`Self::fetch`], but needs no quorum if `node` is the connected node.
     pub async fn fetch_for(daemon: &Daemon, name: &str, node: Option<&str>) -> Result<Self> {
         let known = Self::local(daemon).await?;
-        match node.is_some_and(|node| known.is_own(node)) {
-            true => Ok(known),
-            false => Self::fetch(daemon, name).await,
+        if node.is_some_and(|node| known.is_own(node)) {
+            Ok(known)
+        } else {
+            Self::fetch(daemon, name).await
         }
     }
 
@@ -100,9 +101,10 @@ impl Locations {
 
     /// Returns the `node_id` of a request for this node: empty for the connected one.
     pub fn address(&self, node_id: &str) -> String {
-        match node_id == self.own.node_id {
-            true => String::new(),
-            false => node_id.to_owned(),
+        if node_id == self.own.node_id {
+            String::new()
+        } else {
+            node_id.to_owned()
         }
     }
 

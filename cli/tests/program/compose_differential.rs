@@ -36,9 +36,10 @@ fn run(program: &Path, args: &[&str], dir: &Path) -> Result<Output, String> {
     let warnings = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(!warnings.contains("panicked at"), "{warnings}");
     let text = String::from_utf8(output.stdout).unwrap();
-    match output.status.success() {
-        true => Ok(Output { text, warnings }),
-        false => Err(warnings),
+    if output.status.success() {
+        Ok(Output { text, warnings })
+    } else {
+        Err(warnings)
     }
 }
 

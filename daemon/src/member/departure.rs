@@ -20,9 +20,10 @@ impl Membership {
                 .any(|node| node.departure() == departure)
         };
         // The containers of a restarting swarmd keep running, so it does not wait for a leader.
-        let (awaits_leader, limit) = match departure == Departure::Shutdown && is_new {
-            true => (true, SHUTDOWN_ANNOUNCE_TIMEOUT),
-            false => (false, ANNOUNCE_TIMEOUT),
+        let (awaits_leader, limit) = if departure == Departure::Shutdown && is_new {
+            (true, SHUTDOWN_ANNOUNCE_TIMEOUT)
+        } else {
+            (false, ANNOUNCE_TIMEOUT)
         };
         let limit = limit + session.borrow().timing.allowance / 2;
         async move {

@@ -169,15 +169,14 @@ impl Node {
                 .into(),
             ..Default::default()
         };
-        let material = match !is_gathering && token.matches_root(&member.identity.root_digest()) {
+        let material = if !is_gathering && token.matches_root(&member.identity.root_digest()) {
             // The node already got a certificate from this manager in an earlier attempt.
-            true => member.identity.material(),
-            false => {
-                first_response(remotes, |remote| {
-                    request_with(net, remote, &root, certificate_request.clone()).boxed()
-                })
-                .await?
-            }
+            member.identity.material()
+        } else {
+            first_response(remotes, |remote| {
+                request_with(net, remote, &root, certificate_request.clone()).boxed()
+            })
+            .await?
         };
         let handed = [
             ("task", holdings.tasks.len()),

@@ -32,9 +32,10 @@ impl Node {
             (None, NOT_IN_A_SWARM) => self.holds_membership(),
             (None, reason) => reason == REPLACED,
         };
-        match differs || self.check_same_dir().is_err() {
-            true => Err(Status::failed_precondition(REPLACED)),
-            false => Ok(()),
+        if differs || self.check_same_dir().is_err() {
+            Err(Status::failed_precondition(REPLACED))
+        } else {
+            Ok(())
         }
     }
 

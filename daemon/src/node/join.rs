@@ -95,10 +95,11 @@ impl Node {
             None,
         );
         let entered = entered.await?;
-        match gathering {
+        if gathering {
             // Such a manager accepts no session until the recovery is finished.
-            true => *member = Some(entered),
-            false => self.confirm_init(&mut member, entered).await?,
+            *member = Some(entered);
+        } else {
+            self.confirm_init(&mut member, entered).await?
         }
         Ok(response)
     }
@@ -112,9 +113,10 @@ impl Node {
     /// node is then a member, and its agent keeps trying.
     pub async fn join(&self, request: JoinClusterRequest) -> Result<JoinClusterResponse, Status> {
         let joined = self.join_as_it_is(request.clone()).await;
-        match joined.is_err() && self.leave_if_forgotten(&request.token).await? {
-            true => self.join_as_it_is(request).await,
-            false => joined,
+        if joined.is_err() && self.leave_if_forgotten(&request.token).await? {
+            self.join_as_it_is(request).await
+        } else {
+            joined
         }
     }
 
@@ -156,9 +158,12 @@ impl Node {
         };
         if !lost {
             let is_stranded = (member.iter()).any(|it| is_cut_off(&it.agent.session().borrow()));
-            (self.check_not_in_swarm(member.as_ref())).map_err(|status| match is_stranded {
-                true => Status::new(status.code(), format!("{} {OTHER_ROOT}", status.message())),
-                false => status,
+            (self.check_not_in_swarm(member.as_ref())).map_err(|status| {
+                if is_stranded {
+                    Status::new(status.code(), format!("{} {OTHER_ROOT}", status.message()))
+                } else {
+                    status
+                }
             })?;
         }
         if request.remotes.is_empty() {

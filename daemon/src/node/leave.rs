@@ -99,9 +99,10 @@ impl Node {
         slot: &mut Option<Membership>,
     ) -> Result<LeaveClusterResponse, Status> {
         self.check_data_dir(slot.as_ref())?;
-        let reason = match self.has_run_twice(slot.as_ref()) {
-            true => Reason::Copied,
-            false => Reason::Left,
+        let reason = if self.has_run_twice(slot.as_ref()) {
+            Reason::Copied
+        } else {
+            Reason::Left
         };
         // A record follows its volume's identity when its node is down, here to outdated data.
         if let Some(copies) = self.env.volumes.copies().filter(|_| self.is_copy()) {

@@ -76,9 +76,10 @@ impl Node {
         let (state, mut members) = (raft.store().state(), raft.members());
         members.sort_by_key(|member| member.raft_id != raft.raft_id());
         let requests = members.iter().map(|member| async {
-            let replica = match member.raft_id == raft.raft_id() {
-                true => quorum_recovery::replica(&raft).await,
-                false => quorum_recovery::query_replica(&identity, member.addr.clone()).await,
+            let replica = if member.raft_id == raft.raft_id() {
+                quorum_recovery::replica(&raft).await
+            } else {
+                quorum_recovery::query_replica(&identity, member.addr.clone()).await
             };
             let hostname = state.hostname_of(&member.node_id);
             Replica {

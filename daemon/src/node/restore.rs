@@ -110,12 +110,13 @@ impl Node {
         let own = self.env.containers.iter().flat_map(|it| it.volumes());
         let names = own.map(|view| view.volume.name);
         let known = Vec::from_iter(names.filter(|it| backup.volumes_named(it).next().is_some()));
-        match known.is_empty() {
-            true => Ok(()),
-            false => Err(Status::failed_precondition(format!(
+        if known.is_empty() {
+            Ok(())
+        } else {
+            Err(Status::failed_precondition(format!(
                 "this host has volumes with the names of the backup's ({}), and a rehearsal must not change them: use a spare host, or remove them with `swarm volume rm`",
                 known.join(", ")
-            ))),
+            )))
         }
     }
 }

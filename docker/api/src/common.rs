@@ -86,9 +86,10 @@ pub fn has_label(labels: &BTreeMap<String, String>, wanted: &str) -> bool {
 /// # Errors
 /// Fails unless the value [is unset](is_unset).
 pub fn reject_if_set(feature: &str, value: &Value) -> Result<(), ConvertError> {
-    match is_unset(value) {
-        true => Ok(()),
-        false => Err(ConvertError::unsupported(feature)),
+    if is_unset(value) {
+        Ok(())
+    } else {
+        Err(ConvertError::unsupported(feature))
     }
 }
 

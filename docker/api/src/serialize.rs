@@ -16,9 +16,10 @@ pub fn non_default<T: Default + PartialEq>(value: T) -> Option<T> {
 /// Writes a whole number without a fraction: `0`, not `0.0`. For `#[serde(serialize_with)]`.
 pub(crate) fn float<S: Serializer>(value: &f64, serializer: S) -> Result<S::Ok, S::Error> {
     let whole = *value as i64;
-    match whole as f64 == *value {
-        true => serializer.serialize_i64(whole),
-        false => serializer.serialize_f64(*value),
+    if whole as f64 == *value {
+        serializer.serialize_i64(whole)
+    } else {
+        serializer.serialize_f64(*value)
     }
 }
 

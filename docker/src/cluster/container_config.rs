@@ -61,9 +61,10 @@ pub fn references(config: &mut Value, mut change: impl FnMut(ReferenceKind, &str
         let changed = std::mem::take(endpoints)
             .into_iter()
             .map(|(name, endpoint)| {
-                let name = match is_builtin(&name) {
-                    true => name,
-                    false => change(ReferenceKind::Network, &name),
+                let name = if is_builtin(&name) {
+                    name
+                } else {
+                    change(ReferenceKind::Network, &name)
                 };
                 (name, endpoint)
             });

@@ -42,12 +42,12 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         .query
         .clone()
         .with("filters", &filters.without(&MANAGER_FILTERS).text());
-    let theirs = match everything {
-        true => theirs.with("all", "1"),
-        false if filters.is_of_any(&MANAGER_FILTERS) && limit.is_some() => {
-            theirs.with("limit", "").with("all", "1")
-        }
-        false => theirs,
+    let theirs = if everything {
+        theirs.with("all", "1")
+    } else if filters.is_of_any(&MANAGER_FILTERS) && limit.is_some() {
+        theirs.with("limit", "").with("all", "1")
+    } else {
+        theirs
     };
     let request = NodeRequest::get("/containers/json").with(theirs);
     let targets = members.ready().filter(|member| of_node(member));

@@ -89,9 +89,10 @@ async fn resolve(
         named.insert((to, name.to_owned()));
         name.to_owned()
     });
-    let overlays = match named.iter().any(|(to, _)| *to == ReferenceKind::Network) {
-        true => api.networks(ListNetworksRequest::default()).await?,
-        false => Vec::new(),
+    let overlays = if named.iter().any(|(to, _)| *to == ReferenceKind::Network) {
+        api.networks(ListNetworksRequest::default()).await?
+    } else {
+        Vec::new()
     };
     let (mut pins, mut volumes, mut of_nodes) = (Vec::new(), Vec::new(), Vec::new());
     let mut theirs: BTreeMap<(ReferenceKind, String), String> = BTreeMap::new();

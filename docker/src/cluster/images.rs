@@ -236,9 +236,10 @@ fn done_by_holders<T>(
         }
     }
     if failed.is_empty() {
-        return match done.is_empty() {
-            true => Err(missing(image)),
-            false => Ok(done),
+        return if done.is_empty() {
+            Err(missing(image))
+        } else {
+            Ok(done)
         };
     }
     let failed = failed.iter().map(|(node, why)| format!("{node}: {why}"));

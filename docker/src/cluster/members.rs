@@ -94,9 +94,10 @@ impl Members {
         let mut members: Vec<Member> = (nodes.into_iter().zip(&hostnames))
             .map(|(node, name)| {
                 let same = hostnames.iter().filter(|other| *other == name).count();
-                let name = match same == 1 && !name.is_empty() {
-                    true => name.clone(),
-                    false => node.id.clone(),
+                let name = if same == 1 && !name.is_empty() {
+                    name.clone()
+                } else {
+                    node.id.clone()
                 };
                 Member { node, name }
             })
@@ -335,9 +336,10 @@ async fn json<T: DeserializeOwned>(response: http::Response<Incoming>) -> Result
         }
         whole.extend_from_slice(&data);
     }
-    let value = match whole.is_empty() {
-        true => Value::Null,
-        false => serde_json::from_slice(&whole).map_err(|error| broken(error.to_string()))?,
+    let value = if whole.is_empty() {
+        Value::Null
+    } else {
+        serde_json::from_slice(&whole).map_err(|error| broken(error.to_string()))?
     };
     let decoded = decode(value).map_err(|error| broken(error.to_string()))?;
     Ok(decoded.value)

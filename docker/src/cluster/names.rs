@@ -152,9 +152,10 @@ pub fn entry_action(
             None => EntryAction::Remove,
         };
     }
-    match containers.any(|line| line.id == entry.docker_id) {
-        true => EntryAction::Keep,
-        false => EntryAction::Remove,
+    if containers.any(|line| line.id == entry.docker_id) {
+        EntryAction::Keep
+    } else {
+        EntryAction::Remove
     }
 }
 

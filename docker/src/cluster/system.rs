@@ -79,9 +79,10 @@ fn node_status(engine: &Info) -> String {
 pub async fn disk_usage(req: ApiRequest) -> ApiResult {
     let (members, entries) = tokio::try_join!(Members::of(&req.api), entries::all(&req.api))?;
     let mut total = requested(&req)?;
-    let query = match req.version < TYPE_SINCE {
-        true => req.query.clone().with("type", ""),
-        false => req.query.clone(),
+    let query = if req.version < TYPE_SINCE {
+        req.query.clone().with("type", "")
+    } else {
+        req.query.clone()
     };
     let request = NodeRequest::get("/system/df").with(query);
     let replies = fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await;

@@ -96,14 +96,15 @@ async fn holders<'a>(
             .filter_map(lost)
             .map(|member| member.name.as_str()),
     );
-    match unresponsive.is_empty() || !found.is_empty() {
-        true => Ok(found),
+    if unresponsive.is_empty() || !found.is_empty() {
+        Ok(found)
+    } else {
         // The volume may be on an unreachable node. Do not report it as missing, or the client
         // could create an empty duplicate on another node.
-        false => Err(ApiError::unavailable(format!(
+        Err(ApiError::unavailable(format!(
             "cannot locate volume {name}: it may be on an unreachable node ({})",
             unresponsive.join(", ")
-        ))),
+        )))
     }
 }
 

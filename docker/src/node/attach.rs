@@ -27,9 +27,10 @@ pub(super) struct Streams {
 
 impl Streams {
     pub fn content_type(&self, version: ApiVersion) -> &'static str {
-        match !self.tty && version >= MULTIPLEXED_SINCE {
-            true => MULTIPLEXED,
-            false => RAW,
+        if !self.tty && version >= MULTIPLEXED_SINCE {
+            MULTIPLEXED
+        } else {
+            RAW
         }
     }
 
@@ -39,9 +40,12 @@ impl Streams {
             Channel::Stdout => self.stdout,
             Channel::Stderr => self.stderr,
         };
-        wanted.then(|| match self.tty {
-            true => data.clone(),
-            false => frame(channel, data),
+        wanted.then(|| {
+            if self.tty {
+                data.clone()
+            } else {
+                frame(channel, data)
+            }
         })
     }
 }

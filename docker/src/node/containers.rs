@@ -61,9 +61,10 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
     }
     tasks::inspect(&req.api, handle, &mut view).await;
     let context = show::Context::of(&req).await?;
-    let sizes = match req.query.flag("size") {
-        true => Some(handle.sizes(&view.docker_id).await?),
-        false => None,
+    let sizes = if req.query.flag("size") {
+        Some(handle.sizes(&view.docker_id).await?)
+    } else {
+        None
     };
     let shown = show::inspect(&view, &context, &handle.exec_ids(&view), sizes);
     match tasks::namesake(&req.api, &view, reference).await {
@@ -74,9 +75,10 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
 
 /// Responds with 204, or with 304 if nothing changed.
 fn changed(changed: bool) -> ApiResult {
-    Ok(empty(match changed {
-        true => StatusCode::NO_CONTENT,
-        false => StatusCode::NOT_MODIFIED,
+    Ok(empty(if changed {
+        StatusCode::NO_CONTENT
+    } else {
+        StatusCode::NOT_MODIFIED
     }))
 }
 

@@ -50,16 +50,19 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
         repo_tags: image.tags,
         repo_digests: image.digests,
         comment: image.comment,
-        created: match image.created.is_empty() && req.version < ApiVersion(1, 44) {
-            true => time(None),
-            false => image.created,
+        created: if image.created.is_empty() && req.version < ApiVersion(1, 44) {
+            time(None)
+        } else {
+            image.created
         },
         docker_version: image.docker_version,
         author: image.author,
-        config: match req.version < ApiVersion(1, 50) {
-            true => with_defaults(&image.config),
-            false if image.config.is_null() => json!({}),
-            false => image.config,
+        config: if req.version < ApiVersion(1, 50) {
+            with_defaults(&image.config)
+        } else if image.config.is_null() {
+            json!({})
+        } else {
+            image.config
         },
         architecture: image.architecture,
         variant: image.variant,

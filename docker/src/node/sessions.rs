@@ -50,15 +50,17 @@ impl Attachment {
             stderr: is_wanted("stderr"),
             detach_keys: if tty { keys } else { Vec::new() },
         };
-        let session = match query.flag("stream") {
-            true => Some(handle.attach(reference, streams.stdin).await?),
-            false => None,
+        let session = if query.flag("stream") {
+            Some(handle.attach(reference, streams.stdin).await?)
+        } else {
+            None
         };
         // Read the log after attaching, so output between the two calls is duplicated rather than
         // lost.
-        let earlier = match query.flag("logs") {
-            true => Some(handle.logs(reference, Default::default()).await?),
-            false => None,
+        let earlier = if query.flag("logs") {
+            Some(handle.logs(reference, Default::default()).await?)
+        } else {
+            None
         };
         Ok(Self {
             streams,
@@ -72,9 +74,10 @@ impl Attachment {
             // Wait, because Python clients lose stream data that arrives together with the headers.
             tokio::time::sleep(HEADER_DELAY).await;
             while let Some(Ok(line)) = futures::StreamExt::next(&mut lines).await {
-                let channel = match line.stderr {
-                    true => Channel::Stderr,
-                    false => Channel::Stdout,
+                let channel = if line.stderr {
+                    Channel::Stderr
+                } else {
+                    Channel::Stdout
                 };
                 let written = self
                     .streams
@@ -214,9 +217,10 @@ pub async fn exec_start(mut req: ApiRequest) -> ApiResult {
         stdin: config.attach_stdin,
         stdout: config.attach_stdout,
         stderr: config.attach_stderr,
-        detach_keys: match exec.tty {
-            true => detach_keys(&config.detach_keys)?,
-            false => Vec::new(),
+        detach_keys: if exec.tty {
+            detach_keys(&config.detach_keys)?
+        } else {
+            Vec::new()
         },
     };
     let content_type = streams.content_type(req.version);
@@ -231,9 +235,10 @@ pub async fn exec_start(mut req: ApiRequest) -> ApiResult {
                 Err(error) => {
                     let text =
                         Bytes::from(format!("{}\r\n", swarm_text::escape(&error.to_string())));
-                    let written = match streams.tty {
-                        true => text,
-                        false => frame(Channel::Stdout, &text),
+                    let written = if streams.tty {
+                        text
+                    } else {
+                        frame(Channel::Stdout, &text)
                     };
                     let _ = client.write_all(&written).await;
                     let _ = client.shutdown().await;

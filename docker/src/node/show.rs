@@ -95,9 +95,12 @@ pub fn summary(
     let progress = container.progress.clone().unwrap_or_default();
     let words = spec.command.iter().chain(&spec.args).enumerate();
     let command: Vec<String> = words
-        .map(|(at, word)| match at > 0 && word.contains(' ') {
-            true => format!("'{word}'"),
-            false => word.clone(),
+        .map(|(at, word)| {
+            if at > 0 && word.contains(' ') {
+                format!("'{word}'")
+            } else {
+                word.clone()
+            }
         })
         .collect();
     let stored = StoredRequest::of(container);
@@ -125,9 +128,10 @@ pub fn summary(
         status: status::status(&progress, now()),
         host_config: SummaryHostConfig {
             network_mode: network::network_mode(view, names),
-            annotations: match context.version >= ANNOTATIONS_SINCE {
-                true => stored.decode_host_config().annotations,
-                false => BTreeMap::new(),
+            annotations: if context.version >= ANNOTATIONS_SINCE {
+                stored.decode_host_config().annotations
+            } else {
+                BTreeMap::new()
             },
         },
         network_settings: SummaryNetworkSettings {

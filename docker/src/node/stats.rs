@@ -140,12 +140,11 @@ pub async fn stats(req: ApiRequest) -> ApiResult {
     }
     let first = handle.stats(&view.docker_id).await?;
     if !stream {
-        let before = match is_one_shot {
-            true => None,
-            false => {
-                tokio::time::sleep(INTERVAL).await;
-                first.clone()
-            }
+        let before = if is_one_shot {
+            None
+        } else {
+            tokio::time::sleep(INTERVAL).await;
+            first.clone()
         };
         let now = match before {
             Some(_) => handle.stats(&view.docker_id).await?,

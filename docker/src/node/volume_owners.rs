@@ -43,9 +43,10 @@ fn ownership(owners: Vec<BTreeMap<String, String>>) -> Result<VolumeOwnership, A
             "invalid owners: expected at most {OWNERS_MAX} owners, each with non-empty label keys and at most {LABEL_BYTES_MAX} bytes of labels"
         )));
     }
-    let access = match owners.is_empty() {
-        true => VolumeAccess::Admins,
-        false => VolumeAccess::Assigned,
+    let access = if owners.is_empty() {
+        VolumeAccess::Admins
+    } else {
+        VolumeAccess::Assigned
     };
     let owners = owners.into_iter().map(|labels| VolumeOwner {
         service_id: String::new(),

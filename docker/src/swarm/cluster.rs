@@ -308,8 +308,9 @@ pub async fn unlock(mut req: ApiRequest) -> ApiResult {
 /// Returns an empty string for the listen address that Docker clients send if the user gives none.
 /// The node then listens on the port of its advertised address.
 fn explicit_listen_addr(addr: String) -> String {
-    match addr == format!("0.0.0.0:{API_PORT}") {
-        true => String::new(),
-        false => addr,
+    if addr == format!("0.0.0.0:{API_PORT}") {
+        String::new()
+    } else {
+        addr
     }
 }

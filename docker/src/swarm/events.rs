@@ -73,9 +73,10 @@ pub async fn stream(req: ApiRequest) -> ApiResult {
         }
     }
     last.sort_by_key(|event| event.time_nano);
-    let tasks = match wants_tasks && until.is_none_or(|until| until > now) {
-        true => journal::follow(&req.api, &[ObjectKind::Task], now, until).await?,
-        false => stream::pending().boxed(),
+    let tasks = if wants_tasks && until.is_none_or(|until| until > now) {
+        journal::follow(&req.api, &[ObjectKind::Task], now, until).await?
+    } else {
+        stream::pending().boxed()
     };
     let wanted = move |event: &Arc<Event>| {
         filter::passes(event, &filters) && until.is_none_or(|until| event.time_nano <= until)

@@ -136,9 +136,10 @@ impl LogQuery {
         } else {
             Channel::Stdout
         };
-        Some(match framed {
-            true => frame(channel, &text),
-            false => text.freeze(),
+        Some(if framed {
+            frame(channel, &text)
+        } else {
+            text.freeze()
         })
     }
 }
@@ -197,15 +198,14 @@ pub async fn of_service(req: ApiRequest) -> ApiResult {
         .chain(ended.tasks)
         .map(|(start, task)| (start, readers.clone().shown(task, finite.clone())))
         .collect();
-    let lines = match request.follow {
-        true => {
-            let live = followed(readers, service.id, request, known).await?;
-            merged(logs)
-                .chain(omissions)
-                .chain(wanted.ending_on_time(live))
-                .boxed()
-        }
-        false => merged(logs).chain(omissions).boxed(),
+    let lines = if request.follow {
+        let live = followed(readers, service.id, request, known).await?;
+        merged(logs)
+            .chain(omissions)
+            .chain(wanted.ending_on_time(live))
+            .boxed()
+    } else {
+        merged(logs).chain(omissions).boxed()
     };
     Ok(written(
         wanted,
@@ -432,18 +432,21 @@ async fn followed(
         };
         let has_run = |task: &Task| task.state() >= TaskState::Running && !task.node_id.is_empty();
         let new = task.filter(|task| has_run(task) && known.insert(task.id.clone()));
-        ready(new.map(|task| match there {
-            true => readers.clone().shown(task, request.clone()),
-            // Read a new task's log from the start. Connect anew, because an earlier failure to
-            // reach the node is cached and may no longer apply.
-            false => readers.reconnected().shown(
-                task,
-                LogsRequest {
-                    follow: true,
-                    until: request.until,
-                    ..LogsRequest::default()
-                },
-            ),
+        ready(new.map(|task| {
+            if there {
+                readers.clone().shown(task, request.clone())
+            } else {
+                // Read a new task's log from the start. Connect anew, because an earlier failure to
+                // reach the node is cached and may no longer apply.
+                readers.reconnected().shown(
+                    task,
+                    LogsRequest {
+                        follow: true,
+                        until: request.until,
+                        ..LogsRequest::default()
+                    },
+                )
+            }
         }))
     });
     Ok(logs.flatten_unordered(None).boxed())
@@ -456,10 +459,14 @@ fn details(task: &Task, with_slot: bool) -> String {
         "com.docker.swarm.node.id={},com.docker.swarm.service.id={},com.docker.swarm.task.id={}",
         task.node_id, task.service_id, task.id
     );
-    match with_slot {
-        true if task.is_one_off() => format!("{ids},slot={}", task_position(task)),
-        true => format!("{ids},slot={}", task.slot),
-        false => ids,
+    if with_slot {
+        if task.is_one_off() {
+            format!("{ids},slot={}", task_position(task))
+        } else {
+            format!("{ids},slot={}", task.slot)
+        }
+    } else {
+        ids
     }
 }
 

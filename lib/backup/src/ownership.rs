@@ -123,9 +123,10 @@ impl Marks {
             cluster_id: cluster.id.clone(),
             claim: claim.unwrap_or(MANUAL).to_owned(),
         };
-        match takes_over {
-            true => Some(mark.name(OWNER)),
-            false => (!is_owner && !self.intruders.contains(&mark)).then(|| mark.name(INTRUDER)),
+        if takes_over {
+            Some(mark.name(OWNER))
+        } else {
+            (!is_owner && !self.intruders.contains(&mark)).then(|| mark.name(INTRUDER))
         }
     }
 

@@ -99,9 +99,10 @@ pub fn select<'a>(
     };
     let mut chosen = Vec::new();
     for &volume in volumes.iter().filter(|it| !it.is_directory()) {
-        let is_wanted = match names.is_empty() {
-            true => is_default(volume),
-            false => is_named(volume) || is_kept_with_named(volume),
+        let is_wanted = if names.is_empty() {
+            is_default(volume)
+        } else {
+            is_named(volume) || is_kept_with_named(volume)
         };
         let node = node(&volume.node_id);
         // A lost volume that no slot waits for is not a failure of every later backup. A global

@@ -294,9 +294,10 @@ impl Ticket {
     fn renew(&self) {
         self.update(|entry| {
             entry.round_trips = entry.round_trips.saturating_add(1);
-            let grace = match entry.round_trips <= ROUND_TRIPS_MAX {
-                true => ROUND_TRIP_GRACE,
-                false => Duration::ZERO,
+            let grace = if entry.round_trips <= ROUND_TRIPS_MAX {
+                ROUND_TRIP_GRACE
+            } else {
+                Duration::ZERO
             };
             entry.evictable_at = Some(Instant::now() + grace);
         });

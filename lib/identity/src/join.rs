@@ -270,9 +270,10 @@ fn accept(
         chain_pem: String::from_utf8_lossy(&response.cert_chain_pem).into_owned(),
         key_pem: Zeroizing::new(key.key_pem),
         // Accept a new root CA in the response: the manager was verified against the current root.
-        root_pem: match response.root_pem.is_empty() {
-            true => root_pem.to_owned(),
-            false => String::from_utf8_lossy(&response.root_pem).into_owned(),
+        root_pem: if response.root_pem.is_empty() {
+            root_pem.to_owned()
+        } else {
+            String::from_utf8_lossy(&response.root_pem).into_owned()
         },
     };
     let leaf = check(&material).map_err(|source| JoinError::InvalidResponse {

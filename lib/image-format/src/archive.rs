@@ -299,10 +299,12 @@ impl<R: Read> Archive<R> {
         let read = more.read_to_end(&mut self.buffer)? as u64;
         // Some builders omit all or half of the end-of-archive marker.
         let ended = self.buffer.iter().all(|byte| *byte == 0);
-        match read == missing {
-            true => Ok(true),
-            false if ended => Ok(false),
-            false => Err(io::ErrorKind::UnexpectedEof.into()),
+        if read == missing {
+            Ok(true)
+        } else if ended {
+            Ok(false)
+        } else {
+            Err(io::ErrorKind::UnexpectedEof.into())
         }
     }
 
@@ -433,12 +435,13 @@ fn parse_time(text: &str) -> Option<TimeSpec> {
         digits if digits.starts_with(['+', '-']) => return None,
         digits => format!("{digits:0<9}").parse().ok()?,
     };
-    match text.starts_with('-') && nanoseconds > 0 {
-        true => Some(TimeSpec::new(
+    if text.starts_with('-') && nanoseconds > 0 {
+        Some(TimeSpec::new(
             seconds.checked_sub(1)?,
             1_000_000_000 - nanoseconds,
-        )),
-        false => Some(TimeSpec::new(seconds, nanoseconds)),
+        ))
+    } else {
+        Some(TimeSpec::new(seconds, nanoseconds))
     }
 }
 

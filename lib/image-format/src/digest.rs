@@ -68,9 +68,10 @@ impl<W: Write> Write for Digester<W> {
 pub fn copy(from: impl Read, to: impl Write, max_bytes: u64) -> io::Result<(String, u64)> {
     let mut from = io::BufReader::with_capacity(128 << 10, from.take(max_bytes.saturating_add(1)));
     let mut to = Digester::new(to);
-    match io::copy(&mut from, &mut to)? > max_bytes {
-        true => Err(io::Error::other("the archive is too large")),
-        false => Ok(to.finish()),
+    if io::copy(&mut from, &mut to)? > max_bytes {
+        Err(io::Error::other("the archive is too large"))
+    } else {
+        Ok(to.finish())
     }
 }
 

@@ -261,9 +261,10 @@ impl Files {
                 }
             }
         }
-        match found.is_empty() {
-            true => Err("the archive contains no image for this platform".into()),
-            false => Ok(found),
+        if found.is_empty() {
+            Err("the archive contains no image for this platform".into())
+        } else {
+            Ok(found)
         }
     }
 

@@ -134,11 +134,14 @@ async fn channel_with_window(
 
 /// Returns a function that explains the error of a node whose release lacks `feature`.
 pub fn needing(feature: &'static str) -> impl Fn(Status) -> Status {
-    move |status| match is_unknown_method(&status) {
-        true => Status::unimplemented(format!(
-            "the node's swarmd is too old for {feature}; upgrade it"
-        )),
-        false => status,
+    move |status| {
+        if is_unknown_method(&status) {
+            Status::unimplemented(format!(
+                "the node's swarmd is too old for {feature}; upgrade it"
+            ))
+        } else {
+            status
+        }
     }
 }
 

@@ -89,9 +89,10 @@ pub fn searchable<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Searchable {
         .into_iter()
         .filter(|node| node.feature_level() >= level::DEPLOYMENTS)
     {
-        match node.is_ready() {
-            true => found.ready.push(node.id.clone()),
-            false => found.down.push(node.hostname().to_owned()),
+        if node.is_ready() {
+            found.ready.push(node.id.clone())
+        } else {
+            found.down.push(node.hostname().to_owned())
         }
     }
     found

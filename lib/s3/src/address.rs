@@ -94,9 +94,10 @@ impl Address {
     }
 
     pub(crate) fn key(&self, name: &str) -> String {
-        match self.path.is_empty() {
-            true => name.to_owned(),
-            false => format!("{}/{name}", self.path),
+        if self.path.is_empty() {
+            name.to_owned()
+        } else {
+            format!("{}/{name}", self.path)
         }
     }
 
@@ -108,9 +109,10 @@ impl Address {
         };
         // Amazon's certificates do not cover a bucket name with a dot.
         let is_usual = self.endpoint.is_none() && !self.bucket.contains('.');
-        let style = match self.is_virtual.unwrap_or(is_usual) {
-            true => UrlStyle::VirtualHost,
-            false => UrlStyle::Path,
+        let style = if self.is_virtual.unwrap_or(is_usual) {
+            UrlStyle::VirtualHost
+        } else {
+            UrlStyle::Path
         };
         rusty_s3::Bucket::new(server, style, self.bucket.clone(), region.to_owned())
             .map_err(|error| format!("invalid bucket or endpoint: {error}"))
@@ -123,9 +125,10 @@ fn is_name_character(c: char) -> bool {
 
 /// Parses the URL of a server. A bare host name means HTTPS.
 fn endpoint(text: &str) -> Result<Url, String> {
-    let parsed = match text.contains("://") {
-        true => Url::parse(text),
-        false => Url::parse(&format!("https://{text}")),
+    let parsed = if text.contains("://") {
+        Url::parse(text)
+    } else {
+        Url::parse(&format!("https://{text}"))
     };
     let is_valid = |url: &Url| {
         matches!(url.scheme(), "http" | "https")

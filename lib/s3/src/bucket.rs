@@ -120,10 +120,11 @@ impl Bucket {
 
 /// A server takes a listing for the request of an object if the bucket's name is in the path twice.
 fn explain_listing(error: io::Error) -> io::Error {
-    match code_of(&error) == Some("NoSuchKey") {
-        true => io::Error::other(format!(
+    if code_of(&error) == Some("NoSuchKey") {
+        io::Error::other(format!(
             "{error}; remove the bucket's name from the endpoint. Backups that were written with it are at s3://BUCKET/BUCKET/PATH"
-        )),
-        false => error,
+        ))
+    } else {
+        error
     }
 }

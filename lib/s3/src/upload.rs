@@ -120,9 +120,10 @@ fn aborted() -> io::Error {
 
 async fn store(client: &Client, key: &str, parts: &mut mpsc::Receiver<Part>) -> io::Result<()> {
     let first = parts.recv().await.ok_or_else(aborted)?;
-    match first.is_last {
-        true => put(client, key, &first.body).await,
-        false => in_parts(client, key, first, parts).await,
+    if first.is_last {
+        put(client, key, &first.body).await
+    } else {
+        in_parts(client, key, first, parts).await
     }
 }
 

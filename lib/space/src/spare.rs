@@ -206,9 +206,10 @@ impl Spare {
         let mut missing = (0..self.files).filter(|number| !self.is_whole(*number));
         let filled = missing.try_for_each(|number| {
             // Leave the containers at least as much as is set aside.
-            match self.free_bytes() > (number + 2) * FILE_BYTES {
-                true => allocate(self.open(number)?, 0..FILE_BYTES),
-                false => Err(io::ErrorKind::StorageFull.into()),
+            if self.free_bytes() > (number + 2) * FILE_BYTES {
+                allocate(self.open(number)?, 0..FILE_BYTES)
+            } else {
+                Err(io::ErrorKind::StorageFull.into())
             }
         });
         *is_used = filled.as_ref().is_err_and(is_full);

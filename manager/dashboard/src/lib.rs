@@ -166,9 +166,10 @@ impl Dashboard {
         let address_file = self.address_file();
         std::fs::write(&address_file, format!("{addr}\n"))
             .map_err(|error| format!("{}: {error}", address_file.display()))?;
-        let host = match host.contains(':') {
-            true => format!("[{host}]"),
-            false => host.to_owned(),
+        let host = if host.contains(':') {
+            format!("[{host}]")
+        } else {
+            host.to_owned()
         };
         let secret = self.auth.lock().create_link(login, Instant::now());
         Ok(Link {

@@ -226,9 +226,10 @@ impl Dashboard {
                 let (audit, routine) = (query.flag("audit"), query.flag("routine"));
                 let is_shared = refs.is_empty() && !audit && !routine;
                 let events = diagnostics::events(services, refs, audit, routine);
-                match is_shared {
-                    true => ok(&self.events.get(events).await?),
-                    false => ok(&events.await?),
+                if is_shared {
+                    ok(&self.events.get(events).await?)
+                } else {
+                    ok(&events.await?)
                 }
             }
             ["routes"] => ok(&self.routes.get(diagnostics::routes(services)).await?),

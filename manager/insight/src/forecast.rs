@@ -443,14 +443,13 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), Weakness> {
             let mut tasks = tasks
                 .filter(|task| !task.waits.is_empty() && !task.from.is_empty())
                 .peekable();
-            causes.extend(
-                tasks
-                    .peek()
-                    .map(|task| match task.cause().is_volume_affinity() {
-                        true => format!("volume of {}", service.name),
-                        false => format!("only place for {}", service.name),
-                    }),
-            );
+            causes.extend(tasks.peek().map(|task| {
+                if task.cause().is_volume_affinity() {
+                    format!("volume of {}", service.name)
+                } else {
+                    format!("only place for {}", service.name)
+                }
+            }));
             stuck.extend(tasks);
         }
         if let Some(reason) = single_point_of_failure(node.hostname(), &stuck) {

@@ -200,19 +200,21 @@ fn without_leader(state: &State, members: &[Member]) -> String {
             .collect()
     };
     let (here, unreachable, needed) = (names(true), names(false), voters.len() / 2 + 1);
-    match here.len() < needed {
-        true => format!(
+    if here.len() < needed {
+        format!(
             "the managers have lost their quorum: {} of {} reachable, {needed} needed; unreachable: {}",
             here.len(),
             voters.len(),
             display::short_list(&unreachable, 5)
-        ),
+        )
+    } else if !unreachable.is_empty() {
         // The leader may be among them, and still lead the others.
-        false if !unreachable.is_empty() => format!(
+        format!(
             "this manager has no contact with a leader, and cannot reach {}",
             display::short_list(&unreachable, 5)
-        ),
-        false => "the managers have no leader: an election is in progress".to_owned(),
+        )
+    } else {
+        "the managers have no leader: an election is in progress".to_owned()
     }
 }
 

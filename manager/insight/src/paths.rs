@@ -69,11 +69,12 @@ fn running_tasks<'a>(state: &'a State, name: &str) -> Result<Vec<&'a Task>, Stat
             && !task.phase().is_stranded()
     });
     tasks.sort_by_key(|task| task.slot);
-    match tasks.is_empty() {
-        true => Err(Status::failed_precondition(format!(
+    if tasks.is_empty() {
+        Err(Status::failed_precondition(format!(
             "no task of {name} is running: see `swarm why {name}`"
-        ))),
-        false => Ok(tasks),
+        )))
+    } else {
+        Ok(tasks)
     }
 }
 
@@ -106,12 +107,13 @@ fn policy(network: &Network, from: &str, to: &str, port: u16) -> Option<Hop> {
             format!("{from}->{to}:{port}")
         },
     );
-    Some(match rules.is_empty() {
-        false => HopKind::Policy.healthy(format!("allowed by {}", rules.join(", "))),
-        true => HopKind::Policy.broken(
+    Some(if rules.is_empty() {
+        HopKind::Policy.broken(
             format!("no rule of network {name} allows {wanted}"),
             format!("run `swarm network update --allow '{wanted}' {name}`"),
-        ),
+        )
+    } else {
+        HopKind::Policy.healthy(format!("allowed by {}", rules.join(", ")))
     })
 }
 
@@ -140,15 +142,18 @@ impl<'a> Plan<'a> {
         // Order the pairs so that every task is tested once before any is tested twice.
         let count = callers.len() * called.len();
         let longer = callers.len().max(called.len());
-        let pairs = (0..count).map(|at| match callers.len() == longer {
-            true => (
-                callers[at % longer],
-                called[(at % longer + at / longer) % called.len()],
-            ),
-            false => (
-                callers[(at % longer + at / longer) % callers.len()],
-                called[at % longer],
-            ),
+        let pairs = (0..count).map(|at| {
+            if callers.len() == longer {
+                (
+                    callers[at % longer],
+                    called[(at % longer + at / longer) % called.len()],
+                )
+            } else {
+                (
+                    callers[(at % longer + at / longer) % callers.len()],
+                    called[at % longer],
+                )
+            }
         });
         let mut pairs =
             pairs.filter_map(|(from, to)| Some((from, to, shared_network(state, from, to)?)));

@@ -341,9 +341,10 @@ fn delayed(view: &View<'_>, task: &Task, last: &Failure) -> ReplicaState {
         || "now".to_owned(),
         |left| format!("in {}", format_duration(left + Duration::from_secs(1))),
     );
-    let verb = match began {
-        true => "ended",
-        false => "could not be started",
+    let verb = if *began {
+        "ended"
+    } else {
+        "could not be started"
     };
     let text = format!(
         "{verb}: {how}; retrying {when}, after {}",

@@ -171,11 +171,12 @@ fn changes(state: &State, request: &ForecastRequest) -> Result<Vec<Change>, Stat
             replicas: service.replicas,
         });
     }
-    match changes.is_empty() {
-        true => Err(Status::invalid_argument(
+    if changes.is_empty() {
+        Err(Status::invalid_argument(
             "nothing to simulate: specify --down, --add, --image or --scale",
-        )),
-        false => Ok(changes),
+        ))
+    } else {
+        Ok(changes)
     }
 }
 
@@ -406,13 +407,14 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
                 "the end time is before the start time",
             ));
         }
-        let kinds: Vec<ObjectKind> = match request.kinds.is_empty() {
-            true => swarm_proto::KINDS
+        let kinds: Vec<ObjectKind> = if request.kinds.is_empty() {
+            swarm_proto::KINDS
                 .iter()
                 .copied()
                 .filter(|kind| ![ObjectKind::Task, ObjectKind::DataCopy].contains(kind))
-                .collect(),
-            false => request.kinds().collect(),
+                .collect()
+        } else {
+            request.kinds().collect()
         };
         let state = context.consensus.store().state();
         let changes = past::changes(journal, &state, from, to, &kinds).await?;

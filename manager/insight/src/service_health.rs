@@ -131,10 +131,12 @@ pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealt
         }
     }
     let mut health = ServiceHealth {
-        wanted: match is_global {
-            _ if is_job => replicas.values().filter_map(|tasks| current(tasks)).count(),
-            true => replicas.len(),
-            false => usize::try_from(wanted).unwrap_or(usize::MAX),
+        wanted: if is_job {
+            replicas.values().filter_map(|tasks| current(tasks)).count()
+        } else if is_global {
+            replicas.len()
+        } else {
+            usize::try_from(wanted).unwrap_or(usize::MAX)
         },
         ..ServiceHealth::default()
     };

@@ -168,9 +168,10 @@ fn is_hidden(notice: &Notice, problems: &Problems) -> bool {
     };
     let hides = |other: &Notice| other.is_outage && other.objects.contains(subject);
     is_announced(notice)
-        && match notice.is_outage {
-            true => problems.all.iter().any(hides),
-            false => problems.silent_nodes.contains(subject),
+        && if notice.is_outage {
+            problems.all.iter().any(hides)
+        } else {
+            problems.silent_nodes.contains(subject)
         }
 }
 
@@ -194,9 +195,10 @@ fn present(notice: &mut Notice, problem: &Notice, after: u64, now: u64) {
     notice.identity.clone_from(&problem.identity);
     let is_waiting = notice.stage() == NoticeStage::Waiting;
     // Keep the earlier objects, because an outage can outlive its cause.
-    let (first, second) = match is_waiting || !notice.is_outage {
-        true => (&problem.objects, &notice.objects),
-        false => (&notice.objects, &problem.objects),
+    let (first, second) = if is_waiting || !notice.is_outage {
+        (&problem.objects, &notice.objects)
+    } else {
+        (&notice.objects, &problem.objects)
     };
     let mut objects = first.clone();
     if notice.is_outage {
@@ -208,9 +210,10 @@ fn present(notice: &mut Notice, problem: &Notice, after: u64, now: u64) {
     // An outage often begins as a warning, which then stands for it.
     let is_news = !notice.is_outage || lasted >= after.saturating_mul(ESCALATION_AGE);
     let is_worse = is_news && problem.is_error && !notice.is_error;
-    let is_due = match is_waiting {
-        true => lasted >= after,
-        false => is_worse || notice.occurrence != problem.occurrence,
+    let is_due = if is_waiting {
+        lasted >= after
+    } else {
+        is_worse || notice.occurrence != problem.occurrence
     };
     if is_due || is_waiting && (&notice.code, &notice.subject) != (&problem.code, &problem.subject)
     {
@@ -238,9 +241,10 @@ fn cover(notices: &mut [Notice], at: usize, deployment: &Notice) {
     let covers = |it: &&mut Notice| {
         (it.is_outage || it.code == Code::UpdateStopped.as_str())
             && !it.ended
-            && match is_announced(it) {
-                true => it.since_millis >= deployment.since_millis,
-                false => it.gone_since_millis == 0,
+            && if is_announced(it) {
+                it.since_millis >= deployment.since_millis
+            } else {
+                it.gone_since_millis == 0
             }
             && (it.objects.first()).is_some_and(|id| deployment.objects.contains(id))
     };

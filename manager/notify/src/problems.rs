@@ -103,9 +103,10 @@ fn with_effects(state: &dyn Objects, finding: &Finding) -> Notice {
     let describe = |service: &Service| {
         let routes = service.spec.iter().flat_map(|it| it.routes());
         let hosts = BTreeSet::from_iter(routes.map(|it| it.host.as_str()));
-        match hosts.is_empty() {
-            true => service.name().to_owned(),
-            false => format!("{} ({})", service.name(), Vec::from_iter(hosts).join(", ")),
+        if hosts.is_empty() {
+            service.name().to_owned()
+        } else {
+            format!("{} ({})", service.name(), Vec::from_iter(hosts).join(", "))
         }
     };
     let services = finding

@@ -94,9 +94,10 @@ impl LocalNotices {
                 });
             }
         }
-        let contents = match webhooks.is_empty() {
-            true => Vec::new(),
-            false => Cluster {
+        let contents = if webhooks.is_empty() {
+            Vec::new()
+        } else {
+            Cluster {
                 id: self.cluster_id.clone(),
                 notifications: Some(Notifications {
                     webhooks,
@@ -104,16 +105,17 @@ impl LocalNotices {
                 }),
                 ..Cluster::default()
             }
-            .encode_to_vec(),
+            .encode_to_vec()
         };
         if contents == self.saved {
             return;
         }
         let (disk, path) = (&*context.disk, &context.quorum_file);
         let temp_path = path.with_extension("new");
-        let written = match contents.is_empty() {
-            true => disk.remove(path),
-            false => swarm_disk::replace(disk, path, &temp_path, &[&contents]).await,
+        let written = if contents.is_empty() {
+            disk.remove(path)
+        } else {
+            swarm_disk::replace(disk, path, &temp_path, &[&contents]).await
         };
         if let Err(error) = written {
             tracing::warn!(%error, "cannot update the notices of a lost quorum on disk");

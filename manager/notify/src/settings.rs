@@ -90,11 +90,12 @@ pub(crate) fn apply(stored: &mut Notifications, change: &Change) -> Result<(), S
 fn check_name(name: &str) -> Result<(), Status> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
     let begins = name.starts_with(|c: char| c.is_ascii_alphanumeric());
-    match begins && name.len() <= NAME_MAX && name.chars().all(is_allowed) {
-        true => Ok(()),
-        false => Err(Status::invalid_argument(format!(
+    if begins && name.len() <= NAME_MAX && name.chars().all(is_allowed) {
+        Ok(())
+    } else {
+        Err(Status::invalid_argument(format!(
             "invalid name of a webhook: use up to {NAME_MAX} letters, digits, '_', '.' and '-', starting with a letter or a digit"
-        ))),
+        )))
     }
 }
 
@@ -118,11 +119,12 @@ fn check_target(url: &str, pem: &str) -> Result<(), Status> {
 }
 
 fn check_duration(what: &str, given: Duration) -> Result<(), Status> {
-    match (Duration::from_secs(1)..=MINUTE * 60 * 24).contains(&given) {
-        true => Ok(()),
-        false => Err(Status::invalid_argument(format!(
+    if (Duration::from_secs(1)..=MINUTE * 60 * 24).contains(&given) {
+        Ok(())
+    } else {
+        Err(Status::invalid_argument(format!(
             "{what} must be between 1s and 24h"
-        ))),
+        )))
     }
 }
 

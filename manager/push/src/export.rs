@@ -230,12 +230,13 @@ impl<S: BlobSource> Reader<'_, S> {
             }
             None => self.hash.digest() == self.digest,
         };
-        match is_intact {
-            true => Ok(chunk),
-            false => Err(format!(
+        if is_intact {
+            Ok(chunk)
+        } else {
+            Err(format!(
                 "a copy of {} is damaged; its node replaces it, so try again{}",
                 self.digest, self.reasons
-            )),
+            ))
         }
     }
 }

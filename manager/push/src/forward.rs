@@ -136,9 +136,10 @@ impl Forwarder {
             let (_, size) = blob.ok_or_else(|| Status::not_found("the image lacks the blob"))?;
             let mut last = false;
             while !last {
-                let data = match wanted.offset < *size {
-                    true => reader.read(&wanted).await?,
-                    false => Bytes::new(),
+                let data = if wanted.offset < *size {
+                    reader.read(&wanted).await?
+                } else {
+                    Bytes::new()
                 };
                 wanted.offset += data.len() as u64;
                 last = wanted.offset >= *size;

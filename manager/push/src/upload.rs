@@ -109,10 +109,11 @@ async fn next_chunk(turn: Option<Turn>) -> Result<Option<(Bytes, Option<Turn>)>,
     } else {
         Some(turn)
     };
-    let data = match chunk.compressed {
-        true => (zstd::bulk::decompress(&chunk.data, CHUNK_MAX).map(Bytes::from))
-            .map_err(|error| format!("cannot decompress a chunk: {error}"))?,
-        false => chunk.data,
+    let data = if chunk.compressed {
+        (zstd::bulk::decompress(&chunk.data, CHUNK_MAX).map(Bytes::from))
+            .map_err(|error| format!("cannot decompress a chunk: {error}"))?
+    } else {
+        chunk.data
     };
     Ok(Some((data, turn)))
 }

@@ -105,9 +105,10 @@ impl IdleTimer {
         }
         self.last_sample = Some((at, now.changes));
         let saved = now.changes.saturating_sub(before.changes);
-        match now.changes - changes <= saved / Self::IDLE_FRACTION {
-            true => self.idle_samples += 1,
-            false => self.idle_samples = 0,
+        if now.changes - changes <= saved / Self::IDLE_FRACTION {
+            self.idle_samples += 1
+        } else {
+            self.idle_samples = 0;
         }
         self.idle_samples > rank.saturating_mul(Self::SAMPLES_PER_TURN)
     }

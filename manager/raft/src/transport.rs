@@ -389,9 +389,10 @@ impl RaftNetworkV2<TypeConfig> for Remote {
         // gRPC pulls the next chunk only when flow control allows, so each pull counts as progress.
         let pieces = std::iter::once(first).chain(std::iter::from_fn(move || {
             let piece = rest.split_to(rest.len().min(SNAPSHOT_PIECE));
-            match rest.is_empty() {
-                true => pool.record_progress_with_delay(to, installing),
-                false => pool.record_progress(to),
+            if rest.is_empty() {
+                pool.record_progress_with_delay(to, installing)
+            } else {
+                pool.record_progress(to)
             }
             (!piece.is_empty()).then_some(SnapshotChunk {
                 header: None,

@@ -79,9 +79,10 @@ impl Reply {
             }
             Some(date(text)?.saturating_sub(header(DATE).and_then(date).unwrap_or(now)))
         });
-        let document: serde_json::Value = match head.status.is_success() {
-            true => serde_json::Value::Null,
-            false => serde_json::from_slice(body).unwrap_or_default(),
+        let document: serde_json::Value = if head.status.is_success() {
+            serde_json::Value::Null
+        } else {
+            serde_json::from_slice(body).unwrap_or_default()
         };
         let words = ["detail", "instance"].map(|key| document[key].as_str().map(str::to_owned));
         Self {

@@ -340,13 +340,14 @@ impl Adoption {
             let Some(record) = records.get_mut(&evidence[at].volume_id) else {
                 continue;
             };
-            match hosts.is_empty() {
-                true => record.bindings.push(VolumeBinding {
+            if hosts.is_empty() {
+                record.bindings.push(VolumeBinding {
                     service_id: service.map(|it| it.id.clone()).unwrap_or_default(),
                     disputed: matches!(verdict, Verdict::Diverged(_)),
                     ..slot.clone().into()
-                }),
-                false => record.former_slots.push(slot.clone()),
+                })
+            } else {
+                record.former_slots.push(slot.clone())
             }
             hosts.push(record.hostname.clone());
         }

@@ -140,9 +140,10 @@ impl Tasks for Control {
         let size = state.file(kind, &id).map_or(0, |spec| spec.data.len());
         let is_costly = size > SMALL_FILE_MAX || has_templates(&state, &task);
         let work = move || data(&state, &task, kind, &id);
-        let (data, transfer) = match is_costly {
-            true => self.transfers.prepare(transfer, work).await?,
-            false => (work()?, transfer),
+        let (data, transfer) = if is_costly {
+            self.transfers.prepare(transfer, work).await?
+        } else {
+            (work()?, transfer)
         };
         let mut response = Response::new(GetTaskFileResponse { data });
         response.extensions_mut().insert(UntilSent::new(transfer));

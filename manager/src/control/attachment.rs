@@ -52,14 +52,15 @@ impl Control {
         }
         if let Some(known) = state.task(&request.id) {
             let task = Task::clone(known);
-            return match task.node_id == *node && is_attachment(&task) {
-                true => Ok(AttachResponse {
+            return if task.node_id == *node && is_attachment(&task) {
+                Ok(AttachResponse {
                     attachment: Some(task),
                     network: Some(network),
-                }),
-                false => Err(Status::already_exists(
+                })
+            } else {
+                Err(Status::already_exists(
                     "the network attachment's ID is already in use",
-                )),
+                ))
             };
         }
         let named = NetworkAttachmentConfig {

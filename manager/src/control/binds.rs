@@ -13,9 +13,12 @@ pub(super) fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
     containers
         .flat_map(|container| &container.mounts)
         .filter(|mount| mount.r#type() == MountType::Bind)
-        .filter_map(|mount| match docker_paths::is_socket(&mount.source) {
-            true => foreign_socket(state),
-            false => docker_paths::data_dir_warning(&mount.source),
+        .filter_map(|mount| {
+            if docker_paths::is_socket(&mount.source) {
+                foreign_socket(state)
+            } else {
+                docker_paths::data_dir_warning(&mount.source)
+            }
         })
         .take(SHOWN_MAX)
         .map(|warning| format!("service {}: {warning}", spec.name()))

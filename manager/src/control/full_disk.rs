@@ -6,11 +6,12 @@ use tonic::Status;
 
 /// Rejects a write that adds to the state while this manager's spare space is running out.
 pub(super) fn check(actions: &[StoreAction]) -> Result<(), Status> {
-    match actions.iter().any(adds) && swarm_space::spare::is_running_out() {
-        true => Err(Status::resource_exhausted(
+    if actions.iter().any(adds) && swarm_space::spare::is_running_out() {
+        Err(Status::resource_exhausted(
             "this manager's disk is full, so it accepts no new objects: free some space; `swarm status` shows what uses it",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

@@ -83,9 +83,10 @@ macro_rules! control_api {
                 request: Request<GetStateMarkRequest>,
             ) -> Result<Response<StateMark>, Status> {
                 let state = self.state().await?;
-                let members = match request.into_inner().with_members {
-                    true => self.members_mark().await?,
-                    false => 0,
+                let members = if request.into_inner().with_members {
+                    self.members_mark().await?
+                } else {
+                    0
                 };
                 // Hash the cluster ID too: if this node joins another cluster that happens to be
                 // at the same Raft index, clients must still see a change.

@@ -114,9 +114,10 @@ impl Control {
         let expected = node.version();
         let mut actions = vec![remove(ObjectKind::Node, &id, expected)];
         // Without force the bound records stay, and their slots wait for the host to join again.
-        actions.extend(match request.force {
-            true => admin::give_up_node(&state, &id),
-            false => admin::remove_unneeded(&state, &id),
+        actions.extend(if request.force {
+            admin::give_up_node(&state, &id)
+        } else {
+            admin::remove_unneeded(&state, &id)
         });
         self.write(actions).await?;
         Ok(RemoveNodeResponse { id })

@@ -108,12 +108,13 @@ impl NodeVolumes {
     /// same identity. The two are then different hosts. Its Ready status does not prove this: a
     /// host that leaves and joins again can report before its former node is marked Down.
     async fn confirm_alive(&self, holder: &str) -> Result<(), Status> {
-        match (self.probe)(holder.into()).await {
-            true => Ok(()),
-            false => Err(Status::unavailable(format!(
+        if (self.probe)(holder.into()).await {
+            Ok(())
+        } else {
+            Err(Status::unavailable(format!(
                 "a volume of this node is recorded on node {holder}, which does not respond but is \
                  not yet marked as down; try again"
-            ))),
+            )))
         }
     }
 }
@@ -128,12 +129,13 @@ fn caller<'a>(state: &'a State, node_id: &NodeId) -> Result<&'a Node, Status> {
     let node =
         node.ok_or_else(|| Status::permission_denied("this node is not a member of the cluster"))?;
     let mut described = node.description.iter();
-    match described.any(|known| is_older_than(known, level::VOLUMES)) {
-        false => Ok(node),
-        true => Err(Status::unimplemented(format!(
+    if described.any(|known| is_older_than(known, level::VOLUMES)) {
+        Err(Status::unimplemented(format!(
             "this node's volumes are not recorded until it advertises feature level {}",
             level::VOLUMES
-        ))),
+        )))
+    } else {
+        Ok(node)
     }
 }
 

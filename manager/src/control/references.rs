@@ -121,9 +121,12 @@ pub(super) fn check_new_data(
     new: &FileSpec,
     budget: &mut Budget,
 ) -> Result<(), Status> {
-    let lookup = |of: ObjectKind, file: &str| match of == kind && file == id {
-        true => Some(new),
-        false => state.file(of, file),
+    let lookup = |of: ObjectKind, file: &str| {
+        if of == kind && file == id {
+            Some(new)
+        } else {
+            state.file(of, file)
+        }
     };
     if kind == ObjectKind::Secret {
         let name = state.secret(id).map(|secret| secret.name());

@@ -27,9 +27,10 @@ pub(super) fn is_scaled(old: &Service, new: &ServiceSpec) -> bool {
 /// number.
 pub(super) fn next(state: &State, old: &Service, spec: &ServiceSpec) -> u64 {
     let same = is_scaled(old, spec) || old.spec.as_ref() == Some(spec);
-    match same || state.feature_level() < SINCE {
-        true => old.revision,
+    if same || state.feature_level() < SINCE {
+        old.revision
+    } else {
         // A spec written before revisions were numbered has revision 0, which counts as 1.
-        false => old.revision.max(1) + 1,
+        old.revision.max(1) + 1
     }
 }

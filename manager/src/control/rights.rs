@@ -80,9 +80,10 @@ fn is_within(rights: &Rights, object: &Object) -> bool {
 
 /// Filters the state to the objects in the user's access scope.
 pub(super) fn seen(state: Arc<State>, rights: &Rights) -> Arc<State> {
-    match rights.are_limited() {
-        true => Arc::new(state.only(|object| is_within(rights, &object.into()))),
-        false => state,
+    if rights.are_limited() {
+        Arc::new(state.only(|object| is_within(rights, &object.into())))
+    } else {
+        state
     }
 }
 
@@ -267,12 +268,13 @@ impl<'a> Deployer<'a> {
             .peekable();
         let is_own = routes.peek().is_some()
             && routes.all(|(service, _)| is_within(self.rights, &service.into()));
-        match is_own || !self.rights.are_limited() {
-            true => Ok(()),
-            false => Err(Denial::new(format!(
+        if is_own || !self.rights.are_limited() {
+            Ok(())
+        } else {
+            Err(Denial::new(format!(
                 "the host name {} does not belong only to services with the labels of your role",
                 host.escape_debug()
-            ))),
+            )))
         }
     }
 
@@ -425,9 +427,10 @@ impl<'a> Deployer<'a> {
         let takes_routes = |port: &PortConfig| {
             is_route_port(port) && !port.address.is_empty() && !before.contains(port)
         };
-        match spec.ports().iter().any(takes_routes) && self.state.routes().next().is_some() {
-            true => for_admins("publishing port 80 or 443 in a cluster with routes"),
-            false => Ok(()),
+        if spec.ports().iter().any(takes_routes) && self.state.routes().next().is_some() {
+            for_admins("publishing port 80 or 443 in a cluster with routes")
+        } else {
+            Ok(())
         }
     }
 

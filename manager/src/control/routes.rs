@@ -164,9 +164,10 @@ pub(super) fn next_proxies(
 
 /// Rejects data for the secret `name` if a route could not take its users from it.
 pub(super) fn check_new_users(state: &State, name: &str, data: &[u8]) -> Result<(), Status> {
-    match state.routes().any(|(_, route)| route.basic_auth == name) {
-        true => check_users(name, data),
-        false => Ok(()),
+    if state.routes().any(|(_, route)| route.basic_auth == name) {
+        check_users(name, data)
+    } else {
+        Ok(())
     }
 }
 

@@ -319,9 +319,10 @@ pub(super) fn change(
         rolled_back: old.rolled_back && revision == old.revision,
         // Omit the spec history from the transaction: the state machine maintains it.
         previous_spec: None,
-        history: match revision == old.revision {
-            true => Vec::new(),
-            false => history_mark(state, &old, now),
+        history: if revision == old.revision {
+            Vec::new()
+        } else {
+            history_mark(state, &old, now)
         },
         meta: expecting(old.version()),
         update_status: status_after_change(old.update_status, only_scaled),

@@ -47,9 +47,10 @@ impl Control {
             .usage
             .retain(|service, _| service.is_empty() || own.contains(service.as_str()));
         let feature_level = state.feature_level();
-        let mut room = match feature_level >= level::OWNERSHIP {
-            true => RESTRICTED_BYTES,
-            false => 0,
+        let mut room = if feature_level >= level::OWNERSHIP {
+            RESTRICTED_BYTES
+        } else {
+            0
         };
         report.restricted_volumes.retain(|name, ownership| {
             room = room.saturating_sub(name.len() + ownership.encoded_len() + 8);

@@ -121,11 +121,12 @@ fn volume_backup_schedule(schedule: &VolumeBackupSchedule) -> Result<(), Invalid
 
 fn backup_key(what: &str, recipient: &str, key_file: &[u8]) -> Result<(), Invalid> {
     const KEY_SIZE: std::ops::RangeInclusive<usize> = 1..=4096;
-    match KEY_SIZE.contains(&recipient.len()) && KEY_SIZE.contains(&key_file.len()) {
-        true => Ok(()),
-        false => Err(Invalid::argument(format!(
+    if KEY_SIZE.contains(&recipient.len()) && KEY_SIZE.contains(&key_file.len()) {
+        Ok(())
+    } else {
+        Err(Invalid::argument(format!(
             "the schedule needs a public key and a key file for the backups of {what}"
-        ))),
+        )))
     }
 }
 

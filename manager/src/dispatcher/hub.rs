@@ -456,9 +456,10 @@ impl Registry {
         if std::mem::take(&mut entry.info_pending) {
             self.send_info(node_id);
         } else if let Some(missed) = &entry.behind {
-            let kind = match missed.own_tasks() {
-                true => ChangeKind::Own,
-                false => ChangeKind::Tables,
+            let kind = if missed.own_tasks() {
+                ChangeKind::Own
+            } else {
+                ChangeKind::Tables
             };
             self.due.push(node_id, &mut entry.queued, kind);
         }

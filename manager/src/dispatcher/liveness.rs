@@ -376,11 +376,12 @@ impl liveness_server::Liveness for Liveness {
                 "the liveness report lists too many nodes",
             ));
         }
-        match self.receive(report, &peer.node_id) {
-            true => Ok(Response::new(LivenessAck {
+        if self.receive(report, &peer.node_id) {
+            Ok(Response::new(LivenessAck {
                 cluster_allowance_ms: to_millis(*self.shared.allowance.borrow()),
-            })),
-            false => Err(Status::unavailable("this manager is not the leader")),
+            }))
+        } else {
+            Err(Status::unavailable("this manager is not the leader"))
         }
     }
 }

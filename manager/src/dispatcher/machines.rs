@@ -217,9 +217,10 @@ impl Machines {
             contact.copy.take_if(|_| is_free);
             is_free
         });
-        match is_free.unwrap_or(is_lost(node)) {
-            true => Verdict::Free,
-            false => Verdict::Undecided,
+        if is_free.unwrap_or(is_lost(node)) {
+            Verdict::Free
+        } else {
+            Verdict::Undecided
         }
     }
 

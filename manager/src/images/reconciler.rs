@@ -107,9 +107,10 @@ pub(super) fn plan(state: &State, now: Duration) -> (Vec<StoreAction>, Option<Du
     let users = super::users(state);
     for old in state.images() {
         let mut new = ClusterImage::clone(old);
-        new.unused_since = match users.contains_key(old.digest.as_str()) {
-            true => None,
-            false => old.unused_since.or(Some(timestamp(now))),
+        new.unused_since = if users.contains_key(old.digest.as_str()) {
+            None
+        } else {
+            old.unused_since.or(Some(timestamp(now)))
         };
         if let Some(since) = &new.unused_since {
             let end = since_epoch(since) + time_to_live(state, old);
@@ -166,9 +167,10 @@ pub(crate) async fn run(context: LoopContext, mut changed: watch::Receiver<()>) 
         let (actions, next) = plan(&context.consensus.store().state(), now);
         let groups = actions.into_iter().map(|action| vec![action]).collect();
         if let Some(error) = context.propose_groups(groups).await.failed {
-            match context.settle(&error).await {
-                true => continue,
-                false => return,
+            if context.settle(&error).await {
+                continue;
+            } else {
+                return;
             }
         }
         tokio::select! {

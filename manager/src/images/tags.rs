@@ -109,12 +109,13 @@ impl<'a> Tag<'a> {
         if self.skipped().any(is_as_new) {
             return None;
         }
-        Some(match self.rights.cover(&newest.labels) {
-            true => untrusted(newest),
-            false => format!(
+        Some(if self.rights.cover(&newest.labels) {
+            untrusted(newest)
+        } else {
+            format!(
                 "a newer push of {} is not used, because it lacks the labels of your role: ask an admin to push it with --label",
                 newest.short_name()
-            ),
+            )
         })
     }
 }

@@ -153,9 +153,10 @@ pub(super) fn supervise(
         })),
         (MovePhase::Finishing, None) if is_stalled => {
             let cause = "the transfer of the last changes made no progress";
-            Some(match moving.attempt + 1 < ATTEMPTS_MAX {
-                true => interrupt(moving, format!("{cause}; trying again")),
-                false => fail(moving, format!("{cause}: check the logs of both nodes")),
+            Some(if moving.attempt + 1 < ATTEMPTS_MAX {
+                interrupt(moving, format!("{cause}; trying again"))
+            } else {
+                fail(moving, format!("{cause}: check the logs of both nodes"))
             })
         }
         _ => None,

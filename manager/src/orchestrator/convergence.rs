@@ -109,9 +109,12 @@ fn has_converged(state: &State, service: &Service, now: Duration) -> bool {
         return false;
     }
     let monitor = span(service.rollout_config().monitor.as_ref(), UPDATE_MONITOR);
-    let has_worked = |task: &&Task| match is_serving(task) {
-        true => (task.running_since.iter()).any(|at| since_epoch(at) + monitor <= now),
-        false => ran_for(task).is_some_and(|ran| ran >= monitor),
+    let has_worked = |task: &&Task| {
+        if is_serving(task) {
+            (task.running_since.iter()).any(|at| since_epoch(at) + monitor <= now)
+        } else {
+            ran_for(task).is_some_and(|ran| ran >= monitor)
+        }
     };
     if forced_out.iter().any(has_worked) {
         return true;

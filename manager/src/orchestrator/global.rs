@@ -137,9 +137,12 @@ fn standby_nodes<'a>(
         return HashSet::new();
     }
     let previous = previous_constraints(service);
-    let was_started = |task: &Task| match is_wanted(task) {
-        true => task.desired_state() == TaskState::Running,
-        false => task.spec_version == service.spec_version,
+    let was_started = |task: &Task| {
+        if is_wanted(task) {
+            task.desired_state() == TaskState::Running
+        } else {
+            task.spec_version == service.spec_version
+        }
     };
     let mut added = Vec::from_iter(eligible.iter().filter(|(node, tasks)| {
         let is_new =

@@ -55,9 +55,10 @@ pub(crate) fn decide(pass: &mut Pass<'_>, mode: Mode) {
         let present = present.iter().filter(|task| task.run == run.number);
         let present = present.copied().collect();
         // Only the latest run also handles the remaining tasks of earlier runs in its slots.
-        let before = match run.number == last.number {
-            true => earlier.clone(),
-            false => Vec::new(),
+        let before = if run.number == last.number {
+            earlier.clone()
+        } else {
+            Vec::new()
         };
         let (slots, wanted) = match mode {
             Mode::ReplicatedJob(job) => (numbered(pass, &job, present, before), job.total()),
@@ -229,9 +230,10 @@ fn outcome(run: &JobRun, slots: &[Slot<'_>], wanted: u64, now: Duration) -> JobR
         tasks.any(|task| task.state() == TaskState::Complete)
     };
     let completed = slots.iter().filter(is_complete).count() as u64;
-    let state = match completed == slots.len() as u64 {
-        true => RunState::Complete,
-        false => RunState::Failed,
+    let state = if completed == slots.len() as u64 {
+        RunState::Complete
+    } else {
+        RunState::Failed
     };
     let ended = slots.iter().flat_map(|slot| &slot.tasks);
     let ended = ended.map(|task| created_at(task)).max();

@@ -45,9 +45,10 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
         // The parallelism limits how many replicas may be unavailable, for whatever reason.
         slot.is_in_progress() || !slot.may_start || budget::is_on_probation(pass, slot)
     });
-    let at_once = match obstacles.is_paused {
-        true => 0,
-        false => budget::remaining(&pass.service.rollout_config(), obstacles.busy + pass.begun),
+    let at_once = if obstacles.is_paused {
+        0
+    } else {
+        budget::remaining(&pass.service.rollout_config(), obstacles.busy + pass.begun)
     };
     let due = slots.iter().filter(|slot| {
         slot.moves && slot.clean.is_none() && !slot.touched && !pass.has_given_up(slot)

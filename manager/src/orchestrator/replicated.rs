@@ -32,9 +32,10 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, replicas: u64) -> Vec<Slot<'a>> {
         pass.decision.push(group.collect());
     }
     let missing = wanted.saturating_sub(slots.len()).min(CREATE_MAX);
-    let resumed = match slots.is_empty() && missing > 0 {
-        true => slot_data::used_last(pass.state, pass.service, pass.now),
-        false => BTreeSet::new(),
+    let resumed = if slots.is_empty() && missing > 0 {
+        slot_data::used_last(pass.state, pass.service, pass.now)
+    } else {
+        BTreeSet::new()
     };
     let others = (1..).filter(|number| !slots.contains_key(number) && !resumed.contains(number));
     let free: Vec<u64> = (resumed.iter().copied().chain(others))

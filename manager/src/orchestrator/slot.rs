@@ -470,12 +470,13 @@ impl<'a> Pass<'a> {
         // not apply.
         let mut tasks = slot.tasks.iter();
         let is_moved = tasks.any(|task| enforcer::blocks_volume_move(self.state, task));
-        let attempt = match is_moved || self.is_obsolete(last) {
-            true => Attempt {
+        let attempt = if is_moved || self.is_obsolete(last) {
+            Attempt {
                 restarts: if same_spec { last.restarts } else { 0 },
                 ..Attempt::default()
-            },
-            false => self.next_attempt(last, slot, same_spec)?,
+            }
+        } else {
+            self.next_attempt(last, slot, same_spec)?
         };
         let waits = slot.tasks.iter().any(|task| self.occupies(task));
         Some(create(self.make(slot.place, attempt, waits, Some(last))))

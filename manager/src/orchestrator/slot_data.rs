@@ -49,9 +49,10 @@ pub(super) fn used_last(state: &State, service: &Service, now: Duration) -> BTre
     for (slot, volume) in bound(state, service) {
         let used = volume.details.as_ref().and_then(|details| {
             // A node that is away cannot report that its volume is no longer in use.
-            match details.in_use && is_available(state, volume) {
-                true => Some(now),
-                false => details.last_used_at.as_ref().map(since_epoch),
+            if details.in_use && is_available(state, volume) {
+                Some(now)
+            } else {
+                details.last_used_at.as_ref().map(since_epoch)
             }
         });
         let last = last_uses.entry(slot).or_default();

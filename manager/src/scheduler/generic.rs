@@ -35,9 +35,10 @@ impl InUse {
         let Some(all) = of_kind(node, kind) else {
             return 0;
         };
-        match all.names.is_empty() {
-            true => all.count.saturating_sub(self.counted(kind)),
-            false => self.free_names(all, kind).count() as u64,
+        if all.names.is_empty() {
+            all.count.saturating_sub(self.counted(kind))
+        } else {
+            self.free_names(all, kind).count() as u64
         }
     }
 
@@ -49,13 +50,12 @@ impl InUse {
                 return None;
             }
             let all = of_kind(node, kind)?;
-            let what = match all.names.is_empty() {
-                true => count.to_string(),
-                false => {
-                    let count = usize::try_from(count).unwrap_or(usize::MAX);
-                    let names: Vec<&str> = self.free_names(all, kind).take(count).collect();
-                    names.join(",")
-                }
+            let what = if all.names.is_empty() {
+                count.to_string()
+            } else {
+                let count = usize::try_from(count).unwrap_or(usize::MAX);
+                let names: Vec<&str> = self.free_names(all, kind).take(count).collect();
+                names.join(",")
             };
             given.insert(kind.clone(), what);
         }

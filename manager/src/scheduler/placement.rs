@@ -107,9 +107,10 @@ impl Scheduler {
         }
         let mut failed = Vec::new();
         for task in state.tasks() {
-            match has_failed(task) {
-                true => failed.push(task),
-                false => scheduler.task_changed(None, Some(task)),
+            if has_failed(task) {
+                failed.push(task)
+            } else {
+                scheduler.task_changed(None, Some(task))
             }
         }
         // A failure of another version erases the earlier ones, so their order matters.

@@ -128,14 +128,15 @@ impl<'a> Reservations<'a> {
         let shared = known_undefined_shared(self.state, &follower.task);
         let nodes = shared_holders(self.state, &shared);
         let all = Needs::of(&follower.task);
-        match follower.is_live {
-            true => Needs { nodes, ..all },
-            false => Needs {
+        if follower.is_live {
+            Needs { nodes, ..all }
+        } else {
+            Needs {
                 nodes,
                 constraints: all.constraints,
                 platforms: all.platforms,
                 ..Needs::default()
-            },
+            }
         }
     }
 }

@@ -171,9 +171,10 @@ impl<'a> Affinities<'a> {
             .any(|it| returns_to(self.state, task, it) && mounts::is_local_for(task, it))
             || self.imported.contains_key(&task.slot)
             || self.history.node_of(task.slot).is_some();
-        match has_place {
-            true => Vec::new(),
-            false => vacancies::taken_over_by(self.state, task),
+        if has_place {
+            Vec::new()
+        } else {
+            vacancies::taken_over_by(self.state, task)
         }
     }
 

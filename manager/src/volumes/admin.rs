@@ -120,9 +120,10 @@ pub(crate) fn adopt_restored(
         from.displaced |= (is_left || from.former_slots != known.former_slots)
             && !known.is_directory()
             && state.allows(level::RESTORES).is_ok();
-        match is_left && is_lost(state, known) {
-            true => adoption.actions.push(known.removal()),
-            false => adoption.actions.extend(record::save(state, from)),
+        if is_left && is_lost(state, known) {
+            adoption.actions.push(known.removal())
+        } else {
+            adoption.actions.extend(record::save(state, from))
         }
     }
     to.former_slots.retain(|slot| !is_chosen(slot));
@@ -265,9 +266,10 @@ pub(crate) fn forget(
     if released.is_empty() && volume.is_directory() {
         volume.slot_hostnames.clear();
     }
-    let action = match record::is_available(state, known) {
-        true => record::save(state, volume),
-        false => Some(known.removal()),
+    let action = if record::is_available(state, known) {
+        record::save(state, volume)
+    } else {
+        Some(known.removal())
     };
     let actions = action
         .into_iter()

@@ -40,9 +40,10 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
                 .and_then(|it| claims::signed(it, volume)),
         };
         let is_unconfirmed = volume.node_id == node_id && volume.epoch < state.epoch();
-        match is_unconfirmed && !staged_ids.contains(&volume.id) {
-            true => unconfirmed(volume, assigned),
-            false => Some(assigned),
+        if is_unconfirmed && !staged_ids.contains(&volume.id) {
+            unconfirmed(volume, assigned)
+        } else {
+            Some(assigned)
         }
     });
     let arriving = moves.iter().filter(|one| one.target == node_id);

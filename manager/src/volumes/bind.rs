@@ -350,9 +350,10 @@ impl<'a> Mounting<'a> {
             let remedy = format!("bring that node back, or {}", restore());
             (format!("is on {holder}, which is unavailable"), remedy)
         };
-        let alternative = match has_other {
-            true => format!("use the one on {here} with `swarm volume adopt {name} {here}`"),
-            false => format!("start empty after `swarm volume forget {name} --node {holder}`"),
+        let alternative = if has_other {
+            format!("use the one on {here} with `swarm volume adopt {name} {here}`")
+        } else {
+            format!("start empty after `swarm volume forget {name} --node {holder}`")
         };
         format!("the task's volume {name} {cause}: {remedy}, or {alternative}")
     }
@@ -390,9 +391,10 @@ impl<'a> Mounting<'a> {
         let left = previous.filter(|old| is_local_for(self.task, old));
         let (code, message) = if let Some(left) = left {
             let holder = record::hostname(self.state, left);
-            let (code, kind) = match self.creates {
-                true => (EMPTY_COPY, "a new, empty"),
-                false => (REBOUND, "another"),
+            let (code, kind) = if self.creates {
+                (EMPTY_COPY, "a new, empty")
+            } else {
+                (REBOUND, "another")
             };
             let message = format!(
                 "uses {kind} volume {name} on {here}: the service's constraints exclude {holder}, \
@@ -403,15 +405,16 @@ impl<'a> Mounting<'a> {
             let others = volume.created_beside.join(", ");
             let mut earlier = kept::covered(self.state, self.task, self.mount);
             let new = earlier.next().map_or("a new, empty", |_| "a new");
-            let message = match self.task.slot == 1 || self.task.run > 0 {
-                true => format!(
+            let message = if self.task.slot == 1 || self.task.run > 0 {
+                format!(
                     "got {new} volume {name} on {here}, although {others} already had a \
                      volume of that name"
-                ),
-                false => format!(
+                )
+            } else {
+                format!(
                     "got {new} volume {name} on {here}: each node has its own, and data is \
                      not shared with {others}; {SHARING_REMEDY}"
-                ),
+                )
             };
             let mut lost = self
                 .state
@@ -476,9 +479,10 @@ impl<'a> Mounting<'a> {
             self.name,
             self.node.hostname()
         );
-        Some(match may_see {
-            true => format!("{summary}: {difference}"),
-            false => summary,
+        Some(if may_see {
+            format!("{summary}: {difference}")
+        } else {
+            summary
         })
     }
 }

@@ -68,9 +68,10 @@ pub(super) struct Settlement {
 impl Settlement {
     pub(super) fn into_actions(self, state: &State) -> Vec<StoreAction> {
         let saved = self.others.into_values().filter_map(|other| {
-            match other.presumed && other.bindings.is_empty() {
-                true => Some(other.removal()),
-                false => record::save(state, other),
+            if other.presumed && other.bindings.is_empty() {
+                Some(other.removal())
+            } else {
+                record::save(state, other)
             }
         });
         saved.chain(self.stops).collect()

@@ -94,9 +94,10 @@ impl ReportedCopy {
         if copy.generation > GENERATION_MAX {
             return Err("its generation is too high");
         }
-        details.set_scope(match details.anonymous {
-            true => VolumeScope::Ephemeral,
-            false => details.scope(),
+        details.set_scope(if details.anonymous {
+            VolumeScope::Ephemeral
+        } else {
+            details.scope()
         });
         details.created_at.take_if(|time| !is_valid_time(time));
         details.last_used_at.take_if(|time| !is_valid_time(time));
@@ -141,9 +142,10 @@ impl ReportedCopy {
     /// Compares the copy on `node` with its record. A new record has no bindings yet.
     pub(super) fn standing(&self, state: &State, node: &Node) -> Standing {
         let Some(known) = state.volume(&self.id) else {
-            return match self.superseded {
-                true => Standing::Superseded,
-                false => self.confirm(state, node, self.new_record(node)),
+            return if self.superseded {
+                Standing::Superseded
+            } else {
+                self.confirm(state, node, self.new_record(node))
             };
         };
         // A renamed record would carry its bindings to another name, and so capture those slots.

@@ -8,9 +8,12 @@ use super::record;
 
 fn moves(state: &State) -> impl Iterator<Item = &VolumeMove> {
     let moves = state.volume_moves().map(|moving| &**moving);
-    moves.filter(|moving| match moving.version() < state.epoch() {
-        true => moving.is_active(),
-        false => moving.message == record::MOVE_CUT_OFF,
+    moves.filter(|moving| {
+        if moving.version() < state.epoch() {
+            moving.is_active()
+        } else {
+            moving.message == record::MOVE_CUT_OFF
+        }
     })
 }
 

@@ -55,10 +55,11 @@ pub(super) fn keep(
         return None;
     }
     let own = task.default_hostname();
-    let hostname = match takes_one && task.kept_hostname.is_empty() {
-        true => (earlier(state, task, volume).or_else(|| task.keepable_hostname()))
-            .map_or_else(|| task.new_hostname(), Cow::into_owned),
-        false => own.to_string(),
+    let hostname = if takes_one && task.kept_hostname.is_empty() {
+        (earlier(state, task, volume).or_else(|| task.keepable_hostname()))
+            .map_or_else(|| task.new_hostname(), Cow::into_owned)
+    } else {
+        own.to_string()
     };
     if !is_intruder(state, task, volume) {
         record(volume, task, &hostname);
@@ -169,9 +170,10 @@ pub(super) fn complete(state: &State, volume: &mut ClusterVolume) {
 /// Returns the hostname of a service that has left the volume only after the task's slot had started.
 fn unused_by<'a>(state: &State, task: &Task, volume: &'a ClusterVolume) -> Option<&'a str> {
     let known = &volume.slot_hostnames;
-    let found = match known.contains_key(&key(task.service_name(), task.slot)) {
-        true => known.get(&unused_key(task))?,
-        false => inherited(state, task, volume)?,
+    let found = if known.contains_key(&key(task.service_name(), task.slot)) {
+        known.get(&unused_key(task))?
+    } else {
+        inherited(state, task, volume)?
     };
     (applies(task, volume) && found != task.default_hostname()).then_some(found)
 }

@@ -68,9 +68,10 @@ pub(crate) fn resolve<'a>(
     }
     let found = matching(state, name, node)?;
     let Some(first) = found.first() else {
-        return Err(Status::not_found(match node.is_empty() {
-            true => format!("volume {name} not found"),
-            false => format!("volume {name} not found on node {node}"),
+        return Err(Status::not_found(if node.is_empty() {
+            format!("volume {name} not found")
+        } else {
+            format!("volume {name} not found on node {node}")
         }));
     };
     let place = |volume: &'a ClusterVolume| (volume.name(), record::hostname(state, volume));

@@ -138,9 +138,10 @@ impl Report {
                     let mut settled = settlement.into_actions(state);
                     let is_joint = !settled.is_empty();
                     settled.extend(record::save(state, *volume));
-                    match is_joint {
-                        true => outcome.transactions.push(settled),
-                        false => actions.extend(settled),
+                    if is_joint {
+                        outcome.transactions.push(settled)
+                    } else {
+                        actions.extend(settled)
                     }
                 }
                 Standing::Superseded => {

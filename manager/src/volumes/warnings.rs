@@ -47,9 +47,10 @@ fn names<'a>(state: &State, service: &Service, sample: &'a Task) -> BTreeMap<Str
     let any_node = Node::default();
     let mut names: BTreeMap<String, Named<'a>> = BTreeMap::new();
     for mount in mounts {
-        let nodes: Vec<&Node> = match mount.depends_on(Input::Node) {
-            true => state.nodes().map(|node| &**node).collect(),
-            false => vec![&any_node],
+        let nodes: Vec<&Node> = if mount.depends_on(Input::Node) {
+            state.nodes().map(|node| &**node).collect()
+        } else {
+            vec![&any_node]
         };
         let places = (slots.clone()).flat_map(|slot| nodes.iter().map(move |node| (slot, *node)));
         for (slot, node) in places.take(share) {
@@ -266,9 +267,10 @@ impl Copies<'_> {
         let is_new = (empty.iter().filter_map(|volume| first_user(volume)))
             .all(|task| task.state() < TaskState::Running);
         let hosts = self.hosts(&empty);
-        let copy = match is_new {
-            true => format!("a new, empty volume {name} was created on {hosts}"),
-            false => format!("volume {name} on {hosts} is a separate copy that started empty"),
+        let copy = if is_new {
+            format!("a new, empty volume {name} was created on {hosts}")
+        } else {
+            format!("volume {name} on {hosts} is a separate copy that started empty")
         };
         Some(format!(
             "{copy}; it does not share the data of the volume of that name on {}",
@@ -324,9 +326,10 @@ impl Copies<'_> {
             ));
         }
         let spreads = count.is_none() || named.tasks.len() > with.len().max(1);
-        let others = match known.is_empty() {
-            true => "that run its tasks".to_owned(),
-            false => format!("other than {}", self.hosts(&known)),
+        let others = if known.is_empty() {
+            "that run its tasks".to_owned()
+        } else {
+            format!("other than {}", self.hosts(&known))
         };
         (spreads && self.nodes.len() > 1).then(|| {
             format!(

@@ -112,12 +112,11 @@ impl Draft {
     pub(crate) fn check_new<K: Kind>(&self, new: &K) -> Result<(), Rejection> {
         let (kind, id) = (K::KIND.word(), new.id());
         check_id(kind, id)?;
-        match K::all(&self.state.objects).contains_key(id) {
-            true => {
-                let message = format!("{kind} {id} already exists");
-                Err(reject(Code::AlreadyExists, message))
-            }
-            false => Ok(()),
+        if K::all(&self.state.objects).contains_key(id) {
+            let message = format!("{kind} {id} already exists");
+            Err(reject(Code::AlreadyExists, message))
+        } else {
+            Ok(())
         }
     }
 
@@ -138,9 +137,10 @@ impl Draft {
             let first = events.find(|event| event.kind() == K::KIND && event.id() == id);
             first.and_then(Event::before).map(|before| before.version()) == Some(seen)
         };
-        match object.version() == seen || (object.version() == self.index && as_seen()) {
-            true => Ok(object),
-            false => Err(reject(Code::OutOfSequence, "update out of sequence")),
+        if object.version() == seen || (object.version() == self.index && as_seen()) {
+            Ok(object)
+        } else {
+            Err(reject(Code::OutOfSequence, "update out of sequence"))
         }
     }
 

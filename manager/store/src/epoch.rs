@@ -106,17 +106,19 @@ impl State {
         // A former manager of an earlier release could not store the lineage when it is promoted again.
         let has_lineage = self.allows(level::BACKUPS).is_ok()
             || self.nodes().all(|node| node.id != founder.id && gone(node));
-        let needed = match has_lineage {
-            true => level::BACKUPS,
-            false => level::OPERATIONS,
+        let needed = if has_lineage {
+            level::BACKUPS
+        } else {
+            level::OPERATIONS
         };
         draft.state.level = self.level.max(needed);
         draft.put(Cluster {
             meta: draft.updated_meta(&cluster.meta),
             epoch,
-            earlier_epochs: match has_lineage {
-                true => cluster.epochs_until(self.index),
-                false => Vec::new(),
+            earlier_epochs: if has_lineage {
+                cluster.epochs_until(self.index)
+            } else {
+                Vec::new()
             },
             gathering: false,
             // All earlier Raft IDs are below `epoch`, the new log index, so none is reused.

@@ -18,11 +18,10 @@ pub(crate) fn not_found(kind: &str, id: &str) -> Rejection {
 
 /// Checks that an ID has 1 to 64 bytes, to keep keys small. Any characters are allowed.
 pub(crate) fn check_id(kind: &str, id: &str) -> Result<(), Rejection> {
-    match id.is_empty() || id.len() > 64 {
-        true => {
-            let message = format!("the ID of the {kind} must be 1 to 64 bytes long");
-            Err(reject(Code::Invalid, message))
-        }
-        false => Ok(()),
+    if id.is_empty() || id.len() > 64 {
+        let message = format!("the ID of the {kind} must be 1 to 64 bytes long");
+        Err(reject(Code::Invalid, message))
+    } else {
+        Ok(())
     }
 }

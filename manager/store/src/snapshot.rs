@@ -85,9 +85,10 @@ impl State {
     pub fn pieces(&self) -> impl Iterator<Item = Vec<u8>> + Send + '_ {
         // Use a format that every manager can read, because the leader sends its stored snapshot
         // to followers unchanged.
-        let format = match self.has_unversioned_manager() {
-            true => UNVERSIONED_FORMAT,
-            false => FORMAT,
+        let format = if self.has_unversioned_manager() {
+            UNVERSIONED_FORMAT
+        } else {
+            FORMAT
         };
         let mut encoder = Encoder::new(format);
         let mut items = self.items(format);
@@ -405,9 +406,10 @@ impl Restorer {
         }
         self.flush_service_group();
         let state = self.state;
-        match state.names.values().map(OrdMap::len).sum::<usize>() == kinds::names(&state) {
-            true => Ok(state),
-            false => Err(damaged("two objects have the same name")),
+        if state.names.values().map(OrdMap::len).sum::<usize>() == kinds::names(&state) {
+            Ok(state)
+        } else {
+            Err(damaged("two objects have the same name"))
         }
     }
 }

@@ -176,9 +176,10 @@ impl State {
         network: &str,
         address: &str,
     ) -> Result<(), String> {
-        match self.ipam.restore_address(network, address) {
-            true => Ok(()),
-            false => Err(format!("{address} of {kind} {id} is not free")),
+        if self.ipam.restore_address(network, address) {
+            Ok(())
+        } else {
+            Err(format!("{address} of {kind} {id} is not free"))
         }
     }
 }

@@ -22,13 +22,22 @@ pub fn of_start_error(message: &str) -> Cause {
     let mut parts = message.trim_end_matches(": unknown").rsplit(": ");
     let error = parts.next().unwrap_or_default();
     let is_any = |errors: [&str; 3]| errors.iter().any(|it| error.starts_with(it));
-    match parts.any(|step| step == "exec") {
-        true if is_any(MISSING) => Cause::CommandNotFound,
-        true if is_any(UNUSABLE) => Cause::CommandNotExecutable,
-        false if error.starts_with("not a directory") => Cause::PathNotDirectory,
-        false if is_any(MISSING) => Cause::PathNotFound,
-        false if is_any(UNUSABLE) => Cause::PathUnusable,
-        _ => Cause::Other,
+    if parts.any(|step| step == "exec") {
+        if is_any(MISSING) {
+            Cause::CommandNotFound
+        } else if is_any(UNUSABLE) {
+            Cause::CommandNotExecutable
+        } else {
+            Cause::Other
+        }
+    } else if error.starts_with("not a directory") {
+        Cause::PathNotDirectory
+    } else if is_any(MISSING) {
+        Cause::PathNotFound
+    } else if is_any(UNUSABLE) {
+        Cause::PathUnusable
+    } else {
+        Cause::Other
     }
 }
 

@@ -38,9 +38,10 @@ pub struct Excuse<'a> {
 impl fmt::Display for Excuse<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.service.name();
-        match self.lasts {
-            true => write!(f, "{name} may not accept connections yet"),
-            false => write!(f, "{name} was still starting then"),
+        if self.lasts {
+            write!(f, "{name} may not accept connections yet")
+        } else {
+            write!(f, "{name} was still starting then")
         }
     }
 }

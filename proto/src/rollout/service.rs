@@ -218,15 +218,16 @@ impl Subject<'_> {
         });
         let task = *attempts.max_by_key(|task| created_at(task))?;
         let was_interrupted = task.status.iter().any(TaskStatus::is_ended_by_host);
-        let (mut found, verb) = match has_failed(task) && !was_interrupted {
-            true => match excuse_of_hook(self.objects, self.service, task) {
+        let (mut found, verb) = if has_failed(task) && !was_interrupted {
+            match excuse_of_hook(self.objects, self.service, task) {
                 Some(excuse) => (
                     Assessment::new(Phase::Waiting, &excuse.to_string(), &task.id),
                     " will run again",
                 ),
                 None => (Assessment::of_task(Phase::Failed, task), " has failed"),
-            },
-            false => (self.unready(task, &[], true), ""),
+            }
+        } else {
+            (self.unready(task, &[], true), "")
         };
         found.text = format!("pre_start hook {}{verb}: {}", step.number(), found.text);
         Some(found)

@@ -203,17 +203,19 @@ impl Subject<'_> {
             let at = task.serving_since().unwrap_or_default();
             let due = at.saturating_add(probation(task, &tasks));
             let is_on_probation = serves && due > at.max(self.now) && at <= self.now + SKEW_MAX;
-            return Some(match has_outdated {
-                true => waiting(),
-                false if is_on_probation => Assessment {
+            return Some(if has_outdated {
+                waiting()
+            } else if is_on_probation {
+                Assessment {
                     at,
                     due: Some(due),
                     ..Assessment::new(Phase::Verifying, "verifying a restarted task", &task.id)
-                },
-                false => Assessment {
+                }
+            } else {
+                Assessment {
                     at,
                     ..Assessment::default()
-                },
+                }
             });
         }
         if is_limited && !is_counted(task) && is_terminal(task.state()) && self.update().is_none() {
@@ -250,15 +252,16 @@ impl Subject<'_> {
         {
             let since = reason.since.as_ref().map_or(created_at(task), since_epoch);
             let due = self.deadline_after(since);
-            return match due > self.now {
-                true => Assessment {
+            return if due > self.now {
+                Assessment {
                     due: Some(due),
                     ..Assessment::of_task(Phase::Waiting, task)
-                },
-                false => Assessment {
+                }
+            } else {
+                Assessment {
                     at: Duration::MAX,
                     ..Assessment::of_task(Phase::Failing, task)
-                },
+                }
             };
         }
         if task.restarts == 0 {

@@ -245,17 +245,19 @@ impl Settings {
 
     /// Adds a number; 0 means that it is not set.
     pub fn number<T: Default + Display + PartialEq>(&mut self, name: &str, number: T) {
-        match number == T::default() {
-            true => self.shown_as(name, "", "0"),
-            false => self.value(name, number),
+        if number == T::default() {
+            self.shown_as(name, "", "0")
+        } else {
+            self.value(name, number)
         }
     }
 
     /// Adds a flag.
     pub fn switch(&mut self, name: &str, is_on: bool) {
-        match is_on {
-            true => self.value(name, "on"),
-            false => self.shown_as(name, "", "off"),
+        if is_on {
+            self.value(name, "on")
+        } else {
+            self.shown_as(name, "", "off")
         }
     }
 
@@ -363,9 +365,10 @@ fn outside_common_ends<'a>(old: &'a [Setting], new: &'a [Setting]) -> BTreeSet<(
 }
 
 fn sensitive_if(may_be_credential: bool) -> Form {
-    match may_be_credential {
-        true => Form::Sensitive,
-        false => Form::Plain,
+    if may_be_credential {
+        Form::Sensitive
+    } else {
+        Form::Plain
     }
 }
 

@@ -85,9 +85,10 @@ impl Evidence {
         let binding = volume.binding(slot);
         Self {
             volume_id: volume.id.clone(),
-            source: match is_available {
-                true => Source::Available,
-                false => Source::Lost,
+            source: if is_available {
+                Source::Available
+            } else {
+                Source::Lost
             },
             ancestry: volume.ancestry(),
             has_slot: binding.is_some(),

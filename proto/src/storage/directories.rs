@@ -12,11 +12,12 @@ use crate::volume_record::is_built_in;
 /// Returns the name of the record for a mount's source. A path has one spelling.
 #[must_use]
 pub fn record_name(source: String) -> String {
-    match source.starts_with('/') {
-        true => PathBuf::from_iter(Path::new(&source).components())
+    if source.starts_with('/') {
+        PathBuf::from_iter(Path::new(&source).components())
             .display()
-            .to_string(),
-        false => source,
+            .to_string()
+    } else {
+        source
     }
 }
 
@@ -109,9 +110,10 @@ impl ClusterVolume {
     #[must_use]
     pub fn host_path(&self) -> Option<&Path> {
         let details = self.details.as_ref()?;
-        match self.is_directory() {
-            true => Some(Path::new(&details.name)),
-            false => device(&details.driver, &details.options),
+        if self.is_directory() {
+            Some(Path::new(&details.name))
+        } else {
+            device(&details.driver, &details.options)
         }
     }
 
@@ -122,9 +124,10 @@ impl ClusterVolume {
         let is_plain = path
             .chars()
             .all(|it| it.is_alphanumeric() || "/._-+@:".contains(it));
-        let word = match is_plain {
-            true => path.to_owned(),
-            false => format!("'{}'", path.replace('\'', r"'\''")),
+        let word = if is_plain {
+            path.to_owned()
+        } else {
+            format!("'{}'", path.replace('\'', r"'\''"))
         };
         format!(
             "to run its service on another node, scale it to 0, copy the bound directory {path} there, add a constraint for that node, run `swarm volume forget {word} --node {host}`, move its other volumes there if it has any, and scale it up"

@@ -33,12 +33,13 @@ pub fn assign_command(volume: &str, limits: &BTreeMap<String, String>) -> String
     let labels: Vec<String> = (limits.iter())
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
-    match labels.is_empty() {
-        true => format!("`swarm volume assign --deployers {volume}`"),
-        false => format!(
+    if labels.is_empty() {
+        format!("`swarm volume assign --deployers {volume}`")
+    } else {
+        format!(
             "`swarm volume assign --owner {} {volume}`",
             labels.join(",")
-        ),
+        )
     }
 }
 
@@ -118,9 +119,10 @@ impl Volume {
             None => Err("has no owner"),
             Some(ownership) => {
                 let is_own = (ownership.owners.iter()).any(|owner| owner.service_id == service_id);
-                match is_own || labelled || ownership.has_owner_within(&grant.limits) {
-                    true => Ok(()),
-                    false => Err("belongs to another owner"),
+                if is_own || labelled || ownership.has_owner_within(&grant.limits) {
+                    Ok(())
+                } else {
+                    Err("belongs to another owner")
                 }
             }
         }
@@ -153,9 +155,10 @@ impl Volume {
         };
         let is_owner =
             |task: &Task| (known.owners.iter()).any(|owner| owner.service_id == task.service_id);
-        match known.access() == VolumeAccess::Owners && privileged.into_iter().any(is_owner) {
-            true => Some(for_admins()),
-            false => Some(known.clone()),
+        if known.access() == VolumeAccess::Owners && privileged.into_iter().any(is_owner) {
+            Some(for_admins())
+        } else {
+            Some(known.clone())
         }
     }
 }

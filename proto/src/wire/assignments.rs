@@ -45,9 +45,10 @@ pub fn pack(part: Bytes) -> Bytes {
 
 /// Reverses [`pack`].
 fn unpack(part: Bytes) -> Result<Bytes, ChangesError> {
-    match part.starts_with(&FRAME) {
-        true => Ok(zstd::bulk::decompress(&part, MESSAGE_MAX)?.into()),
-        false => Ok(part),
+    if part.starts_with(&FRAME) {
+        Ok(zstd::bulk::decompress(&part, MESSAGE_MAX)?.into())
+    } else {
+        Ok(part)
     }
 }
 

@@ -25,9 +25,10 @@ pub fn layer(data: &[u8]) {
 /// Restores the backup of a volume, given with or without its compression. Checks that it stays
 /// inside the volume, and that the result survives another backup and restore.
 pub fn backup(data: &[u8]) {
-    let archive = match data.starts_with(&zstd::zstd_safe::MAGICNUMBER.to_le_bytes()) {
-        true => data.to_vec(),
-        false => zstd::bulk::compress(&with_checksums(data), 1).unwrap(),
+    let archive = if data.starts_with(&zstd::zstd_safe::MAGICNUMBER.to_le_bytes()) {
+        data.to_vec()
+    } else {
+        zstd::bulk::compress(&with_checksums(data), 1).unwrap()
     };
     confined(|volume| {
         if let Ok(manifest) = restore(&archive, volume) {

@@ -61,9 +61,10 @@ impl Lab {
     pub(super) fn plug_in(&self, host: &str, holder: i32, addr: &str) -> Result<()> {
         // The same MAC address at each boot, so that the other hosts' ARP caches stay valid.
         let mac = format!("02:00:00:00:00:{:02x}", peer(host)?);
-        let connect = match stored_shape(host)? == Shape::default() {
-            true => format!("ip link set {host} master br0"),
-            false => through_relay(host),
+        let connect = if stored_shape(host)? == Shape::default() {
+            format!("ip link set {host} master br0")
+        } else {
+            through_relay(host)
         };
         self.in_switch(&format!(
             "ip link add {host} type veth peer name eth0 address {mac} netns {holder} && \

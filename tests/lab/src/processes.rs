@@ -63,9 +63,10 @@ pub(super) fn hold(hostname: &str, binds: &[(PathBuf, PathBuf)]) -> Result<i32> 
             mount(tmpfs, "/run", tmpfs, MsFlags::empty(), mode)?;
             for (path, is_dir) in &in_run {
                 let mode = Mode::from_bits_truncate(0o755);
-                match is_dir {
-                    true => nix::unistd::mkdir(path.as_c_str(), mode)?,
-                    false => mknod(path.as_c_str(), SFlag::S_IFREG, mode, 0)?,
+                if *is_dir {
+                    nix::unistd::mkdir(path.as_c_str(), mode)?
+                } else {
+                    mknod(path.as_c_str(), SFlag::S_IFREG, mode, 0)?
                 }
             }
             for (source, target) in &binds {

@@ -100,9 +100,10 @@ pub fn run_relay(host: &str, socket: &Path) -> Result<()> {
                     let _ = to.write_all(&buffer[..length]);
                     continue;
                 }
-                let random = match shape.link.jitter.is_zero() {
-                    true => 0.0,
-                    false => rand::random(),
+                let random = if shape.link.jitter.is_zero() {
+                    0.0
+                } else {
+                    rand::random()
                 };
                 shapers[side].push(&shape, now, buffer[peer], random, &buffer[..length]);
             }

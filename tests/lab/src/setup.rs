@@ -104,9 +104,10 @@ impl Lab {
         let name = format!("h{number}");
         let dir = host_dir(&name);
         fs::create_dir_all(dir.join("etc"))?;
-        let mirror = match self.short_names {
-            true => format!("registry-mirrors = [\"http://{REGISTRY}\"]\n"),
-            false => String::new(),
+        let mirror = if self.short_names {
+            format!("registry-mirrors = [\"http://{REGISTRY}\"]\n")
+        } else {
+            String::new()
         };
         fs::write(
             dir.join("etc/swarmd.toml"),

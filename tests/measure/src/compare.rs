@@ -165,9 +165,10 @@ impl<'a> Run<'a> {
             .values()
             .filter_map(unanswered)
             .collect();
-        let ended = match cases.is_empty() {
-            true => Ok(Vec::new()),
-            false => self.driver.ended(&cases),
+        let ended = if cases.is_empty() {
+            Ok(Vec::new())
+        } else {
+            self.driver.ended(&cases)
         };
         let mut running = self.running.lock();
         match ended {

@@ -75,9 +75,10 @@ pub(crate) fn respond(request: &Request, state: &mut RegistryState) -> Response 
     let name = manifest.or(blob).or(list).map(|(name, _)| name);
     if let Some(challenge) = challenge(request, name, state) {
         let is_anonymous = !request.headers.contains_key("authorization");
-        return match state.hides_repositories && is_anonymous && name.is_some() {
-            true => Response::missing("NAME_UNKNOWN"),
-            false => Response::challenge(&challenge),
+        return if state.hides_repositories && is_anonymous && name.is_some() {
+            Response::missing("NAME_UNKNOWN")
+        } else {
+            Response::challenge(&challenge)
         };
     }
     if let Some((name, query)) = list {

@@ -61,9 +61,10 @@ fn forward(client: TcpStream, servers: &HashMap<String, String>) -> io::Result<(
             let _ = io::copy(&mut &server, &mut &client);
             client.shutdown(Shutdown::Write)
         });
-        let _ = match is_tunnel {
-            true => io::copy(&mut reader, &mut &server).map(drop),
-            false => relay(request, &mut reader, &server),
+        let _ = if is_tunnel {
+            io::copy(&mut reader, &mut &server).map(drop)
+        } else {
+            relay(request, &mut reader, &server)
         };
         server.shutdown(Shutdown::Write)
     })

@@ -130,8 +130,9 @@ impl RegistryState {
 
 /// Returns the key in [`RegistryState::manifests`] for a tag or a digest.
 pub(crate) fn manifest_key(name: &str, reference: &str) -> String {
-    match reference.starts_with("sha256:") {
-        true => format!("{name}@{reference}"),
-        false => format!("{name}:{reference}"),
+    if reference.starts_with("sha256:") {
+        format!("{name}@{reference}")
+    } else {
+        format!("{name}:{reference}")
     }
 }

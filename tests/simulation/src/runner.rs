@@ -78,9 +78,10 @@ pub fn child(args: &Args, seed: u64) -> Verdict {
 /// differently.
 pub fn replay(args: &Args, seed: u64) -> String {
     let program = std::env::var("SWARM_BIN_DIR").unwrap_or_default();
-    let mut line = match program.is_empty() {
-        true => String::new(),
-        false => format!("SWARM_BIN_DIR={program} "),
+    let mut line = if program.is_empty() {
+        String::new()
+    } else {
+        format!("SWARM_BIN_DIR={program} ")
     };
     line.push_str(&format!("tests/sim --seed {seed}"));
     for word in args.seed_args() {

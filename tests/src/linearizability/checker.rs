@@ -85,9 +85,10 @@ impl Timeline {
         let count = events.len();
         let mut places = vec![(NIL, NIL); calls.len()];
         for (entry, (_, is_return, index)) in events.iter().enumerate() {
-            match is_return {
-                false => places[*index].0 = entry,
-                true => places[*index].1 = entry,
+            if *is_return {
+                places[*index].1 = entry;
+            } else {
+                places[*index].0 = entry;
             }
         }
         Self {

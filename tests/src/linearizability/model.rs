@@ -222,12 +222,15 @@ pub fn minimize(history: &ObjectHistory) -> Vec<Record> {
     let until = |tick: u64| -> Vec<Record> {
         let called = history.records.iter().filter(|record| record.call <= tick);
         called
-            .map(|record| match record.ret > tick {
-                true => Record {
-                    response: Response::Unknown,
-                    ..record.clone()
-                },
-                false => record.clone(),
+            .map(|record| {
+                if record.ret > tick {
+                    Record {
+                        response: Response::Unknown,
+                        ..record.clone()
+                    }
+                } else {
+                    record.clone()
+                }
             })
             .collect()
     };

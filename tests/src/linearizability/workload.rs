@@ -260,12 +260,13 @@ impl Shared {
 
     fn note(&self, why: &str) {
         // Group similar messages by removing IDs and digits.
-        let words = why
-            .split(' ')
-            .map(|word| match swarm_proto::id::is_id(word) {
-                true => "…",
-                false => word,
-            });
+        let words = why.split(' ').map(|word| {
+            if swarm_proto::id::is_id(word) {
+                "…"
+            } else {
+                word
+            }
+        });
         let words = words.collect::<Vec<_>>().join(" ");
         let without_numbers = words.chars().filter(|c| !c.is_ascii_digit());
         let why: String = without_numbers.take(160).collect();

@@ -145,11 +145,12 @@ pub fn run(options: &Options) -> Result<Summary> {
     let Some(rule) = summary.first_broken() else {
         return Ok(summary);
     };
-    let script = match options.keep_going {
-        true => summary.done.clone(),
-        false => reduce::shortest(summary.done.clone(), |steps| {
+    let script = if options.keep_going {
+        summary.done.clone()
+    } else {
+        reduce::shortest(summary.done.clone(), |steps| {
             attempt(options, steps).is_ok_and(|it| it.first_broken() == Some(rule))
-        }),
+        })
     };
     let script = Vec::from_iter(script.iter().map(Step::to_string)).join(" ");
     Err(anyhow!(

@@ -25,9 +25,10 @@ fn docker_and_its_stacks_find_the_socket_also_after_a_restart() -> Result<()> {
     cluster.script("h1", &run)?;
     let before = cluster.script("h1", "docker ps -q --no-trunc")?;
     for is_graceful in [true, false] {
-        match is_graceful {
-            true => cluster.stop("h1")?,
-            false => cluster.kill("h1")?,
+        if is_graceful {
+            cluster.stop("h1")?
+        } else {
+            cluster.kill("h1")?
         }
         cluster.start("h1")?;
         cluster.wait_script("h1", &ping("proxy", "/api.sock"))?;

@@ -156,9 +156,10 @@ fn a_manager_that_hangs_takes_no_agent_down_with_it() -> Result<()> {
     let cluster = Cluster::up(5, 3)?;
     // First the leader hangs, then the manager that holds a worker's session.
     for leader in [true, false] {
-        let hung = match leader {
-            true => cluster.leader("h1")?,
-            false => manager_of(&cluster, "h4")?,
+        let hung = if leader {
+            cluster.leader("h1")?
+        } else {
+            manager_of(&cluster, "h4")?
         };
         let via = ["h1", "h2", "h3"].into_iter().find(|host| *host != hung);
         let via = via.context("there are three")?;

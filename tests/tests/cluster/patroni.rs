@@ -186,9 +186,10 @@ fn postgresql_loses_no_row_in_power_cuts_partitions_and_an_update() -> Result<()
 
     for is_orderly in [false, true] {
         for host in HOSTS {
-            match is_orderly {
-                true => cluster.shut_down(host)?,
-                false => cluster.power_off(host)?,
+            if is_orderly {
+                cluster.shut_down(host)?
+            } else {
+                cluster.power_off(host)?
             }
         }
         for host in HOSTS {

@@ -136,9 +136,10 @@ fn large_layers_are_verified_and_reach_only_the_nodes_that_keep_them() -> Result
         "swarm run --rm -v $PWD:/sent {image} sh -c 'cmp /sent/noise /noise && cmp /sent/more /more'"
     );
     for host in ["h1", "h2", "h3"] {
-        let script = match holders.iter().any(|it| it == host) {
-            true => compare.as_str(),
-            false => "! find /var/lib/swarm/ -name noise | grep .",
+        let script = if holders.iter().any(|it| it == host) {
+            compare.as_str()
+        } else {
+            "! find /var/lib/swarm/ -name noise | grep ."
         };
         cluster.script(host, &inside(script))?;
     }

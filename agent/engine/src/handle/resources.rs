@@ -172,16 +172,18 @@ impl Containers {
         if endpoint.network_id == NONE {
             let is_isolated = mode(view.container.networking.as_ref()) == Mode::Own
                 && endpoints(&view.container).next().is_none();
-            return match is_isolated {
-                true => Ok(()),
-                false => Err(ContainerError::invalid(
+            return if is_isolated {
+                Ok(())
+            } else {
+                Err(ContainerError::invalid(
                     "container cannot be connected to multiple networks with one of the networks in private (none) mode",
-                )),
+                ))
             };
         }
-        match view.is_running() {
-            true => resolve_network(&self.0, &mut endpoint).await?,
-            false => resolve_or_defer(&self.0, &mut endpoint).await?,
+        if view.is_running() {
+            resolve_network(&self.0, &mut endpoint).await?
+        } else {
+            resolve_or_defer(&self.0, &mut endpoint).await?
         }
         check_endpoint(&endpoint)?;
         self.change(reference, &view, Change::Connect(endpoint))

@@ -239,11 +239,12 @@ impl Containers {
     /// Finds a container that has a file system, as that of an ended task has not.
     pub(super) fn with_files(&self, reference: &str) -> Result<ContainerView> {
         let view = self.find(reference)?;
-        match self.0.registry.has_ended(&view) {
-            false => Ok(view),
-            true => Err(ContainerError::conflict(format!(
+        if self.0.registry.has_ended(&view) {
+            Err(ContainerError::conflict(format!(
                 "container {reference} has no file system, because its task has ended: only its log and its volumes are kept"
-            ))),
+            )))
+        } else {
+            Ok(view)
         }
     }
 }

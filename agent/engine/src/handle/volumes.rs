@@ -204,9 +204,10 @@ impl Containers {
     fn volume_view(&self, Listed { volume, missing }: Listed, users: &Users) -> VolumeView {
         let used_by = users.get(&volume.name).into_iter().flatten();
         VolumeView {
-            path: match is_built_in(&volume.driver) {
-                true => self.0.volumes.path(&volume.name),
-                false => Default::default(),
+            path: if is_built_in(&volume.driver) {
+                self.0.volumes.path(&volume.name)
+            } else {
+                Default::default()
             },
             used_by: used_by.cloned().collect(),
             status: status(&volume, missing),

@@ -129,9 +129,10 @@ impl World {
             Action::Delay(_, wait) | Action::AwaitManager(wait) => Event::Due(wait),
             Action::Remove { .. } => {
                 assert!(!self.alive, "removed while it runs");
-                match succeeds {
-                    true => Event::Removed,
-                    false => Event::RemoveFailed(failed()),
+                if succeeds {
+                    Event::Removed
+                } else {
+                    Event::RemoveFailed(failed())
                 }
             }
             other => unreachable!("{other:?}"),

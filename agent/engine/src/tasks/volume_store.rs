@@ -66,9 +66,10 @@ async fn create_for(
     }
     shared.emit_volume_event(&volume.name, "create");
     // A missing volume is created again from its old record.
-    match volume.created_for == task.id {
-        true => Ok(volume),
-        false => shared.volumes.set_created_for(&volume.name, &task.id).await,
+    if volume.created_for == task.id {
+        Ok(volume)
+    } else {
+        shared.volumes.set_created_for(&volume.name, &task.id).await
     }
 }
 
@@ -76,12 +77,13 @@ async fn create_for(
 fn check_rehearsed(shared: &Shared, wanted: &Volume) -> Result<(), ContainerError> {
     let existing = shared.volumes.get(&wanted.name);
     let volume = existing.as_ref().unwrap_or(wanted);
-    match volume.rehearsal && !rehearsal::is_external(&volume.driver, &volume.options) {
-        true => Ok(()),
-        false => Err(ContainerError::invalid(format!(
+    if volume.rehearsal && !rehearsal::is_external(&volume.driver, &volume.options) {
+        Ok(())
+    } else {
+        Err(ContainerError::invalid(format!(
             "cannot mount volume {}: a rehearsal uses only the local volumes that it has restored or created",
             wanted.name
-        ))),
+        )))
     }
 }
 

@@ -131,14 +131,15 @@ impl Volumes {
         if !matches!(dir.read(), Ok(Some(_))) {
             return Ok(());
         }
-        Err(ContainerError::conflict(match self.is_abandoned(name) {
-            true => format!(
+        Err(ContainerError::conflict(if self.is_abandoned(name) {
+            format!(
                 "{operation} {name}: an interrupted move or restore has left a copy of the volume on this node: unless it resumes, save what you need from {}, then run `swarm volume rm --force {name}`, which deletes only that copy",
                 dir.data().display()
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "{operation} {name}: this node is receiving the volume from a move or a backup: wait until that has finished; if it has ended, restart swarmd to see how to proceed"
-            ),
+            )
         }))
     }
 }

@@ -202,9 +202,12 @@ impl Volumes {
     /// Deletes a staged copy if it is abandoned. Returns whether there was such a copy.
     pub async fn discard_abandoned(self: &Arc<Self>, name: &str) -> Result<bool> {
         let name = name.to_owned();
-        self.change(move |volumes| match volumes.is_abandoned(&name) {
-            true => volumes.delete_staged(&name).map(|()| true),
-            false => Ok(false),
+        self.change(move |volumes| {
+            if volumes.is_abandoned(&name) {
+                volumes.delete_staged(&name).map(|()| true)
+            } else {
+                Ok(false)
+            }
         })
         .await
     }

@@ -54,12 +54,13 @@ impl Puller {
     }
 
     fn check(&self, remote: &Remote<'_>, content: &Descriptor) -> Result<(), ImageError> {
-        match parse_digest(&content.digest).is_some() && content.size <= self.limits.layer_bytes {
-            true => Ok(()),
-            false => Err(remote.fail(format!(
+        if parse_digest(&content.digest).is_some() && content.size <= self.limits.layer_bytes {
+            Ok(())
+        } else {
+            Err(remote.fail(format!(
                 "attestation {:?} is too large or has an unsupported digest",
                 content.digest
-            ))),
+            )))
         }
     }
 

@@ -76,12 +76,13 @@ impl Puller {
             }
             let Some(pause) = retries.after(&error) else {
                 part.flush().await.map_err(failed)?;
-                return Err(match error.is_outage() {
-                    true => remote.fail(truncated(format!(
+                return Err(if error.is_outage() {
+                    remote.fail(truncated(format!(
                         "the download of layer {} was interrupted after {} of {} bytes: {error}",
                         layer.digest, part.size, layer.size
-                    ))),
-                    false => remote.error(error),
+                    )))
+                } else {
+                    remote.error(error)
                 });
             };
             tracing::info!(layer = layer.digest, %error, ?pause, "a download failed; retrying");

@@ -63,9 +63,10 @@ impl Puller {
             // Like Docker, report no per-layer progress if all layers are already present.
             if wanted.keys().any(is_new) {
                 for key in wanted.keys() {
-                    let what = match is_new(key) {
-                        true => "Pulling fs layer",
-                        false => "Already exists",
+                    let what = if is_new(key) {
+                        "Pulling fs layer"
+                    } else {
+                        "Already exists"
                     };
                     remote.pull.progress.status(short(key.1), what).await;
                 }

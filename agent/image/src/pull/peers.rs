@@ -81,9 +81,10 @@ impl Peers {
             {
                 bytes.extend_from_slice(&chunk);
             }
-            match digest_of(&bytes) == digest {
-                true => Ok(bytes),
-                false => Err(format!("digest mismatch in {digest}")),
+            if digest_of(&bytes) == digest {
+                Ok(bytes)
+            } else {
+                Err(format!("digest mismatch in {digest}"))
             }
         };
         let read = tokio::time::timeout(timeout, read).await;

@@ -62,9 +62,10 @@ impl<'a> Remote<'a> {
     pub(super) async fn root(&self) -> Result<(Vec<u8>, String), RegistryError> {
         let pin = self.pull.reference.digest();
         let which = pin.or(self.pull.reference.tag()).unwrap_or("latest");
-        let looked_up = match self.pull.peers.are_only_source {
-            true => Ok(Some(which.to_owned())),
-            false => self.repository.manifest_digest(which).await,
+        let looked_up = if self.pull.peers.are_only_source {
+            Ok(Some(which.to_owned()))
+        } else {
+            self.repository.manifest_digest(which).await
         };
         let announced = match looked_up {
             Ok(announced) => pin.map(str::to_owned).or(announced),
@@ -204,9 +205,10 @@ impl<'a> Remote<'a> {
     }
 
     pub(super) fn fail(&self, reason: String) -> ImageError {
-        match self.pull.peers.are_only_source {
-            true => self.fail_with(Cause::PushedImageUnavailable, reason),
-            false => self.fail_with(Cause::Other, reason),
+        if self.pull.peers.are_only_source {
+            self.fail_with(Cause::PushedImageUnavailable, reason)
+        } else {
+            self.fail_with(Cause::Other, reason)
         }
     }
 

@@ -87,9 +87,10 @@ impl Puller {
             }
         }
         // The rights of a restricted task can come from any record of the same image.
-        let restricted_to = match rules.restricted {
-            true => Some(self.local_images(&reference).await?),
-            false => None,
+        let restricted_to = if rules.restricted {
+            Some(self.local_images(&reference).await?)
+        } else {
+            None
         };
         let usable = |verdict| match &restricted_to {
             Some(images) => images.accessible(auth, verdict),

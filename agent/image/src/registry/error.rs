@@ -122,12 +122,13 @@ pub(super) async fn checked(response: Response) -> Result<Response, RegistryErro
         StatusCode::NOT_IMPLEMENTED => false,
         _ => status.is_server_error(),
     };
-    Err(match is_busy {
-        true => RegistryError::Busy {
+    Err(if is_busy {
+        RegistryError::Busy {
             reason,
             retry_after,
-        },
-        false => RegistryError::Unusable(reason),
+        }
+    } else {
+        RegistryError::Unusable(reason)
     })
 }
 

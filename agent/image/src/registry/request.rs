@@ -141,9 +141,10 @@ impl Repository<'_> {
     /// Returns the cache key for the authorization at `url`. A login has none, because it must
     /// check the password itself.
     fn token_key(&self, url: &Url) -> Result<Option<TokenKey>, RegistryError> {
-        let auth = match self.is_registry(url)? {
-            true => self.auth,
-            false => None,
+        let auth = if self.is_registry(url)? {
+            self.auth
+        } else {
+            None
         };
         Ok(self.scope().map(|scope| TokenKey::new(url, scope, auth)))
     }
@@ -175,9 +176,10 @@ pub(super) fn is_redirect(response: &Response) -> bool {
 
 /// Returns the last response of a chain of redirects if it is a success.
 pub(super) async fn finished(response: Response) -> Result<Response, RegistryError> {
-    match is_redirect(&response) {
-        true => Err(RegistryError::RedirectLoop),
-        false => checked(response).await,
+    if is_redirect(&response) {
+        Err(RegistryError::RedirectLoop)
+    } else {
+        checked(response).await
     }
 }
 

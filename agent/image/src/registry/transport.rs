@@ -131,9 +131,10 @@ impl Transport {
         let (dirs, clients) = (self.certificate_dirs.clone(), self.clients.clone());
         let url = url.clone();
         let found = tokio::task::spawn_blocking(move || {
-            let certificates = match is_tls {
-                true => Certificates::read(&dirs, &url)?,
-                false => Certificates::default(),
+            let certificates = if is_tls {
+                Certificates::read(&dirs, &url)?
+            } else {
+                Certificates::default()
             };
             let security = Security {
                 certificates,
@@ -161,9 +162,10 @@ impl Transport {
             url.set_query(None);
         }
         let Some(cause) = tls_cause(&error) else {
-            return match error.is_connect() || error.is_timeout() || error.is_builder() {
-                true => RegistryError::Unreachable(chain(&error)),
-                false => RegistryError::interrupted(&error),
+            return if error.is_connect() || error.is_timeout() || error.is_builder() {
+                RegistryError::Unreachable(chain(&error))
+            } else {
+                RegistryError::interrupted(&error)
             };
         };
         // The next attempt reads the system's roots again.

@@ -83,9 +83,10 @@ impl ImageService {
             for image in all(&store)?.into_values() {
                 let is_needed = used.contains(&image.id)
                     || (image.records.iter()).any(|it| reserved.contains(&it.reference));
-                match !is_needed && options.selects(&describe(&store, &image)?) {
-                    true => selected.push(image),
-                    false => remaining.push(image),
+                if !is_needed && options.selects(&describe(&store, &image)?) {
+                    selected.push(image)
+                } else {
+                    remaining.push(image)
                 }
             }
             if selected.is_empty() {

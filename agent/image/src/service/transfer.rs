@@ -65,12 +65,11 @@ struct Fetch {
 impl Fetch {
     async fn run(&self, name: &str) -> Result<(), ImageError> {
         let whole = parse(name)?.whole();
-        let (images, shown) = match repository_of(name) == name {
-            true => {
-                let images = self.puller.all_tags(name, self.auth.as_ref()).await?;
-                (images, repository_of(&whole))
-            }
-            false => (vec![name.to_owned()], whole.as_str()),
+        let (images, shown) = if repository_of(name) == name {
+            let images = self.puller.all_tags(name, self.auth.as_ref()).await?;
+            (images, repository_of(&whole))
+        } else {
+            (vec![name.to_owned()], whole.as_str())
         };
         let mut status = "Image is up to date for";
         for image in images {

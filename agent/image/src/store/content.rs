@@ -121,9 +121,10 @@ impl ImageStore {
             let document = self.document(listed.get(digest)?)?;
             (digest == record.manifest || self.has_blobs(&document)).then_some(document)
         });
-        match all.iter().any(|it| it.digest == record.manifest) {
-            true => all,
-            false => self.document(&record.manifest).into_iter().collect(),
+        if all.iter().any(|it| it.digest == record.manifest) {
+            all
+        } else {
+            self.document(&record.manifest).into_iter().collect()
         }
     }
 

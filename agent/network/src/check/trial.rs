@@ -146,12 +146,13 @@ fn balancer(balance: &Balance, vip: IpAddr, addrs: &BTreeSet<IpAddr>, target: &s
         "virtual IP {vip} forwards connections to {}",
         listed(&backends)
     );
-    Some(match backends.is_disjoint(addrs) {
-        false => HopKind::Balancer.healthy(text),
-        true => HopKind::Balancer.broken(
+    Some(if backends.is_disjoint(addrs) {
+        HopKind::Balancer.broken(
             format!("{text}, not to {target}"),
             format!("run `swarm why {target}`"),
-        ),
+        )
+    } else {
+        HopKind::Balancer.healthy(text)
     })
 }
 

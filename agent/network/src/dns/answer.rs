@@ -200,12 +200,13 @@ fn reverse(addr: IpAddr, query: Message, sandbox: &SandboxDns, tables: &[&Table]
     let of_networks = tables.iter().flat_map(|table| table.subnets());
     let mut subnets = of_networks.chain(&sandbox.subnets);
     // BusyBox's `nslookup` looks up the name of the DNS server before each query.
-    match addr == DNS_ADDR || subnets.any(|subnet| subnet.contains(addr)) {
-        true => Outcome::Answer(respond(&query, ResponseCode::NXDomain)),
-        false => Outcome::Forward {
+    if addr == DNS_ADDR || subnets.any(|subnet| subnet.contains(addr)) {
+        Outcome::Answer(respond(&query, ResponseCode::NXDomain))
+    } else {
+        Outcome::Forward {
             query,
             name_exists: false,
-        },
+        }
     }
 }
 

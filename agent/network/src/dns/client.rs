@@ -229,9 +229,10 @@ pub fn network_records(view: &NetworkView) -> NetworkRecords {
         })
     });
     let tasks = view.endpoints.values().flat_map(|endpoint| {
-        let (aliases, mut hostnames) = match endpoint.service_id.is_empty() {
-            true => TaskRecord::split_names(&endpoint.aliases),
-            false => (endpoint.aliases.clone(), Vec::new()),
+        let (aliases, mut hostnames) = if endpoint.service_id.is_empty() {
+            TaskRecord::split_names(&endpoint.aliases)
+        } else {
+            (endpoint.aliases.clone(), Vec::new())
         };
         if !endpoint.hostname.is_empty() {
             hostnames.push(endpoint.hostname.clone());

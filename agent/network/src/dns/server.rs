@@ -346,9 +346,10 @@ impl State {
             }
             // Internal networks have no egress, not even for DNS queries.
             Outcome::Forward { query, name_exists } if !served.names.external => {
-                let code = match name_exists {
-                    true => ResponseCode::NoError,
-                    false => ResponseCode::NXDomain,
+                let code = if name_exists {
+                    ResponseCode::NoError
+                } else {
+                    ResponseCode::NXDomain
                 };
                 Decision::Answer(answer::respond(&query, code))
             }

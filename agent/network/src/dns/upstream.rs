@@ -183,9 +183,10 @@ async fn attempt(question: &ClientQuery, server: &Server) -> io::Result<Answer> 
         let answer = query_udp(question, server).await?;
         // If the response is truncated, retry over TCP here, because the client may be unable to.
         let cut = answer.0.get(2).is_some_and(|flags| flags & 2 != 0);
-        match cut {
-            true => Ok(query_tcp(question, server).await.unwrap_or(answer)),
-            false => Ok(answer),
+        if cut {
+            Ok(query_tcp(question, server).await.unwrap_or(answer))
+        } else {
+            Ok(answer)
         }
     };
     timeout(DNS_UPSTREAM_TIMEOUT, pending).await?

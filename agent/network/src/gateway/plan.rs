@@ -247,12 +247,13 @@ pub fn free_subnet(is_default: bool, taken: &[IpNet]) -> Result<Ipv4Net, Network
 
 /// Fails if a requested subnet overlaps the subnet of another bridge.
 pub fn check_subnet(subnet: Ipv4Net, others: &[IpNet]) -> Result<(), NetworkError> {
-    match others
+    if others
         .iter()
         .any(|other| overlap(&IpNet::V4(subnet), other))
     {
-        true => Err(NetworkError::PoolOverlaps),
-        false => Ok(()),
+        Err(NetworkError::PoolOverlaps)
+    } else {
+        Ok(())
     }
 }
 

@@ -210,9 +210,10 @@ fn separate(batch: &mut Batch, bridge: &BridgePlan) {
     batch.add_rule("separate", |rule| {
         let rule = rule.arrives_by(link, true);
         // Exempt traffic within a bridge network from the drop, because it is not NATed.
-        let rule = match bridge.is_gateway() {
-            true => rule,
-            false => rule.leaves_by(link, false),
+        let rule = if bridge.is_gateway() {
+            rule
+        } else {
+            rule.leaves_by(link, false)
         };
         rule.is_invalid().drop();
     });
@@ -231,9 +232,10 @@ fn leave(batch: &mut Batch, bridge: &BridgePlan, net: IpNet) {
     batch.add_rule("leave", |rule| {
         let rule = rule.leaves_by(link, true);
         // As in Docker, bridge networks masquerade only the host's loopback source addresses.
-        let rule = match bridge.is_gateway() {
-            true => rule.is_local(false),
-            false => rule.source_in(loopback),
+        let rule = if bridge.is_gateway() {
+            rule.is_local(false)
+        } else {
+            rule.source_in(loopback)
         };
         rule.masquerade();
     });

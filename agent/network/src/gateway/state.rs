@@ -125,9 +125,10 @@ impl GatewayState {
                 plan.name, plan.link
             )));
         }
-        let what = match plan.is_gateway() {
-            true => "the gateway bridge".to_owned(),
-            false => format!("the bridge {}", plan.link),
+        let what = if plan.is_gateway() {
+            "the gateway bridge".to_owned()
+        } else {
+            format!("the bridge {}", plan.link)
         };
         let there = host
             .route

@@ -195,9 +195,12 @@ impl IngressEndpoint {
                 .held
                 .keys()
                 .any(|port| port.at.is_some_and(|at| at.is_ipv6()));
-        let write = |family| match family == Family::V4 || needs_ipv6 {
-            true => host.nft.commit(rules::table(family, plan, self.mtu, open)),
-            false => remove_rules(host, family),
+        let write = |family| {
+            if family == Family::V4 || needs_ipv6 {
+                host.nft.commit(rules::table(family, plan, self.mtu, open))
+            } else {
+                remove_rules(host, family)
+            }
         };
         let written = Family::BOTH
             .into_iter()

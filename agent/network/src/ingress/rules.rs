@@ -221,14 +221,16 @@ fn add_rejects(batch: &mut Batch) {
     for (one_address, set) in [(false, CLOSED), (true, CLOSED_AT)] {
         for reset in [true, false] {
             batch.add_rule("refuse", |rule| {
-                match one_address {
-                    true => rule.load_address_protocol_and_port(),
-                    false => rule.load_protocol_and_port(),
+                if one_address {
+                    rule.load_address_protocol_and_port()
+                } else {
+                    rule.load_protocol_and_port()
                 };
                 rule.is_in(set);
-                match reset {
-                    true => rule.protocol(tcp).reset(),
-                    false => rule.reject(),
+                if reset {
+                    rule.protocol(tcp).reset()
+                } else {
+                    rule.reject()
                 };
             });
         }

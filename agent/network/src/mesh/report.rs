@@ -19,21 +19,23 @@ fn measured(peer: &Peer, hostname: &str, via: Option<&str>, path: &Path, full: u
     let Some(mtu) = path.mtu else {
         return Vec::new();
     };
-    let size = match mtu < full {
-        true => HopKind::Mtu.repaired(
+    let size = if mtu < full {
+        HopKind::Mtu.repaired(
             format!(
                 "packets of more than {mtu} bytes are lost on the way to {hostname}, although \
                  this node's interface allows {full}; the containers' route MTU was lowered (for \
                  IPv6, not below 1280)"
             ),
             "no action needed if this MTU is intended; otherwise check each link on the path",
-        ),
-        false => HopKind::Mtu.healthy(format!("packets of {mtu} bytes reach {hostname}")),
+        )
+    } else {
+        HopKind::Mtu.healthy(format!("packets of {mtu} bytes reach {hostname}"))
     };
     let way = via.map_or_else(|| "direct".to_owned(), |relay| format!("via {relay}"));
-    let cause = match path.round_trip >= DISTANT {
-        true => "; distance (or a congested link) adds this time to each request",
-        false => "",
+    let cause = if path.round_trip >= DISTANT {
+        "; distance (or a congested link) adds this time to each request"
+    } else {
+        ""
     };
     let millis = path.round_trip.as_secs_f64() * 1e3;
     let latency = Hop {

@@ -215,9 +215,10 @@ impl MeshState {
     }
 
     fn standby_mesh(&mut self, view: &NetworkView) -> &mut Mesh {
-        match view.is_encrypted() {
-            true => &mut self.plain,
-            false => &mut self.encrypted,
+        if view.is_encrypted() {
+            &mut self.plain
+        } else {
+            &mut self.encrypted
         }
     }
 

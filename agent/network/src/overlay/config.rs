@@ -78,13 +78,15 @@ impl OverlayConfig {
         // A switch of the encryption lowers only the MTU of routes. A smaller interface would drop
         // the packets of connections that agreed on their segment size before the change.
         let has_switched = network.encryption.is_some_and(|now| now.step > 0);
-        let payload = match has_switched {
-            true => underlay.max_payload(),
-            false => underlay.of(network).max_payload(),
+        let payload = if has_switched {
+            underlay.max_payload()
+        } else {
+            underlay.of(network).max_payload()
         };
-        let set = match network.is_encrypted() && network.follows_cluster_encryption() {
-            true => DeviceSet::Cluster,
-            false => DeviceSet::Own,
+        let set = if network.is_encrypted() && network.follows_cluster_encryption() {
+            DeviceSet::Cluster
+        } else {
+            DeviceSet::Own
         };
         let mtu = match (network.mtu, network.kind()) {
             // Never go below the IPv6 minimum MTU, even if the VXLAN packets must be fragmented.

@@ -218,9 +218,10 @@ impl Overlay {
     }
 
     fn devices_mut(&mut self, set: DeviceSet) -> &mut Devices {
-        match set == self.sending {
-            true => &mut self.devices,
-            false => &mut self.standby,
+        if set == self.sending {
+            &mut self.devices
+        } else {
+            &mut self.standby
         }
     }
 

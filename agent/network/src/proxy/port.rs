@@ -59,9 +59,10 @@ impl ProxyPort {
 
     /// Returns the address that the port's traffic is relayed to.
     pub(super) fn upstream(self) -> SocketAddrV4 {
-        let address = match self.is_dual_stack {
-            true => DUAL_STACK_RELAY,
-            false => relay_address(self.at),
+        let address = if self.is_dual_stack {
+            DUAL_STACK_RELAY
+        } else {
+            relay_address(self.at)
         };
         SocketAddrV4::new(address, self.number)
     }

@@ -175,9 +175,10 @@ impl Repairer {
 /// Returns the pause before the next repair pass. `took` is the duration of the last pass. The
 /// pause limits the loop to a fifth of one CPU, and grows exponentially after failures.
 fn next_pause(last: Duration, took: Duration, failed: bool) -> Duration {
-    match failed {
-        true => Backoff::new(last, REPAIR_RETRY_MAX).delay_after(2),
-        false => (took * 4).clamp(CHANGES_DEBOUNCE, CHANGES_PAUSE_MAX),
+    if failed {
+        Backoff::new(last, REPAIR_RETRY_MAX).delay_after(2)
+    } else {
+        (took * 4).clamp(CHANGES_DEBOUNCE, CHANGES_PAUSE_MAX)
     }
 }
 

@@ -236,9 +236,10 @@ impl Updater {
             return blocking(ingress, publish).await;
         }
         // Routes and policies go first, so that they are ready when a new client's packets arrive.
-        let followed = match change.routes_or_policy {
-            true => sandboxes.follow_network(network).await,
-            false => Ok(()),
+        let followed = if change.routes_or_policy {
+            sandboxes.follow_network(network).await
+        } else {
+            Ok(())
         };
         let synced = blocking(overlays, move |overlays| overlays.update(&id)).await;
         let balanced = self.sync_backends(network, change.gone).await;

@@ -239,9 +239,10 @@ impl SandboxBuilder {
             })?,
         };
         let views = self.tables.snapshot(live.plan.networks());
-        let routers = match egress::router(&live.plan, &views) == Some(network) {
-            true => routes::routers(&view, &own),
-            false => Vec::new(),
+        let routers = if egress::router(&live.plan, &views) == Some(network) {
+            routes::routers(&view, &own)
+        } else {
+            Vec::new()
         };
         bring_up(sandbox, &name, link.index, &own, &routers).map_err(failed_to(&step))?;
         live.routed.remove(network);

@@ -54,9 +54,10 @@ pub fn for_dns(
     ingress: &[IpNet],
 ) -> SandboxDns {
     let spec = &live.plan.spec;
-    let id = match is_standalone(&spec.owner) {
-        true => docker_id(spec.owner.as_str()),
-        false => spec.owner.to_string(),
+    let id = if is_standalone(&spec.owner) {
+        docker_id(spec.owner.as_str())
+    } else {
+        spec.owner.to_string()
     };
     // As in Docker, containers on the default bridge have no DNS records.
     let networks = spec

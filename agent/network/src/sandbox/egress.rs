@@ -59,11 +59,12 @@ fn plan(sandbox: &SandboxPlan, views: &Views, has_egress_bridge: bool) -> Option
     if sandbox.spec.isolated || has_egress_bridge || router(sandbox, views).is_some() {
         return None;
     }
-    let is_needed = match sandbox.attachments.is_empty() {
-        true => !is_standalone(&sandbox.spec.owner),
-        false => sandbox
+    let is_needed = if sandbox.attachments.is_empty() {
+        !is_standalone(&sandbox.spec.owner)
+    } else {
+        sandbox
             .networks()
-            .any(|id| !is(views, id, |spec| spec.internal)),
+            .any(|id| !is(views, id, |spec| spec.internal))
     };
     is_needed.then(|| EgressRequest {
         subnets: sandbox

@@ -269,9 +269,12 @@ mod tests {
     use crate::host::route::Route;
 
     fn addrs(subnet: u8) -> impl Strategy<Value = IpAddr> {
-        (0u8..4, any::<bool>()).prop_map(move |(n, ipv6)| match ipv6 {
-            true => IpAddr::from([0xfd00, subnet.into(), 0, 0, 0, 0, 0, n.into()]),
-            false => IpAddr::from([10, 0, subnet, n]),
+        (0u8..4, any::<bool>()).prop_map(move |(n, ipv6)| {
+            if ipv6 {
+                IpAddr::from([0xfd00, subnet.into(), 0, 0, 0, 0, 0, n.into()])
+            } else {
+                IpAddr::from([10, 0, subnet, n])
+            }
         })
     }
 

@@ -143,9 +143,10 @@ impl Listeners {
             self.add_lookup(batch, chain, *entrance);
             batch.add_rule(ARRIVE, |rule| {
                 rule.destination(entrance.addr);
-                match entrance.is_ingress {
-                    true => rule.arrives_by(ingress::LINK, true),
-                    false => rule.load_protocol_and_port().is_in(TARGETS),
+                if entrance.is_ingress {
+                    rule.arrives_by(ingress::LINK, true)
+                } else {
+                    rule.load_protocol_and_port().is_in(TARGETS)
                 }
                 .jump(chain);
             });

@@ -270,9 +270,10 @@ fn limit_udp_responses(batch: &mut Batch, filters: &Filters) {
                 let peers = batch.add_addresses(&allowance.peers);
                 batch.add_rule(ANSWERS, |rule| {
                     rule.protocol(UDP);
-                    match is_call {
-                        true => rule.destination_ports(&ports),
-                        false => rule.source_ports(&ports),
+                    if is_call {
+                        rule.destination_ports(&ports)
+                    } else {
+                        rule.source_ports(&ports)
                     };
                     rule.destination_among(peers).accept();
                 });

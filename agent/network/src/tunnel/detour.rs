@@ -129,10 +129,12 @@ impl Detour {
     /// WireGuard replies to the source of the latest packet, so one that is still in flight would
     /// take both ends back to the old relay. A working detour therefore pauses for a round trip.
     fn consider(&mut self, relay: Ipv4Addr, port: u16, member: &Member, now: Instant) {
-        let due = match self.is_lost(member) {
-            true => now,
-            false if self.time_offer(relay, now) => now + self.round_trip.shortest(),
-            false => return,
+        let due = if self.is_lost(member) {
+            now
+        } else if self.time_offer(relay, now) {
+            now + self.round_trip.shortest()
+        } else {
+            return;
         };
         if !is_recent(self.dialed, DETOUR_GRACE, now) {
             (self.dialed, self.offer) = (Some(due), Some(((relay, port).into(), due)));
@@ -151,18 +153,24 @@ impl Detour {
         if !is_lost {
             self.requests = 0;
         }
-        let (count, interval) = match is_lost {
-            true if self.requests < QUICK_REQUESTS => (RELAYS_ASKED, DETOUR_RETRY),
-            true => (RELAYS_ASKED, DETOUR_REFRESH),
-            false if refreshes && self.is_routed => (1, DETOUR_REFRESH),
-            false => return Vec::new(),
+        let (count, interval) = if is_lost {
+            if self.requests < QUICK_REQUESTS {
+                (RELAYS_ASKED, DETOUR_RETRY)
+            } else {
+                (RELAYS_ASKED, DETOUR_REFRESH)
+            }
+        } else if refreshes && self.is_routed {
+            (1, DETOUR_REFRESH)
+        } else {
+            return Vec::new();
         };
         if relays.is_empty() || is_recent(self.requested, interval, now) {
             return Vec::new();
         }
-        let first = match is_lost && self.requests == 0 {
-            true => 0,
-            false => self.next_relay % relays.len(),
+        let first = if is_lost && self.requests == 0 {
+            0
+        } else {
+            self.next_relay % relays.len()
         };
         (self.requested, self.next_relay) = (Some(now), first + count);
         self.requests += usize::from(is_lost);

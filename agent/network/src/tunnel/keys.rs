@@ -101,12 +101,13 @@ impl Keys {
     /// public key in a network's endpoint table.
     pub fn confirm(&mut self, known: &[u8]) -> io::Result<()> {
         let Stored { used, newest, .. } = self.stored;
-        match used != newest && known == newest.1 {
-            true => self.store(Stored {
+        if used != newest && known == newest.1 {
+            self.store(Stored {
                 used: newest,
                 ..self.stored
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 
@@ -117,14 +118,15 @@ impl Keys {
         let is_old = now
             .duration_since(old.made)
             .is_ok_and(|age| age >= TUNNEL_KEY_LIFETIME);
-        match old.used == old.newest && (is_old || generation > old.generation) {
-            true => self.store(Stored {
+        if old.used == old.newest && (is_old || generation > old.generation) {
+            self.store(Stored {
                 used: old.used,
                 made: now,
                 generation: generation.max(old.generation),
                 ..Stored::new()
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 

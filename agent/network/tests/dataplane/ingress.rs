@@ -109,9 +109,8 @@ pub fn answer(sandbox: &Sandbox, name: &'static str) {
 
 /// Sends a request, and returns the server's name and the client address that it saw.
 pub fn request(from: &Path, to: &str, udp: bool) -> std::io::Result<(String, String)> {
-    let response = match udp {
-        false => fetch(from, to)?,
-        true => within(from, || {
+    let response = if udp {
+        within(from, || {
             // A random port can repeat, and then continues the flow of an earlier request.
             static PORT: AtomicU16 = AtomicU16::new(20_000);
             let any = if to.starts_with('[') { "::" } else { "0.0.0.0" };
@@ -122,7 +121,9 @@ pub fn request(from: &Path, to: &str, udp: bool) -> std::io::Result<(String, Str
             let mut buffer = [0; 100];
             let length = socket.recv(&mut buffer)?;
             std::io::Result::Ok(String::from_utf8_lossy(&buffer[..length]).into_owned())
-        })?,
+        })?
+    } else {
+        fetch(from, to)?
     };
     let (name, seen) = response.split_once(' ').unwrap_or_default();
     let seen = seen.split(':').next().unwrap_or_default();

@@ -39,11 +39,12 @@ impl FakeRuntime {
     /// Returns the name of an image, given its name or ID.
     fn name_of(&self, image: &str) -> Result<String, RuntimeError> {
         let name = image.strip_prefix("sha256:").unwrap_or(image).to_owned();
-        match self.look(|state| state.images.contains(&name)) {
-            true => Ok(name),
-            false => Err(RuntimeError::NoSuchImage {
+        if self.look(|state| state.images.contains(&name)) {
+            Ok(name)
+        } else {
+            Err(RuntimeError::NoSuchImage {
                 image: image.to_owned(),
-            }),
+            })
         }
     }
 

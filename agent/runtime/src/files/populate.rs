@@ -134,10 +134,7 @@ fn move_entries(from: &File, to: &File) -> io::Result<()> {
         }
     }
     to.set_modified(modified)?;
-    match has_moved {
-        true => to.sync_all(),
-        false => Ok(()),
-    }
+    if has_moved { to.sync_all() } else { Ok(()) }
 }
 
 #[cfg(test)]

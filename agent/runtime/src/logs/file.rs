@@ -172,9 +172,10 @@ impl LogWriter {
             return;
         }
         // Rotate between lines if possible, so that no file begins with the end of one.
-        let slack = match self.lines.within.contains(&true) {
-            true => self.limits.max_bytes.min(LOG_LINE_MAX as u64),
-            false => 0,
+        let slack = if self.lines.within.contains(&true) {
+            self.limits.max_bytes.min(LOG_LINE_MAX as u64)
+        } else {
+            0
         };
         if self.file.is_none() || self.size >= self.limits.max_bytes.saturating_add(slack) {
             self.rotate();

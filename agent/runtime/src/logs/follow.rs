@@ -120,9 +120,10 @@ impl Follower {
         line_max: usize,
     ) -> Result<Self, RuntimeError> {
         // Set up the watch before the first read, so that no write is missed.
-        let at_end = match follow {
-            true => watch(&dir).map_err(failed)?,
-            false => AtEnd::Stop,
+        let at_end = if follow {
+            watch(&dir).map_err(failed)?
+        } else {
+            AtEnd::Stop
         };
         let log = dir.join(names::LOG);
         let reader = tokio::task::spawn_blocking(move || match start {

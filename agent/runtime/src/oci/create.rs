@@ -108,9 +108,10 @@ impl OciRuntime {
         let (filter, aside) = deferred.unzip();
         let log = log_limits(config.log.as_ref(), self.config.log);
         let secret_env = secret_variables(config);
-        let engine_root = match secret_env.is_empty() {
-            true => self.config.run.join("engine"),
-            false => self.dir(owner).join(names::PRIVATE_BUNDLE),
+        let engine_root = if secret_env.is_empty() {
+            self.config.run.join("engine")
+        } else {
+            self.dir(owner).join(names::PRIVATE_BUNDLE)
         };
         let shim = ShimConfig {
             id: owner.to_string(),

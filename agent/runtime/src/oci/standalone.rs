@@ -54,9 +54,10 @@ impl OciRuntime {
     pub(super) async fn thaw(&self, owner: &Owner) -> Result<(), RuntimeError> {
         let group = self.cgroup(owner);
         blocking("signal container", move || {
-            match cgroup::is_frozen(&group) {
-                true => cgroup::freeze(&group, false),
-                false => Ok(()),
+            if cgroup::is_frozen(&group) {
+                cgroup::freeze(&group, false)
+            } else {
+                Ok(())
             }
         })
         .await
@@ -181,9 +182,10 @@ impl StandaloneRuntime for OciRuntime {
         self.running(owner)?;
         self.signal(owner, signal).await?;
         let stops = record::load(&self.dir(owner)).map_or(libc::SIGTERM, |shim| shim.stop_signal);
-        match signal == libc::SIGKILL || signal == stops {
-            true => self.thaw(owner).await,
-            false => Ok(()),
+        if signal == libc::SIGKILL || signal == stops {
+            self.thaw(owner).await
+        } else {
+            Ok(())
         }
     }
 

@@ -110,9 +110,10 @@ impl AttachedClients {
                 continue;
             }
             let left = STALL_TIMEOUT.saturating_sub(client.last_progress.elapsed());
-            match left.is_zero() {
-                true => client.gone = true,
-                false => longest = longest.max(Some(left)),
+            if left.is_zero() {
+                client.gone = true;
+            } else {
+                longest = longest.max(Some(left));
             }
         }
         longest

@@ -27,9 +27,10 @@ pub(crate) fn stage(mounts: &mut Vec<Mount>) {
     // Use the `pts` directory of the user's `/dev` if it has one, so that the container's terminal
     // is allocated from the `devpts` that the container ends up with.
     let pts = mounts[at].source_path().join("pts");
-    let pts = match pts.join("ptmx").exists() && !pts.is_symlink() {
-        true => Some(parts::mount("/dev/pts", "bind", pts, &["bind", "private"])),
-        false => default_at("/dev/pts"),
+    let pts = if pts.join("ptmx").exists() && !pts.is_symlink() {
+        Some(parts::mount("/dev/pts", "bind", pts, &["bind", "private"]))
+    } else {
+        default_at("/dev/pts")
     };
     for mount in &mut mounts[at..] {
         if let Ok(inside) = mount.destination().strip_prefix(DEV) {

@@ -67,9 +67,10 @@ pub(crate) fn in_child(work: impl FnOnce() -> Result<(), String>) -> Result<(), 
             let mut reason = Vec::new();
             // The container's init process may still hold the write end, so read without blocking.
             let _ = File::from(read).read_to_end(&mut reason);
-            match reason.is_empty() {
-                true => Err(format!("{status:?}")),
-                false => Err(String::from_utf8_lossy(&reason).into_owned()),
+            if reason.is_empty() {
+                Err(format!("{status:?}"))
+            } else {
+                Err(String::from_utf8_lossy(&reason).into_owned())
             }
         }
     }
@@ -89,9 +90,10 @@ pub(crate) fn reap(options: WaitPidFlag) -> Option<(i32, i32)> {
         // SAFETY: `status` outlives the call.
         let pid = unsafe { libc::waitpid(-1, &raw mut status, options.bits()) };
         if pid > 0 {
-            let code = match libc::WIFSIGNALED(status) {
-                true => 128 + libc::WTERMSIG(status),
-                false => libc::WEXITSTATUS(status),
+            let code = if libc::WIFSIGNALED(status) {
+                128 + libc::WTERMSIG(status)
+            } else {
+                libc::WEXITSTATUS(status)
             };
             return Some((pid, code));
         }

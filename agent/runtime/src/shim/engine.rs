@@ -406,12 +406,12 @@ fn find_program(name: &str, path: &str) -> Option<PathBuf> {
         path.metadata()
             .is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0)
     };
-    match name.contains('/') {
-        true => Some(name.into()).filter(is_program),
-        false => path
-            .split(':')
+    if name.contains('/') {
+        Some(name.into()).filter(is_program)
+    } else {
+        path.split(':')
             .map(|dir| Path::new(dir).join(name))
-            .find(is_program),
+            .find(is_program)
     }
 }
 

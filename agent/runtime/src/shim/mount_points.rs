@@ -145,12 +145,11 @@ fn make_room(root: &File, path: &Path, kind: u32) -> io::Result<()> {
     }
     let (parent, name) = tree::split(path);
     let parent = tree::open_dir(root, parent)?;
-    let removed = match found == directory {
-        true => {
-            let parent = format!("/proc/self/fd/{}", parent.as_raw_fd());
-            tree::remove(&Path::new(&parent).join(name))
-        }
-        false => unlinkat(&parent, name, UnlinkatFlags::NoRemoveDir).map_err(Into::into),
+    let removed = if found == directory {
+        let parent = format!("/proc/self/fd/{}", parent.as_raw_fd());
+        tree::remove(&Path::new(&parent).join(name))
+    } else {
+        unlinkat(&parent, name, UnlinkatFlags::NoRemoveDir).map_err(Into::into)
     };
     removed.map_err(|err| tree::with_path(path, err))
 }

@@ -64,9 +64,10 @@ fn open_small(path: &Path) -> io::Result<(Program, SystemTime)> {
     let program = Program::open(path)?;
     let modified = program.modified()?;
     let printed = program.command().arg(ID_FLAG).output()?.stdout;
-    match printed.trim_ascii() == ID.as_bytes() {
-        true => Ok((program, modified)),
-        false => Err(io::Error::other("it is from another build")),
+    if printed.trim_ascii() == ID.as_bytes() {
+        Ok((program, modified))
+    } else {
+        Err(io::Error::other("it is from another build"))
     }
 }
 

@@ -98,9 +98,10 @@ pub(crate) struct ShimConfig {
 
 impl ShimConfig {
     pub fn owner(&self) -> Owner {
-        match self.standalone {
-            true => Owner::Container(self.id.as_str().into()),
-            false => Owner::Task(self.id.as_str().into()),
+        if self.standalone {
+            Owner::Container(self.id.as_str().into())
+        } else {
+            Owner::Task(self.id.as_str().into())
         }
     }
 }

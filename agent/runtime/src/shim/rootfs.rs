@@ -171,9 +171,10 @@ pub(crate) fn mount_subpaths(parts: &[(String, String)], at: &Path) -> Result<()
         let mount = || -> io::Result<()> {
             make_dir(at)?;
             let part = subpath::open(Path::new(volume), path)?;
-            match part.metadata()?.is_dir() {
-                true => make_dir(&place)?,
-                false => drop(File::create(&place)?),
+            if part.metadata()?.is_dir() {
+                make_dir(&place)?
+            } else {
+                drop(File::create(&place)?)
             }
             put(
                 &copy_of(part.as_raw_fd(), c"", libc::AT_EMPTY_PATH)?,
@@ -206,9 +207,10 @@ pub(crate) fn copy_shared(shared: &[(String, PathBuf)]) -> Result<Vec<(OwnedFd, 
         }
         let make = || -> io::Result<OwnedFd> {
             make_dir(place.parent().unwrap_or(place))?;
-            match file.metadata()?.is_dir() {
-                true => make_dir(place)?,
-                false => drop(File::create(place)?),
+            if file.metadata()?.is_dir() {
+                make_dir(place)?
+            } else {
+                drop(File::create(place)?)
             }
             let flags = libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
             copy_of(file.as_raw_fd(), c"", flags)

@@ -86,9 +86,10 @@ fn load() -> Result<(), String> {
         .spawn()
         .map_err(failed)?;
     // Pin AppArmor policy ABI 3.0, because the profile's `network` rule allows less in later ABIs.
-    let abi = match Path::new("/etc/apparmor.d/abi/3.0").exists() {
-        true => "abi <abi/3.0>,\n",
-        false => "",
+    let abi = if Path::new("/etc/apparmor.d/abi/3.0").exists() {
+        "abi <abi/3.0>,\n"
+    } else {
+        ""
     };
     let mut input = parser.stdin.take().expect("piped");
     // Ignore a write error: if `apparmor_parser` has exited early, its stderr explains why.

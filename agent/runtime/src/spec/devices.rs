@@ -95,11 +95,12 @@ fn program(rules: &[LinuxDeviceCgroup]) -> Vec<u64> {
             program.push(skip_unless(*register, *value, rest + 5));
         }
         program.push(copy(1, ACCESS));
-        match rule.allow() {
+        if rule.allow() {
             // An allow rule matches only if it lists all requested access bits (read, write,
             // mknod). A deny rule matches if it lists any of them.
-            true => program.extend([and(1, !bits), skip_unless(1, 0, 2)]),
-            false => program.extend([and(1, bits), instruction(0x15, 1, 0, 2, 0)]),
+            program.extend([and(1, !bits), skip_unless(1, 0, 2)])
+        } else {
+            program.extend([and(1, bits), instruction(0x15, 1, 0, 2, 0)])
         }
         program.extend(verdict(rule.allow()));
     }

@@ -69,9 +69,10 @@ pub(crate) fn devices(
     let mut found = Vec::new();
     let (named, paths): (Vec<_>, Vec<_>) =
         (options.devices.iter()).partition(|device| device.has_name());
-    let descriptions = match named.is_empty() && reserved.is_empty() {
-        true => Vec::new(),
-        false => cdi::read(descriptions),
+    let descriptions = if named.is_empty() && reserved.is_empty() {
+        Vec::new()
+    } else {
+        cdi::read(descriptions)
     };
     let named = named.iter().map(|device| device.path_on_host.clone());
     let named: Vec<String> = named.chain(usable(reserved, &descriptions)).collect();
@@ -106,9 +107,10 @@ pub(crate) fn devices(
             })
         })?;
         let before = found.len();
-        match meta.is_dir() {
-            true => devices_below(from, to, access, 0, &mut found),
-            false => found.extend(device(to, &meta, access)),
+        if meta.is_dir() {
+            devices_below(from, to, access, 0, &mut found)
+        } else {
+            found.extend(device(to, &meta, access))
         }
         if found.len() == before {
             return Err(refused("not a device node".into()));

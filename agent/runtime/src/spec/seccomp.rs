@@ -133,9 +133,10 @@ fn context(filter: &LinuxSeccomp) -> Result<ScmpFilterContext, SeccompError> {
         let places: BTreeSet<usize> = conditions.iter().map(LinuxSeccompArg::index).collect();
         // libseccomp allows only one condition per syscall argument in a rule. If an argument has
         // several conditions, emit one rule per condition, as other runtimes do.
-        let all: Vec<&[ScmpArgCompare]> = match places.len() < args.len() {
-            true => args.chunks(1).collect(),
-            false => vec![&args],
+        let all: Vec<&[ScmpArgCompare]> = if places.len() < args.len() {
+            args.chunks(1).collect()
+        } else {
+            vec![&args]
         };
         for name in rule.names() {
             // The prelude handles the syscalls that libseccomp does not know.

@@ -149,9 +149,10 @@ async fn a_failed_write_is_reported_and_blocks_later_writes() {
             Ok(())
         }
         fn write(&self, _: &Path) -> std::io::Result<()> {
-            match self.0.load(std::sync::atomic::Ordering::Relaxed) {
-                true => Err(std::io::ErrorKind::StorageFull.into()),
-                false => Ok(()),
+            if self.0.load(std::sync::atomic::Ordering::Relaxed) {
+                Err(std::io::ErrorKind::StorageFull.into())
+            } else {
+                Ok(())
             }
         }
     }

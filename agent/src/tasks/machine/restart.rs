@@ -16,11 +16,16 @@ impl Machine {
     #[must_use]
     pub fn transitions(&self) -> Transitions {
         let restarts = self.status.local_restarts();
-        match self.has_stopped_serving() {
-            true if self.may_restart() => Transitions::stopped(restarts),
-            true => Transitions::ENDED,
-            false if self.is_restarting() => Transitions::stopped(restarts - 1),
-            false => Transitions::serving(restarts),
+        if self.has_stopped_serving() {
+            if self.may_restart() {
+                Transitions::stopped(restarts)
+            } else {
+                Transitions::ENDED
+            }
+        } else if self.is_restarting() {
+            Transitions::stopped(restarts - 1)
+        } else {
+            Transitions::serving(restarts)
         }
     }
 

@@ -325,12 +325,13 @@ impl<'a> Patch<'a> {
     }
 
     fn verify(&self, expected: Checksum) -> Result<()> {
-        match self.checksum == expected {
-            true => Ok(()),
-            false => Err(Error::mismatch(
+        if self.checksum == expected {
+            Ok(())
+        } else {
+            Err(Error::mismatch(
                 &self.job.path,
                 "arrived with a wrong checksum",
-            )),
+            ))
         }
     }
 }

@@ -299,9 +299,10 @@ impl Names<'_> {
                 if !self.mark(&Mark::Claimed(inode))? {
                     return Ok(None);
                 }
-                let replica = match replica.path_hash == self.path_hash(place) {
-                    true => replica,
-                    false => self.record(place, inode, source, replica.verified)?,
+                let replica = if replica.path_hash == self.path_hash(place) {
+                    replica
+                } else {
+                    self.record(place, inode, source, replica.verified)?
                 };
                 return Ok(Some(Placed {
                     stat,

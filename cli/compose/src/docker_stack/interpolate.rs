@@ -39,9 +39,10 @@ fn split_expression(text: &str) -> Option<(&str, &str)> {
     let name = name(text);
     let after = &text[name.len()..];
     let operator = after.strip_prefix(':').unwrap_or(after);
-    let end = match operator.starts_with(['-', '?']) {
-        true => text.find('}').unwrap_or(text.len()),
-        false => name.len(),
+    let end = if operator.starts_with(['-', '?']) {
+        text.find('}').unwrap_or(text.len())
+    } else {
+        name.len()
     };
     (!name.is_empty()).then(|| text.split_at(end))
 }

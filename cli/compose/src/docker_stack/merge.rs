@@ -26,9 +26,10 @@ pub fn reconcile(context: &Context<'_>, base: &mut Node, over: &Node) {
 
 /// Returns the entries of a map, except those with a tag that turns merging off.
 fn children<'a>(field: &Field<'a>) -> Vec<(&'a str, Field<'a>)> {
-    let mut entries = match field.is_map() {
-        true => field.entries(),
-        false => Vec::new(),
+    let mut entries = if field.is_map() {
+        field.entries()
+    } else {
+        Vec::new()
     };
     entries.retain(|(_, entry)| entry.node.mark == Mark::None);
     entries

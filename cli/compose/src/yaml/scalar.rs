@@ -38,9 +38,10 @@ fn integer(text: &str) -> Option<i128> {
         return None;
     }
     let magnitude = i128::from(u64::from_str_radix(digits, radix).ok()?);
-    let value = match plain.starts_with('-') {
-        true => -magnitude,
-        false => magnitude,
+    let value = if plain.starts_with('-') {
+        -magnitude
+    } else {
+        magnitude
     };
     // Only a number without a sign may exceed the signed range.
     (unsigned == plain || i64::try_from(value).is_ok()).then_some(value)

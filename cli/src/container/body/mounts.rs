@@ -16,9 +16,10 @@ pub fn volumes(texts: &[String], here: &Path) -> Result<(KeySet, Vec<String>), S
             None if text.starts_with('/') => unnamed.push(text.clone()),
             Some((source, rest)) if !source.is_empty() && !rest.is_empty() => {
                 // "./data" is a local directory; "data" is a volume.
-                let source = match source.starts_with('.') || source.starts_with('/') {
-                    true => absolute(source, here),
-                    false => source.to_owned(),
+                let source = if source.starts_with('.') || source.starts_with('/') {
+                    absolute(source, here)
+                } else {
+                    source.to_owned()
                 };
                 binds.push(format!("{source}:{rest}"));
             }
@@ -52,15 +53,14 @@ pub fn tmpfs(texts: &[String]) -> BTreeMap<String, String> {
 
 /// Makes a local path absolute, relative to `here`.
 fn absolute(path: &str, here: &Path) -> String {
-    match path.starts_with('/') {
-        true => path.to_owned(),
-        false => {
-            let parts = here.join(path);
-            let parts: PathBuf = parts
-                .components()
-                .filter(|part| *part != std::path::Component::CurDir)
-                .collect();
-            parts.to_string_lossy().into_owned()
-        }
+    if path.starts_with('/') {
+        path.to_owned()
+    } else {
+        let parts = here.join(path);
+        let parts: PathBuf = parts
+            .components()
+            .filter(|part| *part != std::path::Component::CurDir)
+            .collect();
+        parts.to_string_lossy().into_owned()
     }
 }

@@ -229,9 +229,10 @@ impl Attributes {
     fn of(header: &Header) -> io::Result<Self> {
         let seconds = header.mtime().ok().map(Duration::from_secs);
         // Clear setuid and setgid on files, because the copy belongs to the local user, often root.
-        let allowed = match header.entry_type().is_dir() {
-            true => 0o7777,
-            false => 0o1777,
+        let allowed = if header.entry_type().is_dir() {
+            0o7777
+        } else {
+            0o1777
         };
         Ok(Self {
             mode: header.mode()? & allowed,

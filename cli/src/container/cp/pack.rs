@@ -24,9 +24,10 @@ use super::at;
 /// Fails if a file cannot be read or shrinks while it is read. The error names the file, and the
 /// archive is truncated at that point.
 pub fn pack(source: &Path, name: &str, follow: bool, out: &mut dyn Write) -> io::Result<()> {
-    let source = match follow {
-        true => fs::canonicalize(source).map_err(|error| at(source, error))?,
-        false => source.to_owned(),
+    let source = if follow {
+        fs::canonicalize(source).map_err(|error| at(source, error))?
+    } else {
+        source.to_owned()
     };
     // Never drop the builder: that writes tar's end marker, and after an error the receiver could
     // mistake the marker's zero bytes for the rest of a truncated file.

@@ -70,9 +70,10 @@ fn add_image(
     }
     let has_registry = copies.iter().any(|(_, image)| is_from_registry(image));
     if pullable.is_none() && (has_registry || copies.is_empty()) {
-        let result = match copies.is_empty() {
-            true => "no node has it in Docker",
-            false => "it runs on Docker's copy",
+        let result = if copies.is_empty() {
+            "no node has it in Docker"
+        } else {
+            "it runs on Docker's copy"
         };
         batch.warn(format!(
             "service {service}: the registry does not give us {name}, and {result}; Docker does not reveal registry credentials, so if it needs any, use `docker login` and --with-registry-auth"
@@ -100,9 +101,10 @@ fn add_image(
     for (host, image) in copies {
         let copy = ImageCopy {
             place: host.place.clone(),
-            image: match is_called(image, &name) {
-                true => name.clone(),
-                false => image.id.clone(),
+            image: if is_called(image, &name) {
+                name.clone()
+            } else {
+                image.id.clone()
             },
             id: image.id.clone(),
             share_as: share_as.clone(),

@@ -60,9 +60,10 @@ fn where_they_ran(
             ));
         } else if ours.is_none_or(|it| !it.takes_tasks_here()) {
             let text = format!("service {name} {tie} and ran on {node}, which takes no tasks here");
-            match host.is_some() && bind.is_some_and(|(_, writes)| *writes) {
-                true => batch.refuse(format!("{text}: make that node ready and active, or move the task and its files in Docker first")),
-                false => batch.warn(format!("{text}, so it starts elsewhere")),
+            if host.is_some() && bind.is_some_and(|(_, writes)| *writes) {
+                batch.refuse(format!("{text}: make that node ready and active, or move the task and its files in Docker first"))
+            } else {
+                batch.warn(format!("{text}, so it starts elsewhere"))
             }
         }
     }

@@ -55,9 +55,10 @@ pub fn add(snapshot: &Snapshot, source: &Source, batch: &mut Batch) {
         ));
     }
     if source.is_down {
-        let ended = match source.gives_up() {
-            true => "; those that have ended start again here",
-            false => "",
+        let ended = if source.gives_up() {
+            "; those that have ended start again here"
+        } else {
+            ""
         };
         batch.warn(format!(
             "service {name} has tasks that do not run in Docker, so the import does not wait for it{ended}"
@@ -115,9 +116,10 @@ fn translate(snapshot: &Snapshot, source: &Source, constraint: &mut String, batc
                     continue;
                 };
                 let text = format!("service {name} has the constraint {constraint}, but {remedy}");
-                match source.has_slot_on(&host.docker.id) && mounts::has_host_data(source) {
-                    true => batch.refuse(text),
-                    false => batch.warn(text),
+                if source.has_slot_on(&host.docker.id) && mounts::has_host_data(source) {
+                    batch.refuse(text)
+                } else {
+                    batch.warn(text)
                 }
             }
         }

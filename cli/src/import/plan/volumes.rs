@@ -181,11 +181,12 @@ impl<'a> Planner<'a> {
             }
             let new_name = name_here(source, mount, ours, host);
             if new_name != name {
-                let remedy = match theirs == ours {
-                    true => "give it a name that depends on no ID or changed hostname".to_owned(),
-                    false => format!(
+                let remedy = if theirs == ours {
+                    "give it a name that depends on no ID or changed hostname".to_owned()
+                } else {
+                    format!(
                         "close the gap in its slots with `docker service scale {service}={theirs}`"
-                    ),
+                    )
                 };
                 self.batch.refuse(format!(
                     "service {service}: its volume {name} would be called {new_name} here, and start empty: {remedy}"

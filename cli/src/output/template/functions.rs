@@ -15,11 +15,14 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
         let value = args.get(position).and_then(Value::as_u64).unwrap_or(0);
         usize::try_from(value).unwrap_or(0).min(FILL_MAX)
     };
-    let least = |count: usize| match args.len() < count {
-        true => Err(format!(
-            "template: wrong number of args for {name}: want {count}"
-        )),
-        false => Ok(()),
+    let least = |count: usize| {
+        if args.len() < count {
+            Err(format!(
+                "template: wrong number of args for {name}: want {count}"
+            ))
+        } else {
+            Ok(())
+        }
     };
     Ok(match name {
         "and" => chosen(args, false),

@@ -150,12 +150,13 @@ fn shown(action: &str, depth: usize) -> Result<Node, String> {
     Ok(match assigned(action) {
         Some((mut names, rest)) if names.len() == 1 => {
             let (name, value) = (names.remove(0), pipeline(rest, depth)?);
-            match action
+            if action
                 .strip_suffix(rest)
                 .is_some_and(|left| left.ends_with(":="))
             {
-                true => Node::Declare(name, value),
-                false => Node::Assign(name, value),
+                Node::Declare(name, value)
+            } else {
+                Node::Assign(name, value)
             }
         }
         Some(_) => return Err(parse_error("too many declarations in command")),

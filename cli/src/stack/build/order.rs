@@ -109,9 +109,12 @@ mod tests {
             env: &|_| None,
             env_files: &[],
             profiles: &[],
-            read: &|path| match path.ends_with("compose.yaml") {
-                true => Ok(file.clone().into_bytes()),
-                false => Err(std::io::ErrorKind::NotFound.into()),
+            read: &|path| {
+                if path.ends_with("compose.yaml") {
+                    Ok(file.clone().into_bytes())
+                } else {
+                    Err(std::io::ErrorKind::NotFound.into())
+                }
             },
         };
         let stack = swarm_compose::load("s", &input).unwrap();

@@ -123,9 +123,10 @@ impl Display {
                 since = Instant::now();
             }
             active.retain(|other| other.id != moving.id);
-            match moving.is_active() {
-                true => active.push(moving),
-                false => ended.push(moving),
+            if moving.is_active() {
+                active.push(moving)
+            } else {
+                ended.push(moving)
             }
         }
         for moving in (ended.iter()).filter(|moving| moving.phase() == MovePhase::Complete) {
@@ -145,9 +146,10 @@ impl Display {
         }
         // While the move is active, its message says what it waits for.
         let name = format!("{} message", moving.id);
-        match moving.is_active() && !moving.message.is_empty() {
-            true => (self.screen).draw(&name, &format!("{}: {}", moving.names(), moving.message)),
-            false => self.screen.erase(&name),
+        if moving.is_active() && !moving.message.is_empty() {
+            (self.screen).draw(&name, &format!("{}: {}", moving.names(), moving.message))
+        } else {
+            self.screen.erase(&name)
         }
     }
 

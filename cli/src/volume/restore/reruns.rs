@@ -60,9 +60,10 @@ pub async fn warn(daemon: &Daemon, restored: &[Restored]) -> Result {
         });
         let names = Vec::from_iter(lacking.map(|it| &*it.name)).join(", ");
         let name = service.name();
-        let what = match service.may_complete() && !has_hooks(service) {
-            true => format!("job {name}"),
-            false => format!("a pre_start hook of {name}"),
+        let what = if service.may_complete() && !has_hooks(service) {
+            format!("job {name}")
+        } else {
+            format!("a pre_start hook of {name}")
         };
         if !names.is_empty() {
             // That one runs again by itself.

@@ -202,9 +202,12 @@ impl Generator {
             }
             2 | 3 => {
                 let indent = self.pick(&["    ", "      "]);
-                names.fold("\n".to_owned(), |text, name| match self.chance(0.15) {
-                    true => format!("{text}{indent}- {name}\n"),
-                    false => format!("{text}{indent}- {}", self.line(&format!("{name}="), indent)),
+                names.fold("\n".to_owned(), |text, name| {
+                    if self.chance(0.15) {
+                        format!("{text}{indent}- {name}\n")
+                    } else {
+                        format!("{text}{indent}- {}", self.line(&format!("{name}="), indent))
+                    }
                 })
             }
             _ => {
@@ -262,9 +265,10 @@ impl Generator {
         let is_portable = self.chance(0.7);
         for name in self.names() {
             text += self.pick(&["", "", "", "\n", "# c\n", "  ", "\t# it's\n"]);
-            let (export, separator) = match is_portable {
-                true => ("", self.pick(&["=", "=", "=", "= "])),
-                false => (self.pick(&["", "export "]), self.pick(&["=", " = ", ": "])),
+            let (export, separator) = if is_portable {
+                ("", self.pick(&["=", "=", "=", "= "]))
+            } else {
+                (self.pick(&["", "export "]), self.pick(&["=", " = ", ": "]))
             };
             let (value, escape) = (self.text(0), self.pick(&ENV_ESCAPES));
             let end = self.pick(&["", "", " ", " # c", "# c"]);
@@ -288,9 +292,10 @@ impl Generator {
 
     /// Encodes a file as an editor might save it.
     fn encode(&mut self, text: &str, is_yaml: bool) -> Vec<u8> {
-        let text = match self.chance(0.15) {
-            true => text.replace('\n', "\r\n"),
-            false => text.to_owned(),
+        let text = if self.chance(0.15) {
+            text.replace('\n', "\r\n")
+        } else {
+            text.to_owned()
         };
         match self.0.random_range(0..20) {
             0 => format!("\u{feff}{text}").into_bytes(),

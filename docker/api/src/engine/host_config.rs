@@ -287,9 +287,12 @@ impl DeviceRequest {
             (_, count) => {
                 let first = (0..count.min(64)).map(|number| number.to_string());
                 let ids = first.chain(self.device_ids.iter().cloned());
-                let name = |id: String| match is_cdi_name(&id) {
-                    true => id,
-                    false => format!("nvidia.com/gpu={id}"),
+                let name = |id: String| {
+                    if is_cdi_name(&id) {
+                        id
+                    } else {
+                        format!("nvidia.com/gpu={id}")
+                    }
                 };
                 ids.map(name).collect()
             }

@@ -14,9 +14,10 @@ pub fn bind(text: &str) -> Result<Mount, ConvertError> {
     else {
         return Err(ConvertError::Invalid(invalid));
     };
-    let kind = match source.starts_with('/') {
-        true => MountType::Bind,
-        false => MountType::Volume,
+    let kind = if source.starts_with('/') {
+        MountType::Bind
+    } else {
+        MountType::Volume
     };
     let invalid_target = |why: &str| {
         let kind = kind.word();

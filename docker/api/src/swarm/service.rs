@@ -135,9 +135,10 @@ impl From<&v1::Service> for Service {
         Self {
             meta: meta(service),
             spec: service.spec.as_ref().map(spec),
-            previous_spec: match service.updated_unchanged {
-                true => service.spec.as_ref().map(spec),
-                false => service.previous_spec.as_ref().map(spec),
+            previous_spec: if service.updated_unchanged {
+                service.spec.as_ref().map(spec)
+            } else {
+                service.previous_spec.as_ref().map(spec)
             },
             endpoint: (&endpoint).into(),
             update_status: update_status(service),

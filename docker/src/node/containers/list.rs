@@ -55,10 +55,11 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     let mut lines = Vec::new();
     let mut image_ids = BTreeMap::new();
     for view in found.take(limit.unwrap_or(usize::MAX)) {
-        let sizes = match req.query.flag("size") {
+        let sizes = if req.query.flag("size") {
             // The container may have been removed meanwhile.
-            true => Some(handle.sizes(&view.docker_id).await.unwrap_or_default()),
-            false => None,
+            Some(handle.sizes(&view.docker_id).await.unwrap_or_default())
+        } else {
+            None
         };
         let mut line = show::summary(&view, &context, sizes);
         if view.task.is_none() {
@@ -165,9 +166,10 @@ impl<'a> ListFilter<'a> {
             port_range(wanted).is_ok_and(|(range, protocol)| {
                 let ports = show::summary(view, self.context, None).ports;
                 ports.iter().any(|port| {
-                    let number = match host {
-                        true => port.public_port,
-                        false => Some(port.private_port),
+                    let number = if host {
+                        port.public_port
+                    } else {
+                        Some(port.private_port)
                     };
                     number.is_some_and(|number| range.contains(&number)) && port.r#type == protocol
                 })

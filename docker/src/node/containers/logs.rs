@@ -53,9 +53,10 @@ pub async fn logs(req: ApiRequest) -> ApiResult {
         });
         std::future::ready(line)
     });
-    let content_type = match framed && req.version >= MULTIPLEXED_SINCE {
-        true => MULTIPLEXED,
-        false => RAW,
+    let content_type = if framed && req.version >= MULTIPLEXED_SINCE {
+        MULTIPLEXED
+    } else {
+        RAW
     };
     Ok(response::stream(content_type, pieces))
 }

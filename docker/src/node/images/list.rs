@@ -58,9 +58,10 @@ pub async fn list(req: ApiRequest) -> ApiResult {
 pub fn with_legacy_filter(req: &ApiRequest) -> Result<Filters, ApiError> {
     let (filters, pattern) = (req.filters()?, req.query.get("filter"));
     let applies = req.version < ApiVersion(1, 41) && filters.of("reference").is_empty();
-    Ok(match applies && !pattern.is_empty() {
-        true => filters.with("reference", &[pattern]),
-        false => filters,
+    Ok(if applies && !pattern.is_empty() {
+        filters.with("reference", &[pattern])
+    } else {
+        filters
     })
 }
 

@@ -85,9 +85,10 @@ pub async fn for_container(req: &ApiRequest, name: &str) -> Result<Image, ApiErr
             "invalid reference format: {name:?} is not an image name or ID"
         )));
     }
-    let platform = match req.version < ApiVersion(1, 41) {
-        true => "",
-        false => req.query.get("platform"),
+    let platform = if req.version < ApiVersion(1, 41) {
+        ""
+    } else {
+        req.query.get("platform")
     };
     on_platform(req.api.require_containers()?, name, platform).await
 }

@@ -209,8 +209,9 @@ pub fn mac_address(endpoint: &ContainerEndpoint) -> String {
 
 /// Returns the IPv4 and IPv6 addresses with prefix lengths; empty strings if absent.
 pub fn addresses(endpoint: &ContainerEndpoint) -> [&str; 2] {
-    match endpoint.address.contains(':') {
-        true => ["", &endpoint.address],
-        false => [&endpoint.address, &endpoint.address6],
+    if endpoint.address.contains(':') {
+        ["", &endpoint.address]
+    } else {
+        [&endpoint.address, &endpoint.address6]
     }
 }

@@ -60,9 +60,10 @@ impl Position {
             (self.rest.since, self.passed, self.repeated) = (line.timestamp, 0, 0);
         }
         let is_new = self.repeated == 0;
-        match is_new {
-            true => (self.passed, self.deadline) = (self.passed + 1, None),
-            false => self.repeated -= 1,
+        if is_new {
+            (self.passed, self.deadline) = (self.passed + 1, None);
+        } else {
+            self.repeated -= 1
         }
         is_new
     }

@@ -70,9 +70,10 @@ pub async fn remove_unused(req: &ApiRequest) -> Result<Vec<String>, ApiError> {
         removed = handle.prune_networks(chosen).await?;
         emit_prune(handle, EventKind::Network, 0);
     }
-    let networks = match info.control_available {
-        true => req.api.networks(ListNetworksRequest::default()).await?,
-        false => Vec::new(),
+    let networks = if info.control_available {
+        req.api.networks(ListNetworksRequest::default()).await?
+    } else {
+        Vec::new()
     };
     for network in networks {
         let spec = network.spec.clone().unwrap_or_default();

@@ -152,12 +152,14 @@ fn judge(known: &Known, approved: u64, server: &Server) -> Result<Verdict, Distr
     } else if known.managers.is_empty() {
         Ok(Verdict::Trusted)
     } else if epoch == known.epoch {
-        match known.managers.iter().any(is_listed) {
-            true => Ok(Verdict::Trusted),
+        if known.managers.iter().any(is_listed) {
+            Ok(Verdict::Trusted)
+        } else if server.replica.has_quorum {
             // This node may have missed the server's promotion. But a former sole manager that was
             // started from an old disk image also reports a quorum, so ask the known managers.
-            false if server.replica.has_quorum => Ok(Verdict::CheckWithOthers),
-            false => Err(Distrust::Former(addr)),
+            Ok(Verdict::CheckWithOthers)
+        } else {
+            Err(Distrust::Former(addr))
         }
     } else if epoch == approved {
         Ok(Verdict::Trusted)
@@ -263,9 +265,10 @@ pub fn verify<'a>(
             let responses = join_all(queries).await;
             let mut others = responses.into_iter().flatten().flatten();
             if others.any(|other| objects(&known, &other.replica, &server)) {
-                return Err(match server.replica.epoch == known.epoch {
-                    true => Distrust::Former(addr.to_owned()),
-                    false => Distrust::Unapproved(addr.to_owned()),
+                return Err(if server.replica.epoch == known.epoch {
+                    Distrust::Former(addr.to_owned())
+                } else {
+                    Distrust::Unapproved(addr.to_owned())
                 });
             }
             trust.approve(server.replica.epoch);

@@ -74,9 +74,10 @@ impl Path {
     }
 
     fn user_timeout(&self) -> Duration {
-        self.extend(match self.is_draining() {
-            true => BULK_UNACKNOWLEDGED_MAX,
-            false => UNACKNOWLEDGED_MAX,
+        self.extend(if self.is_draining() {
+            BULK_UNACKNOWLEDGED_MAX
+        } else {
+            UNACKNOWLEDGED_MAX
         })
     }
 

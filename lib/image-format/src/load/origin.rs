@@ -106,11 +106,13 @@ impl Files {
         // `manifest.json` lists one platform of an index, which need not be this machine's.
         let fits = self.rank(&image.config, machine).is_some();
         let selected = named.into_iter().map(|(names, origin)| {
-            let origin = origin.map(|(manifest, origin)| match fits {
-                true => (manifest, origin),
-                false => self
-                    .best(origin, origins, machine)
-                    .unwrap_or((manifest, origin)),
+            let origin = origin.map(|(manifest, origin)| {
+                if fits {
+                    (manifest, origin)
+                } else {
+                    self.best(origin, origins, machine)
+                        .unwrap_or((manifest, origin))
+                }
             });
             let files = origin.and_then(|(manifest, _)| files_of(manifest));
             let (config, layers) =

@@ -153,9 +153,10 @@ fn of_update(event: &Event, change: &Change) -> Option<(String, String)> {
         _ => Vec::new(),
     };
     let by_user = change.author.is_some() && !is_side_effect(event);
-    let detail = match parts.is_empty() && action == "update" && by_user {
-        true => "no settings changed".to_owned(),
-        false => listed(parts),
+    let detail = if parts.is_empty() && action == "update" && by_user {
+        "no settings changed".to_owned()
+    } else {
+        listed(parts)
     };
     Some((action.to_owned(), detail))
 }
@@ -256,18 +257,20 @@ fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
     };
     if old.state() != new.state() {
         let word = task_state::name(new.state()).to_owned();
-        let detail = match task_state::is_terminal(new.state()) {
-            true if new.state() != swarm_proto::v1::TaskState::Shutdown => {
+        let detail = if task_state::is_terminal(new.state()) {
+            if new.state() != swarm_proto::v1::TaskState::Shutdown {
                 new.oom_report().unwrap_or_else(|| ending(new).1)
+            } else {
+                (new.reason().filter(|it| it.code == KILLED_AFTER_GRACE))
+                    .map(|it| it.message.clone())
+                    .unwrap_or_default()
             }
-            true => (new.reason().filter(|it| it.code == KILLED_AFTER_GRACE))
-                .map(|it| it.message.clone())
-                .unwrap_or_default(),
-            false if err(old) != err(new) && !err(new).is_empty() => err(new),
-            _ if old.node_id.is_empty() && !new.node_id.is_empty() => {
-                format!("on {}", state.hostname_of(&new.node_id))
-            }
-            _ => new_volume_warning(old, new).unwrap_or_default(),
+        } else if err(old) != err(new) && !err(new).is_empty() {
+            err(new)
+        } else if old.node_id.is_empty() && !new.node_id.is_empty() {
+            format!("on {}", state.hostname_of(&new.node_id))
+        } else {
+            new_volume_warning(old, new).unwrap_or_default()
         };
         return Some((word, detail));
     }

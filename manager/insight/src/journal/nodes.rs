@@ -113,9 +113,10 @@ fn description(settings: &mut Settings, description: &NodeDescription) {
     settings.value("task limit", tasks_max);
     settings.map("engine label", engine_labels);
     let units = generic_resources.iter().map(|resource| {
-        let units = match resource.names.is_empty() {
-            true => resource.count.to_string(),
-            false => resource.names.join(" "),
+        let units = if resource.names.is_empty() {
+            resource.count.to_string()
+        } else {
+            resource.names.join(" ")
         };
         (resource.kind.clone(), units)
     });

@@ -131,9 +131,12 @@ fn backups(settings: &mut Settings, schedule: BackupSchedule) {
     settings.hidden("backup key", key);
     let credentials = credentials.as_ref().map(prost::Message::encode_to_vec);
     settings.hidden("backup credentials", credentials.unwrap_or_default());
-    let volumes = volumes.map(|volumes| match volumes.names.is_empty() {
-        true => "all".to_owned(),
-        false => volumes.names.join(" "),
+    let volumes = volumes.map(|volumes| {
+        if volumes.names.is_empty() {
+            "all".to_owned()
+        } else {
+            volumes.names.join(" ")
+        }
     });
     settings.value("backed-up volumes", volumes.unwrap_or_default());
 }

@@ -64,9 +64,10 @@ fn restart_cause(spec: &ServiceSpec, change: &Change) -> String {
         is_renewed.then(|| format!("{} {name}", event.kind().word()))
     });
     let renewed: Vec<String> = renewed.collect();
-    match renewed.is_empty() {
-        true => "forced restart".to_owned(),
-        false => format!("restart for the new data of {}", renewed.join(" and ")),
+    if renewed.is_empty() {
+        "forced restart".to_owned()
+    } else {
+        format!("restart for the new data of {}", renewed.join(" and "))
     }
 }
 
@@ -85,10 +86,14 @@ fn update_progress(status: &UpdateStatus) -> Option<String> {
         UpdateState::RollbackCompleted => ("rollback completed", false),
     };
     let message = &status.message;
-    Some(match has_cause && !message.is_empty() {
-        true if message.starts_with(progress) => message.clone(),
-        true => format!("{progress} ({message})"),
-        false => progress.to_owned(),
+    Some(if has_cause && !message.is_empty() {
+        if message.starts_with(progress) {
+            message.clone()
+        } else {
+            format!("{progress} ({message})")
+        }
+    } else {
+        progress.to_owned()
     })
 }
 

@@ -47,10 +47,12 @@ pub(super) fn of_volume(
 fn of_place(old: &ClusterVolume, new: &ClusterVolume) -> Option<Description> {
     let before = &old.hostname;
     if old.node_id != new.node_id {
-        return Some(match old.generation != new.generation {
-            true => ("moved", format!("from {before}")),
-            false if *before == new.hostname => ("rehomed", "its host joined again".to_owned()),
-            false => ("rehomed", format!("it was last seen on {before}")),
+        return Some(if old.generation != new.generation {
+            ("moved", format!("from {before}"))
+        } else if *before == new.hostname {
+            ("rehomed", "its host joined again".to_owned())
+        } else {
+            ("rehomed", format!("it was last seen on {before}"))
         });
     }
     match (old.missing, new.missing) {
@@ -106,9 +108,10 @@ fn settings(settings: &mut Settings, details: &VolumeDetails) {
             .labels
             .iter()
             .map(|(key, value)| format!("{key}={value}"));
-        match owner.labels.is_empty() {
-            true => format!("service {}", owner.service_id),
-            false => Vec::from_iter(labels).join(" "),
+        if owner.labels.is_empty() {
+            format!("service {}", owner.service_id)
+        } else {
+            Vec::from_iter(labels).join(" ")
         }
     });
     settings.items("owner", owners);

@@ -144,12 +144,13 @@ fn of_secret(view: &View<'_>, name: &str, host: &Host<'_>, secret: &str) -> Opti
 
 fn of_unknown_ca(view: &View<'_>, host: &str) -> Trouble {
     let left = time_left(view, host);
-    let text = match left.is_zero() {
-        true => format!("{host} has no certificate, and none is ordered"),
-        false => format!(
+    let text = if left.is_zero() {
+        format!("{host} has no certificate, and none is ordered")
+    } else {
+        format!(
             "the certificate of {host} expires in {}, and is not renewed",
             format_duration(left)
-        ),
+        )
     };
     Trouble {
         text: format!("{text}: the recovery has lost the ACME settings"),

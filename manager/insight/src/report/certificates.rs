@@ -33,9 +33,10 @@ pub(super) fn check(view: &View<'_>, facts: &Facts, found: &mut Findings) {
 }
 
 fn expiry(left: Duration) -> String {
-    match left.is_zero() {
-        true => "has expired".to_owned(),
-        false => format!("expires in {}", format_duration(left)),
+    if left.is_zero() {
+        "has expired".to_owned()
+    } else {
+        format!("expires in {}", format_duration(left))
     }
 }
 

@@ -17,9 +17,10 @@ pub(super) fn check(node: &Node, disk: &DiskUse, found: &mut Findings) {
     if share < DISK_WARNING_PERCENT {
         return;
     }
-    let text = match disk.is_short_of_inodes() {
-        true => format!("the disk that contains {path} has used {share} % of its inodes"),
-        false => format!("the disk that contains {path} is {share} % full"),
+    let text = if disk.is_short_of_inodes() {
+        format!("the disk that contains {path} has used {share} % of its inodes")
+    } else {
+        format!("the disk that contains {path} is {share} % full")
     };
     let remedy = disk.consumers.first().map_or_else(
         || "remove what is unused on that node with `swarm rm`, `swarm rmi` and `swarm volume prune`".to_owned(),

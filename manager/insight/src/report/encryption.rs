@@ -27,9 +27,10 @@ pub(super) fn check(state: &State, found: &mut Findings) {
 }
 
 fn switching(state: &State, cluster: &Cluster, found: &mut Findings) {
-    let text = match cluster.is_switching_encryption() {
-        true => format!("encryption is {}", cluster.encryption_word()),
-        false => "encryption is on, but not on every node".to_owned(),
+    let text = if cluster.is_switching_encryption() {
+        format!("encryption is {}", cluster.encryption_word())
+    } else {
+        "encryption is on, but not on every node".to_owned()
     };
     let advice = format!(
         "the change completes once all nodes are ready; to cancel it: `swarm cluster update --encrypt-overlays={}`",

@@ -51,9 +51,10 @@ impl Draft {
 
     /// Adds a supporting line.
     pub(super) fn detail(&mut self, line: impl Into<String>) {
-        match self.finding.details.len() < DETAILS_MAX {
-            true => self.finding.details.push(bounded(line.into())),
-            false => self.details_omitted += 1,
+        if self.finding.details.len() < DETAILS_MAX {
+            self.finding.details.push(bounded(line.into()))
+        } else {
+            self.details_omitted += 1
         }
     }
 

@@ -65,9 +65,12 @@ fn network_setup(state: &State, node: &Node, host: &HostFacts, found: &mut Findi
         .filter(|hop| hop.peer_id.is_empty());
     let (broken, repaired): (Vec<&Hop>, Vec<&Hop>) =
         local.partition(|hop| hop.state() == HopState::Broken);
-    let advice = |hop: &Hop| match hop.advice.is_empty() {
-        true => "run `swarm net check`".to_owned(),
-        false => hop.advice.clone(),
+    let advice = |hop: &Hop| {
+        if hop.advice.is_empty() {
+            "run `swarm net check`".to_owned()
+        } else {
+            hop.advice.clone()
+        }
     };
     for hop in broken.into_iter().take(FAULTS_MAX) {
         let finding = found.add(

@@ -90,9 +90,10 @@ pub(super) fn check(
         .max(failed_run.map(|run| run.number))?;
     let is_retried =
         (service.runs.iter()).any(|run| run.number == number && run.state() == RunState::Running);
-    let mut text = match is_retried {
-        true => format!("job run {number} has a failed task"),
-        false => format!("job run {number} has failed"),
+    let mut text = if is_retried {
+        format!("job run {number} has a failed task")
+    } else {
+        format!("job run {number} has failed")
     };
     let name = service.name();
     let mut advice = format!(

@@ -16,14 +16,12 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
     let needed = voters.len() / 2 + 1;
     if !facts.outdated.is_empty() {
         let too_far = distance::excess(&facts.members).filter(|_| reachable >= needed);
-        let advice = match reachable < needed {
-            true => {
-                "start swarmd on the unreachable managers and unlock any that are locked. Until then containers keep running, but no changes are possible. If the managers are permanently lost, run `swarm recover`. If most have changed their addresses, run `swarm recover --advertise-addr NEW` on one, and the `swarm join` that it prints on every other node"
-            }
-            false if too_far.is_some() => distance::ADVICE,
-            false => {
-                "try again in a few seconds, or ask another manager; if this persists, check that the managers are running and unlocked, and reach each other on TCP port 2377"
-            }
+        let advice = if reachable < needed {
+            "start swarmd on the unreachable managers and unlock any that are locked. Until then containers keep running, but no changes are possible. If the managers are permanently lost, run `swarm recover`. If most have changed their addresses, run `swarm recover --advertise-addr NEW` on one, and the `swarm join` that it prints on every other node"
+        } else if too_far.is_some() {
+            distance::ADVICE
+        } else {
+            "try again in a few seconds, or ask another manager; if this persists, check that the managers are running and unlocked, and reach each other on TCP port 2377"
         };
         let finding = found.add_general(Code::QuorumLost, "managers", &facts.outdated, advice);
         if let Some(cause) = too_far {

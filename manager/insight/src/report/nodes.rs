@@ -131,27 +131,30 @@ pub(super) fn down(state: &State, node: &Node, found: &mut Findings) -> Handle {
     let has_rejoined = live.iter().any(|other| has_joined_since(other, node));
     let has_left = node.status.iter().any(|status| status.message == LEFT);
     let removal = removal_advice(state, node, reference);
-    let (text, advice) = match has_left {
-        _ if !live.is_empty() => (
+    let (text, advice) = if !live.is_empty() {
+        (
             "down, and another node has the same hostname",
             format!(
                 "if this is another host, start swarmd on it, and rename one of the two; if the host has joined again, {removal}"
             ),
-        ),
-        true => (
+        )
+    } else if has_left {
+        (
             "down: the node has left the swarm",
             format!("join the host again; if it will not return, {removal}"),
-        ),
-        false if is_shutting_down(node) => (
+        )
+    } else if is_shutting_down(node) {
+        (
             "down: the host was shut down or is rebooting",
             format!("start the host; if it will not return, {removal}"),
-        ),
-        false => (
+        )
+    } else {
+        (
             "down: no heartbeat: the host or its swarmd is stopped, or it cannot reach the managers",
             format!(
                 "start swarmd on that node (`systemctl start swarmd`; with autolock also `swarm unlock`), or restore its connection to the managers; if the host is permanently lost, {removal}"
             ),
-        ),
+        )
     };
     let finding = found.add(Code::NodeDown, objects::node(node), text, advice);
     // A drained worker is usually off for maintenance. A replica that needs the node makes this an
@@ -177,9 +180,10 @@ fn has_joined_since(new: &Node, old: &Node) -> bool {
 fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
     let is_manager = node.manager_status.is_some()
         || (node.spec.iter()).any(|spec| spec.desired_role() == NodeRole::Manager);
-    let demote = match is_manager {
-        true => format!("`swarm node demote {reference}` and "),
-        false => String::new(),
+    let demote = if is_manager {
+        format!("`swarm node demote {reference}` and ")
+    } else {
+        String::new()
     };
     let remove = format!("remove the node with {demote}`swarm node rm {reference}`");
     let mut needed: Vec<_> = volumes::needed_on(state, &node.id).collect();
@@ -187,13 +191,16 @@ fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
     needed.sort_by_key(|it| !volumes::has_user(state, it));
     let directories = needed.iter().filter(|it| it.is_directory());
     let paths = Vec::from_iter(directories.skip(1).map(|it| it.name().to_owned()));
-    let release = |first: &ClusterVolume| match paths.is_empty() {
-        true => first.release_advice(),
-        false => format!(
-            "{}; likewise for {}",
-            first.release_advice(),
-            display::short_list(&paths, NAMES_SHOWN)
-        ),
+    let release = |first: &ClusterVolume| {
+        if paths.is_empty() {
+            first.release_advice()
+        } else {
+            format!(
+                "{}; likewise for {}",
+                first.release_advice(),
+                display::short_list(&paths, NAMES_SHOWN)
+            )
+        }
     };
     // A copy is the remedy that the user is least likely to know of.
     let Some(example) = needed.iter().min_by_key(|one| {
@@ -286,12 +293,13 @@ fn drained(state: &State, node: &Node, found: &mut Findings) {
         .iter()
         .map(|task| display::task(state, task))
         .collect();
-    let text = match names.is_empty() {
-        true => "drained: it runs no tasks".to_owned(),
-        false => format!(
+    let text = if names.is_empty() {
+        "drained: it runs no tasks".to_owned()
+    } else {
+        format!(
             "draining, but still runs {}",
             display::short_list(&names, NAMES_SHOWN)
-        ),
+        )
     };
     let finding = found.add(
         Code::Drained,

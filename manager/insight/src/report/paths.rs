@@ -103,9 +103,10 @@ fn group_by_cause(mut reports: Vec<PathReport<'_>>) -> Vec<Fault<'_>> {
         let is_symmetric = group.iter().all(|node| {
             (graph.get(node)).is_some_and(|own| own.len() == peers.len() && own.is_subset(&group))
         });
-        let (suspects, peers) = match is_symmetric {
-            true => (group, Vec::new()),
-            false => (BTreeSet::from([worst]), peers.iter().copied().collect()),
+        let (suspects, peers) = if is_symmetric {
+            (group, Vec::new())
+        } else {
+            (BTreeSet::from([worst]), peers.iter().copied().collect())
         };
         graph.retain(|node, own| {
             own.retain(|peer| !suspects.contains(peer));
@@ -132,17 +133,18 @@ fn add(state: &State, code: Code, fault: &Fault<'_>, found: &mut Findings) {
         display::short_list(&names, NODES_SHOWN)
     };
     let suspects = names(&fault.suspects);
-    let (subject, paths, firewalls) = match fault.peers.is_empty() {
-        true => (
+    let (subject, paths, firewalls) = if fault.peers.is_empty() {
+        (
             format!("nodes {suspects}"),
             "between them".to_owned(),
             "between these nodes".to_owned(),
-        ),
-        false => (
+        )
+    } else {
+        (
             format!("node {suspects}"),
             format!("between it and {}", names(&fault.peers)),
             format!("on or in front of {suspects}"),
-        ),
+        )
     };
     let ports = ports(state, fault);
     let (text, advice) = match code {

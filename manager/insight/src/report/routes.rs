@@ -72,16 +72,15 @@ fn refused(state: &State, health: &RouteHealth<'_>, found: &mut Findings) {
         health.route.port,
     );
     let is_total = health.refusing.len() == health.running;
-    let text = match is_total {
-        true => format!("{address} is down: its tasks refuse connections on port {port}"),
-        false => {
-            let names = health
-                .refusing
-                .iter()
-                .map(|task| display::task(state, task));
-            let names = display::short_list(&names.collect::<Vec<_>>(), NAMES_SHOWN);
-            format!("{address}: connections to port {port} are refused by {names}")
-        }
+    let text = if is_total {
+        format!("{address} is down: its tasks refuse connections on port {port}")
+    } else {
+        let names = health
+            .refusing
+            .iter()
+            .map(|task| display::task(state, task));
+        let names = display::short_list(&names.collect::<Vec<_>>(), NAMES_SHOWN);
+        format!("{address}: connections to port {port} are refused by {names}")
     };
     let advice = format!(
         "take these steps: (1) find the port that the program listens on: `swarm service logs --tail 50 {name}`; (2) if it is another one, add the route again with that port: `swarm service update --route-add … {name}`; (3) otherwise make the program listen on 0.0.0.0, or restart it: `swarm service update --force {name}`"

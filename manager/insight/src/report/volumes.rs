@@ -84,11 +84,12 @@ fn out_of_reach(state: &State, volume: &ClusterVolume, found: &mut Findings) -> 
             })
         }
         VolumeState::Missing => {
-            let text = match has_departed(volume) {
-                true => format!(
+            let text = if has_departed(volume) {
+                format!(
                     "may have moved from {host} to a node that the restored state does not show"
-                ),
-                false => format!("is missing on {host}: the node no longer reports it"),
+                )
+            } else {
+                format!("is missing on {host}: the node no longer reports it")
             };
             let replace = replace_advice(state, volume);
             let advice = if has_departed(volume) {
@@ -247,17 +248,19 @@ fn empty_copies(state: &State, service: &Service, found: &mut Findings) {
             format!("If the empty start was intended and {there}'s volume is obsolete, {removal}")
         };
         // A new node may have the hostname of the removed one, so that `adopt` would choose the empty copy.
-        let remedy = match is_gone {
-            true if volume.is_directory() => {
+        let remedy = if is_gone {
+            if volume.is_directory() {
                 "to use that data, stop the service and copy the directory".to_owned()
+            } else {
+                format!(
+                    "using that data discards what was written on {host}, so first save what you need from there; then restore a backup with `swarm volume restore --replace`, or join the former {there} again and adopt its volume"
+                )
             }
-            true => format!(
-                "using that data discards what was written on {host}, so first save what you need from there; then restore a backup with `swarm volume restore --replace`, or join the former {there} again and adopt its volume"
-            ),
-            false => reunion::steps(state, &task, &wanted).map_or_else(
+        } else {
+            reunion::steps(state, &task, &wanted).map_or_else(
                 |obstacles| obstacles,
                 |steps| format!("to use that data: {steps}"),
-            ),
+            )
         };
         let advice = format!("{remedy}. {otherwise}");
         let finding = found.add(Code::EmptyCopy, objects::service(service), text, advice);

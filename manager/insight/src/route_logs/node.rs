@@ -44,11 +44,12 @@ impl Query {
             .context()
             .or_else(|_| self.access.context())
             .await?;
-        match Arc::ptr_eq(context.consensus.store(), &self.store) {
-            true => Ok(()),
-            false => Err(Status::unavailable(
+        if Arc::ptr_eq(context.consensus.store(), &self.store) {
+            Ok(())
+        } else {
+            Err(Status::unavailable(
                 "the manager has restarted: run the command again",
-            )),
+            ))
         }
     }
 }
@@ -185,8 +186,9 @@ impl NodeLog {
 }
 
 fn cause(status: &Status) -> String {
-    match is_unknown_method(status) {
-        true => "its swarmd is too old".to_owned(),
-        false => status.message().to_owned(),
+    if is_unknown_method(status) {
+        "its swarmd is too old".to_owned()
+    } else {
+        status.message().to_owned()
     }
 }

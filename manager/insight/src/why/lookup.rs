@@ -85,12 +85,13 @@ pub(crate) fn suggestion(state: &State, request: &ExplainRequest) -> String {
         .chain(volumes.filter(|_| wants(ObjectKind::ClusterVolume)));
     let similar: BTreeSet<&str> = names.filter(|name| is_similar(reference, name)).collect();
     let similar: Vec<String> = similar.into_iter().map(str::to_owned).collect();
-    match similar.is_empty() {
-        true => String::new(),
-        false => format!(
+    if similar.is_empty() {
+        String::new()
+    } else {
+        format!(
             "; did you mean {}?",
             display::short_list(&similar, NAMES_SHOWN)
-        ),
+        )
     }
 }
 

@@ -41,16 +41,17 @@ pub(super) fn explain(view: &View<'_>, network: &Network, cause: Option<&Finding
         "{used} of {all} addresses of {} are in use",
         subnets.join(", ")
     );
-    explanation.parts.push(match waiting.is_empty() {
-        true => good("addresses", text.clone()),
-        false => bad(
+    explanation.parts.push(if waiting.is_empty() {
+        good("addresses", text.clone())
+    } else {
+        bad(
             "addresses",
             text.clone(),
             vec![format!(
                 "waiting for an address: {}",
                 display::short_list(&waiting, SHOWN)
             )],
-        ),
+        )
     });
     let services: Vec<String> = state
         .services_on_network(&network.id)
@@ -62,12 +63,13 @@ pub(super) fn explain(view: &View<'_>, network: &Network, cause: Option<&Finding
             .push(good("services", display::short_list(&services, SHOWN)));
     }
     if let Some(policy) = network.policy() {
-        let text = match policy.allow.is_empty() {
-            true => "all connections are denied".to_owned(),
-            false => format!(
+        let text = if policy.allow.is_empty() {
+            "all connections are denied".to_owned()
+        } else {
+            format!(
                 "allows only {}; `swarm net check` counts denied connections",
                 display::short_list(&policy.allow, SHOWN)
-            ),
+            )
         };
         explanation.parts.push(good("policy", text));
     }
@@ -76,12 +78,13 @@ pub(super) fn explain(view: &View<'_>, network: &Network, cause: Option<&Finding
         .map(|task| state.hostname_of(&task.node_id))
         .collect();
     let hosts: Vec<String> = hosts.into_iter().map(str::to_owned).collect();
-    explanation.parts.push(match hosts.is_empty() {
-        true => good(
+    explanation.parts.push(if hosts.is_empty() {
+        good(
             "nodes",
             "none: a network exists only on nodes with an attached task",
-        ),
-        false => good("nodes", display::short_list(&hosts, SHOWN)),
+        )
+    } else {
+        good("nodes", display::short_list(&hosts, SHOWN))
     });
     explanation.summary = match cause {
         Some(cause) => headline(&name, &network.id, cause),

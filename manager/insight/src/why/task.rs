@@ -46,9 +46,12 @@ pub(super) fn explain<'a>(
     let state = replica_state(view, &tasks);
     let (lines, mut log) = details(view, &tasks, &state);
     let status = format!("{name} {}", state.text);
-    let section = |subject: &str, text: &str| match state.healthy {
-        true => good(subject, text),
-        false => bad(subject, text, lines),
+    let section = |subject: &str, text: &str| {
+        if state.healthy {
+            good(subject, text)
+        } else {
+            bad(subject, text, lines)
+        }
     };
     let part;
     if current(&tasks).is_none_or(|current| current.id == task.id) {
@@ -64,9 +67,10 @@ pub(super) fn explain<'a>(
     } else {
         let ago = format_duration(view.now.saturating_sub(updated_at(task)));
         let host = view.state.hostname_of(&task.node_id);
-        explanation.summary = match ended_by_itself(task) {
-            true => format!("{name} on {host} ended {ago} ago: {}", ending(task).1),
-            false => format!("{name} on {host} was stopped {ago} ago: another task replaced it"),
+        explanation.summary = if ended_by_itself(task) {
+            format!("{name} on {host} ended {ago} ago: {}", ending(task).1)
+        } else {
+            format!("{name} on {host} was stopped {ago} ago: another task replaced it")
         };
         part = parts.len();
         parts.push(good("then", &explanation.summary));

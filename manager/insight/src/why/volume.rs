@@ -35,9 +35,10 @@ pub(super) fn combine(
     all.set_kind(ObjectKind::ClusterVolume);
     (all.name, all.healthy, all.code) = (name.to_owned(), worst.healthy, worst.code.clone());
     let (count, hosts) = (each.len(), display::short_list(&hosts, NAMES_SHOWN));
-    all.summary = match worst.healthy {
-        true => format!("{count} volumes are named {name}, on {hosts}"),
-        false => format!("{count} volumes are named {name}; {}", worst.summary),
+    all.summary = if worst.healthy {
+        format!("{count} volumes are named {name}, on {hosts}")
+    } else {
+        format!("{count} volumes are named {name}; {}", worst.summary)
     };
     for (volume, one) in each.into_iter().take(VOLUMES_SHOWN) {
         let mut part = good(&volume.hostname, format!("volume {}", volume.id));

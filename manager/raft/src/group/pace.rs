@@ -76,12 +76,11 @@ impl Group {
             }
             // The pre-vote and the vote each take a round trip.
             let election = timeout + self.election_round_trip() * 2;
-            let pace = match self.starts_as_only_voter(&server) {
-                true => Pace::Campaign,
-                false => {
-                    let pending = election.saturating_sub(election_began.elapsed());
-                    pace(self.role(&server), self.timing, timeout, pending)
-                }
+            let pace = if self.starts_as_only_voter(&server) {
+                Pace::Campaign
+            } else {
+                let pending = election.saturating_sub(election_began.elapsed());
+                pace(self.role(&server), self.timing, timeout, pending)
             };
             let is_held = *held.borrow_and_update();
             let until_next = async {

@@ -78,9 +78,10 @@ impl Group {
                 .responder(responder)
                 .await;
         };
-        match self.proposals.pending() >= BATCHED_FROM {
-            true => self.batches.add(Box::pin(submit)),
-            false => submit.await,
+        if self.proposals.pending() >= BATCHED_FROM {
+            self.batches.add(Box::pin(submit))
+        } else {
+            submit.await
         }
         let written = written.await;
         let written = written.map_err(|_| RaftError::Fatal(Fatal::Stopped))?;

@@ -128,9 +128,10 @@ impl Cable {
 
     pub(crate) fn check(&self) -> io::Result<()> {
         let is_blocked = self.blocked.lock().unwrap().contains(&self.target);
-        match self.pulled.load(Ordering::SeqCst) || is_blocked {
-            true => Err(io::ErrorKind::NetworkUnreachable.into()),
-            false => Ok(()),
+        if self.pulled.load(Ordering::SeqCst) || is_blocked {
+            Err(io::ErrorKind::NetworkUnreachable.into())
+        } else {
+            Ok(())
         }
     }
 }

@@ -83,9 +83,10 @@ impl<'a> Contents<'a> {
                 continue;
             };
             let named = |reason: String| format!("secret {}: {reason}", file.name);
-            let data = match spec.template_driver.is_empty() {
-                true => spec.data.clone(),
-                false => self.expand(spec).map_err(named)?.into(),
+            let data = if spec.template_driver.is_empty() {
+                spec.data.clone()
+            } else {
+                self.expand(spec).map_err(named)?.into()
             };
             all += secret_env::value(name, &data).map_err(named)?.len();
             if all > secret_env::TASK_MAX {

@@ -34,9 +34,10 @@ pub(in crate::control) fn record(
     if !is_admin && state.feature_level() < OWNERSHIP {
         return;
     }
-    let mut fed = match is_admin {
-        true => BTreeMap::new(),
-        false => with_new_files(state, actions),
+    let mut fed = if is_admin {
+        BTreeMap::new()
+    } else {
+        with_new_files(state, actions)
     };
     let volumes = Volumes::new(state, &principal.rights);
     for action in actions.iter_mut() {

@@ -36,14 +36,15 @@ impl<'a> Names<'a> {
     /// Checks the name of a new service, network, secret or config. A name without `_` belongs to
     /// no stack.
     pub(super) fn check_object(&self, kind: ObjectKind, name: &str) -> Result<(), String> {
-        match name.contains('_') {
-            true => self.check(name).map_err(|why| {
+        if name.contains('_') {
+            self.check(name).map_err(|why| {
                 format!(
                     "the name of {} {name} {why}, or have no underscore",
                     kind.word()
                 )
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 

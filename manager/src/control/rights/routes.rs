@@ -59,11 +59,12 @@ impl Deployer<'_> {
         let has_routes = self.state.routes().any(|(_, it)| it.host == host);
         let wildcard = wildcard_of(host).filter(|_| !has_routes);
         let served_as = wildcard.as_deref().unwrap_or(host);
-        match self.has_foreign_route(|it| it.host == served_as) {
-            true => Err(Denial::new(format!(
+        if self.has_foreign_route(|it| it.host == served_as) {
+            Err(Denial::new(format!(
                 "the host name {served_as} belongs to a service that does not have the labels of your role"
-            ))),
-            false => Ok(()),
+            )))
+        } else {
+            Ok(())
         }
     }
 
@@ -74,9 +75,10 @@ impl Deployer<'_> {
             let mut routes = service.specs().flat_map(ServiceSpec::routes);
             routes.any(|it| names(it, kind, name)) && !is_within(self.rights, &service.into())
         };
-        match self.rights.are_limited() && self.state.services().any(relies_on_it) {
-            true => Err(protects_others(kind, name)),
-            false => Ok(()),
+        if self.rights.are_limited() && self.state.services().any(relies_on_it) {
+            Err(protects_others(kind, name))
+        } else {
+            Ok(())
         }
     }
 

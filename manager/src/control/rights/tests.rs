@@ -47,9 +47,10 @@ fn spec(stack: &str, name: &str, sources: &[&str]) -> ServiceSpec {
     let mut spec = service_spec(name);
     spec.annotations.as_mut().unwrap().labels = of_stack(stack);
     let mounts = sources.iter().enumerate().map(|(at, source)| Mount {
-        r#type: match source.starts_with('/') {
-            true => MountType::Bind.into(),
-            false => MountType::Volume.into(),
+        r#type: if source.starts_with('/') {
+            MountType::Bind.into()
+        } else {
+            MountType::Volume.into()
         },
         source: (*source).to_owned(),
         target: format!("/m{at}"),

@@ -89,9 +89,10 @@ impl<'a> Volumes<'a> {
                 assign_command(&volume.name, limits)
             ));
         }
-        match self.is_inherited(old, volume) {
-            true => Ok(()),
-            false => self.names.check_volume(&volume.name),
+        if self.is_inherited(old, volume) {
+            Ok(())
+        } else {
+            self.names.check_volume(&volume.name)
         }
     }
 

@@ -80,9 +80,12 @@ impl Needs {
             .0
             .into_iter()
             .filter(|it| !before.0.contains_key(&it.0));
-        new.map(|(text, service)| match is_written(&service) {
-            true => Err(Status::failed_precondition(text)),
-            false => Ok(text),
+        new.map(|(text, service)| {
+            if is_written(&service) {
+                Err(Status::failed_precondition(text))
+            } else {
+                Ok(text)
+            }
         })
         .collect()
     }

@@ -22,10 +22,12 @@ pub(in crate::control) fn warnings(state: &State, old: &[Route], new: &[Route]) 
         let others = state.routes().map(|it| it.1).filter(|it| !old.contains(it));
         let withheld = withheld_hosts(others.chain(new));
         for route in changed {
-            let effect = match withheld.contains(route.host.as_str()) {
-                true => "serves no route",
-                false if route.has_site_options() => "ignores the header, affinity and timeout",
-                false => continue,
+            let effect = if withheld.contains(route.host.as_str()) {
+                "serves no route"
+            } else if route.has_site_options() {
+                "ignores the header, affinity and timeout"
+            } else {
+                continue;
             };
             let (name, host) = (&node.hostname, &route.host);
             all.push(format!(

@@ -50,10 +50,11 @@ fn name(name: &str) -> Result<(), Invalid> {
     if name.is_empty() {
         return Err(Invalid::argument("name must be provided"));
     }
-    match is_file_name(name) {
-        true => Ok(()),
-        false => Err(Invalid::argument(
+    if is_file_name(name) {
+        Ok(())
+    } else {
+        Err(Invalid::argument(
             "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character must be [a-zA-Z0-9]",
-        )),
+        ))
     }
 }

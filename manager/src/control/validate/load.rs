@@ -14,12 +14,13 @@ pub(super) fn autoscale(mode: &ReplicatedMode, most: u64) -> Result<(), Invalid>
         return Ok(());
     };
     duration("scale down delay", range.down_delay.as_ref())?;
-    match [1, range.min, mode.replicas.unwrap_or(1), range.max, most].is_sorted() {
-        true => Ok(()),
-        false => Err(Invalid::argument(format!(
+    if [1, range.min, mode.replicas.unwrap_or(1), range.max, most].is_sorted() {
+        Ok(())
+    } else {
+        Err(Invalid::argument(format!(
             "invalid replicas {}..{}: the minimum must be at least 1, the maximum between the minimum and {most}, and the replica count within the range",
             range.min, range.max
-        ))),
+        )))
     }
 }
 

@@ -136,9 +136,10 @@ impl NodeAssignments {
         let mut own = Vec::new();
         let place = delta.node_tables.get(&self.node_id);
         let concerned = delta.tasks.contains_key(&self.node_id) || place.is_some();
-        let before: BTreeSet<NetworkId> = match concerned {
-            true => self.networks.keys().cloned().collect(),
-            false => BTreeSet::new(),
+        let before: BTreeSet<NetworkId> = if concerned {
+            self.networks.keys().cloned().collect()
+        } else {
+            BTreeSet::new()
         };
         for (old, new) in delta.tasks.get(&self.node_id).into_iter().flatten() {
             new.iter()

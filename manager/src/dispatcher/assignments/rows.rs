@@ -106,11 +106,12 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
     let mut addresses = task.networks.iter().flat_map(|other| &other.addresses);
     // On the ingress network, give the task an IPv6 address if it has one on any network, so that
     // its ports are also published over IPv6.
-    let addr6 = match attachment.ingress
+    let addr6 = if attachment.ingress
         && (network.is(|spec| spec.ipv6) || addresses.any(|addr| is_ipv6(addr)))
     {
-        true => embed(INGRESS_IPV6, without_prefix(addr).parse().ok()?).to_string(),
-        false => attachment.addresses.get(1).cloned().unwrap_or_default(),
+        embed(INGRESS_IPV6, without_prefix(addr).parse().ok()?).to_string()
+    } else {
+        attachment.addresses.get(1).cloned().unwrap_or_default()
     };
     let share = task.share();
     let wanted = is_wanted(task) || task.phase().is_covered();
@@ -151,17 +152,19 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
         // Nodes test only the paths of overlays.
         fallback: share == Share::Fallback && network.kind() == Driver::Overlay,
         draining: !wanted,
-        ports: match attachment.ingress {
-            true => reachable_ports(task.endpoint.as_ref()),
-            false => Vec::new(),
+        ports: if attachment.ingress {
+            reachable_ports(task.endpoint.as_ref())
+        } else {
+            Vec::new()
         },
         routes: (task.endpoint.iter().filter(|_| attachment.ingress))
             .flat_map(|endpoint| &endpoint.routes)
             .filter_map(without_options)
             .collect(),
-        subnets: match attachment.ingress {
-            true => other_subnets(state, task),
-            false => Vec::new(),
+        subnets: if attachment.ingress {
+            other_subnets(state, task)
+        } else {
+            Vec::new()
         },
         ..place
     })

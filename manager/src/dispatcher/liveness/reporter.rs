@@ -208,11 +208,12 @@ impl Liveness {
         // a former one, and the timeout would delay the next report.
         let is_elected = (now.leader.iter()).any(|leader| leader.node_id == self.shared.node_id);
         if now.is_leader || is_elected {
-            return match now.is_leader && self.receive(report, &self.shared.node_id) {
-                true => Ok(true),
-                false => Err(ReportError::later(
+            return if now.is_leader && self.receive(report, &self.shared.node_id) {
+                Ok(true)
+            } else {
+                Err(ReportError::later(
                     "this manager has just become the leader and is not ready yet",
-                )),
+                ))
             };
         }
         let leader = now
@@ -239,10 +240,11 @@ impl Liveness {
         };
         match response {
             Ok(Ok(ack)) => {
-                match is_open {
-                    true => self.shared.contact.lock().delays.record(begun.elapsed()),
+                if is_open {
+                    self.shared.contact.lock().delays.record(begun.elapsed())
+                } else {
                     // This report included the handshakes, so measure with another.
-                    false => self.shared.urgent.notify_one(),
+                    self.shared.urgent.notify_one()
                 }
                 let allowance = allowance_of(ack.get_ref().cluster_allowance_ms);
                 self.shared.allowance.send_replace(allowance);

@@ -24,9 +24,10 @@ pub fn heartbeat_period(state: &State) -> Duration {
 
 /// Returns the current time on the clock that is used for heartbeat timeouts.
 pub(super) fn now() -> Instant {
-    match Bug::LeaseByWallClock.enabled() {
-        true => bug_injection::by_wall_clock(),
-        false => Instant::now(),
+    if Bug::LeaseByWallClock.enabled() {
+        bug_injection::by_wall_clock()
+    } else {
+        Instant::now()
     }
 }
 

@@ -120,9 +120,10 @@ impl Tracker {
         // time.
         let found_soon = leaderless.is_some_and(|gap| gap <= grace);
         Self {
-            extra: match found_soon {
-                true => Duration::ZERO,
-                false => SESSION_BACKOFF_MAX,
+            extra: if found_soon {
+                Duration::ZERO
+            } else {
+                SESSION_BACKOFF_MAX
             },
             ..Self::default()
         }
@@ -230,9 +231,10 @@ impl Tracker {
             });
             let allowance = self.allowances.of(&node.id, known.by.is_some());
             let patience = grace + (allowance + known.stalled).min(ALLOWANCE_MAX);
-            let expires_at = match lost_manager {
-                true => known.at + patience + failover_grace(period),
-                false => known.at + patience,
+            let expires_at = if lost_manager {
+                known.at + patience + failover_grace(period)
+            } else {
+                known.at + patience
             };
             let (wanted, message) = match known.seen {
                 Seen::Left => (NodeState::Down, LEFT),

@@ -67,10 +67,13 @@ impl<'a> Claimant<'a> {
         let relocated = self.machine.is_some_and(|own| own.relocated);
         match self.machine.zip(node.machine()) {
             // A copy of a machine's memory has its boot ID too.
-            Some((own, last)) if own.boot_id == last.boot_id => match self.is_elsewhere(node) {
-                true => Suspicion::Slight,
-                false => Suspicion::None,
-            },
+            Some((own, last)) if own.boot_id == last.boot_id => {
+                if self.is_elsewhere(node) {
+                    Suspicion::Slight
+                } else {
+                    Suspicion::None
+                }
+            }
             Some(_) if relocated || self.is_elsewhere(node) => Suspicion::Strong,
             // Behind a NAT, two machines can appear with the same addresses.
             Some(_) => Suspicion::Slight,

@@ -39,9 +39,10 @@ impl Session {
             *self.tenure.lock() = Tenure::new(node, &claimant);
         }
         // The agent may have given up during a probe, and opened a session that this one would end.
-        match self.outbound.is_closed() {
-            true => Err(Status::cancelled("the agent has closed the connection")),
-            false => Ok(()),
+        if self.outbound.is_closed() {
+            Err(Status::cancelled("the agent has closed the connection"))
+        } else {
+            Ok(())
         }
     }
 

@@ -43,9 +43,10 @@ impl MissedHeartbeats {
             return Missed::Excused;
         }
         self.missed += 1;
-        match self.missed < SESSION_MISSED_MAX {
-            true => Missed::Wait,
-            false => Missed::Over,
+        if self.missed < SESSION_MISSED_MAX {
+            Missed::Wait
+        } else {
+            Missed::Over
         }
     }
 }

@@ -45,9 +45,10 @@ impl Held {
                 ((3, key.network_id.clone(), key.service_id.clone()), false)
             }
         };
-        match kept {
-            true => self.0.insert(key, kind),
-            false => self.0.remove(&key),
+        if kept {
+            self.0.insert(key, kind)
+        } else {
+            self.0.remove(&key)
         };
     }
 

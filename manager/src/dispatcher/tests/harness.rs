@@ -42,9 +42,10 @@ impl Interceptor for AsNamed {
         let manager = text("user-agent").is_some_and(|agent| agent.starts_with("manager"));
         let named = text("node").or(manager.then_some("m1")).map(NodeId::from);
         if let Some(node_id) = named {
-            let role = match node_id.starts_with('m') {
-                true => NodeRole::Manager,
-                false => NodeRole::Worker,
+            let role = if node_id.starts_with('m') {
+                NodeRole::Manager
+            } else {
+                NodeRole::Worker
             };
             request.extensions_mut().insert(Caller::Peer(PeerIdentity {
                 node_id,

@@ -284,9 +284,10 @@ impl Scheduler {
             generic_resources: generic.clone(),
         });
         let holding = Holding {
-            service: match task.service_id.is_empty() {
-                true => ServiceId::from(""),
-                false => key.0.clone(),
+            service: if task.service_id.is_empty() {
+                ServiceId::from("")
+            } else {
+                key.0.clone()
             },
             node,
             cpus: needs.cpus,

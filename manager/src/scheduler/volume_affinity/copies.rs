@@ -128,8 +128,8 @@ pub fn explain_dispute(
                 it.hostname
             ))
         });
-    let (problem, advice) = match others.is_empty() {
-        true => (
+    let (problem, advice) = if others.is_empty() {
+        (
             format!(
                 "volume {name} on {host} was replaced after the backup from which the cluster was restored"
             ),
@@ -137,8 +137,9 @@ pub fn explain_dispute(
                 ": start or join the node with the newer volume, or run `swarm volume restore`; to use this one, run {}",
                 adopt(volume)
             ),
-        ),
-        false => (
+        )
+    } else {
+        (
             format!(
                 "volume {name} has diverged on {host} and {}",
                 others.join(", ")
@@ -149,7 +150,7 @@ pub fn explain_dispute(
                 Vec::from_iter(rivals(state, volume, slot).map(adopt)).join(" or "),
                 String::from_iter(uses)
             ),
-        ),
+        )
     };
     Some(Unplaced::new(Cause::Other, "", &problem, &advice))
 }

@@ -154,14 +154,18 @@ impl Ipam {
             ));
         }
         let usual = subnet_prefix(cluster);
-        let subnet = match config.subnet.is_empty() {
-            true if spec.ingress => match self.choose_large_subnet(cluster)? {
-                Some(subnet) => subnet,
-                None => self.choose_subnet(config, cluster, usual)?,
-            },
-            true => (self.choose_subnet(config, cluster, doubling(network, usual)))
-                .or_else(|_| self.choose_subnet(config, cluster, usual))?,
-            false => self.check_subnet(&config.subnet, &id, &spec, names)?,
+        let subnet = if config.subnet.is_empty() {
+            if spec.ingress {
+                match self.choose_large_subnet(cluster)? {
+                    Some(subnet) => subnet,
+                    None => self.choose_subnet(config, cluster, usual)?,
+                }
+            } else {
+                (self.choose_subnet(config, cluster, doubling(network, usual)))
+                    .or_else(|_| self.choose_subnet(config, cluster, usual))?
+            }
+        } else {
+            self.check_subnet(&config.subnet, &id, &spec, names)?
         };
         let (pool, ip_pool) = Pool::new(subnet, config)?;
         let vni = self.vnis.take_from(VNI_MIN.into());
@@ -346,12 +350,13 @@ impl Ipam {
             let size = number(last) - number(first) + 1;
             let prefix = subnet.max_prefix_len() - size.trailing_zeros() as u8;
             let other = IpNet::new_assert(first, prefix);
-            let message = match owner == id {
-                true => format!("subnet {subnet} overlaps subnet {other} of the same network"),
-                false => format!(
+            let message = if owner == id {
+                format!("subnet {subnet} overlaps subnet {other} of the same network")
+            } else {
+                format!(
                     "subnet {subnet} overlaps subnet {other} of network {}",
                     (names.network)(owner)
-                ),
+                )
             };
             return Err(reject(Code::SubnetOverlap, message));
         }
@@ -426,13 +431,11 @@ pub(crate) fn address_pools(cluster: Option<&Cluster>) -> Result<Vec<IpNet>, Rej
     let prefix = subnet_prefix(cluster);
     let pools = listed.iter().map(|text| {
         let pool = parse_subnet(text)?;
-        match pool.addr().is_ipv4() && pool.prefix_len() <= prefix && prefix <= 29 {
-            true => Ok(pool),
-            false => {
-                let message =
-                    format!("no /{prefix} subnet can be allocated from address pool {pool}");
-                Err(reject(Code::Invalid, message))
-            }
+        if pool.addr().is_ipv4() && pool.prefix_len() <= prefix && prefix <= 29 {
+            Ok(pool)
+        } else {
+            let message = format!("no /{prefix} subnet can be allocated from address pool {pool}");
+            Err(reject(Code::Invalid, message))
         }
     });
     pools.collect()

@@ -13,9 +13,10 @@ pub(crate) struct FreeRanges {
 impl FreeRanges {
     /// Creates the set `first..=last`, which is empty if `first > last`.
     pub(crate) fn new(first: u128, last: u128) -> Self {
-        let runs = match first <= last {
-            true => OrdMap::unit(first, last),
-            false => OrdMap::new(),
+        let runs = if first <= last {
+            OrdMap::unit(first, last)
+        } else {
+            OrdMap::new()
         };
         Self { runs }
     }

@@ -185,12 +185,13 @@ impl Draft {
                 .network(id)
                 .is_none_or(|network| network.kind() == Driver::Overlay)
         };
-        let networks: Vec<String> = match uses_vips(service) {
-            true => networks_of_service(service)
+        let networks: Vec<String> = if uses_vips(service) {
+            networks_of_service(service)
                 .filter(is_overlay)
                 .map(str::to_owned)
-                .collect(),
-            false => Vec::new(),
+                .collect()
+        } else {
+            Vec::new()
         };
         let mut endpoint = service.endpoint.take().unwrap_or_default();
         let held = std::mem::take(&mut endpoint.virtual_ips);

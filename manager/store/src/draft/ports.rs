@@ -40,9 +40,10 @@ impl State {
             let key = (port.protocol, port.published_port);
             let holder = Holder::of(&service.id, port);
             let holders = self.ports.entry(key).or_default();
-            match is_present {
-                true => drop(holders.insert(holder)),
-                false => drop(holders.remove(&holder)),
+            if is_present {
+                drop(holders.insert(holder))
+            } else {
+                drop(holders.remove(&holder))
             }
             if holders.is_empty() {
                 self.ports.remove(&key);
@@ -112,9 +113,10 @@ impl Draft {
             let key = (port.protocol, port.published_port);
             if let Some(holder) = self.state.conflicting_holder(&Holder::of(id, port), key) {
                 let name = (self.state.service(&holder.service)).map_or("", |other| other.name());
-                let kind = match holder.host {
-                    true => "a host-published",
-                    false => "an ingress",
+                let kind = if holder.host {
+                    "a host-published"
+                } else {
+                    "an ingress"
                 };
                 let message = format!(
                     "port '{}' is already in use by service '{name}' ({}) as {kind} port",

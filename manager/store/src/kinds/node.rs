@@ -36,9 +36,10 @@ impl Kind for Node {
             return Err(reject(Code::Invalid, message));
         }
         let keeps_certificates = self.role == old.role || draft.state.has_unversioned_manager();
-        self.role_since = match keeps_certificates {
-            true => old.role_since,
-            false => draft.index(),
+        self.role_since = if keeps_certificates {
+            old.role_since
+        } else {
+            draft.index()
         };
         self.ingress.clone_from(&old.ingress);
         self.usage.clone_from(&old.usage);

@@ -222,9 +222,10 @@ impl State {
 
     /// Returns the index that lists the task under its service.
     pub(crate) fn service_index(&mut self, task: &Task) -> &mut OrdMap<ServiceId, OrdSet<TaskId>> {
-        match task.is_one_off() {
-            true => &mut self.one_offs_by_service,
-            false => &mut self.tasks_by_service,
+        if task.is_one_off() {
+            &mut self.one_offs_by_service
+        } else {
+            &mut self.tasks_by_service
         }
     }
 
@@ -327,9 +328,10 @@ impl Draft {
         };
         let free = old.node_id.is_empty() || old.node_id == decided.node_id;
         let pending = old.state() == TaskState::Pending;
-        let (free, pending) = match Bug::PlacedTwice.enabled() {
-            true => (true, pending || old.state() == TaskState::Assigned),
-            false => (free, pending),
+        let (free, pending) = if Bug::PlacedTwice.enabled() {
+            (true, pending || old.state() == TaskState::Assigned)
+        } else {
+            (free, pending)
         };
         if !free || !pending || decided.node_id.is_empty() {
             return;

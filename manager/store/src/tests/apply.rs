@@ -730,9 +730,10 @@ fn as_made(state: &State, id: &str, ids: &[&str]) -> StoreAction {
 /// Returns whether the tasks share the service's current (or `previous`) task spec in memory.
 fn share(state: &State, id: &str, previous: bool, tasks: &[&str]) -> bool {
     let service = state.service(id).expect("exists");
-    let spec = match previous {
-        true => &service.previous_spec,
-        false => &service.spec,
+    let spec = if previous {
+        &service.previous_spec
+    } else {
+        &service.spec
     };
     let spec = spec.as_ref().and_then(|spec| spec.task.as_ref());
     let spec = spec.expect("set");

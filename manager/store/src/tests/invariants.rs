@@ -170,9 +170,10 @@ fn action(state: &State, step: &Step) -> Option<StoreAction> {
                 published_port: number
                     .checked_sub(1)
                     .map_or(0, |number| 8000 + u32::from(number)),
-                publish_mode: match host {
-                    true => PublishMode::Host.into(),
-                    false => PublishMode::Ingress.into(),
+                publish_mode: if *host {
+                    PublishMode::Host.into()
+                } else {
+                    PublishMode::Ingress.into()
                 },
                 address: if *at {
                     "127.0.0.1".into()

@@ -117,9 +117,10 @@ fn file(settings: &mut Settings, kind: ObjectKind, file: &FileReference) {
         (*gid != 0, format!("gid={gid}")),
         (mode != FILE_MODE, format!("mode={mode:04o}")),
     ]);
-    let text = match options.is_empty() {
-        true => name.clone(),
-        false => format!("{name} ({options})"),
+    let text = if options.is_empty() {
+        name.clone()
+    } else {
+        format!("{name} ({options})")
     };
     settings.member(kind.word(), &text, id);
 }
@@ -145,9 +146,12 @@ fn mount(settings: &mut Settings, mount: &Mount) {
         shared: _,
         tmpfs_options,
     } = mount;
-    let text = |name: &str, value: &str| match value.contains([',', '"']) {
-        true => (true, format!("{name}={value:?}")),
-        false => (!value.is_empty(), format!("{name}={value}")),
+    let text = |name: &str, value: &str| {
+        if value.contains([',', '"']) {
+            (true, format!("{name}={value:?}"))
+        } else {
+            (!value.is_empty(), format!("{name}={value}"))
+        }
     };
     let options = given([
         text("type", mount.r#type().word()),

@@ -200,14 +200,13 @@ impl Route {
         all.extend(strip_prefix.then(|| "without its prefix".to_owned()));
         all.extend(affinity.then(|| "with affinity".to_owned()));
         all.extend(timeout.map(|it| format!("with timeout {}", duration(&it))));
-        all.extend(
-            response_headers
-                .iter()
-                .map(|(name, value)| match value.is_empty() {
-                    true => format!("without header {name}"),
-                    false => format!("with header \"{name}: {value}\""),
-                }),
-        );
+        all.extend(response_headers.iter().map(|(name, value)| {
+            if value.is_empty() {
+                format!("without header {name}")
+            } else {
+                format!("with header \"{name}: {value}\"")
+            }
+        }));
         all
     }
 }

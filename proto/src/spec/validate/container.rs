@@ -323,17 +323,16 @@ fn tmpfs(mount: &Mount) -> Result<(), Invalid> {
 
 /// Validates the further mount options of a tmpfs.
 pub fn tmpfs_options(options: &[String]) -> Result<(), Invalid> {
-    each(
-        "tmpfs option",
-        options,
-        |option| match crate::spec::tmpfs::is_option(option) {
-            true => Ok(()),
-            false => Err(Invalid::argument(format!(
+    each("tmpfs option", options, |option| {
+        if crate::spec::tmpfs::is_option(option) {
+            Ok(())
+        } else {
+            Err(Invalid::argument(format!(
                 "invalid tmpfs option {}: expected a mount option such as exec, uid=1000 or size=64m",
                 text::quoted(option)
-            ))),
-        },
-    )
+            )))
+        }
+    })
 }
 
 /// Validates the command of a health check. An empty one selects the image's command.

@@ -38,9 +38,10 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
         let args = [&busybox(), "sh", "-c", command];
         cluster.service("h1", name, 1, &args)?;
     }
-    let engine = match bench.with_docker {
-        true => Some(Engine::start(&cluster, "h2")?),
-        false => None,
+    let engine = if bench.with_docker {
+        Some(Engine::start(&cluster, "h2")?)
+    } else {
+        None
     };
     let mut sides = vec![Side {
         name: "swarm",

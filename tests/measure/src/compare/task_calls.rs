@@ -116,9 +116,10 @@ pub fn script(seed: u64) -> Script {
 
 /// Creates a service with one task, and stores a reference to its container.
 fn create(name: &str, has_ended: bool, by_hostname: bool) -> Vec<String> {
-    let rest = match has_ended {
-        true => "exit 3",
-        false => "trap \"exit 4\" TERM; sleep 1000 & wait",
+    let rest = if has_ended {
+        "exit 3"
+    } else {
+        "trap \"exit 4\" TERM; sleep 1000 & wait"
     };
     let container =
         format!("$(docker ps -aq --no-trunc -f label=com.docker.swarm.service.name={name})");

@@ -79,9 +79,10 @@ impl HttpClient for SimWeb {
                 .with_borrow_mut(|ca| ca.respond(head.uri.path(), &body.to_bytes(), is_answered));
             let response = response.expect("a valid ACME request");
             world::sleep(back).await;
-            match is_lost {
-                true => Err(Error::Other("the connection was reset".into())),
-                false => Ok(response.map(Full::<Bytes>::from).into()),
+            if is_lost {
+                Err(Error::Other("the connection was reset".into()))
+            } else {
+                Ok(response.map(Full::<Bytes>::from).into())
             }
         })
     }

@@ -35,15 +35,16 @@ pub(super) fn check_failover(state: &State, event: &Event) -> Result<(), String>
             other.original_id() == Some(&new.id) || other.desired_state() == TaskState::Running;
         other.slot == new.slot && is_successor && other.running_since.is_some()
     };
-    match state
+    if state
         .tasks_of_service(&new.service_id)
         .any(|it| has_served(it))
     {
-        true => Ok(()),
-        false => Err(format!(
+        Ok(())
+    } else {
+        Err(format!(
             "task {} was given up before a successor served",
             new.id
-        )),
+        ))
     }
 }
 

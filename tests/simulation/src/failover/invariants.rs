@@ -54,9 +54,10 @@ fn condition(
         return Some(Condition::Dead);
     }
     if let Some(peer) = peer.filter(|peer| peer.path == Path::Down) {
-        let limit = match peer.is_measured {
-            true => FAILOVER_LIMIT,
-            false => UNMEASURED_LIMIT,
+        let limit = if peer.is_measured {
+            FAILOVER_LIMIT
+        } else {
+            UNMEASURED_LIMIT
         };
         return (peer.path_for >= limit + allowance).then_some(Condition::Unreachable);
     }

@@ -61,13 +61,15 @@ impl Peer {
             Some(0..=TOLERATED_LOSS) => Path::Up,
             Some(_) => Path::Lossy,
         };
-        self.path_for = match std::mem::replace(&mut self.path, path) == path {
-            true => self.path_for + elapsed,
-            false => 0,
+        self.path_for = if std::mem::replace(&mut self.path, path) == path {
+            self.path_for + elapsed
+        } else {
+            0
         };
-        self.heard_for = match loss == Some(0) && host.is_some_and(|host| hosts[host].is_running) {
-            true => self.heard_for + elapsed,
-            false => 0,
+        self.heard_for = if loss == Some(0) && host.is_some_and(|host| hosts[host].is_running) {
+            self.heard_for + elapsed
+        } else {
+            0
         };
     }
 }

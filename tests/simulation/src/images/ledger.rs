@@ -53,12 +53,13 @@ pub fn acknowledged(digest: &str, nodes: usize) -> Result<(), String> {
     COUNTS.with_borrow_mut(|counts| counts.pushes += 1);
     with(digest, |image| {
         image.is_acknowledged = true;
-        match image.keepers.len() + image.lost >= nodes.min(COPIES) {
-            true => Ok(()),
-            false => Err(format!(
+        if image.keepers.len() + image.lost >= nodes.min(COPIES) {
+            Ok(())
+        } else {
+            Err(format!(
                 "a push named {nodes} nodes, but {:?} keep {digest}",
                 image.keepers
-            )),
+            ))
         }
     })
 }
@@ -92,12 +93,13 @@ pub fn dropped(host: HostId, digest: &str) -> Result<(), String> {
     COUNTS.with_borrow_mut(|counts| counts.dropped += 1);
     with(digest, |image| {
         let counted = image.keepers.remove(&host) && !image.unexpected.remove(&host);
-        match counted && image.keepers.len() + image.lost < COPIES {
-            true => Err(format!(
+        if counted && image.keepers.len() + image.lost < COPIES {
+            Err(format!(
                 "h{host} drops {digest}, which only {:?} keep",
                 image.keepers
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     })
 }

@@ -148,9 +148,10 @@ impl SharedImages for SimImages {
             references.iter().map(|it| digest_in(it)).collect(),
         );
         for digest in before.difference(reserved) {
-            match self.is_outside() {
-                true => ledger::lost(self.host, digest),
-                false => ledger::dropped(self.host, digest).unwrap_or_else(check::report_violation),
+            if self.is_outside() {
+                ledger::lost(self.host, digest)
+            } else {
+                ledger::dropped(self.host, digest).unwrap_or_else(check::report_violation)
             }
         }
         for digest in reserved.iter().filter(|it| stored.contains_key(*it)) {

@@ -26,10 +26,16 @@ impl World {
         let is_lost = !self.hosts[to].powered
             || self.fabric.link(from, to).cut
             || self.fabric.link(to, from).cut;
-        match is_lost {
-            true if lost + 1 < LOST_MAX => self.schedule_probe(conn, side, lost + 1),
-            false if peer_has_socket => self.schedule_probe(conn, side, 0),
-            _ => self.reset(conn, side),
+        if is_lost {
+            if lost + 1 < LOST_MAX {
+                self.schedule_probe(conn, side, lost + 1)
+            } else {
+                self.reset(conn, side)
+            }
+        } else if peer_has_socket {
+            self.schedule_probe(conn, side, 0)
+        } else {
+            self.reset(conn, side)
         }
     }
 }

@@ -34,9 +34,10 @@ impl Client {
                 let has_failed = state
                     .certificate_of(&host)
                     .is_some_and(|it| it.failure.is_some());
-                let is_due = match scenario::healing() {
-                    true => ledger::may_be_overdue(&host),
-                    false => self.rng.once_in(4),
+                let is_due = if scenario::healing() {
+                    ledger::may_be_overdue(&host)
+                } else {
+                    self.rng.once_in(4)
                 };
                 if old.is_none() || has_failed || is_due {
                     is_done = false;

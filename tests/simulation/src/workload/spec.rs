@@ -104,9 +104,10 @@ impl Client {
         };
         let restart = RestartPolicy {
             delay: Some(duration(self.rng.between(50, 1500))),
-            condition: match shape.is_job() {
-                true => RestartCondition::OnFailure.into(),
-                false => RestartCondition::default().into(),
+            condition: if shape.is_job() {
+                RestartCondition::OnFailure.into()
+            } else {
+                RestartCondition::default().into()
             },
             ..Default::default()
         };

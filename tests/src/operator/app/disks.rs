@@ -142,9 +142,10 @@ pub(super) fn full_disk(world: &mut World, rng: &mut StdRng) -> Result<Allowed> 
 /// host and runs `init` or `join`, which must fail, and then restarts `swarmd`.
 pub(super) fn late_mount(world: &mut World, rng: &mut StdRng) -> Result<Allowed> {
     let host = pick(rng, &HOSTS);
-    let command = match rng.random() {
-        true => format!("swarm init --advertise-addr {}", world.cluster.addr(host)?),
-        false => world.swarm("join-token worker | grep SWMTKN")?,
+    let command = if rng.random() {
+        format!("swarm init --advertise-addr {}", world.cluster.addr(host)?)
+    } else {
+        world.swarm("join-token worker | grep SWMTKN")?
     };
     log(format_args!("mount the disk of {host} late"));
     world.cluster.power_off(host)?;

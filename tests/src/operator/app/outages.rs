@@ -125,9 +125,10 @@ pub(super) fn long(world: &mut World, rng: &mut StdRng) -> Result<Allowed> {
     }
     let hosts = choices.swap_remove(rng.random_range(0..choices.len()));
     // A manager that is cut off but still reaches the webhook rightly reports its own view as well.
-    let outage = match managers.contains(&hosts[0]) {
-        true => pick(rng, &[Outage::Kill, Outage::Pause]),
-        false => pick(rng, &[Outage::Kill, Outage::Pause, Outage::Cut]),
+    let outage = if managers.contains(&hosts[0]) {
+        pick(rng, &[Outage::Kill, Outage::Pause])
+    } else {
+        pick(rng, &[Outage::Kill, Outage::Pause, Outage::Cut])
     };
     notifications::subscribe(world)?;
     let earlier = world.receiver.messages().len();

@@ -159,9 +159,10 @@ impl World {
 
     /// Draws a host, most often that of the database.
     pub(super) fn pick_host(&self, rng: &mut StdRng) -> Result<&'static str> {
-        match rng.random_bool(0.4) {
-            true => Ok(self.container(Service::Db)?.host),
-            false => Ok(pick(rng, &HOSTS)),
+        if rng.random_bool(0.4) {
+            Ok(self.container(Service::Db)?.host)
+        } else {
+            Ok(pick(rng, &HOSTS))
         }
     }
 

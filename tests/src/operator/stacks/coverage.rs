@@ -9,13 +9,16 @@ const EXEMPTIONS: &str = include_str!("../../../cases/undrawn-commands.txt");
 
 /// Returns the code of the operator's modules, without its comments.
 fn code(dir: &Path) -> String {
-    let read = |path: &Path| match path.is_dir() {
-        true => code(path),
-        false => fs::read_to_string(path)
-            .unwrap()
-            .split_inclusive('\n')
-            .filter(|it| !it.trim_start().starts_with("//"))
-            .collect(),
+    let read = |path: &Path| {
+        if path.is_dir() {
+            code(path)
+        } else {
+            fs::read_to_string(path)
+                .unwrap()
+                .split_inclusive('\n')
+                .filter(|it| !it.trim_start().starts_with("//"))
+                .collect()
+        }
     };
     fs::read_dir(dir)
         .unwrap()

@@ -174,9 +174,10 @@ pub(super) fn rejoin(world: &World, rng: &mut StdRng) -> Result<()> {
         world.insist(CONSOLE, &format!("swarm node rm {0} || swarm node inspect {0} 2>&1 | grep -iE 'no such|not found'", old.trim())).map(drop)
     };
     world.insist(host, "swarm leave || swarm info | grep inactive")?;
-    match rng.random() {
-        true => remove().and_then(|()| join(world, host))?,
-        false => join(world, host).and_then(|()| remove())?,
+    if rng.random() {
+        remove().and_then(|()| join(world, host))?
+    } else {
+        join(world, host).and_then(|()| remove())?
     }
     promote_again(world)
 }
@@ -360,13 +361,14 @@ pub(super) fn rehearse(world: &World, _: &mut StdRng) -> Result<()> {
             &format!("{rehearse} || true; swarm leave --force || true"),
         )?;
         let left = world.sh(host, "swarm volume ls -q")?;
-        match left.trim().is_empty()
+        if left.trim().is_empty()
             && (report.contains("The rehearsal took") || report.contains("--state"))
         {
-            true => Ok(()),
-            false => Err(Rule::ExitStatus
+            Ok(())
+        } else {
+            Err(Rule::ExitStatus
                 .broken(format!("the rehearsal has left {left:?}: {report}"))
-                .into()),
+                .into())
         }
     })
 }

@@ -15,9 +15,10 @@ type Change = fn(&mut Lab, &str) -> Result<()>;
 
 /// Applies a fault to a host that usually has data, briefly or for longer than the managers wait.
 fn strike(world: &World, rng: &mut StdRng, name: &str, [begin, end]: [Change; 2]) -> Result<()> {
-    let host = match rng.random() {
-        true => world.slot(rng, |_| true)?.host,
-        false => pick(rng, world.hosts()),
+    let host = if rng.random() {
+        world.slot(rng, |_| true)?.host
+    } else {
+        pick(rng, world.hosts())
     };
     let _reserved = world.reserve(host);
     world.lab(name, host, begin)?;

@@ -158,14 +158,16 @@ impl fmt::Display for Coverage<'_> {
         let mut all = String::new();
         for (letter, first) in letters() {
             let row = String::from_iter(KINDS.iter().map(|second| {
-                match self.done.iter().any(|it| {
+                if self.done.iter().any(|it| {
                     it.operations()
                         .map(|it| it.kind.name)
                         .eq([first.name, second.name])
                 }) {
-                    true => '#',
-                    false if may_overlap(first, second, self.nodes) => '.',
-                    false => ' ',
+                    '#'
+                } else if may_overlap(first, second, self.nodes) {
+                    '.'
+                } else {
+                    ' '
                 }
             }));
             writeln!(f, "{letter} {:16}{row}", first.name)?;

@@ -318,9 +318,10 @@ fn check_instant(world: &World, slot: &Slot) -> Result<()> {
         .losses
         .discarded
         .contains_key(&(slot.name(), DATA.to_owned()));
-    match is_taken_back || (wal.is_subset(&data) && data.len() <= wal.len() + 1) {
-        true => Ok(()),
-        false => Err(Rule::Torn
+    if is_taken_back || (wal.is_subset(&data) && data.len() <= wal.len() + 1) {
+        Ok(())
+    } else {
+        Err(Rule::Torn
             .broken(format!(
                 "{} has {} records of task {} in one volume, and {} in the other",
                 slot.name(),
@@ -328,6 +329,6 @@ fn check_instant(world: &World, slot: &Slot) -> Result<()> {
                 slot.task,
                 wal.len()
             ))
-            .into()),
+            .into())
     }
 }

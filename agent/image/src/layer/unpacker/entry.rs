@@ -282,9 +282,10 @@ impl Unpacker<'_> {
                 .and_then(|()| to.write_all_at(&buffer[..piece.length], piece.offset))
                 .map_err(|err| write_error(path, err))?;
         }
-        match end == size {
-            true => Ok(()),
-            false => to.set_len(size).map_err(|err| write_error(path, err)),
+        if end == size {
+            Ok(())
+        } else {
+            to.set_len(size).map_err(|err| write_error(path, err))
         }
     }
 }

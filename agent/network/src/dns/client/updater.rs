@@ -242,9 +242,10 @@ impl Updater {
                 tracing::info!("replacing the DNS server");
                 let sockets = other.sockets(&self.helper);
                 other.end(&self.helper).await;
-                match is_idle {
-                    true => return Ok(None),
-                    false => self.start(&sockets).await?,
+                if is_idle {
+                    return Ok(None);
+                } else {
+                    self.start(&sockets).await?
                 }
             }
             Some(connection) => connection,

@@ -230,9 +230,10 @@ fn add_disguise(batch: &mut Batch, plan: &Plan) {
         let own = batch.add_addresses(&plan.own_addresses);
         batch.add_rule("disguise", |rule| {
             let rule = rule.is_original_direction(!is_reply);
-            let rule = match is_reply {
-                true => rule.destination_among(own),
-                false => rule.source_among(own),
+            let rule = if is_reply {
+                rule.destination_among(own)
+            } else {
+                rule.source_among(own)
             };
             rule.load_constant(placeholder).store_address(is_reply);
         });

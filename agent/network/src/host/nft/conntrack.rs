@@ -78,9 +78,10 @@ impl Flow<'_> {
             addr: (self.reply_source, self.source_ports[1]).into(),
             peer: self.reply_destination,
         };
-        match lost.contains(&self.reply_source) {
-            true => Some(client),
-            false => lost.contains(&self.source).then_some(server),
+        if lost.contains(&self.reply_source) {
+            Some(client)
+        } else {
+            lost.contains(&self.source).then_some(server)
         }
     }
 

@@ -63,9 +63,10 @@ fn bpf_filter(index: u32, ingress: bool, program: BorrowedFd<'_>) -> TcMessage {
     filter.header.handle = FILTER_HANDLE.into();
     filter.header.info = FILTER_PRIORITY << 16 | all_protocols;
     filter.header.parent = TcHandle {
-        minor: match ingress {
-            true => TcHandle::MIN_INGRESS,
-            false => TcHandle::MIN_EGRESS,
+        minor: if ingress {
+            TcHandle::MIN_INGRESS
+        } else {
+            TcHandle::MIN_EGRESS
         },
         ..TcHandle::CLSACT
     };

@@ -106,9 +106,10 @@ fn mergeable(packet: &[u8]) -> Option<Layout> {
     const DONT_FRAGMENT: u16 = 0x4000;
     const IPV6_NEXT_HEADER: usize = 6;
     let is_ipv6 = packet.get(INNER_IP)? >> 4 == 6;
-    let (ethertype, ip_header, protocol) = match is_ipv6 {
-        true => (libc::ETH_P_IPV6, IPV6_HEADER, IPV6_NEXT_HEADER),
-        false => (libc::ETH_P_IP, IPV4_HEADER, IPV4_PROTOCOL),
+    let (ethertype, ip_header, protocol) = if is_ipv6 {
+        (libc::ETH_P_IPV6, IPV6_HEADER, IPV6_NEXT_HEADER)
+    } else {
+        (libc::ETH_P_IP, IPV4_HEADER, IPV4_PROTOCOL)
     };
     let layout = Layout::new(packet, INNER_IP, is_ipv6, INNER_IP + ip_header)?;
     let is_mergeable = get_u16(packet, IPV4_FRAGMENT) & !DONT_FRAGMENT == 0
@@ -128,9 +129,10 @@ fn constant_fields(layout: Layout) -> [Range<usize>; 9] {
     let Layout {
         ip, tcp, payload, ..
     } = layout;
-    let (before_length, before_checksum, addrs) = match layout.is_ipv6 {
-        true => (ip + 4, ip + 8, ip + 8),
-        false => (ip + 2, ip + 10, ip + 12),
+    let (before_length, before_checksum, addrs) = if layout.is_ipv6 {
+        (ip + 4, ip + 8, ip + 8)
+    } else {
+        (ip + 2, ip + 10, ip + 12)
     };
     [
         0..2,                    // outer version and traffic class

@@ -90,9 +90,10 @@ impl Layout {
                 && start + usize::from(packet[start] & 0x0f) * 4 == end
                 && ends_packet(start, start + IPV4_LENGTH)
         };
-        let is_inner_valid = match is_ipv6 {
-            true => packet[ip] >> 4 == 6 && ends_packet(ip + IPV6_HEADER, ip + IPV6_LENGTH),
-            false => is_ipv4(ip, tcp),
+        let is_inner_valid = if is_ipv6 {
+            packet[ip] >> 4 == 6 && ends_packet(ip + IPV6_HEADER, ip + IPV6_LENGTH)
+        } else {
+            is_ipv4(ip, tcp)
         };
         let is_outer_valid = ip == 0
             || is_ipv4(0, UDP)

@@ -26,9 +26,10 @@ static CLIENT: HttpClient = HttpClient::new(configure);
 fn configure(builder: ClientBuilder) -> ClientBuilder {
     builder.redirect(redirect::Policy::custom(|attempt| {
         let origin = attempt.previous().first().map(reqwest::Url::origin);
-        match origin == Some(attempt.url().origin()) && attempt.previous().len() <= REDIRECTS_MAX {
-            true => attempt.follow(),
-            false => attempt.stop(),
+        if origin == Some(attempt.url().origin()) && attempt.previous().len() <= REDIRECTS_MAX {
+            attempt.follow()
+        } else {
+            attempt.stop()
         }
     }))
 }

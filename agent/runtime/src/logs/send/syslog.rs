@@ -54,9 +54,10 @@ impl Format {
         );
         message.extend_from_slice(text(line));
         message.push(b'\n');
-        match self.counts_bytes() {
-            true => [format!("{} ", message.len()).into_bytes(), message].concat(),
-            false => message,
+        if self.counts_bytes() {
+            [format!("{} ", message.len()).into_bytes(), message].concat()
+        } else {
+            message
         }
     }
 }

@@ -78,9 +78,10 @@ impl<'a> Target<'a> {
                 };
             }
         }
-        match client.pending.len() <= MAX_COMMAND {
-            true => ClientState::More,
-            false => ClientState::End,
+        if client.pending.len() <= MAX_COMMAND {
+            ClientState::More
+        } else {
+            ClientState::End
         }
     }
 

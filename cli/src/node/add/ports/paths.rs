@@ -191,9 +191,10 @@ impl Survey {
             );
             let sources = BTreeSet::from_iter(peers.iter().map(|it| self.source(*it, to)));
             // A router's address may change, so its rule allows all sources.
-            match sources.contains(&None) {
-                true => rules.push((protocol, port, None)),
-                false => rules.extend(sources.into_iter().map(|it| (protocol, port, it))),
+            if sources.contains(&None) {
+                rules.push((protocol, port, None))
+            } else {
+                rules.extend(sources.into_iter().map(|it| (protocol, port, it)))
             }
         }
         lines.extend(remedy(host, &rules));
@@ -238,13 +239,14 @@ fn remedy(host: &Host, rules: &[(&str, u16, Option<IpAddr>)]) -> Vec<String> {
     }
     let name = &host.name;
     let Some(firewall) = host.firewall else {
-        return vec![match host.is_probed {
-            true => format!(
+        return vec![if host.is_probed {
+            format!(
                 "  Neither ufw nor firewalld is active on {name}: check your provider's firewall or security group, and the nftables rules of the machines"
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "  Check the firewall of {name} and that of your provider; list the machine too, to get the commands"
-            ),
+            )
         }];
     };
     let mut lines = vec![format!("  Run as root on {name}:")];

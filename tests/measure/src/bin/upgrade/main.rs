@@ -107,16 +107,18 @@ fn main() -> Result<()> {
         Some(traffic) => traffic.finish(&cluster)?,
         None => println!("the old build has no encrypted networks"),
     }
-    match has_volume {
-        true => check_adopted_volume(&cluster)?,
-        false => println!("the old build has no volumes to adopt"),
+    if has_volume {
+        check_adopted_volume(&cluster)?
+    } else {
+        println!("the old build has no volumes to adopt")
     }
     if let Some(was_bound) = was_bound {
         binds::check(&cluster, was_bound)?;
     }
-    match has_backup {
-        true => backups::restore(&cluster)?,
-        false => println!("the old build does not back up volumes"),
+    if has_backup {
+        backups::restore(&cluster)?
+    } else {
+        println!("the old build does not back up volumes")
     }
     remove_old_containers(&cluster, &before)?;
     println!(

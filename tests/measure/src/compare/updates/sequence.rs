@@ -87,9 +87,10 @@ pub(super) fn generate(seed: u64) -> Vec<Step> {
                     flags: mistake.to_owned(),
                     target: None,
                 });
-                steps.push(match rng.random_bool(0.5) {
-                    true => target.replace(repair),
-                    false => target.step("--rollback".to_owned()),
+                steps.push(if rng.random_bool(0.5) {
+                    target.replace(repair)
+                } else {
+                    target.step("--rollback".to_owned())
                 });
             }
         }
