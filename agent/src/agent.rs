@@ -106,7 +106,8 @@ async fn adopt_volumes(
     reporter: &Reporter,
 ) {
     let node = config.description.borrow().clone();
-    let (tasks, machines): (Vec<Arc<Task>>, Vec<_>) = (adopted.iter())
+    let (tasks, machines): (Vec<Arc<Task>>, Vec<_>) = adopted
+        .iter()
         .filter_map(|adopted| {
             let expanded = expand(&config.node_id, &node, &adopted.task).ok()?;
             Some((expanded.task, &adopted.machine))
@@ -255,8 +256,10 @@ impl Agent {
             programmed: programmed_watch.clone(),
             reporter: reporter.clone(),
         };
-        let volume_link =
-            (config.volumes.copies()).map(|copies| Arc::new(VolumeLink::new(link.clone(), copies)));
+        let volume_link = config
+            .volumes
+            .copies()
+            .map(|copies| Arc::new(VolumeLink::new(link.clone(), copies)));
         let (runtime, description) = (config.runtime.clone(), config.description.clone());
         let fences = Arc::new(Fences::new(runtime, session.clone(), description));
         adopted.iter().for_each(|adopted| fences.add(&adopted.task));

@@ -146,7 +146,10 @@ fn attribute(data_dir: &Path, path: &Path, views: &[ContainerView]) -> Option<Di
             };
             let view = views.iter().find(|view| view.owner.as_str() == id);
             view.map_or_else(unnamed, |view| {
-                let service = (view.task.as_ref()).and_then(|it| it.service_annotations.as_ref());
+                let service = view
+                    .task
+                    .as_ref()
+                    .and_then(|it| it.service_annotations.as_ref());
                 DiskConsumer {
                     service: service.map(|it| it.name.clone()).unwrap_or_default(),
                     ..consumer(kind, &view.container.name)

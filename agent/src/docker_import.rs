@@ -74,7 +74,9 @@ impl DockerImport for Service {
         let mut request = request.into_inner();
         let response = match self.route(&mut request.engine).await? {
             Route::Local(engine) => {
-                (engine.call(&request.method, &request.path, request.body)).await?
+                engine
+                    .call(&request.method, &request.path, request.body)
+                    .await?
             }
             Route::Forward(mut node) => {
                 let response = node.call_docker(request).await;

@@ -36,8 +36,15 @@ impl Session {
         let (addr, info) = (state.manager.as_ref()?, state.info.as_ref()?);
         // The agent of a manager may use a loopback address for that manager.
         let own_id = info.node.as_ref().map(|node| &node.id);
-        let listed = (info.managers.iter().find(|peer| peer.addr == *addr))
-            .or_else(|| (info.managers.iter()).find(|peer| Some(&peer.node_id) == own_id));
+        let listed = info
+            .managers
+            .iter()
+            .find(|peer| peer.addr == *addr)
+            .or_else(|| {
+                info.managers
+                    .iter()
+                    .find(|peer| Some(&peer.node_id) == own_id)
+            });
         Some(Self {
             id: state.session_id.clone(),
             addr: addr.clone(),

@@ -118,7 +118,9 @@ fn counters_of(view: &ContainerView, stats: &ContainerStats) -> Counters {
         at: Instant::now(),
         cpu_nanos: stats.cpu.total,
         memory_bytes: working_set(&stats.memory),
-        received: (links.clone()).fold(0, |sum, link| link.received[0].saturating_add(sum)),
+        received: links
+            .clone()
+            .fold(0, |sum, link| link.received[0].saturating_add(sum)),
         sent: links.fold(0, |sum, link| link.sent[0].saturating_add(sum)),
     }
 }

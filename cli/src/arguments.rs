@@ -117,7 +117,11 @@ pub fn all_commands(command: &Command) -> Vec<(String, &Command)> {
     let mut all = vec![(String::new(), command)];
     for inner in command.get_subcommands() {
         let path = |rest| format!("{} {rest}", inner.get_name()).trim_end().to_owned();
-        all.extend((all_commands(inner).into_iter()).map(|(rest, one)| (path(rest), one)));
+        all.extend(
+            all_commands(inner)
+                .into_iter()
+                .map(|(rest, one)| (path(rest), one)),
+        );
     }
     all
 }

@@ -53,7 +53,8 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
 }
 
 async fn ls(format: &Format, daemon: &Daemon) -> Result {
-    let found = (daemon.control())
+    let found = daemon
+        .control()
         .list_certificates(ListCertificatesRequest {})
         .await?;
     let certificates = found.into_inner().certificates;

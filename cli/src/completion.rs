@@ -122,7 +122,9 @@ fn line() -> impl Iterator<Item = OsString> {
 fn selected(command: &str, line: impl Iterator<Item = OsString>) -> Option<&'static [Kind]> {
     let words: Vec<_> = line.skip_while(|word| word != command).collect();
     let (_unfinished, words) = words.split_last()?;
-    (words.iter()).find_map(|word| names::selected_by(command, word.to_str()?))
+    words
+        .iter()
+        .find_map(|word| names::selected_by(command, word.to_str()?))
 }
 
 /// The candidates for one argument.

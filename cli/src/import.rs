@@ -56,7 +56,9 @@ pub async fn run(flags: Import, daemon: &Daemon) -> Result {
         return revert(docker, &snapshot, &groups, &flags).await;
     }
     let names = groups.iter().flat_map(|it| it.services.clone()).collect();
-    (snapshot.resolve_images(daemon, &names, flags.with_registry_auth)).await;
+    snapshot
+        .resolve_images(daemon, &names, flags.with_registry_auth)
+        .await;
     let mut batches = Vec::new();
     for group in &groups {
         batches.push(checked_plan(daemon, &snapshot, group, &flags).await);
@@ -123,7 +125,11 @@ impl Session<'_> {
         batch::check_space(&mut batches);
         refusals(&batches)?;
         let [batch] = &batches;
-        if (batch.secrets.iter()).any(|(_, it)| !self.approved.contains(it.name())) {
+        if batch
+            .secrets
+            .iter()
+            .any(|(_, it)| !self.approved.contains(it.name()))
+        {
             return Err(format!("the secrets of {} have changed; try again", batch.title).into());
         }
         if batch.is_empty() {
@@ -153,7 +159,10 @@ async fn checked_plan(
 /// Fails if any of the batches has problems.
 fn refusals<'a>(batches: impl IntoIterator<Item = &'a Batch>) -> Result {
     let lines = batches.into_iter().flat_map(|batch| {
-        (batch.problems.iter()).map(|why| format!("cannot import {}: {why}", batch.title))
+        batch
+            .problems
+            .iter()
+            .map(|why| format!("cannot import {}: {why}", batch.title))
     });
     match Vec::from_iter(lines) {
         lines if lines.is_empty() => Ok(()),

@@ -104,7 +104,9 @@ impl Location {
             Self::Standalone(_) | Self::Unknown(_) => (Engine::of(target), None),
         };
         if let Some(Candidate { id, name, .. }) = task.as_ref().filter(|task| !task.is_running)
-            && (engine.container(id).await)
+            && engine
+                .container(id)
+                .await
                 .map_or_else(|it| it.is_missing(), |it| it.state.status == "exited")
         {
             let why = format!("task {name} is not running: `swarm logs {name}` shows its output");
@@ -256,7 +258,9 @@ async fn search_node(reference: &str, target: &Target, scope: Scope) -> Result<L
             // A slot's hostname may be the short ID of its earlier task, which is the better match.
             is_hostname = container.config.hostname == reference
                 && !container.id.starts_with(reference)
-                && (container.config.label(TASK_ID_LABEL))
+                && container
+                    .config
+                    .label(TASK_ID_LABEL)
                     .is_some_and(|id| !id.starts_with(reference));
             local.is_final = !is_hostname
                 && (reference.len() >= SHORT_ID
@@ -288,7 +292,10 @@ async fn search_node(reference: &str, target: &Target, scope: Scope) -> Result<L
     }
     let list = ApiRequest::get(&["containers", "json"]).flag("all", true);
     let containers: Vec<ContainerSummary> = engine.fetch(list).await?;
-    let mut tasks: Vec<_> = (containers.iter().filter_map(Candidate::of_container)).collect();
+    let mut tasks: Vec<_> = containers
+        .iter()
+        .filter_map(Candidate::of_container)
+        .collect();
     // A task that has ended here must not hide its successor on another node.
     tasks.retain(|it| it.is_running || !it.has_run || it.id.starts_with(reference));
     let is_task_id = is_hostname && tasks.iter().any(|it| it.id.starts_with(reference));

@@ -188,7 +188,9 @@ async fn heartbeat(flags: Heartbeat, daemon: &Daemon) -> Result {
 }
 
 fn duration(given: Duration) -> Result<prost_types::Duration> {
-    (given.try_into()).map_err(|_| "the duration is too long: use at most 24h".into())
+    given
+        .try_into()
+        .map_err(|_| "the duration is too long: use at most 24h".into())
 }
 
 fn read_text(input: impl Read) -> io::Result<String> {

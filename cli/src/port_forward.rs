@@ -74,12 +74,17 @@ pub async fn run(flags: PortForward, target: &Target) -> Result {
                 "cannot listen on 127.0.0.1:{local}: {error}: choose another local port, or 0:{remote} for any free one"
             )
         };
-        let listener = (TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await).map_err(failed)?;
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local))
+            .await
+            .map_err(failed)?;
         let addr = listener.local_addr().map_err(failed)?;
         lines.push(format!("Forwarding {addr} to {service}:{remote}"));
         // Some clients try only the IPv6 address of `localhost`, which a machine may lack.
         let ipv6 = TcpListener::bind((Ipv6Addr::LOCALHOST, addr.port())).await;
-        if (ipv6.as_ref()).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse) {
+        if ipv6
+            .as_ref()
+            .is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse)
+        {
             output::warn(&format!(
                 "WARNING: another program listens on [::1]:{}: connect to {addr}, not to localhost",
                 addr.port()

@@ -336,7 +336,8 @@ async fn inspect(flags: Inspect, kind: ObjectKind, daemon: &Daemon) -> Result {
         output::print(&output::Text::paragraphs(found.iter().map(pretty)))?;
         return list::finish(&missing);
     }
-    let shown: Vec<_> = (found.iter())
+    let shown: Vec<_> = found
+        .iter()
         .map(|one| file::File::new(&one.id, one.meta.as_ref(), Some(&one.spec)))
         .collect();
     list::inspected(flags.format.as_deref(), &shown, &missing)

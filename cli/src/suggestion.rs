@@ -111,7 +111,8 @@ fn suggest(line: &str, value: &str, known: &BTreeSet<String>) -> Option<String> 
     if has_suggestion(line) || parts(value).any(|name| known.contains(name)) {
         return None;
     }
-    let mut similar = (parts(value).filter(|name| mentions(line, name)))
+    let mut similar = parts(value)
+        .filter(|name| mentions(line, name))
         .map(|name| spelling::similar(name, known.iter().map(String::as_str)))
         .find(|similar| !similar.is_empty())?;
     similar.truncate(SUGGESTIONS_MAX);

@@ -134,13 +134,18 @@ pub async fn show(
         }
     }
     // The table truncates errors, so repeat the warnings about volumes in full below it.
-    let truncated = (tasks.iter()).filter(|task| !flags.no_trunc && fills_slot(task));
+    let truncated = tasks
+        .iter()
+        .filter(|task| !flags.no_trunc && fills_slot(task));
     let warnings = TaskWarnings::default().unseen(truncated);
     let rows = rows(tasks, &hosts, flags.no_trunc, human::now());
     list::show(&flags.format, COLUMNS, &rows)?;
     // Warn only with the default table; other formats are for scripts.
     if !flags.format.quiet && flags.format.format.is_none() {
-        (taken.iter().chain(&warnings)).for_each(|text| output::warn(text));
+        taken
+            .iter()
+            .chain(&warnings)
+            .for_each(|text| output::warn(text));
     }
     Ok(())
 }
@@ -149,7 +154,8 @@ pub async fn show(
 /// or no node has the label that supplies its address.
 pub async fn closed_ports(service: &Service, daemon: &Daemon) -> Result<Vec<String>> {
     let nodes = daemon.nodes(ListNodesRequest::default()).await?;
-    let mut found: Vec<String> = (nodes.iter())
+    let mut found: Vec<String> = nodes
+        .iter()
         .flat_map(|node| taken_ports(service, node))
         .collect();
     let ports = service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
@@ -174,7 +180,10 @@ pub async fn closed_ports(service: &Service, daemon: &Daemon) -> Result<Vec<Stri
 
 /// Returns a warning for each published port that another program already uses on `node`.
 fn taken_ports(service: &Service, node: &Node) -> Vec<String> {
-    let host = (node.description.as_ref()).map_or("", |description| &description.hostname);
+    let host = node
+        .description
+        .as_ref()
+        .map_or("", |description| &description.hostname);
     let ports = service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
     let ports = ports.filter(|port| port.publish_mode() == PublishMode::Ingress);
     let found = ports.filter_map(|port| {
@@ -217,7 +226,9 @@ pub fn task_error(task: &Task) -> String {
     }
     let waiting = status.state() < TaskState::Running || task_state::is_terminal(status.state());
     let reason = status.reason.as_ref().filter(|_| waiting);
-    (task.oom_report().or_else(|| Some(reason?.message.clone()))).unwrap_or_default()
+    task.oom_report()
+        .or_else(|| Some(reason?.message.clone()))
+        .unwrap_or_default()
 }
 
 /// Describes the remaining restart back-off of a task; empty if there is none.

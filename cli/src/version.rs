@@ -44,7 +44,10 @@ pub async fn run(flags: Version, engine: &Engine) -> Result {
 fn with_own_version(mut server: system::Version) -> system::Version {
     let own = server.components.pop_if(|it| it.name == "swarm");
     if let Some(own) = own {
-        (server.components.iter_mut()).for_each(|it| it.version.clone_from(&own.version));
+        server
+            .components
+            .iter_mut()
+            .for_each(|it| it.version.clone_from(&own.version));
         server.version = own.version;
     }
     server

@@ -432,7 +432,8 @@ mod tests {
                 Some(_) => assert_eq!(found.as_deref().ok(), *expected, "{text:?} {now:?}"),
                 None => {
                     let error = found.unwrap_err();
-                    let now: Vec<_> = (now.iter())
+                    let now: Vec<_> = now
+                        .iter()
                         .filter(|(interface, _)| !is_container_bridge(interface))
                         .collect();
                     let what_to_do = if now.is_empty() {

@@ -70,7 +70,9 @@ impl VolumeBackups for Service {
         let mut rest = request.into_inner();
         let mut first = rest.message().await?.unwrap_or_default();
         let node_id = std::mem::take(&mut first.node_id);
-        let is_rehearsal = (self.node).query_manager(|it| it.raft().store().state().is_rehearsal());
+        let is_rehearsal = self
+            .node
+            .query_manager(|it| it.raft().store().state().is_rehearsal());
         first.rehearsal |= is_rehearsal.await.unwrap_or_default();
         if node_id.is_empty() {
             let local = self.local.clone();

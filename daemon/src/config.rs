@@ -51,7 +51,7 @@ impl TryFrom<String> for Age {
 
     fn try_from(text: String) -> Result<Self, String> {
         const DAYS_MAX: u64 = 3650;
-        (text.parse::<jiff::Span>().ok())
+        text.parse::<jiff::Span>().ok()
             .and_then(|span| span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok())
             .and_then(|age| Duration::try_from(age).ok())
             .filter(|age| age.as_secs() <= DAYS_MAX * 24 * 3600)
@@ -127,7 +127,9 @@ impl TryFrom<String> for HttpsListen {
     fn try_from(text: String) -> Result<Self, Self::Error> {
         match text.as_str() {
             "off" => Ok(Self(None)),
-            addr => (addr.parse().map(|addr| Self(Some(addr))))
+            addr => addr
+                .parse()
+                .map(|addr| Self(Some(addr)))
                 .map_err(|_| "expected an IP address without a port, or \"off\""),
         }
     }

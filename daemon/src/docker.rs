@@ -89,6 +89,8 @@ impl Nodes for NodeConnector {
     }
 
     fn allowance(&self) -> Duration {
-        (self.node.upgrade()).map_or(Duration::ZERO, |node| node.allowance())
+        self.node
+            .upgrade()
+            .map_or(Duration::ZERO, |node| node.allowance())
     }
 }

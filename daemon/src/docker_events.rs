@@ -106,7 +106,10 @@ mod tests {
         store.replace(State::clone(&leader.state()));
         assert!(poll!(&mut publishing).is_pending());
         let (events, _) = log.listen();
-        let names: Vec<_> = (events.iter().map(|event| &event.actor.attributes["name"])).collect();
+        let names: Vec<_> = events
+            .iter()
+            .map(|event| &event.actor.attributes["name"])
+            .collect();
         assert_eq!(names, ["web", "db"]);
     }
 }

@@ -45,7 +45,7 @@ pub async fn open(
     caller.log(&format!("port-forward to port {port} of task {owner}"));
     let dataplane = node.dataplane();
     let connect = dataplane.connect(&owner, port, Families::BothWithLoopback);
-    let connection = (tokio::time::timeout(CONNECT_TIMEOUT, connect).await)
+    let connection = tokio::time::timeout(CONNECT_TIMEOUT, connect).await
         .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
         .map_err(|error| {
             Status::failed_precondition(format!(

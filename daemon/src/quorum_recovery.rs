@@ -45,7 +45,9 @@ pub(crate) fn counts(state: &State) -> BTreeMap<String, u64> {
 
 /// Says how old the state of a backup is. The file itself does not record when it was written.
 pub(crate) fn age_notice(state: &State) -> Option<String> {
-    let times = (state.services().map(|service| &service.meta))
+    let times = state
+        .services()
+        .map(|service| &service.meta)
         .chain(state.tasks().map(|task| &task.meta))
         .chain(state.nodes().map(|node| &node.meta))
         .filter_map(|meta| meta.as_ref()?.updated_at);

@@ -127,7 +127,9 @@ impl RaftDir {
     /// Returns the names of the logs under `kept-logs`, oldest first.
     pub(crate) fn kept_names(&self) -> Vec<String> {
         let dirs = self.disk.list(&self.data_dir.join(KEPT));
-        let mut names: Vec<String> = (dirs.unwrap_or_default().iter())
+        let mut names: Vec<String> = dirs
+            .unwrap_or_default()
+            .iter()
             .filter(|dir| self.has_data(&dir.join(RAFT)))
             .filter_map(|dir| Some(dir.file_name()?.to_str()?.to_owned()))
             .collect();

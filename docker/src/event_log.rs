@@ -34,7 +34,11 @@ impl EventLog {
     pub fn publish(&self, event: Event) {
         let event = Arc::new(event);
         let mut last = self.last.lock();
-        let texts = (event.actor.attributes.iter()).flat_map(|(key, value)| [key, value]);
+        let texts = event
+            .actor
+            .attributes
+            .iter()
+            .flat_map(|(key, value)| [key, value]);
         last.push(Arc::clone(&event), text_bytes(texts));
         // `send` fails only if there are no subscribers. Sending under the lock ensures that a new
         // subscriber neither misses an event nor gets it twice.

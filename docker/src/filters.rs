@@ -100,7 +100,8 @@ impl Filters {
         for (name, values) in map {
             let values: Option<Vec<String>> = match values {
                 Value::Object(set) => Some(set.into_iter().map(|(value, _)| value).collect()),
-                Value::Array(list) => (list.into_iter())
+                Value::Array(list) => list
+                    .into_iter()
                     .map(|value| value.as_str().map(str::to_owned))
                     .collect(),
                 Value::Null => Some(Vec::new()),
@@ -219,8 +220,13 @@ impl Filters {
     /// "key=value".
     #[must_use]
     pub fn labels(&self, labels: &BTreeMap<String, String>) -> bool {
-        (self.of("label").iter()).all(|wanted| has_label(labels, wanted))
-            && !(self.of("label!").iter()).any(|unwanted| has_label(labels, unwanted))
+        self.of("label")
+            .iter()
+            .all(|wanted| has_label(labels, wanted))
+            && !self
+                .of("label!")
+                .iter()
+                .any(|unwanted| has_label(labels, unwanted))
     }
 
     /// Returns the `until` filter in Unix seconds. Its value is a timestamp or an age ("24h",

@@ -203,9 +203,13 @@ async fn dispatch(
         Some(principal) => Arc::new(authorize(&api, principal, route, request.method(), path)?),
         None => api,
     };
-    let asks_upgrade = (request.headers().get(http::header::UPGRADE)).is_some_and(|protocol| {
-        request.method() == Method::POST || protocol.as_bytes().eq_ignore_ascii_case(b"websocket")
-    });
+    let asks_upgrade = request
+        .headers()
+        .get(http::header::UPGRADE)
+        .is_some_and(|protocol| {
+            request.method() == Method::POST
+                || protocol.as_bytes().eq_ignore_ascii_case(b"websocket")
+        });
     let upgrade = asks_upgrade.then(|| hyper::upgrade::on(&mut request));
     let query = Query::parse(request.uri().query().unwrap_or_default());
     let path = path.to_owned();

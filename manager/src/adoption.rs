@@ -85,7 +85,8 @@ pub fn adopt(
     excluded: &Exclusions,
 ) -> Result<Adoption, String> {
     holdings.sort_by_key(|held| Reverse(held.revision));
-    let mut sources: Vec<Source<'_>> = (holdings.iter())
+    let mut sources: Vec<Source<'_>> = holdings
+        .iter()
         .filter_map(|held| Source::new(gathering, held))
         .collect();
     for name in &excluded.services {
@@ -128,7 +129,8 @@ pub fn adopt(
         ));
     }
     let networks = made.choose_networks(&sources);
-    let tables: Tables<'_> = (networks.iter())
+    let tables: Tables<'_> = networks
+        .iter()
         .map(|variant| (variant.items[0].0.id.as_str(), variant.items[0].1))
         .collect();
     made.cluster(gathering, &sources);
@@ -179,7 +181,10 @@ impl<'a> Source<'a> {
     /// Returns the ID, spec and full object of each of the node's secrets or configs.
     fn files(&self, kind: ObjectKind) -> Vec<(&'a str, Option<&'a FileSpec>, Kind)> {
         match kind {
-            ObjectKind::Secret => (self.held.secrets.iter())
+            ObjectKind::Secret => self
+                .held
+                .secrets
+                .iter()
                 .map(|file| {
                     (
                         file.id.as_str(),
@@ -188,7 +193,10 @@ impl<'a> Source<'a> {
                     )
                 })
                 .collect(),
-            _ => (self.held.configs.iter())
+            _ => self
+                .held
+                .configs
+                .iter()
                 .map(|file| {
                     (
                         file.id.as_str(),
@@ -282,7 +290,8 @@ impl Adoption {
         let Some(mut cluster) = gathering.cluster().map(|cluster| Cluster::clone(cluster)) else {
             return;
         };
-        let ports = (sources.iter())
+        let ports = sources
+            .iter()
             .filter_map(|source| {
                 Some((
                     source.name.as_str(),
@@ -362,7 +371,10 @@ impl Adoption {
             let manager = gathering
                 .nodes()
                 .filter(|known| known.manager_status.is_some());
-            let namesake = (self.state.nodes().chain(manager))
+            let namesake = self
+                .state
+                .nodes()
+                .chain(manager)
                 .find(|other| other.id != node.id && same(other.hostname(), hostname));
             if let Some(other) = namesake {
                 self.disagreements.insert(format!(
@@ -426,7 +438,8 @@ impl Adoption {
                 }
             }
         }
-        let mut files: Vec<_> = (claims.into_values())
+        let mut files: Vec<_> = claims
+            .into_values()
             .map(|claims| tally(claims, |a, b| (&a.0, &a.1) == (&b.0, &b.1)))
             .collect();
         files.sort_by_key(|variants| Reverse(variants[0].nodes.len()));

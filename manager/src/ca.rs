@@ -209,7 +209,7 @@ fn replaced_by<'a>(state: &'a State, hostname: &'a str) -> impl Iterator<Item = 
     let is_awaited = |node: &Node| {
         node.state() == NodeState::Unknown && node.status.iter().any(|it| it.message == AWAITED)
     };
-    let replaced = (state.nodes()).filter(move |it| {
+    let replaced = state.nodes().filter(move |it| {
         it.hostname() == hostname && it.role() == NodeRole::Worker && is_awaited(it)
     });
     replaced.map(|node| {
@@ -355,7 +355,9 @@ impl Ca for CaService {
         }
         let state = self.consensus.read().await.map_err(read_status)?;
         let cluster = state.cluster().ok_or_else(no_cluster)?;
-        let (refused, names) = (request.names.into_iter())
+        let (refused, names) = request
+            .names
+            .into_iter()
             .partition(|name| belongs_to_other_node(name, &peer.node_id, &state));
         let chain = root_of(cluster)?
             .sign_server(

@@ -219,7 +219,10 @@ pub fn renewal_time(certificate: &Certificate, config: &AcmeConfig) -> Duration 
     let issued = issued.filter(|it| it.directory == config.url());
     let issued = issued.filter(|_| certificate.requested_at.is_none());
     issued.map_or(Duration::ZERO, |issued| {
-        (issued.renew_at.as_ref()).map_or_else(|| before_expiry(issued, 3), since_epoch)
+        issued
+            .renew_at
+            .as_ref()
+            .map_or_else(|| before_expiry(issued, 3), since_epoch)
     })
 }
 
@@ -235,7 +238,9 @@ pub fn held_until(certificate: &Certificate, config: &AcmeConfig) -> Duration {
 /// at which its service has changed last.
 fn retry_time(certificate: &Certificate, config: &AcmeConfig, changed: u64) -> Duration {
     // A user who has changed the service or the settings may have removed the cause.
-    let failure = (certificate.failure.as_ref())
+    let failure = certificate
+        .failure
+        .as_ref()
         .filter(|it| it.config.as_ref() == Some(config) && changed < certificate.version());
     let retry_at = failure.and_then(|failure| failure.retry_at);
     since_epoch(&retry_at.unwrap_or_default()).max(held_until(certificate, config))
@@ -254,21 +259,31 @@ pub fn schedule(state: &State) -> BTreeMap<&str, Duration> {
         let retry = retry_time(certificate, &config, spec_version(host.service));
         Some(renewal_time(certificate, &config).max(retry))
     };
-    let ordered = (hosts(state).into_iter()).filter(|(name, host)| is_ordered(state, name, host));
-    (ordered.map(|(name, host)| (name, due(name, &host).unwrap_or_default()))).collect()
+    let ordered = hosts(state)
+        .into_iter()
+        .filter(|(name, host)| is_ordered(state, name, host));
+    ordered
+        .map(|(name, host)| (name, due(name, &host).unwrap_or_default()))
+        .collect()
 }
 
 /// Returns the certificates that wait to be revoked, and are no longer served.
 pub fn revocable(record: &Certificate) -> impl Iterator<Item = &IssuedCertificate> {
-    (record.to_revoke.iter())
+    record
+        .to_revoke
+        .iter()
         .filter(|old| record.issued.iter().all(|it| it.chain_pem != old.chain_pem))
 }
 
 /// Returns when to ask for the revocations of each host name that has [some](revocable).
 pub(crate) fn revocations(state: &State) -> BTreeMap<&str, Duration> {
     let config = config(state);
-    let waiting = (state.certificates()).filter(|it| revocable(it).next().is_some());
-    (waiting.map(|it| (&*it.host, retry_time(it, &config, 0)))).collect()
+    let waiting = state
+        .certificates()
+        .filter(|it| revocable(it).next().is_some());
+    waiting
+        .map(|it| (&*it.host, retry_time(it, &config, 0)))
+        .collect()
 }
 
 /// Completes `failure` with its count and the time of the next attempt, which is at most `max` away
@@ -279,7 +294,10 @@ pub(crate) fn backed_off(
     max: Duration,
     now: Duration,
 ) -> OrderFailure {
-    let before = (record.failure.as_ref()).filter(|before| before.config == failure.config);
+    let before = record
+        .failure
+        .as_ref()
+        .filter(|before| before.config == failure.config);
     failure.count = before.map_or(0, |before| before.count).saturating_add(1);
     // A certificate that still works gets several attempts before it expires.
     let served = record.supplied.as_ref().or(record.issued.as_ref());

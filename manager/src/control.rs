@@ -240,7 +240,9 @@ impl Control {
 
     /// Whether the caller's access is limited to objects with certain labels.
     fn is_limited(&self) -> bool {
-        (self.principal.iter()).any(|principal| principal.rights.are_limited())
+        self.principal
+            .iter()
+            .any(|principal| principal.rights.are_limited())
     }
 
     /// Returns the caller's rights; an admin's if the caller is no user.

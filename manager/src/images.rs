@@ -34,7 +34,9 @@ pub fn resolve<'a>(
     rights: &Rights,
     named: &ImageRef,
 ) -> Option<&'a Arc<ClusterImage>> {
-    let found = (state.images()).filter(|it| it.is_named(named) && rights.cover(&it.labels));
+    let found = state
+        .images()
+        .filter(|it| it.is_named(named) && rights.cover(&it.labels));
     let found = found.filter(|image| named.digest().is_some() || is_trusted(image, rights));
     found.max_by_key(|image| image.push_index)
 }

@@ -120,7 +120,9 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
 
 /// Whether the cluster is a rehearsal that does not run the service.
 fn is_skipped(state: &State, service: &Service) -> bool {
-    (state.rehearsal()).is_some_and(|it| it.skipped().contains_key(service.name()))
+    state
+        .rehearsal()
+        .is_some_and(|it| it.skipped().contains_key(service.name()))
 }
 
 /// Whether the orchestrator has caught up with a service. Until then, a new global service or one

@@ -30,7 +30,10 @@ impl<'a> Routing<'a> {
     /// Returns the route that serves `address`, which is a host name and a path.
     fn find(&self, address: &str) -> Option<&'a Route> {
         let Route { host, path, .. } = Route::at(address);
-        let routes = (self.0.get(&*host)).or_else(|| self.0.get(&*wildcard_of(&host)?))?;
+        let routes = self
+            .0
+            .get(&*host)
+            .or_else(|| self.0.get(&*wildcard_of(&host)?))?;
         std::iter::successors(Some(&*path), |path| Some(path.rsplit_once('/')?.0))
             .find_map(|prefix| routes.get(prefix).copied())
     }
@@ -68,7 +71,9 @@ impl<'a> Routing<'a> {
             ))
         };
         route.task_port().is_none()
-            && (std::iter::successors(Some(route.address()), follow).nth(REDIRECTS_MAX)).is_some()
+            && std::iter::successors(Some(route.address()), follow)
+                .nth(REDIRECTS_MAX)
+                .is_some()
     }
 }
 

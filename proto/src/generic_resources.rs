@@ -9,13 +9,17 @@ pub const DEVICES_ALLOWED: &str = "(devices)";
 
 /// Returns the names in a reservation such as "a,b". A count, such as "2", has none.
 pub fn names(reserved: &str) -> impl Iterator<Item = &str> {
-    (reserved.split(',')).filter(|name| !name.is_empty() && name.parse::<u64>().is_err())
+    reserved
+        .split(',')
+        .filter(|name| !name.is_empty() && name.parse::<u64>().is_err())
 }
 
 impl Task {
     /// Returns each kind of reserved resource with its comma-separated names or its count.
     pub fn reserved_resources(&self) -> impl Iterator<Item = (&String, &String)> {
-        (self.generic_resources.iter()).filter(|(kind, _)| *kind != DEVICES_ALLOWED)
+        self.generic_resources
+            .iter()
+            .filter(|(kind, _)| *kind != DEVICES_ALLOWED)
     }
 
     /// Returns the kind and name of each reserved resource whose CDI device the task may use.

@@ -132,7 +132,9 @@ impl Task {
     /// The task's last reported state.
     #[must_use]
     pub fn state(&self) -> TaskState {
-        (self.status.as_ref()).map_or(TaskState::New, TaskStatus::state)
+        self.status
+            .as_ref()
+            .map_or(TaskState::New, TaskStatus::state)
     }
 }
 
@@ -173,7 +175,7 @@ macro_rules! named {
             /// The user-given name; may be empty.
             #[must_use]
             pub fn name(&self) -> &str {
-                (self.annotations.as_ref()).map_or("", |annotations| annotations.name.as_str())
+                self.annotations.as_ref().map_or("", |annotations| annotations.name.as_str())
             }
         }
     )*};
@@ -211,7 +213,9 @@ impl Node {
     /// What the node has announced that it is about to do.
     #[must_use]
     pub fn departure(&self) -> crate::v1::Departure {
-        (self.description.as_ref()).map_or_else(Default::default, |known| known.departure())
+        self.description
+            .as_ref()
+            .map_or_else(Default::default, |known| known.departure())
     }
 
     /// Digests of the root CA that issued the node's certificate, and of the root CA it trusts.

@@ -47,10 +47,10 @@ impl<T, const BYTES: usize, const COUNT: usize> Recent<T, BYTES, COUNT> {
 
 /// Returns the memory that strings take in a collection.
 pub fn text_bytes<'a>(texts: impl IntoIterator<Item = &'a String>) -> usize {
-    (texts
+    texts
         .into_iter()
-        .map(|text| size_of::<String>() + text.len()))
-    .sum()
+        .map(|text| size_of::<String>() + text.len())
+        .sum()
 }
 
 #[cfg(test)]

@@ -27,12 +27,14 @@ impl Capture {
     /// # Errors
     /// Fails if `tcpdump` does not start or sees nothing.
     pub fn start(cluster: &Cluster, texts: &[&str]) -> Result<Self> {
-        let mut tcpdump = (cluster.switch_command("tcpdump")?)
+        let mut tcpdump = cluster
+            .switch_command("tcpdump")?
             .args(["-i", "br0", "-B", "65536", "-Uw-"])
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()?;
-        let mut grep = (cluster.switch_command("grep")?)
+        let mut grep = cluster
+            .switch_command("grep")?
             .args([
                 "--line-buffered",
                 "-aoF",

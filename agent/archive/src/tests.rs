@@ -54,7 +54,8 @@ fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
         if meta.is_dir() {
             todo.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
         }
-        let attributes: BTreeMap<_, _> = (xattr::list(&path).unwrap())
+        let attributes: BTreeMap<_, _> = xattr::list(&path)
+            .unwrap()
             .map(|key| (key.clone(), xattr::get(&path, key).unwrap()))
             .collect();
         let data = meta.is_file().then(|| {

@@ -154,7 +154,10 @@ impl Unpacker {
         name: OsString,
         mut entry: Entry,
     ) -> Result<(), RestoreError> {
-        let own = (entry.attributes.iter()).map(|(key, value)| key.len() + value.len() + 64);
+        let own = entry
+            .attributes
+            .iter()
+            .map(|(key, value)| key.len() + value.len() + 64);
         let above = self.levels.last().map_or(0, |level| level.attribute_bytes);
         let attribute_bytes = above + own.sum::<usize>();
         if self.levels.len() >= DEPTH_MAX || attribute_bytes > PENDING_ATTRIBUTES_MAX {

@@ -209,7 +209,9 @@ fn add_mounts(
     let own = mounts.len();
     for mount in mounts.iter_mut() {
         redirect_docker_volumes(mount, &shared.data_dir);
-        (mount.follow_data_dir(&shared.data_dir)).map_err(ContainerError::invalid)?;
+        mount
+            .follow_data_dir(&shared.data_dir)
+            .map_err(ContainerError::invalid)?;
         let bind = mount.r#type() == MountType::Bind && !mount.create_source;
         if bind && std::fs::symlink_metadata(&mount.source).is_err() {
             return Err(ContainerError::invalid(format!(

@@ -149,10 +149,14 @@ impl Containers {
             .spawn(cancel.run_until_cancelled_owned(attaching));
         let measuring = shared.volumes.clone().keep_measuring();
         let cancel = shared.cancel.clone();
-        (shared.loops).spawn(cancel.run_until_cancelled_owned(measuring));
+        shared
+            .loops
+            .spawn(cancel.run_until_cancelled_owned(measuring));
         let following = crate::host_resolver::follow(shared.clone());
         let cancel = shared.cancel.clone();
-        (shared.loops).spawn(cancel.run_until_cancelled_owned(following));
+        shared
+            .loops
+            .spawn(cancel.run_until_cancelled_owned(following));
         Ok(Self(shared))
     }
 
@@ -334,7 +338,10 @@ impl Containers {
                 .as_ref()
                 .map_or(0, |progress| progress.exit_code)
         };
-        let entry = (self.0.registry).entry(&ContainerId::from(&view.container.id));
+        let entry = self
+            .0
+            .registry
+            .entry(&ContainerId::from(&view.container.id));
         let entry = entry.ok_or_else(|| missing(reference))?;
         let mut snapshot = entry.snapshot;
         let ends = snapshot.borrow().ends;

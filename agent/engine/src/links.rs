@@ -114,7 +114,8 @@ fn link_variables(container: &str, alias: &str, other: &Container, address: &str
     let config: serde_json::Value = serde_json::from_str(&other.docker_config).unwrap_or_default();
     let exposed = config["Config"]["ExposedPorts"].as_object();
     let ports = exposed.into_iter().flat_map(|ports| ports.keys());
-    let mut ports: Vec<(u16, &str)> = (ports.filter_map(|port| port.split_once('/')))
+    let mut ports: Vec<(u16, &str)> = ports
+        .filter_map(|port| port.split_once('/'))
         .filter_map(|(port, protocol)| Some((port.parse().ok()?, protocol)))
         .collect();
     // The first TCP port also provides the plain `_PORT` variable.

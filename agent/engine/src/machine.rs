@@ -591,7 +591,9 @@ impl Machine {
     fn start_failed(&mut self, code: i32, error: ContainerError, actions: &mut Vec<Action>) {
         self.busy = None;
         self.progress_mut().error = error.to_string();
-        let responses = (self.starting.drain(..))
+        let responses = self
+            .starting
+            .drain(..)
             .map(|(request_id, _)| Action::Respond(request_id, Err(error.clone())));
         if self.container.auto_remove {
             self.deferred.extend(responses)

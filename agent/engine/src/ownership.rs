@@ -14,8 +14,15 @@ use crate::shared::{Shared, volumes_of};
 /// Fails if the task may not mount the volume. The message includes the command that grants access.
 pub(super) async fn admit(shared: &Shared, task: &Task, volume: &Volume) -> Result<(), String> {
     let name = &volume.name;
-    for grant in (task.mount_grants.iter()).filter(|grant| grant.source == *name) {
-        let standalone = (shared.registry.standalone().iter())
+    for grant in task
+        .mount_grants
+        .iter()
+        .filter(|grant| grant.source == *name)
+    {
+        let standalone = shared
+            .registry
+            .standalone()
+            .iter()
             .any(|container| volumes_of(container).any(|used| used == name));
         let checked = volume.check_grant(grant, &task.service_id, standalone);
         checked.map_err(|why| {
@@ -25,7 +32,9 @@ pub(super) async fn admit(shared: &Shared, task: &Task, volume: &Volume) -> Resu
             )
         })?;
     }
-    let recorded = (shared.volumes).set_ownership(name, |known| known.ownership_with(&[task]));
+    let recorded = shared
+        .volumes
+        .set_ownership(name, |known| known.ownership_with(&[task]));
     recorded.await.map_err(|error| error.message)
 }
 
@@ -49,7 +58,9 @@ pub(super) async fn derive(shared: &Shared, tasks: &[Arc<Task>]) {
     }
     users.retain(|name, _| shared.volumes.get(name).is_ok());
     for (name, tasks) in users {
-        let recorded = (shared.volumes).set_ownership(name, |known| known.ownership_with(&tasks));
+        let recorded = shared
+            .volumes
+            .set_ownership(name, |known| known.ownership_with(&tasks));
         if let Err(error) = recorded.await {
             tracing::warn!(volume = name, %error, "cannot record the owner of a volume");
         }

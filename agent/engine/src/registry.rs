@@ -179,8 +179,9 @@ impl Registry {
         let all = self.add_ended(all);
         if let Some((parent, alias)) = wanted.split_once('/') {
             let parent = all.iter().find(|view| view.container.name == parent);
-            let mut links =
-                (parent.into_iter()).flat_map(|one| default_bridge_links(&one.container));
+            let mut links = parent
+                .into_iter()
+                .flat_map(|one| default_bridge_links(&one.container));
             let link = links.find(|link| link.alias == alias);
             let child = link.and_then(|link| link_target(&all, link));
             return child.cloned().ok_or_else(missing);
@@ -197,7 +198,9 @@ impl Registry {
         match (begin.next(), begin.next()) {
             (Some(found), None) => Ok(found.clone()),
             // The tasks of a slot can share a hostname. One that is only prepared asks for nothing yet.
-            (None, _) => (all.iter().filter(|view| view.has_default_hostname(wanted)))
+            (None, _) => all
+                .iter()
+                .filter(|view| view.has_default_hostname(wanted))
                 .max_by_key(|view| {
                     let created = view.container.created_at.unwrap_or_default();
                     (view.is_running(), created.seconds, created.nanos)
@@ -241,7 +244,8 @@ pub(crate) fn link_target<'a>(
     // Older records may have a Docker ID or its prefix in place of the name.
     let by_prefix = || {
         let is_short_id = link.id.is_empty() && !link.name.is_empty();
-        (all.iter()).find(|view| is_short_id && view.docker_id.starts_with(link.name))
+        all.iter()
+            .find(|view| is_short_id && view.docker_id.starts_with(link.name))
     };
     by_id.or_else(by_name).or_else(by_prefix)
 }

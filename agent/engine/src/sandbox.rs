@@ -98,7 +98,9 @@ pub(crate) fn sandbox_spec(container: &Container) -> Result<Option<SandboxSpec>,
         let links = if endpoint.network_id == bridges::DEFAULT {
             Vec::new()
         } else {
-            (endpoint.links.iter())
+            endpoint
+                .links
+                .iter()
                 .map(|text| Link::parse(text))
                 .map(|link| (link.alias.to_owned(), link.name.to_owned()))
                 .collect()

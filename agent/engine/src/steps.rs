@@ -127,7 +127,12 @@ pub(crate) async fn sandbox_of(
             .iter()
             .filter(|view| view.is_running())
         {
-            others.extend((view.container.networking.iter()).flat_map(|one| one.ports.clone()));
+            others.extend(
+                view.container
+                    .networking
+                    .iter()
+                    .flat_map(|one| one.ports.clone()),
+            );
         }
     }
     let mut refused = BTreeSet::new();
@@ -165,7 +170,8 @@ fn port_taken(container: &Container, port: u32, program: &str) -> ContainerError
         .networking
         .iter()
         .flat_map(|networking| &networking.ports);
-    let address = (ports.filter(|one| one.host_port == port))
+    let address = ports
+        .filter(|one| one.host_port == port)
         .map(|one| one.host_address.as_str())
         .find(|address| !address.is_empty());
     let address = match address.unwrap_or("0.0.0.0") {

@@ -57,7 +57,9 @@ pub(crate) async fn refresh_users(shared: &Shared) -> Result<(), ContainerError>
     let sources = shared.runtime.bind_sources().await;
     let sources = sources.map_err(|error| ContainerError::failed(error.to_string()))?;
     let existing: BTreeSet<&str> = sources.keys().map(|owner| owner.as_str()).collect();
-    (shared.volumes).release_vanished(|id| existing.contains(id.as_str()));
+    shared
+        .volumes
+        .release_vanished(|id| existing.contains(id.as_str()));
     let mut users = Users::new();
     for (owner, paths) in &sources {
         for name in paths.iter().filter_map(|path| shared.volumes.name_at(path)) {

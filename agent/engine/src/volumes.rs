@@ -285,7 +285,8 @@ impl Volumes {
 
     /// Returns an unused path for a directory that is to be deleted, at the latest at the next start.
     pub fn trash_path(&self) -> PathBuf {
-        (self.dir).join(format!("{REMOVED}{}", swarm_proto::id::random_id()))
+        self.dir
+            .join(format!("{REMOVED}{}", swarm_proto::id::random_id()))
     }
 
     fn read(&self, name: &str) -> Result<Option<Volume>> {
@@ -326,7 +327,8 @@ impl Volumes {
             let _turn = turn;
             work(&volumes)
         });
-        (done.await).map_err(|error| ContainerError::failed(error.to_string()))?
+        done.await
+            .map_err(|error| ContainerError::failed(error.to_string()))?
     }
 
     /// Writes a volume's record durably. Call it within [`Self::change`].

@@ -58,13 +58,19 @@ pub fn guards(host: &Host, route: &Route, path: &str) -> Option<Vec<Arc<Route>>>
     } else {
         None
     };
-    let direct = (host.guarded.above(&readings)).filter(|other| other.spec.path.len() >= own.len());
+    let direct = host
+        .guarded
+        .above(&readings)
+        .filter(|other| other.spec.path.len() >= own.len());
     // The task cannot tell a stripped path from one that has come through `other`.
-    let aliases = (stripped.iter().flat_map(|it| host.guarded.above(it))).filter(|other| {
-        other.service == route.service
-            && other.spec.port == route.spec.port
-            && !other.spec.strip_prefix
-    });
+    let aliases = stripped
+        .iter()
+        .flat_map(|it| host.guarded.above(it))
+        .filter(|other| {
+            other.service == route.service
+                && other.spec.port == route.spec.port
+                && !other.spec.strip_prefix
+        });
     let mut guards = Vec::new();
     for other in direct.chain(aliases) {
         if !guards.iter().any(|known| Arc::ptr_eq(known, other)) {

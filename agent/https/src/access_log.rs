@@ -175,8 +175,10 @@ impl AccessLog {
 
     pub fn metrics(&self) -> ProxyMetrics {
         let queue = self.queue.lock();
-        let requests =
-            (queue.requests.iter()).map(|((service, class), (count, micros))| ProxyRequests {
+        let requests = queue
+            .requests
+            .iter()
+            .map(|((service, class), (count, micros))| ProxyRequests {
                 service: service.as_deref().unwrap_or_default().to_owned(),
                 status_class: (*class).into(),
                 count: *count,

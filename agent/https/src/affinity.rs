@@ -18,7 +18,10 @@ impl Token {
 
 fn digest(text: &str) -> u64 {
     let digest = Sha256::digest(text);
-    (digest.iter().take(8)).fold(0, |sum, byte| sum << 8 | u64::from(*byte))
+    digest
+        .iter()
+        .take(8)
+        .fold(0, |sum, byte| sum << 8 | u64::from(*byte))
 }
 
 /// The cookie of one service, which all its routes on a host name share.
@@ -37,7 +40,9 @@ impl Cookie {
         let lines = request.get_all(COOKIE).iter();
         let mut pairs = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
         let value = pairs.find_map(|it| it.trim_ascii().strip_prefix(self.prefix.as_bytes()))?;
-        (u64::from_str_radix(str::from_utf8(value).ok()?, 16).ok()).map(Token)
+        u64::from_str_radix(str::from_utf8(value).ok()?, 16)
+            .ok()
+            .map(Token)
     }
 
     /// The cookie grants nothing, so pages of other sites may send it too.

@@ -38,13 +38,17 @@ pub fn health(is_ready: bool) -> Result<Response<String>, Refusal> {
         return Err((StatusCode::SERVICE_UNAVAILABLE, why));
     }
     let mut response = text(StatusCode::OK, "OK\n".to_owned());
-    (response.headers_mut()).insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+        .headers_mut()
+        .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     Ok(response)
 }
 
 pub fn text(status: StatusCode, text: String) -> Response<String> {
     let mut response = Response::new(text);
     *response.status_mut() = status;
-    (response.headers_mut()).insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     response
 }

@@ -175,11 +175,15 @@ impl Body for RequestBody {
     type Error = io::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
-        (self.0.as_mut()).map_or(Poll::Ready(None), |uploading| uploading.poll(cx))
+        self.0
+            .as_mut()
+            .map_or(Poll::Ready(None), |uploading| uploading.poll(cx))
     }
 
     fn is_end_stream(&self) -> bool {
-        (self.0.as_ref()).is_none_or(|it| it.replay.is_none() && it.body.has_ended())
+        self.0
+            .as_ref()
+            .is_none_or(|it| it.replay.is_none() && it.body.has_ended())
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -52,7 +52,8 @@ impl Certificates {
         let mut provider = ring::default_provider();
         // Browsers prefer this suite. OpenSSL prefers AES-256, which is slower, and no stronger than
         // the key exchange.
-        (provider.cipher_suites)
+        provider
+            .cipher_suites
             .sort_by_key(|it| it.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
         let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
             .with_safe_default_protocol_versions()

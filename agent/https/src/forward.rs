@@ -64,7 +64,11 @@ impl Forwarding<'_> {
     ) -> Result<Response<Content>, Refusal> {
         let is_repeatable = self.upload.is_none() && request.method().is_idempotent();
         let (mut tried, began) = (Vec::new(), Instant::now());
-        let pinned = (self.route.affinity.as_ref()).and_then(|it| it.read(request.headers()));
+        let pinned = self
+            .route
+            .affinity
+            .as_ref()
+            .and_then(|it| it.read(request.headers()));
         for attempt in 1..=SENDS_MAX {
             // Every connection in the pool may be about to refuse calls.
             let may_reuse = self.kind != Kind::Grpc || attempt < SENDS_MAX;

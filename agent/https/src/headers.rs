@@ -60,7 +60,9 @@ pub fn list(headers: &HeaderMap, name: HeaderName) -> impl DoubleEndedIterator<I
 }
 
 fn elements(line: &HeaderValue) -> impl DoubleEndedIterator<Item = &[u8]> {
-    (line.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
+    line.as_bytes()
+        .split(|byte| *byte == b',')
+        .map(<[u8]>::trim_ascii)
 }
 
 /// Returns the protocol that a message upgrades to. One that carries further HTTP requests would give
@@ -136,7 +138,10 @@ fn as_read(name: &HeaderName) -> impl Iterator<Item = u8> {
 
 /// Also keeps those names out of the trailers, of which hyper sends only the announced ones.
 fn remove_where(headers: &mut HeaderMap, is_unwanted: impl Fn(&HeaderName) -> bool) {
-    if (list(headers, TRAILER).flat_map(HeaderName::from_bytes)).any(|it| is_unwanted(&it)) {
+    if list(headers, TRAILER)
+        .flat_map(HeaderName::from_bytes)
+        .any(|it| is_unwanted(&it))
+    {
         headers.remove(TRAILER);
     }
     let unwanted = headers.keys().filter(|it| is_unwanted(it)).cloned();
@@ -194,7 +199,9 @@ pub fn rewrite(
         _ => HeaderValue::from_str(authority.as_str()).ok()?,
     };
     let default_port = if scheme == Scheme::Http { "80" } else { "443" };
-    let port = (authority.port_u16()).map_or(HeaderValue::from_static(default_port), Into::into);
+    let port = authority
+        .port_u16()
+        .map_or(HeaderValue::from_static(default_port), Into::into);
     let forwarded = [
         (FORWARDED_FOR, client.clone()),
         (
@@ -232,7 +239,8 @@ pub fn strip_prefix(head: &mut Parts, prefix: &str, rest: String) -> Option<()> 
     let mut target = std::mem::take(&mut head.uri).into_parts();
     target.path_and_query = Some(rest.try_into().ok()?);
     head.uri = Uri::from_parts(target).ok()?;
-    (head.headers).insert("x-forwarded-prefix", prefix.parse().ok()?);
+    head.headers
+        .insert("x-forwarded-prefix", prefix.parse().ok()?);
     Some(())
 }
 

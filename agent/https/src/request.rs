@@ -67,7 +67,7 @@ pub async fn handle(
         entry.error = Some(refusal.1);
         let mut response = answer::refusal(refusal).map(Content::from);
         if refusal == STREAM_REFUSED {
-            (response.extensions_mut()).insert(h2::Reason::REFUSED_STREAM);
+            response.extensions_mut().insert(h2::Reason::REFUSED_STREAM);
         }
         response
     });
@@ -189,7 +189,8 @@ async fn forward(
     let (body, upload) = RequestBody::new(body, body_max, kind, &client.activity);
     // Without this header, hyper would send no body with a GET.
     if !is_grpc && upload.is_some() && size.exact().is_none() {
-        (head.headers).insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        head.headers
+            .insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
     }
     let forwarding = Forwarding {
         client,
@@ -207,7 +208,8 @@ async fn forward(
         return Ok(passed_on(response));
     }
     let accepted = headers::upgrade(response.headers()).zip(upgrade);
-    let (protocol, upgrade) = (accepted.filter(|_| kind == Kind::Upgrade))
+    let (protocol, upgrade) = accepted
+        .filter(|_| kind == Kind::Upgrade)
         .ok_or((StatusCode::BAD_GATEWAY, "the task switched protocols"))?;
     let mut response = passed_on(response);
     headers::add_upgrade(response.headers_mut(), protocol);

@@ -57,7 +57,9 @@ impl Route {
             identity_headers,
             response_headers: headers.collect(),
             tiers,
-            turn: (before.map_or(0, |it| it.turn.load(Ordering::Relaxed))).into(),
+            turn: before
+                .map_or(0, |it| it.turn.load(Ordering::Relaxed))
+                .into(),
         }
     }
 
@@ -108,7 +110,10 @@ impl Route {
         let turn = self.turn.fetch_add(step, Ordering::Relaxed);
         let is_new = |backend: &Arc<Backend>| !tried.contains(&backend.addr);
         let moves_on = tried.len() + 1 >= SENDS_MAX as usize;
-        let untried = (self.tiers.iter()).filter(|tier| moves_on && tier.iter().all(is_new));
+        let untried = self
+            .tiers
+            .iter()
+            .filter(|tier| moves_on && tier.iter().all(is_new));
         untried.chain(&self.tiers).find_map(|tier| {
             let (before, after) = tier.split_at(turn.checked_rem(tier.len())?);
             after.iter().chain(before).find(|&backend| is_new(backend))

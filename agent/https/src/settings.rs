@@ -28,7 +28,11 @@ impl Settings {
         });
         Self {
             are_received: true,
-            trust: (given.trusted_proxies.as_ref().map(Trust::new)).unwrap_or_default(),
+            trust: given
+                .trusted_proxies
+                .as_ref()
+                .map(Trust::new)
+                .unwrap_or_default(),
             users: users.collect(),
         }
     }

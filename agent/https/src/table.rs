@@ -86,7 +86,8 @@ impl Table {
         if route.spec.has_access_rules() {
             host.guarded.insert(&route.spec.path, Arc::clone(&route));
         }
-        (host.by_prefix).insert(route.spec.path.clone(), Arc::clone(&route));
+        host.by_prefix
+            .insert(route.spec.path.clone(), Arc::clone(&route));
         let service = self.services.entry(Arc::clone(&route.service));
         service.or_default().push(route);
     }
@@ -114,7 +115,9 @@ impl Table {
 
     /// A name with routes of its own gets none of a wildcard's.
     pub fn host(&self, name: &str) -> Option<&Host> {
-        (self.hosts.get(name)).or_else(|| self.hosts.get(&wildcard_of(name)?))
+        self.hosts
+            .get(name)
+            .or_else(|| self.hosts.get(&wildcard_of(name)?))
     }
 
     pub fn find(&self, host: &str, path: &str) -> Option<&Arc<Route>> {

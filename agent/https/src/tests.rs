@@ -211,7 +211,9 @@ impl Site {
         config.enable_sni = !name.is_empty();
         let name = if name.is_empty() { HOST } else { name };
         let connector = TlsConnector::from(Arc::new(config));
-        (connector.connect(name.to_owned().try_into().unwrap(), stream)).await
+        connector
+            .connect(name.to_owned().try_into().unwrap(), stream)
+            .await
     }
 
     async fn ask_plain(&self, request: &str) -> String {

@@ -57,7 +57,8 @@ impl Recent {
         {
             self.other_abandoned = Some(at);
         }
-        (self.other_abandoned).is_some_and(|at| request.at - at < WITNESS_AGE)
+        self.other_abandoned
+            .is_some_and(|at| request.at - at < WITNESS_AGE)
     }
 }
 

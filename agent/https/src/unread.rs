@@ -53,7 +53,9 @@ impl Unread {
     }
 
     pub fn size_hint(&self) -> SizeHint {
-        (self.body.as_ref()).map_or(SizeHint::with_exact(0), Body::size_hint)
+        self.body
+            .as_ref()
+            .map_or(SizeHint::with_exact(0), Body::size_hint)
     }
 
     /// Drops the body without reading it.

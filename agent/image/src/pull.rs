@@ -237,7 +237,9 @@ impl Puller {
             })?;
             remote.repository.has_responded();
             let verdict = Verdict::Granted;
-            (work(remote, body, digest).await).map_err(|error| Failure { error, verdict })
+            work(remote, body, digest)
+                .await
+                .map_err(|error| Failure { error, verdict })
         };
         let mut mirror_error = None;
         let mirrors = self.registries.mirrored(pull.reference, pull.patience);
@@ -262,7 +264,9 @@ impl Puller {
             }
         }
         let auth = pull.credentials.auth.as_ref();
-        let own = (self.registries).repository(pull.reference, auth, pull.patience);
+        let own = self
+            .registries
+            .repository(pull.reference, auth, pull.patience);
         attempt(own).await.map_err(|mut failure| {
             if let ImageError::Pull { reason, .. } = &mut failure.error {
                 reason.extend(mirror_error);

@@ -64,7 +64,9 @@ impl Push<'_> {
                 &document.digest
             };
             let media_type = document.descriptor().media_type;
-            let sent = (self.repository).put_manifest(name, &media_type, &document.bytes);
+            let sent = self
+                .repository
+                .put_manifest(name, &media_type, &document.bytes);
             sent.await.map_err(error_message)?;
         }
         if let Some(index) = index.filter(|_| !is_whole) {

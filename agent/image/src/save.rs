@@ -53,7 +53,9 @@ impl<W: Write> ArchiveWriter<W> {
         let (store, record) = (&image.store, &image.record);
         let documents = store.documents(record);
         let manifest = documents.iter().find(|it| it.digest == record.manifest);
-        let (manifest, root) = (manifest.zip(documents.last())).ok_or(io::ErrorKind::NotFound)?;
+        let (manifest, root) = manifest
+            .zip(documents.last())
+            .ok_or(io::ErrorKind::NotFound)?;
         for document in &documents {
             for blob in document.blobs() {
                 self.add_blob(store, &blob.digest)?;

@@ -119,7 +119,7 @@ impl ImageService {
         let record = match record {
             Some(record) => record,
             // No image has this name or digest, so try the reference as an image ID.
-            None => (self.find(reference).await).map_err(|_| ImageError::Failed {
+            None => self.find(reference).await.map_err(|_| ImageError::Failed {
                 step: "cannot look up the image",
                 reason: format!("image {reference} is not on this node"),
             })?,

@@ -410,7 +410,8 @@ impl ImageStore {
         let path = self.root.join(RESERVED_FILE);
         match fs::read(&path) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
-            read => (read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)))
+            read => read
+                .and_then(|bytes| Ok(serde_json::from_slice(&bytes)?))
                 .map_err(|err| at(&path, err)),
         }
     }

@@ -67,7 +67,8 @@ impl Supervisor {
     }
 
     pub fn is_running(&self) -> bool {
-        (self.process()).is_some_and(|process| !exits_within(&process, Duration::ZERO))
+        self.process()
+            .is_some_and(|process| !exits_within(&process, Duration::ZERO))
     }
 
     /// Calls `work` in the host's network namespace, where the helper runs.

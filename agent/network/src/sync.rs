@@ -57,7 +57,9 @@ impl<K: Clone + Eq + Hash, T> Slots<K, T> {
     /// is part of a snapshot stays until a later call.
     fn prune(&self) {
         // The reference count cannot rise from 1 meanwhile: that would need the map's lock.
-        (self.0.lock()).retain(|_, slot| Arc::strong_count(slot) > 1 || slot.lock().is_some());
+        self.0
+            .lock()
+            .retain(|_, slot| Arc::strong_count(slot) > 1 || slot.lock().is_some());
     }
 }
 

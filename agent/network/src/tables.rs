@@ -57,7 +57,10 @@ impl Failures {
         }
         let has_failed = |row: &EndpointEntry| {
             let id = row.task_id.as_str();
-            (self.local.get(id).or(self.remote.get(id))).is_some_and(|state| state.is_down())
+            self.local
+                .get(id)
+                .or(self.remote.get(id))
+                .is_some_and(|state| state.is_down())
                 || (is_encrypted && self.without_handshake.contains(&row.vtep))
         };
         Arc::new(skip_backends(&table, has_failed, unreachable))
@@ -160,7 +163,9 @@ impl Tables {
             return BTreeSet::new();
         };
         let view = self.failures().apply(table.clone());
-        (table.endpoints.iter())
+        table
+            .endpoints
+            .iter()
             .filter(|(id, row)| row.ready && !is_ready(&view, id))
             .flat_map(|(_, row)| row.addrs())
             .collect()
@@ -250,7 +255,10 @@ impl Tables {
         let changed = &*known ^ &nodes;
         *known = nodes;
         self.reroute_where(&mut reach, |table| {
-            let mut backends = (table.endpoints.values()).filter(|row| row.ready || row.expendable);
+            let mut backends = table
+                .endpoints
+                .values()
+                .filter(|row| row.ready || row.expendable);
             table.is_encrypted() == encrypted
                 && backends.any(|row| changed.contains(row.node_id.as_str()))
         });
@@ -321,7 +329,10 @@ impl Tables {
                 .remote
                 .retain(|id, _| is_listed(id));
         }
-        let ready: EndpointStates = (reach.failures.local.iter())
+        let ready: EndpointStates = reach
+            .failures
+            .local
+            .iter()
             .filter(|(id, _)| views.values().any(|table| is_ready(table, id)))
             .map(|(id, state)| (id.clone(), *state))
             .collect();

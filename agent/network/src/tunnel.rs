@@ -117,7 +117,9 @@ impl Tunnel {
             new.chain(contact.endpoints).copied().collect()
         });
         let endpoints: Vec<Vec<SocketAddr>> = endpoints.collect();
-        let wanted: Vec<_> = (contacts.iter().zip(&endpoints))
+        let wanted: Vec<_> = contacts
+            .iter()
+            .zip(&endpoints)
             .filter(|(contact, _)| complete || contact.is_member)
             .map(|(contact, endpoints)| Wanted {
                 addr: contact.addr,

@@ -57,7 +57,9 @@ fn directories(group: &str) -> io::Result<Vec<PathBuf>> {
 /// Returns the names of the cgroup's children.
 pub(super) fn children(group: &str) -> BTreeSet<String> {
     let dirs = directories(group).into_iter().flatten();
-    (dirs.flat_map(fs::read_dir).flatten().flatten())
+    dirs.flat_map(fs::read_dir)
+        .flatten()
+        .flatten()
         .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
         .filter_map(|entry| entry.file_name().into_string().ok())
         .collect()

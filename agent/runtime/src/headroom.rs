@@ -164,7 +164,8 @@ pub(crate) fn pressure(group: &str) -> Vec<Pressure> {
         if used.saturating_mul(100) < limit.saturating_mul(PRESSURE_PERCENT) {
             return None;
         }
-        let each = (cgroup::children(group).into_iter())
+        let each = cgroup::children(group)
+            .into_iter()
             .filter_map(|id| Some((used_by(resource, &format!("{group}/{id}"))?, id)));
         let (largest_used, largest) = each.max()?;
         Some(Pressure {

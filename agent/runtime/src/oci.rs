@@ -201,7 +201,9 @@ impl OciRuntime {
         let ended = logs.clone();
         let in_use = move || {
             let mut images = InUse::read(&containers)?.images;
-            (images.in_history).extend(ended.containers().iter().map(|it| it.image_id.clone()));
+            images
+                .in_history
+                .extend(ended.containers().iter().map(|it| it.image_id.clone()));
             Ok(images)
         };
         let images = ImageService::open(&config.root, settings, in_use)?;

@@ -294,7 +294,9 @@ impl Export {
                 }
             }
             if was_full {
-                patience = (patience.checked_sub(since.elapsed())).ok_or_else(|| too_slow(true))?;
+                patience = patience
+                    .checked_sub(since.elapsed())
+                    .ok_or_else(|| too_slow(true))?;
             }
         }
         archiving.await.map_err(internal)?.map_err(internal)

@@ -96,7 +96,14 @@ async fn receive(
     }
     // The volume store does not know a task's container while the agent is not running.
     let dir = volumes.data_dir(name);
-    if replaces && !(local.runtime.running_on(&dir).await.map_err(internal)?).is_empty() {
+    if replaces
+        && !local
+            .runtime
+            .running_on(&dir)
+            .await
+            .map_err(internal)?
+            .is_empty()
+    {
         return Err(Status::failed_precondition(
             "the volume is in use; stop its containers, or scale its services to 0",
         ));
@@ -108,7 +115,10 @@ async fn receive(
     let staged = if replaces {
         volumes.stage_replacement(volume).await.map_err(status)?
     } else {
-        (volumes.stage(volume).await).map_err(Status::failed_precondition)?
+        volumes
+            .stage(volume)
+            .await
+            .map_err(Status::failed_precondition)?
     };
     let activate = async {
         unpack(reader, staged.data).await?;

@@ -57,7 +57,7 @@ pub(super) fn restored(manifest: Manifest, name: &str) -> Volume {
         serial: ancestry.first_serial,
         ancestry: Some(ancestry),
         ownership: manifest.ownership.map(|stored| VolumeOwnership {
-            access: (VolumeAccess::from_str_name(&stored.access))
+            access: VolumeAccess::from_str_name(&stored.access)
                 .unwrap_or(VolumeAccess::Admins)
                 .into(),
             owners: stored.owners.into_iter().map(owner).collect(),

@@ -37,7 +37,9 @@ impl Step {
                 }
             }
             Some(given) => given.clone(),
-            None => (view.and_then(|view| labelled(request, view))).unwrap_or_default(),
+            None => view
+                .and_then(|view| labelled(request, view))
+                .unwrap_or_default(),
         };
         // The application does not run in a one-off task, and a hook may have privileges that the
         // author of the commands lacks.
@@ -73,7 +75,11 @@ impl Step {
 
 /// Checks that `volume` is the one that the client means, and that no move needs it.
 pub(super) fn check_volume(volume: &Volume, terms: &Terms) -> Result<(), Status> {
-    let why = if (terms.volume_id.as_ref()).is_some_and(|id| *id != volume.id()) {
+    let why = if terms
+        .volume_id
+        .as_ref()
+        .is_some_and(|id| *id != volume.id())
+    {
         "the node now has another volume of that name, and the recorded one may be lost; see `swarm volume ls --all-nodes`"
     } else if matches!(volume.role(), VolumeRole::Moving | VolumeRole::Frozen) {
         "it is being moved; try again when the move has ended"
@@ -95,7 +101,7 @@ pub(super) fn has_commands(asked: &BackupConsistency) -> bool {
 }
 
 fn only_reads(view: &ContainerView, request: &BackupVolumeRequest) -> bool {
-    let mounts = (view.container.spec.iter()).flat_map(|spec| &spec.mounts);
+    let mounts = view.container.spec.iter().flat_map(|spec| &spec.mounts);
     let mut own = mounts
         .filter(|mount| mount.r#type() == MountType::Volume && mount.source == request.name)
         .peekable();
@@ -109,7 +115,9 @@ fn labelled(request: &BackupVolumeRequest, view: &ContainerView) -> Option<Backu
         // A task keeps the labels that its service had when the task was created.
         let at_creation = || consistency(&task.service_annotations.as_ref()?.labels);
         let current = request.services.get(&task.service_id).cloned();
-        (current.or_else(at_creation)).filter(|asked| *asked != BackupConsistency::default())
+        current
+            .or_else(at_creation)
+            .filter(|asked| *asked != BackupConsistency::default())
     });
     of_service.or_else(|| consistency(&view.container.spec.as_ref()?.labels))
 }

@@ -181,7 +181,9 @@ async fn check_undisturbed(
 /// hangs takes no time from the others.
 async fn run_after(runtime: &OciRuntime, steps: &[Step], limit: Duration) -> Result<(), Status> {
     let (mut result, deadline) = (Ok(()), Instant::now() + limit);
-    let commands = (steps.iter()).map(|step| run(runtime, step, "after", &step.after, deadline));
+    let commands = steps
+        .iter()
+        .map(|step| run(runtime, step, "after", &step.after, deadline));
     for done in join_all(commands).await {
         if let Err(status) = &done {
             tracing::warn!("{}", status.message());

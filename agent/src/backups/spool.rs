@@ -57,7 +57,9 @@ impl Spool {
         // A disk error only means that the spool is full.
         if end <= self.limit
             && self.space.take(&*file, end - at).is_ok()
-            && (blocking(move || file.write_all_at(&bytes, at)).await).is_ok()
+            && blocking(move || file.write_all_at(&bytes, at))
+                .await
+                .is_ok()
         {
             self.written = end;
         } else {

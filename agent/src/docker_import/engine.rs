@@ -82,7 +82,9 @@ impl Engine {
         path: &str,
         body: Bytes,
     ) -> Result<http::Response<Incoming>, Status> {
-        let request = (http::Request::builder().method(method).uri(path))
+        let request = http::Request::builder()
+            .method(method)
+            .uri(path)
             .header(http::header::HOST, "docker")
             .header(http::header::CONTENT_TYPE, "application/json")
             .body(Full::new(body))
@@ -93,7 +95,10 @@ impl Engine {
         let (mut sender, connection) = handshake.map_err(|error| self.failed(error))?;
         // It ends when the response has been read or dropped, and reports errors through it.
         tokio::spawn(connection);
-        (sender.send_request(request).await).map_err(|error| self.failed(error))
+        sender
+            .send_request(request)
+            .await
+            .map_err(|error| self.failed(error))
     }
 
     async fn collect(

@@ -95,7 +95,9 @@ impl Importer {
                 let mode = if is_final { Mode::Final } else { Mode::Live };
                 let staged = volumes.stage_import(record.clone()).await.map_err(status)?;
                 let own = (staged.data.clone(), staged.scratch.join("transfer"));
-                let others = (nested.iter()).map(|it| nested::directories(&staged, &it.name));
+                let others = nested
+                    .iter()
+                    .map(|it| nested::directories(&staged, &it.name));
                 let targets = Vec::from_iter([own].into_iter().chain(others));
                 for (source, target) in sources.iter().zip(targets) {
                     let (data, before) = (data_dir(source).await, result.total_bytes);
@@ -174,7 +176,7 @@ impl Importer {
         result.needed_bytes = result.total_bytes.saturating_sub(copied.bytes);
         result.free_bytes = Some(room.bytes);
         let inodes = result.files.saturating_sub(copied.inodes);
-        (room.check(result.needed_bytes, inodes))
+        room.check(result.needed_bytes, inodes)
             .map_err(|error| Status::resource_exhausted(error.to_string()))
     }
 }

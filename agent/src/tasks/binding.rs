@@ -42,7 +42,9 @@ impl Binding<'_> {
         let mut duplicates = 0;
         loop {
             let local = self.settled_copy().await;
-            let superseded = (local.as_ref()).filter(|copy| copy.role() == VolumeRole::Superseded);
+            let superseded = local
+                .as_ref()
+                .filter(|copy| copy.role() == VolumeRole::Superseded);
             if (local.is_none() || superseded.is_some()) && !may_create {
                 let consent = self.ask(self.request(None, false)).await?;
                 if let Some(known) = consent.as_ref().and_then(|it| it.definition.as_ref()) {
@@ -117,7 +119,10 @@ impl Binding<'_> {
         let mut changes = copies.changes();
         loop {
             // Look at the staged copies first, so that one that is promoted meanwhile is not missed.
-            let is_arriving = (copies.staged().iter()).any(|staged| staged.volume.name == *name);
+            let is_arriving = copies
+                .staged()
+                .iter()
+                .any(|staged| staged.volume.name == *name);
             let what = match self.volumes.find(name) {
                 _ if is_arriving => format!("volume {name} to be moved or restored to this node"),
                 Some(copy) if copy.role() == VolumeRole::Frozen => {

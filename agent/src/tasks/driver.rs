@@ -223,7 +223,7 @@ pub(crate) async fn drive(
             }
             () = &mut replace => {
                 // No manager withdraws the task, so tell the other nodes directly.
-                (driver.deps.status_cache).set_transitions(&driver.id, Transitions::ENDED);
+                driver.deps.status_cache.set_transitions(&driver.id, Transitions::ENDED);
                 driver.take(Done::Event(Event::Replace));
             }
             () = cancel.cancelled() => break,
@@ -340,7 +340,9 @@ impl Driver {
         let expanded = self.expanded.as_ref().ok();
         let mut task = self.task();
         if task.kept_hostname.is_empty() && !self.kept_hostname.is_empty() {
-            (Arc::make_mut(&mut task).kept_hostname).clone_from(&self.kept_hostname);
+            Arc::make_mut(&mut task)
+                .kept_hostname
+                .clone_from(&self.kept_hostname);
         }
         if self.machine.is_running() {
             let known = self.machine.restarted_at().or(self.started_at);

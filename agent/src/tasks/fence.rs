@@ -76,7 +76,11 @@ impl Fences {
         let left = match self.lease_left(notice) {
             Some(left) => left,
             // A reboot has removed the deadline, and the task may have a successor by now.
-            None => (self.runtime.time_left(&owner).unwrap_or_default()).min(LEASE_MARGIN + notice),
+            None => self
+                .runtime
+                .time_left(&owner)
+                .unwrap_or_default()
+                .min(LEASE_MARGIN + notice),
         };
         self.write(&owner, Some(Deadline { left, notice }));
         let left = notice;
@@ -125,7 +129,10 @@ impl Fences {
     fn lease_left(&self, delay: Duration) -> Option<Duration> {
         let (own, now) = (self.description.borrow().departure(), Instant::now());
         let end = leased_until(&self.session.borrow(), own, now)?;
-        Some((end.checked_add(delay)).map_or(delay, |at| at.saturating_duration_since(now)))
+        Some(
+            end.checked_add(delay)
+                .map_or(delay, |at| at.saturating_duration_since(now)),
+        )
     }
 
     fn renew(&self) {

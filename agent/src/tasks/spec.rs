@@ -70,7 +70,7 @@ pub fn sandbox_spec(task: &Task) -> Result<SandboxSpec, String> {
 /// task or an earlier version may ask for it.
 fn check_isolation(task: &Task) -> Result<(), String> {
     let spec = task.spec.as_deref().filter(|_| task.isolated);
-    (spec.and_then(rehearsal::obstacle)).map_or(Ok(()), |why| {
+    spec.and_then(rehearsal::obstacle).map_or(Ok(()), |why| {
         Err(format!("a rehearsal runs no task that {why}"))
     })
 }
@@ -148,7 +148,8 @@ pub fn container_config(task: &Task, sandbox: &Sandbox) -> Result<ContainerConfi
         host: wanted
             .and_then(|spec| spec.host.clone())
             .unwrap_or_default(),
-        log: (wanted.and_then(|spec| spec.log_driver.clone()))
+        log: wanted
+            .and_then(|spec| spec.log_driver.clone())
             .filter(|it| !task.isolated || matches!(it.destination(), Ok(Destination::Files))),
         hostname,
         netns: PathBuf::from(&sandbox.netns),

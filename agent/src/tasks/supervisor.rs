@@ -341,7 +341,10 @@ impl Runner {
         match self.leaving {
             None => self.deps.reporter.forget(id),
             // The tables no longer change, so the tasks that are still stopping would call this one.
-            Some(_) => (self.deps.status_cache).set_transitions(id, Transitions::ENDED),
+            Some(_) => self
+                .deps
+                .status_cache
+                .set_transitions(id, Transitions::ENDED),
         }
         if let Some(task) = self.held.tasks.get(id).cloned() {
             // The task was assigned again during its removal. Mark it started, so it never reruns.

@@ -18,7 +18,9 @@ impl Waiting {
             return done;
         }
         // The receiver is gone when the agent stops.
-        let _ = (self.0).send(Event::WaitingForVolume(format!("waiting for {what}")));
+        let _ = self
+            .0
+            .send(Event::WaitingForVolume(format!("waiting for {what}")));
         work.await
     }
 }

@@ -77,7 +77,9 @@ pub(crate) fn options_differ(mount: &Mount, volume: &Volume) -> Option<Reason> {
     // restore drops them.
     let is_unknown = volume.options.is_empty()
         && !(is_built_in(&volume.driver) && volume.restored_from.is_empty());
-    let differing: Vec<&str> = (mount.volume_options.iter())
+    let differing: Vec<&str> = mount
+        .volume_options
+        .iter()
         .filter(|(key, value)| volume.options.get(*key) != Some(value))
         .map(|(key, _)| key.as_str())
         .collect();

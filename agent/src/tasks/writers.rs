@@ -108,24 +108,30 @@ impl State {
         let conflict =
             |one: &Mount, other: &Mount| share_data(one, other) && !may_overlap(one, other);
         self.may_precede(old, new)
-            && (old.written_mounts())
+            && old
+                .written_mounts()
                 .any(|one| new.written_mounts().any(|other| conflict(one, other)))
     }
 
     /// Whether the service of `new` wrote to `mount` while `old` ran.
     fn was_shared(&self, old: &Task, new: &Task, mount: &Mount) -> bool {
         let beside = self.beside.get(old.id.as_str()).into_iter();
-        (beside.flat_map(Tasks::values)).any(|it| it.id != old.id && writes_like(it, new, mount))
+        beside
+            .flat_map(Tasks::values)
+            .any(|it| it.id != old.id && writes_like(it, new, mount))
     }
 
     /// Whether the service of `old` will write to `mount` while `new` runs.
     fn stays_shared(&self, old: &Task, new: &Task, mount: &Mount) -> bool {
-        (self.assigned.values())
+        self.assigned
+            .values()
             .any(|it| it.id != new.id && writes_like(it, old, mount) && self.stays(it))
     }
 
     fn stays(&self, task: &Task) -> bool {
-        (self.assigned.get(task.id.as_str())).is_some_and(|it| is_wanted(it))
+        self.assigned
+            .get(task.id.as_str())
+            .is_some_and(|it| is_wanted(it))
     }
 }
 

@@ -38,7 +38,9 @@ impl Node {
         let mut has_all = true;
         for wanted in images {
             let _pulling = Pulling::begin(self.images.clone()).await;
-            let pulled = (self.runtime).pull_with(&wanted.image, wanted.auth.as_ref(), rules);
+            let pulled = self
+                .runtime
+                .pull_with(&wanted.image, wanted.auth.as_ref(), rules);
             if let Err(error) = pulled.await {
                 tracing::warn!(image = wanted.image, %error, "cannot pull the image before its task");
                 has_all = false;

@@ -91,7 +91,10 @@ impl Transfer for DiskTransfer {
             let (disk, temporary) = (SystemDisk::shared(), path.with_extension("new"));
             let content = [bytes.as_slice()];
             let written = swarm_disk::replace(&*disk, &path, &temporary, &content);
-            (thread.runtime.block_on(written)).map_err(|error| failed(&path, error))
+            thread
+                .runtime
+                .block_on(written)
+                .map_err(|error| failed(&path, error))
         })
         .await
     }
@@ -100,7 +103,8 @@ impl Transfer for DiskTransfer {
         exclusively(staged, |staged, _| {
             let path = staged.scratch.join(RECEIPT);
             match std::fs::read(&path) {
-                Ok(bytes) => (TransferReceipt::decode(&*bytes).map(Some))
+                Ok(bytes) => TransferReceipt::decode(&*bytes)
+                    .map(Some)
                     .map_err(|error| failed(&path, error)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
                 Err(error) => Err(failed(&path, error)),
@@ -207,7 +211,9 @@ impl Thread {
     }
 
     fn wait<T>(&self, io: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-        let done = (self.runtime).block_on(self.abandoned.run_until_cancelled(io));
+        let done = self
+            .runtime
+            .block_on(self.abandoned.run_until_cancelled(io));
         done.unwrap_or_else(|| Err(io::ErrorKind::ConnectionAborted.into()))
     }
 }

@@ -21,7 +21,9 @@ pub(super) fn reassignments(
     copies: &[Volume],
     assignments: &VolumeAssignments,
 ) -> Vec<(String, Assignment)> {
-    let records: BTreeMap<&str, &AssignedVolume> = (assignments.volumes.iter())
+    let records: BTreeMap<&str, &AssignedVolume> = assignments
+        .volumes
+        .iter()
         .map(|record| (record.id.as_str(), record))
         .collect();
     let reassign = |copy: &Volume| {
@@ -83,8 +85,11 @@ fn assignment(
         return None;
     }
     let moving = moves.iter().find(|moving| moving.includes(&record.id));
-    let is_stored =
-        |claim: &SlotClaim| (copy.claim.as_ref()).is_some_and(|own| own.says_the_same(claim));
+    let is_stored = |claim: &SlotClaim| {
+        copy.claim
+            .as_ref()
+            .is_some_and(|own| own.says_the_same(claim))
+    };
     // Another swarm, or an earlier state, does not know that the volume has diverged.
     let stays_protected = copy.reserved_for == RECOVERY
         && record.reserved_for.is_empty()

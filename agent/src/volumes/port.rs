@@ -110,7 +110,11 @@ impl Gate {
     async fn admit(&self, stream: BoxStream) -> io::Result<()> {
         let admitting = async {
             let (node, mut stream) = self.identity.accept_node(stream).await?;
-            let is_source = (self.expected.lock().keys()).any(|(.., source)| *source == *node);
+            let is_source = self
+                .expected
+                .lock()
+                .keys()
+                .any(|(.., source)| *source == *node);
             let unexpected = || io::Error::other(format!("no such move from node {node} is ready"));
             if !is_source {
                 return Err(unexpected());

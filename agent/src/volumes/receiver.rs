@@ -124,7 +124,10 @@ impl<'a> Receiver<'a> {
         let volumes = self.attempt.moving.volumes.iter().enumerate();
         let records = volumes.map(|(at, moved)| {
             let record = state.records.iter().find(|record| record.id == moved.id);
-            let (offered, record) = (offer.volumes.get(at).zip(record))
+            let (offered, record) = offer
+                .volumes
+                .get(at)
+                .zip(record)
                 .ok_or_else(|| format!("the record of volume {} is missing", moved.name))?;
             staged_record(offered, moved, record)
         });
@@ -164,7 +167,9 @@ impl<'a> Receiver<'a> {
                 volume_id: moved.id.clone(),
                 frozen: mode == Mode::Final,
             };
-            (wire::write(&mut peer, &request).await).map_err(TransferError::connection)?;
+            wire::write(&mut peer, &request)
+                .await
+                .map_err(TransferError::connection)?;
             let (sender, before) = (self.progress.clone(), sum.total_bytes);
             // The later volumes' sizes are known only from the offer.
             let is_last = at + 1 == moving.volumes.len();

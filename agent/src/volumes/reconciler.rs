@@ -115,7 +115,7 @@ impl Reconciler {
     /// Aborts the loops of attempts that are over.
     async fn stop_moves(&mut self, assigned: &Assigned) {
         let is_over = |id: &String, running: &mut Running| {
-            !(assigned.assignments.moves.iter()).any(|moving| {
+            !assigned.assignments.moves.iter().any(|moving| {
                 moving.id == *id && running.attempt == (assigned.epoch, moving.attempt)
             })
         };
@@ -198,7 +198,10 @@ impl Reconciler {
         let (copies, startable) = (self.node.copies.volumes(), plan::startable(moves));
         for moving in moves {
             let state = self.state_of(moving, assigned, &copies);
-            let is_settling = (moving.volumes.iter()).any(|one| self.settling.contains(&one.name));
+            let is_settling = moving
+                .volumes
+                .iter()
+                .any(|one| self.settling.contains(&one.name));
             if let Some(running) = self.moves.get(&moving.id) {
                 running.state.send_replace(state);
             } else if startable.contains(&moving) && !is_settling {
@@ -211,14 +214,15 @@ impl Reconciler {
     fn state_of(&self, moving: &VolumeMove, assigned: &Assigned, copies: &[Volume]) -> MoveState {
         let names: Vec<&String> = moving.volumes.iter().map(|moved| &moved.name).collect();
         let records = assigned.assignments.volumes.iter();
-        let copies = (copies.iter())
+        let copies = copies
+            .iter()
             .filter(|copy| names.contains(&&copy.name) && copy.role() != VolumeRole::Superseded);
         MoveState {
             moving: moving.clone(),
-            records: (records
+            records: records
                 .filter(|record| moving.includes(&record.id))
-                .cloned())
-            .collect(),
+                .cloned()
+                .collect(),
             copies: copies.cloned().collect(),
             refusal: names
                 .iter()
@@ -265,7 +269,11 @@ impl Reconciler {
 async fn settle(node: &Node, assigned: &Assigned, staged: &Staged) -> Result<(), String> {
     let (volume, id) = (&staged.volume, staged.volume.id());
     let receipt = node.transfer.receipt(staged).await?;
-    let record = (assigned.assignments.volumes.iter()).find(|record| record.id == id);
+    let record = assigned
+        .assignments
+        .volumes
+        .iter()
+        .find(|record| record.id == id);
     let identity = node.identity.peer();
     let origin = Origin {
         cluster_id: &identity.cluster_id,

@@ -61,7 +61,9 @@ async fn serve(attempt: &Attempt, size_bytes: u64) -> Result<Infallible, Transfe
             wire::read::<TransferRequest>(&mut peer).await
         };
         let request = exchange.await.map_err(TransferError::connection)?;
-        let MovedVolume { name, .. } = (moving.volumes.iter())
+        let MovedVolume { name, .. } = moving
+            .volumes
+            .iter()
             .find(|moved| moved.id == request.volume_id)
             .ok_or_else(|| {
                 "the target requested a volume that is not part of the move".to_owned()
@@ -73,7 +75,9 @@ async fn serve(attempt: &Attempt, size_bytes: u64) -> Result<Infallible, Transfe
         };
         if mode == Mode::Final {
             let is_finishing = |state: &MoveState| state.moving.phase() == MovePhase::Finishing;
-            (attempt.wait_for(|state| is_finishing(state).then_some(()))).await;
+            attempt
+                .wait_for(|state| is_finishing(state).then_some(()))
+                .await;
             wait_for_roles(attempt, mode).await?;
         }
         let data = node.copies.data_dir(name);

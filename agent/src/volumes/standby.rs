@@ -59,7 +59,9 @@ pub(super) async fn run(
 /// Returns the assigned standbys, and marks them as seen.
 fn assigned(latest: &mut Latest) -> Vec<AssignedStandby> {
     let latest = latest.borrow_and_update();
-    (latest.as_ref()).map_or_else(Vec::new, |it| it.assignments.standbys.clone())
+    latest
+        .as_ref()
+        .map_or_else(Vec::new, |it| it.assignments.standbys.clone())
 }
 
 async fn supervise(

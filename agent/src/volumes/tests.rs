@@ -118,12 +118,12 @@ impl Rig {
 
     /// Waits for STOPPING, writes `last` as a stopping task would, and enters FINISHING.
     async fn stop_task(&self, last: &str) {
-        (self
-            .manager
-            .until(|cluster| cluster.moving.phase() == MovePhase::Stopping))
-        .await;
+        self.manager
+            .until(|cluster| cluster.moving.phase() == MovePhase::Stopping)
+            .await;
         std::fs::write(self.source.data_dir("db").join("last"), last).unwrap();
-        (self.manager).change(|cluster| cluster.moving.set_phase(MovePhase::Finishing));
+        self.manager
+            .change(|cluster| cluster.moving.set_phase(MovePhase::Finishing));
     }
 
     async fn assert_moved(&self, last: &str) {
@@ -203,7 +203,8 @@ async fn a_cancelled_move_thaws_the_source_and_discards_the_verified_copy() {
     rig.stop_task("written last").await;
     rig.manager.until(|cluster| cluster.is_verified).await;
     rig.source.until_role(VolumeRole::Frozen).await;
-    (rig.manager).change(|cluster| cluster.moving.set_phase(MovePhase::Cancelled));
+    rig.manager
+        .change(|cluster| cluster.moving.set_phase(MovePhase::Cancelled));
     rig.source.until_role(VolumeRole::Active).await;
     rig.target.until(|copies| copies.staged().is_empty()).await;
     assert_eq!(rig.target.volumes(), []);
@@ -242,7 +243,9 @@ async fn each_promotion_runs_once_and_a_failure_is_sent_until_a_manager_answers(
     reported.await.unwrap();
     rig.manager
         .change(|cluster| cluster.promotions.push(promotion("logs")));
-    (rig.target.until(|copies| copies.promoted.lock().len() >= 3)).await;
+    rig.target
+        .until(|copies| copies.promoted.lock().len() >= 3)
+        .await;
     assert_eq!(*rig.target.promoted.lock(), ["busy", "db", "logs"]);
     let failures = rig.manager.until(|_| true).await.failures;
     let failures = Vec::from_iter(failures.iter().map(|it| (&*it.id, &*it.message)));

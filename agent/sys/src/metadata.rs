@@ -140,7 +140,9 @@ impl Writer {
 pub fn copy(from: impl AsFd, to: impl AsFd, except: &[u8]) -> io::Result<()> {
     let (from, to) = (Handle::Open(from.as_fd()), Handle::Open(to.as_fd()));
     let mut metadata = Metadata::read(from, &from.stat()?)?;
-    (metadata.xattrs).retain(|key, _| !key.to_bytes().starts_with(except));
+    metadata
+        .xattrs
+        .retain(|key, _| !key.to_bytes().starts_with(except));
     Writer::new(Original::Kept).write(to, &metadata).map(drop)
 }
 

@@ -16,7 +16,9 @@ const MESSAGE_MAX: usize = 500;
 pub async fn caught<T>(work: impl Future<Output = T>) -> Result<T, String> {
     let done = AssertUnwindSafe(work).catch_unwind().await;
     done.map_err(|payload| {
-        let message = (payload.downcast_ref::<&str>().copied())
+        let message = payload
+            .downcast_ref::<&str>()
+            .copied()
             .or_else(|| payload.downcast_ref::<String>().map(String::as_str));
         let message = message.unwrap_or("no message").chars();
         let message: String = message.take(MESSAGE_MAX).collect();

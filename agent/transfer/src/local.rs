@@ -33,7 +33,9 @@ pub fn copy(
     };
     thread::scope(move |scope| {
         let builder = thread::Builder::new().name("transfer".into());
-        let sending = (builder.spawn_scoped(scope, send)).on("start a thread to copy", b"")?;
+        let sending = builder
+            .spawn_scoped(scope, send)
+            .on("start a thread to copy", b"")?;
         let received = receive_for(lifetime, to, scratch, &far, &far, progress);
         drop(far);
         let sent = sending.join();

@@ -61,7 +61,9 @@ impl Origins {
             inode: original.inode,
             ctime: original.ctime,
         };
-        (self.originals.iter_mut()).try_for_each(|table| table.insert(inode, &original).map(drop))
+        self.originals
+            .iter_mut()
+            .try_for_each(|table| table.insert(inode, &original).map(drop))
     }
 
     pub(crate) fn stamps(&self) -> Stamps {
@@ -71,7 +73,9 @@ impl Origins {
     }
 
     fn original(&self, inode: u64) -> io::Result<Option<Original>> {
-        (self.originals.as_ref()).map_or(Ok(None), |table| table.get(inode))
+        self.originals
+            .as_ref()
+            .map_or(Ok(None), |table| table.get(inode))
     }
 
     /// Returns the number by which the receiver knows a non-directory inode.

@@ -25,7 +25,9 @@ pub fn attachments(
     }
     let named: Vec<(&str, Field<'_>)> = match &given {
         Some(given) if given.is_map() => given.entries(),
-        Some(given) => (given.items().into_iter())
+        Some(given) => given
+            .items()
+            .into_iter()
             .filter_map(|item| Some((item.text()?, item)))
             .collect(),
         None => vec![(DEFAULT, service.field.clone())],

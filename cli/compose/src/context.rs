@@ -244,7 +244,8 @@ impl<'a> Context<'a> {
             }
         } else if shell.is_none() && scope == 0 && self.input.env_files.is_empty() {
             let mut uses = self.from_dotenv.borrow_mut();
-            (uses.entry(name.to_owned())).or_insert_with(|| (location, key.to_owned()));
+            uses.entry(name.to_owned())
+                .or_insert_with(|| (location, key.to_owned()));
         }
         Some(value)
     }
@@ -389,7 +390,8 @@ impl<'a> Context<'a> {
     fn located(&self, finding: Finding) -> Problem {
         let sources = self.sources.borrow();
         Problem {
-            file: (sources.get(finding.location.source as usize))
+            file: sources
+                .get(finding.location.source as usize)
                 .map_or_else(String::new, |source| source.shown.clone()),
             line: finding.location.line as usize,
             key: finding.key,

@@ -108,7 +108,8 @@ fn long<'a>(name: &str, field: Field<'a>) -> DependsOn<'a> {
 /// Writes each service's dependencies into its spec. `inactive` lists the services that are left
 /// out of the stack because none of their profiles is enabled.
 pub fn resolve(services: &mut BTreeMap<String, PendingService<'_>>, inactive: &BTreeSet<String>) {
-    let names: BTreeMap<String, String> = (services.iter())
+    let names: BTreeMap<String, String> = services
+        .iter()
         .map(|(short, pending)| (short.clone(), pending.spec.name().to_owned()))
         .collect();
     let mut jobs = BTreeMap::new();
@@ -229,7 +230,8 @@ fn report_cycle(services: &BTreeMap<String, PendingService<'_>>) {
             waiting.entry(&dependency.service).or_default().push(name);
         }
     }
-    let mut free: Vec<&str> = (missing.iter())
+    let mut free: Vec<&str> = missing
+        .iter()
         .filter(|(_, count)| **count == 0)
         .map(|(name, _)| *name)
         .collect();

@@ -90,7 +90,8 @@ pub fn docker(text: &str) -> Option<Vec<Variable>> {
 }
 
 fn is_compose_name(name: &str) -> bool {
-    (name.chars()).all(|c| c.is_alphanumeric() || "_.-[]".contains(c))
+    name.chars()
+        .all(|c| c.is_alphanumeric() || "_.-[]".contains(c))
 }
 
 fn is_blank(c: char) -> bool {

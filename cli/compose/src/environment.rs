@@ -132,7 +132,9 @@ impl<'a> File<'a> {
         }
         let long = entry.map(&["format", "path", "required"]);
         let required = long.get("required").and_then(|field| field.boolean());
-        let format = (long.get("format")).and_then(|field| field.keyword(&[("raw", Format::Raw)]));
+        let format = long
+            .get("format")
+            .and_then(|field| field.keyword(&[("raw", Format::Raw)]));
         let Some(path) = long.get("path") else {
             entry.invalid("must name a file, e.g. path: ./app.env");
             return None;

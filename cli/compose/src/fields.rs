@@ -84,7 +84,8 @@ impl<'a> Field<'a> {
 
     /// Builds a message about this value without reporting it.
     pub fn place(&self, message: impl Into<String>) -> Problem {
-        (self.context).deferred_problem(self.node.location, &self.key, message.into())
+        self.context
+            .deferred_problem(self.node.location, &self.key, message.into())
     }
 
     /// Reports the error of a validator, if any, at this value's location.
@@ -274,7 +275,8 @@ impl<'a> Field<'a> {
     /// Returns the entries of a map whose keys are user-chosen names.
     pub fn entries(&self) -> Vec<(&'a str, Self)> {
         match &self.node.value {
-            Value::Map(map) => (map.iter())
+            Value::Map(map) => map
+                .iter()
                 .map(|(name, node)| (name.as_str(), self.below(node, name)))
                 .collect(),
             Value::Null => Vec::new(),

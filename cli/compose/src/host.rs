@@ -37,7 +37,10 @@ pub fn host(service: &Fields<'_>) -> HostOptions {
     let limits = limits(service);
     HostOptions {
         privileged: service.boolean("privileged"),
-        devices: (devices.iter().filter_map(|field| field.or_ignore(device))).collect(),
+        devices: devices
+            .iter()
+            .filter_map(|field| field.or_ignore(device))
+            .collect(),
         device_cgroup_rules: service.texts("device_cgroup_rules"),
         pid_mode: namespace(service, "pid", &[HOST]),
         ipc_mode: namespace(service, "ipc", &HOST_OR_PRIVATE),
@@ -167,7 +170,10 @@ fn security(service: &Fields<'_>) -> Vec<String> {
         Some(text)
     };
     let fields = service.items("security_opt");
-    (fields.iter().filter_map(|field| field.or_ignore(option))).collect()
+    fields
+        .iter()
+        .filter_map(|field| field.or_ignore(option))
+        .collect()
 }
 
 fn ulimits(service: &Fields<'_>) -> Vec<Ulimit> {
@@ -239,7 +245,9 @@ pub fn log_driver(service: &Fields<'_>) -> Option<LogDriver> {
         };
         let Some((_, field)) = pairs.iter().find(|(name, _)| name == option) else {
             // The error is about a missing option, so report it at the `options` map itself.
-            (options.iter()).for_each(|options| options.problem(error.to_string()));
+            options
+                .iter()
+                .for_each(|options| options.problem(error.to_string()));
             break;
         };
         match &error {

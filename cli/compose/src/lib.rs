@@ -238,7 +238,9 @@ fn stack(model: &Field<'_>) -> Stack {
         files("configs", &objects.configs),
     );
     let mounted: BTreeSet<&str> = services.iter().flat_map(mount_sources).collect();
-    let external_volumes = (objects.volumes.into_values())
+    let external_volumes = objects
+        .volumes
+        .into_values()
         .filter(|volume| volume.labels.is_none())
         .map(|volume| volume.name)
         .filter(|name| mounted.contains(name.as_str()) && is_plain(name))
@@ -272,7 +274,12 @@ fn is_enabled(service: &Fields<'_>) -> bool {
     let profiles = service.texts("profiles");
     let context = service.field.context;
     let variable = context.variable(0, "COMPOSE_PROFILES").unwrap_or_default();
-    let mut chosen = (context.input.profiles.iter().map(String::as_str)).chain(variable.split(','));
+    let mut chosen = context
+        .input
+        .profiles
+        .iter()
+        .map(String::as_str)
+        .chain(variable.split(','));
     profiles.is_empty()
         || chosen
             .any(|chosen| chosen.trim() == "*" || profiles.iter().any(|one| one == chosen.trim()))

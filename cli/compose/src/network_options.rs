@@ -90,7 +90,10 @@ fn ipam(field: &Field<'_>, has_ipv6: bool) -> IpamOptions {
     let pools = fields.items("config");
     IpamOptions {
         driver: String::new(),
-        configs: (pools.iter().filter_map(|field| pool(field, has_ipv6))).collect(),
+        configs: pools
+            .iter()
+            .filter_map(|field| pool(field, has_ipv6))
+            .collect(),
     }
 }
 

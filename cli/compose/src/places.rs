@@ -161,7 +161,9 @@ impl Places {
         let entries = keys.iter().flat_map(|key| &key.entries);
         let mentioned = entries.filter(|(text, _)| mention(message, text).is_some());
         let entry = mentioned.max_by_key(|(text, _)| text.len());
-        let place = (entry.map(|(_, place)| place)).or(keys.first().map(|key| &key.place));
+        let place = entry
+            .map(|(_, place)| place)
+            .or(keys.first().map(|key| &key.place));
         Some(Problem {
             message: message.to_owned(),
             ..place.unwrap_or(&object.place).clone()
@@ -187,7 +189,9 @@ impl Key {
         let entry = |(text, field): (&str, Field<'_>)| (text.to_owned(), field.place(""));
         let entries = match &field.node.value {
             Value::Map(_) => field.entries(),
-            Value::List(_) => (field.items().into_iter())
+            Value::List(_) => field
+                .items()
+                .into_iter()
                 .filter_map(|item| Some((identity(item.node)?, item)))
                 .collect(),
             _ => Vec::new(),

@@ -93,7 +93,11 @@ fn long(field: &Field<'_>) -> Option<Vec<PortConfig>> {
         "published",
         "target",
     ]);
-    let given = |key, default| (fields.non_empty(key)).map_or(Some(default), |one| plain(&one));
+    let given = |key, default| {
+        fields
+            .non_empty(key)
+            .map_or(Some(default), |one| plain(&one))
+    };
     let Some(target) = fields.non_empty("target") else {
         field.problem("a port must have a target, e.g. target: 80");
         return None;

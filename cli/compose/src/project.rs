@@ -23,7 +23,10 @@ const SECTIONS: [&str; 7] = [
 /// Loads the `-c` files and all files that they refer to. Returns `None` if one is unreadable.
 pub fn model(context: &Context<'_>) -> Option<Node> {
     let here = context.input.current_dir;
-    let files: Vec<PathBuf> = (context.input.files.iter())
+    let files: Vec<PathBuf> = context
+        .input
+        .files
+        .iter()
         .map(|file| match file.to_str() {
             Some("-") => file.clone(),
             _ => clean(&here.join(file)),
@@ -34,7 +37,10 @@ pub fn model(context: &Context<'_>) -> Option<Node> {
         .filter(|dir| dir.is_absolute())
         .unwrap_or(here)
         .to_owned();
-    let given: Vec<PathBuf> = (context.input.env_files.iter())
+    let given: Vec<PathBuf> = context
+        .input
+        .env_files
+        .iter()
         .map(|file| clean(&here.join(file)))
         .collect();
     let given = Some(given.as_slice()).filter(|given| !given.is_empty());
@@ -142,7 +148,8 @@ impl Reader<'_> {
             .into_iter()
             .flatten()
             .collect();
-        let extended: Vec<(String, Node)> = (own.iter())
+        let extended: Vec<(String, Node)> = own
+            .iter()
             .filter(|(_, node)| extends(node))
             .map(|(name, node)| {
                 (

@@ -16,7 +16,10 @@ type Files<'a> = BTreeMap<String, File<'a>>;
 /// Converts the list under `key`, which is "secrets" or "configs".
 pub fn files(service: &Fields<'_>, key: &str, declared: &Files<'_>) -> Vec<FileReference> {
     let items = service.items(key);
-    (items.iter().filter_map(|item| file(item, key, declared))).collect()
+    items
+        .iter()
+        .filter_map(|item| file(item, key, declared))
+        .collect()
 }
 
 fn file(field: &Field<'_>, key: &str, declared: &Files<'_>) -> Option<FileReference> {

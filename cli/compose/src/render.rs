@@ -29,7 +29,9 @@ pub fn self_contained(
             }
             let mounts = service.get_mut("volumes").map(|node| &mut node.value);
             if let Some(Value::List(mounts)) = mounts {
-                (mounts.iter_mut()).for_each(|mount| resolve_bind(context, mount));
+                mounts
+                    .iter_mut()
+                    .for_each(|mount| resolve_bind(context, mount));
             }
         }
         keep_bases(context, services, &disabled);
@@ -95,7 +97,8 @@ fn inline_files(context: &Context<'_>, key: String, service: &mut Node) {
     for (key, pairs) in [("environment", variables), ("labels", labels)] {
         let node =
             |value: Option<String>| Node::new(location, value.map_or(Value::Null, Value::string));
-        let map: Map = (pairs.into_iter())
+        let map: Map = pairs
+            .into_iter()
             .map(|(name, value)| (name, node(value)))
             .collect();
         if !map.is_empty() {
@@ -148,7 +151,8 @@ fn resolve_bind(context: &Context<'_>, mount: &mut Node) {
 fn resolve_build(context: &Context<'_>, build: &mut Node) {
     let location = build.location;
     let path = match &mut build.value {
-        Value::Map(map) => (map.entry("context".to_owned()))
+        Value::Map(map) => map
+            .entry("context".to_owned())
             .or_insert_with(|| Node::new(location, Value::string(".".to_owned()))),
         _ => build,
     };

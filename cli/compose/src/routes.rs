@@ -85,7 +85,10 @@ fn long(fields: &Fields<'_>) -> Result<Route, String> {
     let mut route = Route {
         port: fields.get("port").and_then(|it| it.integer()).unwrap_or(0),
         tls_secret: fields.text("tls_secret"),
-        max_body: (size.unwrap_or(0).try_into()).map_err(|_| "max_body must not be negative")?,
+        max_body: size
+            .unwrap_or(0)
+            .try_into()
+            .map_err(|_| "max_body must not be negative")?,
         strip_prefix: fields.boolean("strip_prefix"),
         allow_preflight: fields.boolean("allow_preflight"),
         affinity: fields.boolean("affinity"),

@@ -38,7 +38,9 @@ pub fn service<'a>(
     let mut labels = with_stack(field.context, deploy.deploy.labels("labels"));
     labels.insert(STACK_IMAGE_LABEL.to_owned(), image.clone());
     let (short, mut networks): (Vec<_>, Vec<_>) =
-        (attachments::attachments(name, &deploy, &objects.networks).into_iter()).unzip();
+        attachments::attachments(name, &deploy, &objects.networks)
+            .into_iter()
+            .unzip();
     let mut host = host::host(fields);
     host.devices.extend(deploy.devices());
     if networks.iter().any(|network| network.target == HOST) {
@@ -186,7 +188,11 @@ fn hosts(fields: &Fields<'_>) -> Vec<String> {
     let mut all = Vec::new();
     for (name, field) in given.entries() {
         let addresses = field.one_or_more();
-        all.extend((addresses.iter()).filter_map(|address| entry(address, &format!("{name}="))));
+        all.extend(
+            addresses
+                .iter()
+                .filter_map(|address| entry(address, &format!("{name}="))),
+        );
     }
     all
 }

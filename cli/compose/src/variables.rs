@@ -135,7 +135,8 @@ impl<'a> Substitution<'a> {
         let is_typed = if cast::is_file_mode(&self.path) {
             // Compose reads an octal number and rejects other digits; Docker reads a decimal one.
             let octal = mode::parse(&text, true);
-            if (octal.zip(text.parse::<u32>().ok()))
+            if octal
+                .zip(text.parse::<u32>().ok())
                 .is_some_and(|(octal, decimal)| octal != decimal)
             {
                 let message = "is an octal mode, as in Compose; `docker stack deploy` reads a mode \

@@ -28,7 +28,10 @@ pub fn json(node: &Node) -> serde_json::Value {
             typed.unwrap_or_else(|| escaped(text).into())
         }
         Value::List(items) => items.iter().map(json).collect(),
-        Value::Map(map) => (map.iter().map(|(key, item)| (key.to_string(), json(item)))).collect(),
+        Value::Map(map) => map
+            .iter()
+            .map(|(key, item)| (key.to_string(), json(item)))
+            .collect(),
     }
 }
 

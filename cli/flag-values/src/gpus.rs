@@ -71,7 +71,9 @@ fn is_device_id(text: &str) -> bool {
     let prefix = text.get(..3).unwrap_or_default().to_ascii_lowercase();
     text.contains('=')
         || matches!(prefix.as_str(), "gpu" | "mig")
-        || (text.split_once(':')).is_some_and(|(_, access)| is_device_access(access))
+        || text
+            .split_once(':')
+            .is_some_and(|(_, access)| is_device_access(access))
 }
 
 /// Parses a number of GPUs. "all" becomes -1.

@@ -68,7 +68,8 @@ pub fn mount(text: &str) -> Result<Mount, String> {
                 mount.tmpfs_mode = u32::from_str_radix(&value, 8)
                     .map_err(|_| format!("invalid value for {key}: {value}"))?;
             }
-            "tmpfs-options" => (mount.apply_tmpfs_options(&value))
+            "tmpfs-options" => mount
+                .apply_tmpfs_options(&value)
                 .map_err(|option| format!("invalid tmpfs option {option:?}"))?,
             _ if !mount.volume_options.is_empty() => return Err(AFTER_OPTION.to_owned()),
             _ => return Err(format!("unexpected key '{key}' in '{field}'")),

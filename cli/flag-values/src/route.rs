@@ -106,7 +106,10 @@ pub fn route_field(route: &mut Route, key: &str, value: &str) -> Result<(), Stri
             let header = unquoted.unwrap_or(value).split_once(':');
             let (name, value) = header.ok_or("expected NAME: VALUE")?;
             let headers = &mut route.response_headers;
-            if (headers.insert(name.to_owned(), value.trim().to_owned())).is_some() {
+            if headers
+                .insert(name.to_owned(), value.trim().to_owned())
+                .is_some()
+            {
                 return Err("this header is given twice".to_owned());
             }
         }

@@ -127,7 +127,10 @@ fn edit<T>(path: &Path, change: impl FnOnce(&mut Value) -> Result<T, String>) ->
 /// Creates and locks the file's directory, so that concurrent logins do not undo each other.
 fn lock(path: &Path) -> io::Result<File> {
     let directory = path.parent().unwrap_or(path);
-    (DirBuilder::new().recursive(true).mode(0o700)).create(directory)?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)?;
     let directory = File::open(directory)?;
     // Some network file systems cannot lock a directory. The write is atomic all the same.
     let _ = directory.lock();

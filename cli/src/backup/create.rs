@@ -107,7 +107,10 @@ async fn write_all(
     {
         keep_state(dir).map_err(failed)?;
     }
-    (destination.put(&path, BACKUP_MAGIC, "", state).await).map_err(failed)?;
+    destination
+        .put(&path, BACKUP_MAGIC, "", state)
+        .await
+        .map_err(failed)?;
     record(
         daemon,
         "",

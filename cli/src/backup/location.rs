@@ -114,7 +114,9 @@ pub async fn resolve(
         ("region", "AWS_DEFAULT_REGION"),
     ] {
         if let Some(value) = variable(name) {
-            (address.set_default(option, &value)).map_err(|why| format!("{name}: {why}"))?;
+            address
+                .set_default(option, &value)
+                .map_err(|why| format!("{name}: {why}"))?;
         }
     }
     if let Some(given) = access.credentials()? {
@@ -122,7 +124,11 @@ pub async fn resolve(
     }
     let daemon = connection.ok_or(NO_CREDENTIALS)?;
     // A node that is no manager has no schedule.
-    let schedule = (daemon.cluster().await.ok()).and_then(|cluster| cluster.backup_schedule);
+    let schedule = daemon
+        .cluster()
+        .await
+        .ok()
+        .and_then(|cluster| cluster.backup_schedule);
     let known = schedule.and_then(|schedule| schedule.dir.parse::<Address>().ok());
     if known.is_some_and(|known| address.complete_from(&known)) {
         Ok((address, of_schedule(daemon).await?))

@@ -113,7 +113,10 @@ fn split_off_file(destination: &mut Destination) -> Option<String> {
 }
 
 fn files(all: Inventory) -> Vec<(String, Kind)> {
-    let states = (all.cluster_file.into_iter()).chain(all.states.into_iter().map(|it| it.path));
+    let states = all
+        .cluster_file
+        .into_iter()
+        .chain(all.states.into_iter().map(|it| it.path));
     let states = states.map(|path| (path, Kind::State));
     let volumes = all.volumes.into_iter().map(|it| (it.path, Kind::Volume));
     let images = all.images.into_iter().map(|it| (it.path, Kind::Image));

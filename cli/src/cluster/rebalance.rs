@@ -37,10 +37,11 @@ pub async fn run(flags: Rebalance, daemon: &Daemon) -> Result {
     let RebalanceResponse { moves, skipped } =
         daemon.control().rebalance(request).await?.into_inner();
     if flags.format.is_json(flags.dry_run) {
-        let moves: Value = (moves.iter())
+        let moves: Value = moves.iter()
             .map(|one| json!({"Task": one.task, "From": one.from, "To": one.to, "Reason": one.reason}))
             .collect();
-        let skipped: Value = (skipped.iter())
+        let skipped: Value = skipped
+            .iter()
             .map(|one| json!({"Service": one.service, "Reason": one.reason}))
             .collect();
         return output::json(&json!({"Moves": moves, "Skipped": skipped}));

@@ -150,7 +150,10 @@ async fn write_once(flags: Update, daemon: &Daemon) -> Result<bool> {
     let version = cluster.version();
     let mut spec = cluster.spec.unwrap_or_default();
     let locks = flags.autolock == Some(true) && !spec.autolock;
-    (flags.proxies.change(&mut spec.trusted_proxies, daemon)).await?;
+    flags
+        .proxies
+        .change(&mut spec.trusted_proxies, daemon)
+        .await?;
     change(&mut spec, flags);
     let request = UpdateClusterRequest {
         version,

@@ -93,7 +93,10 @@ fn fixed_values_are_offered() {
         let words: Vec<_> = format!("swarm {line}").split(' ').map(Into::into).collect();
         let last = words.len() - 1;
         let found = clap_complete::engine::complete(&mut command(), words, last, None).unwrap();
-        let found: Vec<_> = (found.iter().map(|one| one.get_value().to_string_lossy())).collect();
+        let found: Vec<_> = found
+            .iter()
+            .map(|one| one.get_value().to_string_lossy())
+            .collect();
         assert_eq!(found.join(" "), expected, "{line}");
     }
 }

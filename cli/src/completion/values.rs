@@ -47,7 +47,9 @@ fn listed(help: &str) -> Vec<String> {
     if quoted.len() < 2 {
         return Vec::new();
     }
-    let choices = (quoted.iter()).filter_map(|choice| choice.split(['<', '[']).next());
+    let choices = quoted
+        .iter()
+        .filter_map(|choice| choice.split(['<', '[']).next());
     choices
         .filter(|choice| choice.starts_with(|first: char| first.is_ascii_lowercase()))
         .map(str::to_owned)

@@ -188,7 +188,10 @@ fn memory(memory: &MemoryStats) -> (f64, f64) {
         .stats
         .as_ref()
         .and_then(|all| all.get("inactive_file"));
-    let used = (memory.usage.unwrap_or(0)).saturating_sub(cache.copied().unwrap_or(0));
+    let used = memory
+        .usage
+        .unwrap_or(0)
+        .saturating_sub(cache.copied().unwrap_or(0));
     (used as f64, memory.limit.unwrap_or(0) as f64)
 }
 

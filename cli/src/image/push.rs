@@ -161,7 +161,10 @@ pub async fn push(
     architectures: &Architectures,
 ) -> Result<PushedImage> {
     let dir = scratch_dir()?;
-    let platform = (options.platform.clone()).unwrap_or_else(|| architectures.usual_platform());
+    let platform = options
+        .platform
+        .clone()
+        .unwrap_or_else(|| architectures.usual_platform());
     let (path, quiet) = (dir.path().to_owned(), options.quiet);
     let bundles = tokio::task::spawn_blocking(move || match source {
         Source::Docker(image) => docker::save(&tagged(&image), &path, &platform, quiet),

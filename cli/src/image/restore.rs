@@ -23,7 +23,9 @@ pub async fn restore(daemon: &Daemon, image: &ClusterImage, archive: &Path) -> R
         Bundle::read_file(file, &path, &scratch, "linux/amd64")
     });
     let bundles = bundles.await.map_err(|error| error.to_string())??;
-    let bundle = (bundles.iter()).find(|it| digest_of(&it.manifest) == image.digest);
+    let bundle = bundles
+        .iter()
+        .find(|it| digest_of(&it.manifest) == image.digest);
     let bundle = bundle.ok_or_else(|| {
         format!(
             "the backup of {} is damaged or has another image: push the image again",

@@ -132,7 +132,9 @@ impl Batch {
     }
 
     pub fn copies(&self, place: &Place, volume: &str) -> bool {
-        (self.volumes.iter()).any(|it| it.name == volume && it.place == *place)
+        self.volumes
+            .iter()
+            .any(|it| it.name == volume && it.place == *place)
     }
 
     pub fn skip(&mut self, kind: &str, name: &str) {

@@ -62,7 +62,10 @@ pub async fn survey_images(daemon: &Daemon, snapshot: &Snapshot) -> Survey {
         found.is_ok_and(|it| it.existed).then_some(copy.id)
     };
     let local = snapshot.hosts.iter().flat_map(|host| {
-        let images = (host.images.iter()).filter(|it| versions::local_tags(it).next().is_some());
+        let images = host
+            .images
+            .iter()
+            .filter(|it| versions::local_tags(it).next().is_some());
         images.map(move |image| (host, image))
     });
     let found = stream::iter(local)

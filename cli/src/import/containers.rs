@@ -44,7 +44,12 @@ pub fn last<'a>(hosts: &'a [Host], source: &Source) -> Vec<Last<'a>> {
     for host in hosts {
         let stopped = host.stopped.iter().filter(|_| has_stopped);
         let mut seen = BTreeSet::new();
-        for container in (host.containers.iter().chain(stopped)).filter(|it| !is_standalone(it)) {
+        for container in host
+            .containers
+            .iter()
+            .chain(stopped)
+            .filter(|it| !is_standalone(it))
+        {
             // The name is SERVICE.SLOT.TASK, with the node's ID for a global service's slot.
             let name = container.name().trim_start_matches(KEEPER);
             let rest = name.strip_prefix(&prefix);

@@ -62,7 +62,10 @@ pub async fn image(
         share_as: copy.share_as.clone().unwrap_or_default(),
     };
     let response = daemon.docker_import().import_image(request).await;
-    let failed = |status| (copy.place).failed(&format!("cannot copy image {}", copy.image), status);
+    let failed = |status| {
+        copy.place
+            .failed(&format!("cannot copy image {}", copy.image), status)
+    };
     Ok(response.map_err(failed)?.into_inner())
 }
 

@@ -44,7 +44,9 @@ pub async fn check(daemon: &Daemon, nodes: &[Node], batch: &mut Batch) {
                     .problems
                     .extend(copy::objection(volume, volume.outcome));
                 let name = format!("volume {} on {}", volume.name, volume.place.hostname);
-                (batch.warnings).extend(found.warnings.iter().map(|it| format!("{name}: {it}")));
+                batch
+                    .warnings
+                    .extend(found.warnings.iter().map(|it| format!("{name}: {it}")));
             }
             Err(failure) => batch.refuse(failure.reason()),
         }
@@ -54,7 +56,8 @@ pub async fn check(daemon: &Daemon, nodes: &[Node], batch: &mut Batch) {
         match copy::image(daemon, copy, true).await {
             Ok(found) => {
                 let node = &copy.place.hostname;
-                (batch.warnings)
+                batch
+                    .warnings
                     .extend(found.warnings.iter().map(|it| format!("node {node}: {it}")));
             }
             Err(failure) => drop(batch.problems.insert(failure.reason())),
@@ -92,7 +95,11 @@ async fn try_deployment(daemon: &Daemon, nodes: &[Node], batch: &Batch) -> Vec<S
         data: Bytes::from_static(b"not read yet"),
         ..spec.clone()
     });
-    let objects: Vec<Part> = (batch.networks.iter().cloned().map(Part::Network))
+    let objects: Vec<Part> = batch
+        .networks
+        .iter()
+        .cloned()
+        .map(Part::Network)
         .chain(secrets.map(Part::Secret))
         .chain(batch.configs.iter().cloned().map(Part::Config))
         .collect();
@@ -111,10 +118,10 @@ async fn try_deployment(daemon: &Daemon, nodes: &[Node], batch: &Batch) -> Vec<S
     let objection = async |services: &[(&str, Part)]| {
         let stack = services.first().map_or(TRIAL_STACK, |(stack, _)| stack);
         let parts = objects.iter().chain(services.iter().map(|(_, part)| part));
-        (send(daemon, stack, parts.cloned().collect(), true)
+        send(daemon, stack, parts.cloned().collect(), true)
             .await
-            .err())
-        .map(|it| it.reason())
+            .err()
+            .map(|it| it.reason())
     };
     let Some(first) = objection(&services).await else {
         return Vec::new();
@@ -130,7 +137,9 @@ async fn try_deployment(daemon: &Daemon, nodes: &[Node], batch: &Batch) -> Vec<S
 /// Returns a node on which a program listens on this ingress port.
 fn holder<'a>(nodes: &'a [Node], port: &PortConfig) -> Option<&'a Node> {
     let is_ingress = port.publish_mode() == PublishMode::Ingress;
-    (nodes.iter()).find(|node| is_ingress && node.program_at(port).is_some())
+    nodes
+        .iter()
+        .find(|node| is_ingress && node.program_at(port).is_some())
 }
 
 /// Sends a deployment, and returns what the managers have made of it.
@@ -184,7 +193,10 @@ async fn add_labels(daemon: &Daemon, labels: &NodeLabels) -> Result {
     };
     let node = daemon.control().get_node(request).await?.into_inner();
     let mut spec = node.spec.clone().unwrap_or_default();
-    (spec.annotations.get_or_insert_default().labels).extend(labels.added.clone());
+    spec.annotations
+        .get_or_insert_default()
+        .labels
+        .extend(labels.added.clone());
     let request = UpdateNodeRequest {
         version: node.version(),
         node_id: node.id,
@@ -244,7 +256,10 @@ pub async fn create_services(
         if here.iter().any(|other| other.name() == name) {
             return Err(format!("service {name} has been created here meanwhile").into());
         }
-        (stacks.entry(service.source.stack()).or_default()).push(service.spec.clone());
+        stacks
+            .entry(service.source.stack())
+            .or_default()
+            .push(service.spec.clone());
     }
     let announce = |spec: &ServiceSpec| {
         say(&format!("Creating service {}", spec.name()));
@@ -253,7 +268,11 @@ pub async fn create_services(
     for spec in stacks.remove(&None).unwrap_or_default() {
         let name = announce(&spec);
         let request = CreateServiceRequest { spec: Some(spec) };
-        let done = (daemon.control().create_service(request).await).map_err(Failure::from);
+        let done = daemon
+            .control()
+            .create_service(request)
+            .await
+            .map_err(Failure::from);
         created.extend(done.as_ref().err().is_none_or(is_unclear).then_some(name));
         done?;
     }
@@ -265,7 +284,9 @@ pub async fn create_services(
             created.extend(names);
         }
         let plan = done?;
-        let new = (plan.steps.iter())
+        let new = plan
+            .steps
+            .iter()
             .filter(|it| it.kind() == ObjectKind::Service && it.action() == StackAction::Create);
         created.extend(new.map(|step| step.name.clone()));
         plan.warnings.iter().for_each(|text| output::warn(text));

@@ -81,11 +81,15 @@ impl<'a> Docker<'a> {
             let json = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
             read(json).map_err(|error| error.to_string())
         };
-        (body.map(parse).transpose()).map_err(|why| self.error("GET", path, &why))
+        body.map(parse)
+            .transpose()
+            .map_err(|why| self.error("GET", path, &why))
     }
 
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        (self.find(path).await?).ok_or_else(|| self.error("GET", path, "not found"))
+        self.find(path)
+            .await?
+            .ok_or_else(|| self.error("GET", path, "not found"))
     }
 
     pub async fn post(&self, path: &str, body: &Value) -> Result<Bytes> {

@@ -115,5 +115,7 @@ pub async fn stop_here(daemon: &Daemon, names: &BTreeSet<String>) -> Result {
         }
         Ok(lines)
     };
-    (daemon.follow(&[ObjectKind::Task, ObjectKind::Node], true, pending)).await
+    daemon
+        .follow(&[ObjectKind::Task, ObjectKind::Node], true, pending)
+        .await
 }

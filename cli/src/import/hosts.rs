@@ -36,8 +36,15 @@ impl Host {
 
     /// Whether our node on the host is ready and active.
     pub fn takes_tasks_here(&self) -> bool {
-        (self.node.status.iter()).any(|it| it.state() == NodeState::Ready)
-            && (self.node.spec.iter()).any(|it| it.availability() == NodeAvailability::Active)
+        self.node
+            .status
+            .iter()
+            .any(|it| it.state() == NodeState::Ready)
+            && self
+                .node
+                .spec
+                .iter()
+                .any(|it| it.availability() == NodeAvailability::Active)
     }
 
     pub fn volume(&self, name: &str) -> Option<&Volume> {
@@ -77,7 +84,9 @@ pub fn pair(
     let mut hosts: Vec<Host> = theirs.into_iter().map(host).collect();
     let mut free: Vec<&Node> = ours.iter().collect();
     for (from, to) in &flags.map {
-        let host = (hosts.iter_mut()).find(|host| !host.is_matched() && host.is_called(from));
+        let host = hosts
+            .iter_mut()
+            .find(|host| !host.is_matched() && host.is_called(from));
         let host = host.ok_or(format!(
             "--map: Docker has no node {from}, or it is mapped twice"
         ))?;
@@ -122,7 +131,10 @@ fn locate(host: &mut Host, own_id: &str, flags: &Import) {
             "Docker node {name} matches no node here: run `swarm join` on it, or use --map {name}=NODE"
         ));
     }
-    let socket = (flags.node_socket.iter()).rfind(|(node, _)| host.is_called(node));
+    let socket = flags
+        .node_socket
+        .iter()
+        .rfind(|(node, _)| host.is_called(node));
     let socket = socket.map_or(&flags.from, |(_, socket)| socket).clone();
     let node_id = Some(host.node.id.clone()).filter(|id| id != own_id);
     host.place = Place {

@@ -108,7 +108,9 @@ impl Task {
 
     /// Returns the ID of the task's container, if its node has created one.
     pub fn container_id(&self) -> Option<&str> {
-        (self.status["ContainerStatus"]["ContainerID"].as_str()).filter(|id| !id.is_empty())
+        self.status["ContainerStatus"]["ContainerID"]
+            .as_str()
+            .filter(|id| !id.is_empty())
     }
 
     /// Whether the task's container was started, and so may have written to its volumes.

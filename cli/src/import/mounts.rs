@@ -88,7 +88,11 @@ fn expand(source: &Source, mount: &v1::Mount, slot: u64, host: &Host, names: [&s
         name: source.name().to_owned(),
         labels: read(source.spec["Labels"].clone()).unwrap_or_default(),
     };
-    let platform = (host.node.description.as_ref()).and_then(|it| it.platform.as_ref());
+    let platform = host
+        .node
+        .description
+        .as_ref()
+        .and_then(|it| it.platform.as_ref());
     let values = Placeholders {
         service_id,
         service: Some(&service),
@@ -99,7 +103,9 @@ fn expand(source: &Source, mount: &v1::Mount, slot: u64, host: &Host, names: [&s
         architecture: platform.map_or("", |it| &it.architecture),
         os: platform.map_or("", |it| &it.os),
     };
-    (values.expand(&mount.source, SPEC_MAX)).unwrap_or_else(|| mount.source.clone())
+    values
+        .expand(&mount.source, SPEC_MAX)
+        .unwrap_or_else(|| mount.source.clone())
 }
 
 /// A volume that exists on a host, and that a service mounts or may mount there.
@@ -121,7 +127,9 @@ impl Use<'_> {
 /// Returns the volumes that the service uses: those on the nodes where its slots last ran, and
 /// those with options on any node, which may all be the same storage.
 pub fn uses<'a>(hosts: &'a [Host], source: &Source) -> Vec<Use<'a>> {
-    let mut slots: Vec<_> = (source.slots.iter())
+    let mut slots: Vec<_> = source
+        .slots
+        .iter()
         .map(|(slot, node)| (*slot, node.as_ref()))
         .collect();
     if source.is_global() {

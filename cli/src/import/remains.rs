@@ -193,7 +193,8 @@ impl Remains {
     fn add_binds(&mut self, snapshot: &Snapshot, survey: &Survey) {
         let mut add = |path: &str, user: String, remedy: &str| {
             if snapshot.hosts.iter().any(|host| is_in_docker(host, path)) {
-                (self.needed).insert(format!("bind {path}: {user} uses it here; {remedy}"));
+                self.needed
+                    .insert(format!("bind {path}: {user} uses it here; {remedy}"));
             }
         };
         for service in &snapshot.here.services {

@@ -42,9 +42,24 @@ fn steps(batch: &Batch) -> Vec<String> {
         let labels = Vec::from_iter(labels).join(", ");
         steps.push(format!("node {}: labels {labels}", node.place.hostname));
     }
-    steps.extend((batch.networks.iter()).map(|spec| format!("network {}", spec.name())));
-    steps.extend((batch.configs.iter()).map(|spec| format!("config {}", spec.name())));
-    steps.extend((batch.secrets.iter()).map(|(_, spec)| format!("secret {}", spec.name())));
+    steps.extend(
+        batch
+            .networks
+            .iter()
+            .map(|spec| format!("network {}", spec.name())),
+    );
+    steps.extend(
+        batch
+            .configs
+            .iter()
+            .map(|spec| format!("config {}", spec.name())),
+    );
+    steps.extend(
+        batch
+            .secrets
+            .iter()
+            .map(|(_, spec)| format!("secret {}", spec.name())),
+    );
     for copy in &batch.images {
         let (image, node) = (&copy.image, &copy.place.hostname);
         steps.push(match &copy.share_as {

@@ -37,7 +37,8 @@ impl Revert {
         let mut here: BTreeSet<String> = jobs.map(|it| it.name().to_owned()).collect();
         here.extend(in_docker.iter().cloned());
         // A stack may have got further services here, which use its ports and volumes.
-        let stacks: BTreeSet<&str> = (stopped().filter_map(|source| source.stack()))
+        let stacks: BTreeSet<&str> = stopped()
+            .filter_map(|source| source.stack())
             .filter(|stack| groups.iter().any(|group| group.stacks.contains(*stack)))
             .collect();
         let further = stacks.iter().flat_map(|it| snapshot.here.services_of(it));
@@ -46,7 +47,10 @@ impl Revert {
             .flat_map(|it| mounts::uses(&snapshot.hosts, it))
             .collect();
         let mut warnings = BTreeSet::new();
-        let imported = (snapshot.services.iter()).filter(|it| it.is_changed && snapshot.has(it));
+        let imported = snapshot
+            .services
+            .iter()
+            .filter(|it| it.is_changed && snapshot.has(it));
         for staying in imported.filter(|it| !here.contains(it.name())) {
             let mut shared = mounts::uses(&snapshot.hosts, staying);
             shared.retain(|theirs| uses.iter().any(|it| it.conflicts_with(theirs)));
@@ -115,7 +119,13 @@ impl Revert {
             return;
         };
         let is_down = |node: &&Node| node.state() == NodeState::Down;
-        for node in (snapshot.here.nodes.iter().filter(is_down)).filter(|_| snapshot.has(source)) {
+        for node in snapshot
+            .here
+            .nodes
+            .iter()
+            .filter(is_down)
+            .filter(|_| snapshot.has(source))
+        {
             let (name, node, data) = (source.name(), node.hostname(), &shared.source);
             self.problems.insert(format!(
                 "node {node} is down here, and {name} may still write to {data} there: start its swarmd, or switch the host off and run `swarm node rm {node}`"
@@ -127,7 +137,10 @@ impl Revert {
     fn check_volumes(&mut self, snapshot: &Snapshot, source: &Source) {
         let mut local = mounts::lasting(source);
         local.retain(is_local);
-        let homes = (source.slots.iter()).filter_map(|(slot, id)| Some((*slot, id.as_ref()?)));
+        let homes = source
+            .slots
+            .iter()
+            .filter_map(|(slot, id)| Some((*slot, id.as_ref()?)));
         for (slot, id) in homes.filter(|_| !local.is_empty()) {
             let user = format!("{}.{slot}", source.name());
             let Some(host) = snapshot.host(id) else {
@@ -157,7 +170,8 @@ impl Revert {
                 } else {
                     continue;
                 };
-                (self.problems).insert(format!("{user} needs volume {name} on {node}, but {why}"));
+                self.problems
+                    .insert(format!("{user} needs volume {name} on {node}, but {why}"));
             }
         }
     }

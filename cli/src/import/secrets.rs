@@ -78,7 +78,9 @@ pub async fn read(
     let service: Value = manager.get(&format!("/services/{SECRET_READER}")).await?;
     let started = poll(TIMEOUT, async || {
         let tasks: Vec<Task> = manager.get("/tasks").await?;
-        let task = (tasks.into_iter()).find(|task| service["ID"] == task.service_id.as_str());
+        let task = tasks
+            .into_iter()
+            .find(|task| service["ID"] == task.service_id.as_str());
         let task = task.unwrap_or_default();
         let why = format!(
             "Docker's task that reads the secrets does not run: {}; create them with `swarm secret create` instead",
@@ -153,7 +155,7 @@ pub async fn clean_up(manager: Docker<'_>, hosts: &[Host]) -> Result {
     for host in hosts.iter().filter(|host| host.unavailable.is_none()) {
         let docker = manager.at(&host.place);
         // Docker refuses until the task's container is gone.
-        let remove = async || Ok((docker.delete(&image).await).map_err(|it| it.reason()));
+        let remove = async || Ok(docker.delete(&image).await.map_err(|it| it.reason()));
         poll(TIMEOUT, remove).await?;
     }
     Ok(())

@@ -42,7 +42,10 @@ impl Group {
     }
 
     pub fn sources<'a>(&self, snapshot: &'a Snapshot) -> impl Iterator<Item = &'a Source> {
-        (snapshot.services.iter()).filter(|source| self.services.contains(source.name()))
+        snapshot
+            .services
+            .iter()
+            .filter(|source| self.services.contains(source.name()))
     }
 
     /// Returns the volumes of the services that are still to be imported.
@@ -135,7 +138,11 @@ fn other_volumes(
     let mounted: BTreeSet<String> = uses.map(|one| one.name).collect();
     let is_here = |name: &&String| snapshot.here.volumes.iter().any(|it| it.name() == *name);
     let in_docker = |name: &&String| snapshot.hosts.iter().any(|it| it.volume(name).is_some());
-    if let Some(name) = (flags.keep_volume.iter()).find(|it| !is_here(it) && !in_docker(it)) {
+    if let Some(name) = flags
+        .keep_volume
+        .iter()
+        .find(|it| !is_here(it) && !in_docker(it))
+    {
         return Err(format!("--keep-volume: there is no volume {name}"));
     }
     let mut others = BTreeSet::new();

@@ -177,7 +177,10 @@ impl Snapshot {
 
     /// Asks the registries for the images of these services, unless they exist here already.
     pub async fn resolve_images(&mut self, daemon: &Daemon, names: &BTreeSet<String>, auth: bool) {
-        let wanted = (self.services.iter()).filter(|it| names.contains(it.name()) && !self.has(it));
+        let wanted = self
+            .services
+            .iter()
+            .filter(|it| names.contains(it.name()) && !self.has(it));
         let images = BTreeSet::from_iter(wanted.map(|it| versions::pinned(&self.hosts, it)));
         let resolve = async |image: String| {
             let auth = auth.then(|| auth::for_image(&image)).flatten();
@@ -192,7 +195,10 @@ impl Snapshot {
 
     /// Whether this cluster has a service with the name of Docker's.
     pub fn has(&self, source: &Source) -> bool {
-        (self.here.services.iter()).any(|service| service.name() == source.name())
+        self.here
+            .services
+            .iter()
+            .any(|service| service.name() == source.name())
     }
 
     pub fn host(&self, docker_id: &str) -> Option<&Host> {
@@ -280,8 +286,9 @@ async fn read_host(daemon: &Daemon, host: &mut Host) -> Result {
     (host.containers, host.stopped) = containers.into_iter().partition(runs);
     let text = |key: &str| info[key].as_str().unwrap_or_default().to_owned();
     (host.engine_id, host.root_dir) = (text("ID"), text("DockerRootDir"));
-    host.has_containerd_store =
-        (info["DriverStatus"].to_string()).contains("io.containerd.snapshotter");
+    host.has_containerd_store = info["DriverStatus"]
+        .to_string()
+        .contains("io.containerd.snapshotter");
     Ok(())
 }
 

@@ -131,7 +131,8 @@ impl Source {
 
     fn lacks_tasks(&self, tasks: &[&Task]) -> bool {
         if self.is_global() {
-            (tasks.iter())
+            tasks
+                .iter()
                 .any(|it| matches!(&*it.desired_state, "ready" | "running") && !it.is_serving())
         } else {
             (tasks.iter().filter(|it| it.is_serving()).count() as u64) < self.replicas()
@@ -149,7 +150,11 @@ impl Source {
 
     fn restore(&mut self, saved: Saved) {
         let constraints = &self.spec["TaskTemplate"]["Placement"]["Constraints"];
-        let has = |text| (constraints.as_array()).is_some_and(|all| all.contains(&json!(text)));
+        let has = |text| {
+            constraints
+                .as_array()
+                .is_some_and(|all| all.contains(&json!(text)))
+        };
         let (is_excluded, is_returning) = (has(NO_NODE), has(RETURNING));
         if is_excluded || is_returning {
             set(&mut self.spec["TaskTemplate"], "Placement", saved.placement);
@@ -222,7 +227,9 @@ impl Source {
             spec["Mode"] = json!({"Replicated": {"Replicas": replicas}});
             let constraints = &mut spec["TaskTemplate"]["Placement"]["Constraints"];
             let mut all = constraints.as_array().cloned().unwrap_or_default();
-            let others = (nodes.iter()).filter(|id| !homes[..replicas as usize].contains(id));
+            let others = nodes
+                .iter()
+                .filter(|id| !homes[..replicas as usize].contains(id));
             all.extend(others.map(|id| json!(format!("node.id!={id}"))));
             all.push(RETURNING.into());
             *constraints = all.into();
@@ -280,7 +287,9 @@ impl Source {
     }
 
     pub fn image(&self) -> &str {
-        (self.spec["TaskTemplate"]["ContainerSpec"]["Image"].as_str()).unwrap_or_default()
+        self.spec["TaskTemplate"]["ContainerSpec"]["Image"]
+            .as_str()
+            .unwrap_or_default()
     }
 
     /// Returns the IDs or names of the networks that the service is attached to.
@@ -304,7 +313,9 @@ impl Source {
 
     /// Returns the number of replicas; 1 for other modes.
     pub fn replicas(&self) -> u64 {
-        (self.spec["Mode"]["Replicated"]["Replicas"].as_u64()).unwrap_or(1)
+        self.spec["Mode"]["Replicated"]["Replicas"]
+            .as_u64()
+            .unwrap_or(1)
     }
 
     /// Whether Docker runs tasks of the service, or may start one at any time.
@@ -364,9 +375,11 @@ fn slots(tasks: &[&Task], count: u64) -> BTreeMap<u64, Option<String>> {
     tasks.retain(|task| task.desired_state != "remove");
     tasks.sort_by_key(|task| Reverse((task.desired_state != "shutdown", task.created())));
     let last_node = |slot: u64| {
-        let ran = (tasks.iter()).filter(|task| task.slot == slot && task.has_run());
+        let ran = tasks
+            .iter()
+            .filter(|task| task.slot == slot && task.has_run());
         // After a failed start-first update, the older task is the one that still runs.
-        (ran.max_by_key(|task| (task.is_serving(), task.created())))
+        ran.max_by_key(|task| (task.is_serving(), task.created()))
             .map(|task| task.node_id.clone())
     };
     let mut slots = BTreeMap::new();

@@ -23,7 +23,8 @@ pub fn pinned(hosts: &[Host], source: &Source) -> String {
         let known = images
             .filter(|it| it.id == *id)
             .flat_map(|it| &it.repo_digests);
-        (known.filter_map(|text| ImageRef::parse(text).ok()))
+        known
+            .filter_map(|text| ImageRef::parse(text).ok())
             .filter(|it| (it.registry(), it.repository()) == (named.registry(), named.repository()))
             .filter_map(|it| it.digest().map(str::to_owned))
             .collect()
@@ -43,12 +44,18 @@ pub fn local_id<'a>(hosts: &[Host], source: &'a Source) -> Option<&'a str> {
 }
 
 pub fn was_pulled(image: &Image) -> bool {
-    (image.repo_digests.iter()).any(|digest| !digest.starts_with("<none>"))
+    image
+        .repo_digests
+        .iter()
+        .any(|digest| !digest.starts_with("<none>"))
 }
 
 /// Returns the tags of an image that was built or loaded on its host; none for other images.
 pub fn local_tags(image: &Image) -> impl Iterator<Item = &String> {
-    (image.repo_tags.iter()).filter(|tag| !tag.starts_with("<none>") && !was_pulled(image))
+    image
+        .repo_tags
+        .iter()
+        .filter(|tag| !tag.starts_with("<none>") && !was_pulled(image))
 }
 
 /// Whether `name` is the image's ID, or a prefix of it.

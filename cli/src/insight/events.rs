@@ -96,7 +96,8 @@ fn filters(given: &[String]) -> std::result::Result<ParsedFilters, String> {
 /// sends the events that match any value.
 fn matches_each_key(event: &Happening, keys: &[Vec<String>]) -> bool {
     let is_about = |wanted: &String| event.is_about(wanted);
-    (keys.iter()).all(|values| values.is_empty() || values.iter().any(is_about))
+    keys.iter()
+        .all(|values| values.is_empty() || values.iter().any(is_about))
 }
 
 /// Parses a `--format` flag whose only value is "json".

@@ -36,7 +36,7 @@ pub fn advice_lines(advice: &str) -> Vec<String> {
 /// Converts findings to JSON.
 pub fn as_json(findings: &[Finding]) -> Value {
     let one = |finding: &Finding| {
-        let affected = (finding.affected.iter()).map(
+        let affected = finding.affected.iter().map(
             |object| json!({"Kind": object.kind().word(), "ID": object.id, "Name": object.name}),
         );
         json!({

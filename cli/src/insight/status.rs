@@ -47,7 +47,7 @@ pub async fn run(flags: Status, daemon: &Daemon) -> Result {
 fn as_json(report: &Report) -> serde_json::Value {
     let mut severities = report.findings.iter().map(Finding::severity);
     let millis = |micros: u64| micros as f64 / 1000.0;
-    let round_trips: Vec<_> = (report.manager_round_trips.iter()).map(|to| {
+    let round_trips: Vec<_> = report.manager_round_trips.iter().map(|to| {
 json!({"NodeID": to.node_id, "Hostname": to.hostname, "Millis": millis(to.micros)})
 }).collect();
     json!({
@@ -111,7 +111,9 @@ fn distant_workers(report: &Report) -> Option<String> {
             manager => format!("{name} {millis} ms to {manager}"),
         }
     };
-    let mut distant = (report.worker_round_trips.iter())
+    let mut distant = report
+        .worker_round_trips
+        .iter()
         .filter(|worker| u64::from(worker.micros) >= ROUND_TRIP_SHOWN);
     let mut shown: Vec<String> = distant.by_ref().take(WORKERS_SHOWN).map(describe).collect();
     let more = distant.count();
@@ -212,7 +214,9 @@ fn add_finding(text: &mut Text, finding: &Finding) {
     for line in &finding.details {
         text.line(&format!("      {line}"));
     }
-    let services: Vec<&str> = (finding.affected.iter())
+    let services: Vec<&str> = finding
+        .affected
+        .iter()
         .filter(|object| object.kind() == ObjectKind::Service)
         .map(|service| service.name.as_str())
         .filter(|name| subject.strip_prefix("service ") != Some(name))

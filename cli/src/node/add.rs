@@ -98,7 +98,9 @@ pub async fn run(flags: Add, target: &Target) -> Result {
     let (manager, roles) = plan(&flags, &machines, selected.as_ref())?;
     let is_encrypted = match cluster.as_ref().zip(manager) {
         Some((cluster, (daemon, _))) => will_encrypt(&flags, cluster, daemon, &survey).await?,
-        None => (flags.encrypt_overlays).unwrap_or_else(|| survey.is_exposed()),
+        None => flags
+            .encrypt_overlays
+            .unwrap_or_else(|| survey.is_exposed()),
     };
     // The port test may have found a NAT that the managers cannot see.
     let encrypt_overlays = flags.encrypt_overlays.or(is_encrypted.then_some(true));

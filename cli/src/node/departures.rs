@@ -49,11 +49,15 @@ impl Departure<'_> {
     /// Returns the names of the volumes that tie the task to `node`, and that are not moving.
     fn volumes(&self, node: &Node, records: &Inventory) -> Vec<String> {
         let task = self.old;
-        let names = (task.recorded_mounts()).filter_map(|mount| task.volume_name_on(mount, node));
+        let names = task
+            .recorded_mounts()
+            .filter_map(|mount| task.volume_name_on(mount, node));
         let is_held = |name: &String| {
             if !node.volumes_recorded && !name.starts_with('/') {
                 // Without records, only the scheduler knows whether volumes are the obstacle.
-                return (self.new).is_some_and(|new| new.diagnosis().cause().is_volume_affinity());
+                return self
+                    .new
+                    .is_some_and(|new| new.diagnosis().cause().is_volume_affinity());
             }
             records.volumes.iter().any(|volume: &ClusterVolume| {
                 (volume.name(), volume.scope()) == (name.as_str(), VolumeScope::Local)
@@ -103,7 +107,7 @@ pub async fn wait_until_gone(
                 .iter()
                 .any(|new| succeeds(new, old) && created(new) > created(old))
         };
-        (replaced.borrow_mut()).extend(
+        replaced.borrow_mut().extend(
             replicas
                 .iter()
                 .filter(has_successor)

@@ -56,8 +56,9 @@ pub(super) async fn forget(daemon: &Daemon, former: &[Node], all: bool) -> Resul
     let nodes = retry::across_failover(async || inventory::nodes(daemon).await).await?;
     let lost = former.iter().filter_map(|it| nodes.get(&it.id));
     for node in lost.filter(|it| it.state() == NodeState::Down) {
-        let is_replaced =
-            (nodes.values()).any(|it| it.is_ready() && it.hostname() == node.hostname());
+        let is_replaced = nodes
+            .values()
+            .any(|it| it.is_ready() && it.hostname() == node.hostname());
         if !all && !is_replaced {
             continue;
         }
@@ -118,7 +119,10 @@ pub(super) async fn label(daemon: &Daemon, former: &[Node]) -> Result {
 }
 
 fn labels_of(node: &Node) -> impl Iterator<Item = (&String, &String)> {
-    (node.spec.iter().flat_map(|it| &it.annotations)).flat_map(|it| &it.labels)
+    node.spec
+        .iter()
+        .flat_map(|it| &it.annotations)
+        .flat_map(|it| &it.labels)
 }
 
 /// Promotes the Ready nodes whose namesakes were managers, and waits until they are. A change of role

@@ -151,7 +151,12 @@ fn adopted_lines(found: &Adopted, dry_run: bool) -> Vec<String> {
     };
     let (objects, nodes) = (counted(&found.objects), found.nodes.join(" "));
     let mut lines = vec![format!("{verb} {objects}. Nodes: {nodes}")];
-    lines.extend((found.missing.iter()).map(|node| format!("Missing: node {node}")));
+    lines.extend(
+        found
+            .missing
+            .iter()
+            .map(|node| format!("Missing: node {node}")),
+    );
     for (title, items) in [
         (absent, &found.lost),
         ("Without data", &found.without_data),

@@ -79,15 +79,21 @@ pub(super) async fn run(
         let list = if has_failed { &mut down } else { &mut omitted };
         list.push(format!("service {name}: it {why}"));
     }
-    let meant = (services.iter()).filter(|it| !it.is_job() && !skipped.contains_key(it.name()));
+    let meant = services
+        .iter()
+        .filter(|it| !it.is_job() && !skipped.contains_key(it.name()));
     let assessed = await_verdicts(daemon, meant.collect(), running, &mut errors).await;
-    let (up, failing): (Vec<_>, Vec<_>) =
-        (assessed.iter()).partition(|it| it.verdict() == RunVerdict::Runs || it.verifying);
+    let (up, failing): (Vec<_>, Vec<_>) = assessed
+        .iter()
+        .partition(|it| it.verdict() == RunVerdict::Runs || it.verifying);
     down.extend(failing.iter().map(|it| format!("service {}", it.text)));
     let state = time_of(&archive.destination, path).map(|it| format!(" from {}", ago(it)));
     let mut back = vec![format!("state {path}{}", state.unwrap_or_default())];
     back.extend(
-        (outcome.restored.iter()).map(|it| format!("volume {} from {}", it.name, ago(it.time))),
+        outcome
+            .restored
+            .iter()
+            .map(|it| format!("volume {} from {}", it.name, ago(it.time))),
     );
     back.extend(up.iter().map(|it| format!("service {}", it.text)));
     section("Came back:", &back)?;
@@ -150,10 +156,15 @@ async fn skipped(
     };
     let mut skipped = rehearsal.skipped();
     for service in services {
-        if (outcome.failed.iter().chain(&outcome.hostless))
+        if outcome
+            .failed
+            .iter()
+            .chain(&outcome.hostless)
             .any(|it| it.service_name == service.name())
         {
-            (skipped.entry(service.name())).or_insert_with(|| "lacks a volume here".to_owned());
+            skipped
+                .entry(service.name())
+                .or_insert_with(|| "lacks a volume here".to_owned());
         }
     }
     rehearsal.add_dependents(&mut skipped);

@@ -305,7 +305,9 @@ fn has_several(nodes: &[Node]) -> bool {
 /// Returns the nodes of the last state that has several, if a later epoch has continued from it.
 fn nodes_before_restore(inspected: &[Inspected]) -> Option<Vec<Node>> {
     let is_continued = |point: HistoryPoint| {
-        (inspected.iter().map(Inspected::point))
+        inspected
+            .iter()
+            .map(Inspected::point)
             .any(|it| it.epoch > point.epoch && it.has_seen(&point))
     };
     let several = inspected

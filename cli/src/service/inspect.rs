@@ -203,7 +203,7 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
     let wanted = task.resources.unwrap_or_default();
     // The PID limit is printed under "Limits", so it needs that heading even without other limits.
     let has_pids = wanted.pids_limit > 0;
-    let limits = (wanted.limits).or_else(|| has_pids.then(Resources::default));
+    let limits = wanted.limits.or_else(|| has_pids.then(Resources::default));
     if limits.is_some() || wanted.reservations.is_some() {
         out.head("Resources");
         resources(&mut out, "Reservations", wanted.reservations.as_ref());

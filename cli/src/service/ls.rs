@@ -69,7 +69,8 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
     }
     services.sort_by(|a, b| a.name().cmp(b.name()));
     let problems = problems(&findings);
-    let rows: Vec<_> = (services.iter())
+    let rows: Vec<_> = services
+        .iter()
         .map(|service| {
             let codes = problems
                 .get(service.id.as_str())

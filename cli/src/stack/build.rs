@@ -37,7 +37,7 @@ pub async fn possible(daemon: &Daemon, mut builds: ByService<Build>) -> Result<B
     builds.retain(|_, build| {
         let missing = build.directory().filter(|path| !path.is_dir());
         let missing = missing.map(|path| format!("the directory {} does not exist", path.display()));
-        let pinned = (build.image.contains('@')).then(|| "`image` has a digest".to_owned());
+        let pinned = build.image.contains('@').then(|| "`image` has a digest".to_owned());
         let Some(why) = pinned.or(missing).or(obstacle.clone()) else {
             return true;
         };
@@ -115,7 +115,10 @@ async fn one(
     if !quiet {
         output::warn(&format!("Building {}", build.image));
     }
-    let platform = (build.platform.clone()).unwrap_or_else(|| architectures.usual_platform());
+    let platform = build
+        .platform
+        .clone()
+        .unwrap_or_else(|| architectures.usual_platform());
     let wanted = build.clone();
     let built = tokio::task::spawn_blocking(move || docker::build(&wanted, &platform, quiet));
     activity::hidden(built)
@@ -143,7 +146,10 @@ async fn one(
 /// Makes a service run the image that was pushed for it.
 pub fn apply(spec: &mut ServiceSpec, pushed: &PushedImage) {
     let task = spec.task.get_or_insert_default();
-    (task.container.get_or_insert_default().image).clone_from(&pushed.image);
+    task.container
+        .get_or_insert_default()
+        .image
+        .clone_from(&pushed.image);
     task.placement.get_or_insert_default().platforms = Vec::from_iter(pushed.platform.clone());
 }
 

@@ -30,7 +30,9 @@ pub fn keep(old: &ServiceSpec, new: &mut ServiceSpec, names: &dyn NetworkNames) 
     if let (Some(old), Some(new)) = (&old.annotations, &mut new.annotations)
         && let Some(nodes) = old.labels.get(SLOT_NODES)
     {
-        (new.labels.entry(SLOT_NODES.to_owned())).or_insert_with(|| nodes.clone());
+        new.labels
+            .entry(SLOT_NODES.to_owned())
+            .or_insert_with(|| nodes.clone());
     }
     if let (Some(old), Some(new)) = (&old.endpoint, &mut new.endpoint) {
         keep_port_numbers(&old.ports, &mut new.ports);
@@ -128,8 +130,9 @@ fn keep_port_numbers(old: &[PortConfig], new: &mut [PortConfig]) {
             && (PUBLISHED_FIRST..=PUBLISHED_LAST).contains(&number);
         if is_dynamic
             && new.iter().all(|other| other.published_port != number)
-            && let Some(open) =
-                (new.iter_mut()).find(|it| it.published_port == 0 && key(it) == key(port))
+            && let Some(open) = new
+                .iter_mut()
+                .find(|it| it.published_port == 0 && key(it) == key(port))
         {
             open.published_port = number;
         }

@@ -36,7 +36,8 @@ pub fn located(failure: Failure, places: &Places) -> Failure {
     let value = |key| metadata::values(status.metadata(), key).concat();
     let [kind, name, field] = KEYS.map(value);
     // Managers of earlier releases send no metadata.
-    let problem = (places.locate(&kind, &name, &field, &message))
+    let problem = places
+        .locate(&kind, &name, &field, &message)
         .or_else(|| places.locate_by_message(&message));
     problem.map_or(failure, |problem| Failure::Plain(problem.to_string()))
 }

@@ -54,7 +54,9 @@ pub async fn run(flags: History, daemon: &Daemon) -> Result {
     if deployments.is_empty() && services_of(daemon, &flags.stack).await?.is_empty() {
         output::warn(&nothing_in(&flags.stack));
     }
-    let rows: Vec<Row> = (deployments.iter().rev())
+    let rows: Vec<Row> = deployments
+        .iter()
+        .rev()
         .map(|one| row(one, &deployments))
         .collect();
     list::show(&flags.format, COLUMNS, &rows)

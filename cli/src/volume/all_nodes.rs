@@ -96,7 +96,10 @@ fn copies(inventory: &Inventory) -> Vec<VolumeCopy<'_>> {
             time: volume.details.as_ref().and_then(|it| it.last_used_at),
             node_id: &volume.node_id,
             hostname: &volume.hostname,
-            size: (volume.details.as_ref()).and_then(|details| details.size_bytes),
+            size: volume
+                .details
+                .as_ref()
+                .and_then(|details| details.size_bytes),
             state: inventory.state(volume),
         });
         all.extend(volume.superseded.iter().map(|old| VolumeCopy {
@@ -209,7 +212,9 @@ fn matches(copy: &VolumeCopy<'_>, filters: &ParsedFilters) -> bool {
         && filters.any("node", |node| copy.is_on(node))
         && filters.any("scope", |scope| copy.volume.scope().word() == scope)
         && filters.any("service", |service| {
-            (copy.bindings().iter()).any(|binding| binding.service_name == service)
+            copy.bindings()
+                .iter()
+                .any(|binding| binding.service_name == service)
         })
         && filters.any("state", |state| copy.state.word() == state)
         && filters.labels(&details.labels)
@@ -362,7 +367,8 @@ pub async fn with_location(failure: Failure, name: &str, target: &Target) -> Fai
         inventory::volumes(&daemon, inventory::named(name)).await
     };
     let volumes = hint(lookup).await;
-    let hosts: BTreeSet<&str> = (volumes.iter())
+    let hosts: BTreeSet<&str> = volumes
+        .iter()
         .filter(|volume| volume.name() == name && !volume.missing)
         .map(|volume| volume.hostname.as_str())
         .collect();

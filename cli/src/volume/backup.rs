@@ -233,10 +233,13 @@ impl Volumes {
             record(daemon, &volume.id, (destination, &path), began, details).await;
             output::line(&format!("Volume {name} on {host} saved to {shown}."))
         };
-        let backups = (self.volumes.iter()).map(async |(volume, problem)| match problem {
-            Some(why) => Some(cannot_read(volume, why).into()),
-            None => one(volume).await.err(),
-        });
+        let backups = self
+            .volumes
+            .iter()
+            .map(async |(volume, problem)| match problem {
+                Some(why) => Some(cannot_read(volume, why).into()),
+                None => one(volume).await.err(),
+            });
         join_all(backups).await.into_iter().flatten().collect()
     }
 }
@@ -270,7 +273,13 @@ async fn download(
     turn: Turn<'_>,
 ) -> Result<BackupRecord> {
     let (name, mut meter) = (request.get_ref().name.clone(), Meter::new("Read"));
-    let chunks = async { Ok((daemon.volume_backups().backup_volume(request).await?).into_inner()) };
+    let chunks = async {
+        Ok(daemon
+            .volume_backups()
+            .backup_volume(request)
+            .await?
+            .into_inner())
+    };
     let progress = move |read, total| meter.show(read, total);
     let received = receive::volume(chunks, (sink, encryption.clone()), turn, progress).await;
     let details = received.map_err(|error| match error {

@@ -72,7 +72,10 @@ pub fn volume(volume: &ClusterVolume) -> Value {
 
 /// Converts a move.
 pub fn volume_move(moving: &VolumeMove) -> Value {
-    let volumes = (moving.volumes.iter()).map(|one| json!({"ID": one.id, "Name": one.name}));
+    let volumes = moving
+        .volumes
+        .iter()
+        .map(|one| json!({"ID": one.id, "Name": one.name}));
     let progress = moving.progress.unwrap_or_default();
     json!({
         "ID": moving.id,

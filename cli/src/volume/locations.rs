@@ -64,7 +64,8 @@ impl Locations {
     ) -> Result {
         let bindings = self.volumes.iter().flat_map(|volume| &volume.bindings);
         self.removed_services = bindings.map(|one| one.service_name.clone()).collect();
-        (self.removed_services).extend(others.into_iter().map(|it| it.service_name.clone()));
+        self.removed_services
+            .extend(others.into_iter().map(|it| it.service_name.clone()));
         if !self.removed_services.is_empty() {
             for service in daemon.services(Default::default()).await? {
                 self.removed_services.remove(service.name());
@@ -144,5 +145,7 @@ pub async fn wait_for_record(
         let is_recorded = records(daemon, name).await?.iter().any(&is_meant);
         Ok(Vec::from_iter((!is_recorded).then(String::new)))
     };
-    (daemon.follow(&[ObjectKind::ClusterVolume], true, pending)).await
+    daemon
+        .follow(&[ObjectKind::ClusterVolume], true, pending)
+        .await
 }

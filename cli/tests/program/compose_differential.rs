@@ -85,7 +85,9 @@ fn values(output: &Output, dollar: &str) -> BTreeMap<String, Value> {
 }
 
 fn differences(ours: &BTreeMap<String, Value>, theirs: &BTreeMap<String, Value>) -> Vec<String> {
-    let keys = (ours.keys()).chain(theirs.keys().filter(|key| !ours.contains_key(*key)));
+    let keys = ours
+        .keys()
+        .chain(theirs.keys().filter(|key| !ours.contains_key(*key)));
     keys.filter(|key| ours.get(*key) != theirs.get(*key))
         .map(|key| {
             format!(

@@ -16,7 +16,10 @@ impl Membership {
             .send_modify(|known| known.set_departure(departure));
         let mut session = self.agent.session();
         let is_recorded = move |state: &SessionState| {
-            (state.info.iter().flat_map(|info| &info.node))
+            state
+                .info
+                .iter()
+                .flat_map(|info| &info.node)
                 .any(|node| node.departure() == departure)
         };
         // The containers of a restarting swarmd keep running, so it does not wait for a leader.

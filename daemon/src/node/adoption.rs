@@ -293,8 +293,16 @@ impl Node {
 
 /// Lists the privileged services and conflicts that the operator must review before `--finish`.
 fn findings(adopted: &Adopted) -> impl Iterator<Item = String> {
-    let privileged = (adopted.privileged.iter()).map(|line| format!("Privileged: {line}"));
-    privileged.chain((adopted.disagreements.iter()).map(|line| format!("Disagreement: {line}")))
+    let privileged = adopted
+        .privileged
+        .iter()
+        .map(|line| format!("Privileged: {line}"));
+    privileged.chain(
+        adopted
+            .disagreements
+            .iter()
+            .map(|line| format!("Disagreement: {line}")),
+    )
 }
 
 fn adoption_of(

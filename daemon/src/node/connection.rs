@@ -112,7 +112,8 @@ impl Node {
 
     async fn has_other_agent(&self, attempts: &Attempts) -> bool {
         let member = self.member.read().await;
-        (member.as_ref())
+        member
+            .as_ref()
             .is_some_and(|member| !member.agent.session().same_channel(&attempts.session))
     }
 }

@@ -38,7 +38,7 @@ impl Node {
         }
         let login = Login::new(caller, &request.name, &request.rights.unwrap_or_default())?;
         let listen = match request.listen_addr.as_str() {
-            "" => (self.dashboard()?.address().await)
+            "" => self.dashboard()?.address().await
                 .unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], DASHBOARD_PORT))),
             text => text.parse().map_err(|_| {
                 Status::invalid_argument(format!(

@@ -36,7 +36,9 @@ impl Node {
         }
         let begin = async {
             let member = self.member.read().await;
-            (member.as_ref()).map(|it| (it.announce(Departure::Shutdown), it.agent.shutdown()))
+            member
+                .as_ref()
+                .map(|it| (it.announce(Departure::Shutdown), it.agent.shutdown()))
         };
         if let Ok(Some((announced, agent))) = timeout(UNRESPONSIVE_AFTER, begin).await {
             if announced.await {

@@ -128,8 +128,10 @@ impl Node {
             let (session, root) = (member.agent.session(), member.identity.root_digest());
             let session = session.borrow();
             session.is_removed
-                && (session.info.as_ref()).map_or(0, |it| it.epoch) < member.stored.approved_epoch
-                && (token.parse::<JoinToken>()).is_ok_and(|it| it.matches_root(&root))
+                && session.info.as_ref().map_or(0, |it| it.epoch) < member.stored.approved_epoch
+                && token
+                    .parse::<JoinToken>()
+                    .is_ok_and(|it| it.matches_root(&root))
                 && member.identity.role() == NodeRole::Worker
         });
         if is_forgotten {
@@ -157,8 +159,10 @@ impl Node {
             None => false,
         };
         if !lost {
-            let is_stranded = (member.iter()).any(|it| is_cut_off(&it.agent.session().borrow()));
-            (self.check_not_in_swarm(member.as_ref())).map_err(|status| {
+            let is_stranded = member
+                .iter()
+                .any(|it| is_cut_off(&it.agent.session().borrow()));
+            self.check_not_in_swarm(member.as_ref()).map_err(|status| {
                 if is_stranded {
                     Status::new(status.code(), format!("{} {OTHER_ROOT}", status.message()))
                 } else {
@@ -185,7 +189,10 @@ impl Node {
                 role: current.identity.role().into(),
             };
             let mut settings = current.stored.clone();
-            let is_expired = (current.identity.validity()).expired(std::time::SystemTime::now());
+            let is_expired = current
+                .identity
+                .validity()
+                .expired(std::time::SystemTime::now());
             match epoch_at(current, &remotes).await {
                 Ok(epoch) => settings.approved_epoch = epoch,
                 // Managers reject the query if this node's certificate has expired. Continue
@@ -195,7 +202,13 @@ impl Node {
             }
             // If the cluster was recovered since this node's last session, the node rejoins as a
             // worker, even if it was a manager.
-            let own_epoch = (current.agent.session().borrow().info.as_ref()).map(|info| info.epoch);
+            let own_epoch = current
+                .agent
+                .session()
+                .borrow()
+                .info
+                .as_ref()
+                .map(|info| info.epoch);
             if own_epoch.is_some_and(|own| own < settings.approved_epoch) {
                 response.set_role(NodeRole::Worker);
             }

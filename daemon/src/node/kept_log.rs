@@ -26,7 +26,9 @@ impl Node {
     /// The log is moved only in the last step, so the command can be repeated after a crash.
     pub(crate) async fn restore_kept(&self, request: RestoreRequest) -> Result<Recovered, Status> {
         let mut guard = self.lock_checked().await?;
-        let kept = (self.raft_dir.kept(&request.kept_log))
+        let kept = self
+            .raft_dir
+            .kept(&request.kept_log)
             .map_err(|error| Status::not_found(error.to_string()))?;
         let stored = open_keys(&kept, &request.unlock_key)?;
         let identity = Identity::on(stored.material, Arc::clone(&self.env.net)).map_err(failed)?;
@@ -47,7 +49,7 @@ impl Node {
         let (mut settings, newest) = match &*guard.0 {
             Some(member) if member.identity.node_id() == former.node_id => (
                 self.with_addresses(&member.stored, at).await?,
-                (member.identity.peer().as_of).max(member.agent.revision()),
+                member.identity.peer().as_of.max(member.agent.revision()),
             ),
             member => {
                 self.check_not_in_swarm(member.as_ref())?;

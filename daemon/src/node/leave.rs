@@ -90,7 +90,10 @@ impl Node {
         };
         let own = member.identity.node_id();
         let copies = member.with_manager(|running| running.manager().machines().copies());
-        (copies.iter().flatten()).any(|copy| copy.has_run && copy.node_id == *own)
+        copies
+            .iter()
+            .flatten()
+            .any(|copy| copy.has_run && copy.node_id == *own)
     }
 
     /// Ends the membership in `slot`, whatever the node's role.
@@ -226,7 +229,9 @@ impl Node {
         self.keys.wipe()?;
         let agent_dir = self.agent_dir();
         if self.env.disk.exists(&agent_dir) {
-            (self.env.disk.remove_dir(&agent_dir))
+            self.env
+                .disk
+                .remove_dir(&agent_dir)
                 .with_context(|| format!("cannot remove {}", agent_dir.display()))?;
         }
         Ok(())

@@ -72,7 +72,9 @@ impl Components {
             attachments: attachments.clone(),
             ..ContainersConfig::new(
                 args.data_dir.clone(),
-                (file.volume_plugin_dir.clone()).unwrap_or_else(|| PLUGIN_DIR.into()),
+                file.volume_plugin_dir
+                    .clone()
+                    .unwrap_or_else(|| PLUGIN_DIR.into()),
                 runtime.clone(),
                 dataplane.clone(),
             )

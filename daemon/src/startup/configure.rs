@@ -37,7 +37,9 @@ pub(super) fn runtime_config(args: &Args, file: &File) -> RuntimeConfig {
         .insecure_registries
         .clone_from(&file.insecure_registries);
     config.registry_mirrors.clone_from(&file.registry_mirrors);
-    (config.credential_helpers).clone_from(&file.credential_helpers);
+    config
+        .credential_helpers
+        .clone_from(&file.credential_helpers);
     if let Some(dirs) = &file.cdi_spec_dirs {
         config.device_descriptions.clone_from(dirs);
     }

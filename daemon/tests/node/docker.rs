@@ -113,7 +113,7 @@ async fn a_manager_reaches_the_api_of_every_node() {
     let own = ["--advertise-addr", "127.0.0.1"];
     h2.docker(&[&["swarm", "join", "--token", &token, &address], &own[..]].concat())
         .await;
-    (h2.runtime).change(|state| {
+    h2.runtime.change(|state| {
         state.images.insert("nginx".to_owned());
     });
     h2.docker(&["run", "-d", "--name", "web", "nginx", "serve"])

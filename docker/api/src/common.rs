@@ -193,7 +193,11 @@ pub struct TmpfsOptions {
 impl TmpfsOptions {
     /// Returns the further mount options in the form "exec" or "uid=1000".
     fn joined_options(&self) -> Result<Vec<String>, ConvertError> {
-        if (self.options.iter()).any(|parts| !matches!(parts.len(), 1 | 2)) {
+        if self
+            .options
+            .iter()
+            .any(|parts| !matches!(parts.len(), 1 | 2))
+        {
             return Err(ConvertError::invalid(
                 "invalid tmpfs option: invalid option array length",
             ));
@@ -244,7 +248,9 @@ impl From<&v1::Mount> for Mount {
             tmpfs_options: non_default(TmpfsOptions {
                 size_bytes: mount.tmpfs_size_bytes,
                 mode: mount.tmpfs_mode,
-                options: (mount.tmpfs_options.iter())
+                options: mount
+                    .tmpfs_options
+                    .iter()
                     .map(|option| option.splitn(2, '=').map(str::to_owned).collect())
                     .collect(),
             }),

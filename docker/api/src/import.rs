@@ -65,13 +65,17 @@ pub struct Mount {
 impl Container {
     #[must_use]
     pub fn name(&self) -> &str {
-        (self.names.first()).map_or("", |name| name.trim_start_matches('/'))
+        self.names
+            .first()
+            .map_or("", |name| name.trim_start_matches('/'))
     }
 
     /// Returns the name of the service whose task this is.
     #[must_use]
     pub fn service(&self) -> Option<&str> {
-        (self.labels.get("com.docker.swarm.service.name")).map(String::as_str)
+        self.labels
+            .get("com.docker.swarm.service.name")
+            .map(String::as_str)
     }
 
     /// Returns the mounts of the volume: by name, or as a bind mount of its directory.

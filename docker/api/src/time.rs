@@ -66,7 +66,8 @@ pub fn parse_time(text: &str) -> Result<Option<Timestamp>, String> {
         let nanos = format!("{fraction:0<9}").parse().unwrap_or_default();
         return Ok(Some(Timestamp { seconds, nanos }));
     }
-    let at: jiff::Timestamp = (text.parse())
+    let at: jiff::Timestamp = text
+        .parse()
         .map_err(|_| format!("invalid value {text:?}: expected a Unix or RFC 3339 timestamp"))?;
     Ok(Some(Timestamp {
         seconds: at.as_second(),

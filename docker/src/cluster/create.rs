@@ -337,7 +337,7 @@ impl Creation<'_> {
             && (needs.networks.is_empty() || networks.is_some());
         candidate.containers = containers.unwrap_or_default();
         // An ended task is no load, and no reason for an affinity.
-        (candidate.containers).retain(|it| {
+        candidate.containers.retain(|it| {
             it.state != "exited" || !it.labels.contains_key("com.docker.swarm.task.id")
         });
         candidate.has_image = image.is_some();

@@ -186,7 +186,9 @@ pub async fn pull(req: ApiRequest) -> ApiResult {
     let mut request = NodeRequest::post("/images/create", None).with(req.query.clone());
     request.headers = credentials(&req);
     let node = req.query.get("node");
-    let chosen = (members.ready()).filter(|member| node.is_empty() || member.node.id == node);
+    let chosen = members
+        .ready()
+        .filter(|member| node.is_empty() || member.node.id == node);
     let begun = chosen.map(|member| {
         let request = request.clone();
         let api = &req.api;

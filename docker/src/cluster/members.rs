@@ -91,7 +91,9 @@ impl Members {
             description.map_or_else(String::new, |described| described.hostname.clone())
         };
         let hostnames: Vec<String> = nodes.iter().map(hostname).collect();
-        let mut members: Vec<Member> = (nodes.into_iter().zip(&hostnames))
+        let mut members: Vec<Member> = nodes
+            .into_iter()
+            .zip(&hostnames)
             .map(|(node, name)| {
                 let same = hostnames.iter().filter(|other| *other == name).count();
                 let name = if same == 1 && !name.is_empty() {
@@ -225,7 +227,8 @@ pub(super) fn target(path: &str, query: &Query) -> Result<http::Uri, ApiError> {
         query if query.is_empty() => path,
         query => format!("{path}?{query}"),
     };
-    (text.parse()).map_err(|_| ApiError::bad_request(format!("invalid request path {text:?}")))
+    text.parse()
+        .map_err(|_| ApiError::bad_request(format!("invalid request path {text:?}")))
 }
 
 /// Sends a request to one node and returns once the response headers arrive.
@@ -266,7 +269,9 @@ where
             let header = response.headers().get(cause::HEADER).cloned();
             let reply = tokio::time::timeout(within, json::<ErrorResponse>(response)).await;
             let reply = reply.map_err(|_| timed_out(member))?.unwrap_or_default();
-            let message = (reply.message.as_deref())
+            let message = reply
+                .message
+                .as_deref()
                 .unwrap_or("the node returned an error without a message");
             Err(ApiError::new(status, message).with_cause(cause::of_response(header, message)))
         }

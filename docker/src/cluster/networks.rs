@@ -97,10 +97,14 @@ pub async fn inspect(req: ApiRequest) -> ApiResult {
         for (member, reply) in replies {
             // Ignore errors: an overlay may not exist on a node that has no container attached.
             let here: Network = reply.unwrap_or_default();
-            let attached = (here.containers.iter())
+            let attached = here
+                .containers
+                .iter()
                 .filter(|(id, _)| !id.starts_with(BALANCER_PREFIX))
                 .map(|(id, container)| (id.to_owned(), container.clone()));
-            (network.containers).append(names::on_network(attached.collect(), &entries, member));
+            network
+                .containers
+                .append(names::on_network(attached.collect(), &entries, member));
         }
     }
     ok(&network)

@@ -141,7 +141,10 @@ fn obstacle(
     if !candidate.responded {
         return Some("no response".to_owned());
     }
-    let other = (needs.pins.iter()).find(|(node, _)| *node != candidate.member.node.id);
+    let other = needs
+        .pins
+        .iter()
+        .find(|(node, _)| *node != candidate.member.node.id);
     if let Some((node, what)) = other {
         let at = all.iter().find(|other| other.member.node.id == *node);
         let at = at.map_or(node.as_str(), |other| &other.member.name);
@@ -156,16 +159,28 @@ fn obstacle(
             return Some(format!("volume {volume} is on node {at}"));
         }
     }
-    if let Some(network) = (needs.networks.iter()).find(|name| !candidate.networks.contains(name)) {
+    if let Some(network) = needs
+        .networks
+        .iter()
+        .find(|name| !candidate.networks.contains(name))
+    {
         return Some(format!("network {network} not found"));
     }
     if let Some(image) = needs.image.as_ref().filter(|_| !candidate.has_image) {
         return Some(format!("image {image} is missing and cannot be pulled"));
     }
-    if let Some(rule) = (needs.rules.iter()).find(|rule| !rule.soft && !meets(candidate, rule)) {
+    if let Some(rule) = needs
+        .rules
+        .iter()
+        .find(|rule| !rule.soft && !meets(candidate, rule))
+    {
         return Some(format!("{rule} is not met"));
     }
-    if (candidate.containers.iter()).any(|line| line.bare_names().any(|name| name == needs.name)) {
+    if candidate
+        .containers
+        .iter()
+        .any(|line| line.bare_names().any(|name| name == needs.name))
+    {
         return Some(format!("container name {} is in use", needs.name));
     }
     let taken = needs.ports.iter().find(|port| has_port(candidate, port));

@@ -219,7 +219,9 @@ pub async fn to_all(
         *request.method_mut() = Method::POST;
         *request.uri_mut() = uri.clone();
         let tar = http::HeaderValue::from_static("application/x-tar");
-        (request.headers_mut()).insert(http::header::CONTENT_TYPE, tar);
+        request
+            .headers_mut()
+            .insert(http::header::CONTENT_TYPE, tar);
         senders.push(sender);
         requests.push(async move {
             (

@@ -43,7 +43,10 @@ fn apply(config: &mut Config, line: &str) -> Result<(), ApiError> {
                 env.push(prefix + &value);
             }
         }
-        "LABEL" => (config.labels.get_or_insert_default()).extend(pairs(rest).ok_or_else(wrong)?),
+        "LABEL" => config
+            .labels
+            .get_or_insert_default()
+            .extend(pairs(rest).ok_or_else(wrong)?),
         "EXPOSE" => {
             for port in rest.split_whitespace() {
                 let (number, protocol) = port.split_once('/').unwrap_or((port, "tcp"));

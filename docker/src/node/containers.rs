@@ -170,7 +170,7 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
 pub async fn remove(req: ApiRequest) -> ApiResult {
     if req.query.flag("link") {
         // "box/database" names the link with alias "database" in container "box".
-        let (reference, alias) = (req.variable("id").rsplit_once('/')).ok_or_else(|| {
+        let (reference, alias) = req.variable("id").rsplit_once('/').ok_or_else(|| {
             ApiError::bad_request("Conflict, cannot remove the default link name of the container")
         })?;
         handle(&req)?.unlink(reference, alias).await?;

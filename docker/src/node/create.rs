@@ -84,7 +84,8 @@ fn spec(request: &CreateRequest, mounts: Vec<Mount>) -> Result<ContainerSpec, Ap
         read_only: host.readonly_rootfs,
         mounts,
         stop_signal: config.stop_signal,
-        stop_grace_period: (config.stop_timeout)
+        stop_grace_period: config
+            .stop_timeout
             .map(|seconds| span(grace(seconds).saturating_mul(1_000_000_000))),
         healthcheck: config.healthcheck.map(TryInto::try_into).transpose()?,
         init: host.init.unwrap_or_default(),

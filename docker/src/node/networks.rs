@@ -23,7 +23,8 @@ use crate::response::{ApiError, ApiResult, empty};
 pub fn members(containers: &[ContainerView], network: &[&str]) -> OrderedMap<NetworkContainer> {
     let shown = containers.iter().filter_map(|container| {
         let endpoints = &container.container.networking.as_ref()?.endpoints;
-        let mut here = (endpoints.iter())
+        let mut here = endpoints
+            .iter()
             .filter(|endpoint| !endpoint.address.is_empty())
             .filter(|endpoint| network.contains(&endpoint.network_id.as_str()));
         let here = here.next()?;

@@ -41,7 +41,7 @@ impl Attachment {
         let (reference, query) = (req.variable("id"), &req.query);
         let handle = req.api.require_containers()?;
         let view = handle.find(reference)?;
-        let tty = (view.container.spec.as_ref()).is_some_and(|spec| spec.tty);
+        let tty = view.container.spec.as_ref().is_some_and(|spec| spec.tty);
         let keys = detach_keys(query.get("detachKeys"))?;
         let streams = Streams {
             tty,
@@ -155,7 +155,8 @@ pub async fn exec_create(mut req: ApiRequest) -> ApiResult {
             env: exec.env,
             user: exec.user,
             dir: exec.working_dir,
-            tty: (exec.tty)
+            tty: exec
+                .tty
                 .then(|| console(exec.console_size.as_deref()).unwrap_or(DEFAULT_CONSOLE)),
             privileged: exec.privileged,
             detached: false,

@@ -178,7 +178,10 @@ pub fn inspect(
         state: state(view),
         image: container.image_id.clone(),
         name: format!("/{}", container.name),
-        restart_count: (container.progress.as_ref()).map_or(0, |progress| progress.restarts),
+        restart_count: container
+            .progress
+            .as_ref()
+            .map_or(0, |progress| progress.restarts),
         driver: STORAGE_DRIVER.to_owned(),
         platform: "linux".to_owned(),
         exec_ids: non_default(exec_ids.to_vec()),

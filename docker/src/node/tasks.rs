@@ -122,7 +122,9 @@ fn complete(view: &mut ContainerView, image: &Image, env: Vec<String>, init: Opt
     let own_test = merged
         .healthcheck
         .and_then(|check| check.test.into_iter().next());
-    let test = (own_test.as_deref()).or(image.config["Healthcheck"]["Test"][0].as_str());
+    let test = own_test
+        .as_deref()
+        .or(image.config["Healthcheck"]["Test"][0].as_str());
     if is_up && test.is_some_and(|kind| kind != "NONE") {
         // A task that fails its health check is stopped, so it is never running and unhealthy.
         let health = if view.is_task_healthy {

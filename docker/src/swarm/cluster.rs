@@ -85,7 +85,10 @@ pub async fn init(mut req: ApiRequest) -> ApiResult {
         spec: Some(spec),
     };
     if cluster.spec != update.spec {
-        (api.control().update_cluster(update).await).map_err(ApiError::from_write_status)?;
+        api.control()
+            .update_cluster(update)
+            .await
+            .map_err(ApiError::from_write_status)?;
     }
     ok(&node_id)
 }
@@ -256,7 +259,10 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
         version,
         spec: Some(spec),
     };
-    (control.update_cluster(update).await).map_err(ApiError::from_write_status)?;
+    control
+        .update_cluster(update)
+        .await
+        .map_err(ApiError::from_write_status)?;
     if rotates {
         control
             .rotate_root(root)
@@ -272,9 +278,9 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     for (role, is_wanted) in wants_new_token {
         if is_wanted {
             let role = role.into();
-            (control
+            control
                 .rotate_join_token(RotateJoinTokenRequest { role })
-                .await)
+                .await
                 .map_err(ApiError::from_write_status)?;
         }
     }

@@ -194,7 +194,9 @@ pub async fn of_service(req: ApiRequest) -> ApiResult {
         follow: false,
         ..request.clone()
     };
-    let logs: Vec<_> = (tasks.into_iter().map(|task| (Duration::ZERO, task)))
+    let logs: Vec<_> = tasks
+        .into_iter()
+        .map(|task| (Duration::ZERO, task))
         .chain(ended.tasks)
         .map(|(start, task)| (start, readers.clone().shown(task, finite.clone())))
         .collect();
@@ -311,7 +313,8 @@ impl Readers {
     /// Connects to the nodes of the running `tasks` until it is dropped. An attempt that is
     /// unfinished by then is repeated when a log is opened.
     async fn connect_ahead(&self, tasks: &[Task]) -> Infallible {
-        let attempts: Vec<_> = (tasks.iter())
+        let attempts: Vec<_> = tasks
+            .iter()
             .filter(|task| task.state() == TaskState::Running)
             .map(|task| self.of(&task.node_id))
             .collect();

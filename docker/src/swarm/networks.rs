@@ -29,8 +29,10 @@ pub const PREDEFINED: &[&str] = &["bridge", "host", "none"];
 pub async fn list_all(api: &Api) -> Result<Vec<Network>, ApiError> {
     let request = ListLocalNetworksRequest {};
     let held = api.local().list_local_networks(request).await?.into_inner();
-    let (of_cluster, of_node): (Vec<_>, Vec<_>) =
-        (held.networks.into_iter()).partition(|network| network.scope == "swarm");
+    let (of_cluster, of_node): (Vec<_>, Vec<_>) = held
+        .networks
+        .into_iter()
+        .partition(|network| network.scope == "swarm");
     let handle = match api.containers() {
         Some(handle) => handle.networks().await?,
         None => Vec::new(),
@@ -81,8 +83,10 @@ pub async fn list(req: ApiRequest) -> ApiResult {
 /// Fails if a filter is not valid for networks.
 pub async fn list_filtered(api: &Api, filters: &Filters, mut networks: Vec<Network>) -> ApiResult {
     filters.only(&["driver", "type", "name", "id", "label", "scope", "dangling"])?;
-    if let Some(kind) =
-        (filters.of("type").iter()).find(|kind| !matches!(kind.as_str(), "custom" | "builtin"))
+    if let Some(kind) = filters
+        .of("type")
+        .iter()
+        .find(|kind| !matches!(kind.as_str(), "custom" | "builtin"))
     {
         return Err(ApiError::bad_request(format!(
             "invalid filter: 'type'='{kind}'"

@@ -23,11 +23,13 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         let role = NodeRole::from_word(&text.to_ascii_lowercase()).map(i32::from);
         role.ok_or_else(|| ApiError::bad_request(format!("Invalid role filter: '{text}'")))
     };
-    let roles: Result<_, _> = (filters.of("role").iter())
+    let roles: Result<_, _> = filters
+        .of("role")
+        .iter()
         .filter(|text| !text.is_empty())
         .map(role)
         .collect();
-    if let Some(text) = (filters.of("membership").iter()).find(|text| {
+    if let Some(text) = filters.of("membership").iter().find(|text| {
         !matches!(
             text.to_ascii_lowercase().as_str(),
             "" | "accepted" | "pending"
@@ -159,6 +161,10 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
         r#ref: req.variable("id").to_owned(),
         force: req.query.flag("force"),
     };
-    (req.api.control().remove_node(request).await).map_err(ApiError::from_write_status)?;
+    req.api
+        .control()
+        .remove_node(request)
+        .await
+        .map_err(ApiError::from_write_status)?;
     Ok(empty(StatusCode::OK))
 }

@@ -29,7 +29,8 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     filters.only(&["name", "id", "label", "mode", "runtime"])?;
     let modes = filters.of("mode");
     // Unknown modes match no service.
-    let known: Vec<String> = (modes.iter())
+    let known: Vec<String> = modes
+        .iter()
         .filter(|mode| {
             let known = ["replicated", "global", "replicated-job", "global-job"];
             known.contains(&mode.as_str())
@@ -275,10 +276,10 @@ fn keep_policies(old: &Service, new: &mut ServiceSpec) {
 /// `service rm`
 pub async fn remove(req: ApiRequest) -> ApiResult {
     let r#ref = req.variable("id").to_owned();
-    (req.api
+    req.api
         .control()
         .remove_service(RemoveServiceRequest { r#ref })
-        .await)
+        .await
         .map_err(ApiError::from_write_status)?;
     Ok(empty(StatusCode::OK))
 }

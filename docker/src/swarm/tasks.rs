@@ -86,7 +86,8 @@ pub async fn list(req: ApiRequest) -> ApiResult {
             ..ListServicesRequest::default()
         };
         let services = req.api.services(request).await?;
-        let services: BTreeMap<&str, &Service> = (services.iter())
+        let services: BTreeMap<&str, &Service> = services
+            .iter()
             .map(|service| (service.id.as_str(), service))
             .collect();
         let shown = tasks.into_iter().filter_map(|task| {
@@ -96,7 +97,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
         tasks = shown.collect();
     }
     let networks = networks_of(&req.api, &tasks).await?;
-    let shown = (tasks.iter()).map(|task| task::Task::new(task, &networks));
+    let shown = tasks.iter().map(|task| task::Task::new(task, &networks));
     ok(&shown.collect::<Vec<_>>())
 }
 

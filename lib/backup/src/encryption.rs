@@ -225,7 +225,11 @@ impl Identity for Keyring {
         let stanza = key_file.or(stanzas.first())?;
         let mut known = self.known.lock();
         let key = known.entry(stanza.body.clone());
-        let derive = || (self.passphrases.iter()).find_map(|it| Self::derive(it, stanza));
+        let derive = || {
+            self.passphrases
+                .iter()
+                .find_map(|it| Self::derive(it, stanza))
+        };
         match key.or_insert_with(derive).clone()? {
             Known::Schedule(identity) => identity.unwrap_stanzas(stanzas),
             Known::File(key) => Some(Ok(FileKey::new(Box::new(key)))),

@@ -80,8 +80,9 @@ impl Inventory {
             cluster_file: undated.map(|entry| entry.name.clone()),
             cluster_file_size: undated.map_or(0, |entry| entry.size),
         };
-        (all.states).sort_by_key(|it| newest_first(it.file.time, now));
-        (all.volumes).sort_by_key(|it| (it.file.name.clone(), newest_first(it.file.time, now)));
+        all.states.sort_by_key(|it| newest_first(it.file.time, now));
+        all.volumes
+            .sort_by_key(|it| (it.file.name.clone(), newest_first(it.file.time, now)));
         all
     }
 
@@ -90,7 +91,10 @@ impl Inventory {
         let states = self.states.iter().map(|it| (it.is_archived, &it.path));
         let volumes = self.volumes.iter().map(|it| (it.is_archived, &it.path));
         let images = self.images.iter().map(|it| (it.is_archived, &it.path));
-        (states.chain(volumes).chain(images)).filter_map(|(is, path)| is.then_some(path))
+        states
+            .chain(volumes)
+            .chain(images)
+            .filter_map(|(is, path)| is.then_some(path))
     }
 
     /// Whether the backup at `path` is gone, and no later one has taken its place. Other names than

@@ -37,7 +37,9 @@ const HOSTNAME_MAX: usize = 128;
 const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(5);
 
 fn parse_time(text: &str) -> Option<Timestamp> {
-    (TimeZone::UTC.to_timestamp(DateTime::strptime(TIME, text).ok()?)).ok()
+    TimeZone::UTC
+        .to_timestamp(DateTime::strptime(TIME, text).ok()?)
+        .ok()
 }
 
 fn is_safe(c: char) -> bool {
@@ -135,8 +137,10 @@ impl StateFile {
     /// Parses a path within a destination.
     #[must_use]
     pub fn parse(path: &str) -> Option<Self> {
-        let (time, writer) =
-            (path.strip_prefix("swarm-")?.strip_suffix(".backup")?).split_once('-')?;
+        let (time, writer) = path
+            .strip_prefix("swarm-")?
+            .strip_suffix(".backup")?
+            .split_once('-')?;
         let parsed = Self {
             time: parse_time(time)?,
             writer: writer.to_owned(),
@@ -164,7 +168,10 @@ impl ImageFile {
     /// Parses a path within a destination.
     #[must_use]
     pub fn parse(path: &str) -> Option<Self> {
-        let stem = (path.strip_prefix(IMAGES)?.strip_prefix('/')?).strip_suffix(SUFFIX)?;
+        let stem = path
+            .strip_prefix(IMAGES)?
+            .strip_prefix('/')?
+            .strip_suffix(SUFFIX)?;
         let (hex, scheduled) = match Vec::from_iter(stem.split('_'))[..] {
             [hex] => (hex, None),
             [hex, key, writer] => (hex, Some((key.to_owned(), writer.to_owned()))),

@@ -153,7 +153,8 @@ impl Lineage {
     pub fn ancestry(&self) -> VolumeAncestry {
         let ancestors = self.ancestors.iter().take(ANCESTORS_MAX).cloned();
         VolumeAncestry {
-            ancestors: (ancestors.map(|(volume_id, serial)| VolumeAncestor { volume_id, serial }))
+            ancestors: ancestors
+                .map(|(volume_id, serial)| VolumeAncestor { volume_id, serial })
                 .collect(),
             first_serial: self.first_serial,
             slot_hostnames: self.slot_hostnames.clone(),
@@ -172,14 +173,16 @@ impl Lineage {
                 HistoryPoint {
                     cluster_id: self.cluster.clone(),
                     epoch,
-                    earlier_epochs: (earlier
-                        .map(|&(epoch, last_index)| EarlierEpoch { epoch, last_index }))
-                    .collect(),
+                    earlier_epochs: earlier
+                        .map(|&(epoch, last_index)| EarlierEpoch { epoch, last_index })
+                        .collect(),
                     index,
                 }
             });
         SlotClaim {
-            slots: (slots.map(|(service_name, slot)| ClaimedSlot { service_name, slot })).collect(),
+            slots: slots
+                .map(|(service_name, slot)| ClaimedSlot { service_name, slot })
+                .collect(),
             as_of,
             kept_paths: self.kept_paths.clone(),
             ..SlotClaim::default()

@@ -58,7 +58,10 @@ impl Mark {
     /// Whether `cluster` was restored or recovered from this mark's writer.
     fn precedes(&self, cluster: &Cluster) -> bool {
         self.cluster_id == cluster.id
-            && (cluster.earlier_epochs.iter()).any(|it| it.epoch == self.epoch)
+            && cluster
+                .earlier_epochs
+                .iter()
+                .any(|it| it.epoch == self.epoch)
     }
 }
 
@@ -88,7 +91,9 @@ impl Marks {
     /// Whether the owner is neither `cluster` nor one from which that stems.
     #[must_use]
     pub fn is_foreign(&self, cluster: &Cluster) -> bool {
-        (self.owners.last()).is_some_and(|it| !it.is_of(cluster) && !it.precedes(cluster))
+        self.owners
+            .last()
+            .is_some_and(|it| !it.is_of(cluster) && !it.precedes(cluster))
     }
 
     /// Whether another cluster has taken the destination from the schedule with this `claim`.
@@ -105,7 +110,9 @@ impl Marks {
     }
 
     fn has_claim(&self, cluster: &Cluster, claim: &str) -> bool {
-        (self.owners.iter()).any(|it| it.is_of(cluster) && it.claim == claim)
+        self.owners
+            .iter()
+            .any(|it| it.is_of(cluster) && it.claim == claim)
     }
 
     /// Returns the name of the mark that must precede a backup. A schedule, which has a `claim`, takes
@@ -118,7 +125,9 @@ impl Marks {
             None => !is_owner && !self.is_foreign(cluster),
         };
         let mark = Mark {
-            number: (owner.map_or(0, |it| it.number)).saturating_add(takes_over.into()),
+            number: owner
+                .map_or(0, |it| it.number)
+                .saturating_add(takes_over.into()),
             epoch: cluster.epoch,
             cluster_id: cluster.id.clone(),
             claim: claim.unwrap_or(MANUAL).to_owned(),
@@ -143,8 +152,10 @@ impl Marks {
         };
         let _: io::Result<bool> = async {
             destination.put(&name, TEXT, "", TEXT.to_vec()).await?;
-            let former =
-                (self.owners.iter()).filter(|it| name.starts_with(OWNER) && it.is_of(cluster));
+            let former = self
+                .owners
+                .iter()
+                .filter(|it| name.starts_with(OWNER) && it.is_of(cluster));
             destination
                 .remove(former.map(|it| it.name(OWNER)).collect())
                 .await

@@ -78,7 +78,8 @@ pub fn select<'a>(
     node: impl Fn(&str) -> Option<&'a Node>,
 ) -> Selection<'a> {
     let excludes = |labels: &Labels| is_false(labels, INCLUDE_LABEL);
-    let is_excluded: BTreeMap<&str, bool> = (services.into_iter())
+    let is_excluded: BTreeMap<&str, bool> = services
+        .into_iter()
         .map(|service| (service.name(), excludes(service.labels())))
         .collect();
     let is_default = |volume: &ClusterVolume| {
@@ -107,7 +108,7 @@ pub fn select<'a>(
         let node = node(&volume.node_id);
         // A lost volume that no slot waits for is not a failure of every later backup. A global
         // service has no slot on a removed node.
-        let is_unused = (volume.bindings.iter()).all(|it| {
+        let is_unused = volume.bindings.iter().all(|it| {
             !is_excluded.contains_key(&*it.service_name) || (it.slot == 0 && node.is_none())
         });
         let is_abandoned = (node.is_none() || volume.missing) && is_unused;

@@ -31,7 +31,9 @@ impl Terms {
         let seconds = text(INTERVAL)?.map(str::parse).transpose();
         Ok(Self {
             volume_id: text(VOLUME_ID)?.map(str::to_owned),
-            interval: (seconds.map_err(|_| invalid(INTERVAL))?).map(Duration::from_secs),
+            interval: seconds
+                .map_err(|_| invalid(INTERVAL))?
+                .map(Duration::from_secs),
         })
     }
 

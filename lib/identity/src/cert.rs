@@ -131,7 +131,9 @@ impl Leaf {
         let [o, ou, cn] = names(&parsed)?;
         let as_of = match parsed.subject().iter_by_oid(&OID_X509_SERIALNUMBER).next() {
             None => 0,
-            Some(value) => (value.as_str().ok())
+            Some(value) => value
+                .as_str()
+                .ok()
                 .and_then(|text| text.parse().ok())
                 .ok_or_else(|| {
                     CertError::NotOurs(

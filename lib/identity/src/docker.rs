@@ -63,7 +63,8 @@ pub fn is_server_name(name: &str) -> bool {
             && label.len() <= 63
             && !label.starts_with('-')
             && !label.ends_with('-')
-            && (label.bytes())
+            && label
+                .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
     };
     let is_role = [ROLE_MANAGER, ROLE_WORKER]

@@ -134,7 +134,11 @@ fn leaf_of(chain: &[CertificateDer<'_>]) -> Result<Leaf, String> {
         not_before: since_epoch(leaf.validity().not_before),
         not_after: since_epoch(leaf.validity().not_after),
         serial: format!("{:X}", leaf.tbs_certificate.serial),
-        issuer: (issuer.chars().filter(|it| !it.is_control()).take(64)).collect(),
+        issuer: issuer
+            .chars()
+            .filter(|it| !it.is_control())
+            .take(64)
+            .collect(),
         issuer_until: issuers.map(|it| since_epoch(it.validity().not_after)).max(),
         is_for_servers: usage.is_none_or(|it| it.value.any || it.value.server_auth),
     })

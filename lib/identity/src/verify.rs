@@ -157,7 +157,8 @@ impl ServerCertVerifier for Servers {
     ) -> Result<ServerCertVerified, Error> {
         let verify = |name: &ServerName<'_>| {
             not_too_early(now, |at| {
-                (self.strict).verify_server_cert(end_entity, intermediates, name, ocsp, at)
+                self.strict
+                    .verify_server_cert(end_entity, intermediates, name, ocsp, at)
             })
         };
         // The only name in a node's certificate is its role.

@@ -326,7 +326,10 @@ impl<R: Read + Seek> Archive<R> {
         if !is_whole || self.left != size || self.buffer.len() as u64 > size {
             return Ok(None);
         }
-        let start = (self.reader.stream_position()?).saturating_sub(self.buffer.len() as u64);
+        let start = self
+            .reader
+            .stream_position()?
+            .saturating_sub(self.buffer.len() as u64);
         let end = start.saturating_add(size);
         if end > self.reader.seek(SeekFrom::End(0))? {
             return Err(io::ErrorKind::UnexpectedEof.into());

@@ -86,14 +86,20 @@ impl Bundle {
         let config: ImageConfig = files.json(&image.config)?;
         let all = layers.iter().copied().chain([files.file(&image.config)?]);
         Ok(Self {
-            names: (image.names.into_iter().filter(|name| !name.contains('@'))).collect(),
+            names: image
+                .names
+                .into_iter()
+                .filter(|name| !name.contains('@'))
+                .collect(),
             manifest: manifest.bytes,
             platform: Platform {
                 architecture: config.architecture,
                 os: config.os,
             },
             layers: layers.iter().map(|file| file.digest.clone()).collect(),
-            files: (all.map(|file| (file.digest.clone(), file.clone()))).collect(),
+            files: all
+                .map(|file| (file.digest.clone(), file.clone()))
+                .collect(),
         })
     }
 }

@@ -119,7 +119,9 @@ pub async fn search(
 ) -> Found {
     let mut found = Found::default();
     found.failures.extend(targets.omission());
-    let lists: Vec<_> = (targets.ready.into_iter())
+    let lists: Vec<_> = targets
+        .ready
+        .into_iter()
         .map(|node_id| list(nodes, node_id, request.clone()))
         .collect();
     let mut lists = stream::iter(lists).buffer_unordered(CONCURRENCY);

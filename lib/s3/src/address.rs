@@ -139,7 +139,9 @@ fn endpoint(text: &str) -> Result<Url, String> {
             && !url.as_str().contains(['&', '%'])
     };
     // The text is not repeated, because it may hold a password.
-    let mut url = (parsed.ok().filter(is_valid))
+    let mut url = parsed
+        .ok()
+        .filter(is_valid)
         .ok_or("invalid endpoint: expected https://HOST[:PORT], without credentials")?;
     // Without the slash, the bucket would replace the last part of the path.
     url.set_path(&format!("{}/", url.path().trim_end_matches('/')));
@@ -150,7 +152,9 @@ impl FromStr for Address {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let rest = (text.strip_prefix(SCHEME)).ok_or("expected s3://BUCKET[/PATH]")?;
+        let rest = text
+            .strip_prefix(SCHEME)
+            .ok_or("expected s3://BUCKET[/PATH]")?;
         let bounded = |text: &str| match text.len() {
             ..=URL_MAX => Ok(()),
             _ => Err(format!("the URL exceeds the limit of {URL_MAX} bytes")),

@@ -52,7 +52,8 @@ pub fn check_credentials(given: &S3Credentials) -> Result<(), String> {
     let trusted = &given.trusted_pem;
     if parts[..2].iter().any(|part| part.is_empty()) {
         Err("S3 needs an access key and its secret".to_owned())
-    } else if (parts.iter())
+    } else if parts
+        .iter()
         .any(|part| part.len() > CREDENTIAL_MAX || part.contains(char::is_control))
     {
         Err(format!(
@@ -96,7 +97,8 @@ impl Client {
         let tls = swarm_tls::client(Some(trust)).map_err(io::Error::other)?;
         // It follows no redirect, because a signature holds for one host only.
         let http = swarm_http_client::to(bucket.base_url(), &Proxies::from_env());
-        let http = (http.map_err(io::Error::other)?)
+        let http = http
+            .map_err(io::Error::other)?
             .tls_backend_preconfigured(tls.with_no_client_auth())
             .connect_timeout(CONNECT_TIMEOUT);
         let (key, secret) = (&given.access_key_id, &given.secret_access_key);
@@ -139,7 +141,8 @@ impl Client {
         const CONTENT_MD5: &str = "content-md5";
         action.headers_mut().insert(CONTENT_MD5, body.md5.clone());
         let length = body.data.len() as u64;
-        (self.request(&action).header(CONTENT_MD5, &body.md5))
+        self.request(&action)
+            .header(CONTENT_MD5, &body.md5)
             .header(CONTENT_LENGTH, length)
             .timeout(SILENCE_MAX + Duration::from_secs(length / RATE_MIN))
             .body(body.data.clone())

@@ -96,7 +96,10 @@ impl Server {
             ("list", _) => {
                 // One object on each page.
                 let after = query.get("continuation-token").map_or("", |it| &**it);
-                let mut keys = (self.objects.keys()).filter(|it| it.starts_with(&*query["prefix"]));
+                let mut keys = self
+                    .objects
+                    .keys()
+                    .filter(|it| it.starts_with(&*query["prefix"]));
                 let page = keys.find(|key| key.as_str() > after).map(|key| {
                     format!("<Contents><Key>{key}</Key></Contents><IsTruncated>true</IsTruncated><NextContinuationToken>{key}</NextContinuationToken>")
                 });

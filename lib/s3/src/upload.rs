@@ -130,7 +130,10 @@ async fn store(client: &Client, key: &str, parts: &mut mpsc::Receiver<Part>) -> 
 /// Stores an object with one request.
 pub(crate) async fn put(client: &Client, key: &str, body: &Body) -> io::Result<()> {
     let action = || client.bucket().put_object(Some(&client.credentials), key);
-    (client.call(|| client.request_with(action(), body)).await).map(drop)
+    client
+        .call(|| client.request_with(action(), body))
+        .await
+        .map(drop)
 }
 
 /// Stores a small object with the requests of a large one.

@@ -19,7 +19,9 @@ pub(crate) fn children<'a, 'b>(
     parent: Node<'a, 'b>,
     name: &str,
 ) -> impl Iterator<Item = Node<'a, 'b>> {
-    (parent.children()).filter(move |it| it.tag_name().name() == name)
+    parent
+        .children()
+        .filter(move |it| it.tag_name().name() == name)
 }
 
 /// Returns the text of a child element, unless it is empty.

@@ -125,7 +125,9 @@ pub fn open(file: &[u8], passphrase: &str) -> Result<Vec<u8>, BackupError> {
 
 /// Returns the salt and the encrypted state.
 fn split(file: &[u8]) -> Result<(&[u8; SALT], &[u8]), BackupError> {
-    let rest = (file.strip_prefix(BACKUP_MAGIC)).ok_or(BackupError::Foreign)?;
+    let rest = file
+        .strip_prefix(BACKUP_MAGIC)
+        .ok_or(BackupError::Foreign)?;
     rest.split_first_chunk().ok_or(BackupError::Sealed)
 }
 

@@ -142,7 +142,11 @@ impl Spare {
 
     fn open(&self, number: u64) -> io::Result<File> {
         let mut options = File::options();
-        (options.append(true).create(true).mode(0o600)).open(self.path(number))
+        options
+            .append(true)
+            .create(true)
+            .mode(0o600)
+            .open(self.path(number))
     }
 
     fn is_whole(&self, number: u64) -> bool {
@@ -202,7 +206,9 @@ impl Spare {
 
     fn refill(&self, is_used: &mut bool) {
         // If this fails for another reason than that it exists, so does the first file.
-        let _ = (fs::DirBuilder::new().mode(0o700)).create(self.data_dir.join(DIR));
+        let _ = fs::DirBuilder::new()
+            .mode(0o700)
+            .create(self.data_dir.join(DIR));
         let mut missing = (0..self.files).filter(|number| !self.is_whole(*number));
         let filled = missing.try_for_each(|number| {
             // Leave the containers at least as much as is set aside.

@@ -16,7 +16,10 @@ pub fn nearest<'k>(name: &str, known: &[&'k str]) -> Option<&'k str> {
 /// within a stack ("shop_web" for "web"), a typo, or the start of a name.
 pub fn similar<'k>(name: &str, known: impl Iterator<Item = &'k str> + Clone) -> Vec<&'k str> {
     let in_stack = format!("_{name}");
-    let found: Vec<_> = (known.clone().filter(|one| one.ends_with(&in_stack))).collect();
+    let found: Vec<_> = known
+        .clone()
+        .filter(|one| one.ends_with(&in_stack))
+        .collect();
     if !found.is_empty() || name.len() < GUESS_MIN {
         return found;
     }

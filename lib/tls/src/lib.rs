@@ -64,7 +64,9 @@ pub fn client(trust: Option<Trust>) -> Result<ConfigBuilder<ClientConfig, WantsC
         algorithms: provider.signature_verification_algorithms,
     };
     let builder = ClientConfig::builder_with_provider(provider);
-    Ok((builder.with_safe_default_protocol_versions()?.dangerous())
+    Ok(builder
+        .with_safe_default_protocol_versions()?
+        .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier)))
 }
 
@@ -173,7 +175,9 @@ mod tests {
         };
         let accepts = |presented, name| {
             let name = ServerName::try_from(name).unwrap();
-            (verifier.verify_server_cert(presented, &[], &name, &[], UnixTime::now())).is_ok()
+            verifier
+                .verify_server_cert(presented, &[], &name, &[], UnixTime::now())
+                .is_ok()
         };
         assert!(accepts(&trusted, "ca.example"));
         assert!(!accepts(&trusted, "other.example"));

@@ -58,7 +58,12 @@ fn judge(state: &State, destination: &Destination, all: &Inventory, claim: &str)
                 .filter(|it| it.file.digest == image.digest);
             files.min_by_key(|it| it.is_archived).and_then(archived)
         });
-    let needed = (all.states.first().map(archived).into_iter()).chain(volumes.chain(images));
+    let needed = all
+        .states
+        .first()
+        .map(archived)
+        .into_iter()
+        .chain(volumes.chain(images));
     let needed = Vec::from_iter(needed.flatten());
     let older = all.archived().filter(|it| !needed.contains(it));
 
@@ -67,13 +72,16 @@ fn judge(state: &State, destination: &Destination, all: &Inventory, claim: &str)
         let path = dir + record.location.split('?').next()?.rsplit('/').next()?;
         (destination.show(&path) == record.location).then_some(path)
     };
-    let volumes = (state.volumes_after("")).filter_map(|it| {
+    let volumes = state.volumes_after("").filter_map(|it| {
         path_of(
             format!("{VOLUMES}/{}/", it.name()),
             it.last_backup.as_ref()?,
         )
     });
-    let recorded = (cluster.last_backup.iter()).filter_map(|it| path_of(String::new(), it));
+    let recorded = cluster
+        .last_backup
+        .iter()
+        .filter_map(|it| path_of(String::new(), it));
     let missing = recorded.chain(volumes).filter(|path| all.lacks(path));
     BackupAudit {
         taken_over: all.marks.is_taken_over(cluster, claim),

@@ -158,7 +158,10 @@ impl Unneeded {
             .filter(|it| it.writer != MANUAL)
             .map(|it| it.time)
             .min();
-        let expired = (self.0.iter()).filter(|(_, since)| oldest.is_some_and(|at| **since < at));
+        let expired = self
+            .0
+            .iter()
+            .filter(|(_, since)| oldest.is_some_and(|at| **since < at));
         expired.map(|(path, _)| path.clone()).collect()
     }
 }

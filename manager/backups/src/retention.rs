@@ -59,7 +59,10 @@ impl Series {
             let is_later = Duration::try_from(time.as_duration()).is_ok_and(|at| at > epoch_began);
             epoch_began.is_zero() || (is_later && !is_from_the_future(time, now))
         };
-        let own = (self.0.into_iter()).filter(|(time, path)| is_own(*time) && path != new);
+        let own = self
+            .0
+            .into_iter()
+            .filter(|(time, path)| is_own(*time) && path != new);
         let (mut days, mut weeks) = (BTreeSet::from([day(now)]), BTreeSet::from([week(now)]));
         let mut expired = Vec::new();
         for (newer, (time, path)) in (1..).zip(own) {

@@ -67,8 +67,16 @@ impl<'a> Schedule<'a> {
 
     /// Returns the key of the volumes and the images. An earlier release has none without volumes.
     pub fn key(&self) -> Option<ScheduleKey> {
-        let of_volumes = (self.settings.volumes.iter()).map(|it| (&it.recipient, &it.key_file));
-        let of_images = (self.settings.image_key.iter()).map(|it| (&it.recipient, &it.key_file));
+        let of_volumes = self
+            .settings
+            .volumes
+            .iter()
+            .map(|it| (&it.recipient, &it.key_file));
+        let of_images = self
+            .settings
+            .image_key
+            .iter()
+            .map(|it| (&it.recipient, &it.key_file));
         let (recipient, key_file) = of_volumes.chain(of_images).next()?;
         Some(ScheduleKey {
             recipient: recipient.clone(),
@@ -91,7 +99,9 @@ impl<'a> Schedule<'a> {
 
     /// Whether a backup from this time has the schedule's passphrase.
     pub fn has_passphrase(&self, time: Timestamp) -> bool {
-        (self.settings.passphrase_since).is_none_or(|since| time.as_second() >= since.seconds)
+        self.settings
+            .passphrase_since
+            .is_none_or(|since| time.as_second() >= since.seconds)
     }
 
     /// Names the location in the errors that concern it.

@@ -147,10 +147,15 @@ async fn attempt(schedule: &Schedule<'_>, progress: &mut Progress) -> Result<Dur
     let (path, epoch_began) = (StateFile { time: now, writer }.path(), state.epoch_began());
     if let Some(cluster) = state.cluster() {
         let (marks, claim) = (Marks::of(&entries), schedule.claim());
-        (marks.announce(&schedule.destination, cluster, Some(&claim))).await;
+        marks
+            .announce(&schedule.destination, cluster, Some(&claim))
+            .await;
     }
     let sealed = seal(state, &schedule.settings.key).await?;
-    (schedule.destination.put(&path, BACKUP_MAGIC, &own, sealed)).await?;
+    schedule
+        .destination
+        .put(&path, BACKUP_MAGIC, &own, sealed)
+        .await?;
     (progress.saved, progress.has_former_schedule) = (Some(current), false);
     let mut expired = Vec::new();
     if wait.is_none() {

@@ -214,7 +214,10 @@ impl Scheduler<'_> {
         if lacks_key {
             // It opens the backups beside it with `age --identity`.
             let (path, key) = (file.key_path(&self.key.id()), self.key.key_file.clone());
-            (destination.put(&path, MAGIC, &owner, key).await).with_context(place)?;
+            destination
+                .put(&path, MAGIC, &owner, key)
+                .await
+                .with_context(place)?;
         }
         let sink = destination.create(&file.path(), MAGIC, &owner).await;
         let sink = sink.with_context(place)?;

@@ -225,7 +225,10 @@ impl Dashboard {
         {
             return Ok((addr, fingerprint));
         }
-        if (open.as_ref()).is_some_and(|open| open.addr.port() == addr.port()) {
+        if open
+            .as_ref()
+            .is_some_and(|open| open.addr.port() == addr.port())
+        {
             // Release the port before binding it again.
             open.take();
         }

@@ -162,7 +162,9 @@ fn service(
     let next_run =
         schedule.and_then(|schedule| CronSchedule::parse(schedule).ok()?.after(view.now));
     let ports = service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
-    let ingress = (ports.clone()).any(|port| port.publish_mode() == PublishMode::Ingress);
+    let ingress = ports
+        .clone()
+        .any(|port| port.publish_mode() == PublishMode::Ingress);
     let ports = ports.map(|port| {
         format!(
             "{}:{}/{}",

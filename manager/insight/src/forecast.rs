@@ -249,7 +249,9 @@ fn lacks_pushed_image(before: &State, after: &State, id: &str) -> Option<bool> {
 fn lacks_image(before: &State, after: &State, id: &str) -> Option<bool> {
     let task = after.task(id).filter(|_| before.task(id).is_none())?;
     let (image, node) = (&task.container()?.image, after.node(&task.node_id)?);
-    let mut earlier = (before.tasks_of_service(&task.service_id)).filter_map(|it| it.container());
+    let mut earlier = before
+        .tasks_of_service(&task.service_id)
+        .filter_map(|it| it.container());
     Some(kept::depends_on_login(before, task, node) && earlier.any(|it| it.image == *image))
 }
 
@@ -398,7 +400,8 @@ pub struct Weakness {
 /// Fails if it would not, or if the cluster is too large to tell.
 pub fn survives_any_node(state: &State, now: Duration) -> Result<(), Weakness> {
     let ready: Vec<_> = state.nodes().filter(|node| !is_lost(node)).collect();
-    let (critical, others): (Vec<&&Arc<Node>>, Vec<_>) = (ready.iter())
+    let (critical, others): (Vec<&&Arc<Node>>, Vec<_>) = ready
+        .iter()
         .partition(|node| node.manager_status.is_some() && quorum(state, &[&node.id]).is_some());
     let points = critical
         .iter()
@@ -469,7 +472,10 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), Weakness> {
 fn already_stranded(state: &State) -> Option<String> {
     let has_no_node = |task: &Task| match state.node(&task.node_id) {
         Some(node) => task.slot != 0 && is_lost(node),
-        None => (task.status.iter().flat_map(|status| &status.reason))
+        None => task
+            .status
+            .iter()
+            .flat_map(|status| &status.reason)
             .any(|reason| reason.code == NO_SUITABLE_NODE),
     };
     let replicas = slots(state).into_values().flat_map(BTreeMap::into_values);

@@ -45,8 +45,9 @@ pub async fn observe(access: &dyn ClusterAccess, clock: &Clock) -> Result<Observ
     let deadline = Instant::now() + patience;
     let fresh = ask_leader(&*consensus, deadline).shared();
     let early = timeout(HEAD_START, fresh.clone()).await.ok().flatten();
-    let known =
-        (early.as_ref()).map_or_else(|| consensus.store().state(), |(state, _)| Arc::clone(state));
+    let known = early
+        .as_ref()
+        .map_or_else(|| consensus.store().state(), |(state, _)| Arc::clone(state));
     let give_up = async {
         match fresh.clone().await {
             Some(_) => std::future::pending().await,

@@ -137,7 +137,10 @@ fn volumes(state: &State) -> BTreeMap<[&'static str; 2], [u64; 2]> {
         totals.extend(VolumeState::ALL.map(|state| ([scope.word(), state.word()], [0_u64; 2])));
     }
     for volume in state.volumes_after("") {
-        let size = (volume.details.as_ref()).and_then(|details| details.size_bytes);
+        let size = volume
+            .details
+            .as_ref()
+            .and_then(|details| details.size_bytes);
         let superseded = volume.superseded.iter();
         let superseded = superseded.map(|copy| (VolumeState::Superseded, copy.size_bytes));
         let standbys = volume.standby_copies.iter();

@@ -314,7 +314,11 @@ fn starting(view: &View<'_>, task: &Task, host: &str, failure: Option<&Failure>)
             None => ReplicaState::problem("replacing", "waiting for the previous task", text),
         };
     }
-    if let Some(reason) = (status.reason.as_ref()).filter(|it| it.code == WAITS_FOR_VOLUME) {
+    if let Some(reason) = status
+        .reason
+        .as_ref()
+        .filter(|it| it.code == WAITS_FOR_VOLUME)
+    {
         let text = format!("cannot start on {host} yet: {}", reason.message);
         return ReplicaState::problem(WAITS_FOR_VOLUME, &reason.message, text);
     }

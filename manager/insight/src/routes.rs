@@ -87,13 +87,17 @@ fn of_route<'a>(
         .map(start)
         .min()
         .map(|at| view.now.saturating_sub(at));
-    let failing = (traffic.failing()).filter(|it| age.is_none_or(|age| it.quiet_for <= age));
+    let failing = traffic
+        .failing()
+        .filter(|it| age.is_none_or(|age| it.quiet_for <= age));
     let refused = reports.iter().flat_map(|(_, report)| &report.refusing);
     let refused = refused.filter_map(|addr| addr.parse::<SocketAddr>().ok());
     let refused: BTreeSet<String> = refused.map(|addr| addr.ip().to_string()).collect();
     tasks.retain(|task| {
         let ingress = task.networks.iter().filter(|it| it.ingress);
-        (ingress.flat_map(|it| &it.addresses)).any(|it| refused.contains(without_prefix(it)))
+        ingress
+            .flat_map(|it| &it.addresses)
+            .any(|it| refused.contains(without_prefix(it)))
     });
     tasks.sort_by_key(|task| task.slot);
     RouteHealth {
@@ -120,7 +124,9 @@ pub(crate) fn list(view: &View<'_>, facts: &Facts, rights: &Rights) -> ListRoute
     let mut all = health(view, facts);
     all.retain(|it| rights.cover(it.service.labels()));
     all.sort_by_key(|it| (&it.route.host, &it.route.path));
-    let silent = (view.state.nodes())
+    let silent = view
+        .state
+        .nodes()
         .filter(|node| !all.is_empty() && !is_lost(node) && facts.routes(&node.id).is_none());
     let status = |it: &RouteHealth<'_>| status(view, it, hosts.get(&*it.route.host));
     ListRoutesResponse {

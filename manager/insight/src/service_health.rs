@@ -90,7 +90,9 @@ fn wanted_slots(occupied: &BTreeSet<u64>, replicas: u64) -> BTreeSet<u64> {
     const FREE_MAX: usize = 10_000;
     let free = (1..).filter(|slot| !occupied.contains(slot)).take(FREE_MAX);
     let slots = occupied.iter().copied().chain(free);
-    (slots.take(usize::try_from(replicas).unwrap_or(usize::MAX))).collect()
+    slots
+        .take(usize::try_from(replicas).unwrap_or(usize::MAX))
+        .collect()
 }
 
 /// Computes the state of each of a service's replicas.
@@ -123,7 +125,9 @@ pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealt
         });
     } else {
         let is_kept = |task: &&Arc<Task>| task.desired_state() != TaskState::Remove;
-        let occupied = (replicas.iter()).filter(|(_, tasks)| tasks.iter().any(is_kept));
+        let occupied = replicas
+            .iter()
+            .filter(|(_, tasks)| tasks.iter().any(is_kept));
         let slots = wanted_slots(&occupied.map(|((slot, _), _)| *slot).collect(), wanted);
         replicas.retain(|(slot, _), _| slots.contains(slot));
         for slot in slots {

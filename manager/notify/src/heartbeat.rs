@@ -43,7 +43,11 @@ async fn beat(context: &Context, heartbeat: &HeartbeatUrl) -> bool {
     let failure = sent.err().unwrap_or_default();
     if failure != heartbeat.failure {
         let recorded = context.store(|stored| {
-            if let Some(stored) = (stored.heartbeat.as_mut()).filter(|it| is_same(it, heartbeat)) {
+            if let Some(stored) = stored
+                .heartbeat
+                .as_mut()
+                .filter(|it| is_same(it, heartbeat))
+            {
                 stored.failure.clone_from(&failure);
             }
         });
@@ -56,7 +60,8 @@ async fn beat(context: &Context, heartbeat: &HeartbeatUrl) -> bool {
 async fn changed(context: &Context, known: &HeartbeatUrl) {
     let store = context.consensus.store();
     let mut state = store.state();
-    while (state.cluster())
+    while state
+        .cluster()
         .and_then(|cluster| cluster.notifications.as_ref()?.heartbeat.as_ref())
         .is_some_and(|stored| is_same(stored, known))
     {

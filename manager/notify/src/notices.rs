@@ -100,7 +100,9 @@ pub(crate) fn due(notices: &[Notice]) -> Vec<(&Notice, Status)> {
 pub(crate) fn accept(notices: &mut Vec<Notice>, key: &str, status: Status) {
     match status {
         Status::Resolved => notices.retain(|notice| notice.key != key),
-        Status::Firing => (notices.iter_mut().filter(|notice| notice.key == key))
+        Status::Firing => notices
+            .iter_mut()
+            .filter(|notice| notice.key == key)
             .for_each(|notice| notice.set_stage(NoticeStage::Sent)),
     }
 }
@@ -117,7 +119,8 @@ pub(crate) fn adopt(notices: &mut Vec<Notice>, lost: &Notice, own: &str) {
         return;
     }
     // The manager was offline, and the others had a quorum with which they reported that.
-    let was_alone = (notices.iter())
+    let was_alone = notices
+        .iter()
         .any(|it| it.is_outage && is_announced(it) && it.objects.iter().any(|id| id == own));
     if is_sent || !was_alone {
         make_room(notices, NOTICES_MAX);
@@ -136,7 +139,9 @@ fn is_announced(notice: &Notice) -> bool {
 /// Returns the position of each problem's notice, if it has one.
 fn assign(notices: &[Notice], problems: &[Notice]) -> Vec<Option<usize>> {
     let same = |problem: &Notice| {
-        (notices.iter()).position(|it| !it.ended && it.identity == problem.identity)
+        notices
+            .iter()
+            .position(|it| !it.ended && it.identity == problem.identity)
     };
     let mut found: Vec<Option<usize>> = problems.iter().map(same).collect();
     for (number, problem) in problems.iter().enumerate() {
@@ -246,7 +251,10 @@ fn cover(notices: &mut [Notice], at: usize, deployment: &Notice) {
             } else {
                 it.gone_since_millis == 0
             }
-            && (it.objects.first()).is_some_and(|id| deployment.objects.contains(id))
+            && it
+                .objects
+                .first()
+                .is_some_and(|id| deployment.objects.contains(id))
     };
     let Some(service) = notices.iter_mut().find(covers) else {
         return;
@@ -284,7 +292,9 @@ fn count_others(notices: &mut Vec<Notice>, count: usize, after: u64, now: u64) {
         advice: "run `swarm status`".to_owned(),
         ..Notice::default()
     };
-    let known = (notices.iter()).position(|it| it.code == MORE_FINDINGS && !it.ended);
+    let known = notices
+        .iter()
+        .position(|it| it.code == MORE_FINDINGS && !it.ended);
     match known {
         Some(at) if count == 0 => absent(&mut notices[at], after, now),
         Some(at) => present(&mut notices[at], &problem, after, now),

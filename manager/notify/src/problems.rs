@@ -92,7 +92,10 @@ pub(crate) fn of_finding(finding: &Finding) -> Notice {
         text: bounded(without_output(&finding.text), TEXT_MAX),
         advice: bounded(&finding.advice, ADVICE_MAX),
         is_error: finding.severity() == Severity::Error,
-        objects: (objects.take(OBJECTS_MAX).map(|(_, it)| it.id.clone())).collect(),
+        objects: objects
+            .take(OBJECTS_MAX)
+            .map(|(_, it)| it.id.clone())
+            .collect(),
         is_outage,
         ..Notice::default()
     }
@@ -173,7 +176,9 @@ fn is_part_of_stack(state: &State, service: &Service, at: Duration) -> bool {
 
 /// Returns the parts of the deployments' records that have their outcome.
 fn heads(state: &State) -> impl Iterator<Item = (&StackRevision, &Rollout)> {
-    (state.stack_revisions()).filter_map(|head| Some((&**head, head.rollout.as_ref()?)))
+    state
+        .stack_revisions()
+        .filter_map(|head| Some((&**head, head.rollout.as_ref()?)))
 }
 
 fn has_failed(rollout: &Rollout) -> bool {
@@ -205,7 +210,9 @@ fn failed_stacks(state: &State, now: Duration) -> Vec<Notice> {
         if has_failed(rollout) && age(rollout) < FAILURE_LASTS {
             failed.insert(stack, (head, rollout));
         } else if rollout.outcome() == DeploymentOutcome::Succeeded
-            && (failed.get(stack)).is_some_and(|(_, it)| age(it) >= FAILURE_LASTS_MIN)
+            && failed
+                .get(stack)
+                .is_some_and(|(_, it)| age(it) >= FAILURE_LASTS_MIN)
         {
             failed.remove(stack);
         }

@@ -68,7 +68,8 @@ impl LocalNotices {
 
     /// Moves the notices into the cluster's state, now that there is a quorum.
     pub async fn hand_over(&mut self, context: &Context) {
-        (self.notices).retain(|(_, notice)| notice.stage() != NoticeStage::Waiting);
+        self.notices
+            .retain(|(_, notice)| notice.stage() != NoticeStage::Waiting);
         let add = |stored: &mut Notifications| {
             for (name, notice) in &self.notices {
                 if let Some(webhook) = stored.webhooks.iter_mut().find(|it| it.name == *name) {

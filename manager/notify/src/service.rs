@@ -40,7 +40,9 @@ impl Notifier for Service {
         request: Request<UpdateNotificationsRequest>,
     ) -> Result<Response<UpdateNotificationsResponse>, Status> {
         let control = self.control.changed_by(&request);
-        let change = (request.into_inner().change)
+        let change = request
+            .into_inner()
+            .change
             .ok_or_else(|| Status::invalid_argument("the request has no change"))?;
         control
             .change_notifications(|stored| settings::apply(stored, &change))
@@ -57,7 +59,9 @@ impl Notifier for Service {
         for name in &names {
             settings::find(&stored, name)?;
         }
-        (stored.webhooks).retain(|it| names.is_empty() || names.contains(&it.name));
+        stored
+            .webhooks
+            .retain(|it| names.is_empty() || names.contains(&it.name));
         if stored.webhooks.is_empty() {
             return Err(Status::failed_precondition(
                 "there is no webhook: add one with `swarm notify add`",

@@ -46,7 +46,10 @@ pub(crate) async fn follow(context: &Context) {
 }
 
 fn of(cluster: &Cluster) -> &[Webhook] {
-    (cluster.notifications.as_ref()).map_or(&[], |it| &it.webhooks)
+    cluster
+        .notifications
+        .as_ref()
+        .map_or(&[], |it| &it.webhooks)
 }
 
 struct Sender<'a> {

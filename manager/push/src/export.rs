@@ -38,8 +38,12 @@ pub type Export = BoxStream<'static, Result<BlobChunk, Status>>;
 /// Fails if there is no such record. Every other error is an item of the stream.
 pub fn export(state: &State, relay: &Relay, id: &str) -> Result<Export, Status> {
     let unknown = || Status::not_found("the cluster stores no such image: see `swarm image ls`");
-    let image =
-        ClusterImage::clone((state.image(id).filter(|it| it.is_pushed())).ok_or_else(unknown)?);
+    let image = ClusterImage::clone(
+        state
+            .image(id)
+            .filter(|it| it.is_pushed())
+            .ok_or_else(unknown)?,
+    );
     let nodes = sources::holding(state, &image).into_iter().map(|source| {
         let hostname = state.hostname_of(&source.node_id).to_owned();
         let relay = relay.clone();
@@ -102,7 +106,9 @@ impl<S: BlobSource> Writer<S> {
         let manifest =
             Document::parse(bytes).map_err(|error| format!("its manifest is invalid: {error}"))?;
         let mut entry = manifest.descriptor();
-        (entry.annotations).insert(NAME_ANNOTATION.to_owned(), self.image.name.clone());
+        entry
+            .annotations
+            .insert(NAME_ANNOTATION.to_owned(), self.image.name.clone());
         let index = json!({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [entry]});
         for (path, data) in [
             ("oci-layout", &br#"{"imageLayoutVersion":"1.0.0"}"#[..]),
@@ -155,7 +161,9 @@ impl<S: BlobSource> Writer<S> {
 
     async fn begin_file(&self, path: &str, size: u64) -> Result<(), String> {
         let mut header = tar::Header::new_gnu();
-        (header.set_path(path)).map_err(|error| format!("it has an invalid digest: {error}"))?;
+        header
+            .set_path(path)
+            .map_err(|error| format!("it has an invalid digest: {error}"))?;
         header.set_entry_type(tar::EntryType::Regular);
         header.set_size(size);
         header.set_mode(0o644);

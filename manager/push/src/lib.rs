@@ -86,8 +86,9 @@ impl Push {
         // Knowing the digest of another team's layer proves no right to it.
         let rights = &self.user.rights;
         let visible = || state.images().filter(|it| rights.cover(&it.labels));
-        let only_from =
-            (rights.are_limited()).then(|| visible().map(|it| it.reference()).collect());
+        let only_from = rights
+            .are_limited()
+            .then(|| visible().map(|it| it.reference()).collect());
         let upload = Upload {
             elsewhere: self.blobs_elsewhere(&state, visible()).into(),
             relay: self.relay.clone(),
@@ -123,7 +124,9 @@ impl Push {
         let image = self.control.recorded_image(&head.restores, &digest).await?;
         let client = Client::new(head.manifest, requests, self.responses.clone());
         let _hold = images.hold().await;
-        (images.receive(&image.reference(), Arc::new(client), None)).await?;
+        images
+            .receive(&image.reference(), Arc::new(client), None)
+            .await?;
         let user = Arc::clone(&self.user);
         self.control.record_copy(user, &image.id).await?;
         let message = Some(Message::Pushed(self.await_copies(&image.id).await?));
@@ -191,7 +194,10 @@ impl Push {
             let mut image = ClusterImage::clone(state.image(id).ok_or_else(removed)?);
             // Include the nodes that the leader is about to choose.
             reconciler::place(&state, &mut image);
-            let pending = (image.copies.iter()).filter(|(_, it)| !it.stored && it.error.is_empty());
+            let pending = image
+                .copies
+                .iter()
+                .filter(|(_, it)| !it.stored && it.error.is_empty());
             let pending = pending.filter_map(|(id, _)| state.node(id));
             let pending: Vec<_> = pending.filter(|node| reach::is_reachable(node)).collect();
             let is_safe = reconciler::reachable_copies(&state, &image) >= COPIES;

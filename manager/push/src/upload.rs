@@ -110,7 +110,8 @@ async fn next_chunk(turn: Option<Turn>) -> Result<Option<(Bytes, Option<Turn>)>,
         Some(turn)
     };
     let data = if chunk.compressed {
-        (zstd::bulk::decompress(&chunk.data, CHUNK_MAX).map(Bytes::from))
+        zstd::bulk::decompress(&chunk.data, CHUNK_MAX)
+            .map(Bytes::from)
             .map_err(|error| format!("cannot decompress a chunk: {error}"))?
     } else {
         chunk.data

@@ -57,7 +57,8 @@ impl AppendResponse {
         match result {
             Ok(matching) if matching == last => Self::Success,
             Ok(matching) => Self::PartialSuccess(matching),
-            Err(AppendError::Conflict { log_id: _, hint }) => (hint.filter(|_| accepts_hint))
+            Err(AppendError::Conflict { log_id: _, hint }) => hint
+                .filter(|_| accepts_hint)
                 .map_or(Self::Conflict, |hint| Self::HintedConflict(hint.log_ids)),
             Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
         }

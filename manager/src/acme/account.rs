@@ -32,7 +32,10 @@ impl Accounts {
     /// Returns the stored account, if it is at the CA of `config` and has its binding.
     pub fn stored(&self, config: &AcmeConfig) -> Option<AcmeAccount> {
         let known = self.records.state().cluster()?.acme_account.clone()?;
-        let is_bound = (config.external_account.iter()).all(|it| it.kid == known.external_kid);
+        let is_bound = config
+            .external_account
+            .iter()
+            .all(|it| it.kid == known.external_kid);
         (known.directory == config.url() && is_bound).then_some(known)
     }
 

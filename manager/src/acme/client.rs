@@ -22,7 +22,9 @@ use crate::timing::{ACME_REQUEST_TIMEOUT, RENEWAL_INFO_INTERVAL};
 const RESPONSE_MAX: usize = 256 << 10;
 
 fn trusting(builder: ClientBuilder, trust: Trust) -> Result<ClientBuilder, Error> {
-    let tls = (swarm_tls::client(Some(trust)).map_err(other)?).with_no_client_auth();
+    let tls = swarm_tls::client(Some(trust))
+        .map_err(other)?
+        .with_no_client_auth();
     Ok(builder.tls_backend_preconfigured(tls))
 }
 
@@ -135,7 +137,9 @@ impl HttpClient for Recorder {
             let body = body.into_bytes().await.map_err(Error::Other)?;
             let reply = Reply::new(is_signed, &parts, &body, (replies.clock)());
             // The library panics on a huge delay, and rejects renewal information without one.
-            let delay = (reply.retry_after).or((!is_signed).then_some(RENEWAL_INFO_INTERVAL));
+            let delay = reply
+                .retry_after
+                .or((!is_signed).then_some(RENEWAL_INFO_INTERVAL));
             parts.headers.remove(RETRY_AFTER);
             if let Some(delay) = delay {
                 parts.headers.insert(RETRY_AFTER, delay.as_secs().into());

@@ -68,10 +68,10 @@ impl Reply {
             )
         };
         let date = |text: &str| {
-            (httpdate::parse_http_date(text)
+            httpdate::parse_http_date(text)
                 .ok()?
-                .duration_since(UNIX_EPOCH))
-            .ok()
+                .duration_since(UNIX_EPOCH)
+                .ok()
         };
         let retry_after = header(RETRY_AFTER).and_then(|text| {
             if !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit()) {
@@ -163,7 +163,10 @@ impl Fault {
 
     /// Whether the CA's message has `word`, in any case.
     pub fn mentions(&self, word: &str) -> bool {
-        (self.reply.words.iter()).any(|text| text.to_lowercase().contains(word))
+        self.reply
+            .words
+            .iter()
+            .any(|text| text.to_lowercase().contains(word))
     }
 
     /// Whether the CA no longer accepts the account. RFC 8555, 7.3.6 has 401 for that, but Let's

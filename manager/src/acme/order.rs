@@ -51,7 +51,9 @@ pub(super) async fn attempt(accounts: &Accounts, host: &str) -> Result<(), Propo
     };
     let is_due = |due: &Duration| *due <= records.now();
     let orders = certificates::schedule(&state).get(host).is_some_and(is_due);
-    let revokes = (certificates::revocations(&state).get(host)).is_some_and(is_due);
+    let revokes = certificates::revocations(&state)
+        .get(host)
+        .is_some_and(is_due);
     let mut attempt = Attempt {
         accounts,
         records,
@@ -138,10 +140,13 @@ impl Attempt<'_> {
                 }
             };
             self.records.change(self.host, mark).await?;
-            (order.finalize_csr(&request).await).map_err(at(Step::Finalize))?;
+            order
+                .finalize_csr(&request)
+                .await
+                .map_err(at(Step::Finalize))?;
         }
         let chain = match order.state().status {
-            OrderStatus::Valid => (order.certificate().await).map(Option::unwrap_or_default),
+            OrderStatus::Valid => order.certificate().await.map(Option::unwrap_or_default),
             _ => order.poll_certificate(&POLLING).await,
         };
         let step = match order.state().status {
@@ -180,7 +185,10 @@ impl Attempt<'_> {
         }
         let order = match placed {
             Some(order) => order,
-            None => (account.new_order(&NewOrder::new(&names)).await).map_err(failed)?,
+            None => account
+                .new_order(&NewOrder::new(&names))
+                .await
+                .map_err(failed)?,
         };
         let key = KeyPair::generate().map_err(other).map_err(failed)?;
         let stored = AcmeOrder {
@@ -199,7 +207,10 @@ impl Attempt<'_> {
     /// Stores the challenge's token, and waits until the nodes answer it.
     async fn publish(&mut self, token: String) -> Result<(), ProposeError> {
         let store = |record: &mut Certificate| {
-            (record.order.iter_mut()).for_each(|order| order.tokens = vec![token.clone()]);
+            record
+                .order
+                .iter_mut()
+                .for_each(|order| order.tokens = vec![token.clone()]);
         };
         self.records.change(self.host, store).await?;
         let (web, state) = (&*self.accounts.web, self.records.state());

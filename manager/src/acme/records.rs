@@ -33,7 +33,10 @@ impl Records {
 
     /// Returns the record of `host`, or an empty one.
     pub fn get(&self, host: &str) -> Arc<Certificate> {
-        (self.state().certificate_of(host).cloned()).unwrap_or_default()
+        self.state()
+            .certificate_of(host)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Retries after a conflict, because the key of an external account may work only once.
@@ -70,7 +73,10 @@ impl Records {
         });
         edit(&mut record);
         if state.allows(SITES).is_err() {
-            (record.failure.iter_mut()).for_each(|failure| failure.held_until = None);
+            record
+                .failure
+                .iter_mut()
+                .for_each(|failure| failure.held_until = None);
             if let Some(order) = &mut record.order {
                 (order.tokens, order.since, order.finalized) = (Vec::new(), None, false);
             }

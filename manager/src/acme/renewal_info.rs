@@ -65,8 +65,10 @@ impl Inquiries {
         let idle = ordered.keys().filter(|it| !self.running.contains(**it));
         let due = idle.filter_map(|host| {
             let record = state.certificate_of(host)?;
-            let issued =
-                (record.issued.as_ref()).filter(|_| renewal_time(record, &config) > now)?;
+            let issued = record
+                .issued
+                .as_ref()
+                .filter(|_| renewal_time(record, &config) > now)?;
             let last = self.last.get(*host);
             let last = last.filter(|it| it.chain == issued.chain_pem || it.urgent > 0);
             Some((*host, last.map_or(Duration::ZERO, |it| it.next)))
@@ -84,8 +86,11 @@ impl Inquiries {
         let count = |is_again, count: u32| if is_again { count.saturating_add(1) } else { 0 };
         last.urgent = count(answer.is_urgent, last.urgent);
         last.failed = count(answer.interval.is_none(), last.failed);
-        let backoff =
-            |max, count| (Backoff::new(6 * INTERVAL_MIN, max).with_factor(16)).delay_after(count);
+        let backoff = |max, count| {
+            Backoff::new(6 * INTERVAL_MIN, max)
+                .with_factor(16)
+                .delay_after(count)
+        };
         let delay = match answer.interval {
             None => backoff(RETRY_SOON, last.failed),
             // A CA that wants every new certificate replaced must not cause a series of orders.
@@ -166,7 +171,11 @@ async fn inquire(
     let renew_at = time_in(&(start..end), issued);
     let link = info.explanation_url.filter(|_| renew_at.is_some());
     let store = |record: &mut Certificate| {
-        if let Some(same) = (record.issued.as_mut()).filter(|it| it.chain_pem == issued.chain_pem) {
+        if let Some(same) = record
+            .issued
+            .as_mut()
+            .filter(|it| it.chain_pem == issued.chain_pem)
+        {
             same.renew_at = renew_at.map(timestamp);
             same.explanation_url = one_line(&link.unwrap_or_default());
         }

@@ -153,7 +153,8 @@ impl HttpClient for World {
             let (tokens, mut script) = (served.challenges.unwrap().tokens, world.script.lock());
             let (status, body) = script.respond(&head.uri.path()[1..], &payload, &tokens);
             let order = script.orders.len().saturating_sub(1);
-            let mut response = (Response::builder().status(status))
+            let mut response = Response::builder()
+                .status(status)
                 .header("Replay-Nonce", "nonce")
                 .header("Location", format!("https://ca.test/order/{order}"));
             if status == 429 {
@@ -213,7 +214,10 @@ impl World {
     async fn issued(&self, number: usize) -> Certificate {
         let is_it = |issued: &IssuedCertificate| {
             let script = self.script.lock();
-            (script.orders.get(number)).is_some_and(|order| issued.chain_pem == order.1)
+            script
+                .orders
+                .get(number)
+                .is_some_and(|order| issued.chain_pem == order.1)
         };
         self.until(|record| record.issued.iter().any(is_it)).await
     }
@@ -229,7 +233,11 @@ impl World {
 async fn an_issued_certificate_outlasts_failed_downloads_and_an_outage() {
     let world = World::with_faults(vec![("certificate/0", 404, "malformed"); 20]);
     world.until(|record| record.failure.is_some()).await;
-    (world.script.lock().faults).extend([("nonce", 503, ""), ("order/0", 500, "")]);
+    world
+        .script
+        .lock()
+        .faults
+        .extend([("nonce", 503, ""), ("order/0", 500, "")]);
     let record = world.issued(0).await;
     assert_eq!((record.failure, record.order), (None, None));
     assert_eq!(world.payloads("new-order").len(), 1);

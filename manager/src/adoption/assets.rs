@@ -28,7 +28,10 @@ impl Adoption {
         let state = self.state.clone();
         let mut absent = Vec::new();
         for (name, host) in hosts(&state) {
-            if (host.secret).is_some_and(|secret| secret_named(&self.state, secret).is_some()) {
+            if host
+                .secret
+                .is_some_and(|secret| secret_named(&self.state, secret).is_some())
+            {
                 continue;
             }
             let claims = sources.iter().filter_map(|source| {
@@ -38,7 +41,8 @@ impl Adoption {
             });
             let variants = tally(claims, PartialEq::eq);
             let subject = format!("certificate of {name}");
-            (self.disagreements).extend(dispute(&subject, &variants, |_| "the one".to_owned()));
+            self.disagreements
+                .extend(dispute(&subject, &variants, |_| "the one".to_owned()));
             let Some(chosen) = variants.first() else {
                 absent.push((name, host.secret));
                 continue;
@@ -63,7 +67,7 @@ impl Adoption {
                 Some(secret) => format!("create the secret {secret} again"),
                 None => "it is ordered once you have named the CA".to_owned(),
             };
-            (self.lost).insert(format!(
+            self.lost.insert(format!(
                 "certificate of {name}: no node serves it; {remedy}"
             ));
         }
@@ -106,7 +110,10 @@ impl Adoption {
                 continue;
             };
             // Each node confirms its copy once it has a session.
-            let copies = (chosen.items.iter()).map(|it| (it.1.clone(), ImageCopy::default()));
+            let copies = chosen
+                .items
+                .iter()
+                .map(|it| (it.1.clone(), ImageCopy::default()));
             let record = ClusterImage {
                 id: random_id(),
                 meta: service.meta,
@@ -129,7 +136,7 @@ impl Adoption {
 fn pushed_images(spec: &TaskSpec) -> impl Iterator<Item = (&str, bool)> {
     let own = spec.container.iter().filter(|it| it.image_in_cluster);
     let hooks = spec.pre_start.iter().filter(|it| it.image_in_cluster);
-    (own.map(|it| (it.image.as_str(), it.image_restricted)))
+    own.map(|it| (it.image.as_str(), it.image_restricted))
         .chain(hooks.map(|it| (it.image.as_str(), it.image_restricted)))
 }
 

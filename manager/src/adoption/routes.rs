@@ -25,7 +25,8 @@ impl Adoption {
         let shown = |claim: &Option<TrustedProxies>| {
             format!("{:?}", claim.clone().unwrap_or_default().networks)
         };
-        (self.disagreements).extend(dispute("trusted proxies", &variants, shown));
+        self.disagreements
+            .extend(dispute("trusted proxies", &variants, shown));
         let chosen = variants.first()?.items[0].clone();
         chosen.filter(|it| it.validate().is_ok())
     }
@@ -51,7 +52,8 @@ impl Adoption {
             .map(|(source, it)| (source.name.as_str(), it));
         let variants = tally(claims, PartialEq::eq);
         let subject = format!("routes of service {name}");
-        (self.disagreements).extend(dispute(&subject, &variants, |_| "those".to_owned()));
+        self.disagreements
+            .extend(dispute(&subject, &variants, |_| "those".to_owned()));
         let routes = variants.first().map(|it| it.items[0].clone());
         let routes = routes.unwrap_or_default();
         self.note_losses(task, name, &routes);

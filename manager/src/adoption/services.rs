@@ -61,7 +61,8 @@ impl Adoption {
                 }
             }
         }
-        let mut families: Vec<_> = (families.into_values())
+        let mut families: Vec<_> = families
+            .into_values()
             .map(|tasks| self.choose_spec(tasks))
             .filter(|variants| !variants.is_empty())
             .collect();
@@ -174,7 +175,8 @@ impl Adoption {
         }
         if let Some(first) = variants.first() {
             let chosen = first.items[0].1;
-            let parts: BTreeSet<String> = (variants.iter())
+            let parts: BTreeSet<String> = variants
+                .iter()
                 .flat_map(|variant| differences(&self.state, chosen, variant.items[0].1))
                 .collect();
             let subject = format!(
@@ -195,8 +197,10 @@ impl Adoption {
         let Some(spec) = task.spec.as_deref() else {
             return;
         };
-        let mut networks =
-            (spec.networks.iter()).filter_map(|network| self.state.network(&network.target));
+        let mut networks = spec
+            .networks
+            .iter()
+            .filter_map(|network| self.state.network(&network.target));
         let is_on_lan = networks
             .any(|network| network.kind() == Driver::Macvlan || network.is(NetworkSpec::is_routed));
         let mut logs = spec.log_driver.iter().flat_map(LogDriver::destination);
@@ -268,7 +272,10 @@ impl Adoption {
             spec.set_prefer_backends(row.prefer_backends());
             let mut ports = endpoint.ports.iter();
             let publishes = ports.any(|port| port.publish_mode() == PublishMode::Ingress);
-            let is_ingress = (newest.networks.iter()).any(|it| it.ingress && it.network_id == *id);
+            let is_ingress = newest
+                .networks
+                .iter()
+                .any(|it| it.ingress && it.network_id == *id);
             if (publishes && !row.ports.is_empty()) || (is_ingress && !endpoint.routes.is_empty()) {
                 (*id).clone_into(&mut endpoint.ingress_network);
             }

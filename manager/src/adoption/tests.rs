@@ -276,7 +276,10 @@ fn run_in_slots(all: &mut [Holdings; 3], slots: [u64; 3]) {
             ..Mount::default()
         });
         held.tasks[0].slot = slot;
-        (held.tasks[0].status.get_or_insert_default()).set_state(TaskState::Running);
+        held.tasks[0]
+            .status
+            .get_or_insert_default()
+            .set_state(TaskState::Running);
     }
 }
 

@@ -25,7 +25,9 @@ pub(super) fn tally<'a, T>(
 ) -> Vec<Variant<'a, T>> {
     let mut variants: Vec<Variant<'a, T>> = Vec::new();
     for (node, item) in claims {
-        let known = (variants.iter_mut()).find(|known| is_same(&known.items[0], &item));
+        let known = variants
+            .iter_mut()
+            .find(|known| is_same(&known.items[0], &item));
         match known {
             Some(known) => {
                 known.items.push(item);

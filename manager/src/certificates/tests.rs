@@ -81,7 +81,9 @@ fn issued(directory: &str, failure: Option<OrderFailure>) -> State {
         ..Certificate::default()
     };
     let actions = [create(ingress), create(web), create(certificate)];
-    (actions.into_iter()).fold(State::default(), |state, action| after(&state, action))
+    actions
+        .into_iter()
+        .fold(State::default(), |state, action| after(&state, action))
 }
 
 #[test]

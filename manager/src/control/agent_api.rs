@@ -259,7 +259,8 @@ mod tests {
             .container
             .get_or_insert_default();
         container.env = vec!["A={{.Node.Hostname}}".to_owned()];
-        container.secrets = (["plain", "filled", "broken"].into_iter())
+        container.secrets = ["plain", "filled", "broken"]
+            .into_iter()
             .map(|id| FileReference {
                 id: id.to_owned(),
                 target: id.to_owned(),

@@ -60,8 +60,9 @@ impl Control {
                 let is_same = former_key.map(|it| it.is_from(&request.passphrase));
                 (BackupKey::new(&request.passphrase), is_same)
             });
-            let (key, is_same) =
-                (derived.await).map_err(|error| Status::internal(error.to_string()))?;
+            let (key, is_same) = derived
+                .await
+                .map_err(|error| Status::internal(error.to_string()))?;
             let key = key.map_err(|error| Status::invalid_argument(error.to_string()))?;
             schedule.key = key.to_bytes().into();
             let is_changed = is_same == Some(false);
@@ -136,7 +137,10 @@ fn complete(schedule: &mut BackupSchedule, state: &State) -> Result<Option<Addre
     // A client may send back the schedule that it has read. The credentials go to no other server.
     if schedule.credentials.is_none()
         && let Some(old) = &cluster::of(state)?.backup_schedule
-        && (old.dir.parse()).is_ok_and(|known| address.complete_from(&known))
+        && old
+            .dir
+            .parse()
+            .is_ok_and(|known| address.complete_from(&known))
     {
         schedule.credentials.clone_from(&old.credentials);
     }
@@ -186,7 +190,9 @@ fn shrinkage(old: &BackupRecord, new: &BackupRecord) -> Option<Shrinkage> {
             .zip(it.time)
             .map(|(new, it)| new.seconds - it.seconds)
     };
-    let recent = (old.shrinkage).filter(|it| age(it).is_some_and(|age| age < SHRINKAGE_SECONDS));
+    let recent = old
+        .shrinkage
+        .filter(|it| age(it).is_some_and(|age| age < SHRINKAGE_SECONDS));
     let sudden = old.size_bytes.map(|former_bytes| Shrinkage {
         time: new.time,
         former_bytes,
@@ -197,7 +203,9 @@ fn shrinkage(old: &BackupRecord, new: &BackupRecord) -> Option<Shrinkage> {
                 && (size == 0 || it.former_bytes - size >= SHRINKAGE_MIN)
         })
     };
-    (recent.filter(stands)).or(sudden.filter(|it| new.size_bytes.is_some() && stands(it)))
+    recent
+        .filter(stands)
+        .or(sudden.filter(|it| new.size_bytes.is_some() && stands(it)))
 }
 
 /// Returns the action that records a backup, if one is needed.

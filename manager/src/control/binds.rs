@@ -26,7 +26,9 @@ pub(super) fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
 }
 
 fn foreign_socket(state: &State) -> Option<String> {
-    let mut hosts: Vec<&str> = (state.nodes().flat_map(|node| &node.description))
+    let mut hosts: Vec<&str> = state
+        .nodes()
+        .flat_map(|node| &node.description)
         .filter(|described| described.foreign_docker_socket)
         .map(|described| described.hostname.as_str())
         .collect();

@@ -133,7 +133,10 @@ fn ask(state: &State, record: &mut Certificate, revoke: bool, now: Duration) -> 
         );
     }
     if let Some(valid) = valid.filter(|_| revoke)
-        && (record.to_revoke.iter()).all(|it| it.chain_pem != valid.chain_pem)
+        && record
+            .to_revoke
+            .iter()
+            .all(|it| it.chain_pem != valid.chain_pem)
     {
         if !valid.directory.is_empty() && valid.directory != config.url() {
             return refused(format!(
@@ -231,7 +234,7 @@ impl<'a> List<'a> {
             .and_then(|it| it.failure.as_ref());
         let defect = leaf.as_ref().filter(|_| !at_proxy).and_then(|leaf| {
             let lack = || "lacks its issuer's certificate".to_owned();
-            (leaf.defect(now))
+            leaf.defect(now)
                 .or_else(|| (host.secret.is_some() && leaf.lacks_issuer(now)).then(lack))
         });
         let problem = failure.map(|it| it.cause.clone());
@@ -288,7 +291,9 @@ fn review(state: &State, actions: &[StoreAction], now: Duration) -> Result<Vec<S
         return Ok(Vec::new());
     }
     let before: BTreeSet<_> = state.routes().map(|(_, it)| source(it)).collect();
-    let kept = (state.routes()).filter(|(service, _)| !specs.contains_key(&*service.id));
+    let kept = state
+        .routes()
+        .filter(|(service, _)| !specs.contains_key(&*service.id));
     let after: BTreeSet<_> = kept.map(|(_, it)| it).chain(written).map(source).collect();
     let (routed, is_kept) = (hosts(state), state.allows(SITES).is_ok());
     let mut warnings = BTreeSet::new();

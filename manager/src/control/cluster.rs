@@ -60,7 +60,9 @@ impl Control {
             certificates::keep_external_account(acme, &certificates::config(&state))
                 .map_err(Status::invalid_argument)?;
             if acme.external_account.is_some() {
-                (state.allows(level::SITES)).map_err(Status::failed_precondition)?;
+                state
+                    .allows(level::SITES)
+                    .map_err(Status::failed_precondition)?;
             }
         }
         spec.acme = spec.acme.or_else(|| old.spec.as_ref()?.acme.clone());

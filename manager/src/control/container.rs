@@ -128,14 +128,15 @@ mod tests {
                 ..web.clone()
             }),
         };
-        let renamed = (fixture
+        let renamed = fixture
             .control
             .update_cluster_container(request.clone())
-            .await)
+            .await
             .unwrap();
         let stale = fixture.control.update_cluster_container(request).await;
         assert_eq!(stale.unwrap_err().code(), Code::Aborted);
-        let all = (fixture.control)
+        let all = fixture
+            .control
             .list_cluster_containers(ListClusterContainersRequest::default())
             .await;
         assert_eq!(all.unwrap().cluster_containers, [renamed]);

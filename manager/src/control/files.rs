@@ -204,7 +204,8 @@ mod tests {
     ) -> Result<Service, Status> {
         let mut spec = service_spec(name);
         let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
-        container.secrets = (secrets.iter())
+        container.secrets = secrets
+            .iter()
             .map(|(id, target)| FileReference {
                 id: (*id).to_owned(),
                 target: (*target).to_owned(),

@@ -202,14 +202,19 @@ fn keep_force_update(state: &State, service: &Service, spec: &mut ServiceSpec) {
     let live = state
         .tasks_of_service(&service.id)
         .filter(|task| is_live(task));
-    if (live.flat_map(|task| &task.spec)).all(|spec| spec.force_update != earlier.force_update) {
+    if live
+        .flat_map(|task| &task.spec)
+        .all(|spec| spec.force_update != earlier.force_update)
+    {
         earlier.force_update = force_update(service.spec.as_ref());
     }
 }
 
 fn no_such_revision(service: &Service, wanted: u64) -> Status {
     let name = service.name();
-    let kept: Vec<String> = (service.history.iter())
+    let kept: Vec<String> = service
+        .history
+        .iter()
         .map(|kept| kept.number.to_string())
         .collect();
     Status::failed_precondition(match (wanted, kept.as_slice()) {

@@ -89,7 +89,10 @@ pub(super) fn of_service(spec: &ServiceSpec) -> Vec<String> {
         }
         warnings.extend(task.placement.iter().flat_map(of_placement));
     }
-    if (spec.rollback).is_some_and(|config| config.failure_action() == FailureAction::Rollback) {
+    if spec
+        .rollback
+        .is_some_and(|config| config.failure_action() == FailureAction::Rollback)
+    {
         warnings.push(
             "the rollback failure action \"rollback\" acts as \"pause\": a rollback is not rolled back".to_owned(),
         );

@@ -199,7 +199,9 @@ impl ClusterImages for Control {
             others.any(|it| it.holders().count() >= image.holders().count().max(1))
         };
         let (state, rights) = (control.state().await?, control.rights());
-        let found = (state.images()).filter(|it| is_meant(it) && rights.cover(&it.labels));
+        let found = state
+            .images()
+            .filter(|it| is_meant(it) && rights.cover(&it.labels));
         let (users, mut actions, mut removed) = (images::users(&state), Vec::new(), Vec::new());
         for image in found {
             let reference = image.short_reference();

@@ -263,7 +263,9 @@ mod tests {
             ..VolumeReport::default()
         };
         let response = api.report_volumes(from(node, report)).await;
-        (response.map(|done| done.get_ref().duplicates.len())).map_err(|status| status.code())
+        response
+            .map(|done| done.get_ref().duplicates.len())
+            .map_err(|status| status.code())
     }
 
     #[tokio::test]

@@ -68,7 +68,8 @@ pub(super) fn check(
     spec: &ServiceSpec,
 ) -> Result<(), Status> {
     let before = requested(old.map_or(&[], ServiceSpec::ports));
-    let new: Vec<PortConfig> = (requested(spec.ports()).into_iter())
+    let new: Vec<PortConfig> = requested(spec.ports())
+        .into_iter()
         .filter(|port| !before.contains(port))
         .collect();
     check_wildcards(state, id, &new)?;

@@ -41,7 +41,9 @@ impl Choice {
         let [had, has] = [old, spec].map(|it| it.task.as_deref().map_or(&[][..], TaskSpec::mounts));
         let adds_no_mount = has.iter().all(|mount| had.contains(mount));
         let is_permitted = |pusher: &Rights| deployer_may(state, pusher, &update(new.clone()));
-        let exposed = (self.untrusted.iter())
+        let exposed = self
+            .untrusted
+            .iter()
             .find(|it| !(adds_no_mount && it.pushed_by.as_ref().is_some_and(is_permitted)));
         let Some(image) =
             exposed.filter(|_| !Difference::between(old, spec, state).changes.is_empty())
@@ -161,7 +163,9 @@ pub(super) fn assign(
     if state.feature_level() < PULL_POLICY {
         new.image_restricted = false;
         new.pull_policy = 0;
-        (new.mounts.iter_mut()).for_each(|mount| mount.tmpfs_options.clear());
+        new.mounts
+            .iter_mut()
+            .for_each(|mount| mount.tmpfs_options.clear());
     }
     Ok(choice)
 }
@@ -213,7 +217,10 @@ pub(super) fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
         return Vec::new();
     };
     let has_policy = container.pull_policy != 0;
-    let has_options = (container.mounts.iter()).any(|mount| !mount.tmpfs_options.is_empty());
+    let has_options = container
+        .mounts
+        .iter()
+        .any(|mount| !mount.tmpfs_options.is_empty());
     let mut warnings = Vec::new();
     for (what, is_set) in [
         ("the pull policy is", has_policy),

@@ -16,11 +16,20 @@ pub(super) fn cluster(cluster: &mut Cluster) {
     }
     cluster.unlock_key.clear();
     cluster.notifications = None;
-    (cluster.spec.iter_mut()).for_each(|spec| acme(&mut spec.acme));
-    (cluster.acme_account.iter_mut()).for_each(|account| account.credentials.clear());
+    cluster
+        .spec
+        .iter_mut()
+        .for_each(|spec| acme(&mut spec.acme));
+    cluster
+        .acme_account
+        .iter_mut()
+        .for_each(|account| account.credentials.clear());
     if let Some(schedule) = &mut cluster.backup_schedule {
         schedule.key.clear();
-        (schedule.volumes.iter_mut()).for_each(|volumes| volumes.key_file.clear());
+        schedule
+            .volumes
+            .iter_mut()
+            .for_each(|volumes| volumes.key_file.clear());
         (schedule.credentials, schedule.image_key) = (None, None);
     }
     backup_record(&mut cluster.last_backup);
@@ -79,10 +88,22 @@ pub(super) fn object(changed: &mut Object) {
             backup_record(&mut found.last_backup);
         }
         Some(object::Object::Certificate(found)) => {
-            (found.issued.iter_mut()).for_each(|issued| issued.key_pem.clear());
-            (found.supplied.iter_mut()).for_each(|supplied| supplied.key_pem.clear());
-            (found.failure.iter_mut()).for_each(|failure| acme(&mut failure.config));
-            (found.order.iter_mut()).for_each(|order| order.key_pem.clear());
+            found
+                .issued
+                .iter_mut()
+                .for_each(|issued| issued.key_pem.clear());
+            found
+                .supplied
+                .iter_mut()
+                .for_each(|supplied| supplied.key_pem.clear());
+            found
+                .failure
+                .iter_mut()
+                .for_each(|failure| acme(&mut failure.config));
+            found
+                .order
+                .iter_mut()
+                .for_each(|order| order.key_pem.clear());
         }
         Some(object::Object::VolumeRestore(found)) => {
             // Like the location of a backup, its path is for admins.

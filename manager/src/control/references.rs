@@ -87,8 +87,9 @@ pub(super) fn resolve(
             .resolve(kind, wanted)
             .map_err(error::resolve)
             .map_err(&in_field)?;
-        file.name =
-            (state.file(kind, &file.id)).map_or_else(String::new, |spec| spec.name().to_owned());
+        file.name = state
+            .file(kind, &file.id)
+            .map_or_else(String::new, |spec| spec.name().to_owned());
         if file.target.is_empty() {
             file.target.clone_from(&file.name);
         }

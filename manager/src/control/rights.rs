@@ -263,7 +263,9 @@ impl<'a> Deployer<'a> {
     /// Checks that every service on the host name is in the user's access scope. A host name without
     /// a route is in no limited scope.
     fn may_renew(&self, host: &str) -> Result<(), Denial> {
-        let mut routes = (self.state.routes())
+        let mut routes = self
+            .state
+            .routes()
             .filter(|it| it.1.host == host)
             .peekable();
         let is_own = routes.peek().is_some()
@@ -334,7 +336,9 @@ impl<'a> Deployer<'a> {
         }
         match old {
             Some(_) => Ok(()),
-            None => (self.names.check_object(new.kind(), name_of(new)))
+            None => self
+                .names
+                .check_object(new.kind(), name_of(new))
                 .map_err(Denial::new)
                 .and_then(|()| self.may_take_name(new.kind(), name_of(new)))
                 .map_err(|denial| denial.in_field("annotations.name")),
@@ -494,7 +498,11 @@ fn is_only_scaled(old: Option<&Service>, new: &Service) -> bool {
 }
 
 fn check_unprivileged(effects: &Effects<'_>) -> Result<(), Denial> {
-    (effects.privilege.as_ref()).map_or(Ok(()), |(privilege, field)| {
-        for_admins(&format!("a service with {privilege}")).map_err(|denial| denial.in_field(field))
-    })
+    effects
+        .privilege
+        .as_ref()
+        .map_or(Ok(()), |(privilege, field)| {
+            for_admins(&format!("a service with {privilege}"))
+                .map_err(|denial| denial.in_field(field))
+        })
 }

@@ -54,7 +54,10 @@ pub(super) fn resolve(
             "a service with host networking cannot have routes",
         ));
     }
-    let added = (spec.routes().len()).saturating_sub(old.map_or(0, |old| old.routes().len()));
+    let added = spec
+        .routes()
+        .len()
+        .saturating_sub(old.map_or(0, |old| old.routes().len()));
     if added > 0 && state.routes().count() + added > CLUSTER_ROUTES_MAX {
         return Err(Status::resource_exhausted(format!(
             "a cluster can have at most {CLUSTER_ROUTES_MAX} routes"
@@ -105,7 +108,10 @@ pub(super) fn roll_out_new_ports(state: &State, service: &Service, spec: &mut Se
         let specs = task.spec.as_deref().zip(spec.task.as_deref());
         task.state() == TaskState::Running
             && task.desired_state() == TaskState::Running
-            && (task.endpoint.iter()).any(|it| moves_to_new_port(&it.routes, spec.routes()))
+            && task
+                .endpoint
+                .iter()
+                .any(|it| moves_to_new_port(&it.routes, spec.routes()))
             && specs.is_some_and(|(old, new)| same_container(old, new))
     });
     if is_affected && !spec.is_job() {
@@ -179,7 +185,9 @@ fn check_users(secret: &str, data: &[u8]) -> Result<(), Status> {
 /// Rejects new data for the secret `id` if a route could not take its certificate from it.
 pub(super) fn check_new_certificate(state: &State, id: &str, data: &[u8]) -> Result<(), Status> {
     let name = state.secret(id).map(|secret| secret.name());
-    let mut users = (state.routes()).filter(|(_, route)| Some(&*route.tls_secret) == name);
+    let mut users = state
+        .routes()
+        .filter(|(_, route)| Some(&*route.tls_secret) == name);
     users.try_for_each(|(_, route)| check_certificate(route, data))
 }
 

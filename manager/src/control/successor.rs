@@ -31,7 +31,10 @@ fn progress(state: &State, node_id: &str, stopped: &AwaitSuccessorRequest) -> Pr
         .collect();
     let error = |task: &Task| task.status.iter().map(|it| &*it.err).collect::<String>();
     let has_node = |task: &Task| state.node(&task.node_id).is_some_and(|it| it.is_ready());
-    if (later.iter()).any(|it| is_serving(it) || it.state() == TaskState::Complete) {
+    if later
+        .iter()
+        .any(|it| is_serving(it) || it.state() == TaskState::Complete)
+    {
         Progress::Serves
     } else if let Some(task) = later.iter().find(|it| ended_by_itself(it)) {
         Progress::Failed(format!("the new task has failed: {}", error(task)))

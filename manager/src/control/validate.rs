@@ -104,7 +104,7 @@ pub fn backup_schedule(schedule: &BackupSchedule) -> Result<(), Invalid> {
     } else if schedule.keep == 0 {
         Err(Invalid::argument("at least one backup must be kept"))
     } else {
-        (schedule.volumes.iter()).try_for_each(volume_backup_schedule)
+        schedule.volumes.iter().try_for_each(volume_backup_schedule)
     }
 }
 
@@ -116,7 +116,10 @@ fn volume_backup_schedule(schedule: &VolumeBackupSchedule) -> Result<(), Invalid
         )));
     }
     backup_key("volumes", &schedule.recipient, &schedule.key_file)?;
-    (schedule.names.iter()).try_for_each(|name| text::line("volume name", name))
+    schedule
+        .names
+        .iter()
+        .try_for_each(|name| text::line("volume name", name))
 }
 
 fn backup_key(what: &str, recipient: &str, key_file: &[u8]) -> Result<(), Invalid> {

@@ -209,7 +209,9 @@ impl VolumeControl for Control {
         let mut ids = std::collections::BTreeSet::new();
         let mut warnings = Vec::new();
         for reference in services {
-            let id = (state.resolve(ObjectKind::Service, reference)).map_err(error::resolve)?;
+            let id = state
+                .resolve(ObjectKind::Service, reference)
+                .map_err(error::resolve)?;
             if let Some(service) = state.service(&id).filter(|_| ids.insert(id)) {
                 warnings.extend(warnings::of_service(&state, service));
                 let spec = service.spec.iter();

@@ -91,8 +91,9 @@ impl Control {
         let decide = |state: &State| {
             let node = resolve_node(state, node)?;
             let plan = plan::evacuate(state, &node, (self.clock)());
-            let active =
-                (state.volume_moves()).filter(|one| one.is_active() && one.source == node.id);
+            let active = state
+                .volume_moves()
+                .filter(|one| one.is_active() && one.source == node.id);
             let mut ids: Vec<String> = active.map(|moving| moving.id.clone()).collect();
             let mut actions = Vec::new();
             for moving in plan.moves {
@@ -145,7 +146,9 @@ fn create_move(moving: VolumeMove, id: String) -> StoreAction {
 }
 
 fn resolve_node(state: &State, reference: &str) -> Result<Node, Status> {
-    let id = (state.resolve(ObjectKind::Node, reference)).map_err(error::resolve)?;
+    let id = state
+        .resolve(ObjectKind::Node, reference)
+        .map_err(error::resolve)?;
     found(state.node(&id), "node", reference)
 }
 

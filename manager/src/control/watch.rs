@@ -47,7 +47,9 @@ pub(super) fn for_manager(
     peer: PeerIdentity,
 ) -> MessageStream {
     Box::pin(messages.map(move |message| {
-        let standing = (store.state()).effective_role(&peer.node_id, peer.role, peer.as_of);
+        let standing = store
+            .state()
+            .effective_role(&peer.node_id, peer.role, peer.as_of);
         if standing == Some(NodeRole::Manager) {
             return message;
         }

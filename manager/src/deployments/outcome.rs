@@ -108,7 +108,9 @@ fn is_own_failure(state: &State, failed: &Assessment, services: &[DeployedServic
         .iter()
         .flat_map(|it| state.tasks_of_service(&it.id));
     failed.phase == Phase::Failed
-        || ((state.task(&failed.task_id)).is_some_and(|it| it.state() != TaskState::Rejected)
+        || (state
+            .task(&failed.task_id)
+            .is_some_and(|it| it.state() != TaskState::Rejected)
             && !tasks.any(|it| awaits_node(state, it)))
 }
 

@@ -39,11 +39,16 @@ pub(crate) fn latest<'a>(state: &'a State, stack: &str) -> Option<&'a StackRevis
 /// which was rolled back.
 pub(crate) fn reverted_creations(state: &State) -> BTreeSet<&str> {
     let is_reverted = |it: &Rollout| it.reverted && !it.failed_task_id.is_empty();
-    let heads = (state.stack_revisions()).filter(|it| it.rollout.as_ref().is_some_and(is_reverted));
+    let heads = state
+        .stack_revisions()
+        .filter(|it| it.rollout.as_ref().is_some_and(is_reverted));
     let mut ids = BTreeSet::new();
     for head in heads {
         let record = parts(state, &head.stack, head.number);
-        let created: BTreeSet<&str> = (record.iter().copied().flat_map(|part| &part.changes))
+        let created: BTreeSet<&str> = record
+            .iter()
+            .copied()
+            .flat_map(|part| &part.changes)
             .filter(|change| change.kind == "service" && change.before.is_none())
             .map(|change| change.name.as_str())
             .collect();

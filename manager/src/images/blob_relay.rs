@@ -52,8 +52,9 @@ impl BlobRelay for Service {
     ) -> Result<Response<Self::GetBlobStream>, Status> {
         let (caller, blob) = (Caller::of(&request), request.get_ref());
         let state = self.store.state();
-        let found =
-            (caller.peer()).and_then(|peer| sources::of(&state, &peer.node_id, &blob.image));
+        let found = caller
+            .peer()
+            .and_then(|peer| sources::of(&state, &peer.node_id, &blob.image));
         let refusal = || Status::permission_denied("this node was not assigned the image");
         let mut reasons = String::new();
         for source in found.ok_or_else(refusal)? {

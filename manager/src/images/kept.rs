@@ -51,13 +51,20 @@ pub(super) fn architecture(node: &Node) -> &str {
 /// Whether the node can have the content that the record stands for.
 #[must_use]
 pub fn fits(image: &ClusterImage, node: &Node) -> bool {
-    image.is_pushed() || (image.platform.iter()).all(|it| it.architecture == architecture(node))
+    image.is_pushed()
+        || image
+            .platform
+            .iter()
+            .all(|it| it.architecture == architecture(node))
 }
 
 /// Returns how well a copy on the node would serve: best if it has one, then if it may need one.
 pub(super) fn usefulness(state: &State, image: &ClusterImage, node: &Node) -> (bool, bool) {
     let runs_it = |task: &Task| {
-        has_pulled(task) && (task.container()).is_some_and(|it| image.has_reference(&it.image))
+        has_pulled(task)
+            && task
+                .container()
+                .is_some_and(|it| image.has_reference(&it.image))
     };
     let mut services = image.kept_for.iter().filter_map(|id| state.service(id));
     (
@@ -71,7 +78,9 @@ pub(crate) fn lacks_record(state: &State, task: &Task) -> bool {
     let is_kept = |node: &Node| state.images_kept_for(task).any(|it| fits(it, node));
     task.container().is_some_and(can_keep)
         && has_pulled(task)
-        && (state.service(&task.service_id)).is_some_and(|it| has_login(it))
+        && state
+            .service(&task.service_id)
+            .is_some_and(|it| has_login(it))
         && state.node(&task.node_id).is_some_and(|node| !is_kept(node))
 }
 
@@ -85,17 +94,25 @@ pub(crate) fn has_login(service: &Service) -> bool {
 
 /// Returns the images that the service may yet have to start.
 fn in_use<'a>(state: &'a State, service: &'a Service) -> BTreeSet<&'a str> {
-    let may_roll_back = (service.update_status.iter()).any(|it| it.completed_at.is_none());
+    let may_roll_back = service
+        .update_status
+        .iter()
+        .any(|it| it.completed_at.is_none());
     let converged = service
         .rollback_revision()
         .and_then(|it| it.spec.as_deref());
     let earlier = service.previous_spec.iter().chain(converged);
     let previous = earlier.filter(|_| may_roll_back);
-    let specs = (service.spec.iter().chain(previous)).filter_map(ServiceSpec::container);
+    let specs = service
+        .spec
+        .iter()
+        .chain(previous)
+        .filter_map(ServiceSpec::container);
     let tasks = state
         .tasks_of_service(&service.id)
         .filter(|it| is_wanted(it));
-    (specs.chain(tasks.filter_map(|task| task.container())))
+    specs
+        .chain(tasks.filter_map(|task| task.container()))
         .filter(|container| needs_login(container) && can_keep(container))
         .map(|container| container.image.as_str())
         .collect()
@@ -165,7 +182,10 @@ pub fn depends_on_login(state: &State, task: &Task, node: &Node) -> bool {
     });
     let users = Vec::from_iter(users.map(|other| other.node_id.as_str()));
     let records = Vec::from_iter(state.images_kept_for(task));
-    let mut holders = (records.iter().flat_map(|it| it.holders())).chain(users.iter().copied());
+    let mut holders = records
+        .iter()
+        .flat_map(|it| it.holders())
+        .chain(users.iter().copied());
     let is_kept = !records.is_empty() && node.feature_level() >= FAILOVER && holders.any(is_source);
     container.pull_policy() == PullPolicy::Always || !(is_kept || users.contains(&&*node.id))
 }

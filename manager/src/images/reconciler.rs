@@ -49,11 +49,15 @@ pub fn place(state: &State, image: &mut ClusterImage) {
     let mut safe = Vec::from_iter(image.holders().filter(|id| counts(id)).map(str::to_owned));
     safe.sort_by_key(|id| !standbys.contains(id));
     if let Some(safe) = safe.get(..COPIES) {
-        return (image.copies).retain(|id, _| safe.contains(id) || standbys.contains(id));
+        return image
+            .copies
+            .retain(|id, _| safe.contains(id) || standbys.contains(id));
     }
     let copies = image.copies.iter();
-    let expected = (copies.filter(|(id, copy)| counts(id) && copy.error.is_empty())).count();
-    let free = (state.nodes()).filter(|node| {
+    let expected = copies
+        .filter(|(id, copy)| counts(id) && copy.error.is_empty())
+        .count();
+    let free = state.nodes().filter(|node| {
         can_keep(node) && kept::fits(image, node) && !image.copies.contains_key(&node.id)
     });
     let mut free = Vec::from_iter(free);
@@ -63,7 +67,11 @@ pub fn place(state: &State, image: &mut ClusterImage) {
     // Prefer a node that has most of the layers, and then one that keeps few images.
     free.sort_by_cached_key(|node| {
         let usefulness = kept::usefulness(state, image, node);
-        let kept = || (state.all_images()).filter(|it| it.copies.contains_key(&node.id));
+        let kept = || {
+            state
+                .all_images()
+                .filter(|it| it.copies.contains_key(&node.id))
+        };
         let shared = |other: &ClusterImage| {
             let same = other.blobs.iter().zip(&image.blobs);
             same.take_while(|(one, other)| one == other).count()
@@ -75,17 +83,23 @@ pub fn place(state: &State, image: &mut ClusterImage) {
         )
     });
     let chosen = free.into_iter().take(COPIES - expected);
-    (image.copies).extend(chosen.map(|node| (node.id.clone(), ImageCopy::default())));
+    image
+        .copies
+        .extend(chosen.map(|node| (node.id.clone(), ImageCopy::default())));
 }
 
 /// Returns the nodes on which a promotion would start a task of the pushed image.
 fn standby_nodes(state: &State, image: &ClusterImage) -> BTreeSet<String> {
     let runs_it = |spec: &ServiceSpec| super::digest_in_cluster(spec) == Some(&image.digest);
-    let services = (state.services()).filter(|it| image.is_pushed() && it.spec.iter().any(runs_it));
+    let services = state
+        .services()
+        .filter(|it| image.is_pushed() && it.spec.iter().any(runs_it));
     let volumes = services.flat_map(|service| state.volumes_of_service(service.name()));
     let nodes = volumes.filter_map(|volume| {
         let node = state.node(&volume.standby.as_ref()?.node_id)?;
-        (excluding_service(state, volume, node).is_none()).then(|| node.id.clone())
+        excluding_service(state, volume, node)
+            .is_none()
+            .then(|| node.id.clone())
     });
     nodes.collect()
 }
@@ -130,7 +144,8 @@ pub(super) fn plan(state: &State, now: Duration) -> (Vec<StoreAction>, Option<Du
 
 fn plan_kept(state: &State) -> Vec<StoreAction> {
     let wanted = kept::wanted(state);
-    let unused = (state.all_images())
+    let unused = state
+        .all_images()
         .filter(|old| !old.is_pushed() && wanted.iter().all(|it| it.id != old.id));
     let mut actions = Vec::from_iter(unused.map(|old| old.removal()));
     for mut image in wanted {

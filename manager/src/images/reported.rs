@@ -17,7 +17,8 @@ fn is_digest(text: &str) -> bool {
 /// Returns a record called `name` with only what `image` says about its content.
 pub(crate) fn record(name: &str, image: &ClusterImage) -> Result<ClusterImage, String> {
     let name = ImageRef::parse(name).ok();
-    let name = (name.filter(|name| name.digest().is_none()))
+    let name = name
+        .filter(|name| name.digest().is_none())
         .ok_or("its name must be NAME[:TAG], with the name in lower case")?;
     if image.blobs.is_empty() || image.blobs.len().max(image.volumes.len()) > ENTRIES_MAX {
         return Err(format!(
@@ -27,7 +28,10 @@ pub(crate) fn record(name: &str, image: &ClusterImage) -> Result<ClusterImage, S
     if !is_digest(&image.digest) || !image.blobs.iter().all(|blob| is_digest(blob)) {
         return Err("its digests must be sha256: and 64 hexadecimal digits".to_owned());
     }
-    let platform = (image.platform.iter()).flat_map(|it| [&it.os, &it.architecture]);
+    let platform = image
+        .platform
+        .iter()
+        .flat_map(|it| [&it.os, &it.architecture]);
     let texts = platform.chain(&image.volumes);
     if texts.map(String::len).sum::<usize>() > TEXT_MAX {
         return Err(format!(

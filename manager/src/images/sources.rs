@@ -48,10 +48,15 @@ pub fn holding(state: &State, image: &ClusterImage) -> Vec<Source> {
     };
     let records = state.images().filter(|it| it.digest == image.digest);
     let mut copies = Vec::from_iter(records.flat_map(|record| {
-        (record.copies.iter()).map(|(id, copy)| (!copy.stored, id, record.reference()))
+        record
+            .copies
+            .iter()
+            .map(|(id, copy)| (!copy.stored, id, record.reference()))
     }));
     copies.sort_unstable();
-    let keepers = (copies.into_iter()).filter_map(|(_, id, reference)| source(id, reference));
+    let keepers = copies
+        .into_iter()
+        .filter_map(|(_, id, reference)| source(id, reference));
     let mut asked = BTreeSet::new();
     let users = state.tasks().filter_map(|task| {
         let used = task.container().filter(|it| it.image_in_cluster)?;
@@ -66,14 +71,19 @@ pub fn holding(state: &State, image: &ClusterImage) -> Vec<Source> {
 /// the node was not assigned that image.
 #[must_use]
 pub fn of(state: &State, node_id: &str, image: &str) -> Option<Vec<Source>> {
-    let live = (state.tasks_on_node(node_id)).filter(|task| !is_terminal(task.state()));
+    let live = state
+        .tasks_on_node(node_id)
+        .filter(|task| !is_terminal(task.state()));
     let own =
         Vec::from_iter(live.filter(|task| task.container().is_some_and(|it| it.image == image)));
-    let keeps = (state.all_images())
+    let keeps = state
+        .all_images()
         .filter(|it| it.copies.contains_key(node_id) && it.reference() == image);
     let keeps = Vec::from_iter(keeps);
     let ahead = upcoming::nodes(state, image);
-    let in_cluster = (own.iter().filter_map(|task| task.container()))
+    let in_cluster = own
+        .iter()
+        .filter_map(|task| task.container())
         .map(|it| it.image_in_cluster)
         .chain(keeps.iter().map(|it| it.is_pushed()))
         .chain(ahead.iter().filter(|it| it.0 == node_id).map(|it| it.1))
@@ -133,7 +143,8 @@ pub fn of(state: &State, node_id: &str, image: &str) -> Option<Vec<Source>> {
         }
     } else {
         for record in kept {
-            let keepers = (record.holders())
+            let keepers = record
+                .holders()
                 .filter(|id| is_usable(id) && architecture(id) == architecture(node_id));
             sources.extend(keepers.map(|id| source(id, &record.reference(), false)));
         }

@@ -63,7 +63,9 @@ impl<'a> Tag<'a> {
     /// that is `None`. The managers would take a digest for the user's explicit choice.
     #[must_use]
     pub fn is_ambiguous(&self, service: Option<&str>) -> bool {
-        let mut deployed = (self.state.services())
+        let mut deployed = self
+            .state
+            .services()
             .filter(|it| {
                 service.is_none_or(|name| it.name() == name) && self.rights.cover(it.labels())
             })

@@ -49,7 +49,10 @@ pub(crate) fn image(number: u64, pusher: &Rights, nodes: &[&str]) -> ClusterImag
         labels: pusher.labels.clone(),
         pushed_by: Some(pusher.clone()),
         push_index: number,
-        copies: (nodes.iter().map(|id| ((*id).to_owned(), stored.clone()))).collect(),
+        copies: nodes
+            .iter()
+            .map(|id| ((*id).to_owned(), stored.clone()))
+            .collect(),
         ..ClusterImage::default()
     }
 }

@@ -43,7 +43,10 @@ struct Cleanup<'a>(&'a Pairing);
 
 impl Drop for Cleanup<'_> {
     fn drop(&mut self) {
-        (self.0.waiting.lock()).retain(|_, call| !call.response.is_closed());
+        self.0
+            .waiting
+            .lock()
+            .retain(|_, call| !call.response.is_closed());
     }
 }
 
@@ -94,7 +97,9 @@ impl Pairing {
         let paired = {
             let mut waiting = self.waiting.lock();
             // A node's new call replaces its earlier one, whose connection may be dead.
-            let peer = (waiting.remove(move_id)).filter(|call| call.node_id != node_id);
+            let peer = waiting
+                .remove(move_id)
+                .filter(|call| call.node_id != node_id);
             if let Some(peer) = peer {
                 return self.connect(peer, inbound);
             }
@@ -123,7 +128,9 @@ impl Pairing {
             });
             counted.boxed()
         };
-        (peer.response.send(counted(inbound))).map_err(|_| peer_absent())?;
+        peer.response
+            .send(counted(inbound))
+            .map_err(|_| peer_absent())?;
         Ok(counted(peer.inbound))
     }
 }

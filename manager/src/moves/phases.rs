@@ -255,7 +255,9 @@ pub(super) fn stop_tasks(state: &State, moving: &VolumeMove) -> Vec<StoreAction>
                 && slot != 0
                 && mounts_volume(state, task, volume)
                 && !bound.is_bound_to(service, slot)
-                && !(state.volumes_named(volume.name())).any(|one| one.is_bound_to(service, slot))
+                && !state
+                    .volumes_named(volume.name())
+                    .any(|one| one.is_bound_to(service, slot))
             {
                 bound.bindings.push(VolumeBinding {
                     service_name: service.to_owned(),
@@ -332,5 +334,8 @@ fn volumes<'a>(
     state: &'a State,
     moving: &'a VolumeMove,
 ) -> impl Iterator<Item = &'a ClusterVolume> {
-    (moving.volumes.iter()).filter_map(|moved| Some(&**state.volume(&moved.id)?))
+    moving
+        .volumes
+        .iter()
+        .filter_map(|moved| Some(&**state.volume(&moved.id)?))
 }

@@ -90,7 +90,9 @@ pub(crate) fn evacuate(state: &State, source: &Node, now: Duration) -> Evacuatio
         }
         match source_of(state, volume).and_then(|_| planner.place(&set, source, now)) {
             Ok(moving) => plan.moves.push(moving),
-            Err(reason) => (plan.skipped).push(format!("volume {name} stays on {host}: {reason}")),
+            Err(reason) => plan
+                .skipped
+                .push(format!("volume {name} stays on {host}: {reason}")),
         }
     }
     plan
@@ -108,7 +110,8 @@ impl<'a> Planner<'a> {
     /// Starts with the active moves, except the one with the ID `ignored`.
     fn new(state: &'a State, ignored: Option<&str>) -> Self {
         let mut reservations = Reservations::new(state);
-        let moves: Vec<VolumeMove> = (state.volume_moves())
+        let moves: Vec<VolumeMove> = state
+            .volume_moves()
             .filter(|moving| moving.is_active() && Some(moving.id.as_str()) != ignored)
             .map(|moving| VolumeMove::clone(moving))
             .collect();
@@ -205,11 +208,15 @@ impl<'a> Planner<'a> {
         for name in set.volumes.iter().map(|volume| volume.name()) {
             check_name_is_free(self.state, name, target)?;
             let arriving = self.moves.iter().filter(|one| one.target == target.id);
-            if (arriving.flat_map(|one| &one.volumes)).any(|volume| volume.name == name) {
+            if arriving
+                .flat_map(|one| &one.volumes)
+                .any(|volume| volume.name == name)
+            {
                 return Err(format!("another volume named {name} is moving to {host}"));
             }
         }
-        (self.reservations.check(&set.followers, &target.id))
+        self.reservations
+            .check(&set.followers, &target.id)
             .map_err(|reason| format!("node {host} is unsuitable: {reason}"))
     }
 
@@ -271,7 +278,10 @@ impl<'a> Planner<'a> {
 
 /// Returns the present users of an active move's volumes; `None` if its source was removed.
 fn current_set<'a>(state: &'a State, moving: &VolumeMove) -> Option<MoveSet<'a>> {
-    let volumes = (moving.volumes.iter()).filter_map(|one| Some(&**state.volume(&one.id)?));
+    let volumes = moving
+        .volumes
+        .iter()
+        .filter_map(|one| Some(&**state.volume(&one.id)?));
     Some(Users::of(state, state.node(&moving.source)?).set_of(volumes.collect()))
 }
 

@@ -105,7 +105,9 @@ impl Timing {
         if moving.caught_up {
             timing.copying.get_or_insert(now - timing.begun);
         }
-        let has_changed = (timing.deadline).is_none_or(|(version, _)| version != moving.version());
+        let has_changed = timing
+            .deadline
+            .is_none_or(|(version, _)| version != moving.version());
         if moving.phase() == MovePhase::Finishing && has_changed {
             let copying = *timing.copying.get_or_insert(now - timing.begun);
             let limit = stall_limit(copying, moving.attempt);
@@ -118,7 +120,9 @@ impl Timing {
 /// Returns how long FINISHING may show no progress. A pass over empty files and a sync to disk
 /// change no byte count, and take longer for a volume that took long to copy.
 fn stall_limit(copying: Duration, attempt: u64) -> Duration {
-    let first = (copying.saturating_mul(3)).clamp(MOVE_STALL_MAX, SLOW_MOVE_STALL_MAX);
+    let first = copying
+        .saturating_mul(3)
+        .clamp(MOVE_STALL_MAX, SLOW_MOVE_STALL_MAX);
     let earlier = attempt.min(phases::ATTEMPTS_MAX - 1) as u32;
     Backoff::new(first, Duration::MAX).delay_after(earlier + 1)
 }

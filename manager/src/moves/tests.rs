@@ -352,7 +352,10 @@ fn a_move_fails_when_it_can_never_complete() {
         (
             |w| {
                 let founder = w.state.node("n0").unwrap();
-                w.state = (w.state.begin_epoch(founder, "a:1", |_| false, w.now)).unwrap();
+                w.state = w
+                    .state
+                    .begin_epoch(founder, "a:1", |_| false, w.now)
+                    .unwrap();
             },
             "recovered",
         ),

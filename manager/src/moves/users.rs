@@ -151,12 +151,15 @@ impl<'a> Users<'a> {
         volume: &'a ClusterVolume,
     ) -> impl Iterator<Item = &'a ClusterVolume> + use<'a> {
         let state = self.state;
-        (volume.bindings.iter())
+        volume
+            .bindings
+            .iter()
             .filter(move |slot| {
                 slot.slot != 0 && state.service_by_name(&slot.service_name).is_none()
             })
             .flat_map(move |slot| {
-                (state.volumes_of_service(&slot.service_name))
+                state
+                    .volumes_of_service(&slot.service_name)
                     .filter(move |other| other.bindings.contains(slot))
             })
             .filter(move |other| other.node_id == volume.node_id && !other.missing)

@@ -56,7 +56,7 @@ pub(crate) fn may_stop(
         Mode::Global(_) => global::decide(&mut pass).0,
         Mode::ReplicatedJob(_) | Mode::GlobalJob(_) => return Ok(()),
     };
-    let (own, others): (Vec<&Slot<'_>>, Vec<_>) = (slots.iter()).partition(|slot| {
+    let (own, others): (Vec<&Slot<'_>>, Vec<_>) = slots.iter().partition(|slot| {
         slot.tasks
             .iter()
             .any(|task| tasks.iter().any(|it| it.id == task.id))

@@ -103,15 +103,18 @@ fn has_converged(state: &State, service: &Service, now: Duration) -> bool {
     let (dirty, current): (Vec<&Task>, Vec<&Task>) = tasks.partition(|task| {
         is_dirty(task, service, &compared) || is_displaced(state, service, task, &constraints)
     });
-    let (forced_out, outdated): (Vec<&Task>, Vec<&Task>) =
-        (dirty.into_iter()).partition(|task| differs_only_by_force(task, service));
+    let (forced_out, outdated): (Vec<&Task>, Vec<&Task>) = dirty
+        .into_iter()
+        .partition(|task| differs_only_by_force(task, service));
     if outdated.into_iter().any(fills_slot) {
         return false;
     }
     let monitor = span(service.rollout_config().monitor.as_ref(), UPDATE_MONITOR);
     let has_worked = |task: &&Task| {
         if is_serving(task) {
-            (task.running_since.iter()).any(|at| since_epoch(at) + monitor <= now)
+            task.running_since
+                .iter()
+                .any(|at| since_epoch(at) + monitor <= now)
         } else {
             ran_for(task).is_some_and(|ran| ran >= monitor)
         }
@@ -152,7 +155,7 @@ fn has_completed_cleanly(service: &Service) -> bool {
 /// Whether `task` is outdated only by a forced update, such as the one for a changed secret.
 fn differs_only_by_force(task: &Task, service: &Service) -> bool {
     let new = service.task_spec();
-    (task.spec.as_deref().zip(new)).is_some_and(|(old, new)| {
+    task.spec.as_deref().zip(new).is_some_and(|(old, new)| {
         let mut forced = old.clone();
         forced.force_update = new.force_update;
         old.force_update != new.force_update && same_container(&forced, new)

@@ -61,7 +61,8 @@ fn deployed_at(state: &State, service: &Service, serving: &Task) -> Option<Durat
         .chain(skipped.map(|it| it.since));
     // A deployment and its record are one transaction, and so have the same time.
     let is_recorded = |at: &Option<Timestamp>| {
-        (state.stack_revisions())
+        state
+            .stack_revisions()
             .any(|record| record.meta.is_some_and(|meta| meta.created_at == *at))
     };
     times.find(is_recorded).map(time)

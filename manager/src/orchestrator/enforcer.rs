@@ -130,7 +130,9 @@ pub(crate) fn must_leave(state: &State, task: &Task, constraints: &[Constraint])
 /// Whether the task's volumes keep it on its node during a rolling drain.
 pub(crate) fn is_kept_by_volumes(state: &State, task: &Task) -> bool {
     task.recorded_mounts().next().is_some()
-        && (state.node(&task.node_id)).is_some_and(|node| is_draining_gradually(node))
+        && state
+            .node(&task.node_id)
+            .is_some_and(|node| is_draining_gradually(node))
         && matches!(affinity(state, task), Affinity::Node(holder)
             if holder.node.id == task.node_id && holder.keeps_during_drain(task))
 }

@@ -59,7 +59,9 @@ pub(super) fn awaited(
 pub(super) fn must_yield(state: &State, service: &Service, now: Duration) -> bool {
     serving_task(state, service).is_some_and(|task| {
         let spec = task.spec.as_deref();
-        (predecessors(state, service, now).iter()).any(|(_, source)| writes(spec, source))
+        predecessors(state, service, now)
+            .iter()
+            .any(|(_, source)| writes(spec, source))
             || successors(state, service, spec).any(|(successor, _)| {
                 !is_wanted(task) || prerequisites(state, service, now).contains(successor.name())
             })

@@ -75,7 +75,10 @@ pub(super) fn serving_task<'a>(state: &'a State, service: &Service) -> Option<&'
 /// Whether the task's container is what the revision specifies.
 pub(super) fn runs_revision(task: &Task, revision: &ServiceRevision) -> bool {
     let specified = revision.spec.as_ref().and_then(|spec| spec.task.as_deref());
-    (task.spec.as_deref().zip(specified)).is_some_and(|(own, other)| same_container(own, other))
+    task.spec
+        .as_deref()
+        .zip(specified)
+        .is_some_and(|(own, other)| same_container(own, other))
 }
 
 /// Returns the service as if the task's version were its current one. It must not be stored.

@@ -94,7 +94,7 @@ pub(crate) fn awaited_nodes<'a>(state: &'a State, new: &Task) -> BTreeMap<u64, &
     let was_stopped = |task: &Task| {
         task.state() == TaskState::Shutdown || task.status.iter().any(|it| it.is_ended_by_host())
     };
-    (last.into_iter())
+    last.into_iter()
         .filter(|(_, task)| was_stopped(task) && !task.moving)
         .map(|(slot, task)| (slot, task.node_id.as_str()))
         .collect()

@@ -97,8 +97,10 @@ fn place(state: &State, service: &Service, spec: &TaskSpec, now: Duration) -> (u
         };
         return (slot, String::new());
     };
-    let is_tied =
-        (spec.mounts().iter()).any(|mount| replica.slot == 0 || mount.r#type() == MountType::Bind);
+    let is_tied = spec
+        .mounts()
+        .iter()
+        .any(|mount| replica.slot == 0 || mount.r#type() == MountType::Bind);
     (
         replica.slot,
         node_of(replica).filter(|_| is_tied).unwrap_or_default(),

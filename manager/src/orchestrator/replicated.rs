@@ -38,7 +38,10 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, replicas: u64) -> Vec<Slot<'a>> {
         BTreeSet::new()
     };
     let others = (1..).filter(|number| !slots.contains_key(number) && !resumed.contains(number));
-    let free: Vec<u64> = (resumed.iter().copied().chain(others))
+    let free: Vec<u64> = resumed
+        .iter()
+        .copied()
+        .chain(others)
         .take(missing)
         .collect();
     let mut settled = Vec::with_capacity(slots.len() + missing);

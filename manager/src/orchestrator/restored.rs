@@ -13,7 +13,9 @@ use super::view::{ended_by_program, is_live, is_serving};
 
 /// Whether the service's current version has come with a backup. Its update has no failure action.
 pub(super) fn is_restored(state: &State, service: &Service) -> bool {
-    (service.spec_version).is_some_and(|it| state.was_restored(it.index))
+    service
+        .spec_version
+        .is_some_and(|it| state.was_restored(it.index))
 }
 
 /// Whether the task should run, but is on no Ready node.
@@ -31,7 +33,9 @@ pub(super) fn awaited(state: &State, service: &Service, decision: &mut Decision)
         let is_interrupted = run.state() == RunState::Failed
             && !state.tasks_of_service(&service.id).any(|it| is_own_end(it));
         (run.state() == RunState::Running || is_interrupted)
-            && (run.started_at.iter())
+            && run
+                .started_at
+                .iter()
                 .any(|at| since_epoch(at).as_secs() <= state.restored_at().as_secs())
     };
     let has_work =

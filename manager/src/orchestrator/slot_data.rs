@@ -29,11 +29,17 @@ fn bound<'a>(state: &'a State, service: &'a Service) -> Vec<(u64, &'a ClusterVol
     let mut task = next_task(service, 0);
     let mut found = Vec::new();
     for volume in state.volumes_of_service(service.name()) {
-        let is_mounted = (task.recorded_mounts()).any(|mount| mount.has_source(volume.name()));
+        let is_mounted = task
+            .recorded_mounts()
+            .any(|mount| mount.has_source(volume.name()));
         if !is_mounted || !is_local_for(&task, volume) {
             continue;
         }
-        for binding in (volume.bindings.iter()).filter(|one| one.service_name == service.name()) {
+        for binding in volume
+            .bindings
+            .iter()
+            .filter(|one| one.service_name == service.name())
+        {
             task.slot = binding.slot;
             if task.slot != 0 && returns_to(state, &task, volume) {
                 found.push((task.slot, &**volume));
@@ -77,7 +83,9 @@ pub(super) fn with_originals(
 ) -> BTreeSet<u64> {
     let mut slots = bound(state, service);
     slots.retain(|(slot, volume)| exists(*slot) && !volume.missing);
-    let further = (slots.iter()).filter(|(_, volume)| !volume.created_beside.is_empty());
+    let further = slots
+        .iter()
+        .filter(|(_, volume)| !volume.created_beside.is_empty());
     let first_further = further.map(|(slot, _)| *slot).min().unwrap_or(0);
     let numbers = slots.into_iter().map(|(slot, _)| slot);
     numbers.filter(|slot| *slot < first_further).collect()

@@ -67,7 +67,10 @@ pub(crate) fn served_for(task: &Task) -> Option<Duration> {
 
 /// Returns the status of the update to the service's current version, if that has begun.
 pub(crate) fn current_update(service: &Service) -> Option<&UpdateStatus> {
-    (service.update_status.as_ref()).filter(|status| status.spec_version == service.spec_version)
+    service
+        .update_status
+        .as_ref()
+        .filter(|status| status.spec_version == service.spec_version)
 }
 
 /// Whether the node is down or disconnected, so that its tasks count as lost.
@@ -128,7 +131,9 @@ pub(crate) fn occupies(state: &State, task: &Task) -> bool {
 
 /// Whether the spec gives its slots fixed IP addresses.
 pub(crate) fn has_slot_addresses(spec: &TaskSpec) -> bool {
-    (spec.networks.iter()).any(|network| network.slot_addresses().next().is_some())
+    spec.networks
+        .iter()
+        .any(|network| network.slot_addresses().next().is_some())
 }
 
 /// Whether the task has its slot's fixed IP address on a macvlan network. The task may still

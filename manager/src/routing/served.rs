@@ -21,7 +21,9 @@ pub(crate) fn all(state: &State) -> Vec<Route> {
 /// Whether an earlier version of the service had an access rule that may still apply.
 pub(crate) fn depends_on_tasks(service: &Service) -> bool {
     let current = service.spec.as_ref().map(|it| it.routes());
-    (service.specs().map(|it| it.routes()))
+    service
+        .specs()
+        .map(|it| it.routes())
         .any(|it| it.iter().any(Route::has_access_rules) && Some(it) != current)
 }
 

@@ -394,7 +394,8 @@ impl Scheduler {
             if info.failures.len() >= FAILURES_KEPT {
                 info.failures.pop_front();
             }
-            (info.failures).push_back((node, at.map_or(Duration::ZERO, since_epoch)));
+            info.failures
+                .push_back((node, at.map_or(Duration::ZERO, since_epoch)));
         }
     }
 }

@@ -67,7 +67,9 @@ fn stays_behind(state: &State, task: &Task, mount: &Mount) -> bool {
     if mount.source.is_empty() {
         return true;
     }
-    let name = (state.node(&task.node_id)).and_then(|node| task.volume_name_on(mount, node));
+    let name = state
+        .node(&task.node_id)
+        .and_then(|node| task.volume_name_on(mount, node));
     let mut volumes = state.volumes_on_node(&task.node_id);
     match volumes.find(|volume| Some(volume.name()) == name.as_deref()) {
         Some(volume) => volume.scope() == VolumeScope::Local,

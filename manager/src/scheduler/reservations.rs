@@ -100,8 +100,10 @@ impl<'a> Reservations<'a> {
             if !follower.is_live {
                 continue;
             }
-            let generic =
-                (info.node.as_ref()).and_then(|node| info.generic.choose(node, &needs.generic));
+            let generic = info
+                .node
+                .as_ref()
+                .and_then(|node| info.generic.choose(node, &needs.generic));
             let task = Arc::new(Task {
                 id: format!("{}.{}", task.service_id, task.slot),
                 node_id: node_id.to_owned(),

@@ -107,7 +107,11 @@ impl<'a> Affinities<'a> {
         }
         let service = task.service_name();
         for volume in state.volumes_of_service(service) {
-            for binding in (volume.bindings.iter()).filter(|one| one.service_name == service) {
+            for binding in volume
+                .bindings
+                .iter()
+                .filter(|one| one.service_name == service)
+            {
                 // A global slot finds the volumes of a Ready node through that node.
                 if binding.slot != 0 || state.node(&volume.node_id).is_none_or(|it| !it.is_ready())
                 {
@@ -125,7 +129,10 @@ impl<'a> Affinities<'a> {
         }
         let state = self.state;
         let mut bound: Vec<&ClusterVolume> = match task.slot {
-            0 => (state.volumes_on_node(&task.node_id).map(Arc::as_ref)).collect(),
+            0 => state
+                .volumes_on_node(&task.node_id)
+                .map(Arc::as_ref)
+                .collect(),
             slot => self.bound.get(&slot).cloned().unwrap_or_default(),
         };
         bound.retain(|volume| returns_to(state, task, volume));
@@ -184,7 +191,9 @@ impl<'a> Affinities<'a> {
         let state = self.state;
         let node = state.node(&task.node_id).filter(|_| task.slot == 0)?;
         let volume = self.bound.get(&0)?.iter().find(|volume| {
-            let mut names = (task.named_volumes()).filter_map(|it| task.volume_name_on(it, node));
+            let mut names = task
+                .named_volumes()
+                .filter_map(|it| task.volume_name_on(it, node));
             is_inherited(state, volume, &node.id)
                 && own.iter().all(|other| other.name() != volume.name())
                 && names.any(|name| name == volume.name())

@@ -128,7 +128,10 @@ impl Planner<'_> {
     fn plan(&mut self, source: &Node, set: &MoveSet<'_>) -> Vec<ClusterVolume> {
         let mut records = Vec::from_iter(set.volumes.iter().map(|it| (*it).clone()));
         // No node confirms a directory after a restore.
-        if !(records.iter()).all(|it| it.is_directory() || is_settled(self.state, it)) {
+        if !records
+            .iter()
+            .all(|it| it.is_directory() || is_settled(self.state, it))
+        {
             return records;
         }
         let (mut members, mut interval) = (Vec::new(), None::<Duration>);
@@ -252,7 +255,9 @@ fn unpinned(task: &Task, source: &Node) -> impl Fn(&Node) -> bool + use<> {
     let pins = pins.map(|(key, value)| format!("{key}=={value}"));
     if let Some(placement) = task.spec.as_mut().and_then(|spec| spec.placement.as_mut()) {
         let is_pin = |text: &str| pins.iter().any(|it| it.eq_ignore_ascii_case(text));
-        (placement.constraints).retain(|text| !is_pin(&text.replace(' ', "")));
+        placement
+            .constraints
+            .retain(|text| !is_pin(&text.replace(' ', "")));
     }
     uses::may_run_on(&task)
 }

@@ -58,11 +58,11 @@ pub(crate) fn decide(
             Some(_) => drop(copies.insert(id, copy)),
         }
     }
-    let concerned = (state
+    let concerned = state
         .volumes_on_node(&node.id)
-        .filter(|it| it.standby.is_some()))
-    .chain(state.volumes_with_standby_on(&node.id))
-    .chain(copies.keys().filter_map(|id| state.volume(id)));
+        .filter(|it| it.standby.is_some())
+        .chain(state.volumes_with_standby_on(&node.id))
+        .chain(copies.keys().filter_map(|id| state.volume(id)));
     let concerned = BTreeMap::from_iter(concerned.map(|it| (&it.id, it)));
     // A group's copies change together, so that a promotion finds them at one instant.
     let mut groups = BTreeMap::<&str, Vec<StoreAction>>::new();

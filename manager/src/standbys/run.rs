@@ -13,9 +13,10 @@ pub(crate) async fn run(context: LoopContext) {
 
 fn is_relevant(event: &Event) -> bool {
     match event {
-        Event::Service { old, new } => {
-            (old.iter().chain(new)).any(|it| it.container().is_some_and(|it| !it.mounts.is_empty()))
-        }
+        Event::Service { old, new } => old
+            .iter()
+            .chain(new)
+            .any(|it| it.container().is_some_and(|it| !it.mounts.is_empty())),
         Event::Node { .. }
         | Event::Cluster { .. }
         | Event::ClusterVolume { .. }

@@ -202,7 +202,9 @@ fn the_copy_of_a_removed_service_outlasts_a_drain_of_its_node() {
         (NodeAvailability::Active, "n2: n2"),
     ] {
         let mut node = Node::clone(world.state.node("n2").unwrap());
-        (node.spec.get_or_insert_default()).set_availability(availability);
+        node.spec
+            .get_or_insert_default()
+            .set_availability(availability);
         world.write([update(node)]);
         settle(&mut world);
         assert_eq!(places(&world), expected);

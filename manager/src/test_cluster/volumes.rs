@@ -77,11 +77,15 @@ impl TestCluster {
     fn bind(&mut self, task: &Task, name: &str, scope: VolumeScope) {
         let state = self.state.clone();
         let (service, slot) = (task.service_name(), task.slot);
-        let here = (state.volumes_named(name)).find(|volume| volume.node_id == task.node_id);
+        let here = state
+            .volumes_named(name)
+            .find(|volume| volume.node_id == task.node_id);
         if here.is_none() {
             self.add_volume(name, &task.node_id, scope);
         }
-        let mut bound = (state.volumes_named(name)).filter(|one| one.is_bound_to(service, slot));
+        let mut bound = state
+            .volumes_named(name)
+            .filter(|one| one.is_bound_to(service, slot));
         if !bound.any(|volume| slot != 0 || volume.node_id == task.node_id) {
             let id = here.map_or(format!("{name}@{}", task.node_id), |one| one.id.clone());
             self.change_volume(&id, |volume| {

@@ -101,7 +101,10 @@ pub(crate) fn adopt_restored(
             |slot: &ClaimedSlot| is_chosen(slot) && follows(state, known, slot, target);
         let mut from = ClusterVolume::clone(known);
         from.former_slots.retain(|slot| !is_given_up(slot));
-        for slot in (from.bindings).extract_if(.., |slot| is_given_up(&slot.claimed())) {
+        for slot in from
+            .bindings
+            .extract_if(.., |slot| is_given_up(&slot.claimed()))
+        {
             check_not_moving(state, known)?;
             match bindings::task_on(state, &slot, known) {
                 // It must not go on with the former volume when its node returns.
@@ -113,7 +116,9 @@ pub(crate) fn adopt_restored(
                 {
                     adoption.actions.push(desire(task, TaskState::Shutdown));
                 }
-                task => (adoption.outdated).extend(task.map(|task| task.service_id.clone())),
+                task => adoption
+                    .outdated
+                    .extend(task.map(|task| task.service_id.clone())),
             }
         }
         let is_left = from.bindings.is_empty() && !known.bindings.is_empty();
@@ -217,7 +222,9 @@ fn chosen_slots(
         slots.retain(|slot| follows(state, from, &slot.claimed(), target));
         slots
     };
-    let others = (state.volumes_named(name).map(|other| &**other))
+    let others = state
+        .volumes_named(name)
+        .map(|other| &**other)
         .filter(|other| other.id != target.id && !following(other).is_empty());
     match lookup::on_node(state, others.collect(), &request.from)?[..] {
         [source] => Ok(following(source)),
@@ -280,7 +287,9 @@ pub(crate) fn forget(
 /// Returns the actions that give up a node's volumes. They fit into one transaction, so with very
 /// many superseded copies on the node, some remain listed.
 pub(crate) fn give_up_node(state: &State, node_id: &str) -> Vec<StoreAction> {
-    let elsewhere = (state.volumes_superseded_on(node_id)).filter(|one| one.node_id != node_id);
+    let elsewhere = state
+        .volumes_superseded_on(node_id)
+        .filter(|one| one.node_id != node_id);
     let unlisted = elsewhere.filter_map(|known| {
         let mut volume = ClusterVolume::clone(known);
         volume.superseded.retain(|copy| copy.node_id != node_id);

@@ -15,12 +15,14 @@ use crate::scheduler::volume_affinity::{mounts_volume, next_task};
 
 /// Returns the node's assignments. They include the records of the volumes in `staged_ids`.
 pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeAssignments {
-    let moves: Vec<VolumeMove> = (state.volume_moves())
+    let moves: Vec<VolumeMove> = state
+        .volume_moves()
         .filter(|moving| moving.is_active() && ends(moving).contains(&node_id))
         .map(|moving| VolumeMove::clone(moving))
         .collect();
     let moved = moves.iter().flat_map(|moving| volumes_of(state, moving));
-    let volumes: BTreeMap<&str, &ClusterVolume> = (state.volumes_on_node(node_id))
+    let volumes: BTreeMap<&str, &ClusterVolume> = state
+        .volumes_on_node(node_id)
         .chain(state.volumes_superseded_on(node_id))
         .chain(staged_ids.iter().filter_map(|id| state.volume(id)))
         .map(|volume| &**volume)
@@ -36,7 +38,8 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
             hostname: record::hostname(state, volume).to_owned(),
             generation: volume.generation,
             reserved_for: reservation(state, volume, node_id).to_owned(),
-            claim: (signer.filter(|_| volume.node_id == node_id))
+            claim: signer
+                .filter(|_| volume.node_id == node_id)
                 .and_then(|it| claims::signed(it, volume)),
         };
         let is_unconfirmed = volume.node_id == node_id && volume.epoch < state.epoch();
@@ -55,7 +58,8 @@ pub(crate) fn of(state: &State, node_id: &str, staged_ids: &[String]) -> VolumeA
         standbys: standbys(state, node_id),
         promotions: promotions(state, node_id),
         directories: directories(state, node_id),
-        standby_ids: (state.volumes_with_standby_on(node_id))
+        standby_ids: state
+            .volumes_with_standby_on(node_id)
             .filter(|it| it.standby_copies.iter().any(|copy| copy.node_id == node_id))
             .map(|it| it.id.clone())
             .collect(),
@@ -103,14 +107,18 @@ fn promotions(state: &State, node_id: &str) -> Vec<AssignedPromotion> {
 /// Returns the standbys that the node sends or receives.
 fn standbys(state: &State, node_id: &str) -> Vec<AssignedStandby> {
     let mut groups = BTreeMap::<_, Vec<&ClusterVolume>>::new();
-    for volume in (state.volumes_on_node(node_id)).chain(state.volumes_with_standby_on(node_id)) {
+    for volume in state
+        .volumes_on_node(node_id)
+        .chain(state.volumes_with_standby_on(node_id))
+    {
         let Some(standby) = volume.standby.as_ref().filter(|it| !it.node_id.is_empty()) else {
             continue;
         };
         let ends = [&*volume.node_id, &*standby.node_id];
         // A move to the standby's node continues from the tree that receives the rounds.
-        let is_taken_over =
-            (state.active_move_of(&volume.id)).is_some_and(|it| it.target == ends[1]);
+        let is_taken_over = state
+            .active_move_of(&volume.id)
+            .is_some_and(|it| it.target == ends[1]);
         if ends.contains(&node_id) && ends[0] != ends[1] && !is_taken_over {
             groups.entry(&standby.group).or_default().push(volume);
         }
@@ -142,7 +150,10 @@ fn standbys(state: &State, node_id: &str) -> Vec<AssignedStandby> {
 /// Returns what the holder is told of a record that may be older than a move. The record itself
 /// would thaw a frozen copy, so it is withheld until the holder's report has confirmed it.
 fn unconfirmed(volume: &ClusterVolume, assigned: AssignedVolume) -> Option<AssignedVolume> {
-    let own = (volume.superseded.iter()).find(|copy| copy.node_id == volume.node_id)?;
+    let own = volume
+        .superseded
+        .iter()
+        .find(|copy| copy.node_id == volume.node_id)?;
     // A later generation on an unknown node supersedes the copy, so that an admin can revive it.
     Some(AssignedVolume {
         node_id: String::new(),
@@ -155,12 +166,16 @@ fn unconfirmed(volume: &ClusterVolume, assigned: AssignedVolume) -> Option<Assig
 /// Returns what the node's copy of the volume is protected from pruning for; empty for nothing. A
 /// copy that no slot uses is protected while it may hold the only record of a write.
 fn reservation<'a>(state: &'a State, volume: &'a ClusterVolume, node_id: &str) -> &'a str {
-    let former =
-        (volume.former_slots.iter()).filter_map(|it| state.service_by_name(&it.service_name));
+    let former = volume
+        .former_slots
+        .iter()
+        .filter_map(|it| state.service_by_name(&it.service_name));
     let mut users = users(state, volume).chain(former.map(|service| &**service));
     let user = users.next().map(Service::name);
     let is_superseded = volume.superseded.iter().any(|copy| copy.node_id == node_id);
-    let is_arriving = (state.active_move_of(&volume.id)).is_some_and(|one| one.target == node_id);
+    let is_arriving = state
+        .active_move_of(&volume.id)
+        .is_some_and(|one| one.target == node_id);
     if is_superseded && !record::is_available(state, volume) {
         user.unwrap_or(RECOVERY)
     } else if is_superseded && !is_arriving {
@@ -231,7 +246,10 @@ fn volumes_of<'a>(
     state: &'a State,
     moving: &VolumeMove,
 ) -> impl Iterator<Item = &'a ClusterVolume> {
-    (moving.volumes.iter()).filter_map(|moved| state.volume(&moved.id).map(|volume| &**volume))
+    moving
+        .volumes
+        .iter()
+        .filter_map(|moved| state.volume(&moved.id).map(|volume| &**volume))
 }
 
 fn ends(moving: &VolumeMove) -> [&str; 2] {

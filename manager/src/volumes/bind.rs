@@ -235,7 +235,9 @@ impl<'a> Mounting<'a> {
         let slot = bindings::of(self.task);
         if let Some(previous) = previous {
             let mut released = previous.clone();
-            (released.bindings).retain(|old| !bindings::is_same_slot(old, &slot));
+            released
+                .bindings
+                .retain(|old| !bindings::is_same_slot(old, &slot));
             actions.extend(record::save(state, released));
         }
         // A job that got a stray copy must find the real volume on its next run.
@@ -369,7 +371,9 @@ impl<'a> Mounting<'a> {
                     .node(&other.node_id)
                     .is_some_and(|it| !may_run_on(it))
         };
-        let hostnames: BTreeSet<&str> = (self.state.volumes_named(self.name))
+        let hostnames: BTreeSet<&str> = self
+            .state
+            .volumes_named(self.name)
             .filter(|other| !is_apart(other))
             .filter(|other| other.id != volume.id && copies::is_lasting(other))
             .map(|other| record::hostname(self.state, other))
@@ -462,8 +466,10 @@ impl<'a> Mounting<'a> {
     /// Says how the mount's options differ from the volume's. The values are omitted if the user
     /// who deployed the service may not see the volume.
     fn explain_options(&self, volume: &ClusterVolume) -> Option<String> {
-        let details =
-            (volume.details.iter()).find(|it| !self.creates && !options::is_restored(it))?;
+        let details = volume
+            .details
+            .iter()
+            .find(|it| !self.creates && !options::is_restored(it))?;
         let difference = options::difference(self.task, self.mount, self.node, details)?;
         let claims = self.task.mount_grants.iter();
         let mut own = claims.filter(|claim| claim.source == self.mount.source);

@@ -60,7 +60,8 @@ pub(crate) fn bound<'a>(
         let named = state.volumes_named(name);
         named.filter(|volume| volume.is_bound_to(&slot.service_name, slot.slot))
     };
-    (bound().find(|volume| slot.slot != 0 || volume.node_id == node_id))
+    bound()
+        .find(|volume| slot.slot != 0 || volume.node_id == node_id)
         .or_else(|| bound().find(|volume| copies::is_inherited(state, volume, node_id)))
 }
 

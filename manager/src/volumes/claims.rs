@@ -79,7 +79,8 @@ impl Settlement {
 
     fn stop(&mut self, state: &State, slot: &VolumeBinding, volume: &ClusterVolume) {
         let task = bindings::task_on(state, slot, volume);
-        (self.stops).extend(task.map(|task| desire(task, TaskState::Shutdown)));
+        self.stops
+            .extend(task.map(|task| desire(task, TaskState::Shutdown)));
     }
 
     /// Gives the slot to `volume`, and stops its task on `holder`.
@@ -99,7 +100,10 @@ impl Settlement {
 
     /// Returns the changeable record of `known`, whose name `volume` has on its node.
     fn other(&mut self, known: &ClusterVolume, volume: &ClusterVolume) -> &mut ClusterVolume {
-        let other = (self.others.entry(known.id.clone())).or_insert_with(|| known.clone());
+        let other = self
+            .others
+            .entry(known.id.clone())
+            .or_insert_with(|| known.clone());
         other.missing |= other.node_id == volume.node_id;
         other
     }
@@ -123,7 +127,10 @@ pub(super) fn settle(
     };
     let as_of = claim.and_then(|claim| unseen(cluster, &volume.id, claim));
     let slots = claim.map_or_else(|| presumed_slots(state, volume), |it| it.slots.clone());
-    if (as_of.zip(known)).is_some_and(|(at, known)| at.has_seen(&cluster.point_of(known))) {
+    if as_of
+        .zip(known)
+        .is_some_and(|(at, known)| at.has_seen(&cluster.point_of(known)))
+    {
         dispute_released(state, volume, &slots, &mut settlement);
     }
     for slot in slots.into_iter().take(bindings::BINDINGS_MAX) {
@@ -298,7 +305,9 @@ fn dispute_released(
 ) {
     let is_released =
         |it: &VolumeBinding| it.chosen_in != Some(state.epoch()) && !slots.iter().any(|s| it.is(s));
-    (volume.bindings).retain(|it| !(is_released(it) && copies::is_job(state, it)));
+    volume
+        .bindings
+        .retain(|it| !(is_released(it) && copies::is_job(state, it)));
     for binding in volume.bindings.iter().filter(|it| is_released(it)) {
         settlement.stop(state, binding, volume);
     }
@@ -310,8 +319,13 @@ fn dispute_released(
 /// Returns the slots that a recovery has presumed on the host of a copy without a claim. Those of a
 /// volume that has left a copy keep waiting for that.
 fn presumed_slots(state: &State, volume: &ClusterVolume) -> Vec<ClaimedSlot> {
-    let has_copy = |id: &str| (state.copies_named(volume.name())).any(|it| it.volume_id == id);
-    let presumed = (state.volumes_named(volume.name()))
+    let has_copy = |id: &str| {
+        state
+            .copies_named(volume.name())
+            .any(|it| it.volume_id == id)
+    };
+    let presumed = state
+        .volumes_named(volume.name())
         .filter(|it| it.presumed && it.hostname == volume.hostname && !has_copy(&it.id));
     let bindings = presumed.flat_map(|other| &other.bindings);
     bindings.map(VolumeBinding::claimed).collect()

@@ -108,20 +108,23 @@ impl ReportedCopy {
             let ancestors = &ancestry.ancestors;
             ancestors.len() > ANCESTORS_MAX || !ancestors.iter().all(|it| is_id(&it.volume_id))
         });
-        (details.import).take_if(|import| {
+        details.import.take_if(|import| {
             import.engine_id.len() > TEXT_MAX || import.engine_id.contains(char::is_control)
         });
         if let Some(import) = &mut details.import {
             let mut room = FIELD_BYTES;
             import.time.take_if(|time| !is_valid_time(time));
-            (import.nested)
+            import
+                .nested
                 .retain(|name| is_container_name(name) && take(&mut room, name.len() + 4));
         }
         truncate(&mut details.options);
         truncate(&mut details.labels);
         if let Some(ownership) = &mut details.ownership {
             let mut room = FIELD_BYTES;
-            (ownership.owners).retain(|owner| take(&mut room, owner.encoded_len() + 4));
+            ownership
+                .owners
+                .retain(|owner| take(&mut room, owner.encoded_len() + 4));
         }
         Ok(Self {
             restored_hostnames: details
@@ -333,8 +336,14 @@ fn truncate(pairs: &mut BTreeMap<String, String>) {
 
 pub(super) fn is_valid_claim(claim: &SlotClaim) -> bool {
     claim.slots.len() <= bindings::BINDINGS_MAX
-        && (claim.slots.iter()).all(|slot| slot.service_name.len() <= TEXT_MAX)
-        && (claim.as_of.iter()).all(|at| at.earlier_epochs.len() <= EPOCHS_MAX)
+        && claim
+            .slots
+            .iter()
+            .all(|slot| slot.service_name.len() <= TEXT_MAX)
+        && claim
+            .as_of
+            .iter()
+            .all(|at| at.earlier_epochs.len() <= EPOCHS_MAX)
 }
 
 /// Whether the time is between the years 1970 and 9999.

@@ -24,7 +24,10 @@ pub(crate) fn writes(spec: Option<&TaskSpec>, source: &str) -> bool {
 /// Whether `service` has got `source` since `former` lost it, and it had one writer until then.
 pub(crate) fn takes_over(service: &Service, former: &Service, source: &str) -> bool {
     let had_one_writer = || {
-        let last = (former.history.iter()).rfind(|it| writes(task_of(it), source));
+        let last = former
+            .history
+            .iter()
+            .rfind(|it| writes(task_of(it), source));
         let spec = last.and_then(|it| it.spec.as_deref());
         spec.is_some_and(|spec| shared_by_replicas(spec).all(|it| !it.has_source(source)))
     };
@@ -42,7 +45,9 @@ pub(crate) fn successors<'a>(
 ) -> impl Iterator<Item = (&'a Service, &'a str)> {
     let lost = sources(earlier).filter(|source| !writes(former.task_spec(), source));
     lost.flat_map(move |source| {
-        let found = (state.services()).filter(move |it| takes_over(it, former, source));
+        let found = state
+            .services()
+            .filter(move |it| takes_over(it, former, source));
         found.map(move |it| (&**it, source))
     })
 }
@@ -55,8 +60,11 @@ pub(crate) fn has_successor(state: &State, former: &Service, earlier: Option<&Ta
 /// Returns when the service's spec last got or lost `source`.
 fn changed_at(service: &Service, source: &str) -> Option<Duration> {
     let has_it = writes(service.task_spec(), source);
-    let alike =
-        (service.history.iter().rev()).take_while(|it| writes(task_of(it), source) == has_it);
+    let alike = service
+        .history
+        .iter()
+        .rev()
+        .take_while(|it| writes(task_of(it), source) == has_it);
     let at = alike.last().map_or(service.revised_at, |it| it.since);
     at.as_ref().map(since_epoch)
 }

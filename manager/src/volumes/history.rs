@@ -40,7 +40,10 @@ impl<'a> History<'a> {
     /// A job is not bound if it probably means another volume.
     pub(super) fn adopt(&self, volume: &mut ClusterVolume) {
         let slots = self.slots.get_or_init(|| self.find_slots());
-        let (jobs, services): (Vec<_>, Vec<_>) = (slots.get(volume.name()).into_iter().flatten())
+        let (jobs, services): (Vec<_>, Vec<_>) = slots
+            .get(volume.name())
+            .into_iter()
+            .flatten()
             .filter(|slot| {
                 bindings::bound(self.state, volume.name(), slot, &self.node.id).is_none()
             })
@@ -83,7 +86,8 @@ impl<'a> History<'a> {
             let tasks = self.state.tasks_on_node(&self.node.id);
             let live = tasks.filter(|task| !is_terminal(task.state()));
             live.flat_map(|task| {
-                (task.named_volumes()).filter_map(|mount| task.volume_name_on(mount, self.node))
+                task.named_volumes()
+                    .filter_map(|mount| task.volume_name_on(mount, self.node))
             })
             .collect()
         };
@@ -91,13 +95,18 @@ impl<'a> History<'a> {
     }
 
     fn find_slots(&self) -> BTreeMap<String, Vec<VolumeBinding>> {
-        let services: BTreeSet<&str> = (self.state.tasks_on_node(&self.node.id))
+        let services: BTreeSet<&str> = self
+            .state
+            .tasks_on_node(&self.node.id)
             .filter(|task| task.named_volumes().next().is_some())
             .map(|task| task.service_id.as_str())
             .collect();
         // By volume name, service name and slot. A removed service and its successor share slots.
         let mut latest: BTreeMap<(String, &str, u64), (Duration, &Task)> = BTreeMap::new();
-        for task in (services.into_iter()).flat_map(|id| self.state.tasks_of_service(id)) {
+        for task in services
+            .into_iter()
+            .flat_map(|id| self.state.tasks_of_service(id))
+        {
             let (Some(since), Some(node)) = (started_at(task), self.state.node(&task.node_id))
             else {
                 continue;
@@ -106,7 +115,9 @@ impl<'a> History<'a> {
             if task.slot == 0 && node.id != self.node.id {
                 continue;
             }
-            let lasting = (task.named_volumes()).filter(|mount| !mount.depends_on(Input::Task));
+            let lasting = task
+                .named_volumes()
+                .filter(|mount| !mount.depends_on(Input::Task));
             for name in lasting.filter_map(|mount| task.volume_name_on(mount, node)) {
                 let key = (name, task.service_name(), task.slot);
                 let known = latest.entry(key).or_insert((since, task));
@@ -138,5 +149,7 @@ fn started_at(task: &Task) -> Option<Duration> {
         TaskState::Failed,
     ];
     let created = task.meta.as_ref().and_then(|meta| meta.created_at.as_ref());
-    (started.contains(&task.state())).then(|| created.map_or(Duration::ZERO, since_epoch))
+    started
+        .contains(&task.state())
+        .then(|| created.map_or(Duration::ZERO, since_epoch))
 }

@@ -56,7 +56,8 @@ pub(super) fn keep(
     }
     let own = task.default_hostname();
     let hostname = if takes_one && task.kept_hostname.is_empty() {
-        (earlier(state, task, volume).or_else(|| task.keepable_hostname()))
+        earlier(state, task, volume)
+            .or_else(|| task.keepable_hostname())
             .map_or_else(|| task.new_hostname(), Cow::into_owned)
     } else {
         own.to_string()
@@ -124,7 +125,10 @@ fn inherited<'a>(state: &State, task: &Task, volume: &'a ClusterVolume) -> Optio
             let name = known.strip_suffix(&key("", task.slot))?;
             let has_left = vacancies::user(state, name, task.slot, volume).is_none();
             let is_unused = || {
-                (volume.slot_hostnames.iter()).any(|it| it.0.ends_with(UNUSED) && it.1 == hostname)
+                volume
+                    .slot_hostnames
+                    .iter()
+                    .any(|it| it.0.ends_with(UNUSED) && it.1 == hostname)
             };
             (has_left && !is_unused()).then_some((name, hostname.as_str()))
         });

@@ -148,7 +148,8 @@ fn decide(state: &State) -> Vec<StoreAction> {
     all.filter_map(|mut volume| {
         hostnames::complete(state, &mut volume);
         if volume.is_directory() {
-            let in_use = (state.tasks_on_node(&volume.node_id))
+            let in_use = state
+                .tasks_on_node(&volume.node_id)
                 .any(|it| !has_ended(it) && mounts_volume(state, it, &volume));
             // The slots of a forgotten directory take their hostnames along.
             let is_succeeded = volume.slot_hostnames.is_empty()

@@ -16,7 +16,10 @@ pub(crate) const MOVE_CUT_OFF: &str = "the cluster was recovered or restored: st
 /// Returns the action that stores `new`, or `None` if the state already has it. An update is
 /// conditional on the version in `new`.
 pub(crate) fn save(state: &State, mut new: ClusterVolume) -> Option<StoreAction> {
-    let newer = (new.details.as_mut()).filter(|it| it.ancestry.is_some() || it.import.is_some());
+    let newer = new
+        .details
+        .as_mut()
+        .filter(|it| it.ancestry.is_some() || it.import.is_some());
     if let Some(details) = newer.filter(|_| state.allows(level::BACKUPS).is_err()) {
         (details.ancestry, details.import) = (None, None);
     }

@@ -66,7 +66,9 @@ impl Report {
             .collect();
         let listed = report.copies.len();
         let (mut ids, mut names) = (BTreeSet::new(), BTreeSet::new());
-        let mut copies: Vec<ReportedCopy> = (report.copies.into_iter())
+        let mut copies: Vec<ReportedCopy> = report
+            .copies
+            .into_iter()
             .filter_map(|copy| ReportedCopy::new(copy).ok())
             .filter(|copy| ids.insert(copy.id.clone()) && names.insert(copy.details.name.clone()))
             .collect();
@@ -167,7 +169,8 @@ impl Report {
             }
             present.insert(copy.id.as_str());
         }
-        let expected = (state.volumes_on_node(&node.id))
+        let expected = state
+            .volumes_on_node(&node.id)
             .chain(state.volumes_superseded_on(&node.id))
             .chain(cut_off::bound_for(state, node).filter_map(|id| state.volume(id)));
         for volume in expected.filter(|volume| present.insert(&volume.id)) {

@@ -37,13 +37,16 @@ pub fn gathered<'a>(state: &'a State, service: &Service) -> Option<Gathered<'a>>
     let slots = bound_slots(state, service);
     let last = slots.values().next_back()?;
     let volume = *last.first()?;
-    let is_spread = (slots.values().flatten()).any(|other| other.node_id != volume.node_id);
+    let is_spread = slots
+        .values()
+        .flatten()
+        .any(|other| other.node_id != volume.node_id);
     if is_spread || (slots.len() as u64) < replicas {
         return None;
     }
     let alternative = alternative(state, service, &volume.node_id)?;
     let node = state.node(&volume.node_id)?;
-    let share_one = (last.iter()).any(|one| {
+    let share_one = last.iter().any(|one| {
         slots
             .keys()
             .all(|slot| one.is_bound_to(service.name(), *slot))
@@ -169,7 +172,8 @@ fn bound_slots<'a>(state: &'a State, service: &Service) -> BTreeMap<u64, Vec<&'a
         .map(|task| task.slot)
         .collect();
     let mut slots: BTreeMap<u64, Vec<&ClusterVolume>> = BTreeMap::new();
-    let volumes = (state.volumes_of_service(service.name()))
+    let volumes = state
+        .volumes_of_service(service.name())
         .filter(|one| one.scope() == VolumeScope::Local && record::is_available(state, one));
     for volume in volumes {
         for binding in &volume.bindings {

@@ -151,7 +151,9 @@ impl World {
     }
 
     pub(crate) fn write(&mut self, actions: impl IntoIterator<Item = StoreAction>) {
-        let applied = (self.state).apply(self.state.index() + 1, &transaction(actions));
+        let applied = self
+            .state
+            .apply(self.state.index() + 1, &transaction(actions));
         self.state = applied.unwrap().state;
     }
 
@@ -244,7 +246,9 @@ impl World {
     /// Restores the state on the new manager "m", optionally without the other nodes.
     pub(crate) fn restore(&mut self, forget_nodes: bool) {
         let (founder, now) = (host("m", "m"), Duration::from_secs(1000));
-        let restored = (self.state).begin_epoch(&founder, "m:2377", |_| forget_nodes, now);
+        let restored = self
+            .state
+            .begin_epoch(&founder, "m:2377", |_| forget_nodes, now);
         self.state = restored.unwrap();
     }
 }

@@ -22,7 +22,7 @@ pub(crate) fn mounts_of<'a>(
     node: &'a Node,
     name: &'a str,
 ) -> impl Iterator<Item = &'a Mount> {
-    (task.recorded_mounts())
+    task.recorded_mounts()
         .filter(move |mount| task.volume_name_on(mount, node).as_deref() == Some(name))
 }
 

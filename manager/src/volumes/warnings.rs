@@ -40,7 +40,8 @@ struct Named<'a> {
 /// task.
 fn names<'a>(state: &State, service: &Service, sample: &'a Task) -> BTreeMap<String, Named<'a>> {
     let slots = uses::slot_count(service).map_or(0..=0, |count| 1..=count.max(1));
-    let mounts: Vec<&Mount> = (sample.named_volumes())
+    let mounts: Vec<&Mount> = sample
+        .named_volumes()
         .filter(|mount| !mount.depends_on(Input::Task))
         .collect();
     let share = SAMPLES_MAX.div_ceil(mounts.len().max(1));
@@ -52,7 +53,9 @@ fn names<'a>(state: &State, service: &Service, sample: &'a Task) -> BTreeMap<Str
         } else {
             vec![&any_node]
         };
-        let places = (slots.clone()).flat_map(|slot| nodes.iter().map(move |node| (slot, *node)));
+        let places = slots
+            .clone()
+            .flat_map(|slot| nodes.iter().map(move |node| (slot, *node)));
         for (slot, node) in places.take(share) {
             let task = Task {
                 slot,
@@ -143,10 +146,14 @@ pub(crate) fn of_service(state: &State, service: &Service) -> Vec<String> {
     let copies = Copies {
         state,
         service,
-        nodes: (state.nodes().map(|node| &**node))
+        nodes: state
+            .nodes()
+            .map(|node| &**node)
             .filter(|node| may_run_on(node) && takes_tasks(state, node))
             .collect(),
-        tasks: (state.tasks_of_service(&service.id).map(|task| &**task))
+        tasks: state
+            .tasks_of_service(&service.id)
+            .map(|task| &**task)
             .filter(|task| match service.current_run() {
                 Some(run) => task.run == run.number,
                 None => is_wanted(task),
@@ -162,7 +169,8 @@ pub(crate) fn of_service(state: &State, service: &Service) -> Vec<String> {
         unused.into_iter().chain(empty)
     });
     let hostnames = hostnames::unused(state, service).into_iter();
-    (warnings.take(LINES_MAX))
+    warnings
+        .take(LINES_MAX)
         .chain(hostnames.map(|(text, advice)| format!("{text}: {advice}")))
         .chain(misplaced_standby_label(service))
         .map(|warning| format!("service {}: {warning}", service.name()))
@@ -258,13 +266,17 @@ impl Copies<'_> {
                 task.node_id == volume.node_id && created_at(task.meta) <= created_at(volume.meta)
             })
         };
-        let (empty, older): (Vec<_>, Vec<_>) = (self.known(name).into_iter())
+        let (empty, older): (Vec<_>, Vec<_>) = self
+            .known(name)
+            .into_iter()
             .partition(|volume| !volume.created_beside.is_empty() && first_user(volume).is_some());
         if empty.is_empty() || older.is_empty() {
             return None;
         }
         // A copy whose task has started may stem from any earlier command, and may hold data.
-        let is_new = (empty.iter().filter_map(|volume| first_user(volume)))
+        let is_new = empty
+            .iter()
+            .filter_map(|volume| first_user(volume))
             .all(|task| task.state() < TaskState::Running);
         let hosts = self.hosts(&empty);
         let copy = if is_new {
@@ -296,9 +308,13 @@ impl Copies<'_> {
         }
         let present = known.iter().filter(|volume| !volume.missing);
         let holders: BTreeSet<&str> = present.map(|volume| volume.node_id.as_str()).collect();
-        let (with, without): (Vec<&Node>, Vec<&Node>) =
-            (self.nodes.iter()).partition(|node| holders.contains(node.id.as_str()));
-        let placed: BTreeSet<u64> = (self.tasks.iter())
+        let (with, without): (Vec<&Node>, Vec<&Node>) = self
+            .nodes
+            .iter()
+            .partition(|node| holders.contains(node.id.as_str()));
+        let placed: BTreeSet<u64> = self
+            .tasks
+            .iter()
             .filter(|task| holders.contains(task.node_id.as_str()))
             .map(|task| task.slot)
             .collect();
@@ -348,7 +364,8 @@ impl Copies<'_> {
 
     /// Lists the hostnames of the volumes' nodes: "h1, h2 and 3 more".
     fn hosts(&self, volumes: &[&ClusterVolume]) -> String {
-        let all: BTreeSet<&str> = (volumes.iter())
+        let all: BTreeSet<&str> = volumes
+            .iter()
             .map(|volume| record::hostname(self.state, volume))
             .collect();
         let shown: Vec<&str> = all.iter().copied().take(HOSTS_MAX).collect();
@@ -371,7 +388,8 @@ fn takes_tasks(state: &State, node: &Node) -> bool {
 /// for, and what to do. Empty if there are none.
 #[must_use]
 pub fn awaited(state: &State) -> Vec<String> {
-    let unavailable = (state.volumes_after(""))
+    let unavailable = state
+        .volumes_after("")
         .filter(|one| one.scope() == VolumeScope::Local && !record::is_available(state, one));
     let awaited: BTreeSet<String> = unavailable
         .filter_map(|volume| {

@@ -50,7 +50,10 @@ impl State {
         }
         for service in self.services() {
             let mut service = Service::clone(service);
-            (service.spec.iter_mut()).for_each(|spec| fit_anywhere(&mut spec.task));
+            service
+                .spec
+                .iter_mut()
+                .for_each(|spec| fit_anywhere(&mut spec.task));
             draft.put(service);
         }
         for task in self.tasks() {

@@ -31,8 +31,9 @@ impl State {
             return Some(certified);
         }
         if as_of > self.index() {
-            let is_manager =
-                (self.node(node_id)).is_some_and(|node| node.role() == NodeRole::Manager);
+            let is_manager = self
+                .node(node_id)
+                .is_some_and(|node| node.role() == NodeRole::Manager);
             let is_credible = is_manager || as_of - self.index() < LAG_MAX;
             return Some(if is_credible {
                 certified

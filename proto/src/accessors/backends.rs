@@ -15,7 +15,8 @@ impl ServiceSpec {
     /// Returns the preference in effect: that of [`BackendPreference::LABEL`], or else the field's.
     #[must_use]
     pub fn backend_preference(&self) -> BackendPreference {
-        (self.annotations.as_ref())
+        self.annotations
+            .as_ref()
             .and_then(|named| named.labels.get(BackendPreference::LABEL))
             .and_then(|word| BackendPreference::from_word(word))
             .unwrap_or(self.prefer_backends())

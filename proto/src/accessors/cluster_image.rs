@@ -66,7 +66,10 @@ impl ClusterImage {
 impl Service {
     /// Returns the current spec, and each earlier one that a rollback can restore.
     pub fn specs(&self) -> impl Iterator<Item = &ServiceSpec> {
-        let earlier = (self.history.iter()).flat_map(|earlier| earlier.spec.as_deref());
+        let earlier = self
+            .history
+            .iter()
+            .flat_map(|earlier| earlier.spec.as_deref());
         self.spec.iter().chain(&self.previous_spec).chain(earlier)
     }
 }

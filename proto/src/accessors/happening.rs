@@ -10,7 +10,7 @@ impl Happening {
             // A move is named after all its volumes.
             || self.name.split(", ").any(|name| name == wanted)
             || [&self.node, &self.service_id, &self.node_id].iter().any(|of| *of == wanted)
-            || (self.name.strip_prefix(wanted)).is_some_and(|rest| rest.starts_with('.'))
+            || self.name.strip_prefix(wanted).is_some_and(|rest| rest.starts_with('.'))
     }
 
     /// Whether a task's event reports a failure, an error or a warning. Such an event is not routine.

@@ -12,7 +12,9 @@ use crate::v1::{
 impl Node {
     /// The node's state; `Unknown` if it has no status.
     pub fn state(&self) -> NodeState {
-        (self.status.as_ref()).map_or(NodeState::Unknown, |status| status.state())
+        self.status
+            .as_ref()
+            .map_or(NodeState::Unknown, |status| status.state())
     }
 
     /// Whether the node's state is `Ready`.
@@ -22,12 +24,16 @@ impl Node {
 
     /// The node's availability; `Active` by default.
     pub fn availability(&self) -> NodeAvailability {
-        (self.spec.as_ref()).map_or(NodeAvailability::Active, |spec| spec.availability())
+        self.spec
+            .as_ref()
+            .map_or(NodeAvailability::Active, |spec| spec.availability())
     }
 
     /// The role that the node should have; `Worker` by default.
     pub fn desired_role(&self) -> NodeRole {
-        (self.spec.as_ref()).map_or(NodeRole::Worker, |spec| spec.desired_role())
+        self.spec
+            .as_ref()
+            .map_or(NodeRole::Worker, |spec| spec.desired_role())
     }
 
     /// The feature level that the node has reported; 0 if it has not.
@@ -107,7 +113,9 @@ impl Task {
 
     /// The container's TCP ports that are published, in either mode.
     pub fn published_tcp_ports(&self) -> BTreeSet<u16> {
-        (self.endpoint.iter().flat_map(|endpoint| &endpoint.ports))
+        self.endpoint
+            .iter()
+            .flat_map(|endpoint| &endpoint.ports)
             .filter(|port| port.protocol() == PortProtocol::Tcp && !self.in_host_network())
             .filter_map(|port| port.target_port.try_into().ok())
             .collect()

@@ -56,7 +56,9 @@ impl Service {
     #[must_use]
     pub fn marks_unconverged(&self, old: &Self) -> bool {
         let number = old.revision.max(1);
-        (self.history.iter()).any(|entry| entry.number == number && entry.unconverged)
+        self.history
+            .iter()
+            .any(|entry| entry.number == number && entry.unconverged)
     }
 
     /// Whether this proposed update marks the revision of `old`, in the same way, as a one-shot service.

@@ -144,15 +144,23 @@ fn uses_backups(object: &object::Object) -> bool {
             cluster.acme_unconfirmed
                 || cluster.last_backup.is_some()
                 || !cluster.earlier_epochs.is_empty()
-                || (cluster.backup_schedule.iter())
+                || cluster
+                    .backup_schedule
+                    .iter()
                     .any(|it| it.credentials.is_some() || it.image_key.is_some())
         }
         object::Object::ClusterVolume(volume) => {
             volume.presumed
                 || volume.last_backup.is_some()
                 || !volume.former_slots.is_empty()
-                || (volume.bindings.iter()).any(|it| it.disputed || it.chosen_in.is_some())
-                || (volume.details.iter()).any(|it| it.ancestry.is_some() || it.import.is_some())
+                || volume
+                    .bindings
+                    .iter()
+                    .any(|it| it.disputed || it.chosen_in.is_some())
+                || volume
+                    .details
+                    .iter()
+                    .any(|it| it.ancestry.is_some() || it.import.is_some())
         }
         _ => false,
     }
@@ -164,7 +172,10 @@ fn has_certificate_renewal(object: &object::Object) -> bool {
         object::Object::Cluster(cluster) => {
             let mut configs = cluster.spec.iter().flat_map(|spec| &spec.acme);
             configs.any(|it| it.external_account.is_some())
-                || (cluster.acme_account.iter()).any(|it| !it.external_kid.is_empty())
+                || cluster
+                    .acme_account
+                    .iter()
+                    .any(|it| !it.external_kid.is_empty())
         }
         object::Object::Certificate(record) => {
             record.requested_at.is_some()
@@ -172,7 +183,9 @@ fn has_certificate_renewal(object: &object::Object) -> bool {
                 || !record.to_revoke.is_empty()
                 || record.issued.iter().any(|it| it.renew_at.is_some())
                 || record.failure.iter().any(|it| it.held_until.is_some())
-                || (record.order.iter())
+                || record
+                    .order
+                    .iter()
                     .any(|it| it.since.is_some() || it.finalized || !it.tokens.is_empty())
         }
         _ => false,
@@ -207,7 +220,7 @@ fn uses_restores(object: &object::Object) -> bool {
     match object {
         object::Object::Cluster(cluster) => {
             cluster.restored_in != 0
-                || (cluster.backup_schedule.iter()).any(|it| {
+                || cluster.backup_schedule.iter().any(|it| {
                     it.keep_daily.max(it.keep_weekly) > 0 || it.passphrase_since.is_some()
                 })
         }
@@ -313,7 +326,11 @@ fn of_object(object: &Object) -> u32 {
     {
         return REGIONS;
     }
-    if (object.object.iter()).any(|object| any_spec(object, |spec| spec.prefer_backends != 0)) {
+    if object
+        .object
+        .iter()
+        .any(|object| any_spec(object, |spec| spec.prefer_backends != 0))
+    {
         return REGIONS;
     }
     if object.object.as_ref().is_some_and(uses_deployments) {
@@ -340,7 +357,10 @@ fn of_object(object: &Object) -> u32 {
         return VOLUMES;
     }
     if let Some(object::Object::Cluster(cluster)) = &object.object
-        && (cluster.backup_schedule.iter()).any(|schedule| schedule.volumes.is_some())
+        && cluster
+            .backup_schedule
+            .iter()
+            .any(|schedule| schedule.volumes.is_some())
     {
         return VOLUMES;
     }
@@ -496,7 +516,7 @@ fn of_action(action: &StoreAction) -> u32 {
     use store_action::Action;
     match &action.action {
         Some(Action::Create(object) | Action::Update(object)) => of_object(object),
-        Some(Action::CreateTasks(wanted)) => (wanted.template.as_ref()).map_or(1, |task| {
+        Some(Action::CreateTasks(wanted)) => wanted.template.as_ref().map_or(1, |task| {
             if task.spec.as_deref().is_some_and(has_consistency) {
                 return OUTAGES;
             }

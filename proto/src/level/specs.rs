@@ -29,7 +29,10 @@ pub(super) fn needs_level_4(spec: &TaskSpec) -> bool {
 
 /// Whether the spec uses host options, a log driver, generic resources or newer mount options.
 pub(super) fn needs_level_5(spec: &TaskSpec) -> bool {
-    let mounts = (spec.container.iter()).flat_map(|container| &container.mounts);
+    let mounts = spec
+        .container
+        .iter()
+        .flat_map(|container| &container.mounts);
     spec.host.is_some()
         || spec.log_driver.is_some()
         || !spec.generic_resources.is_empty()
@@ -81,7 +84,10 @@ pub(super) fn has_address_families(spec: &ServiceSpec) -> bool {
 
 /// Whether a tmpfs mount has an option that differs from what older agents always set.
 pub(super) fn has_tmpfs_options(container: &ContainerSpec) -> bool {
-    let mut options = (container.mounts.iter()).flat_map(|mount| &mount.tmpfs_options);
+    let mut options = container
+        .mounts
+        .iter()
+        .flat_map(|mount| &mount.tmpfs_options);
     options.any(|option| !matches!(option.as_str(), "noexec" | "nosuid" | "nodev"))
 }
 
@@ -90,12 +96,17 @@ pub(super) fn needs_level_11(spec: &TaskSpec) -> bool {
     spec.container.as_ref().is_some_and(|container| {
         container.pull_policy != 0
             || container.image_restricted
-            || (container.mounts.iter()).any(|mount| !mount.tmpfs_options.is_empty())
+            || container
+                .mounts
+                .iter()
+                .any(|mount| !mount.tmpfs_options.is_empty())
     })
 }
 
 pub(super) fn has_cluster_image(spec: &TaskSpec) -> bool {
-    (spec.container.as_ref()).is_some_and(|container| container.image_in_cluster)
+    spec.container
+        .as_ref()
+        .is_some_and(|container| container.image_in_cluster)
 }
 
 pub(super) fn has_secret_env(spec: &TaskSpec) -> bool {

@@ -61,7 +61,8 @@ impl Assessment {
         let reason = task
             .reason()
             .filter(|_| task.state() < TaskState::Running && task.bound_volume().is_none());
-        let text = (error.filter(|error| !error.is_empty()))
+        let text = error
+            .filter(|error| !error.is_empty())
             .or(reason.map(|reason| reason.message.as_str()))
             .or(task.port_wait())
             .unwrap_or(task_state::name(task.state()));

@@ -26,7 +26,9 @@ impl Service {
     pub fn is_dormant(&self) -> bool {
         self.restored_revision != 0
             && !is_scheduled(self)
-            && (self.current_run()).is_none_or(|run| run.state() != RunState::Complete)
+            && self
+                .current_run()
+                .is_none_or(|run| run.state() != RunState::Complete)
     }
 }
 

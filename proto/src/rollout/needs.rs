@@ -240,11 +240,11 @@ fn may_call(client: &Service, other: &Service, is_server: impl FnOnce() -> bool)
 fn is_server(objects: &dyn Objects, service: &Service) -> bool {
     let check = service.container().and_then(|it| it.healthcheck.as_ref());
     check.is_some_and(|it| it.test.first().is_none_or(|it| it != "NONE"))
-        || (objects
+        || objects
             .tasks_of(&service.id)
             .iter()
-            .flat_map(|it| &it.status))
-        .any(|it| matches!(it.listening(), Listening::Expected | Listening::AsExpected))
+            .flat_map(|it| &it.status)
+            .any(|it| matches!(it.listening(), Listening::Expected | Listening::AsExpected))
 }
 
 fn depends_on(service: &Service, other: &Service) -> bool {

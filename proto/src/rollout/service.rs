@@ -197,7 +197,9 @@ impl Subject<'_> {
 
     /// Describes a failed run that no slot accounts for, as when a global job's node has rebooted.
     fn interrupted(&self, run: u64) -> Assessment {
-        let unfinished = (self.tasks.iter())
+        let unfinished = self
+            .tasks
+            .iter()
             .filter(|task| task.run == run && task.state() != TaskState::Complete);
         let Some(task) = unfinished.max_by_key(|task| created_at(task)) else {
             return Assessment::new(Phase::Failed, "the job has failed", "");

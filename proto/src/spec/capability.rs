@@ -55,7 +55,9 @@ pub fn parse(text: &str) -> Option<&'static str> {
     let upper = text.to_ascii_uppercase();
     match upper.strip_prefix("CAP_").unwrap_or(&upper) {
         ALL => Some(ALL),
-        bare => (NAMES.into_iter()).find(|name| name.strip_prefix("CAP_") == Some(bare)),
+        bare => NAMES
+            .into_iter()
+            .find(|name| name.strip_prefix("CAP_") == Some(bare)),
     }
 }
 

@@ -268,7 +268,7 @@ impl LogDriver {
     pub fn limits(&self) -> (Option<u64>, Option<u32>) {
         let option = |name: &str| {
             let cache = format!("cache-{name}");
-            (self.options.get(name)).or_else(|| self.options.get(&cache))
+            self.options.get(name).or_else(|| self.options.get(&cache))
         };
         let bytes = option("max-size").and_then(|text| size::parse(text));
         let files = option("max-file").and_then(|text| text.parse().ok());
@@ -408,8 +408,9 @@ impl LogDriver {
         let endpoint = self
             .option("otlp-endpoint")
             .unwrap_or("http://localhost:4318");
-        let place =
-            (endpoint.strip_prefix("http://")).or_else(|| endpoint.strip_prefix("https://"));
+        let place = endpoint
+            .strip_prefix("http://")
+            .or_else(|| endpoint.strip_prefix("https://"));
         let is_url = |rest: &str| {
             !rest.starts_with(['/', ':'])
                 && !rest.contains(|c: char| c.is_whitespace() || c.is_control())

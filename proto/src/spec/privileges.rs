@@ -24,7 +24,10 @@ pub fn needed(options: &HostOptions) -> Vec<&'static str> {
         devices.any(HostDevice::has_name),
         options.masked_paths.is_some()
             || options.readonly_paths.is_some()
-            || !(options.security_options.iter()).all(|option| is_harmless(option)),
+            || !options
+                .security_options
+                .iter()
+                .all(|option| is_harmless(option)),
         [
             &options.pid_mode,
             &options.ipc_mode,

@@ -52,14 +52,18 @@ fn may_have_socket(source: &str) -> bool {
     let path = Path::new(source);
     path.extension()
         .is_some_and(|it| it == "sock" || it == "socket")
-        || (["/run", "/var/run", "/dev/log"].map(Path::new).iter())
+        || ["/run", "/var/run", "/dev/log"]
+            .map(Path::new)
+            .iter()
             .any(|dir| path.starts_with(dir) || dir.starts_with(path))
 }
 
 /// Whether the data of a volume with this driver and these options may be outside its own directory.
 #[must_use]
 pub fn is_external(driver: &str, options: &BTreeMap<String, String>) -> bool {
-    let is_memory = (options.get("type")).is_some_and(|it| it == "tmpfs" || it == "ramfs");
+    let is_memory = options
+        .get("type")
+        .is_some_and(|it| it == "tmpfs" || it == "ramfs");
     !is_built_in(driver) || !(options.is_empty() || is_memory)
 }
 
@@ -92,7 +96,10 @@ impl<'a> Rehearsal<'a> {
     /// Adds the services that wait for one of `skipped`, directly or through others.
     pub fn add_dependents(&self, skipped: &mut BTreeMap<&'a str, String>) {
         let dependent = |skipped: &BTreeMap<_, _>| {
-            let mut running = (self.services.iter()).filter(|it| !skipped.contains_key(it.name()));
+            let mut running = self
+                .services
+                .iter()
+                .filter(|it| !skipped.contains_key(it.name()));
             running.find_map(|&service| {
                 let mut needed = service.spec.iter().flat_map(|it| &it.depends_on);
                 let other = needed.find(|it| skipped.contains_key(&*it.service))?;
@@ -107,16 +114,22 @@ impl<'a> Rehearsal<'a> {
     fn reason(&self, service: &Service) -> Option<String> {
         let spec = service.task_spec()?;
         let is_mounted = |volume: &&&ClusterVolume| {
-            let is_bound = (volume.bindings.iter()).any(|it| it.service_name == service.name());
+            let is_bound = volume
+                .bindings
+                .iter()
+                .any(|it| it.service_name == service.name());
             let is_templated = spec.mounts().iter().any(|it| it.source.contains("{{"));
             (is_bound && is_templated) || spec.mounts().iter().any(|it| it.source == volume.name())
         };
         let is_elsewhere = |volume: &&&ClusterVolume| {
             volume.scope() == VolumeScope::Shared
-                || (volume.details.iter()).any(|it| is_external(&it.driver, &it.options))
+                || volume
+                    .details
+                    .iter()
+                    .any(|it| is_external(&it.driver, &it.options))
         };
         let has_way_out = |network: &&&Network| {
-            (spec.networks.iter()).any(|it| it.target == network.id)
+            spec.networks.iter().any(|it| it.target == network.id)
                 && network.is(|it| match it.kind() {
                     Driver::Overlay => false,
                     Driver::Bridge => !it.internal,
@@ -127,7 +140,7 @@ impl<'a> Rehearsal<'a> {
             return Some("is a scheduled job".to_owned());
         }
         let mut external = self.volumes.iter().filter(is_elsewhere);
-        (obstacle(spec))
+        obstacle(spec)
             .or_else(|| Some(mounts_external(external.find(is_mounted)?.name())))
             .or_else(|| {
                 let name = self.networks.iter().find(has_way_out)?.name();
@@ -207,7 +220,10 @@ mod tests {
             networks: Vec::new(),
         };
         assert!(
-            (rehearsal.skipped().into_keys()).eq(["indirect", "nfs", "socket", "waits", "writes"])
+            rehearsal
+                .skipped()
+                .into_keys()
+                .eq(["indirect", "nfs", "socket", "waits", "writes"])
         );
     }
 }

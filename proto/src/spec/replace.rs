@@ -41,7 +41,10 @@ pub fn is_up_to_date(task: &Task, service: &Service) -> bool {
     }
     let endpoint = task.endpoint.as_ref().and_then(|it| it.spec.as_ref());
     task.spec_version == service.spec_version
-        || (service.spec.iter()).any(|spec| satisfies(task.spec.as_deref(), endpoint, spec))
+        || service
+            .spec
+            .iter()
+            .any(|spec| satisfies(task.spec.as_deref(), endpoint, spec))
 }
 
 fn satisfies(task: Option<&TaskSpec>, endpoint: Option<&EndpointSpec>, spec: &ServiceSpec) -> bool {

@@ -66,7 +66,11 @@ pub fn withheld_hosts<'a>(routes: impl IntoIterator<Item = &'a Route>) -> BTreeS
     let is_new = |it: &&Route| {
         it.has_access_rules() || it.is_wildcard() || it.strip_prefix || it.task_port().is_none()
     };
-    (routes.into_iter().filter(is_new).map(|it| &*it.host)).collect()
+    routes
+        .into_iter()
+        .filter(is_new)
+        .map(|it| &*it.host)
+        .collect()
 }
 
 impl Route {
@@ -184,7 +188,11 @@ fn host_problem(host: &str) -> Option<&'static str> {
         Some("write an international name in its xn-- form")
     } else if host.len() > 253 || !host.split('.').all(is_label) {
         Some("expected a DNS name in lower case, such as shop.example.com")
-    } else if (host.rsplit('.').take(1)).all(|last| last.bytes().all(|it| it.is_ascii_digit())) {
+    } else if host
+        .rsplit('.')
+        .take(1)
+        .all(|last| last.bytes().all(|it| it.is_ascii_digit()))
+    {
         Some("a route needs a DNS name, not an IP address")
     } else {
         None

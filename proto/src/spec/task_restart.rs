@@ -41,7 +41,9 @@ impl TaskStatus {
     /// Whether the host ended the task, so that its end says nothing about its program.
     #[must_use]
     pub fn is_ended_by_host(&self) -> bool {
-        (self.reason.iter()).any(|reason| [HOST_RESTARTED, CONTAINER_LOST].contains(&&*reason.code))
+        self.reason
+            .iter()
+            .any(|reason| [HOST_RESTARTED, CONTAINER_LOST].contains(&&*reason.code))
     }
 
     /// Returns how often the node has restarted the task's container.

@@ -180,7 +180,9 @@ fn decide_among(all: &[Evidence], among: &[usize]) -> Verdict {
     };
     let (own, others): (Vec<usize>, Vec<usize>) =
         among.iter().partition(|at| all[**at].volume_id == winner);
-    let began_empty = (own.iter().map(|at| &all[*at]))
+    let began_empty = own
+        .iter()
+        .map(|at| &all[*at])
         .all(|it| it.choice == Choice::None && it.ancestry.ancestors.is_empty());
     let mut displaced = standing(all, &others);
     displaced.retain(|at| began_empty && all[*at].is_backup());
@@ -200,7 +202,9 @@ fn decide_among(all: &[Evidence], among: &[usize]) -> Verdict {
 fn standing(all: &[Evidence], among: &[usize]) -> Vec<usize> {
     let is_superseded = |one: &Evidence| among.iter().any(|other| all[*other].supersedes(one));
     let found = among.iter().copied();
-    (found.filter(|at| all[*at].has_slot && !is_superseded(&all[*at]))).collect()
+    found
+        .filter(|at| all[*at].has_slot && !is_superseded(&all[*at]))
+        .collect()
 }
 
 /// Returns the evidence with the newest data of a volume: its available copy, its last backup or
@@ -209,7 +213,11 @@ fn standing(all: &[Evidence], among: &[usize]) -> Vec<usize> {
 /// # Errors
 /// If there is no data, returns the first evidence of the volume.
 pub fn data_of(all: &[Evidence], volume_id: &str) -> Result<usize, usize> {
-    let own = || (all.iter().enumerate()).filter(|(_, it)| it.volume_id == volume_id);
+    let own = || {
+        all.iter()
+            .enumerate()
+            .filter(|(_, it)| it.volume_id == volume_id)
+    };
     if let Some((copy, _)) = own().find(|(_, it)| it.source == Source::Available) {
         return Ok(copy);
     }
@@ -232,7 +240,10 @@ pub fn data_of(all: &[Evidence], volume_id: &str) -> Result<usize, usize> {
 
 /// Returns the last of the volume's backups and superseded copies whose serial number `fits`.
 fn last_backup(all: &[Evidence], volume_id: &str, fits: impl Fn(u64) -> bool) -> Option<usize> {
-    let own = (all.iter().enumerate()).filter(|(_, it)| it.volume_id == volume_id);
+    let own = all
+        .iter()
+        .enumerate()
+        .filter(|(_, it)| it.volume_id == volume_id);
     let ranked = own.filter_map(|(at, it)| match it.source {
         Source::Backup { serial, date } => Some((serial, false, date, at)),
         Source::Superseded { serial, date } => Some((serial, true, date, at)),

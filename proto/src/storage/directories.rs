@@ -23,7 +23,10 @@ pub fn record_name(source: String) -> String {
 
 /// Returns the directory that a volume with these options binds.
 fn device<'a>(driver: &str, options: &'a BTreeMap<String, String>) -> Option<&'a Path> {
-    let binds = (options.get("o")?.split(',')).any(|it| ["bind", "rbind"].contains(&it));
+    let binds = options
+        .get("o")?
+        .split(',')
+        .any(|it| ["bind", "rbind"].contains(&it));
     (binds && is_built_in(driver)).then_some(Path::new(options.get("device")?))
 }
 
@@ -53,7 +56,8 @@ impl Mount {
 impl Task {
     /// Returns the bind mounts that may bind the task's slot to a node.
     pub fn directories(&self) -> impl Iterator<Item = &Mount> {
-        (self.written_mounts()).filter(|it| self.binds_directories && it.may_be_local_directory())
+        self.written_mounts()
+            .filter(|it| self.binds_directories && it.may_be_local_directory())
     }
 
     /// Returns the mounts that may have a record: named volumes and [`Self::directories`].

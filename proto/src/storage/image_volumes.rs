@@ -31,11 +31,15 @@ const LISTED_MAX: usize = 5;
 /// service already keeps its data.
 #[must_use]
 pub fn unmounted(declared: &[String], mounts: &[Mount]) -> Vec<String> {
-    let paths: BTreeSet<_> = (declared.iter())
+    let paths: BTreeSet<_> = declared
+        .iter()
         .filter_map(|path| mount::target(&format!("/{path}")))
         .filter(|path| cover(path, mounts).is_none())
         .collect();
-    (paths.iter().map(|path| path.display().to_string())).collect()
+    paths
+        .iter()
+        .map(|path| path.display().to_string())
+        .collect()
 }
 
 /// Returns the mount that holds all of `path`. An ephemeral one holds only its own target.

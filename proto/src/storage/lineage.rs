@@ -21,7 +21,10 @@ impl HistoryPoint {
     /// Whether `other` is this point or lies in its past.
     #[must_use]
     pub fn has_seen(&self, other: &Self) -> bool {
-        let earlier = (self.earlier_epochs.iter()).map(|it| (it.epoch, it.last_index));
+        let earlier = self
+            .earlier_epochs
+            .iter()
+            .map(|it| (it.epoch, it.last_index));
         let mut ends = earlier.chain([(self.epoch, self.index)]);
         self.cluster_id == other.cluster_id
             && ends.any(|(epoch, last)| epoch == other.epoch && other.index <= last)
@@ -95,7 +98,9 @@ impl VolumeAncestry {
     /// Whether the data stems from this backup, or from a later one of the same volume.
     #[must_use]
     pub fn includes(&self, volume_id: &str, serial: u64) -> bool {
-        (self.ancestors.iter()).any(|it| it.volume_id == volume_id && serial <= it.serial)
+        self.ancestors
+            .iter()
+            .any(|it| it.volume_id == volume_id && serial <= it.serial)
     }
 }
 
@@ -130,9 +135,15 @@ impl ClusterVolume {
         let ancestry = used.ancestry();
         let is_related = ancestry.includes(&self.id, 0)
             || (old.last_used_at.is_some()
-                && (self.ancestry().ancestors.iter())
+                && self
+                    .ancestry()
+                    .ancestors
+                    .iter()
                     .any(|it| ancestry.includes(&it.volume_id, 0)))
-            || (self.former_slots.iter()).any(|slot| used.binding(slot).is_some())
+            || self
+                .former_slots
+                .iter()
+                .any(|slot| used.binding(slot).is_some())
             || (old.created_at.is_some() && old.created_at == new.created_at);
         is_related
             && self.bindings.is_empty()

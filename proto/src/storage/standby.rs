@@ -68,7 +68,9 @@ impl Standby {
     /// Returns the age beyond which the standby is behind.
     #[must_use]
     pub fn age_max(&self) -> Duration {
-        (self.every().saturating_mul(2)).saturating_add(Duration::from_secs(30))
+        self.every()
+            .saturating_mul(2)
+            .saturating_add(Duration::from_secs(30))
     }
 }
 
@@ -91,7 +93,9 @@ impl StandbyCopy {
 impl ClusterVolume {
     /// Returns the standby copies that are not from before a restore of the volume.
     pub fn valid_standbys(&self) -> impl Iterator<Item = &StandbyCopy> {
-        (self.standby_copies.iter()).filter(|it| it.serial >= self.ancestry().first_serial)
+        self.standby_copies
+            .iter()
+            .filter(|it| it.serial >= self.ancestry().first_serial)
     }
 
     /// Returns the IDs of the nodes that have a standby copy, or are to get one.

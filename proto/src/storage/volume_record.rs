@@ -70,7 +70,10 @@ pub fn is_network_file_system(kind: &str) -> bool {
 #[must_use]
 pub fn volume_id(identity: &str) -> String {
     let digest = Sha256::digest(identity);
-    let number = (digest.iter().take(16)).fold(0, |number, byte| (number << 8) | u128::from(*byte));
+    let number = digest
+        .iter()
+        .take(16)
+        .fold(0, |number, byte| (number << 8) | u128::from(*byte));
     crate::id::encode(number)
 }
 
@@ -199,7 +202,9 @@ impl ClusterVolume {
     /// Returns the volume's scope.
     #[must_use]
     pub fn scope(&self) -> VolumeScope {
-        (self.details.as_ref()).map_or(VolumeScope::Local, VolumeDetails::scope)
+        self.details
+            .as_ref()
+            .map_or(VolumeScope::Local, VolumeDetails::scope)
     }
 
     /// Whether this slot returns to the volume.
@@ -275,7 +280,9 @@ impl Task {
     /// Returns the name of the task's service; empty for an attachment.
     #[must_use]
     pub fn service_name(&self) -> &str {
-        (self.service_annotations.as_ref()).map_or("", |service| &service.name)
+        self.service_annotations
+            .as_ref()
+            .map_or("", |service| &service.name)
     }
 }
 

@@ -85,7 +85,11 @@ impl ClusterVolume {
         };
         if self.missing {
             VolumeState::Missing
-        } else if (node.status.iter()).any(|status| status.state() == NodeState::Down) {
+        } else if node
+            .status
+            .iter()
+            .any(|status| status.state() == NodeState::Down)
+        {
             VolumeState::NodeDown
         } else if is_moving {
             VolumeState::Moving

@@ -30,7 +30,8 @@ pub fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
 /// Returns the command that an admin runs to give a volume to deployers limited to these labels.
 #[must_use]
 pub fn assign_command(volume: &str, limits: &BTreeMap<String, String>) -> String {
-    let labels: Vec<String> = (limits.iter())
+    let labels: Vec<String> = limits
+        .iter()
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
     if labels.is_empty() {
@@ -118,7 +119,10 @@ impl Volume {
             None if labelled => Ok(()),
             None => Err("has no owner"),
             Some(ownership) => {
-                let is_own = (ownership.owners.iter()).any(|owner| owner.service_id == service_id);
+                let is_own = ownership
+                    .owners
+                    .iter()
+                    .any(|owner| owner.service_id == service_id);
                 if is_own || labelled || ownership.has_owner_within(&grant.limits) {
                     Ok(())
                 } else {
@@ -135,7 +139,7 @@ impl Volume {
     /// not an owner, such as a backup job, does not change the ownership.
     #[must_use]
     pub fn ownership_with(&self, tasks: &[&Task]) -> Option<VolumeOwnership> {
-        let (privileged, plain): (Vec<&Task>, Vec<&Task>) = (tasks.iter()).partition(|task| {
+        let (privileged, plain): (Vec<&Task>, Vec<&Task>) = tasks.iter().partition(|task| {
             task.spec
                 .as_deref()
                 .and_then(privileges::host_privilege)
@@ -145,7 +149,8 @@ impl Volume {
             if plain.is_empty() {
                 return (!privileged.is_empty()).then(for_admins);
             }
-            let by_service: BTreeMap<&str, &Task> = (plain.into_iter())
+            let by_service: BTreeMap<&str, &Task> = plain
+                .into_iter()
                 .map(|task| (task.service_id.as_str(), task))
                 .collect();
             return Some(VolumeOwnership {
@@ -153,8 +158,12 @@ impl Volume {
                 owners: by_service.into_values().map(owner).collect(),
             });
         };
-        let is_owner =
-            |task: &Task| (known.owners.iter()).any(|owner| owner.service_id == task.service_id);
+        let is_owner = |task: &Task| {
+            known
+                .owners
+                .iter()
+                .any(|owner| owner.service_id == task.service_id)
+        };
         if known.access() == VolumeAccess::Owners && privileged.into_iter().any(is_owner) {
             Some(for_admins())
         } else {

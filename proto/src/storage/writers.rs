@@ -77,7 +77,8 @@ impl Mount {
     /// Whether it holds all or part of a path that the image has `declared` with `VOLUME`.
     #[must_use]
     pub fn covers_any(&self, declared: &[String]) -> bool {
-        (declared.iter())
+        declared
+            .iter()
             .filter_map(|path| mount::target(&format!("/{path}")))
             .any(|path| are_nested(&path, Path::new(&self.target)))
     }

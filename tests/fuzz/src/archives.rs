@@ -59,7 +59,12 @@ pub fn copy(data: &[u8]) {
     let archive = with_checksums(data);
     // `cp` writes out the holes of a sparse file, so a small input could fill the disk.
     let mut headers = tar::Archive::new(&*archive);
-    if (headers.entries().unwrap().flatten()).any(|entry| entry.size() > 1 << 20) {
+    if headers
+        .entries()
+        .unwrap()
+        .flatten()
+        .any(|entry| entry.size() > 1 << 20)
+    {
         return;
     }
     confined(|target| {

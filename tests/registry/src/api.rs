@@ -94,7 +94,10 @@ pub(crate) fn respond(request: &Request, state: &mut RegistryState) -> Response 
 
 fn has_login(request: &Request, state: &RegistryState) -> bool {
     let encode = |login| base64::engine::general_purpose::STANDARD.encode(login);
-    let wanted = (state.login.as_ref()).map(|login| format!("Basic {}", encode(login)));
+    let wanted = state
+        .login
+        .as_ref()
+        .map(|login| format!("Basic {}", encode(login)));
     wanted.is_some() && request.headers.get("authorization") == wanted.as_ref()
 }
 
@@ -130,10 +133,15 @@ fn token(request: &Request, state: &mut RegistryState) -> Response {
     let scope = form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == "scope");
     let scope = scope.unwrap_or_default().1;
     let name = scope.split(':').nth(1).unwrap_or_default().to_owned();
-    let exists = (state.manifests.keys()).any(|key| key.starts_with(&format!("{name}@")));
+    let exists = state
+        .manifests
+        .keys()
+        .any(|key| key.starts_with(&format!("{name}@")));
     let is_granted = is_user || (exists && !state.private.contains(&name));
     let token = format!("t{}", state.issued.len());
-    (state.issued).push(if is_granted { name } else { String::new() });
+    state
+        .issued
+        .push(if is_granted { name } else { String::new() });
     Response::new("200 OK").body(json!({ "token": token, "expires_in": 300 }).to_string())
 }
 
@@ -156,7 +164,9 @@ fn serve_manifest(
     match (request.method.as_str(), state.head) {
         ("HEAD", Head::Rejected(status)) => Response::new(status),
         (_, Head::WithoutDigest) => found.body(bytes.clone()),
-        _ => (found.header("Docker-Content-Digest", &digest(bytes))).body(bytes.clone()),
+        _ => found
+            .header("Docker-Content-Digest", &digest(bytes))
+            .body(bytes.clone()),
     }
 }
 

@@ -127,7 +127,9 @@ impl Site {
 
     /// Describes the cluster, for the report of a failure.
     pub(super) fn diagnosis(&self) -> String {
-        (self.cluster.host_sh(CONSOLE, DIAGNOSIS)).unwrap_or_else(|error| format!("{error:#}"))
+        self.cluster
+            .host_sh(CONSOLE, DIAGNOSIS)
+            .unwrap_or_else(|error| format!("{error:#}"))
     }
 }
 

@@ -96,7 +96,8 @@ impl<S: Draw> Iterator for Steps<S> {
 
     fn next(&mut self) -> Option<S> {
         self.first_round.pop().or_else(|| {
-            let mut weighted: Vec<S> = (S::choices(&mut self.rng).into_iter())
+            let mut weighted: Vec<S> = S::choices(&mut self.rng)
+                .into_iter()
                 .filter(|(_, step)| self.kinds.contains(&step.kind()))
                 .flat_map(|(weight, step)| std::iter::repeat_n(step, weight))
                 .collect();

@@ -175,7 +175,8 @@ fn docker_py_integration_suite_passes() -> Result<()> {
     );
     cluster.host_sh("h1", &script)?;
     let listed = include_str!("../../cases/docker-py.txt").lines();
-    let listed: BTreeSet<&str> = (listed.filter(|line| !line.starts_with('#')))
+    let listed: BTreeSet<&str> = listed
+        .filter(|line| !line.starts_with('#'))
         .filter_map(|line| line.split_whitespace().next())
         .collect();
     let left_out = ["api_build", "api_plugin", "context_api"];

@@ -11,11 +11,15 @@ const FREE: &str = "$(df -k --output=avail /var/lib/swarm | tail -n 1)";
 const HOG: &str = "sh -c 'mkdir -p /d; while :; do cat /dev/zero >>/d/f; done 2>/dev/null'";
 
 fn wait_full(cluster: &Cluster, host: &str) -> Result<()> {
-    (cluster.wait_script(host, &format!("[ {FREE} -lt 16 ]"))).map(drop)
+    cluster
+        .wait_script(host, &format!("[ {FREE} -lt 16 ]"))
+        .map(drop)
 }
 
 fn wait_freed(cluster: &Cluster, host: &str) -> Result<()> {
-    (cluster.wait_script(host, &format!("[ {FREE} -gt 100000 ]"))).map(drop)
+    cluster
+        .wait_script(host, &format!("[ {FREE} -gt 100000 ]"))
+        .map(drop)
 }
 
 /// Starts a manager and a worker, each with a small disk.

@@ -138,8 +138,10 @@ fn node_add_prints_the_missing_firewall_rules_before_any_change() -> Result<()> 
 fn node_add_says_that_a_public_machine_does_not_encrypt_overlays_in_use() -> Result<()> {
     let mut lab = Machines::up()?;
     let public = "198.51.100.2";
-    (lab.cluster).script("h1", &format!("ip route add {public} dev eth0"))?;
-    (lab.cluster).script("h2", &format!("ip addr add {public} dev eth0"))?;
+    lab.cluster
+        .script("h1", &format!("ip route add {public} dev eth0"))?;
+    lab.cluster
+        .script("h2", &format!("ip addr add {public} dev eth0"))?;
     lab.run("swarm node add a.example")?;
     lab.env += "; export SWARM_HOST=ssh://a.example";
     lab.run(&format!(

@@ -156,7 +156,9 @@ fn typical_published_stacks_work() -> Result<()> {
                 "swarm stack ps --no-trunc {name}
                  swarm stack services -q {name} | xargs -n 1 swarm service logs -n 10 2>&1"
             );
-            (cluster.host_sh("h1", &tasks_and_logs)).unwrap_or_else(|error| error.to_string())
+            cluster
+                .host_sh("h1", &tasks_and_logs)
+                .unwrap_or_else(|error| error.to_string())
         })?;
     }
     for name in &names {

@@ -250,7 +250,8 @@ const NAMES: &[(&str, i32, &str)] = &[
 #[test]
 fn dns_names_and_links_behave_like_dockers() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
-    let scripts: Vec<String> = (NAMES.iter())
+    let scripts: Vec<String> = NAMES
+        .iter()
         .map(|(script, ..)| format!("export DOCKER_HOST=unix:///run/swarm/docker.sock; {script}"))
         .collect();
     let expected = scripts.iter().zip(NAMES);

@@ -24,7 +24,9 @@ for (id,) in db.execute("select id from log"): print(id)'"#,
 #[test]
 fn mariadb_and_sqlite_pass_their_checks_after_each_promotion() -> Result<()> {
     let mut cluster = Cluster::up(3, 1)?;
-    (["h2", "h3"].iter()).try_for_each(|host| cluster.add_xfs_disk(host, 4096))?;
+    ["h2", "h3"]
+        .iter()
+        .try_for_each(|host| cluster.add_xfs_disk(host, 4096))?;
     cluster.wait_ready_nodes("h1", 3)?;
     cluster.script(
         "h1",

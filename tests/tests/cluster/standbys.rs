@@ -172,14 +172,18 @@ fn rounds_send_differences_and_a_move_continues_from_them(cluster: &Cluster) -> 
 #[test]
 fn on_ext4_rounds_send_differences() -> Result<()> {
     let mut cluster = Cluster::up(3, 1)?;
-    (["h2", "h3"].iter()).try_for_each(|host| cluster.add_disk(host, 512))?;
+    ["h2", "h3"]
+        .iter()
+        .try_for_each(|host| cluster.add_disk(host, 512))?;
     rounds_send_differences_and_a_move_continues_from_them(&cluster)
 }
 
 #[test]
 fn on_xfs_rounds_send_differences() -> Result<()> {
     let mut cluster = Cluster::up(3, 1)?;
-    (["h2", "h3"].iter()).try_for_each(|host| cluster.add_xfs_disk(host, 512))?;
+    ["h2", "h3"]
+        .iter()
+        .try_for_each(|host| cluster.add_xfs_disk(host, 512))?;
     rounds_send_differences_and_a_move_continues_from_them(&cluster)
 }
 
@@ -332,7 +336,9 @@ fn the_standbys_node_gets_the_image_when_the_registry_returns() -> Result<()> {
         Ok(log.contains("cannot pull the image").then_some(()))
     })?;
     cluster.script("h3", "nft delete table ip away")?;
-    (cluster.wait_script("h3", "docker image ls -aq | grep .")).map(drop)
+    cluster
+        .wait_script("h3", "docker image ls -aq | grep .")
+        .map(drop)
 }
 
 #[test]
@@ -378,5 +384,7 @@ fn a_restore_in_place_is_copied_at_once_and_a_move_is_no_rollback() -> Result<()
     cluster.sh("h1", "db.1", "echo moved >/a/row")?;
     cluster.cli("h1", &format!("volume move -q data {other}"))?;
     expect_row("moved")?;
-    (cluster.script(&standby, "[ -z \"$(swarm volume ls -q)\" ]")).map(drop)
+    cluster
+        .script(&standby, "[ -z \"$(swarm volume ls -q)\" ]")
+        .map(drop)
 }

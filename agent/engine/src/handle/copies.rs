@@ -88,7 +88,8 @@ impl Containers {
                 let all = self.0.runtime.list().await;
                 let all = all.map_err(|error| error.to_string())?;
                 // A task starts at most once, so one that has exited cannot write again.
-                let ended: BTreeSet<&str> = (all.iter())
+                let ended: BTreeSet<&str> = all
+                    .iter()
                     .filter(|one| matches!(one.state, ContainerState::Exited { .. }))
                     .filter(|one| !matches!(one.owner, swarm_sys::owner::Owner::Container(_)))
                     .map(|one| one.owner.as_str())

@@ -337,7 +337,9 @@ impl Containers {
         }
         let mounts = view.container.spec.iter().flat_map(|spec| &spec.mounts);
         for mount in mounts.filter(|mount| mount.r#type() == MountType::Volume) {
-            let is_mount = (volumes.get(&mount.source)).is_ok_and(|volume| !is_plain(&volume));
+            let is_mount = volumes
+                .get(&mount.source)
+                .is_ok_and(|volume| !is_plain(&volume));
             if is_mount || (writing && !mount.read_only) {
                 volumes.acquire_standalone(mount, &lease.user).await?;
             }

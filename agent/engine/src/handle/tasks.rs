@@ -86,10 +86,10 @@ impl Containers {
     /// Returns a future for the container's exit, as other requests see it.
     fn exit_of(&self, view: &ContainerView) -> impl Future<Output = Ended> + use<> {
         let events = self.events().next;
-        let waiting = self
-            .find(&view.docker_id)
-            .ok()
-            .map(|view| (self.clone()).wait_for_task(view, WaitUntil::NotRunning, events));
+        let waiting = self.find(&view.docker_id).ok().map(|view| {
+            self.clone()
+                .wait_for_task(view, WaitUntil::NotRunning, events)
+        });
         async {
             futures::future::OptionFuture::from(waiting)
                 .await
@@ -99,7 +99,8 @@ impl Containers {
 
     async fn signal_task(&self, view: &ContainerView, signal: i32) -> Result<()> {
         let exit = self.exit_of(view);
-        (self.0).emit(&view.container, "kill", &[("signal", signal.to_string())]);
+        self.0
+            .emit(&view.container, "kill", &[("signal", signal.to_string())]);
         let sent = self.0.runtime.kill(&view.owner, signal).await;
         sent.map_err(runtime_error)?;
         if signal == libc::SIGKILL {
@@ -192,7 +193,10 @@ impl Containers {
             )
         })?;
         match &self.0.registry.logs {
-            Some(logs) => (logs.remove_containers(vec![id.clone()]).await).map_err(runtime_error),
+            Some(logs) => logs
+                .remove_containers(vec![id.clone()])
+                .await
+                .map_err(runtime_error),
             None => Ok(()),
         }
     }

@@ -25,8 +25,9 @@ impl Containers {
     pub async fn volumes_with_plugins(&self) -> (Vec<VolumeView>, Vec<String>) {
         let (found, warnings) = self.0.volumes.plugins.list().await;
         let recorded = self.volumes().into_iter();
-        let mut all: BTreeMap<String, VolumeView> =
-            (recorded.map(|view| (view.volume.name.clone(), view))).collect();
+        let mut all: BTreeMap<String, VolumeView> = recorded
+            .map(|view| (view.volume.name.clone(), view))
+            .collect();
         for found in found {
             let view = all.entry(found.name.clone());
             let view = view.or_insert_with(|| unrecorded(&found));

@@ -15,7 +15,10 @@ use crate::volumes::retained_for;
 /// Returns the IDs of the tasks that have anonymous volumes.
 pub(super) fn tasks(shared: &Shared) -> BTreeSet<String> {
     let all = shared.volumes.all();
-    (all.iter().filter_map(retained_for).map(str::to_owned)).collect()
+    all.iter()
+        .filter_map(retained_for)
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Ties to a task the anonymous volumes that an older swarmd created for it.

@@ -36,7 +36,9 @@ async fn find_or_create(
         driver: mount.volume_driver.clone(),
         options: mount.volume_options.clone(),
         anonymous: !is_named,
-        ownership: (Volume::default().ownership_with(&[task])).filter(|_| is_named),
+        ownership: Volume::default()
+            .ownership_with(&[task])
+            .filter(|_| is_named),
         ..Volume::default()
     };
     create_for(shared, task, wanted).await
@@ -98,7 +100,8 @@ impl TaskVolumes for Containers {
             .options
             .remove("device")
             .map(PathBuf::from);
-        (device.filter(|path| path.is_absolute()))
+        device
+            .filter(|path| path.is_absolute())
             .or_else(|| Some(self.shared().volumes.path(name)))
     }
 

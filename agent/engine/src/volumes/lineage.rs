@@ -20,7 +20,10 @@ impl Volumes {
             let claim = claim.or_else(|| volume.claim.clone());
             // The log index keeps the order if the record was rolled back along with its disk.
             let as_of = claim.as_ref().and_then(|claim| claim.as_of.as_ref());
-            volume.serial = (volume.serial.saturating_add(1)).max(as_of.map_or(0, |at| at.index));
+            volume.serial = volume
+                .serial
+                .saturating_add(1)
+                .max(as_of.map_or(0, |at| at.index));
             volumes.record(&volume)?;
             Ok(Volume { claim, ..volume })
         })

@@ -201,7 +201,9 @@ impl Plugins {
             return false;
         };
         matches!(plugin.get(name, INSPECT_TIMEOUT).await, Ok(None))
-            && (plugin.list(INSPECT_TIMEOUT).await)
+            && plugin
+                .list(INSPECT_TIMEOUT)
+                .await
                 .is_ok_and(|all| all.iter().all(|volume| volume.name != name))
     }
 
@@ -309,7 +311,12 @@ impl Plugins {
             return Ok(known);
         }
         let manifest: Response = plugin.call("Plugin.Activate", json!({}), timeout).await?;
-        if !(manifest.implements.iter().flatten()).any(|kind| kind == "VolumeDriver") {
+        if !manifest
+            .implements
+            .iter()
+            .flatten()
+            .any(|kind| kind == "VolumeDriver")
+        {
             return Err(PluginError::OtherKind(name.to_owned()));
         }
         let asked = plugin.call("VolumeDriver.Capabilities", json!({}), timeout);
@@ -320,7 +327,9 @@ impl Plugins {
             Err(error) => return Err(error),
         };
         plugin.global = scope.is_some_and(|scope| scope.eq_ignore_ascii_case("global"));
-        (self.activated.lock()).insert(name.to_owned(), plugin.clone());
+        self.activated
+            .lock()
+            .insert(name.to_owned(), plugin.clone());
         Ok(plugin)
     }
 }

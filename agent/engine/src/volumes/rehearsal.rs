@@ -81,6 +81,9 @@ impl Volumes {
 
     fn marked(&self) -> impl Iterator<Item = Volume> {
         let staged = self.staged().into_iter().map(|it| it.volume);
-        (self.all().into_iter().chain(staged)).filter(|it| it.rehearsal)
+        self.all()
+            .into_iter()
+            .chain(staged)
+            .filter(|it| it.rehearsal)
     }
 }

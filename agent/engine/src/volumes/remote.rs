@@ -60,7 +60,9 @@ pub(super) fn with_address(
 /// Returns the host of "//host/share" or "host:/path".
 fn host_of<'a>(kind: &str, device: &'a str) -> Option<&'a str> {
     let host = if is_cifs(kind) {
-        let rest = (device.strip_prefix("//")).or_else(|| device.strip_prefix(r"\\"))?;
+        let rest = device
+            .strip_prefix("//")
+            .or_else(|| device.strip_prefix(r"\\"))?;
         let server = rest.split(['/', '\\']).next()?;
         // A colon in a name means that a slash in a password has cut it short.
         let host = server.rsplit('@').next()?;

@@ -40,7 +40,11 @@ impl Volumes {
         self.change(move |volumes| {
             let volume = volumes.get(&name)?;
             let found = (volume.id(), volume.generation);
-            if (assignment.subject.as_ref()).is_some_and(|subject| *subject != found) {
+            if assignment
+                .subject
+                .as_ref()
+                .is_some_and(|subject| *subject != found)
+            {
                 return Ok(());
             }
             let role = assignment.role;

@@ -162,7 +162,8 @@ impl Volumes {
                     ..before.clone()
                 })?;
             }
-            let exchanged = (staged.write(&former))
+            let exchanged = staged
+                .write(&former)
                 .and_then(|()| staged.rename(kept.path()))
                 .and_then(|()| own.exchange_data(&kept));
             if let Err(error) = exchanged {
@@ -261,7 +262,9 @@ impl Volumes {
         if name == volume.name {
             return Ok(());
         }
-        let renamed = (self.directory(name)).rename(self.directory(&volume.name).path());
+        let renamed = self
+            .directory(name)
+            .rename(self.directory(&volume.name).path());
         renamed.map_err(|error| cannot("cannot rename the superseded volume", name, error))?;
         {
             let mut taken = self.taken.lock();

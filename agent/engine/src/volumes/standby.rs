@@ -176,7 +176,8 @@ impl Volumes {
     pub(super) fn expose(&self, id: &str, copy: &StoredStandby, volume: &Volume) -> Result<()> {
         self.revoke(id);
         let (from, to) = (self.tree(id, copy.in_inbox), self.directory(&volume.name));
-        let renamed = (to.remove_remains())
+        let renamed = to
+            .remove_remains()
             .and_then(|()| from.write(volume))
             .and_then(|()| from.rename(to.path()));
         renamed.map_err(|error| cannot("cannot activate the standby of", &volume.name, error))?;

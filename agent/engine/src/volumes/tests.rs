@@ -298,7 +298,9 @@ async fn another_driver_and_an_unknown_scope_are_refused() {
     let error = volumes.ensure(other).await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Conflict);
     let mut labelled = named("new");
-    (labelled.labels).insert("swarm.scope".to_owned(), "global".to_owned());
+    labelled
+        .labels
+        .insert("swarm.scope".to_owned(), "global".to_owned());
     let error = volumes.ensure(labelled).await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Invalid);
 }
@@ -431,7 +433,9 @@ async fn only_a_shared_volume_is_created_again_in_its_plugin() {
     };
     let refused = volumes.recreate_in_plugin(&volume).await.unwrap_err();
     assert!(refused.message.contains("swarm volume rm files"));
-    (volume.labels).insert("swarm.scope".to_owned(), "shared".to_owned());
+    volume
+        .labels
+        .insert("swarm.scope".to_owned(), "shared".to_owned());
     let attempted = volumes.recreate_in_plugin(&volume).await.unwrap_err();
     assert!(attempted.message.starts_with("create files"), "{attempted}");
 }

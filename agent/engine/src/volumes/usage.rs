@@ -189,7 +189,9 @@ impl Volumes {
                 let _turn = turn;
                 volumes.mount(&volume, &container, is_new).await
             });
-            (mounted.await).map_err(|error| cannot("mount", name, error))??;
+            mounted
+                .await
+                .map_err(|error| cannot("mount", name, error))??;
         }
         if access == Access::Backup {
             self.changed.send_replace(());
@@ -226,7 +228,9 @@ impl Volumes {
         }
         // Recorded first, so that the plugin gets an Unmount request whatever happens next.
         let (noted, id) = (dir.clone(), container.clone());
-        (detached(move || noted.add_plugin_mount(&id)).await).map_err(failed)?;
+        detached(move || noted.add_plugin_mount(&id))
+            .await
+            .map_err(failed)?;
         let mut mounted = self.plugins.mount(volume, container).await;
         if mounted.as_ref().is_err_and(PluginError::is_refusal)
             && self.plugins.lacks(&volume.driver, &volume.name).await
@@ -238,7 +242,9 @@ impl Volumes {
             mounted = self.plugins.mount(volume, container).await;
         }
         match mounted {
-            Ok(source) => (detached(move || mount::bind(&source, &data)).await).map_err(failed),
+            Ok(source) => detached(move || mount::bind(&source, &data))
+                .await
+                .map_err(failed),
             Err(error) => {
                 if !error.may_have_acted() {
                     dir.remove_plugin_mount(container).map_err(failed)?;

@@ -257,7 +257,8 @@ async fn bad_responses_create_nothing_and_show_no_password() {
         (" ".repeat(5 << 20), "length limit exceeded"),
         (r#"{"Err":"bad: hunter2"}"#.to_owned(), "bad: ********"),
     ] {
-        (mock.state).send_modify(|state| drop(state.bodies.insert("Create", body)));
+        mock.state
+            .send_modify(|state| drop(state.bodies.insert("Create", body)));
         let wanted = volume("db", "mock", &[("o", "user=a,password=hunter2")]);
         let error = containers.create_volume(wanted).await.unwrap_err();
         assert!(error.message.contains(expected), "{error}");

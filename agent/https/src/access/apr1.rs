@@ -13,7 +13,9 @@ pub fn hash_like(password: &[u8], hash: &str) -> Option<String> {
     let digest = digest(password, salt.as_bytes());
     let mut text = format!("{MAGIC}{salt}$");
     for group in ORDER.chunks(3) {
-        let bits = (group.iter()).fold(0, |bits, at| bits << 8 | usize::from(digest[*at]));
+        let bits = group
+            .iter()
+            .fold(0, |bits, at| bits << 8 | usize::from(digest[*at]));
         text.extend((0..=group.len()).map(|digit| char::from(ALPHABET[bits >> (6 * digit) & 63])));
     }
     Some(text)

@@ -57,7 +57,9 @@ pub async fn ask(
         }
     }
     // The service may have renewed the session.
-    (grant.cookies).extend(answer.headers.get_all(SET_COOKIE).iter().cloned());
+    grant
+        .cookies
+        .extend(answer.headers.get_all(SET_COOKIE).iter().cloned());
     Ok(None)
 }
 

@@ -61,7 +61,9 @@ impl Stream {
         request: Request<RequestBody>,
     ) -> Result<Response<Incoming>, TrySendError<Request<RequestBody>>> {
         let sent = self.sender.try_send_request(request).await;
-        (self.state.has_failed).fetch_or(sent.is_err(), Ordering::Relaxed);
+        self.state
+            .has_failed
+            .fetch_or(sent.is_err(), Ordering::Relaxed);
         sent
     }
 
@@ -105,7 +107,7 @@ impl Connections {
         if let Some(stream) = &reserved {
             stream.state.incomplete.fetch_add(1, Ordering::Relaxed);
         }
-        (self.0).retain(|it| it.requests() > 0 && it.is_usable());
+        self.0.retain(|it| it.requests() > 0 && it.is_usable());
         reserved
     }
 }

@@ -38,6 +38,8 @@ impl Reach {
     }
 
     pub fn keeps_refusing(&self) -> bool {
-        (self.attempts().refused).is_some_and(|(first, last)| last - first >= REFUSAL_MIN)
+        self.attempts()
+            .refused
+            .is_some_and(|(first, last)| last - first >= REFUSAL_MIN)
     }
 }

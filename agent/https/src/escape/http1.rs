@@ -115,7 +115,9 @@ fn follow(kind: Line, line: &[u8]) -> (u64, Line) {
 
 fn value<'a>(line: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let (start, value) = line.split_at_checked(name.len())?;
-    (start.eq_ignore_ascii_case(name.as_bytes())).then(|| value.trim_ascii())
+    start
+        .eq_ignore_ascii_case(name.as_bytes())
+        .then(|| value.trim_ascii())
 }
 
 fn with_header(after: After, line: &[u8]) -> After {

@@ -49,10 +49,14 @@ pub async fn serve(
         head.headers.insert(DATE, now);
     }
     if let Some(length) = body.size_hint().exact().filter(|length| *length > 0) {
-        (head.headers.entry(CONTENT_LENGTH)).or_insert(HeaderValue::from(length));
+        head.headers
+            .entry(CONTENT_LENGTH)
+            .or_insert(HeaderValue::from(length));
     }
     let is_empty = is_head || body.is_end_stream();
-    let sent = (respond.lock()).send_response(Response::from_parts(head, ()), is_empty);
+    let sent = respond
+        .lock()
+        .send_response(Response::from_parts(head, ()), is_empty);
     let Ok(mut stream) = sent else {
         respond.lock().send_reset(Reason::INTERNAL_ERROR);
         return;

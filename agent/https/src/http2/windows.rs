@@ -103,7 +103,10 @@ mod tests {
         let mut all = Vec::from_iter((0..100).map(|_| Windows::new(Arc::clone(&pool))));
         for windows in &mut all {
             windows.widen_streams(FAR);
-            while (windows.widen_connection(windows.connection as usize, LARGE)).is_some() {}
+            while windows
+                .widen_connection(windows.connection as usize, LARGE)
+                .is_some()
+            {}
             assert!(windows.connection >= 2 * windows.stream);
         }
         assert_eq!((all[4].stream, all[99].stream), (BULK, STREAM_WINDOW));

@@ -194,7 +194,9 @@ async fn a_refusal_does_not_move_a_client_off_its_task() {
     .await;
     let first = site.ask_http2(grpc("/")).await;
     let mut request = grpc("/");
-    (request.headers_mut()).insert("cookie", first.headers()["set-cookie"].clone());
+    request
+        .headers_mut()
+        .insert("cookie", first.headers()["set-cookie"].clone());
     let second = site.ask_http2(request).await;
     assert_eq!(second.headers()["connection-index"], "1");
     assert_eq!(second.headers().get("set-cookie"), None);

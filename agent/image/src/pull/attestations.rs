@@ -75,7 +75,9 @@ impl Puller {
         let opened = opened.map_err(|err| write_error(&part, &err))?;
         self.download(remote, blob, opened).await?;
         let progress = remote.pull.progress;
-        (progress.status(short(&blob.digest), "Download complete")).await;
+        progress
+            .status(short(&blob.digest), "Download complete")
+            .await;
         let (store, digest) = (self.store.clone(), blob.digest.clone());
         blocking(move || {
             let _guard = guard;

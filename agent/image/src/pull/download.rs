@@ -87,7 +87,11 @@ impl Puller {
             };
             tracing::info!(layer = layer.digest, %error, ?pause, "a download failed; retrying");
             let status = format!("Retrying in {} seconds", pause.as_secs());
-            (remote.pull.progress.status(short(&layer.digest), &status)).await;
+            remote
+                .pull
+                .progress
+                .status(short(&layer.digest), &status)
+                .await;
             tokio::time::sleep(pause).await;
             rate = None;
         }
@@ -181,7 +185,10 @@ impl Puller {
                 Err(error) => return Ok(Err(error)),
             }
             let (id, done) = (short(&layer.digest), part.size.min(layer.size));
-            (remote.pull.progress).bytes(id, "Downloading", done, layer.size);
+            remote
+                .pull
+                .progress
+                .bytes(id, "Downloading", done, layer.size);
         }
         Ok(Ok(()))
     }

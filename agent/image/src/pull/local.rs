@@ -138,5 +138,8 @@ fn is_named(record: &ImageRecord, reference: &ImageRef) -> bool {
 
 /// Returns the digests by which a reference can pin the image.
 fn digests_of(record: &ImageRecord) -> impl Iterator<Item = &String> {
-    (record.digests.iter()).chain([&record.manifest, &record.index])
+    record
+        .digests
+        .iter()
+        .chain([&record.manifest, &record.index])
 }

@@ -130,7 +130,12 @@ impl<'a> Remote<'a> {
         let queue = format!("{key} {:?}", self.repository.patience());
         let _fetching = self.puller.locks.lock(&queue).await;
         let Pull { image, peers, .. } = self.pull;
-        if let Some(bytes) = (self.puller.documents.get(&key)).filter(|_| !peers.are_only_source) {
+        if let Some(bytes) = self
+            .puller
+            .documents
+            .get(&key)
+            .filter(|_| !peers.are_only_source)
+        {
             return Ok(bytes);
         }
         if self.pull.reusable.contains(digest) {

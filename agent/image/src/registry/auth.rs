@@ -95,7 +95,9 @@ impl Repository<'_> {
             }
         };
         let transport = &self.registries.transport;
-        let mut response = (transport.send(&request, &request.url, password.as_ref())).await?;
+        let mut response = transport
+            .send(&request, &request.url, password.as_ref())
+            .await?;
         for _ in 0..REDIRECTS_MAX {
             if !is_redirect(&response) {
                 break;

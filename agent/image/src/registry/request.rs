@@ -71,7 +71,7 @@ impl Repository<'_> {
     /// Sends the request to `url`, with the authorization that is cached for its origin.
     async fn exchange(&self, request: &Request, url: &Url) -> Result<Reply, RegistryError> {
         let key = self.token_key(url)?;
-        let cached = (key.as_ref()).and_then(|key| self.registries.tokens.get(key));
+        let cached = key.as_ref().and_then(|key| self.registries.tokens.get(key));
         if cached.is_some() && key.is_some_and(|key| key.has_credentials()) {
             self.used_credentials.store(true, Ordering::Relaxed);
         }

@@ -52,7 +52,9 @@ impl Repository<'_> {
 fn next_page(response: &Response) -> Option<Url> {
     let headers = response.headers().get_all(LINK).iter();
     let links = headers.filter_map(|value| value.to_str().ok());
-    let mut links = (links.flat_map(|value| value.split('<'))).filter_map(|it| it.split_once('>'));
+    let mut links = links
+        .flat_map(|value| value.split('<'))
+        .filter_map(|it| it.split_once('>'));
     let (target, _) = links.find(|(_, parameters)| parameters.contains("next"))?;
     response.url().join(target).ok()
 }

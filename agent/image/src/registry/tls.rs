@@ -46,7 +46,10 @@ impl ResolvesClientCert for ClientKeys {
             let parsed = parse_x509_certificate(certificate);
             parsed.is_ok_and(|(_, parsed)| issuers.contains(&parsed.issuer().as_raw()))
         };
-        let mut usable = (self.0.iter()).filter(|it| it.key.choose_scheme(schemes).is_some());
+        let mut usable = self
+            .0
+            .iter()
+            .filter(|it| it.key.choose_scheme(schemes).is_some());
         let named = usable.clone().find(|it| it.cert.iter().any(is_named));
         named.or_else(|| usable.next()).cloned()
     }

@@ -111,9 +111,9 @@ impl Transport {
         }
         builder = match &request.body {
             None => builder,
-            Some(Body::Bytes(bytes)) => {
-                (builder.header(CONTENT_LENGTH, bytes.len())).body(bytes.clone())
-            }
+            Some(Body::Bytes(bytes)) => builder
+                .header(CONTENT_LENGTH, bytes.len())
+                .body(bytes.clone()),
             Some(Body::File(path, size)) => {
                 let file = tokio::fs::File::open(path).await;
                 let file = file.map_err(|err| RegistryError::Unusable(err.to_string()))?;

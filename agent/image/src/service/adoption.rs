@@ -42,7 +42,9 @@ impl ImageService {
                 }),
                 volumes: declared_volumes(&store.blob(&record.config).unwrap_or_default()),
                 blobs: manifest.blobs().map(|it| it.digest.clone()).collect(),
-                size_bytes: (manifest.blobs()).fold(0, |sum, it| it.size.saturating_add(sum)),
+                size_bytes: manifest
+                    .blobs()
+                    .fold(0, |sum, it| it.size.saturating_add(sum)),
                 digest: record.manifest,
                 ..ClusterImage::default()
             })

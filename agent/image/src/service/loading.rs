@@ -218,11 +218,14 @@ impl Loader {
             };
             let show = |done| {
                 if is_new {
-                    (self.progress).bytes(short(diff_id), "Loading layer", done, file.size);
+                    self.progress
+                        .bytes(short(diff_id), "Loading layer", done, file.size);
                 }
             };
             show(0);
-            (self.puller.unpack(&file.place, &file.digest, diff_id)).await?;
+            self.puller
+                .unpack(&file.place, &file.digest, diff_id)
+                .await?;
             show(file.size);
         }
         self.puller.stack(dedup_layers(&diff_ids)).await
@@ -258,7 +261,9 @@ impl Content {
             let Ok(file) = files.file(layer) else {
                 return Ok(Self::default());
             };
-            (content.files).push((file.digest.clone(), file.place.clone()));
+            content
+                .files
+                .push((file.digest.clone(), file.place.clone()));
         }
         content.generated = Some(files.generate_manifest(image, config)?);
         Ok(content)

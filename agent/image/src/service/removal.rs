@@ -82,7 +82,10 @@ impl ImageService {
             let reserved = store.reserved()?;
             for image in all(&store)?.into_values() {
                 let is_needed = used.contains(&image.id)
-                    || (image.records.iter()).any(|it| reserved.contains(&it.reference));
+                    || image
+                        .records
+                        .iter()
+                        .any(|it| reserved.contains(&it.reference));
                 if !is_needed && options.selects(&describe(&store, &image)?) {
                     selected.push(image)
                 } else {

@@ -206,7 +206,9 @@ impl SharedImages for ImageService {
         let Some(path) = path else { return Ok(None) };
         let unreadable = failed("cannot read a blob");
         let mut file = File::open(path).await.map_err(&unreadable)?;
-        (file.seek(SeekFrom::Start(offset)).await).map_err(&unreadable)?;
+        file.seek(SeekFrom::Start(offset))
+            .await
+            .map_err(&unreadable)?;
         let reader = BlobReader {
             store: self.store.clone(),
             damaged: Arc::clone(&self.sharing.damaged),

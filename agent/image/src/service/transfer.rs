@@ -89,7 +89,10 @@ impl Fetch {
         let before = blocking(move || Ok(store.find(&name))).await?;
         let machine = self.platform.as_ref().unwrap_or(Platforms::this());
         let auth = self.auth.as_ref();
-        let mut record = (self.puller.pull_for(image, auth, machine, &self.progress)).await?;
+        let mut record = self
+            .puller
+            .pull_for(image, auth, machine, &self.progress)
+            .await?;
         let is_new = before.is_none_or(|before| before.config != record.config);
         record.kept = true;
         let digest = record.digests.last().cloned().unwrap_or_default();

@@ -289,7 +289,9 @@ async fn a_loaded_index_keeps_all_its_platforms() {
         let state = registry.lock();
         (state.blobs.clone(), state.manifests.clone())
     };
-    let files = (blobs.into_values()).chain(manifests.into_values().map(|(_, bytes)| bytes));
+    let files = blobs
+        .into_values()
+        .chain(manifests.into_values().map(|(_, bytes)| bytes));
     let mut archive: Archive = files.map(|it| (path(&digest(&it)), it)).collect();
     index["annotations"] = json!({ "io.containerd.image.name": "app:1" });
     let listed = json!({ "manifests": [index] }).to_string();

@@ -79,16 +79,17 @@ impl Node {
     /// Gets the image for a task with a pull policy.
     async fn task_with(&self, image: &str, policy: PullPolicy) -> Result<String, ImageError> {
         let restricted = false;
-        (self.images.pull(
-            image,
-            None,
-            PullRules {
-                policy,
-                restricted,
-                ..PullRules::default()
-            },
-        ))
-        .await
+        self.images
+            .pull(
+                image,
+                None,
+                PullRules {
+                    policy,
+                    restricted,
+                    ..PullRules::default()
+                },
+            )
+            .await
     }
 
     /// Pulls the image as `docker pull` does.

@@ -131,10 +131,14 @@ impl Table {
     }
 
     fn add_tasks(&mut self, network: &NetworkRecords) {
-        let name_of: BTreeMap<&str, &String> = (network.services.iter())
+        let name_of: BTreeMap<&str, &String> = network
+            .services
+            .iter()
             .filter_map(|service| Some((service.id.as_str(), service.names.first()?)))
             .collect();
-        let vip_of: BTreeMap<(&str, bool), IpAddr> = (network.services.iter())
+        let vip_of: BTreeMap<(&str, bool), IpAddr> = network
+            .services
+            .iter()
             .filter_map(|service| {
                 Some(((service.id.as_str(), service.vip?.is_ipv6()), service.vip?))
             })

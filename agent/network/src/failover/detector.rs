@@ -189,13 +189,16 @@ impl<K: Clone + Ord> FailureDetector<K> {
             return Vec::new();
         }
         let interval = self.interval(now);
-        let mut due: Vec<_> = (self.peers.iter_mut())
+        let mut due: Vec<_> = self
+            .peers
+            .iter_mut()
             .filter_map(|(key, peer)| {
                 Some((peer.due(interval).filter(|at| *at <= now)?, key, peer))
             })
             .collect();
         due.sort_by_key(|(at, ..)| *at);
-        let batch: Vec<K> = (due.into_iter())
+        let batch: Vec<K> = due
+            .into_iter()
             .filter_map(|(_, key, peer)| peer.advance(now).then(|| key.clone()))
             .take(BATCH_MAX)
             .collect();

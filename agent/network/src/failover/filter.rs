@@ -55,7 +55,9 @@ pub fn without_fallbacks(view: Arc<NetworkView>) -> Arc<NetworkView> {
             let endpoints = &mut Arc::make_mut(&mut result).endpoints;
             Arc::make_mut(&mut endpoints[id]).ready = false;
             // A hostname of which no holder is ready would resolve to all of them.
-            let originals = (view.endpoints.iter())
+            let originals = view
+                .endpoints
+                .iter()
                 .filter(|(_, it)| it.expendable && !it.ready && it.hostname == row.hostname);
             for (id, _) in originals {
                 Arc::make_mut(&mut endpoints[id]).hostname.clear();

@@ -31,7 +31,8 @@ pub fn nearest<T>(backends: Vec<(u32, T)>, addr: impl Fn(&T) -> IpAddr) -> Vec<T
         let known = &mut lowest[family(backend)];
         *known = u32::min(*known, *distance);
     }
-    (backends.into_iter())
+    backends
+        .into_iter()
         .filter(|(distance, backend)| *distance == lowest[family(backend)])
         .map(|(_, backend)| backend)
         .collect()

@@ -141,7 +141,9 @@ impl BridgePlan {
     /// Validates a bridge network. Its subnet must already be set.
     pub fn parse(bridge: &BridgeNetwork) -> Result<Self, NetworkError> {
         let pool = bridge.pool.clone().unwrap_or_default();
-        let subnet: Ipv4Net = (pool.subnet.parse())
+        let subnet: Ipv4Net = pool
+            .subnet
+            .parse()
             .map_err(|_| invalid(format!("invalid IPv4 subnet {:?}", pool.subnet)))?;
         if subnet != subnet.trunc() {
             return Err(invalid(format!(
@@ -190,14 +192,16 @@ impl BridgePlan {
         let option = |name| bridge.options.get(name).map_or("", String::as_str);
         let mtu = match option(option::MTU) {
             "" => 1500,
-            mtu => (mtu.parse().ok())
+            mtu => mtu
+                .parse()
+                .ok()
                 .filter(|mtu| (68..=65535).contains(mtu))
                 .ok_or_else(|| invalid(format!("invalid MTU {mtu:?}: use 68 to 65535 bytes")))?,
         };
         let published_at = match option(option::HOST_ADDRESS) {
             "" => None,
             at => {
-                let at: Ipv4Addr = (at.parse()).map_err(|_| {
+                let at: Ipv4Addr = at.parse().map_err(|_| {
                     invalid(format!("invalid IPv4 address {at:?} for published ports"))
                 })?;
                 Some(IpAddr::V4(at)).filter(|at| !at.is_unspecified())

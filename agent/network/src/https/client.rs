@@ -63,7 +63,9 @@ impl Https {
             addr: config.https_addr,
             log_dir: config.https_log_dir.clone(),
         };
-        (https.helper).adopt_proxy(|connection| https.adopt(connection));
+        https
+            .helper
+            .adopt_proxy(|connection| https.adopt(connection));
         https
     }
 
@@ -308,7 +310,8 @@ impl Https {
 fn without_withheld(all: &ProxyRoutes) -> ProxyRoutes {
     let withheld = withheld_hosts(all.routes.iter().flat_map(|it| &it.route));
     let mut rest = all.clone();
-    (rest.routes).retain(|it| it.route.iter().all(|it| !withheld.contains(&*it.host)));
+    rest.routes
+        .retain(|it| it.route.iter().all(|it| !withheld.contains(&*it.host)));
     rest
 }
 

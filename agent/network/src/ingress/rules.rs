@@ -201,7 +201,12 @@ fn add_masquerading(batch: &mut Batch, family: Family, plan: &Plan) {
 
 /// Adds the chain that resets the host's own connections to lost tasks: those of the HTTPS proxy.
 fn add_lost(batch: &mut Batch, family: Family, plan: &Plan) {
-    if !(plan.lost.refused.iter()).any(|addr| Family::of(*addr) == family) {
+    if !plan
+        .lost
+        .refused
+        .iter()
+        .any(|addr| Family::of(*addr) == family)
+    {
         return;
     }
     batch.add_chain("lost", hook("filter", OUTPUT, 0));

@@ -16,7 +16,9 @@ const DESIGNATED_MAX: usize = 8;
 
 /// Returns the mesh addresses of the designated relays.
 pub fn choose(table: &NetworkView) -> BTreeSet<Ipv4Addr> {
-    let mut nodes: Vec<(RelayRank, &str)> = (table.endpoints.values())
+    let mut nodes: Vec<(RelayRank, &str)> = table
+        .endpoints
+        .values()
         .filter_map(|row| Some((row.peer.as_ref()?.relay_rank(), row.node_id.as_str())))
         .collect();
     nodes.sort_unstable();

@@ -86,7 +86,7 @@ impl Announced {
                 self.0.insert(id.clone(), (*state, now));
             }
         }
-        (self.0).retain(|id, (_, since)| {
+        self.0.retain(|id, (_, since)| {
             failed.contains_key(id) || now - *since < ANNOUNCE_DURATION_MIN
         });
         self.0

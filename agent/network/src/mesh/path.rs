@@ -82,7 +82,9 @@ impl Path {
     pub fn note_replies(&mut self, full: u32, replies: &[(u32, bool)]) {
         let passed = replies.iter().filter(|(_, passed)| *passed);
         let largest = passed.map(|(size, _)| *size).max();
-        let is_lossy = (replies.iter()).any(|(size, passed)| !passed && Some(*size) <= largest);
+        let is_lossy = replies
+            .iter()
+            .any(|(size, passed)| !passed && Some(*size) <= largest);
         if is_lossy && largest < Some(self.mtu.unwrap_or(full).min(full)) {
             self.failed_rounds = 0;
         } else {

@@ -406,7 +406,10 @@ impl Overlay {
     /// call is still waiting for that packet.
     pub fn watch_traffic(&mut self, on_traffic: impl FnOnce() + Send + 'static) -> io::Result<()> {
         let links: Vec<u32> = self.devices.values().map(|(link, _)| *link).collect();
-        let is_watched = (self.traffic.as_ref()).is_some_and(|watch| watch.is_watching(&links));
+        let is_watched = self
+            .traffic
+            .as_ref()
+            .is_some_and(|watch| watch.is_watching(&links));
         if !is_watched && !links.is_empty() {
             self.traffic = Some(TrafficWatch::start(&self.netns, links, on_traffic)?);
         }

@@ -138,7 +138,8 @@ impl Proxy {
         if self.helper.is_running() {
             return Ok(());
         }
-        (self.start(&listeners)).map_err(failed_to("open published ports to IPv6 clients"))
+        self.start(&listeners)
+            .map_err(failed_to("open published ports to IPv6 clients"))
     }
 
     /// Sends one request, and returns whether a running helper has carried it out.

@@ -27,7 +27,9 @@ pub fn for_runtime(live: &LiveSandbox, gateway: &GatewayState, resolver: ResolvC
         .enumerate()
         .map(|(at, (port, bound))| PortConfig {
             published_port: u32::from(*bound),
-            dual_stack: (bindings.get(at)).is_some_and(|one| one.at.is_none() && one.is_proxied),
+            dual_stack: bindings
+                .get(at)
+                .is_some_and(|one| one.at.is_none() && one.is_proxied),
             ..port.clone()
         })
         .collect();
@@ -71,7 +73,9 @@ pub fn for_dns(
         .attachments
         .iter()
         .flat_map(|attachment| &attachment.aliases);
-    let subnets = (gateway.subnets().into_iter())
+    let subnets = gateway
+        .subnets()
+        .into_iter()
         .chain(ingress.iter().copied())
         .chain([GATEWAY_IPV6, INGRESS_IPV6].map(IpNet::from));
     SandboxDns {
@@ -80,7 +84,9 @@ pub fn for_dns(
         networks: networks.map(ToString::to_string).collect(),
         own: vec![short(&id).to_owned(), spec.name.clone()],
         aliases: aliases.cloned().collect(),
-        links: (spec.attachments.iter())
+        links: spec
+            .attachments
+            .iter()
             .flat_map(|attachment| attachment.links.iter().cloned())
             .collect(),
         addrs: addrs

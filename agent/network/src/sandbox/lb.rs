@@ -89,7 +89,9 @@ fn own_row<'a>(
     if let Some(row) = view.endpoints.get(owner.as_str()) {
         return Some(row.as_ref());
     }
-    let own = (attachments.iter()).find(|it| it.network_id.as_str() == view.network.id)?;
+    let own = attachments
+        .iter()
+        .find(|it| it.network_id.as_str() == view.network.id)?;
     view.holder(own.addr.split('/').next()?.parse().ok()?)
 }
 

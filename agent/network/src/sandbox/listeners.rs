@@ -83,7 +83,9 @@ impl Listeners {
             let ingress = ingress.map(|addr| embed(INGRESS_IPV6, addr).addr());
             add(ingress, gateway, published.and(gateway));
         }
-        let addrs = (plan.networks().flat_map(|network| plan.addrs(network)))
+        let addrs = plan
+            .networks()
+            .flat_map(|network| plan.addrs(network))
             .map(|addr| addr.addr())
             .chain(bridges.networks.iter().copied());
         let ports = plan.host_ports.iter();
@@ -105,7 +107,10 @@ impl Listeners {
     /// Replaces the rules in a sandbox. Fails if the kernel lacks the `nft_socket` module.
     pub fn install(&self, nft: &Nft) -> io::Result<()> {
         Family::BOTH.into_iter().try_for_each(|family| {
-            let entrances: Vec<Entrance> = (self.entrances.iter().copied())
+            let entrances: Vec<Entrance> = self
+                .entrances
+                .iter()
+                .copied()
                 .filter(|entrance| Family::of(entrance.addr) == family)
                 .filter(|entrance| self.candidates(*entrance).next().is_some())
                 .collect();

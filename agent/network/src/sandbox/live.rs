@@ -319,7 +319,8 @@ impl LiveSandbox {
             self.plan.spec.owner.describe()
         );
         let lost = tables.lost(self.plan.networks());
-        (self.set_balance(&views, gone, lost)).map_err(failed_to(step))
+        self.set_balance(&views, gone, lost)
+            .map_err(failed_to(step))
     }
 
     fn set_balance(
@@ -394,7 +395,9 @@ impl LiveSandbox {
         let skipped: BTreeSet<_> = networks.flat_map(|id| tables.skipped(id)).collect();
         let is_withdrawn = |vip, backend| {
             withdrawn.contains(&(vip, backend))
-                || (balance.get(&vip)).is_some_and(|backends| !backends.contains(&backend))
+                || balance
+                    .get(&vip)
+                    .is_some_and(|backends| !backends.contains(&backend))
         };
         // Keep TCP connections to a draining task, and established ones to a skipped task. Delete
         // other flows, which would otherwise never switch to another backend.

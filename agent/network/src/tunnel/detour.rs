@@ -325,7 +325,9 @@ impl Detours {
 
     /// Whether `peer` is reached through a relay, and does not reply on the direct path.
     pub fn is_cut_off(&self, peer: Ipv4Addr) -> bool {
-        (self.0.get(&peer)).is_some_and(|detour| detour.is_routed && detour.pongs == 0)
+        self.0
+            .get(&peer)
+            .is_some_and(|detour| detour.is_routed && detour.pongs == 0)
     }
 
     /// Returns the endpoints of `peer` that relays have observed.

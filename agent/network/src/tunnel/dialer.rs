@@ -120,7 +120,9 @@ impl Dialer {
 
     /// Whether a peer has never completed a handshake, although an attempt has timed out.
     pub fn has_failed(&self, addr: Ipv4Addr) -> bool {
-        (self.0.get(&addr)).is_some_and(|tried| tried.last_endpoint.is_none() && tried.count > 1)
+        self.0
+            .get(&addr)
+            .is_some_and(|tried| tried.last_endpoint.is_none() && tried.count > 1)
     }
 
     /// Whether a peer is new and its first handshake has not timed out yet.

@@ -198,7 +198,10 @@ impl RetainedLogs {
     #[must_use]
     pub fn containers(&self) -> Vec<Arc<EndedContainer>> {
         let index = self.index.lock();
-        (index.iter().filter_map(|log| log.container().cloned())).collect()
+        index
+            .iter()
+            .filter_map(|log| log.container().cloned())
+            .collect()
     }
 
     /// Returns the exited container of a task.
@@ -267,7 +270,10 @@ impl RetainedLogs {
         found.sort_by_key(|log| log.first_line);
         let limit = request.limit.min(RETAINED_LOGS_MAX) as usize;
         let mut truncated = found.len() > limit;
-        let newest: Vec<_> = (found.into_iter().rev().take(limit))
+        let newest: Vec<_> = found
+            .into_iter()
+            .rev()
+            .take(limit)
             .map(|log| (self.path(log.number, &log.task_id), log.first_line))
             .collect();
         drop(index);
@@ -295,8 +301,12 @@ fn is_match(log: &Entry, request: &ListRetainedLogsRequest) -> bool {
     log.bytes > 0
         && (request.service_id.is_empty() || *log.service_id == request.service_id)
         && log.task_id.starts_with(&request.task_prefix)
-        && (request.since).is_none_or(|since| since_epoch(&since) <= log.ended + MTIME_LAG)
-        && (request.until).is_none_or(|until| log.first_line < since_epoch(&until))
+        && request
+            .since
+            .is_none_or(|since| since_epoch(&since) <= log.ended + MTIME_LAG)
+        && request
+            .until
+            .is_none_or(|until| log.first_line < since_epoch(&until))
 }
 
 fn read_task(path: &Path) -> Option<Task> {

@@ -145,7 +145,10 @@ impl OciRuntime {
             stop_signal: bundle.stop_signal,
             stop_grace: Some(config.spec.stop_grace()),
             binds,
-            mounts: (config.spec.mounts.iter())
+            mounts: config
+                .spec
+                .mounts
+                .iter()
                 .map(|mount| mount.target.clone())
                 .collect(),
             log_max_bytes: log.max_bytes.max(64 << 10),
@@ -263,7 +266,10 @@ impl OciRuntime {
 
 /// Returns the name of each secret variable, with the index of its data in `config.files`.
 fn secret_variables(config: &ContainerConfig) -> Vec<(String, usize)> {
-    (config.files.iter().enumerate())
+    config
+        .files
+        .iter()
+        .enumerate()
         .filter_map(|(number, file)| Some((secret_env::name(&file.target)?.to_owned(), number)))
         .collect()
 }

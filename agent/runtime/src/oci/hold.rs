@@ -132,7 +132,9 @@ impl OciRuntime {
             ContainerState::Running { pid } => Some((container.owner, pid)),
             _ => None,
         });
-        Ok((running.filter(|(owner, _)| mounting.contains(owner))).collect())
+        Ok(running
+            .filter(|(owner, _)| mounting.contains(owner))
+            .collect())
     }
 
     async fn mounting(&self, dir: &Path) -> Result<BTreeSet<Owner>, RuntimeError> {

@@ -32,7 +32,12 @@ pub(super) fn staged<'a>(
     let (mut parts, mut shared) = (Vec::new(), Vec::new());
     let is_part = |mount: &Mount| !mount.sub_path.is_empty();
     let is_shared = |mount: &Mount| matches!(&*mount.bind_propagation, "shared" | "rshared");
-    if !(config.spec.mounts.iter()).any(|mount| is_part(mount) || is_shared(mount)) {
+    if !config
+        .spec
+        .mounts
+        .iter()
+        .any(|mount| is_part(mount) || is_shared(mount))
+    {
         return (config, Staged::default());
     }
     let at = dir.join(names::PARTS);

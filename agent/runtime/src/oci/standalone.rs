@@ -364,7 +364,9 @@ impl StandaloneRuntime for OciRuntime {
         let config = record::load(&dir);
         let config = config.map_err(|err| RuntimeError::failed("copy into container", err))?;
         let path_in = format!("{}/", path.trim_end_matches('/'));
-        let in_mount = (config.mounts.iter())
+        let in_mount = config
+            .mounts
+            .iter()
             .any(|mount| path_in.starts_with(&format!("{}/", mount.trim_end_matches('/'))));
         if config.read_only && !in_mount {
             return Err(RuntimeError::InvalidConfig(

@@ -138,7 +138,7 @@ pub(super) fn find<'a>(
     // Later specs of the same device override earlier ones.
     let of_kind = descriptions.iter().rev().filter(|one| one.kind == kind);
     let mut found = of_kind.filter_map(|description| {
-        let device = (description.devices.iter()).find(|one| one.name == device)?;
+        let device = description.devices.iter().find(|one| one.name == device)?;
         Some((&description.container_edits, &device.container_edits))
     });
     if let Some(found) = found.next() {
@@ -146,7 +146,9 @@ pub(super) fn find<'a>(
     }
     let known = descriptions.iter().flat_map(|one| {
         let kind = &one.kind;
-        (one.devices.iter()).map(move |device| format!("{kind}={}", device.name))
+        one.devices
+            .iter()
+            .map(move |device| format!("{kind}={}", device.name))
     });
     let known: Vec<_> = known.take(20).collect();
     Err(match known.as_slice() {
@@ -215,7 +217,10 @@ impl Mount {
     fn to_oci(&self) -> oci::Mount {
         let (target, source) = (&self.container_path, &self.host_path);
         let is_bind = matches!(self.r#type.as_str(), "" | "bind")
-            || (self.options.iter()).any(|option| matches!(option.as_str(), "bind" | "rbind"));
+            || self
+                .options
+                .iter()
+                .any(|option| matches!(option.as_str(), "bind" | "rbind"));
         match self.options.as_slice() {
             options if !is_bind => parts::mount(target, &self.r#type, source, options),
             [] => parts::mount(target, "bind", source, &["rbind", "ro", "nosuid", "nodev"]),

@@ -68,7 +68,7 @@ pub(crate) fn devices(
 ) -> Result<(Vec<Device>, Edits), RuntimeError> {
     let mut found = Vec::new();
     let (named, paths): (Vec<_>, Vec<_>) =
-        (options.devices.iter()).partition(|device| device.has_name());
+        options.devices.iter().partition(|device| device.has_name());
     let descriptions = if named.is_empty() && reserved.is_empty() {
         Vec::new()
     } else {
@@ -127,8 +127,9 @@ pub(crate) fn devices(
 /// Returns the CDI names of those generic resources that are usable devices on this node. The task
 /// runs without the others, because a generic resource does not have to be a device.
 fn usable(reserved: &[(String, String)], descriptions: &[Description]) -> Vec<String> {
-    let names =
-        (reserved.iter()).filter_map(|(kind, name)| cdi::of_resource(descriptions, kind, name));
+    let names = reserved
+        .iter()
+        .filter_map(|(kind, name)| cdi::of_resource(descriptions, kind, name));
     let is_usable = |name: &String| {
         let resolved = by_name(std::slice::from_ref(name), descriptions, &mut Vec::new());
         let warn = |error: &RuntimeError| {

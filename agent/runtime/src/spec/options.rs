@@ -147,7 +147,9 @@ impl SystemPaths {
     /// Returns the lists that apply with these options.
     #[must_use]
     pub fn of(options: &HostOptions) -> Self {
-        let is_unconfined = (options.security_options.iter())
+        let is_unconfined = options
+            .security_options
+            .iter()
             .any(|text| SecurityOption::parse(text) == Some(SecurityOption::SystemPathsUnconfined));
         let list = |given: &Option<PathList>, default: &[&str]| match given {
             _ if is_unconfined => Some(Vec::new()),

@@ -45,7 +45,8 @@ impl NodeVolumes for Records {
         call: Call<VolumeReport>,
     ) -> Result<Response<VolumeReportResponse>, Status> {
         let duplicates = self.0.borrow().duplicates.clone();
-        (self.0).send_modify(|book| book.reports.push(call.into_inner()));
+        self.0
+            .send_modify(|book| book.reports.push(call.into_inner()));
         Ok(Response::new(VolumeReportResponse { duplicates }))
     }
 
@@ -148,11 +149,15 @@ impl Rig {
 
     async fn waits_for(&self, task: &str, what: &str) {
         let says = |reason: &Reason| reason.message.contains(what);
-        (self.status(task, |status| status.reason.as_ref().is_some_and(says))).await;
+        self.status(task, |status| status.reason.as_ref().is_some_and(says))
+            .await;
     }
 
     fn fail_binds(&self, error: Option<Status>) {
-        (self.manager.records.0).send_modify(|book| book.bind_error = error);
+        self.manager
+            .records
+            .0
+            .send_modify(|book| book.bind_error = error);
     }
 }
 
@@ -196,7 +201,9 @@ async fn changes_are_reported_and_the_responses_are_acted_on() {
     let (store, records) = (rig.store().await, &rig.manager.records);
     store.create_volume(data()).await.unwrap();
     let first = stored(&store).id();
-    (records.0).send_modify(|book| book.duplicates = vec![first.clone()]);
+    records
+        .0
+        .send_modify(|book| book.duplicates = vec![first.clone()]);
     let _agent = rig.agent_with(&store, 1, Vec::new()).await;
     let is_renewed = |report: &VolumeReport| volume_id(&report.copies[0].identity) != first;
     records
@@ -213,7 +220,9 @@ async fn changes_are_reported_and_the_responses_are_acted_on() {
     store.create_volume(data()).await.unwrap();
     let is_current = |report: &VolumeReport| {
         report.removed.is_empty()
-            && (report.copies.iter())
+            && report
+                .copies
+                .iter()
                 .any(|copy| ![&first, &second].contains(&&volume_id(&copy.identity)))
     };
     records
@@ -251,7 +260,9 @@ async fn a_refused_task_creates_no_volume() {
     let rig = Rig::new().await;
     let store = rig.store().await;
     rig.fail_binds(Some(Status::failed_precondition("the data is on h2")));
-    let _agent = (rig.agent_with(&store, 1, vec![user("a", 1, TaskState::Running)])).await;
+    let _agent = rig
+        .agent_with(&store, 1, vec![user("a", 1, TaskState::Running)])
+        .await;
     let status = rig.reaches("a", TaskState::Rejected).await;
     assert_eq!(status.err, "the data is on h2");
     assert!(store.volumes().is_empty());
@@ -287,7 +298,9 @@ async fn with_older_managers_a_task_uses_any_copy_but_a_frozen_or_superseded_one
         rig.fail_binds(Some(Status::permission_denied(unknown)));
         store.create_volume(data()).await.unwrap();
         give_role(&store, VolumeRole::Frozen).await;
-        let _agent = (rig.agent_with(&store, 1, vec![user("a", 1, TaskState::Running)])).await;
+        let _agent = rig
+            .agent_with(&store, 1, vec![user("a", 1, TaskState::Running)])
+            .await;
         rig.waits_for("a", "the move of volume data to node h2")
             .await;
         give_role(&store, role).await;
@@ -307,7 +320,9 @@ async fn a_task_waits_for_a_staged_copy_and_gets_no_superseded_one() {
         ..old
     };
     store.stage(arriving).await.unwrap();
-    let _agent = (rig.agent_with(&store, 1, vec![user("a", 1, TaskState::Running)])).await;
+    let _agent = rig
+        .agent_with(&store, 1, vec![user("a", 1, TaskState::Running)])
+        .await;
     rig.waits_for("a", "to be moved or restored").await;
     store.promote("data").await.unwrap();
     assert_eq!(rig.reaches("a", TaskState::Running).await.reason, None);
@@ -319,7 +334,8 @@ async fn a_task_waits_for_a_staged_copy_and_gets_no_superseded_one() {
 async fn an_image_volume_is_kept_until_its_task_leaves_the_history() {
     let rig = Rig::new().await;
     let (store, records) = (rig.store().await, &rig.manager.records);
-    (rig.runtime).change(|state| state.volumes = vec!["/var/lib/db".to_owned()]);
+    rig.runtime
+        .change(|state| state.volumes = vec!["/var/lib/db".to_owned()]);
     let agent = rig.agent_with(&store, 1, vec![one("a", 1)]).await;
     rig.reaches("a", TaskState::Running).await;
     let config = rig.runtime.state().containers["a"].config.clone();
@@ -332,7 +348,9 @@ async fn an_image_volume_is_kept_until_its_task_leaves_the_history() {
     records.until(|book| book.history_checks > 1).await;
     store.prune_volumes(|_| true).await.unwrap();
     assert_eq!(store.volumes().len(), 1);
-    (records.0).send_modify(|book| book.forgotten = vec!["a".to_owned()]);
+    records
+        .0
+        .send_modify(|book| book.forgotten = vec!["a".to_owned()]);
     let is_empty = |report: &VolumeReport| report.copies.is_empty();
     records
         .until(|book| book.reports.last().is_some_and(is_empty))

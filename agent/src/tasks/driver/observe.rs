@@ -48,7 +48,9 @@ impl Driver {
         let expected = self.machine.status().listening();
         self.step("ports", async move {
             let watch = health::listening::wait(&*deps.runtime, &*deps.dataplane, &task, expected);
-            (running.run_until_cancelled(watch).await)
+            running
+                .run_until_cancelled(watch)
+                .await
                 .map_or(Done::Nothing, |it| Done::Event(Event::Listens(it)))
         });
     }

@@ -56,7 +56,9 @@ pub(super) async fn wait_until_listening(
 /// Returns the ports that the task must listen on. A job's task is judged only by its exit status.
 pub(super) fn routed_ports(task: &Task) -> BTreeSet<u16> {
     let is_routed = task.run == 0 && task.networks.iter().any(|network| network.ingress);
-    (task.endpoint.iter().filter(|_| is_routed))
+    task.endpoint
+        .iter()
+        .filter(|_| is_routed)
         .flat_map(|endpoint| &endpoint.routes)
         .filter_map(|route| u16::try_from(route.task_port()?).ok())
         .collect()

@@ -108,7 +108,9 @@ struct DiskTrees {
 
 impl DiskTrees {
     fn lease(&self, id: &str) -> Result<&Arc<StandbyLease>, String> {
-        (self.leases.get(id)).ok_or_else(|| format!("volume {id} is not part of this standby"))
+        self.leases
+            .get(id)
+            .ok_or_else(|| format!("volume {id} is not part of this standby"))
     }
 }
 

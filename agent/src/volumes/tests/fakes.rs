@@ -232,7 +232,8 @@ impl Copies {
     }
 
     pub async fn until_role(&self, role: VolumeRole) {
-        (self.until(|copies| copies.volumes().iter().any(|one| one.role() == role))).await;
+        self.until(|copies| copies.volumes().iter().any(|one| one.role() == role))
+            .await;
     }
 }
 

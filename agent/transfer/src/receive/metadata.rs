@@ -19,10 +19,16 @@ pub fn apply(
     let mut before = Metadata::read(inode, &stat).on("inspect", path)?;
     let mut skipped = Xattrs::new();
     if before != *wanted {
-        for key in (before.xattrs.keys()).filter(|&key| !wanted.xattrs.contains_key(key)) {
+        for key in before
+            .xattrs
+            .keys()
+            .filter(|&key| !wanted.xattrs.contains_key(key))
+        {
             inode.remove_xattr(key).on("remove an attribute of", path)?;
         }
-        skipped = (writer.write(inode, wanted)).on("set the metadata of", path)?;
+        skipped = writer
+            .write(inode, wanted)
+            .on("set the metadata of", path)?;
         stat = inode.stat().on("inspect", path)?;
     }
     if (stat.uid, stat.gid, stat.mode, stat.mtime)

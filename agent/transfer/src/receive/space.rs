@@ -19,7 +19,8 @@ const INDEX_INODES: u64 = 10;
 
 /// Estimates the size of a tree's index.
 pub fn index_bytes(tree: Usage) -> u64 {
-    (tree.inodes.saturating_mul(INDEX_BYTES_PER_INODE))
+    tree.inodes
+        .saturating_mul(INDEX_BYTES_PER_INODE)
         .saturating_add(tree.bytes / BYTES_PER_INDEX_BYTE)
 }
 

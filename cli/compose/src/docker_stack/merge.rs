@@ -51,10 +51,10 @@ fn object(old: &Node, new: &Field<'_>) {
 /// Returns whether merging `new` into `old` keeps nothing of `old`.
 fn covers(new: &Node, old: &Node) -> bool {
     match &old.value {
-        Value::Map(map) => {
-            (map.iter()).all(|(key, old)| new.get(key).is_some_and(|new| covers(new, old)))
-        }
-        Value::List(items) => (items.iter()).all(|old| {
+        Value::Map(map) => map
+            .iter()
+            .all(|(key, old)| new.get(key).is_some_and(|new| covers(new, old))),
+        Value::List(items) => items.iter().all(|old| {
             old.text().is_some() && new.items().iter().any(|new| new.text() == old.text())
         }),
         _ => true,
@@ -94,7 +94,9 @@ fn service(base: &mut Node, over: &Field<'_>) {
 fn environment(old: &Node, new: &Field<'_>) {
     let earlier = variables(old);
     for (name, value) in variables(new.node) {
-        let value = (value.map(str::to_owned)).or_else(|| (new.context.input.env)(name));
+        let value = value
+            .map(str::to_owned)
+            .or_else(|| (new.context.input.env)(name));
         if value.is_none_or(|value| value.is_empty())
             && matches!(earlier.get(name), Some(Some(old)) if !old.is_empty())
         {

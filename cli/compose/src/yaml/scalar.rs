@@ -108,7 +108,9 @@ fn timestamp(text: &str) -> Option<String> {
 
 /// Parses a number of one or two digits.
 fn small(text: &str) -> Option<i8> {
-    (text.parse().ok()).filter(|_| text.len() <= 2 && is_digits(text))
+    text.parse()
+        .ok()
+        .filter(|_| text.len() <= 2 && is_digits(text))
 }
 
 fn is_digits(text: &str) -> bool {

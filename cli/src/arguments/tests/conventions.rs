@@ -25,7 +25,9 @@ const NOT_READING: &str = "attach, backup create, cert create, cert revoke, clus
 fn arguments(example: &str) -> Vec<String> {
     let words = words(example).unwrap().into_iter();
     let words = words.skip_while(|word| word != "swarm").skip(1);
-    (words.take_while(|word| !["|", "<", ">"].contains(&word.as_str()))).collect()
+    words
+        .take_while(|word| !["|", "<", ">"].contains(&word.as_str()))
+        .collect()
 }
 
 /// Parses the first example of a command, with `flags` inserted after the command's name.

@@ -53,8 +53,9 @@ fn outer(
     one: &Anonymous<'_>,
     batch: &Batch,
 ) -> Option<(usize, String)> {
-    let covering =
-        (mounts::all(source).into_iter()).filter(|it| Path::new(one.path).starts_with(&it.target));
+    let covering = mounts::all(source)
+        .into_iter()
+        .filter(|it| Path::new(one.path).starts_with(&it.target));
     let mount = covering.max_by_key(|it| Path::new(&it.target).components().count())?;
     if mount.r#type() != MountType::Volume || mounts::is_per_task(&mount) {
         return None;

@@ -50,7 +50,9 @@ pub fn add(snapshot: &Snapshot, group: &Group, batch: &mut Batch) {
         }
     }
     // Networks with a subnet of their own go first, so that no other is given that subnet.
-    (batch.networks).sort_by_key(|spec| spec.ipam.iter().all(|ipam| ipam.configs.is_empty()));
+    batch
+        .networks
+        .sort_by_key(|spec| spec.ipam.iter().all(|ipam| ipam.configs.is_empty()));
     let secrets = referenced(batch, |container| &container.secrets);
     let configs = referenced(batch, |container| &container.configs);
     let kinds: [(_, _, AddFile); 2] = [
@@ -107,7 +109,9 @@ fn add_labels(snapshot: &Snapshot, batch: &mut Batch) {
             }
         }
         let place = host.place.clone();
-        (batch.labels).extend((!added.is_empty()).then_some(NodeLabels { place, added }));
+        batch
+            .labels
+            .extend((!added.is_empty()).then_some(NodeLabels { place, added }));
     }
 }
 
@@ -150,11 +154,17 @@ fn network_spec(network: &Value) -> Result<NetworkSpec, ConvertError> {
 /// that its user has stated.
 fn keep_pool(snapshot: &Snapshot, network: &Value, pool: &mut IpamPool, batch: &mut Batch) -> bool {
     // Only a task shows the network's spec.
-    let attachments = (snapshot.tasks.iter()).flat_map(|it| &it.networks_attachments);
+    let attachments = snapshot
+        .tasks
+        .iter()
+        .flat_map(|it| &it.networks_attachments);
     let mut networks = attachments.map(|attachment| &attachment["Network"]);
     let spec = networks.find(|other| other["ID"] == network["Id"]);
     let given = spec.and_then(|it| it["Spec"]["IPAMOptions"]["Configs"].as_array());
-    let given = (given.into_iter().flatten()).find(|it| it["Subnet"] == pool.subnet.as_str());
+    let given = given
+        .into_iter()
+        .flatten()
+        .find(|it| it["Subnet"] == pool.subnet.as_str());
     if let Some(given) = given {
         text(&given["Gateway"]).clone_into(&mut pool.gateway);
         return true;
@@ -185,7 +195,9 @@ fn warn_if_shared(snapshot: &Snapshot, group: &Group, network: &Value, batch: &m
     let mut staying: Vec<String> = staying.map(|source| source.name().to_owned()).collect();
     let name = text(&network["Name"]);
     for host in &snapshot.hosts {
-        let attached = (host.containers.iter())
+        let attached = host
+            .containers
+            .iter()
             .filter(|it| it.service().is_none() && it.network_settings.networks.contains_key(name));
         let node = host.docker.hostname();
         staying.extend(attached.map(|it| format!("container {} on {node}", it.name())));

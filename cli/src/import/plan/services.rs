@@ -75,7 +75,11 @@ pub fn add(snapshot: &Snapshot, source: &Source, batch: &mut Batch) {
 fn with_network_names(snapshot: &Snapshot, mut spec: Value) -> Value {
     for list in ["/TaskTemplate/Networks", "/Networks"] {
         let attachments = spec.pointer_mut(list).and_then(Value::as_array_mut);
-        for target in (attachments.into_iter().flatten()).filter_map(|it| it.get_mut("Target")) {
+        for target in attachments
+            .into_iter()
+            .flatten()
+            .filter_map(|it| it.get_mut("Target"))
+        {
             if let Some(network) = target.as_str().and_then(|id| snapshot.network(id)) {
                 *target = network["Name"].clone();
             }
@@ -152,7 +156,7 @@ fn difference(host: &Host, key: &str) -> Option<String> {
             "with `swarm node update`",
         )
     };
-    (ours.is_none_or(|ours| ours != theirs))
+    ours.is_none_or(|ours| ours != theirs)
         .then(|| format!("that label is {theirs:?} on {node} only in Docker: set it {remedy}"))
 }
 
@@ -177,7 +181,11 @@ fn drop_closed_ports(
     else {
         return;
     };
-    if (endpoint.ports.iter()).all(|port| port.publish_mode() == PublishMode::Host) {
+    if endpoint
+        .ports
+        .iter()
+        .all(|port| port.publish_mode() == PublishMode::Host)
+    {
         endpoint.ports.clear();
         batch.warn(format!(
             "service {} has only internal networks, so Docker does not open its ports, and they do not come; remove them from its Compose file too",
@@ -191,8 +199,10 @@ fn keep_port_numbers(source: &Source, spec: &mut ServiceSpec) {
     let ports = spec.endpoint.iter_mut().flat_map(|it| &mut it.ports);
     let (fixed, dynamic): (Vec<_>, Vec<_>) = ports.partition(|port| port.published_port != 0);
     let assigned: Vec<PortConfig> = read(source.ports.clone()).unwrap_or_default();
-    let mut assigned: Vec<v1::PortConfig> =
-        (assigned.into_iter().filter_map(|port| port.try_into().ok())).collect();
+    let mut assigned: Vec<v1::PortConfig> = assigned
+        .into_iter()
+        .filter_map(|port| port.try_into().ok())
+        .collect();
     assigned.retain(|port| !fixed.iter().any(|fixed| is_same_port(fixed, port)));
     for port in dynamic {
         let key = |port: &v1::PortConfig| (port.protocol, port.target_port, port.publish_mode);

@@ -30,7 +30,9 @@ fn our_node(number: u8) -> v1::Node {
     let status = node.status.get_or_insert_default();
     status.addr = format!("192.0.2.{number}");
     status.set_state(v1::NodeState::Ready);
-    (node.spec.get_or_insert_default()).set_availability(v1::NodeAvailability::Active);
+    node.spec
+        .get_or_insert_default()
+        .set_availability(v1::NodeAvailability::Active);
     node
 }
 
@@ -80,7 +82,9 @@ fn add(
         parse(json!({"Slot": slot, "NodeID": node, "DesiredState": "running", "Status": status}))
     };
     let tasks: Vec<Task> = slots.iter().map(task).collect();
-    (swarm.services).push(Source::new(parse(service), &Vec::from_iter(&tasks)));
+    swarm
+        .services
+        .push(Source::new(parse(service), &Vec::from_iter(&tasks)));
 }
 
 fn plan_with(swarm: &Snapshot, flags: &Import) -> Batch {

@@ -100,7 +100,10 @@ impl<'a> Planner<'a> {
         let snapshot = self.snapshot;
         let uses = mounts::uses(&snapshot.hosts, source).into_iter();
         let mut copies = Vec::from_iter(uses.map(|one| (one.host, one.name)));
-        let tasks = (snapshot.tasks.iter()).filter(|it| it.service_id == source.id && it.has_run());
+        let tasks = snapshot
+            .tasks
+            .iter()
+            .filter(|it| it.service_id == source.id && it.has_run());
         for (task, host) in tasks.filter_map(|it| Some((it, snapshot.host(&it.node_id)?))) {
             let mounts = mounts::lasting(source);
             copies.extend(
@@ -156,7 +159,7 @@ impl<'a> Planner<'a> {
                 .as_ref()
                 .filter(|_| may_have_data || !stays_in_docker)
             {
-                (self.batch).refuse(format!(
+                self.batch.refuse(format!(
                     "volumes may be on a node that cannot be read: {why}"
                 ));
             }

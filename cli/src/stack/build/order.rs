@@ -34,7 +34,8 @@ pub fn sorted<'a>(
                 .collect(),
         );
     }
-    let images: BTreeMap<String, &str> = (builds.iter())
+    let images: BTreeMap<String, &str> = builds
+        .iter()
         .filter_map(|(name, build)| Some((whole(&build.image)?, name.as_str())))
         .collect();
     for (name, build) in builds {

@@ -129,7 +129,10 @@ impl Display {
                 ended.push(moving)
             }
         }
-        for moving in (ended.iter()).filter(|moving| moving.phase() == MovePhase::Complete) {
+        for moving in ended
+            .iter()
+            .filter(|moving| moving.phase() == MovePhase::Complete)
+        {
             let (names, source) = (moving.names(), self.hostname(&moving.source));
             let text = format!(
                 "The old copy of {names} stays on {source} until `swarm volume prune` or `swarm volume rm` removes it there."
@@ -147,7 +150,8 @@ impl Display {
         // While the move is active, its message says what it waits for.
         let name = format!("{} message", moving.id);
         if moving.is_active() && !moving.message.is_empty() {
-            (self.screen).draw(&name, &format!("{}: {}", moving.names(), moving.message))
+            self.screen
+                .draw(&name, &format!("{}: {}", moving.names(), moving.message))
         } else {
             self.screen.erase(&name)
         }
@@ -156,7 +160,11 @@ impl Display {
     /// Returns the line for the move's phase, or `None` if there is nothing to show yet.
     fn phase_line(&mut self, moving: &VolumeMove, now: Instant) -> Option<String> {
         let current = Pass::new(moving, now);
-        if (self.passes.get(&moving.id)).is_none_or(|known| known.key != current.key) {
+        if self
+            .passes
+            .get(&moving.id)
+            .is_none_or(|known| known.key != current.key)
+        {
             self.passes.insert(moving.id.clone(), current);
         }
         let pass = self.passes.get_mut(&moving.id)?;

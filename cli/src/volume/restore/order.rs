@@ -48,7 +48,9 @@ impl<'a> Order<'a> {
     /// Whether the volume belongs to a replica outside the newest majority.
     pub(super) fn is_late(&self, wanted: &WantedData) -> bool {
         replicas(wanted).any(|(service, replica)| {
-            (self.0.get(service)).is_some_and(|all| all[majority(all)..].contains(&replica))
+            self.0
+                .get(service)
+                .is_some_and(|all| all[majority(all)..].contains(&replica))
         })
     }
 
@@ -91,7 +93,10 @@ fn majority(all: &[Replica<'_>]) -> usize {
 
 fn replicas(wanted: &WantedData) -> impl Iterator<Item = (&str, Replica<'_>)> {
     let host = |slot| (slot == 0).then_some(wanted.host.as_str());
-    (wanted.slots.iter()).map(move |it| (&*it.service_name, (it.slot, host(it.slot))))
+    wanted
+        .slots
+        .iter()
+        .map(move |it| (&*it.service_name, (it.slot, host(it.slot))))
 }
 
 #[cfg(test)]

@@ -132,7 +132,8 @@ fn unnumbered(known: &Locations) -> impl Iterator<Item = &str> {
         .volumes
         .iter()
         .filter(|it| known.problem(it).is_some());
-    (lost.filter(move |it| it.superseded.iter().any(is_awaited))).map(ClusterVolume::name)
+    lost.filter(move |it| it.superseded.iter().any(is_awaited))
+        .map(ClusterVolume::name)
 }
 
 /// Returns the names that more nodes list than have reported.

@@ -99,7 +99,9 @@ fn completions<'a>(
             && task.state() == TaskState::Complete
             && (is_own || task.hook().is_some())
     };
-    let of_tasks = (tasks.iter().filter(counts))
+    let of_tasks = tasks
+        .iter()
+        .filter(counts)
         .filter_map(|it| Some(Completion(it.meta?.updated_at?, it.version())));
     // The tasks of a removed node are deleted, and only the service's record is left.
     let is_current = |it: &Task| counts(&it) && it.spec_version == service.spec_version;
@@ -110,8 +112,16 @@ fn completions<'a>(
         .as_ref()
         .and_then(|it| it.completed_at);
     let hooks = has_lost_hooks.then(|| updated.or(service.meta?.updated_at));
-    let runs = (service.runs.iter().filter(|it| it.completed > 0)).map(|it| it.ended_at);
-    of_tasks.chain((runs.chain(hooks).flatten()).map(|at| Completion(at, service.version())))
+    let runs = service
+        .runs
+        .iter()
+        .filter(|it| it.completed > 0)
+        .map(|it| it.ended_at);
+    of_tasks.chain(
+        runs.chain(hooks)
+            .flatten()
+            .map(|at| Completion(at, service.version())),
+    )
 }
 
 /// Whether `service` mounts the volume, or shares a stack or a network with a service that does.
@@ -124,7 +134,10 @@ fn may_write(service: &Service, data: &Restored, all: &[Service]) -> bool {
     let mut users = all
         .iter()
         .filter(|it| data.slots.iter().any(|slot| slot.service_name == it.name()));
-    (service.task_spec().iter()).any(|it| it.mounts().iter().any(|it| it.source == data.name))
+    service
+        .task_spec()
+        .iter()
+        .any(|it| it.mounts().iter().any(|it| it.source == data.name))
         || users.any(|user| {
             user.id == service.id
                 || (stack.is_some() && user.labels().get(STACK_LABEL) == stack)

@@ -10,7 +10,7 @@ async fn the_docker_command_runs_containers() {
         .refused(&["run", "--pull", "never", "nginx", "serve"])
         .await;
     assert!(missing.contains("No such image: nginx"), "{missing}");
-    (engine.runtime).change(|state| {
+    engine.runtime.change(|state| {
         state.images.insert("nginx".to_owned());
     });
 
@@ -79,7 +79,7 @@ async fn the_docker_command_runs_containers() {
     assert_eq!(engine.docker(&["ps", "-aq"]).await, "");
 
     // `run` waits for the container and exits with its exit code.
-    (engine.runtime).change(|state| state.exit_at_once = Some(7));
+    engine.runtime.change(|state| state.exit_at_once = Some(7));
     let ended = engine.output(&["run", "--rm", "nginx", "false"]).await;
     assert_eq!(
         ended.status.code(),

@@ -8,7 +8,7 @@ use super::*;
 impl Engine {
     async fn with_image() -> Self {
         let engine = Self::start().await;
-        (engine.runtime).change(|state| {
+        engine.runtime.change(|state| {
             state.images.insert("nginx".to_owned());
         });
         engine

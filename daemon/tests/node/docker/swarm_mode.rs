@@ -271,7 +271,9 @@ async fn services(engine: &Engine) {
 async fn service_writes_say_once_that_a_directory_holds_the_service() {
     let engine = Engine::start().await;
     engine.init().await;
-    (engine.runtime).change(|state| state.volumes = vec!["/data".to_owned()]);
+    engine
+        .runtime
+        .change(|state| state.volumes = vec!["/data".to_owned()]);
     let warnings = async |command: &str| {
         let output = engine.output(&Vec::from_iter(command.split(' '))).await;
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();

@@ -146,7 +146,9 @@ impl CreateRequest {
             // The docker CLI sends the links of a user-defined network in both places.
             let links = self.host_config.links.iter().flatten();
             let known: BTreeSet<String> = first.links.iter().cloned().collect();
-            (first.links).extend(links.filter(|link| !known.contains(*link)).cloned());
+            first
+                .links
+                .extend(links.filter(|link| !known.contains(*link)).cloned());
         }
         Ok(all)
     }

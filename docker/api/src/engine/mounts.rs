@@ -43,7 +43,8 @@ pub fn bind(text: &str) -> Result<Mount, ConvertError> {
         create_source: kind == MountType::Bind,
         ..Mount::default()
     };
-    (mount.apply_options(options))
+    mount
+        .apply_options(options)
         .map_err(|option| ConvertError::Invalid(format!("invalid mode: {option}")))?;
     Ok(mount)
 }

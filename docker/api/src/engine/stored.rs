@@ -43,7 +43,11 @@ impl StoredRequest {
         {
             fields.insert(key, clean_path(&config.working_dir).into());
         }
-        if (fields.get("ExposedPorts").and_then(Value::as_object)).is_some_and(Map::is_empty) {
+        if fields
+            .get("ExposedPorts")
+            .and_then(Value::as_object)
+            .is_some_and(Map::is_empty)
+        {
             fields.remove("ExposedPorts");
         }
         Self {

@@ -56,7 +56,8 @@ fn missing_from(given: &Value, written: Option<&Value>) -> Option<Value> {
         (Value::Object(given), None | Some(Value::Object(_))) => {
             let nothing = Map::new();
             let known = written.and_then(Value::as_object).unwrap_or(&nothing);
-            let mut rest: Vec<(String, Value)> = (given.iter())
+            let mut rest: Vec<(String, Value)> = given
+                .iter()
                 .filter_map(|(key, value)| {
                     let of_same_name = known
                         .iter()

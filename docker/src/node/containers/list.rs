@@ -107,16 +107,20 @@ impl<'a> ListFilter<'a> {
             "removing",
             "dead",
         ];
-        if let Some(state) =
-            (filters.of("status").iter()).find(|state| !states.contains(&state.as_str()))
+        if let Some(state) = filters
+            .of("status")
+            .iter()
+            .find(|state| !states.contains(&state.as_str()))
         {
             return Err(ApiError::bad_request(format!(
                 "invalid filter 'status={state}'"
             )));
         }
         let healths = ["none", "starting", "healthy", "unhealthy"];
-        if let Some(health) =
-            (filters.of("health").iter()).find(|health| !healths.contains(&health.as_str()))
+        if let Some(health) = filters
+            .of("health")
+            .iter()
+            .find(|health| !healths.contains(&health.as_str()))
         {
             let text = format!("unrecognised filter value for health: {health}");
             return Err(ApiError::bad_request(text));

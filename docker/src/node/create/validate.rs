@@ -24,7 +24,9 @@ pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
     ] {
         reject_if_set(feature, value)?;
     }
-    (host.device_requests.iter()).try_for_each(DeviceRequest::check_driver)?;
+    host.device_requests
+        .iter()
+        .try_for_each(DeviceRequest::check_driver)?;
     if !(-1..=100).contains(&host.memory_swappiness.unwrap_or(-1)) {
         return Err(ConvertError::Invalid(format!(
             "Invalid value: {}, valid memory swappiness range is 0-100",
@@ -53,7 +55,10 @@ pub fn request(create: &CreateRequest) -> Result<(), ConvertError> {
             "--cgroup-parent".to_owned(),
         ),
         (
-            (host.mounts.iter().flatten()).any(|mount| mount.r#type == "image"),
+            host.mounts
+                .iter()
+                .flatten()
+                .any(|mount| mount.r#type == "image"),
             "a mount of type \"image\"".to_owned(),
         ),
     ];
@@ -120,7 +125,10 @@ fn check_values(create: &CreateRequest) -> Result<(), String> {
             return Err(invalid("field Source must not be specified"));
         }
     }
-    (host.tmpfs.iter().flatten()).try_for_each(|(target, _)| check_target(target))
+    host.tmpfs
+        .iter()
+        .flatten()
+        .try_for_each(|(target, _)| check_target(target))
 }
 
 fn links_conflict(mode: &str) -> String {

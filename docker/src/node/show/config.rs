@@ -30,7 +30,11 @@ pub fn config(
         hostname => hostname.into(),
     };
     // The spec's command includes the entrypoint.
-    let cmd = (stored.decode_config().entrypoint.is_none()).then(|| spec.command.clone());
+    let cmd = stored
+        .decode_config()
+        .entrypoint
+        .is_none()
+        .then(|| spec.command.clone());
     let defaults = Config {
         domainname: host.domainname,
         user: spec.user.clone(),

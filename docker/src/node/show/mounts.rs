@@ -15,7 +15,8 @@ pub fn mount_points(container: &Container, mounts: &[Mount], data_dir: &Path) ->
     let requested = StoredRequest::of(container).decode_host_config();
     // Docker shows `--tmpfs` mounts only in `HostConfig`.
     let tmpfs = requested.tmpfs.as_ref();
-    (mounts.iter())
+    mounts
+        .iter()
         .filter(|mount| !tmpfs.is_some_and(|tmpfs| tmpfs.contains_key(&mount.target)))
         .map(|mount| mount_point(mount, &requested, data_dir))
         .collect()

@@ -94,7 +94,9 @@ pub async fn create_from(req: &ApiRequest, given: Value) -> ApiResult {
     let spec = Some(given.into_spec("swarm")?);
     // Omit the usual "rpc error" prefix from errors. dockerd validates networks before it calls
     // the managers, so its errors have no such prefix.
-    let made = (req.api.control())
+    let made = req
+        .api
+        .control()
         .create_network(CreateNetworkRequest { spec })
         .await?;
     let warnings = metadata::warnings(&made);

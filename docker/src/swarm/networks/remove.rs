@@ -41,7 +41,7 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
 /// Fails if the network is in use.
 pub async fn remove_overlay(api: &Api, id: &str) -> ApiResult {
     let r#ref = id.to_owned();
-    (api.control())
+    api.control()
         .remove_network(RemoveNetworkRequest { r#ref })
         .await?;
     done()
@@ -85,7 +85,9 @@ pub async fn remove_unused(req: &ApiRequest) -> Result<Vec<String>, ApiError> {
             continue;
         }
         let r#ref = network.id;
-        match (req.api.control())
+        match req
+            .api
+            .control()
             .remove_network(RemoveNetworkRequest { r#ref })
             .await
         {

@@ -14,7 +14,9 @@ pub(super) async fn collect(
     if service.container().is_some_and(|it| !it.mounts.is_empty()) {
         warnings.extend(of_mounts(api, service).await);
     }
-    let escaped = (warnings.iter()).map(|text| swarm_text::escape(text).into_owned());
+    let escaped = warnings
+        .iter()
+        .map(|text| swarm_text::escape(text).into_owned());
     (!warnings.is_empty()).then(|| escaped.collect())
 }
 

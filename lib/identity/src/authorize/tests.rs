@@ -114,7 +114,8 @@ fn the_local_socket_cannot_call_node_only_methods() {
             "/swarm.v1.Relay/",
             "/swarm.v1.Ca/IssueServerCertificate",
         ];
-        let expected = !(of_nodes.iter())
+        let expected = !of_nodes
+            .iter()
             .chain(OF_AGENTS)
             .any(|prefix| path.starts_with(prefix));
         assert_eq!(authorize(path, &Caller::Local).is_ok(), expected, "{path}");

@@ -285,7 +285,10 @@ pub(super) async fn admit(
     node_id: NodeId,
 ) -> Result<(), Distrust> {
     let (known, approved) = (identity.trust().known(), identity.trust().approved());
-    let is_listed = (known.managers.iter()).any(|manager| manager.node_id == *node_id);
+    let is_listed = known
+        .managers
+        .iter()
+        .any(|manager| manager.node_id == *node_id);
     let is_current = approved <= known.epoch && (is_listed || known.managers.is_empty());
     // Compare node IDs, because `verify` opens a new connection, which may reach another server
     // behind the same address.

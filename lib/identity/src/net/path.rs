@@ -99,7 +99,9 @@ impl PathTracker {
     /// Measures the path if that is due. Ignores streams other than TCP.
     pub fn update(&mut self, stream: &dyn Any) {
         if let Some(tcp) = stream.downcast_ref::<TcpStream>()
-            && (self.sampled).is_none_or(|at| at.elapsed() >= SAMPLE_INTERVAL)
+            && self
+                .sampled
+                .is_none_or(|at| at.elapsed() >= SAMPLE_INTERVAL)
         {
             (self.path, self.sampled) = (Path::of(tcp), Some(Instant::now()));
             // The next read or write reports a broken socket.

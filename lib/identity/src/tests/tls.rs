@@ -82,7 +82,8 @@ impl Ca for TestCa {
         let node = &caller.peer().expect("only nodes may ask").node_id;
         let request = request.into_inner();
         let (day, now) = (Duration::from_secs(24 * 3600), SystemTime::now());
-        let chain = (self.root)
+        let chain = self
+            .root
             .sign_server(
                 &request.csr_pem,
                 node,

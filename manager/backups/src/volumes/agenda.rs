@@ -37,7 +37,9 @@ struct Entry {
 impl Entry {
     /// Returns the time until the next attempt is late by `delay`; zero if it already is.
     fn until_late(&self, delay: Duration, now: Instant) -> Duration {
-        (self.wait.saturating_add(delay)).saturating_sub(now - self.since)
+        self.wait
+            .saturating_add(delay)
+            .saturating_sub(now - self.since)
     }
 }
 
@@ -72,7 +74,8 @@ impl Agenda {
     pub fn pass(&mut self, now: Instant) -> Vec<String> {
         let (failed, sound): (Vec<_>, Vec<_>) =
             self.idle().partition(|(_, entry)| entry.failure.is_some());
-        let retry = (failed.into_iter())
+        let retry = failed
+            .into_iter()
             .filter(|(_, entry)| entry.until_late(Duration::ZERO, now).is_zero())
             .min_by_key(|(_, entry)| entry.since);
         let visited = sound.into_iter().chain(retry);
@@ -86,7 +89,9 @@ impl Agenda {
     }
 
     fn idle(&self) -> impl Iterator<Item = (&String, &Entry)> {
-        (self.volumes.iter()).filter(|(id, _)| !self.visiting.contains(*id))
+        self.volumes
+            .iter()
+            .filter(|(id, _)| !self.visiting.contains(*id))
     }
 
     /// Records the result of a visit: the time until the volume's next backup, or why it failed.
@@ -115,8 +120,14 @@ impl Agenda {
 
     /// Returns the time until a further volume becomes overdue.
     pub fn until_overdue(&self, now: Instant) -> Duration {
-        let waits = (self.volumes.values()).map(|entry| entry.until_late(self.grace(), now));
-        (waits.filter(|wait| !wait.is_zero()).min()).unwrap_or(Duration::MAX)
+        let waits = self
+            .volumes
+            .values()
+            .map(|entry| entry.until_late(self.grace(), now));
+        waits
+            .filter(|wait| !wait.is_zero())
+            .min()
+            .unwrap_or(Duration::MAX)
     }
 
     /// Describes the current problems; empty if there are none.

@@ -130,7 +130,9 @@ fn of_managers(state: &State) -> String {
 /// Describes a backup that was written into a directory of a lost host. Only admins may see its path.
 fn fate(state: &State, backup: &BackupRecord) -> Option<String> {
     let (host, _) = backup.location.split_once(":/")?;
-    let named: Vec<&Node> = (state.nodes().map(|it| &**it))
+    let named: Vec<&Node> = state
+        .nodes()
+        .map(|it| &**it)
         .filter(|it| it.hostname() == host)
         .collect();
     (!named.is_empty() && named.into_iter().all(is_lost)).then(|| {

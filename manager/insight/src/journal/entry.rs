@@ -261,7 +261,8 @@ fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
             if new.state() != swarm_proto::v1::TaskState::Shutdown {
                 new.oom_report().unwrap_or_else(|| ending(new).1)
             } else {
-                (new.reason().filter(|it| it.code == KILLED_AFTER_GRACE))
+                new.reason()
+                    .filter(|it| it.code == KILLED_AFTER_GRACE)
                     .map(|it| it.message.clone())
                     .unwrap_or_default()
             }

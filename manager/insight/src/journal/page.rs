@@ -60,7 +60,10 @@ impl Page {
         self,
         is_wanted: impl Fn(Position) -> bool,
     ) -> impl Iterator<Item = JournalEntry> {
-        let wanted = (self.entries.into_iter()).filter(move |entry| is_wanted(Position::of(entry)));
+        let wanted = self
+            .entries
+            .into_iter()
+            .filter(move |entry| is_wanted(Position::of(entry)));
         wanted.filter_map(|entry| JournalEntry::decode(&*entry).ok())
     }
 }

@@ -92,7 +92,10 @@ pub(super) fn check(view: &View<'_>, found: &mut Findings) {
 fn time_left(view: &View<'_>, host: &str) -> Duration {
     let record = view.state.certificate_of(host).into_iter();
     let kept = record.flat_map(|it| it.issued.iter().chain(&it.supplied));
-    (kept.map(expiry).max().unwrap_or_default()).saturating_sub(view.now)
+    kept.map(expiry)
+        .max()
+        .unwrap_or_default()
+        .saturating_sub(view.now)
 }
 
 fn of_secret(view: &View<'_>, name: &str, host: &Host<'_>, secret: &str) -> Option<Trouble> {
@@ -175,7 +178,7 @@ fn of_order(view: &View<'_>, host: &str) -> Option<Trouble> {
     let early = record
         .issued
         .as_ref()
-        .filter(|issued| (issued.renew_at.iter()).any(|at| since_epoch(at) <= view.now));
+        .filter(|issued| issued.renew_at.iter().any(|at| since_epoch(at) <= view.now));
     let text = match early.map(|issued| issued.explanation_url.as_str()) {
         _ if left.is_zero() => format!("{host} has no certificate"),
         _ if !record.to_revoke.is_empty() => {
@@ -213,7 +216,10 @@ fn of_order(view: &View<'_>, host: &str) -> Option<Trouble> {
 fn of_image(state: &State, image: &ClusterImage, found: &mut Findings) {
     let is_reachable = |id: &&str| state.node(id).is_some_and(|it| reach::is_reachable(it));
     let copies = reconciler::reachable_copies(state, image);
-    let mut pending = (image.copies.iter()).filter(|(_, it)| !it.stored && it.error.is_empty());
+    let mut pending = image
+        .copies
+        .iter()
+        .filter(|(_, it)| !it.stored && it.error.is_empty());
     let is_copying = pending.any(|(id, _)| is_reachable(&id.as_str()));
     let nodes = state.nodes().filter(|node| images::kept::fits(image, node));
     if copies >= reconciler::COPIES.min(nodes.count()) || is_copying {

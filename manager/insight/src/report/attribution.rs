@@ -73,7 +73,8 @@ pub(super) fn of_replica(
     };
     let reason = task.reason();
     let node = view.state.node(&task.node_id).filter(|node| is_lost(node));
-    let external = (node.and_then(|node| found.outage(&node.id)))
+    let external = node
+        .and_then(|node| found.outage(&node.id))
         .or_else(|| address_pool(view.state, reason?, found));
     if let Some(finding) = external {
         let is_planned = node.is_some_and(|node| nodes::is_upgrading(view, node));

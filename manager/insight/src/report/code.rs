@@ -318,7 +318,8 @@ mod tests {
         let entries: Vec<String> = entries
             .map(|line| line.split(" | ").take(2).collect::<Vec<_>>().join(" "))
             .collect();
-        let expected: Vec<String> = (Code::ALL.iter())
+        let expected: Vec<String> = Code::ALL
+            .iter()
             .map(|code| format!("{}` {:?}", code.as_str(), code.severity()).to_lowercase())
             .collect();
         assert_eq!(entries, expected);

@@ -63,7 +63,9 @@ fn on_one_node(state: &State, service: &Service, found: &mut Findings) -> Option
 }
 
 fn login(state: &State, service: &Service, found: &mut Findings) -> Option<()> {
-    let container = (service.container()).filter(|it| kept::needs_login(it) && !kept::can_keep(it));
+    let container = service
+        .container()
+        .filter(|it| kept::needs_login(it) && !kept::can_keep(it));
     let name = service.name();
     let (why, advice) = match container?.pull_policy() {
         _ if state.nodes().nth(1).is_none() => return None,

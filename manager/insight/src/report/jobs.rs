@@ -88,8 +88,10 @@ pub(super) fn check(
     let number = task
         .map(|task| task.run)
         .max(failed_run.map(|run| run.number))?;
-    let is_retried =
-        (service.runs.iter()).any(|run| run.number == number && run.state() == RunState::Running);
+    let is_retried = service
+        .runs
+        .iter()
+        .any(|run| run.number == number && run.state() == RunState::Running);
     let mut text = if is_retried {
         format!("job run {number} has a failed task")
     } else {

@@ -50,7 +50,10 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
         for problem in &known.problems {
             let advice = "fix this on the node's host; swarmd notices the change by itself";
             let finding = found.add(Code::NodeProblem, objects::node(node), problem, advice);
-            if (facts.routes(&node.id)).is_some_and(|it| it.problems.contains(problem)) {
+            if facts
+                .routes(&node.id)
+                .is_some_and(|it| it.problems.contains(problem))
+            {
                 for (service, _) in state.routes() {
                     found[finding].affects(objects::service(service));
                 }
@@ -67,7 +70,10 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
 
 /// Whether `swarm upgrade` has announced that it is restarting the node's swarmd.
 pub(super) fn is_upgrading(view: &View<'_>, node: &Node) -> bool {
-    let until = (node.spec.as_ref()).and_then(|spec| spec.excused_until.as_ref());
+    let until = node
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.excused_until.as_ref());
     until.is_some_and(|until| since_epoch(until) > view.now)
 }
 
@@ -179,7 +185,10 @@ fn has_joined_since(new: &Node, old: &Node) -> bool {
 /// dashboard shows steps that are numbered "(1)", "(2)" as a list.
 fn removal_advice(state: &State, node: &Node, reference: &str) -> String {
     let is_manager = node.manager_status.is_some()
-        || (node.spec.iter()).any(|spec| spec.desired_role() == NodeRole::Manager);
+        || node
+            .spec
+            .iter()
+            .any(|spec| spec.desired_role() == NodeRole::Manager);
     let demote = if is_manager {
         format!("`swarm node demote {reference}` and ")
     } else {
@@ -286,7 +295,8 @@ fn paused(node: &Node, found: &mut Findings) {
 }
 
 fn drained(state: &State, node: &Node, found: &mut Findings) {
-    let tasks: Vec<_> = (state.tasks_on_node(&node.id))
+    let tasks: Vec<_> = state
+        .tasks_on_node(&node.id)
         .filter(|task| task.state() == TaskState::Running && !is_attachment(task))
         .collect();
     let names: Vec<String> = tasks
@@ -320,7 +330,8 @@ fn drained(state: &State, node: &Node, found: &mut Findings) {
 
 /// Returns the advice for a drained node whose volumes hold tasks back.
 pub(super) fn move_advice(state: &State, node: &Node) -> String {
-    let moves: Vec<_> = (state.volume_moves())
+    let moves: Vec<_> = state
+        .volume_moves()
         .filter(|moving| moving.is_active() && moving.source == node.id)
         .collect();
     if let Some(held) = moves.iter().find(|moving| !moving.message.is_empty()) {

@@ -46,7 +46,9 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
                 && matches!(hop.kind(), HopKind::Path | HopKind::Encryption)
         };
         found.outage(id).is_some()
-            || (facts.host(id)).is_some_and(|host| host.network_faults.iter().any(is_own_end))
+            || facts
+                .host(id)
+                .is_some_and(|host| host.network_faults.iter().any(is_own_end))
     };
     let ids = state.nodes().map(|node| node.id.as_str());
     let candidates: BTreeSet<&str> = ids.filter(|id| !is_explained(id)).collect();
@@ -101,7 +103,9 @@ fn group_by_cause(mut reports: Vec<PathReport<'_>>) -> Vec<Fault<'_>> {
         group.insert(worst);
         // If every path within the group is faulty, no node stands out. A pair is such a group.
         let is_symmetric = group.iter().all(|node| {
-            (graph.get(node)).is_some_and(|own| own.len() == peers.len() && own.is_subset(&group))
+            graph
+                .get(node)
+                .is_some_and(|own| own.len() == peers.len() && own.is_subset(&group))
         });
         let (suspects, peers) = if is_symmetric {
             (group, Vec::new())
@@ -198,7 +202,9 @@ fn node_behind_nat(state: &State, fault: &Fault<'_>) -> Option<String> {
 
 /// Returns the advice of a suspect that has found a wrong route, which no firewall rule would fix.
 fn route_advice(state: &State, fault: &Fault<'_>) -> Option<String> {
-    let report = (fault.reports.iter())
+    let report = fault
+        .reports
+        .iter()
         .find(|one| one.hop.kind() == HopKind::Route && fault.suspects.contains(&one.from))?;
     let host = state.hostname_of(report.from);
     Some(format!("on {host}: {}", report.hop.advice))

@@ -19,7 +19,9 @@ pub(super) fn check(state: &State, node: &Node, pressure: &Pressure, found: &mut
             ScarceResource::Processes => it.to_string(),
         }
     });
-    let task = (state.task(&pressure.largest)).filter(|task| task.node_id == node.id);
+    let task = state
+        .task(&pressure.largest)
+        .filter(|task| task.node_id == node.id);
     let (name, advice) = match task {
         Some(task) => (
             display::task(state, task),

@@ -30,15 +30,19 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
     if let Some(schedule) = state.cluster().and_then(|it| it.backup_schedule.as_ref()) {
         passphrase(schedule, &volumes, found);
     }
-    let audits = (state.nodes()).filter_map(|it| facts.host(&it.id)?.backup_audit.as_ref());
+    let audits = state
+        .nodes()
+        .filter_map(|it| facts.host(&it.id)?.backup_audit.as_ref());
     let audits = Vec::from_iter(audits);
     ownership(&audits, found);
     audits.iter().for_each(|it| unreadable(it, found));
 }
 
 fn shrinkage(volume: &ClusterVolume, found: &mut Findings) {
-    let Some((last, shrunk)) =
-        (volume.last_backup.as_ref()).and_then(|it| Some((it, it.shrinkage?)))
+    let Some((last, shrunk)) = volume
+        .last_backup
+        .as_ref()
+        .and_then(|it| Some((it, it.shrinkage?)))
     else {
         return;
     };
@@ -54,7 +58,10 @@ fn shrinkage(volume: &ClusterVolume, found: &mut Findings) {
 
 /// Reports the volumes whose last backup has another passphrase than the state's.
 fn passphrase(schedule: &BackupSchedule, volumes: &[&ClusterVolume], found: &mut Findings) {
-    let Some(since) = (schedule.passphrase_since).filter(|_| schedule.passphrase_changed) else {
+    let Some(since) = schedule
+        .passphrase_since
+        .filter(|_| schedule.passphrase_changed)
+    else {
         return;
     };
     let is_former = |volume: &&&ClusterVolume| {

@@ -36,7 +36,8 @@ pub(super) fn check(view: &View<'_>, facts: &Facts, found: &mut Findings) -> usi
         .services()
         .map(|one| (&**one, service_health(view, one)));
     let mut services: Vec<(&Service, ServiceHealth<'_>)> = services.collect();
-    let awaited: BTreeMap<&str, &str> = (services.iter())
+    let awaited: BTreeMap<&str, &str> = services
+        .iter()
         .filter_map(|(service, health)| {
             let other = health
                 .problems()

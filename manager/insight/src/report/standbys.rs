@@ -59,7 +59,8 @@ pub(crate) fn describe(
         node: volume.hostname.clone(),
         standby_node: hostname.to_owned(),
         age_seconds: age.as_secs(),
-        pinned_service: (state.node(node_id))
+        pinned_service: state
+            .node(node_id)
             .and_then(|node| excluding_service(state, volume, node))
             .map_or_else(String::new, |service| service.name().to_owned()),
     }

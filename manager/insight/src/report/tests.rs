@@ -44,7 +44,9 @@ fn differences(situation: &Situation) -> Vec<String> {
     (situation.prepare)(&mut world);
     let (view, report) = (View::new(world.state(), world.now), report_of(&world));
     let mut wrong = Vec::new();
-    let findings: Vec<String> = (report.findings.iter())
+    let findings: Vec<String> = report
+        .findings
+        .iter()
         .map(|one| format!("{:?} {} {}", one.severity(), one.code, one.subject).to_lowercase())
         .collect();
     if findings != situation.findings {

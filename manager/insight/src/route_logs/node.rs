@@ -161,7 +161,9 @@ impl NodeLog {
             Some(messages) => messages.next().await,
             None => None,
         };
-        let mut message = (next.ok_or("its swarmd has stopped")?).map_err(|it| cause(&it))?;
+        let mut message = next
+            .ok_or("its swarmd has stopped")?
+            .map_err(|it| cause(&it))?;
         let hostname = self.hostname();
         for line in &mut message.lines {
             line.node.clone_from(&hostname);

@@ -74,7 +74,9 @@ pub(super) fn nodes(view: &View<'_>, task: &Task) -> Vec<String> {
         }
     }
     let more = by_reason.len().saturating_sub(NODES_SHOWN);
-    let mut lines: Vec<String> = (by_reason.iter().take(NODES_SHOWN))
+    let mut lines: Vec<String> = by_reason
+        .iter()
+        .take(NODES_SHOWN)
         .map(|(reason, hosts)| format!("{}: {reason}", display::short_list(hosts, 4)))
         .collect();
     if more > 0 {

@@ -78,7 +78,8 @@ pub(crate) fn suggestion(state: &State, request: &ExplainRequest) -> String {
     let nodes = state.nodes().map(|node| node.hostname());
     let networks = state.networks().map(|network| network.name());
     let volumes = state.volumes_after("").map(|volume| volume.name());
-    let names = (services.filter(|_| wants(ObjectKind::Service)))
+    let names = services
+        .filter(|_| wants(ObjectKind::Service))
         .chain(stacks.filter(|_| is_any || request.stack))
         .chain(nodes.filter(|_| wants(ObjectKind::Node)))
         .chain(networks.filter(|_| wants(ObjectKind::Network)))

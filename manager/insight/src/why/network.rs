@@ -27,7 +27,8 @@ pub(super) fn explain(view: &View<'_>, network: &Network, cause: Option<&Finding
     let subnets: Vec<&str> = subnets.map(|pool| pool.subnet.as_str()).collect();
     let (used, all) = state.address_usage(&network.id);
     let tasks: Vec<_> = state.tasks_on_network(&network.id).collect();
-    let waiting: Vec<String> = (state.tasks())
+    let waiting: Vec<String> = state
+        .tasks()
         .filter(|task| {
             let reason = task.reason();
             reason.is_some_and(|reason| {
@@ -73,7 +74,8 @@ pub(super) fn explain(view: &View<'_>, network: &Network, cause: Option<&Finding
         };
         explanation.parts.push(good("policy", text));
     }
-    let hosts: BTreeSet<&str> = (tasks.iter())
+    let hosts: BTreeSet<&str> = tasks
+        .iter()
         .filter(|task| !task.node_id.is_empty() && !has_ended(task))
         .map(|task| state.hostname_of(&task.node_id))
         .collect();

@@ -18,7 +18,9 @@ pub(super) fn explain(view: &View<'_>, node: &Node, cause: Option<&Finding>) -> 
     let mut explained = Explained::default();
     let explanation = &mut explained.explanation;
     let since = node.meta.as_ref().and_then(|meta| meta.updated_at.as_ref());
-    let tasks: Vec<String> = (view.state.tasks_on_node(&node.id))
+    let tasks: Vec<String> = view
+        .state
+        .tasks_on_node(&node.id)
         .filter(|task| is_running(task))
         .map(|task| display::task(view.state, task))
         .collect();

@@ -196,7 +196,9 @@ fn ipv4_only_ports(view: &View<'_>, service: &Service) -> Option<ExplanationPart
         .filter_map(|node| node.description.as_ref());
     let endpoint = service.endpoint.as_ref()?;
     let mut tasks = view.state.tasks_of_service(&service.id);
-    let ports: Vec<String> = (endpoint.ports.iter())
+    let ports: Vec<String> = endpoint
+        .ports
+        .iter()
         .filter(|port| port.address.is_empty() && !port.dual_stack)
         .map(|port| format!("{}/{}", port.published_port, port.protocol().word()))
         .collect();

@@ -90,7 +90,10 @@ pub(super) fn explain(
         explanation.parts.push(good("standby", text));
     }
     let slots = volume.bindings.iter().map(VolumeBinding::slot_name);
-    let others = (view.state.volumes_named(name)).filter(|other| other.id != volume.id);
+    let others = view
+        .state
+        .volumes_named(name)
+        .filter(|other| other.id != volume.id);
     let superseded = volume.superseded.iter().map(|copy| copy.hostname.clone());
     let lists: [(&str, Vec<String>); 4] = [
         ("used by", slots.collect()),

@@ -33,10 +33,10 @@ fn request(host: &str, revoke: bool) -> RenewCertificateRequest {
 async fn a_certificate_outside_its_validity_is_refused_but_blocks_no_other_change() {
     let fixture = Fixture::new();
     let spec = secret_spec(&pem("a.example", 0, 5));
-    (fixture
+    fixture
         .control
         .create_secret(CreateFileRequest { spec })
-        .await)
+        .await
         .unwrap();
     let refused = fixture.create_service(routed("tls")).await.unwrap_err();
     assert!(refused.message().contains("has expired"), "{refused}");
@@ -82,7 +82,10 @@ async fn a_renewal_needs_the_routes_scope_and_fails_with_its_order() {
     let deployer = |is_limited: bool| {
         let mut principal = Principal::admin("dan");
         principal.rights.set_role(PersonRole::Deploy);
-        (principal.rights.labels).extend(is_limited.then(|| ("team".to_owned(), "b".to_owned())));
+        principal
+            .rights
+            .labels
+            .extend(is_limited.then(|| ("team".to_owned(), "b".to_owned())));
         Control {
             principal: Some(Arc::new(principal)),
             ..fixture.control.clone()

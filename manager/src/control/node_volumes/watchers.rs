@@ -67,7 +67,10 @@ impl Watchers {
         }
         let mut wakers = self.wakers.lock();
         for node_id in nodes {
-            if (wakers.get(node_id)).is_some_and(|waker| waker.send(()).is_err()) {
+            if wakers
+                .get(node_id)
+                .is_some_and(|waker| waker.send(()).is_err())
+            {
                 wakers.remove(node_id);
             }
         }

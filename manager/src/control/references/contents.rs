@@ -27,9 +27,16 @@ impl<'a> Contents<'a> {
         place: Placeholders<'a>,
         lookup: impl Fn(ObjectKind, &str) -> Option<&'s FileSpec>,
     ) -> Self {
-        let secrets = (container.secrets.iter()).map(|file| (ObjectKind::Secret, file));
-        let configs = (container.configs.iter()).map(|file| (ObjectKind::Config, file));
-        let files: Vec<(ObjectKind, &'a FileReference, &'a FileSpec)> = (secrets.chain(configs))
+        let secrets = container
+            .secrets
+            .iter()
+            .map(|file| (ObjectKind::Secret, file));
+        let configs = container
+            .configs
+            .iter()
+            .map(|file| (ObjectKind::Config, file));
+        let files: Vec<(ObjectKind, &'a FileReference, &'a FileSpec)> = secrets
+            .chain(configs)
             .filter_map(|(kind, file)| Some((kind, file, lookup(kind, &file.id)?)))
             .collect();
         let mut values: HashMap<&'static str, HashMap<Cow<'a, str>, &'a [u8]>> = HashMap::new();

@@ -35,7 +35,9 @@ impl<'a> Effects<'a> {
         let Some((spec, task)) = spec.and_then(|spec| Some((spec, spec.task.as_deref()?))) else {
             return Self::default();
         };
-        let networks: Vec<&str> = (task.networks.iter())
+        let networks: Vec<&str> = task
+            .networks
+            .iter()
             .map(|network| network.target.as_str())
             .collect();
         let of_network = |id: &&str| {
@@ -46,7 +48,9 @@ impl<'a> Effects<'a> {
         let privilege =
             privileges::host_privilege(task).map(|name| (name.to_owned(), field_of(name)));
         let is_remote = |driver: &&LogDriver| {
-            (driver.destination()).is_ok_and(|destination| destination.is_on_the_network())
+            driver
+                .destination()
+                .is_ok_and(|destination| destination.is_on_the_network())
         };
         let files = |kind| {
             let containers = task.container.iter();
@@ -57,7 +61,9 @@ impl<'a> Effects<'a> {
             privilege: privilege.or_else(|| networks.iter().find_map(of_network)),
             remote_log: task.log_driver.as_ref().filter(is_remote),
             networks,
-            files: (files(ObjectKind::Secret).chain(files(ObjectKind::Config))).collect(),
+            files: files(ObjectKind::Secret)
+                .chain(files(ObjectKind::Config))
+                .collect(),
             volumes: volumes::sources(spec)
                 .map(|source| NamedVolume::new(service_id, spec, source))
                 .collect(),
@@ -116,7 +122,9 @@ pub(super) fn admin_network(network: &Network) -> Option<&'static str> {
     } else {
         // A routed network is reserved for admins because its creator could attract the LAN's
         // traffic for any address in its subnets.
-        (network.is(NetworkSpec::is_routed)).then_some("a network with routed addresses")
+        network
+            .is(NetworkSpec::is_routed)
+            .then_some("a network with routed addresses")
     }
 }
 
@@ -171,7 +179,10 @@ impl<'a> NamedVolume<'a> {
     /// Whether a task would mount the volume `name`, for any slot number. Names that depend on
     /// other per-task values cannot be matched here; the nodes check those.
     pub(super) fn matches(&self, name: &str) -> bool {
-        let rest = (self.name.split_once(SLOT)).and_then(|(before, _)| name.strip_prefix(before));
+        let rest = self
+            .name
+            .split_once(SLOT)
+            .and_then(|(before, _)| name.strip_prefix(before));
         let rest = rest.unwrap_or_default();
         let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
         self.name == name || (1..=digits).any(|end| self.name.replace(SLOT, &rest[..end]) == name)

@@ -116,7 +116,9 @@ fn by_deployer(
     let had = Effects::of(state, &new.id, old.and_then(|old| old.spec.as_ref())).volumes;
     let specs = [new.spec.as_ref(), rollback_target(old, new)];
     let wanted = specs.map(|spec| Effects::of(state, &new.id, spec).volumes);
-    let mut grants: BTreeMap<String, MountGrant> = (new.mount_grants.iter())
+    let mut grants: BTreeMap<String, MountGrant> = new
+        .mount_grants
+        .iter()
         .map(|grant| (grant.source.clone(), grant.clone()))
         .collect();
     for volume in wanted.iter().flatten() {

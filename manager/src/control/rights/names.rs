@@ -89,7 +89,10 @@ impl<'a> Names<'a> {
             let prefix = format!("{}_", stack_of(&object)?);
             Some((prefix, is_within(self.rights, &object)))
         });
-        let teams = (self.state.cluster().into_iter())
+        let teams = self
+            .state
+            .cluster()
+            .into_iter()
             .flat_map(|cluster| &cluster.client_certificates)
             .filter_map(|certificate| certificate.rights.as_ref())
             .filter(|rights| rights.role() == PersonRole::Deploy)
@@ -107,7 +110,9 @@ impl<'a> Names<'a> {
 fn prefix(rights: &Rights) -> String {
     match rights.labels.get(STACK_LABEL) {
         Some(stack) => format!("{stack}_"),
-        None => (rights.labels.values())
+        None => rights
+            .labels
+            .values()
             .map(|value| format!("{value}_"))
             .collect(),
     }

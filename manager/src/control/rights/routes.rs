@@ -85,7 +85,10 @@ impl Deployer<'_> {
     fn has_foreign_route(&self, test: impl Fn(&Route) -> bool) -> bool {
         let is_foreign = |service: &Arc<Service>| !is_within(self.rights, &service.into());
         self.rights.are_limited()
-            && (self.state.routes()).any(|(service, route)| test(route) && is_foreign(service))
+            && self
+                .state
+                .routes()
+                .any(|(service, route)| test(route) && is_foreign(service))
     }
 }
 

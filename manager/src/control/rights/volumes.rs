@@ -111,7 +111,8 @@ impl<'a> Volumes<'a> {
     /// to check volume ownership.
     fn older_node_of(&self, service: &Service) -> Option<&'a str> {
         let state = self.state;
-        let nodes = (state.tasks_of_service(&service.id))
+        let nodes = state
+            .tasks_of_service(&service.id)
             .filter_map(|task| state.node(&task.node_id)?.description.as_ref());
         let older = nodes.filter(|node| is_older_than(node, OWNERSHIP));
         let hostname = older.map(|node| node.hostname.as_str()).min();

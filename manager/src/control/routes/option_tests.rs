@@ -129,7 +129,12 @@ async fn an_older_node_and_a_dropped_rule_give_warnings() {
         .control
         .create_service(CreateServiceRequest { spec });
     let created = created.await.unwrap();
-    assert!((created.warnings.iter()).any(|it| it.contains("serves no route of a.example")));
+    assert!(
+        created
+            .warnings
+            .iter()
+            .any(|it| it.contains("serves no route of a.example"))
+    );
     let web = created.service.unwrap();
     let request = UpdateServiceRequest {
         replace_route_options: true,

@@ -239,7 +239,10 @@ impl DesiredStack {
         let is_wanted = match kind {
             ObjectKind::Service => self.services.iter().any(|spec| spec.name() == name),
             ObjectKind::Network => of_networks(),
-            kind => (self.files.iter()).any(|(of, spec)| *of == kind && spec.name() == name),
+            kind => self
+                .files
+                .iter()
+                .any(|(of, spec)| *of == kind && spec.name() == name),
         };
         let asked = (kind.word().to_owned(), name.to_owned());
         !is_wanted && (self.prune || self.gone.contains(&asked))
@@ -262,7 +265,9 @@ fn of_service(name: &str, status: Status) -> Status {
 }
 
 fn about_service(name: &str, warnings: Vec<String>) -> impl Iterator<Item = String> {
-    (warnings.into_iter()).map(move |text| format!("service {name}: {text}"))
+    warnings
+        .into_iter()
+        .map(move |text| format!("service {name}: {text}"))
 }
 
 /// Finds a service that is part of a dependency cycle.

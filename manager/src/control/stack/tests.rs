@@ -383,8 +383,10 @@ async fn a_secret_outside_the_stack_is_shared_if_its_data_is_the_same() {
         ("hunter2", true, false),
     ] {
         let mut wanted = DesiredStack::default();
-        wanted.rights.labels =
-            (is_limited.then(|| ("team".into(), "a".into())).into_iter()).collect();
+        wanted.rights.labels = is_limited
+            .then(|| ("team".into(), "a".into()))
+            .into_iter()
+            .collect();
         wanted.add(head(true));
         wanted.add(secret("key", data));
         match wanted.plan(&state, Duration::ZERO, &mut Budget::default()) {

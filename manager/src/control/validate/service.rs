@@ -49,7 +49,11 @@ pub fn service_spec(spec: &ServiceSpec) -> Result<(), Invalid> {
 
 fn backend_preference(spec: &ServiceSpec, annotations: &Annotations) -> Result<(), Invalid> {
     let (key, number) = (BackendPreference::LABEL, spec.prefer_backends);
-    if (annotations.labels.get(key)).is_some_and(|it| BackendPreference::from_word(it).is_none()) {
+    if annotations
+        .labels
+        .get(key)
+        .is_some_and(|it| BackendPreference::from_word(it).is_none())
+    {
         let message = format!("invalid label {key}: must be node, site or any");
         return Err(Invalid::argument(message).in_field("annotations.labels"));
     }
@@ -213,7 +217,10 @@ fn task_spec(
     if let Some(driver) = &task.log_driver {
         log_driver(driver).in_field("log_driver")?;
         if stored.and_then(|spec| spec.task.as_ref()?.log_driver.as_ref()) != Some(driver) {
-            (driver.check_tag().map_err(Invalid::argument)).in_field("log_driver")?;
+            driver
+                .check_tag()
+                .map_err(Invalid::argument)
+                .in_field("log_driver")?;
         }
     }
     generic_resources(task).in_field("generic_resources")?;
@@ -261,7 +268,8 @@ fn without_stored_templates(
         rest.hostname.clear();
     }
     rest.env.retain(|variable| is_plain(variable));
-    (rest.mounts).retain(|mount| is_plain(&mount.source) && is_plain(&mount.target));
+    rest.mounts
+        .retain(|mount| is_plain(&mount.source) && is_plain(&mount.target));
     Some(rest)
 }
 

@@ -84,7 +84,9 @@ fn is_finishing(state: &State) -> bool {
 }
 
 fn runs_on(state: &State, node: &str) -> bool {
-    (state.tasks_on_node(node)).any(|task| is_live(task) && task.state() == TaskState::Running)
+    state
+        .tasks_on_node(node)
+        .any(|task| is_live(task) && task.state() == TaskState::Running)
 }
 
 #[tokio::test(start_paused = true)]

@@ -263,7 +263,10 @@ impl Delta {
 
     /// Returns the nodes whose own tasks or set of tables changed.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeId> {
-        (self.tasks.keys().chain(self.node_tables.keys())).chain(self.forgotten.keys())
+        self.tasks
+            .keys()
+            .chain(self.node_tables.keys())
+            .chain(self.forgotten.keys())
     }
 
     /// Returns the networks whose tables changed.

@@ -119,7 +119,9 @@ impl Journal {
             next: next.clone(),
             tasks,
             node_tables: node_tables.into_iter().collect(),
-            forgotten: (missed.forgotten.into_iter())
+            forgotten: missed
+                .forgotten
+                .into_iter()
                 .map(|id| (node.clone(), vec![id]))
                 .collect(),
             tables,

@@ -133,7 +133,9 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
         network_id: network.id.clone(),
         task_id: task.id.clone(),
         service_id: task.service_id.clone(),
-        service_name: (task.service_annotations.as_ref())
+        service_name: task
+            .service_annotations
+            .as_ref()
             .map(|named| named.name.clone())
             .unwrap_or_default(),
         slot: task.slot,
@@ -157,7 +159,10 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
         } else {
             Vec::new()
         },
-        routes: (task.endpoint.iter().filter(|_| attachment.ingress))
+        routes: task
+            .endpoint
+            .iter()
+            .filter(|_| attachment.ingress)
             .flat_map(|endpoint| &endpoint.routes)
             .filter_map(without_options)
             .collect(),
@@ -190,7 +195,9 @@ fn without_options(route: &Route) -> Option<Route> {
 fn other_subnets(state: &State, task: &Task) -> Vec<String> {
     let mut subnets = Vec::new();
     for attachment in task.networks.iter().filter(|other| !other.ingress) {
-        let own: Vec<IpNet> = (attachment.addresses.iter())
+        let own: Vec<IpNet> = attachment
+            .addresses
+            .iter()
             .filter_map(|addr| addr.parse().ok())
             .collect();
         let network = state.network(&attachment.network_id);
@@ -244,7 +251,9 @@ fn node_endpoint(network: &Network, node: &Node) -> Option<EndpointEntry> {
         task_id: node.id.clone(),
         addr: addr.clone(),
         vni: vni_of(network, addr),
-        addresses: (addresses.map(|(key, value)| (key.clone(), value.clone()))).collect(),
+        addresses: addresses
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect(),
         ..node_fields_on(network, node)?
     })
 }
@@ -270,7 +279,10 @@ fn relay_row(node: &Node) -> Option<EndpointEntry> {
     let known = node.description.as_ref()?;
     let is_reachable = node.labels().contains_key(TUNNEL_ENDPOINT)
         || known.engine_labels.contains_key(PUBLIC_ADDR_LABEL)
-        || (node.status.as_ref()).is_some_and(|status| status.addr == known.data_path_addr);
+        || node
+            .status
+            .as_ref()
+            .is_some_and(|status| status.addr == known.data_path_addr);
     row.peer.as_mut()?.set_relay_rank(match node.role() {
         _ if node.feature_level() < level::REGIONS => RelayRank::Unsupported,
         NodeRole::Manager => RelayRank::Manager,
@@ -288,7 +300,10 @@ fn relay_row(node: &Node) -> Option<EndpointEntry> {
 pub(super) fn tables_of_node(state: &State, id: &str) -> Vec<NetworkId> {
     let uses_relays = state.node(id).is_some_and(|node| {
         node.feature_level() >= level::REGIONS
-            && (node.description.as_ref()).is_some_and(|known| !known.tunnel_key.is_empty())
+            && node
+                .description
+                .as_ref()
+                .is_some_and(|known| !known.tunnel_key.is_empty())
     });
     let relays = (uses_relays && has_relays(state)).then(|| NetworkId::from(RELAY_TABLE));
     ingress_of_node(state, id)

@@ -39,7 +39,9 @@ impl Liveness {
         let mut state = store.state();
         loop {
             let period = heartbeat_period(&state);
-            (self.shared.period).send_if_modified(|old| std::mem::replace(old, period) != period);
+            self.shared
+                .period
+                .send_if_modified(|old| std::mem::replace(old, period) != period);
             state = store.wait_for(state.index() + 1).await;
         }
     }
@@ -206,7 +208,10 @@ impl Liveness {
         let now = leadership.borrow().clone();
         // A manager that is elected but not ready must not dial itself: its recorded address may be
         // a former one, and the timeout would delay the next report.
-        let is_elected = (now.leader.iter()).any(|leader| leader.node_id == self.shared.node_id);
+        let is_elected = now
+            .leader
+            .iter()
+            .any(|leader| leader.node_id == self.shared.node_id);
         if now.is_leader || is_elected {
             return if now.is_leader && self.receive(report, &self.shared.node_id) {
                 Ok(true)

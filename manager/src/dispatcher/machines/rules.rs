@@ -45,7 +45,9 @@ impl<'a> Claimant<'a> {
     }
 
     fn has_other_data_path(&self, node: &Node) -> bool {
-        (node.description.iter()).any(|known| differs(&known.data_path_addr, self.data_path_addr))
+        node.description
+            .iter()
+            .any(|known| differs(&known.data_path_addr, self.data_path_addr))
     }
 
     fn is_elsewhere(&self, node: &Node) -> bool {

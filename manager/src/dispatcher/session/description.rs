@@ -49,7 +49,9 @@ impl Session {
     /// Whether another machine has registered as the node since this session began.
     pub(super) fn is_displaced(&self) -> bool {
         let state = self.store_state();
-        (state.node(&self.node_id)).is_some_and(|node| self.tenure.lock().is_over(node))
+        state
+            .node(&self.node_id)
+            .is_some_and(|node| self.tenure.lock().is_over(node))
     }
 
     /// Whether another node has this WireGuard public key. Accepting a duplicate would cut off that

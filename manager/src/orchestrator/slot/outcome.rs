@@ -77,7 +77,10 @@ impl<'a> Slot<'a> {
 
     /// Whether `task` was a stand-in for the slot's live task, and so belongs to a past outage.
     pub(crate) fn has_outlived(&self, task: &Task) -> bool {
-        (self.clean.iter().chain(&self.dirty)).any(|live| task.original_id() == Some(&live.id))
+        self.clean
+            .iter()
+            .chain(&self.dirty)
+            .any(|live| task.original_id() == Some(&live.id))
     }
 
     pub(crate) fn has_old_and_new(&self) -> bool {

@@ -70,7 +70,10 @@ impl<'a> Pass<'a> {
         let needs_stand_in = is_replaceable && !(has_returned && self.has_settled(stranded));
         let defers = self.may_defer_to(stranded);
         let (mut group, mut stand_in) = (Vec::new(), None);
-        for &task in (tasks.iter()).filter(|task| is_wanted(task) && task.id != stranded.id) {
+        for &task in tasks
+            .iter()
+            .filter(|task| is_wanted(task) && task.id != stranded.id)
+        {
             if needs_stand_in && stand_in.is_none() && self.can_stand_in(task, stranded, defers) {
                 stand_in = Some(task);
             } else {
@@ -78,7 +81,9 @@ impl<'a> Pass<'a> {
             }
         }
         let is_other = |task: &Task| stand_in.is_none_or(|it| it.id != task.id);
-        let waits = (tasks.iter()).any(|task| is_other(task) && self.occupies(task));
+        let waits = tasks
+            .iter()
+            .any(|task| is_other(task) && self.occupies(task));
         let mut slot = Slot {
             clean: stand_in,
             dirty: Some(stranded).filter(|it| has_returned && self.is_dirty(it)),

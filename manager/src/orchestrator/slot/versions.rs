@@ -77,7 +77,7 @@ impl<'a> Pass<'a> {
             .as_ref()?
             .task
             .as_deref()?;
-        let earlier = (self.earlier?.values()).find(|it| {
+        let earlier = self.earlier?.values().find(|it| {
             it.task_spec()
                 .is_some_and(|own| same_container(own, previous))
         })?;

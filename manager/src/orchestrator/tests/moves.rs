@@ -276,7 +276,8 @@ fn a_task_that_may_hold_data_in_its_container_is_not_moved() {
     assert!(reasons(&world).is_empty());
     assert!(!rebalance::plan(world.state(), 10, Duration::ZERO).is_empty());
     let tasks = world.running("db");
-    let reports: Vec<StoreAction> = (tasks.iter())
+    let reports: Vec<StoreAction> = tasks
+        .iter()
         .map(|task| {
             let mut status = task.status.clone().unwrap();
             status.order += 1;

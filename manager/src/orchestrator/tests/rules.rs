@@ -98,7 +98,9 @@ fn volume_affinity_survives_scaling_to_zero() {
     world.service("db", 2, |s| container(s).mounts = vec![volume.clone()]);
     world.settle();
     let places = |world: &TestCluster| {
-        let mut places: Vec<_> = (world.running("db").into_iter())
+        let mut places: Vec<_> = world
+            .running("db")
+            .into_iter()
             .map(|task| (task.slot, task.node_id))
             .collect();
         places.sort();

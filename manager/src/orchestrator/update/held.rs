@@ -14,7 +14,10 @@ use crate::orchestrator::view::current_update;
 pub(crate) fn decide(pass: &mut Pass<'_>, hold: &Hold) {
     let operation = Operation::of(pass.service);
     let stored = current_update(pass.service).filter(|it| it.completed_at.is_none());
-    let rollback = (pass.service.update_status.as_ref())
+    let rollback = pass
+        .service
+        .update_status
+        .as_ref()
         .filter(|it| pass.service.rolled_back && it.completed_at.is_none());
     let status = UpdateStatus {
         started_at: stored.map_or(Some(timestamp(pass.now)), |it| it.started_at),

@@ -94,7 +94,10 @@ impl Scheduler {
                     has_service: has_service(state, volume),
                     in_use: details.in_use || is_mounted,
                     is_original: volume.created_beside.is_empty(),
-                    last_used: (details.last_used_at.as_ref()).map_or(Duration::ZERO, since_epoch),
+                    last_used: details
+                        .last_used_at
+                        .as_ref()
+                        .map_or(Duration::ZERO, since_epoch),
                 };
                 copies.insert(*node, merit);
             }

@@ -50,7 +50,10 @@ impl Pass {
 
     fn finish(mut self, state: &State) -> Vec<ActionGroup> {
         // An older node would neither give such a hostname, nor resolve it.
-        let levels = (state.nodes().flat_map(|it| &it.description)).map(|it| it.feature_level);
+        let levels = state
+            .nodes()
+            .flat_map(|it| &it.description)
+            .map(|it| it.feature_level);
         let named_like_containers =
             !self.assignments.is_empty() && levels.min() >= Some(swarm_proto::level::TOOLS);
         let mut rest = self.assignments.into_iter();

@@ -470,7 +470,7 @@ fn a_hundred_thousand_tasks_on_ten_thousand_nodes_are_chosen_in_one_go() {
     let needs = Needs::of(&testing::task("t", "s", &[]));
     let begin = Instant::now();
     let now = world.now;
-    let chosen = (world.scheduler).choose(&"s".into(), &needs, TASKS, now);
+    let chosen = world.scheduler.choose(&"s".into(), &needs, TASKS, now);
     eprintln!("{TASKS} placements in {:?}", begin.elapsed());
     let mut counts: HashMap<u32, usize> = HashMap::new();
     for node in chosen {

@@ -40,7 +40,8 @@ pub(crate) fn intended<'a>(state: &'a State, volume: &ClusterVolume) -> Option<&
         let is_further = !volume.created_beside.is_empty();
         others().find(|other| is_further && other.created_beside.is_empty())
     };
-    (others().find(|other| has_service(state, other)))
+    others()
+        .find(|other| has_service(state, other))
         .or_else(original)
         .or_else(earlier)
 }
@@ -78,7 +79,9 @@ pub fn is_inherited(state: &State, volume: &ClusterVolume, node_id: &str) -> boo
     volume.node_id != node_id
         && volume.scope() == VolumeScope::Local
         && state.node(&volume.node_id).is_none_or(|it| !it.is_ready())
-        && (state.node(node_id)).is_some_and(|node| node.hostname() == volume.hostname)
+        && state
+            .node(node_id)
+            .is_some_and(|node| node.hostname() == volume.hostname)
 }
 
 /// Returns the ID of the node on which the volume's slots look for it. A directory has no identity
@@ -114,7 +117,9 @@ pub fn explain_dispute(
         inventory::adoption_of_copy(state, it, volume)
             .unwrap_or_else(|| format!("`swarm volume adopt {name} {}`", it.hostname))
     };
-    let others: Vec<&str> = (rivals(state, volume, slot).map(|it| &*it.hostname)).collect();
+    let others: Vec<&str> = rivals(state, volume, slot)
+        .map(|it| &*it.hostname)
+        .collect();
     let uses = [volume]
         .into_iter()
         .chain(rivals(state, volume, slot))

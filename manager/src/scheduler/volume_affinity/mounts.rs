@@ -60,7 +60,9 @@ pub(super) fn undefined_shared(task: &Task, volumes: &[&ClusterVolume]) -> Vec<S
 pub(crate) fn known_undefined_shared(state: &State, task: &Task) -> Vec<String> {
     let needs_node = |mount: &Mount| {
         let name = fixed_name(task, mount)?;
-        let is_known = (state.volumes_named(&name)).any(|volume| is_undefined(mount, volume));
+        let is_known = state
+            .volumes_named(&name)
+            .any(|volume| is_undefined(mount, volume));
         is_known.then_some(name)
     };
     task.named_volumes().filter_map(needs_node).collect()

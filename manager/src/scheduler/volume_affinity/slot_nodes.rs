@@ -13,7 +13,10 @@ pub(in crate::scheduler) const SLOT_NODES: &str = "swarm.slot-nodes";
 
 /// Returns the node ID for each slot of the task's service. Skips invalid entries.
 pub(in crate::scheduler) fn of(task: &Task) -> HashMap<u64, String> {
-    let label = (task.service_annotations.as_ref()).and_then(|it| it.labels.get(SLOT_NODES));
+    let label = task
+        .service_annotations
+        .as_ref()
+        .and_then(|it| it.labels.get(SLOT_NODES));
     let entries = label.into_iter().flat_map(|list| list.split(','));
     let nodes = entries.filter_map(|entry| {
         let (slot, node_id) = entry.split_once('=')?;

@@ -43,7 +43,10 @@ fn users<'a>(state: &'a State, volume: &ClusterVolume) -> impl Iterator<Item = &
 /// Whether another service of the task's stack uses the directory. Within a stack, as in Compose, one
 /// path means the same data; unrelated services merely use equal paths.
 fn is_of_stack(state: &State, task: &Task, directory: &ClusterVolume) -> bool {
-    let stack = (task.service_annotations.as_ref()).and_then(|it| it.labels.get(STACK_LABEL));
+    let stack = task
+        .service_annotations
+        .as_ref()
+        .and_then(|it| it.labels.get(STACK_LABEL));
     stack.is_some()
         && users(state, directory)
             .any(|it| it.id != task.service_id && it.labels().get(STACK_LABEL) == stack)

@@ -161,7 +161,7 @@ impl Ipam {
                     None => self.choose_subnet(config, cluster, usual)?,
                 }
             } else {
-                (self.choose_subnet(config, cluster, doubling(network, usual)))
+                self.choose_subnet(config, cluster, doubling(network, usual))
                     .or_else(|_| self.choose_subnet(config, cluster, usual))?
             }
         } else {

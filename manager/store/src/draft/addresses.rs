@@ -296,7 +296,10 @@ impl Draft {
     }
 
     pub(crate) fn exhausted_message(&self, network: &NetworkId) -> String {
-        let name = (self.state.network(network)).map_or("", |network| network.name());
+        let name = self
+            .state
+            .network(network)
+            .map_or("", |network| network.name());
         format!("no free address on network {name}; remove tasks or use a larger subnet")
     }
 

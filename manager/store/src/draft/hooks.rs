@@ -31,7 +31,10 @@ impl Draft {
             return;
         };
         let index = done.index + 1;
-        let has_next = (old.spec.iter()).any(|spec| spec.hooks().len() > index as usize);
+        let has_next = old
+            .spec
+            .iter()
+            .any(|spec| spec.hooks().len() > index as usize);
         self.put(Service {
             pending_hook: has_next.then_some(HookStep { index, ..done }),
             meta: self.updated_meta(&old.meta),

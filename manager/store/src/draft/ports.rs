@@ -80,7 +80,9 @@ impl Draft {
         })?;
         endpoint.ingress_network = network.to_string();
         self.check_ports(&id, &endpoint.ports)?;
-        let mut own: BTreeSet<(i32, u32)> = (endpoint.ports.iter())
+        let mut own: BTreeSet<(i32, u32)> = endpoint
+            .ports
+            .iter()
             .map(|port| (port.protocol, port.published_port))
             .collect();
         let mut host_ports = None;
@@ -112,7 +114,10 @@ impl Draft {
         for port in ports.iter().filter(|port| port.published_port != 0) {
             let key = (port.protocol, port.published_port);
             if let Some(holder) = self.state.conflicting_holder(&Holder::of(id, port), key) {
-                let name = (self.state.service(&holder.service)).map_or("", |other| other.name());
+                let name = self
+                    .state
+                    .service(&holder.service)
+                    .map_or("", |other| other.name());
                 let kind = if holder.host {
                     "a host-published"
                 } else {

@@ -46,7 +46,7 @@ macro_rules! files {
             fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
                 let old = draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
                 let kind = ObjectKind::$Kind;
-                let users: Vec<&str> = (draft.state.services())
+                let users: Vec<&str> = draft.state.services()
                     .filter(|service| {
                         let spec = service.spec.as_ref();
                         let mut routes = spec.into_iter().flat_map(ServiceSpec::routes);

@@ -81,7 +81,9 @@ impl Kind for Network {
         // Dequeue the tasks that wait for an address on this network; they will be removed too.
         let waiting = draft.state.ipam.waiting().map(|(waiter, _, _)| waiter);
         let leaving = waiting.filter(|waiter| match waiter {
-            Waiter::Task(task) => (draft.state.task(task))
+            Waiter::Task(task) => draft
+                .state
+                .task(task)
                 .is_some_and(|task| networks_of_task(task).any(|named| named == id)),
             Waiter::Service(_) => false,
         });

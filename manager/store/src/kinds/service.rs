@@ -38,7 +38,10 @@ impl Kind for Service {
         self.runs.clear();
         self.pending_hook = draft.pending_hook(None, &self);
         if self.restored_revision == 0
-            && (self.spec.iter()).any(|spec| spec.is_job() && spec.schedule.is_none())
+            && self
+                .spec
+                .iter()
+                .any(|spec| spec.is_job() && spec.schedule.is_none())
         {
             self.begin_run(draft.at(), None);
         }
@@ -120,7 +123,10 @@ impl Kind for Service {
 
     fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
         // Rewriting an index copies a path of its tree, so leave unchanged ones alone.
-        if (old.zip(new)).is_some_and(|(old, new)| has_same_index_entries(old, new)) {
+        if old
+            .zip(new)
+            .is_some_and(|(old, new)| has_same_index_entries(old, new))
+        {
             return;
         }
         let state = &mut draft.state;
@@ -205,7 +211,7 @@ impl Objects for State {
     }
 
     fn find_service(&self, reference: &str) -> Option<&Service> {
-        (self.service(reference))
+        self.service(reference)
             .or_else(|| self.service_by_name(reference))
             .map(|it| &**it)
     }
@@ -307,9 +313,14 @@ fn trim_history(service: &mut Service) {
 pub(super) fn endpoint_of(service: &Service) -> Endpoint {
     let spec = service.spec.as_ref().and_then(|spec| spec.endpoint.clone());
     Endpoint {
-        ports: (spec.as_ref()).map_or_else(Vec::new, |spec| spec.ports.clone()),
+        ports: spec
+            .as_ref()
+            .map_or_else(Vec::new, |spec| spec.ports.clone()),
         spec,
-        routes: (service.spec.iter().flat_map(ServiceSpec::routes))
+        routes: service
+            .spec
+            .iter()
+            .flat_map(ServiceSpec::routes)
             .cloned()
             .collect(),
         ..Endpoint::default()

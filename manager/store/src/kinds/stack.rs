@@ -158,7 +158,9 @@ impl Draft {
     /// Applies a transaction that was stored in several log entries (staged parts), and removes the
     /// parts. If an action is rejected, the parts remain, and their proposer must remove them.
     pub(crate) fn apply_staged(&mut self, staged: &ApplyStaged) -> Result<(), Rejection> {
-        let parts: Result<Vec<Arc<StagedPart>>, _> = (staged.ids.iter())
+        let parts: Result<Vec<Arc<StagedPart>>, _> = staged
+            .ids
+            .iter()
             .map(|id| self.get_checked::<StagedPart>(id, None))
             .collect();
         for part in parts? {

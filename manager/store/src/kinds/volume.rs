@@ -56,7 +56,10 @@ fn check(new: &ClusterVolume, state: &State) -> Result<(), Rejection> {
     if new.name().is_empty() {
         return Err(reject(Code::Invalid, "the volume has no name"));
     }
-    for other in (state.volumes_named(new.name())).filter(|other| other.id != new.id) {
+    for other in state
+        .volumes_named(new.name())
+        .filter(|other| other.id != new.id)
+    {
         // A global service has one slot on each node, all with the number 0.
         let taken = new.bindings.iter().find(|binding| {
             other.is_bound_to(&binding.service_name, binding.slot)
@@ -129,7 +132,9 @@ impl State {
         &'a self,
         ids: Option<&'a OrdSet<VolumeId>>,
     ) -> impl Iterator<Item = &'a Arc<ClusterVolume>> {
-        (ids.into_iter().flatten()).filter_map(|id| self.volume(id.as_str()))
+        ids.into_iter()
+            .flatten()
+            .filter_map(|id| self.volume(id.as_str()))
     }
 
     fn index_volume(&mut self, volume: &ClusterVolume) {

@@ -51,7 +51,8 @@ impl State {
     /// Returns the active move of the volume with this ID.
     #[must_use]
     pub fn active_move_of(&self, volume_id: &str) -> Option<&Arc<VolumeMove>> {
-        (self.volume_moves()).find(|moving| moving.is_active() && moving.includes(volume_id))
+        self.volume_moves()
+            .find(|moving| moving.is_active() && moving.includes(volume_id))
     }
 }
 
@@ -64,7 +65,9 @@ mod tests {
 
     fn apply(state: &State, action: StoreAction) -> Result<State, Code> {
         let applied = state.apply(state.index() + 1, &transaction([action]));
-        (applied.map(|applied| applied.state)).map_err(|rejection| rejection.code())
+        applied
+            .map(|applied| applied.state)
+            .map_err(|rejection| rejection.code())
     }
 
     #[test]

@@ -164,7 +164,9 @@ impl<'a> Placeholders<'a> {
                 let pairs = pairs.map(|(key, value)| format!("{key}:{value}"));
                 format!("map[{}]", Vec::from_iter(pairs).join(" ")).into()
             }
-            Field::Label(key) => (labels.and_then(|all| all.get(key))).map_or("".into(), Cow::from),
+            Field::Label(key) => labels
+                .and_then(|all| all.get(key))
+                .map_or("".into(), Cow::from),
             Field::NodeId => self.node_id.into(),
             Field::Hostname => self.hostname.into(),
             Field::Platform => format!("{{{} {}}}", self.architecture, self.os).into(),

@@ -46,7 +46,9 @@ fn file(kind: ObjectKind, file: &FileReference) -> Result<(), Invalid> {
 /// Validates the container spec of a service. Its templates must be expanded already.
 pub fn container_spec(container: &ContainerSpec) -> Result<(), Invalid> {
     let image = ImageRef::parse(&container.image);
-    (image.map_err(|error| Invalid::argument(error.to_string()))).in_field("image")?;
+    image
+        .map_err(|error| Invalid::argument(error.to_string()))
+        .in_field("image")?;
     text::labels("container label", &container.labels).in_field("labels")?;
     arguments("entrypoint", &container.command).in_field("command")?;
     arguments("argument", &container.args).in_field("args")?;
@@ -292,7 +294,9 @@ fn volume(mount: &Mount) -> Result<(), Invalid> {
     let is_local = matches!(mount.volume_scope(), None | Some(VolumeScope::Local));
     standby::check_label(&mount.volume_labels, is_plain && is_local).map_err(Invalid::argument)?;
     let sub_path = Path::new(&mount.sub_path);
-    let is_below = (sub_path.components()).all(|part| matches!(part, Component::Normal(_)));
+    let is_below = sub_path
+        .components()
+        .all(|part| matches!(part, Component::Normal(_)));
     if !is_below || mount.sub_path.contains('\0') {
         return Err(Invalid::argument(format!(
             "invalid subpath {}: it must be a relative path inside the volume, as in volume-subpath=data/today",

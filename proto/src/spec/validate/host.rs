@@ -79,7 +79,9 @@ pub fn added_security_options(old: Option<&ServiceSpec>, new: &ServiceSpec) -> R
     }
     let before = old.map_or(&[][..], of);
     let mut added = of(new).iter().filter(|option| !before.contains(option));
-    (added.try_for_each(|option| security_option(option))).in_field("task.host.security_options")
+    added
+        .try_for_each(|option| security_option(option))
+        .in_field("task.host.security_options")
 }
 
 fn security_option(option: &str) -> Result<(), Invalid> {

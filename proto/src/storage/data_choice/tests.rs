@@ -97,7 +97,9 @@ impl World {
             unreachable!()
         };
         let volume_id = backup.volume_id;
-        let mut ancestry = (backup.ancestry).through(VolumeAncestor { volume_id, serial });
+        let mut ancestry = backup
+            .ancestry
+            .through(VolumeAncestor { volume_id, serial });
         let mut id = String::new();
         if in_place {
             ancestry.first_serial = ancestry.first_serial.max(self.disk.serial + 1);

@@ -39,7 +39,11 @@ impl Run {
         let count = series.len().div_ceil(10);
         series.retain(|(at, _)| *at <= round);
         let mut samples = Samples::default();
-        (series.iter().rev().take(count)).for_each(|(_, value)| samples.push(*value));
+        series
+            .iter()
+            .rev()
+            .take(count)
+            .for_each(|(_, value)| samples.push(*value));
         (!samples.is_empty()).then(|| samples.p50())
     }
 }

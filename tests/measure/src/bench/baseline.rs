@@ -45,7 +45,11 @@ pub fn compare(results: &[Headline], baseline: &Baseline) -> Section {
 /// Replaces the recorded values of these results, and keeps the others.
 pub fn record(results: &[Headline], baseline: &mut Baseline) {
     let rounded = |value: f64| (value * 1000.0).round() / 1000.0;
-    baseline.extend((results.iter()).map(|result| (result.name.clone(), rounded(result.value))));
+    baseline.extend(
+        results
+            .iter()
+            .map(|result| (result.name.clone(), rounded(result.value))),
+    );
 }
 
 #[cfg(test)]

@@ -158,7 +158,9 @@ fn switches(pid: i32) -> Result<Switches> {
         let Ok(status) = fs::read_to_string(thread.path().join("status")) else {
             continue;
         };
-        let count = (status.lines()).find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+        let count = status
+            .lines()
+            .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
         counts.insert(
             thread.file_name(),
             count.context("a count")?.trim().parse()?,

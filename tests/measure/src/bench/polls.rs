@@ -34,7 +34,7 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
         &["service", "ls", "--no-trunc", "--format", "{{.ID}}"],
     )?;
     let hosts = cluster.hosts();
-    let pids = (hosts.iter()).map(|host| Ok(cluster.swarmd(host)?.as_raw()));
+    let pids = hosts.iter().map(|host| Ok(cluster.swarmd(host)?.as_raw()));
     let pids: Vec<i32> = pids.collect::<Result<_>>()?;
     let mut section = Section::with_percentiles("200 people wait for a service");
     let mut figures: BTreeMap<&str, Samples> = BTreeMap::new();

@@ -46,7 +46,8 @@ pub(super) fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     ];
     let tasks = cluster.service("h1", "web", 1, &args)?;
     set_up_manual_mesh(&cluster, &tasks.first().context("a task")?.id)?;
-    let endpoints: Vec<SocketAddr> = (PATHS.iter())
+    let endpoints: Vec<SocketAddr> = PATHS
+        .iter()
         .map(|(_, host, port)| Ok(format!("{}:{port}", cluster.addr(host)?).parse()?))
         .collect::<Result<_>>()?;
     for endpoint in &endpoints {

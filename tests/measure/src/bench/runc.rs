@@ -38,7 +38,9 @@ impl<'a> Bundles<'a> {
         config["root"]["path"] = "rootfs".into();
         let namespaces = config["linux"]["namespaces"].as_array_mut();
         // Without a path, runc creates an empty network namespace.
-        (namespaces.context("namespaces")?.iter_mut())
+        namespaces
+            .context("namespaces")?
+            .iter_mut()
             .find(|namespace| namespace["type"] == "network")
             .context("a network namespace")?
             .as_object_mut()
@@ -46,7 +48,9 @@ impl<'a> Bundles<'a> {
             .remove("path");
         let layers = shim["layers"].as_array().context("layers")?;
         let dir = shim["layers_dir"].as_str().context("a directory")?;
-        let lower: Vec<String> = (layers.iter().rev())
+        let lower: Vec<String> = layers
+            .iter()
+            .rev()
             .filter_map(|layer| Some(format!("{dir}/{}/fs", layer.as_str()?)))
             .collect();
         let group = shim["cgroup"].as_str().context("a control group")?;

@@ -107,10 +107,10 @@ fn start_database(cluster: &Cluster) -> Result<&'static str> {
 /// Waits for the writer to commit more rows, and returns the number of the last one.
 fn wait_for_commits(cluster: &Cluster) -> Result<u64> {
     let last = || -> Result<u64> {
-        Ok((cluster
+        Ok(cluster
             .sh("h1", "writer.1", "tail -n 1 /tmp/acknowledged")?
-            .trim())
-        .parse()?)
+            .trim()
+            .parse()?)
     };
     let before = last()?;
     wait_until(WAIT_TIMEOUT, "the writer commits", || {

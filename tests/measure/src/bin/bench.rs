@@ -137,7 +137,10 @@ fn measure(args: Args) -> Result<()> {
     };
     let bench = Bench {
         rounds: args.rounds.unwrap_or(3),
-        ageing_rounds: (args.rounds.filter(|_| args.parts == ["ageing"])).unwrap_or(2000),
+        ageing_rounds: args
+            .rounds
+            .filter(|_| args.parts == ["ageing"])
+            .unwrap_or(2000),
         plot: args.plot,
         kills: args.kills,
         seconds: args.seconds,

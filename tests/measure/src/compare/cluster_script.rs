@@ -120,7 +120,8 @@ fn settle(client: &Client, service: &str, count: &str) -> Result<()> {
         let update = query(&["service", "inspect", "--format", state, service])?;
         let there = match count {
             // "0/2 (3/3 completed)"
-            "completed" => (replicas.split_once('('))
+            "completed" => replicas
+                .split_once('(')
                 .and_then(|(_, tasks)| tasks.strip_suffix(" completed)")?.split_once('/'))
                 .is_some_and(|(done, all)| done == all && done != "0"),
             count => replicas == format!("{count}/{count}"),

@@ -21,7 +21,9 @@ pub(super) fn check_failover(state: &State, event: &Event) -> Result<(), String>
         node.state() == NodeState::Down && node.availability() == NodeAvailability::Active
     });
     let is_free = state.service(&new.service_id).is_some_and(|service| {
-        (service.placement()).is_none_or(|placement| placement.constraints.is_empty())
+        service
+            .placement()
+            .is_none_or(|placement| placement.constraints.is_empty())
     });
     let was_serving = old.phase().is_stranded()
         && (old.state(), old.desired_state()) == (TaskState::Running, TaskState::Running)

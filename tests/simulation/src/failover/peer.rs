@@ -45,7 +45,10 @@ impl Peer {
     /// Updates the state of the path from `caller`, which has run for `elapsed` since the last call.
     pub fn observe(&mut self, node: &NodeId, caller: HostId, hosts: &[Host], elapsed: u64) {
         let is_node = |host: &HostId| hosts[*host].node.as_ref() == Some(node);
-        self.host = (self.host.filter(is_node)).or_else(|| (0..hosts.len()).find(is_node));
+        self.host = self
+            .host
+            .filter(is_node)
+            .or_else(|| (0..hosts.len()).find(is_node));
         if let Some(host) = self.host {
             self.distance = world::with(|world| world.fabric.distance(caller, host));
         }

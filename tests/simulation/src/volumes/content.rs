@@ -241,9 +241,14 @@ pub fn choose(state: &State, data: &WantedData) {
 pub fn survives(volume: &ClusterVolume) -> bool {
     let holders = holders();
     JUDGE.with_borrow(|judge| {
-        let claims = (volume.bindings.iter()).map(|it| Claim::of(&it.claimed(), volume.name()));
+        let claims = volume
+            .bindings
+            .iter()
+            .map(|it| Claim::of(&it.claimed(), volume.name()));
         let slots = claims.filter_map(|claim| judge.slots.get(&claim));
-        (slots.flat_map(|it| &it.owed)).any(|record| holders.iter().any(|it| it.has(*record)))
+        slots
+            .flat_map(|it| &it.owed)
+            .any(|record| holders.iter().any(|it| it.has(*record)))
     })
 }
 
@@ -337,7 +342,11 @@ impl Judge {
         }
         let slot = self.slots.entry(claim.clone()).or_default();
         // A node that was cut off may start a task that has been replaced.
-        if (slot.task.iter()).any(|last| self.tasks.get(last) > self.tasks.get(task)) {
+        if slot
+            .task
+            .iter()
+            .any(|last| self.tasks.get(last) > self.tasks.get(task))
+        {
             return Ok(());
         }
         let new = Slot {
@@ -456,7 +465,10 @@ impl Judge {
     }
 
     fn observe(&mut self, state: &State) {
-        for node in (state.nodes()).filter(|it| it.is_ready() && it.volumes_recorded) {
+        for node in state
+            .nodes()
+            .filter(|it| it.is_ready() && it.volumes_recorded)
+        {
             let since = self.known_since.entry(node.id.clone());
             since.or_insert_with(world::now);
         }

@@ -155,7 +155,9 @@ pub fn write_all() -> Result<(), String> {
     LEDGER.with_borrow_mut(|ledger| {
         for store in ledger.stores.clone() {
             let tasks: Vec<String> = store.contents().users.keys().cloned().collect();
-            (tasks.iter()).try_for_each(|task| ledger.write(store.host, task))?;
+            tasks
+                .iter()
+                .try_for_each(|task| ledger.write(store.host, task))?;
         }
         Ok(())
     })
@@ -167,7 +169,10 @@ pub fn follow(change: &Change) -> Result<(), String> {
         if ledger.by_content {
             content::follow(change);
         }
-        (change.events.iter()).try_for_each(|event| ledger.follow(change, event))
+        change
+            .events
+            .iter()
+            .try_for_each(|event| ledger.follow(change, event))
     })
 }
 
@@ -216,8 +221,14 @@ pub fn unsettled(state: &State) -> Option<String> {
     }
     LEDGER.with_borrow(|ledger| {
         let mut records = state.volumes_after("");
-        (records.find_map(|record| ledger.check_complete(record).err()))
-            .or_else(|| (ledger.stores.iter()).find_map(|store| unsettled_on(state, store)))
+        records
+            .find_map(|record| ledger.check_complete(record).err())
+            .or_else(|| {
+                ledger
+                    .stores
+                    .iter()
+                    .find_map(|store| unsettled_on(state, store))
+            })
     })
 }
 
@@ -263,7 +274,9 @@ impl Ledger {
     /// volume's release does not, because the slot may have started afresh elsewhere.
     fn acts_for_slot(&self, task: &str, id: &str) -> bool {
         let released_at = self.histories.get(id).map_or(0, |it| it.released_at);
-        (self.created_at.get(task)).is_some_and(|created_at| *created_at > released_at)
+        self.created_at
+            .get(task)
+            .is_some_and(|created_at| *created_at > released_at)
     }
 
     fn check_start(&mut self, host: HostId, task: &str) -> Result<(), String> {
@@ -301,7 +314,9 @@ impl Ledger {
             }
         }
         drop(contents);
-        (started.into_iter()).try_for_each(|(claim, copy)| content::check_start(task, claim, &copy))
+        started
+            .into_iter()
+            .try_for_each(|(claim, copy)| content::check_start(task, claim, &copy))
     }
 
     fn write(&mut self, host: HostId, task: &str) -> Result<(), String> {
@@ -383,7 +398,9 @@ impl Ledger {
             MovePhase::Stopping | MovePhase::Finishing => {}
         }
         let host = |id: &str| host_named(state.node(id)?.hostname());
-        self.advanced = (host(&moving.source).zip(host(&moving.target))).map(Into::into);
+        self.advanced = host(&moving.source)
+            .zip(host(&moving.target))
+            .map(Into::into);
     }
 
     /// Ends the slots' claims to a volume, if this change of its record is a user's doing.
@@ -401,11 +418,17 @@ impl Ledger {
         let is_usable = |copy: &SimCopy| {
             copy.volume.role() != VolumeRole::Superseded && copy.volume.id() == old.id
         };
-        let others = (self.stores.iter()).filter(|it| Some(it.host) != host_named(&old.hostname));
+        let others = self
+            .stores
+            .iter()
+            .filter(|it| Some(it.host) != host_named(&old.hostname));
         for store in others.filter(|_| new.is_none()) {
             let contents = store.contents();
-            history.forked |=
-                (contents.copies.values().chain(contents.staged.values())).any(is_usable);
+            history.forked |= contents
+                .copies
+                .values()
+                .chain(contents.staged.values())
+                .any(is_usable);
         }
     }
 
@@ -441,7 +464,10 @@ impl Ledger {
                 if accepts_writes(copy)
                     && !copy.volume.thawed
                     && let Some(other) = holders.insert(copy.volume.identity.clone(), store.host)
-                    && !(self.histories.get(&copy.volume.id())).is_some_and(|it| it.forked)
+                    && !self
+                        .histories
+                        .get(&copy.volume.id())
+                        .is_some_and(|it| it.forked)
                 {
                     return Err(format!(
                         "the copies of volume {name} on h{other} and h{} both accept writes",

@@ -71,12 +71,16 @@ pub struct Contents {
 impl Contents {
     /// Returns the volume of this name.
     pub fn copy(&mut self, name: &str) -> Result<&mut SimCopy, String> {
-        (self.copies.get_mut(name)).ok_or_else(|| format!("no such volume: {name}"))
+        self.copies
+            .get_mut(name)
+            .ok_or_else(|| format!("no such volume: {name}"))
     }
 
     /// Returns the staged copy of this name.
     pub fn staged_copy(&mut self, name: &str) -> Result<&mut SimCopy, String> {
-        (self.staged.get_mut(name)).ok_or_else(|| format!("no such staged volume: {name}"))
+        self.staged
+            .get_mut(name)
+            .ok_or_else(|| format!("no such staged volume: {name}"))
     }
 
     fn users_of<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a String> {
@@ -181,12 +185,15 @@ impl SimVolumes {
     }
 
     fn container(&self, task: &str) -> Option<ContainerState> {
-        (self.runtime).look(|state| Some(state.containers.get(task)?.state.clone()))
+        self.runtime
+            .look(|state| Some(state.containers.get(task)?.state.clone()))
     }
 
     /// Releases the volumes of tasks that have no container, as a starting process does.
     pub fn reopen(&self) {
-        (self.contents().users).retain(|task, _| self.container(task).is_some());
+        self.contents()
+            .users
+            .retain(|task, _| self.container(task).is_some());
     }
 
     /// Ends the reservations and moves of the cluster that the node has left.
@@ -356,7 +363,11 @@ impl TaskVolumes for SimVolumes {
 impl VolumeCopies for SimVolumes {
     fn volumes(&self) -> Vec<Volume> {
         let contents = self.contents();
-        (contents.copies.values().map(|copy| copy.volume.clone())).collect()
+        contents
+            .copies
+            .values()
+            .map(|copy| copy.volume.clone())
+            .collect()
     }
 
     fn report(&self) -> VolumeReport {
@@ -405,7 +416,11 @@ impl VolumeCopies for SimVolumes {
         self.change(|contents| {
             let volume = &contents.copy(name)?.volume;
             let found = (volume.id(), volume.generation);
-            if (assignment.subject.as_ref()).is_some_and(|subject| *subject != found) {
+            if assignment
+                .subject
+                .as_ref()
+                .is_some_and(|subject| *subject != found)
+            {
                 return Ok(());
             }
             if assignment.role == VolumeRole::Frozen
@@ -442,7 +457,11 @@ impl VolumeCopies for SimVolumes {
 
     fn staged(&self) -> Vec<Staged> {
         let contents = self.contents();
-        (contents.staged.values().map(|copy| staged(&copy.volume))).collect()
+        contents
+            .staged
+            .values()
+            .map(|copy| staged(&copy.volume))
+            .collect()
     }
 
     async fn promote(&self, name: &str) -> Result<(), String> {
@@ -467,8 +486,9 @@ impl VolumeCopies for SimVolumes {
     async fn promote_copies(&self, copies: &[PromotedCopy]) -> Result<(), String> {
         self.change(|contents| {
             let revived = copies.iter().filter(|it| !it.local_name.is_empty());
-            if let Some(name) =
-                (revived.map(|it| &it.name)).find(|it| contents.staged.contains_key(*it))
+            if let Some(name) = revived
+                .map(|it| &it.name)
+                .find(|it| contents.staged.contains_key(*it))
             {
                 return Err(format!("this node is receiving volume {name}"));
             }
@@ -477,7 +497,9 @@ impl VolumeCopies for SimVolumes {
             let plan = records::plan_promotions(copies, &volumes, &standbys, is_used);
             for promotion in plan.map_err(|refusal| refusal.to_string())? {
                 let data = match &promotion.source {
-                    Source::Standby(_) => (contents.standbys.remove(&promotion.volume_id))
+                    Source::Standby(_) => contents
+                        .standbys
+                        .remove(&promotion.volume_id)
                         .and_then(|it| Some(it.complete()?.1.clone())),
                     Source::Volume(it) => contents.copies.remove(&it.name).map(|it| it.records),
                 };

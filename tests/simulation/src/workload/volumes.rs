@@ -231,7 +231,11 @@ impl Client {
     /// on its own, and its task then waits for the user.
     async fn reunite(&mut self, state: &State) {
         let (service, _, names) = DB;
-        let bound = |name| (state.volumes_named(name)).find(|one| one.is_bound_to(service, 1));
+        let bound = |name| {
+            state
+                .volumes_named(name)
+                .find(|one| one.is_bound_to(service, 1))
+        };
         let (Some(data), Some(log)) = (bound(names[0]), bound(names[1])) else {
             return;
         };
@@ -239,7 +243,10 @@ impl Client {
         if data.node_id == log.node_id || is_moving(data) || is_moving(log) {
             return;
         }
-        if (state.volumes_named(log.name())).any(|other| other.node_id == data.node_id) {
+        if state
+            .volumes_named(log.name())
+            .any(|other| other.node_id == data.node_id)
+        {
             self.forget(log).await;
         } else {
             self.move_to(log, data.node_id.clone()).await;

@@ -170,7 +170,10 @@ fn diagnosis(world: &World) -> String {
             echo \"--- $command\"; timeout 10 swarm $command | tail -n 60
         done";
     let mut text = format!("\n--- stack deploy\n{}\n", tail(&world.path(OUTPUT), 60));
-    text += &(world.cluster.host_sh(CONSOLE, script)).unwrap_or_else(|error| format!("{error:#}"));
+    text += &world
+        .cluster
+        .host_sh(CONSOLE, script)
+        .unwrap_or_else(|error| format!("{error:#}"));
     for host in HOSTS {
         let lines = tail(&host_dir(host).join("swarmd.log"), 30);
         text += &format!("--- swarmd of {host}\n{lines}\n");

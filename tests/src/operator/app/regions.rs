@@ -81,8 +81,12 @@ fn push_image(world: &mut World, _: &mut StdRng) -> Result<Allowed> {
 
 /// Moves a member of etcd, to a home if one has none. The other members go on serving.
 fn move_volume(world: &mut World, _: &mut StdRng) -> Result<Allowed> {
-    let has_member =
-        |host: &str| (world.containers.iter()).any(|it| it.service == Etcd && it.host == host);
+    let has_member = |host: &str| {
+        world
+            .containers
+            .iter()
+            .any(|it| it.service == Etcd && it.host == host)
+    };
     let target = world.hosts.iter().rfind(|host| !has_member(host));
     let (source, target) = (world.container(Etcd)?.host, target.context("a free host")?);
     world.swarm(format_args!("volume move --from {source} {Etcd}1 {target}"))?;

@@ -75,7 +75,8 @@ impl Allowed {
     }
 
     pub(super) fn judge_requests(&self, requests: &[Request]) -> Result<()> {
-        let failed: Vec<String> = (requests.iter())
+        let failed: Vec<String> = requests
+            .iter()
             .filter(|request| !self.failing.contains(&request.client.store))
             .filter(|request| !self.off.contains(&request.client.host.as_str()))
             .filter_map(|request| {
@@ -170,7 +171,8 @@ pub(super) fn judge_status(requests: &[Request], reports: &[(Instant, Value)]) -
         // The status is unknown while the manager does not respond.
         for period in healthy.flat_map(|run| run.chunk_by(|a, b| b.0 - a.0 < INTERVAL * 3)) {
             let (from, (to, report)) = (period[0].0, &period[period.len() - 1]);
-            let mut failed = (requests.iter())
+            let mut failed = requests
+                .iter()
                 .filter(|request| request.client.store == store && request.result.is_err())
                 .filter(|request| from <= request.started() && request.ended <= *to);
             if let (Some(first), Some(last)) = (failed.next(), failed.next_back())

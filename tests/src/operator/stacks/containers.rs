@@ -13,7 +13,9 @@ pub(super) fn restart(world: &World, rng: &mut StdRng) -> Result<()> {
     let slot = world.slot(rng, |_| true)?;
     let verb = if rng.random() { "restart" } else { "rm -fv" };
     let container = format!("$({DOCKER} ps -qf name={})", slot.task);
-    (world.sh(slot.host, &format!("{DOCKER} {verb} {container}"))).map(drop)
+    world
+        .sh(slot.host, &format!("{DOCKER} {verb} {container}"))
+        .map(drop)
 }
 
 /// Removes the containers of ended tasks with their volumes, and then the unused images.

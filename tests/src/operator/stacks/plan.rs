@@ -78,7 +78,9 @@ impl FromStr for Step {
 
 fn named(name: &str) -> Result<&'static Kind> {
     let all = || Vec::from_iter(KINDS.iter().map(|it| it.name)).join(", ");
-    (KINDS.iter().find(|it| it.name == name))
+    KINDS
+        .iter()
+        .find(|it| it.name == name)
         .with_context(|| format!("unknown kind {name:?}; choose from: {}", all()))
 }
 

@@ -273,12 +273,12 @@ fn check_version(world: &World) -> Result<()> {
 fn settle(world: &World) -> Result<Vec<Reading>> {
     let marks = world.ledger.marks();
     let is_new = |file: &str, line: &str| {
-        (world
+        world
             .ledger
             .lines(file)
             .iter()
-            .skip(marks.get(file).copied().unwrap_or(0)))
-        .any(|it| it.starts_with(line))
+            .skip(marks.get(file).copied().unwrap_or(0))
+            .any(|it| it.starts_with(line))
     };
     wait_until(WAIT_TIMEOUT * 2, "every slot writes", || {
         advice::choose_copies(world)?;

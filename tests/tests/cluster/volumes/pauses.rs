@@ -61,7 +61,9 @@ fn finish_backup(cluster: &Cluster, dir: &str) -> Result<String> {
 }
 
 fn wait_no_copy(cluster: &Cluster) -> Result<()> {
-    (cluster.wait_script("h1", &format!("! ls -d {COPIES}"))).map(drop)
+    cluster
+        .wait_script("h1", &format!("! ls -d {COPIES}"))
+        .map(drop)
 }
 
 /// Checks that `dir/file` has the noise, and all logs as they were at one instant.

@@ -98,10 +98,12 @@ pub(super) async fn call<T: DeserializeOwned>(
         method,
         reason,
     };
-    let stream = (UnixStream::connect(socket).await).map_err(|error| PluginError::Down {
-        plugin: plugin.to_owned(),
-        reason: format!("{}: {error}", socket.display()),
-    })?;
+    let stream = UnixStream::connect(socket)
+        .await
+        .map_err(|error| PluginError::Down {
+            plugin: plugin.to_owned(),
+            reason: format!("{}: {error}", socket.display()),
+        })?;
     let exchanged = tokio::time::timeout(timeout, exchange(stream, method, request)).await;
     let exchanged = exchanged.map_err(|_| invalid(format!("timed out after {timeout:?}")))?;
     let (status, body) = exchanged.map_err(|error| invalid(error.to_string()))?;

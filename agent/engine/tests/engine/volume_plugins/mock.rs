@@ -71,7 +71,8 @@ impl Mock {
         let method = request.uri().path().rsplit('.').next().unwrap().to_owned();
         let body = request.into_body().collect().await.unwrap().to_bytes();
         let request: Value = serde_json::from_slice(&body).unwrap();
-        (self.state).send_modify(|state| state.requests.push(method.clone()));
+        self.state
+            .send_modify(|state| state.requests.push(method.clone()));
         self.until(|state| state.hanging != method).await;
         let mut body = String::new();
         self.state.send_modify(|state| {

@@ -278,7 +278,8 @@ impl Unpacker<'_> {
                 let text = "a sparse file has data beyond its declared size";
                 return Err(damaged(io::Error::other(text)));
             }
-            (self.space.take(to, piece.length as u64))
+            self.space
+                .take(to, piece.length as u64)
                 .and_then(|()| to.write_all_at(&buffer[..piece.length], piece.offset))
                 .map_err(|err| write_error(path, err))?;
         }

@@ -86,7 +86,9 @@ impl Peers {
             send(outbox, remote.endpoint, initiation);
             self.peers.insert(self.last_number, (remote, session));
         }
-        self.numbers = (self.peers.iter())
+        self.numbers = self
+            .peers
+            .iter()
             .map(|(number, (remote, _))| (remote.addr.into(), *number))
             .collect();
     }
@@ -138,7 +140,8 @@ impl Peers {
         from: SocketAddr,
         outbox: &mut Outbox,
     ) -> Option<&mut [u8]> {
-        let message = (self.limiter)
+        let message = self
+            .limiter
             .verify_packet(Some(from.ip()), datagram, &mut self.scratch)
             .map_err(|cookie| send(outbox, Some(from), cookie))
             .ok()?;

@@ -60,7 +60,11 @@ impl HttpClient {
     /// may have caused `error`.
     pub fn explain(&self, error: &reqwest::Error, reason: String) -> String {
         let is_tls = error.url().is_none_or(|url| url.scheme() == "https");
-        let lacks_roots = (self.built.lock().as_ref()).is_some_and(|built| !built.has_roots);
+        let lacks_roots = self
+            .built
+            .lock()
+            .as_ref()
+            .is_some_and(|built| !built.has_roots);
         if is_tls && lacks_roots {
             format!("{reason} ({NO_ROOTS})")
         } else {

@@ -56,7 +56,8 @@ impl Collector {
         }]});
         let url = format!("{}/v1/logs", self.to.endpoint);
         let client = CLIENT.get().map_err(SendError::Unavailable)?;
-        let mut request = (client.post(&url))
+        let mut request = client
+            .post(&url)
             .header("Content-Type", "application/json")
             .body(body.to_string());
         for (name, value) in &self.to.headers {
@@ -71,7 +72,9 @@ impl Collector {
         };
         let response = request.send().await.map_err(unavailable)?;
         let status = response.status();
-        let delay = (response.headers().get(RETRY_AFTER))
+        let delay = response
+            .headers()
+            .get(RETRY_AFTER)
             .and_then(|value| retry_after(value.to_str().ok()?, Timestamp::now()));
         let body = read_body(response).await;
         if status.is_success() {

@@ -161,9 +161,12 @@ impl Abi {
     fn recent(&self, name: &str) -> Option<u32> {
         let base = if self.arch == ScmpArch::X32 { X32 } else { 0 };
         let common = RECENT.into_iter().zip(base + FIRST_RECENT..);
-        let specific = (RECENT_SPECIFIC.into_iter())
+        let specific = RECENT_SPECIFIC
+            .into_iter()
             .filter_map(|(arch, name, number)| (arch == self.arch).then_some((name, number)));
-        (common.chain(specific)).find_map(|(known, number)| (known == name).then_some(number))
+        common
+            .chain(specific)
+            .find_map(|(known, number)| (known == name).then_some(number))
     }
 }
 

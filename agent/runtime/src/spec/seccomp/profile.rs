@@ -84,7 +84,10 @@ impl Condition {
         let arches = self.arches.as_deref().unwrap_or_default();
         caps.iter().any(|cap| env.capabilities.contains(cap))
             || arches.iter().any(|arch| arch == env.architecture)
-            || (self.min_kernel.as_deref()).is_some_and(|least| env.kernel >= version(least))
+            || self
+                .min_kernel
+                .as_deref()
+                .is_some_and(|least| env.kernel >= version(least))
     }
 }
 
@@ -122,7 +125,10 @@ pub(crate) fn parse(
     let entries = profile.syscalls.unwrap_or_default().into_iter();
     let entries = entries.filter(|entry| {
         entry.includes.as_ref().is_none_or(|only| only.holds(&env))
-            && !(entry.excludes.as_ref()).is_some_and(|never| never.touches(&env))
+            && !entry
+                .excludes
+                .as_ref()
+                .is_some_and(|never| never.touches(&env))
     });
     let rule = |entry: Entry| {
         let names = entry.names.into_iter().flatten().chain(entry.name);

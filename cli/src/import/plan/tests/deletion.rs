@@ -57,7 +57,11 @@ fn a_container_or_a_volume_here_that_uses_dockers_directory_keeps_it_needed() {
     survey.containers = parse(json!([{"Names": ["/a"], "Mounts": [{"Source": path}]},
         {"Names": ["/b"], "Mounts": [{"Source": "/srv"}]}]));
     let mut volume = record("data", "n1", None);
-    (volume.details.get_or_insert_default().options).insert("device".into(), path.into());
+    volume
+        .details
+        .get_or_insert_default()
+        .options
+        .insert("device".into(), path.into());
     swarm.here.volumes.push(volume);
     let needed = Vec::from_iter(remains::now(&swarm, &survey).needed);
     assert_eq!(needed.len(), 2, "{needed:?}");

@@ -13,7 +13,8 @@ use swarm_store::State;
 pub(super) fn keep_clear(network: &mut NetworkSpec, services: &[ServiceSpec]) -> Vec<String> {
     let name = network.name().to_owned();
     let tasks = services.iter().flat_map(|spec| &spec.task);
-    let statics: Vec<IpAddr> = (tasks.flat_map(|task| &task.networks))
+    let statics: Vec<IpAddr> = tasks
+        .flat_map(|task| &task.networks)
         .filter(|attachment| attachment.target == name)
         .flat_map(|attachment| attachment.slot_addresses())
         .filter_map(|(_, address)| address.parse().ok())
@@ -59,7 +60,8 @@ pub(super) fn drop_unavailable(state: &State, id: &str, spec: &mut ServiceSpec) 
         let Some(network) = state.network_by_name(&attachment.target) else {
             continue;
         };
-        let unavailable = (attachment.slot_addresses())
+        let unavailable = attachment
+            .slot_addresses()
             .find(|(slot, address)| !state.can_hold_address(&network.id, address, (id, *slot)));
         if let Some((_, address)) = unavailable {
             warnings.push(format!(

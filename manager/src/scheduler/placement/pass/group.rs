@@ -309,7 +309,8 @@ impl Group<'_> {
 
     /// Returns the node of each slot that has an assigned, live task.
     fn current_nodes(&mut self) -> HashMap<u64, u32> {
-        (self.state.tasks_of_service(&self.key.0))
+        self.state
+            .tasks_of_service(&self.key.0)
             .filter(|task| is_live(task) && task.state() >= TaskState::Assigned)
             .map(|task| (task.slot, self.scheduler.index(&task.node_id)))
             .collect()
@@ -349,7 +350,9 @@ impl Group<'_> {
         if tasks.is_empty() {
             return tasks;
         }
-        let chosen = (self.scheduler).choose(&self.key.0, &self.needs, tasks.len(), self.now);
+        let chosen = self
+            .scheduler
+            .choose(&self.key.0, &self.needs, tasks.len(), self.now);
         let rest = tasks.split_off(chosen.len());
         for (task, node) in tasks.iter().zip(chosen) {
             self.assign(task, node);
@@ -369,7 +372,8 @@ impl Group<'_> {
         {
             return self.wait_for_room(task.clone());
         }
-        (self.scheduler).assign(self.key, &self.needs, self.state, task, node, self.pass);
+        self.scheduler
+            .assign(self.key, &self.needs, self.state, task, node, self.pass);
     }
 
     fn leave_pending(&mut self, task: Arc<Task>, error: Unplaced) {

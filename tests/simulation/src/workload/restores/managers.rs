@@ -61,7 +61,9 @@ impl Loss {
             lost,
             founder,
             survivors,
-            stack: (NAMES.into_iter()).find(|name| state.service_by_name(name).is_some()),
+            stack: NAMES
+                .into_iter()
+                .find(|name| state.service_by_name(name).is_some()),
             loses_backups: from_agents && rng.once_in(2),
         })
     }

@@ -72,7 +72,9 @@ mod tests {
                 ..Mount::default()
             }));
             let annotations = service.spec.as_mut().unwrap().annotations.as_mut().unwrap();
-            (annotations.labels).insert(slot_nodes::SLOT_NODES.to_owned(), nodes.to_owned());
+            annotations
+                .labels
+                .insert(slot_nodes::SLOT_NODES.to_owned(), nodes.to_owned());
         });
         world.settle();
     }

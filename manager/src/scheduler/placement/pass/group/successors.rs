@@ -34,7 +34,8 @@ impl Group<'_> {
             u32::from(is_wanted(&old)),
         );
         *self.needs.replaced.entry(home).or_default() += counted;
-        let best = (self.scheduler)
+        let best = self
+            .scheduler
             .choose(&self.key.0, &self.needs, 1, self.now)
             .pop();
         // In stop-first order the old task stops anyway, so waiting for the better node costs no replica.
