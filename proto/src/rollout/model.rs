@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::time::since_epoch;
-use crate::v1::{RestartCondition, RestartPolicy, RunState, Service, ServiceSpec, Task, TaskState};
+use crate::v1::{RestartCondition, RestartPolicy, Service, ServiceSpec, Task, TaskState};
 
 impl ServiceSpec {
     /// The counter that is raised to replace tasks without another change.
@@ -24,11 +24,7 @@ impl Service {
     /// has restored its spec. A schedule stays in force.
     #[must_use]
     pub fn is_dormant(&self) -> bool {
-        self.restored_revision != 0
-            && !is_scheduled(self)
-            && self
-                .current_run()
-                .is_none_or(|run| run.state() != RunState::Complete)
+        self.restored_revision != 0 && !is_scheduled(self)
     }
 }
 

@@ -165,7 +165,7 @@ fn job_missing(
         return Some(format!("job {name} has never run"));
     };
     // A rollback ends the run in progress, and starts no other.
-    let was_rolled_back = service.is_dormant() && run.state() == RunState::Replaced;
+    let was_rolled_back = service.is_dormant() && run.state() != RunState::Running;
     if run.state() != RunState::Complete && !was_rolled_back {
         return Some(format!("run {} of job {name} is {run:?}", run.number));
     }

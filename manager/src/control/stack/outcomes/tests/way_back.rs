@@ -1,6 +1,6 @@
 //! Tests that every kind of rollback restores the former release, and that nothing it needs is removed.
 
-use swarm_proto::v1::{RollbackServiceRequest, UndoStackRequest};
+use swarm_proto::v1::{RollbackServiceRequest, RunState, UndoStackRequest};
 
 use super::*;
 use crate::control::{Revertible, service_rollback};
@@ -625,5 +625,31 @@ async fn a_rollback_stops_at_a_release_that_has_served_after_its_timeout() {
     assert_eq!(
         [world.running_images("web"), world.running_images("worker")],
         [["v2"]; 2]
+    );
+}
+
+#[tokio::test]
+async fn a_rollback_to_more_completions_starts_no_task_of_a_completed_job() {
+    let mut world = World::new(false);
+    let mut twice = job("v1");
+    twice.mode = Some(ServiceMode {
+        mode: Some(Mode::ReplicatedJob(ReplicatedJob {
+            total_completions: Some(2),
+            ..ReplicatedJob::default()
+        })),
+    });
+    world.deploy("x", &[twice]).await;
+    for _completion in 0..2 {
+        world.exit("migrate", TaskState::Complete);
+    }
+    world.ends(Succeeded, "").await;
+    world.release_with_migration(&[job("v2")]).await;
+    let before = world.task_count("migrate");
+    world.roll_back_stack().await.unwrap();
+    world.ends(Succeeded, "").await;
+    let run = *world.service("migrate").current_run().unwrap();
+    assert_eq!(
+        (world.task_count("migrate"), run.state()),
+        (before, RunState::Complete)
     );
 }
