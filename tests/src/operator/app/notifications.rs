@@ -56,7 +56,12 @@ pub(super) fn subscribe(world: &World) -> Result<()> {
 /// Fails unless the outage that has just ended was announced, after the first `skip` messages, and
 /// is then resolved, and nothing else was sent.
 pub(super) fn judge_outage(world: &World, skip: usize) -> Result<()> {
-    let received = || world.receiver.messages().split_off(skip);
+    let received = || {
+        let mut messages = world.receiver.messages().split_off(skip);
+        // A new webhook also learns of a deployment that has just failed. `Deployments` judges those.
+        messages.retain(|it| it["code"] != "deployment-failed");
+        messages
+    };
     ensure!(
         !received().is_empty(),
         "the outage has caused no notification"
