@@ -28,7 +28,7 @@ pub use self::specs::has_volumes;
 ///   static addresses per slot.
 /// - 7: recovery epochs, backups, root CA rotation, autolock, user roles; usage reports;
 ///   rebalancing; `--on-silence`.
-/// - 8: volume claims and restricted volumes; agents report an image's unmounted `VOLUME`.
+/// - 8: mount grants and restricted volumes; agents report an image's unmounted `VOLUME`.
 /// - 9: volumes as cluster objects; moves and backups of volumes; volume plugins.
 /// - 10: published ports that are open to IPv6 clients of IPv4-only tasks; nodes report their
 ///   gateway subnet.
@@ -124,7 +124,7 @@ const CAUSES: u32 = 13;
 /// First feature level at which managers record volumes, and agents report and move them.
 pub const VOLUMES: u32 = 9;
 
-/// First feature level at which agents check that a task may mount a volume (volume claims), and
+/// First feature level at which agents check that a task may mount a volume (mount grants), and
 /// report an image's `VOLUME` that has no mount.
 pub const OWNERSHIP: u32 = 8;
 

@@ -80,7 +80,7 @@ impl Control {
             .map_or("", |principal| &principal.author.name)
     }
 
-    /// Checks that the caller could change the service's command, and gives `service` the volume
+    /// Checks that the caller could change the service's command, and gives `service` the mount
     /// grants that such a change would record.
     fn authorize_command(&self, state: &State, service: &mut Service) -> Result<(), Status> {
         let mut change = vec![update(Service {

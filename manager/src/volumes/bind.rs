@@ -182,10 +182,10 @@ impl Bind {
 /// Whether the user who deployed the task's service may mount a volume with options or a plugin.
 fn may_mount(task: &Task, mount: &Mount, volume: &ClusterVolume) -> bool {
     let ownership = volume.details.as_ref().and_then(|it| it.ownership.as_ref());
-    let claims = task.mount_grants.iter();
-    claims
-        .filter(|claim| claim.source == mount.source)
-        .all(|claim| ownership.is_some_and(|it| it.check(&claim.limits).is_ok()))
+    let grants = task.mount_grants.iter();
+    grants
+        .filter(|grant| grant.source == mount.source)
+        .all(|grant| ownership.is_some_and(|it| it.check(&grant.limits).is_ok()))
 }
 
 /// A task that is about to mount a volume.
@@ -471,11 +471,11 @@ impl<'a> Mounting<'a> {
             .iter()
             .find(|it| !self.creates && !options::is_restored(it))?;
         let difference = options::difference(self.task, self.mount, self.node, details)?;
-        let claims = self.task.mount_grants.iter();
-        let mut own = claims.filter(|claim| claim.source == self.mount.source);
-        let may_see = own.all(|claim| {
+        let grants = self.task.mount_grants.iter();
+        let mut own = grants.filter(|grant| grant.source == self.mount.source);
+        let may_see = own.all(|grant| {
             let rights = Rights {
-                labels: claim.limits.clone(),
+                labels: grant.limits.clone(),
                 ..Rights::default()
             };
             record::is_visible(volume, &rights)

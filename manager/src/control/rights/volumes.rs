@@ -133,7 +133,7 @@ impl<'a> Volumes<'a> {
             annotations.any(|named| self.rights.cover(&named.labels))
         };
         // An admin may have removed the mount on purpose. A mount found only in earlier specs
-        // therefore counts only if the service still has an grant for it,
+        // therefore counts only if the service still has a grant for it,
         // or if the user may use the volume's name.
         let in_history = |old: &Service| {
             let has_grant = grant_of(old, volume.source).is_some();
