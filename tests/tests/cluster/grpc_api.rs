@@ -8,6 +8,8 @@ use anyhow::{Result, anyhow, ensure};
 use swarm_lab::host_dir;
 use swarm_tests::cluster::{Cluster, busybox};
 
+use crate::support::Commands as _;
+
 #[test]
 fn the_rust_example_creates_a_service_and_sees_its_task_run() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
