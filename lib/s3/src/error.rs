@@ -20,6 +20,8 @@ struct Body {
 pub(crate) enum Failure {
     /// No complete response has arrived.
     Transport(String),
+    /// No trusted CA has issued the server's certificate.
+    Untrusted(String),
     /// The server has responded with an error.
     Refused {
         status: u16,
@@ -35,7 +37,12 @@ pub(crate) enum Failure {
 impl From<reqwest::Error> for Failure {
     fn from(error: reqwest::Error) -> Self {
         // The URL has a signature, with which a reader of the log could repeat the request.
-        Self::Transport(chain(&error.without_url()))
+        let error = error.without_url();
+        if swarm_tls::cause_of(&error).is_some_and(swarm_tls::is_untrusted) {
+            Self::Untrusted(chain(&error))
+        } else {
+            Self::Transport(chain(&error))
+        }
     }
 }
 
@@ -61,7 +68,7 @@ impl Failure {
     /// Whether the same request may succeed later.
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::Transport(_) => true,
+            Self::Transport(_) | Self::Untrusted(_) => true,
             Self::Invalid(_) => false,
             Self::Refused { .. } if self.kind() == io::ErrorKind::QuotaExceeded => false,
             Self::Refused { status, code, .. } => {
@@ -109,7 +116,7 @@ impl Failure {
         } = self
         else {
             return match self {
-                Self::Transport(_) => io::ErrorKind::HostUnreachable,
+                Self::Transport(_) | Self::Untrusted(_) => io::ErrorKind::HostUnreachable,
                 _ => io::ErrorKind::Other,
             };
         };
@@ -135,9 +142,7 @@ impl Failure {
                 region,
                 ..
             } => (*status, code.as_str(), region),
-            Self::Transport(why)
-                if why.contains("UnknownIssuer") || why.contains("CaUsedAsEndEntity") =>
-            {
+            Self::Untrusted(_) => {
                 return Some(
                     "install ca-certificates, or name the server's CA with AWS_CA_BUNDLE".into(),
                 );
@@ -191,7 +196,9 @@ fn parse(body: &str) -> Option<Body> {
 impl fmt::Display for Failure {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Transport(why) => write!(formatter, "no response from the S3 server: {why}")?,
+            Self::Transport(why) | Self::Untrusted(why) => {
+                write!(formatter, "no response from the S3 server: {why}")?
+            }
             Self::Invalid(why) => {
                 write!(formatter, "the response is not one of an S3 server: {why}")?
             }
@@ -221,7 +228,7 @@ impl From<Failure> for io::Error {
 pub(crate) fn code_of(error: &io::Error) -> Option<&str> {
     match error.get_ref()?.downcast_ref()? {
         Failure::Refused { code, .. } => Some(code),
-        Failure::Transport(_) | Failure::Invalid(_) => None,
+        Failure::Transport(_) | Failure::Untrusted(_) | Failure::Invalid(_) => None,
     }
 }
 

@@ -70,6 +70,31 @@ pub fn client(trust: Option<Trust>) -> Result<ConfigBuilder<ClientConfig, WantsC
         .with_custom_certificate_verifier(Arc::new(verifier)))
 }
 
+/// Finds the TLS error among the causes of `error`.
+#[must_use]
+pub fn cause_of<'a>(mut error: &'a (dyn std::error::Error + 'static)) -> Option<&'a Error> {
+    loop {
+        if let Some(found) = error.downcast_ref() {
+            return Some(found);
+        }
+        // The `source` of an I/O error skips the error that it wraps.
+        error = match error.downcast_ref::<std::io::Error>() {
+            Some(wrapper) => wrapper.get_ref()?,
+            None => error.source()?,
+        };
+    }
+}
+
+/// Returns whether `error` says that the server's certificate has no trusted issuer. That includes a
+/// self-signed certificate that is marked as a CA, for which rustls has no variant.
+#[must_use]
+pub fn is_untrusted(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::Other(_))
+    )
+}
+
 #[derive(Debug)]
 struct Verifier {
     /// `None` for an insecure registry, which may present any certificate.
