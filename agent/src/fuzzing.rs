@@ -3,6 +3,7 @@
 //! Each function takes untrusted input and panics if an invariant is violated. `seeds` provides
 //! valid inputs. Built only with the feature `fuzzing`.
 
+use std::error::Error;
 use std::net::Ipv4Addr;
 
 use prost::Message as _;
@@ -39,32 +40,34 @@ pub fn assignments(mut data: &[u8]) {
         held = next;
     }
     check(&held);
-    assert_eq!(store::reread(&held).map(|state| state.held), Ok(held));
+    let reread = store::reread(&held).expect("a written state can be read");
+    assert_eq!(reread.held, held);
 }
 
 /// Applies a manager's messages and checks that all resulting tasks can be created.
 ///
 /// # Errors
-/// Returns the message with which the agent would reject a set, task or network.
-pub fn accept(messages: Vec<Assignments>) -> Result<(), String> {
+/// Returns the error with which the agent would reject a set, task or network.
+pub fn accept(messages: Vec<Assignments>) -> Result<(), Box<dyn Error>> {
     let mut assembler = Assembler::default();
     let mut held = AssignmentState::default();
     for message in messages {
-        let set = assembler.push(message).map_err(|error| error.to_string())?;
+        let set = assembler.push(message)?;
         if let Some(set) = set {
-            held = apply(&held, &set, &NodeId::from(NODE)).map_err(|error| error.to_string())?;
+            held = apply(&held, &set, &NodeId::from(NODE))?;
         }
     }
     for task in held.tasks.values() {
         make(task)?;
     }
-    swarm_network::fuzzing::views(held.networks.values().map(|view| &**view))
+    swarm_network::fuzzing::views(held.networks.values().map(|view| &**view))?;
+    Ok(())
 }
 
 fn check(held: &AssignmentState) {
     for task in held.tasks.values() {
-        if let Err(sentence) = make(task) {
-            assert!(!sentence.is_empty());
+        if let Err(error) = make(task) {
+            assert!(!error.to_string().is_empty());
         }
         let _ = spec::stop_grace(task);
     }
@@ -73,7 +76,7 @@ fn check(held: &AssignmentState) {
     }
 }
 
-fn make(task: &Task) -> Result<(), String> {
+fn make(task: &Task) -> Result<(), Box<dyn Error>> {
     let spec = spec::sandbox_spec(task)?;
     swarm_network::fuzzing::sandbox(&spec)?;
     let sandbox = Sandbox {
@@ -85,7 +88,7 @@ fn make(task: &Task) -> Result<(), String> {
         resolver: Default::default(),
     };
     let config = spec::container_config(task, &sandbox)?;
-    swarm_runtime::fuzzing::build(&config)
+    Ok(swarm_runtime::fuzzing::build(&config)?)
 }
 
 /// Parses store records, given as keys and values with two-byte length prefixes. Checks that any

@@ -107,7 +107,9 @@ impl ManagerLink {
 
     /// Opens a separate connection to the manager at `addr`, so that bulk data delays no request.
     pub(crate) fn connect(&self, addr: &str) -> Result<Channel, Status> {
-        self.connector.channel(addr).map_err(Status::internal)
+        self.connector
+            .channel(addr)
+            .map_err(|error| Status::internal(error.to_string()))
     }
 
     /// Sends a request over the shared connection.

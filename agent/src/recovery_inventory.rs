@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use swarm_engine::copies::{VolumeCopies, records};
-use swarm_image::{BlobSource, BlobStream};
+use swarm_image::{BlobError, BlobSource, BlobStream};
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::network::RELAY_TABLE;
 use swarm_proto::v1::{
@@ -129,8 +129,8 @@ struct NoPeers;
 
 #[async_trait::async_trait]
 impl BlobSource for NoPeers {
-    async fn open(&self, _: &str, digest: &str, _: u64) -> Result<BlobStream, String> {
-        Err(format!("this node lacks {digest}"))
+    async fn open(&self, _: &str, digest: &str, _: u64) -> Result<BlobStream, BlobError> {
+        Err(BlobError::Missing(digest.to_owned()))
     }
 }
 

@@ -30,6 +30,17 @@ pub struct Relay {
     permits: Arc<Semaphore>,
 }
 
+/// Why the node does not take a connection from a manager.
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    #[error(
+        "the node has too many relay connections from managers; retry after other Docker API requests finish"
+    )]
+    Busy,
+    #[error("the node does not serve Docker's API")]
+    NotServed,
+}
+
 impl Default for Relay {
     fn default() -> Self {
         Self::new().0
@@ -51,7 +62,7 @@ impl Relay {
         let opening = async {
             let (served, refusal) = match self.reserve() {
                 Ok(permit) => (Some(permit), String::new()),
-                Err(refusal) => (None, refusal.to_owned()),
+                Err(refusal) => (None, refusal.to_string()),
             };
             let (outbound, sent) = mpsc::channel(CHUNKS);
             let first = RelayChunk {
@@ -77,12 +88,11 @@ impl Relay {
         }
     }
 
-    fn reserve(&self) -> Result<(mpsc::OwnedPermit<Tunnel>, OwnedSemaphorePermit), &'static str> {
+    fn reserve(&self) -> Result<(mpsc::OwnedPermit<Tunnel>, OwnedSemaphorePermit), Refusal> {
         let permit = Arc::clone(&self.permits).try_acquire_owned();
-        let permit = permit
-            .map_err(|_| "the node has too many relay connections from managers; retry after other Docker API requests finish")?;
+        let permit = permit.map_err(|_| Refusal::Busy)?;
         let served = self.served.clone().try_reserve_owned();
-        let served = served.map_err(|_| "the node does not serve Docker's API")?;
+        let served = served.map_err(|_| Refusal::NotServed)?;
         Ok((served, permit))
     }
 }

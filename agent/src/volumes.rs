@@ -12,6 +12,7 @@ pub(crate) mod directories;
 mod disk_transfer;
 mod link;
 mod managers;
+mod move_error;
 pub(crate) mod mover;
 mod plan;
 mod port;

@@ -119,6 +119,7 @@ impl ImageTransfer for Service {
             data,
             ..BlobChunk::default()
         });
-        Ok(Response::new(Box::pin(chunks.map_err(Status::data_loss))))
+        let chunks = chunks.map_err(|error| Status::data_loss(error.to_string()));
+        Ok(Response::new(Box::pin(chunks)))
     }
 }

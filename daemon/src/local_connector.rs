@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use swarm_agent::session::Connector;
+use swarm_identity::AddrError;
 use swarm_identity::Identity;
 use swarm_identity::identity::trust::Distrust;
 use swarm_proto::v1::{NodeRole, SessionInfo};
@@ -41,7 +42,7 @@ impl LocalConnector {
 }
 
 impl Connector for LocalConnector {
-    fn channel(&self, addr: &str) -> Result<Channel, String> {
+    fn channel(&self, addr: &str) -> Result<Channel, AddrError> {
         Connector::channel(&self.identity, self.route(addr))
     }
 

@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use swarm_proto::v1::{PromotedCopy, SlotClaim, Volume, VolumeReport, VolumeRole};
 use tokio::sync::watch;
 
+use crate::error::ContainerError;
+
 /// The part of a copy's record that the managers decide.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Assignment {
@@ -36,7 +38,7 @@ pub struct Staged {
 
 /// This node's copies of volumes. A copy is identified by its name, which is unique on the node.
 ///
-/// Every change is on disk when its method returns. Errors are messages for users.
+/// Every change is on disk when its method returns.
 #[async_trait::async_trait]
 pub trait VolumeCopies: Send + Sync + 'static {
     /// Returns the records of all volumes whose data is present, superseded ones included.
@@ -49,18 +51,18 @@ pub trait VolumeCopies: Send + Sync + 'static {
     fn changes(&self) -> watch::Receiver<()>;
 
     /// Stops reporting these volume IDs as removed, because the managers have recorded that.
-    async fn acknowledge_removed(&self, ids: &[String]) -> Result<(), String>;
+    async fn acknowledge_removed(&self, ids: &[String]) -> Result<(), ContainerError>;
 
     /// Gives a copy a new identity and generation 0, which makes it a volume of its own. Leaves a
     /// superseded copy unchanged.
-    async fn renew_identity(&self, name: &str) -> Result<(), String>;
+    async fn renew_identity(&self, name: &str) -> Result<(), ContainerError>;
 
     /// Stores the managers' decision about a copy.
     ///
     /// # Errors
     /// [`VolumeRole::Moving`] fails while a backup or a running standalone container uses the volume,
     /// and [`VolumeRole::Frozen`] while any running container does.
-    async fn assign(&self, name: &str, assignment: Assignment) -> Result<(), String>;
+    async fn assign(&self, name: &str, assignment: Assignment) -> Result<(), ContainerError>;
 
     /// Returns the directory with the data of a copy.
     fn data_dir(&self, name: &str) -> PathBuf;
@@ -70,25 +72,25 @@ pub trait VolumeCopies: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the node has a volume of that name that is not superseded.
-    async fn stage(&self, volume: Volume) -> Result<Staged, String>;
+    async fn stage(&self, volume: Volume) -> Result<Staged, ContainerError>;
 
     /// Returns all staged copies, including those of an earlier process.
     fn staged(&self) -> Vec<Staged>;
 
     /// Turns a staged copy into an active volume. The caller has synced its data. A superseded
     /// volume of the same name is kept under another name.
-    async fn promote(&self, name: &str) -> Result<(), String>;
+    async fn promote(&self, name: &str) -> Result<(), ContainerError>;
 
     /// Makes each of these standbys or volumes an active volume with a new identity, unless that has
     /// been done. A volume that has one of the new names is kept under another.
     ///
     /// # Errors
     /// Fails, and changes nothing, if [`records::plan_promotions`] refuses.
-    async fn promote_copies(&self, copies: &[PromotedCopy]) -> Result<(), String>;
+    async fn promote_copies(&self, copies: &[PromotedCopy]) -> Result<(), ContainerError>;
 
     /// Turns a complete staged copy into a superseded one with another name, and returns that name.
-    async fn keep(&self, name: &str) -> Result<String, String>;
+    async fn keep(&self, name: &str) -> Result<String, ContainerError>;
 
     /// Deletes a staged copy.
-    async fn discard(&self, name: &str) -> Result<(), String>;
+    async fn discard(&self, name: &str) -> Result<(), ContainerError>;
 }

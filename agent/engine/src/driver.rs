@@ -104,7 +104,8 @@ impl Driver {
     /// resumes the loop, so that the container can still be started or removed.
     async fn run(mut self, mut inbox: mpsc::Receiver<PendingRequest>, mut first: Vec<Action>) {
         let mut panics = 0;
-        while let Err(reason) = caught(self.drive(&mut inbox, first)).await {
+        while let Err(panic) = caught(self.drive(&mut inbox, first)).await {
+            let reason = panic.to_string();
             tracing::error!(reason, "the container's lifecycle loop panicked");
             let Some(next) = self.fail(ContainerError::failed(reason), panics).await else {
                 return;
@@ -132,7 +133,8 @@ impl Driver {
         }
         let exit =
             stop_container(&*shared.runtime, &self.owner, STOP_GRACE, &shared.cancel).await?;
-        if let Err(reason) = caught(steps::release(&shared, &self.owner, &self.id)).await {
+        if let Err(panic) = caught(steps::release(&shared, &self.owner, &self.id)).await {
+            let reason = panic.to_string();
             tracing::error!(reason, "cannot release the container's sandbox and volumes");
         }
         clear_sandbox(self.machine.networking_mut());

@@ -172,23 +172,29 @@ pub(crate) fn not_attached(network: &str, reason: &str) -> ContainerError {
 }
 
 /// Rejects malformed addresses, with Docker's messages.
-fn check_addresses(endpoint: &ContainerEndpoint) -> Result<(), String> {
+fn check_addresses(endpoint: &ContainerEndpoint) -> Result<(), ContainerError> {
     let (ipv4, ipv6) = (&endpoint.wanted_address, &endpoint.wanted_address6);
     if !ipv4.is_empty() && ipv4.parse::<Ipv4Addr>().is_err() {
-        return Err(format!("invalid IPv4 address: {ipv4}"));
+        return Err(ContainerError::invalid(format!(
+            "invalid IPv4 address: {ipv4}"
+        )));
     }
     if !ipv6.is_empty() && ipv6.parse::<Ipv6Addr>().is_err() {
-        return Err(format!("invalid IPv6 address: {ipv6}"));
+        return Err(ContainerError::invalid(format!(
+            "invalid IPv6 address: {ipv6}"
+        )));
     }
     let mac = &endpoint.wanted_mac;
     parse_mac(mac).map(drop).map_err(|_| {
-        format!("invalid MAC address {mac}: expected a unicast address such as 02:42:ac:11:00:02")
+        ContainerError::invalid(format!(
+            "invalid MAC address {mac}: expected a unicast address such as 02:42:ac:11:00:02"
+        ))
     })
 }
 
 /// Rejects malformed addresses and driver options, and what the default bridge does not support.
 pub(crate) fn check_endpoint(endpoint: &ContainerEndpoint) -> Result<(), ContainerError> {
-    check_addresses(endpoint).map_err(ContainerError::invalid)?;
+    check_addresses(endpoint)?;
     EndpointOptions::parse(&endpoint.driver_opts)
         .map_err(|error| ContainerError::invalid(error.to_string()))?;
     let default = endpoint.network_id == bridges::DEFAULT;

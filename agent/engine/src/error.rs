@@ -1,6 +1,7 @@
 //! Errors from requests about this node's containers, volumes and networks, worded as in Docker.
 
 use swarm_proto::v1::Cause;
+use swarm_sys::panics::Panic;
 
 /// The class of an error, which determines its HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +38,12 @@ pub struct ContainerError {
 impl From<String> for ContainerError {
     fn from(message: String) -> Self {
         Self::failed(message)
+    }
+}
+
+impl From<Panic> for ContainerError {
+    fn from(panic: Panic) -> Self {
+        Self::failed(panic.to_string())
     }
 }
 

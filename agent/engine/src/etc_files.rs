@@ -8,12 +8,33 @@ use swarm_proto::extra_host;
 use swarm_proto::extra_host::Address;
 use swarm_proto::v1::ContainerSpec;
 
+use crate::error::ContainerError;
+
 /// Address of the embedded DNS server in each sandbox.
 const DNS_SERVER: &str = "127.0.0.11";
 
 /// Resolver option that looks up a name as given before appending any search domain, so that
 /// service names take precedence.
 const NDOTS_ZERO: &str = "ndots:0";
+
+/// An entry of `--add-host` that cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HostEntryError {
+    /// The entry is malformed.
+    #[error("invalid host entry {0:?}: expected \"name:address\"")]
+    Syntax(String),
+    /// The entry names `host-gateway`, and the container has no route to the host.
+    #[error(
+        "cannot resolve host entry {0:?}: all networks are internal, so the host cannot be reached from the container"
+    )]
+    NoGateway(String),
+}
+
+impl From<HostEntryError> for ContainerError {
+    fn from(error: HostEntryError) -> Self {
+        Self::invalid(error.to_string())
+    }
+}
 
 /// Renders /etc/hosts for a container. `own` lists the container's IP addresses.
 ///
@@ -24,7 +45,7 @@ pub fn etc_hosts(
     spec: &ContainerSpec,
     sandbox: &Sandbox,
     hostname: &str,
-) -> Result<String, String> {
+) -> Result<String, HostEntryError> {
     let mut text = String::from(
         "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
          fe00::\tip6-localnet\nff00::\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n",
@@ -40,9 +61,7 @@ pub fn etc_hosts(
             Address::Ip(addr) => Some(addr),
             Address::HostGateway => sandbox.host_addr.filter(|_| has_egress),
         };
-        let addr = addr.ok_or_else(|| {
-            format!("cannot resolve host entry {line:?}: all networks are internal, so the host cannot be reached from the container")
-        })?;
+        let addr = addr.ok_or_else(|| HostEntryError::NoGateway(line.clone()))?;
         let _ = writeln!(text, "{addr}\t{name}");
     }
     let mut own = own.to_vec();
@@ -60,9 +79,8 @@ pub fn etc_hosts(
 }
 
 /// Parses an `--add-host` entry.
-pub(crate) fn host_entry(line: &str) -> Result<(&str, Address), String> {
-    extra_host::parse(line)
-        .ok_or_else(|| format!("invalid host entry {line:?}: expected \"name:address\""))
+pub(crate) fn host_entry(line: &str) -> Result<(&str, Address), HostEntryError> {
+    extra_host::parse(line).ok_or_else(|| HostEntryError::Syntax(line.to_owned()))
 }
 
 /// Renders /etc/resolv.conf. The spec's settings override the host's.

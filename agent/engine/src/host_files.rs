@@ -7,7 +7,7 @@ use swarm_network::dns::resolvconf::ResolvConf;
 use swarm_proto::extra_host::Address;
 use swarm_proto::v1::ContainerSpec;
 
-use crate::etc_files::{host_entry, resolv_conf};
+use crate::etc_files::{HostEntryError, host_entry, resolv_conf};
 
 /// The path of the host's DNS settings.
 pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -45,7 +45,7 @@ impl HostFiles {
     ///
     /// # Errors
     /// Fails if an entry for /etc/hosts is invalid.
-    pub fn of(&self, spec: &ContainerSpec) -> Result<ContainerFiles, String> {
+    pub fn of(&self, spec: &ContainerSpec) -> Result<ContainerFiles, HostEntryError> {
         let hostname = match spec.hostname.as_str() {
             "" => self.hostname.clone(),
             own => own.to_owned(),

@@ -6,13 +6,18 @@ use std::sync::Arc;
 use swarm_proto::v1::{MountType, Task, Volume};
 use swarm_proto::volumes::assign_command;
 
+use crate::error::ContainerError;
 use crate::shared::{Shared, volumes_of};
 
 /// Checks that the task may mount a named volume, and updates the volume's recorded owners.
 ///
 /// # Errors
 /// Fails if the task may not mount the volume. The message includes the command that grants access.
-pub(super) async fn admit(shared: &Shared, task: &Task, volume: &Volume) -> Result<(), String> {
+pub(super) async fn admit(
+    shared: &Shared,
+    task: &Task,
+    volume: &Volume,
+) -> Result<(), ContainerError> {
     let name = &volume.name;
     for grant in task
         .mount_grants
@@ -26,16 +31,16 @@ pub(super) async fn admit(shared: &Shared, task: &Task, volume: &Volume) -> Resu
             .any(|container| volumes_of(container).any(|used| used == name));
         let checked = volume.check_grant(grant, &task.service_id, standalone);
         checked.map_err(|why| {
-            format!(
-                "permission denied: volume {name} {why}: use another name, or have an admin run {} on this node",
+            ContainerError::failed(format!(
+"permission denied: volume {name} {why}: use another name, or have an admin run {} on this node",
                 assign_command(name, &grant.limits)
-            )
+))
         })?;
     }
     let recorded = shared
         .volumes
         .set_ownership(name, |known| known.ownership_with(&[task]));
-    recorded.await.map_err(|error| error.message)
+    recorded.await
 }
 
 /// Records the owners of the volumes that tasks already mount when swarmd starts. An older swarmd

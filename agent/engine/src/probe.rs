@@ -24,6 +24,34 @@ const RESPONSE_MAX: usize = 64 << 10;
 /// Maximum time to read a response's body, which does not affect the result.
 const BODY_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// Why the check of a port has failed. It quotes no text of the response, because users who may not
+/// connect to a task can read its status.
+#[derive(Debug, thiserror::Error)]
+enum PortError {
+    #[error("cannot connect to port {port} at the container's address: {source}")]
+    Connect { port: u16, source: std::io::Error },
+    #[error(
+        "{request} returned {status}, and redirects are not followed: check a path that returns 200"
+    )]
+    Redirect { request: String, status: StatusCode },
+    #[error("{request} returned {status}")]
+    Status { request: String, status: StatusCode },
+    #[error("{request} failed: {source}")]
+    Request {
+        request: String,
+        source: RequestError,
+    },
+}
+
+/// Why an HTTP request has no response.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error(transparent)]
+    Invalid(#[from] http::Error),
+    #[error(transparent)]
+    Exchange(#[from] hyper::Error),
+}
+
 /// Runs the health checks of one container.
 #[derive(Clone, Copy)]
 pub struct Prober<'a> {
@@ -54,7 +82,7 @@ impl Prober<'_> {
         let start = SystemTime::now();
         let (exit_code, output) = match timeout(limit, self.check_port(check)).await {
             Ok(Ok(output)) => (0, output),
-            Ok(Err(output)) => (1, output),
+            Ok(Err(error)) => (1, error.to_string()),
             Err(_) => {
                 let output = format!("port {} does not respond", check.port);
                 (NO_EXIT_CODE, timeout_message(limit, &output))
@@ -68,16 +96,14 @@ impl Prober<'_> {
         }
     }
 
-    /// Returns a description of the success or the failure.
-    async fn check_port(&self, check: &PortCheck) -> Result<String, String> {
+    /// Returns a description of the success.
+    async fn check_port(&self, check: &PortCheck) -> Result<String, PortError> {
         let port = check.port;
         let stream = self
             .dataplane
             .connect(self.owner, port, Families::Both)
             .await;
-        let stream = stream.map_err(|error| {
-            format!("cannot connect to port {port} at the container's address: {error}")
-        })?;
+        let stream = stream.map_err(|source| PortError::Connect { port, source })?;
         match &check.path {
             Some(path) => check_http(stream, port, path).await,
             None => Ok(format!("port {port} accepts connections")),
@@ -85,36 +111,38 @@ impl Prober<'_> {
     }
 }
 
-/// Returns a description of the success or the failure. It quotes no text of the response, because
-/// users who may not connect to a task can read its status.
-async fn check_http(stream: Box<dyn Connection>, port: u16, path: &str) -> Result<String, String> {
+/// Returns a description of the success.
+async fn check_http(
+    stream: Box<dyn Connection>,
+    port: u16,
+    path: &str,
+) -> Result<String, PortError> {
     let request = format!("GET {path} on port {port}");
     match get(stream, port, path).await {
         Ok(status) if status.is_success() => Ok(format!("{request} returned {status}")),
-        Ok(status) if status.is_redirection() => Err(format!(
-            "{request} returned {status}, and redirects are not followed: check a path that returns 200"
-        )),
-        Ok(status) => Err(format!("{request} returned {status}")),
-        Err(error) => Err(format!("{request} failed: {error}")),
+        Ok(status) if status.is_redirection() => Err(PortError::Redirect { request, status }),
+        Ok(status) => Err(PortError::Status { request, status }),
+        Err(source) => Err(PortError::Request { request, source }),
     }
 }
 
 /// Sends one request on `stream`, and returns the status of the response.
-async fn get(stream: Box<dyn Connection>, port: u16, path: &str) -> Result<StatusCode, String> {
+async fn get(
+    stream: Box<dyn Connection>,
+    port: u16,
+    path: &str,
+) -> Result<StatusCode, RequestError> {
     let request = http::Request::get(path)
         .header(HOST, format!("localhost:{port}"))
         .header(USER_AGENT, "swarm-health-check")
         .header(ACCEPT, "*/*")
         .header(CONNECTION, "close")
-        .body(Empty::<Bytes>::new())
-        .map_err(|error| error.to_string())?;
+        .body(Empty::<Bytes>::new())?;
     let mut builder = http1::Builder::new();
     builder.max_buf_size(RESPONSE_MAX).title_case_headers(true);
-    let handshake = builder.handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = handshake.map_err(|error| error.to_string())?;
+    let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
     let response = async move {
-        let response = sender.send_request(request).await;
-        let (head, body) = response.map_err(|error| error.to_string())?.into_parts();
+        let (head, body) = sender.send_request(request).await?.into_parts();
         // Closing with unread data would put a connection reset into the application's log.
         let _ = timeout(BODY_TIMEOUT, Limited::new(body, RESPONSE_MAX).collect()).await;
         Ok(head.status)
@@ -141,7 +169,9 @@ mod tests {
             server.write_all(head.as_bytes()).await.unwrap();
             while !rest.is_empty() && server.write_all(rest.as_bytes()).await.is_ok() {}
         };
-        tokio::join!(check_http(Box::new(client), 80, "/up?a"), serve).0
+        tokio::join!(check_http(Box::new(client), 80, "/up?a"), serve)
+            .0
+            .map_err(|error| error.to_string())
     }
 
     /// kubernetes/kubernetes#73172: probes followed redirects to other hosts.

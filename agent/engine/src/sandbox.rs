@@ -251,8 +251,7 @@ pub(crate) fn container_config(
                 .map(|addr| addr.split('/').next().unwrap_or(addr).to_owned())
                 .collect();
             let of_spec = of.spec.clone().unwrap_or_default();
-            let hosts = etc_hosts(&own, &of_spec, sandbox, &full_name(of, &hostname))
-                .map_err(ContainerError::invalid)?;
+            let hosts = etc_hosts(&own, &of_spec, sandbox, &full_name(of, &hostname))?;
             let direct = if only_on_default_bridge(of) {
                 direct_dns_servers(&of_spec, &sandbox.resolver)
             } else {
@@ -262,7 +261,7 @@ pub(crate) fn container_config(
             (hostname, hosts, resolv_conf, sandbox.netns.clone())
         }
         Err(host) => {
-            let of = host.of(&spec).map_err(ContainerError::invalid)?;
+            let of = host.of(&spec)?;
             (of.hostname, of.etc_hosts, of.resolv_conf, PathBuf::new())
         }
     };

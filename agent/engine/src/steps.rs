@@ -241,7 +241,7 @@ async fn ready_mounts(
                 mount.source = path.to_string_lossy().into_owned();
                 mount.set_type(MountType::Bind);
             }
-            MountType::Bind => make_source(mount).await.map_err(ContainerError::failed)?,
+            MountType::Bind => make_source(mount).await?,
             MountType::Tmpfs => {}
         }
     }

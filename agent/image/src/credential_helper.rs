@@ -4,6 +4,7 @@
 //! A helper returns fresh credentials, whereas those stored with a service may have expired.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -14,6 +15,18 @@ use tokio::process::Command;
 
 /// Timeout for a helper. Some helpers call a network service.
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Why a helper has given no answer.
+#[derive(Debug, thiserror::Error)]
+enum HelperError {
+    #[error(transparent)]
+    Run(#[from] io::Error),
+    #[error("the credential helper timed out after {TIMEOUT:?}")]
+    TimedOut,
+    /// What the helper has reported, or why its output is malformed.
+    #[error("{0}")]
+    Response(String),
+}
 
 /// The credentials to send to a registry.
 #[derive(Default)]
@@ -46,16 +59,15 @@ impl Credentials {
             format!("docker-credential-{name}")
         };
         let response = tokio::time::timeout(TIMEOUT, run(&program, registry)).await;
-        match response
-            .unwrap_or_else(|_| Err(format!("the credential helper timed out after {TIMEOUT:?}")))
-        {
+        match response.unwrap_or(Err(HelperError::TimedOut)) {
             Ok(None) => given,
             Ok(auth) => Self {
                 auth,
                 is_from_helper: true,
                 ..given
             },
-            Err(reason) => {
+            Err(error) => {
+                let reason = error.to_string();
                 tracing::warn!(program, reason, "credential helper failed for {registry}");
                 let helper_error = format!("{program}: {reason}");
                 Self {
@@ -67,19 +79,18 @@ impl Credentials {
     }
 }
 
-async fn run(program: &str, registry: &str) -> Result<Option<RegistryAuth>, String> {
+async fn run(program: &str, registry: &str) -> Result<Option<RegistryAuth>, HelperError> {
     let mut child = Command::new(program)
         .arg("get")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true)
-        .spawn()
-        .map_err(|err| err.to_string())?;
+        .spawn()?;
     if let Some(mut stdin) = child.stdin.take() {
         // Ignore a write error, because the helper may exit without reading its input.
         let _ = stdin.write_all(server(registry).as_bytes()).await;
     }
-    let output = child.wait_with_output().await;
-    parse(&output.map_err(|err| err.to_string())?)
+    let output = child.wait_with_output().await?;
+    parse(&output).map_err(HelperError::Response)
 }

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use swarm_image_format::platform::PlatformError;
 use swarm_proto::v1::Cause;
 use swarm_space::Shortage;
 use tonic::Code;
@@ -42,6 +43,12 @@ pub enum ImageError {
         /// The cause of the failure.
         reason: String,
     },
+}
+
+impl From<PlatformError> for ImageError {
+    fn from(error: PlatformError) -> Self {
+        Self::Invalid(error.to_string())
+    }
 }
 
 impl From<ImageError> for tonic::Status {

@@ -4,12 +4,37 @@ use std::collections::BTreeSet;
 
 use crate::digest::parse_digest;
 use crate::document::{Descriptor, Document};
-use crate::error::blocking;
+use crate::error::{ImageError, blocking};
 use crate::progress::ProgressSender;
 use crate::reference::short;
 use crate::registry::{RegistryError, Repository};
 use crate::repack::Exportable;
 use crate::store::{ImageRecord, ImageStore};
+
+/// Why a push has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PushError {
+    /// Has Docker's exact wording, because client programs check for it.
+    #[error("denied: requested access to the resource is denied")]
+    Denied,
+    #[error(transparent)]
+    Registry(RegistryError),
+    #[error(transparent)]
+    Store(#[from] ImageError),
+    #[error("the image's manifest is missing")]
+    MissingManifest,
+    #[error("blob {0} is missing")]
+    MissingBlob(String),
+}
+
+impl From<RegistryError> for PushError {
+    fn from(error: RegistryError) -> Self {
+        match error {
+            RegistryError::Denied => Self::Denied,
+            error => Self::Registry(error),
+        }
+    }
+}
 
 /// The upload of one image to one repository.
 pub(crate) struct Push<'a> {
@@ -24,18 +49,21 @@ impl Push<'_> {
         &self,
         store: &ImageStore,
         record: ImageRecord,
-    ) -> Result<Exportable, String> {
+    ) -> Result<Exportable, PushError> {
         if let Some(manifest) = store.document(&record.manifest)
             && self.can_complete(store, &manifest).await?
         {
             return Ok(Exportable::stored(store, record));
         }
         let store = store.clone();
-        let rebuilt = blocking(move || Exportable::new(&store, record)).await;
-        rebuilt.map_err(|err| err.to_string())
+        Ok(blocking(move || Exportable::new(&store, record)).await?)
     }
 
-    async fn can_complete(&self, store: &ImageStore, manifest: &Document) -> Result<bool, String> {
+    async fn can_complete(
+        &self,
+        store: &ImageStore,
+        manifest: &Document,
+    ) -> Result<bool, PushError> {
         for blob in manifest.blobs() {
             if store.blob_file(&blob.digest).is_none() && !self.has_blob(blob).await? {
                 return Ok(false);
@@ -48,14 +76,14 @@ impl Push<'_> {
     ///
     /// Like Docker with the containerd store, pushes the image's index if each of its entries is in
     /// the store or in the registry, and otherwise only the image's own manifest.
-    pub async fn run(&self, image: &Exportable, tag: &str) -> Result<Descriptor, String> {
+    pub async fn run(&self, image: &Exportable, tag: &str) -> Result<Descriptor, PushError> {
         let mut documents = image.store.documents(&image.record);
         let index = documents.last().map(|root| root.digest.clone());
         let is_whole = self.has_other_entries(&documents).await?;
         if !is_whole {
             documents.retain(|document| document.digest == image.record.manifest);
         }
-        let root = documents.last().ok_or("the image's manifest is missing")?;
+        let root = documents.last().ok_or(PushError::MissingManifest)?;
         self.put_blobs(&image.store, &documents).await?;
         for document in &documents {
             let name = if document.digest == root.digest {
@@ -64,10 +92,9 @@ impl Push<'_> {
                 &document.digest
             };
             let media_type = document.descriptor().media_type;
-            let sent = self
-                .repository
-                .put_manifest(name, &media_type, &document.bytes);
-            sent.await.map_err(error_message)?;
+            self.repository
+                .put_manifest(name, &media_type, &document.bytes)
+                .await?;
         }
         if let Some(index) = index.filter(|_| !is_whole) {
             let note = format!(
@@ -79,7 +106,7 @@ impl Push<'_> {
     }
 
     /// Returns whether the registry has every index entry that is not among `documents`.
-    async fn has_other_entries(&self, documents: &[Document]) -> Result<bool, String> {
+    async fn has_other_entries(&self, documents: &[Document]) -> Result<bool, PushError> {
         let entries = documents.iter().flat_map(|index| &index.manifests);
         let mut others: BTreeSet<&String> = entries.map(|entry| &entry.digest).collect();
         for document in documents {
@@ -92,14 +119,14 @@ impl Push<'_> {
             match self.repository.manifest(digest).await {
                 Ok(_) => {}
                 Err(RegistryError::Missing) => return Ok(false),
-                Err(error) => return Err(error_message(error)),
+                Err(error) => return Err(error.into()),
             }
         }
         Ok(true)
     }
 
     /// Uploads each blob of `documents` once.
-    async fn put_blobs(&self, store: &ImageStore, documents: &[Document]) -> Result<(), String> {
+    async fn put_blobs(&self, store: &ImageStore, documents: &[Document]) -> Result<(), PushError> {
         let mut seen = BTreeSet::new();
         let mut layers: Vec<&Descriptor> = documents.iter().flat_map(|it| &it.layers).collect();
         layers.retain(|layer| seen.insert(layer.digest.clone()));
@@ -127,26 +154,16 @@ impl Push<'_> {
         Ok(())
     }
 
-    async fn has_blob(&self, blob: &Descriptor) -> Result<bool, String> {
+    async fn has_blob(&self, blob: &Descriptor) -> Result<bool, PushError> {
         if parse_digest(&blob.digest).is_none() {
             return Ok(false);
         }
-        let has = self.repository.has(&blob.digest).await;
-        has.map_err(error_message)
+        Ok(self.repository.has(&blob.digest).await?)
     }
 
-    async fn put_blob(&self, store: &ImageStore, blob: &Descriptor) -> Result<(), String> {
+    async fn put_blob(&self, store: &ImageStore, blob: &Descriptor) -> Result<(), PushError> {
         let file = store.blob_file(&blob.digest);
-        let file = file.ok_or_else(|| format!("blob {} is missing", blob.digest))?;
-        let sent = self.repository.put_blob(&blob.digest, &file).await;
-        sent.map_err(error_message)
-    }
-}
-
-fn error_message(error: RegistryError) -> String {
-    match error {
-        // Use Docker's exact wording, because client programs check for it.
-        RegistryError::Denied => "denied: requested access to the resource is denied".to_owned(),
-        error => error.to_string(),
+        let file = file.ok_or_else(|| PushError::MissingBlob(blob.digest.clone()))?;
+        Ok(self.repository.put_blob(&blob.digest, &file).await?)
     }
 }

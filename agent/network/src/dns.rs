@@ -7,6 +7,7 @@
 
 pub(super) mod answer;
 pub(super) mod client;
+mod error;
 mod forward;
 mod handover;
 mod recent_answers;
@@ -23,6 +24,8 @@ use std::path::PathBuf;
 
 use handover::Inherited;
 
+use self::error::StartError;
+
 /// Arguments of the helper.
 #[derive(Debug, PartialEq, Eq)]
 struct Args {
@@ -32,7 +35,7 @@ struct Args {
     sockets: Vec<RawFd>,
 }
 
-fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Args, String> {
+fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Args, StartError> {
     let (mut run_dir, mut resolv_conf, mut sockets) = (None, None, Vec::new());
     let mut args = args.into_iter();
     while let Some(flag) = args.next() {
@@ -42,9 +45,9 @@ fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Args, String> {
             (Some("--resolv-conf"), Some(value)) => resolv_conf = Some(value),
             (Some("--socket"), Some(value)) => {
                 let number = value.to_str().and_then(|text| text.parse().ok());
-                sockets.push(number.ok_or("names: --socket requires a file descriptor number")?);
+                sockets.push(number.ok_or(StartError::InvalidSocket)?);
             }
-            _ => return Err(format!("names: unexpected argument {flag:?}")),
+            _ => return Err(StartError::UnexpectedArgument(flag)),
         }
     }
     match (run_dir, resolv_conf) {
@@ -53,7 +56,7 @@ fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Args, String> {
             resolv_conf,
             sockets,
         }),
-        _ => Err("names: --run-dir and --resolv-conf are required (internal command)".into()),
+        _ => Err(StartError::MissingArgument),
     }
 }
 
@@ -62,15 +65,14 @@ fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Args, String> {
 ///
 /// # Errors
 /// Fails if the arguments are invalid or the control socket cannot be opened.
-pub(super) fn helper_main(args: impl IntoIterator<Item = OsString>) -> Result<(), String> {
+pub(super) fn helper_main(args: impl IntoIterator<Item = OsString>) -> Result<(), StartError> {
     let args = parse(args)?;
     // SAFETY: the agent passed these descriptors to this process, and nothing has used them yet.
     let inherited = unsafe { Inherited::from_raw_fds(&args.sockets) };
-    let inherited = inherited
-        .map_err(|error| format!("names: cannot take over the inherited DNS sockets: {error}"))?;
+    let inherited = inherited.map_err(StartError::Inherit)?;
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| format!("names: cannot start the async runtime: {error}"))?
+        .map_err(StartError::Runtime)?
         .block_on(server::run(args.run_dir, args.resolv_conf, inherited))
 }

@@ -25,6 +25,7 @@ pub use super::tunnel::fuzzing::tunnel_signal;
 pub use super::tunnel::userspace::fuzzing::tunnel_frame;
 use super::underlay::Underlay;
 use super::{NetworkView, SandboxSpec, overlay};
+use crate::NetworkError;
 
 fn network() -> NetworkRecords {
     let task = |n: u8, ready| TaskRecord {
@@ -174,17 +175,15 @@ pub fn netlink_reply(data: &[u8]) {
 ///
 /// # Errors
 /// Fails if the spec is invalid.
-pub fn sandbox(spec: &SandboxSpec) -> Result<(), String> {
-    sandbox::SandboxPlan::parse(spec, |_| false)
-        .map(drop)
-        .map_err(|error| error.to_string())
+pub fn sandbox(spec: &SandboxSpec) -> Result<(), NetworkError> {
+    sandbox::SandboxPlan::parse(spec, |_| false).map(drop)
 }
 
 /// Validates networks and plans their forwarding, balancing and DNS without touching the kernel.
 ///
 /// # Errors
 /// Fails if a network is invalid.
-pub fn views<'a>(views: impl IntoIterator<Item = &'a NetworkView>) -> Result<(), String> {
+pub fn views<'a>(views: impl IntoIterator<Item = &'a NetworkView>) -> Result<(), NetworkError> {
     let underlay = Underlay {
         link: 2,
         mesh: [9, 9, 9, 9].into(),
@@ -200,7 +199,7 @@ pub fn views<'a>(views: impl IntoIterator<Item = &'a NetworkView>) -> Result<(),
         let forwarding = overlay::Forwarding::plan(rows, underlay.addr);
         assert!(forwarding.changes(&forwarding).is_empty());
         let _ = Table::build(&client::network_records(view));
-        overlay::OverlayConfig::parse(view, underlay).map_err(|error| error.to_string())?;
+        overlay::OverlayConfig::parse(view, underlay)?;
     }
     Ok(())
 }

@@ -267,7 +267,7 @@ pub fn remove_detours(run_dir: &std::path::Path) -> io::Result<()> {
 pub fn reexec() -> Option<ExitCode> {
     let mut args = std::env::args_os().skip(1);
     let ended = match args.next()?.to_str()? {
-        "names" => dns::helper_main(args),
+        "names" => dns::helper_main(args).map_err(|error| format!("names: {error}")),
         "tunnel" => tunnel::userspace::main().map_err(|error| format!("tunnel: {error}")),
         "proxy" => proxy::server::main().map_err(|error| format!("proxy: {error}")),
         "https" => https::server::main(args.next()).map_err(|error| format!("https: {error}")),

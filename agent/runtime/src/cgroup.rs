@@ -120,8 +120,10 @@ pub(super) fn oom_killed(group: &str) -> bool {
 
 /// Limits the cgroup to `bytes` of swap in addition to its memory limit, which must already be set.
 /// Does nothing if swap accounting is disabled (`swapaccount=0`).
-pub(super) fn limit_swap(group: &str, bytes: i64) -> Result<(), String> {
-    let named = |path: &Path, err: io::Error| format!("{}: {err}", path.display());
+pub(super) fn limit_swap(group: &str, bytes: i64) -> io::Result<()> {
+    let named = |path: &Path, err: io::Error| {
+        io::Error::new(err.kind(), format!("{}: {err}", path.display()))
+    };
     for dir in directories(group).map_err(|err| named(Path::new(group), err))? {
         let (both, alone) = (
             dir.join("memory.memsw.limit_in_bytes"),

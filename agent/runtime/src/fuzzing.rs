@@ -13,6 +13,7 @@ use swarm_proto::v1::{ContainerSpec, HostOptions};
 use swarm_sys::owner::Owner;
 
 use crate::ContainerConfig;
+use crate::RuntimeError;
 use crate::logs::file;
 use crate::shim::exec;
 use crate::spec::bundle::{self, NodeFacts};
@@ -76,8 +77,8 @@ fn container(image: &ImageConfig, spec: ContainerSpec) {
 /// accept must either build or fail with a permanent error.
 ///
 /// # Errors
-/// Returns the error message if the configuration is rejected.
-pub fn build(config: &ContainerConfig) -> Result<(), String> {
+/// Fails if the configuration is rejected.
+pub fn build(config: &ContainerConfig) -> Result<(), RuntimeError> {
     let image = ImageProcess {
         cmd: vec!["sh".into()],
         ..ImageProcess::default()
@@ -94,14 +95,10 @@ pub fn build(config: &ContainerConfig) -> Result<(), String> {
         },
         architecture: "x86_64",
     };
-    match bundle::build(&image, config, &node) {
-        Ok(built) => {
-            let text = serde_json::to_string(&built.spec).expect("all paths are UTF-8");
-            serde_json::from_str::<oci_spec::runtime::Spec>(&text).expect("the runtime reads it");
-            Ok(())
-        }
-        Err(error) => Err(error.to_string()),
-    }
+    let built = bundle::build(&image, config, &node)?;
+    let text = serde_json::to_string(&built.spec).expect("all paths are UTF-8");
+    serde_json::from_str::<oci_spec::runtime::Spec>(&text).expect("the runtime reads it");
+    Ok(())
 }
 
 /// Fuzzes user lookup. The input is a user spec, `/etc/passwd` and `/etc/group`, separated by NUL
@@ -124,7 +121,7 @@ pub fn users(data: &[u8]) {
             let all = identity.groups.iter().chain([&identity.uid]);
             assert!(all.max() < Some(&u32::MAX));
         }
-        Err(message) => assert!(message.len() <= 100 + 8 * user.len(), "{message}"),
+        Err(error) => assert!(error.to_string().len() <= 100 + 8 * user.len(), "{error}"),
     }
 }
 

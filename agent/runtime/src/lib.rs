@@ -27,6 +27,7 @@ pub mod fuzzing;
 mod headroom;
 pub mod health;
 pub mod image_service;
+mod json_file;
 mod limits;
 mod logs;
 mod memory_controller;

@@ -8,6 +8,7 @@ pub(crate) mod container;
 pub(crate) mod docker_init;
 pub(crate) mod engine;
 pub(crate) mod entry;
+pub(crate) mod error;
 pub(crate) mod error_reports;
 pub(crate) mod exec;
 pub(crate) mod files;

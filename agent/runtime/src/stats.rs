@@ -230,8 +230,22 @@ fn links(text: &str) -> BTreeMap<String, LinkStats> {
     lines.filter(|(name, _)| name != "lo").collect()
 }
 
+/// Why a container's processes cannot be listed. The messages are Docker's.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PsError {
+    #[error("error running ps: {0}")]
+    Run(std::io::Error),
+    /// Has the standard error of `ps`.
+    #[error("error running ps: {0}")]
+    Failed(String),
+    #[error(transparent)]
+    Cgroup(std::io::Error),
+    #[error("Couldn't find PID field in ps output")]
+    NoPidColumn,
+}
+
 /// Runs `ps` and returns the rows for the processes in this cgroup.
-pub(super) fn processes(group: &str, arguments: &[String]) -> Result<ProcessTable, String> {
+pub(super) fn processes(group: &str, arguments: &[String]) -> Result<ProcessTable, PsError> {
     let default = ["-ef".to_owned()];
     let arguments = match arguments {
         [] => &default[..],
@@ -241,24 +255,24 @@ pub(super) fn processes(group: &str, arguments: &[String]) -> Result<ProcessTabl
         .args(arguments)
         .stdin(Stdio::null())
         .output();
-    let output = output.map_err(|err| format!("error running ps: {err}"))?;
+    let output = output.map_err(PsError::Run)?;
     if !output.status.success() {
         let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(format!("error running ps: {why}"));
+        return Err(PsError::Failed(why));
     }
-    let pids = cgroup::processes(group).map_err(|err| err.to_string())?;
+    let pids = cgroup::processes(group).map_err(PsError::Cgroup)?;
     rows(&String::from_utf8_lossy(&output.stdout), |pid| {
         pids.contains(&pid)
     })
 }
 
-fn rows(text: &str, is_ours: impl Fn(i32) -> bool) -> Result<ProcessTable, String> {
+fn rows(text: &str, is_ours: impl Fn(i32) -> bool) -> Result<ProcessTable, PsError> {
     let words =
         |line: &str| -> Vec<String> { line.split_whitespace().map(str::to_owned).collect() };
     let mut lines = text.lines();
     let titles = words(lines.next().unwrap_or_default());
     let at = titles.iter().position(|title| title == "PID");
-    let at = at.ok_or("Couldn't find PID field in ps output")?;
+    let at = at.ok_or(PsError::NoPidColumn)?;
     let mut processes = Vec::new();
     for line in lines {
         let mut row = words(line);

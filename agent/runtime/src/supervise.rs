@@ -27,6 +27,15 @@ pub async fn watch_exit(runtime: &dyn Runtime, owner: &Owner) -> Exit {
     }
 }
 
+/// Why an attempt has not stopped a container.
+#[derive(Debug, thiserror::Error)]
+enum StopError {
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+    #[error("the container is still running after SIGKILL")]
+    SurvivedKill,
+}
+
 /// Stops a container after the loop that supervises it has panicked. Returns `Some(Some(exit))`
 /// with its exit status, `Some(None)` if it never ran, or `None` if `cancel` fires first.
 pub async fn stop_container(
@@ -36,7 +45,7 @@ pub async fn stop_container(
     cancel: &CancellationToken,
 ) -> Option<Option<Exit>> {
     let stop = |attempt: u32| async move {
-        let containers = runtime.list().await.map_err(|error| error.to_string())?;
+        let containers = runtime.list().await?;
         let found = containers.into_iter().find(|found| found.owner == *owner);
         match found.map(|found| found.state) {
             None | Some(ContainerState::Created) => Ok(None),
@@ -46,9 +55,8 @@ pub async fn stop_container(
                 let grace = if attempt == 0 { grace } else { Duration::ZERO };
                 let limit = grace.saturating_add(KILL_TIMEOUT);
                 let stopped = tokio::time::timeout(limit, runtime.stop(owner, grace)).await;
-                let stopped = stopped
-                    .map_err(|_| "the container is still running after SIGKILL".to_owned())?;
-                stopped.map(Some).map_err(|error| error.to_string())
+                let exit = stopped.map_err(|_| StopError::SurvivedKill)??;
+                Ok::<_, StopError>(Some(exit))
             }
         }
     };

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use swarm_engine::tasks::spec::container_spec;
+use swarm_identity::AddrError;
 use swarm_network::failover::Transitions;
 use swarm_network::fake::FakeDataplane;
 use swarm_proto::v1::agent_message::Message as ToManager;
@@ -184,9 +185,8 @@ impl Dispatcher for Service {
 struct Plain;
 
 impl Connector for Plain {
-    fn channel(&self, addr: &str) -> Result<tonic::transport::Channel, String> {
-        let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{addr}"))
-            .map_err(|error| error.to_string())?;
+    fn channel(&self, addr: &str) -> Result<tonic::transport::Channel, AddrError> {
+        let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{addr}")).unwrap();
         Ok(endpoint.connect_lazy())
     }
 }

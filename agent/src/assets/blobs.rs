@@ -6,7 +6,7 @@ use std::task::Poll;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
-use swarm_image::{BlobSource, BlobStream};
+use swarm_image::{BlobError, BlobSource, BlobStream};
 use swarm_proto::v1::GetBlobRequest;
 use swarm_proto::v1::blob_relay_client::BlobRelayClient;
 use tonic::Status;
@@ -64,7 +64,7 @@ impl Blobs {
             idle.lock().extend(used.take());
             Poll::Ready(None)
         });
-        let chunks = chunks.map_ok(|chunk| chunk.data).map_err(|it| reason(&it));
+        let chunks = chunks.map_ok(|chunk| chunk.data).map_err(BlobError::from);
         Ok(Box::pin(chunks.chain(give_back)))
     }
 }
@@ -75,17 +75,14 @@ impl BlobSource for Blobs {
         Some(Self::through(&self.link))
     }
 
-    async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
+    async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, BlobError> {
         let request = GetBlobRequest {
             image: image.to_owned(),
             digest: digest.to_owned(),
             offset,
         };
         // A pull turns to the registry instead of waiting for a session.
-        let session = self
-            .link
-            .current()
-            .ok_or("this node is not connected to a manager")?;
+        let session = self.link.current().ok_or(BlobError::NoSession)?;
         if let Some(route) = self.own_route(&session) {
             match self.get(route, request.clone()).await {
                 Ok(chunks) => return Ok(chunks),
@@ -97,11 +94,6 @@ impl BlobSource for Blobs {
             }
         }
         let addr = session.addr.clone();
-        let chunks = self.get(Route { session, addr }, request).await;
-        chunks.map_err(|status| reason(&status))
+        Ok(self.get(Route { session, addr }, request).await?)
     }
-}
-
-fn reason(status: &Status) -> String {
-    status.message().to_owned()
 }

@@ -118,7 +118,7 @@ async fn receive(
         volumes
             .stage(volume)
             .await
-            .map_err(Status::failed_precondition)?
+            .map_err(|error| Status::failed_precondition(error.message))?
     };
     let activate = async {
         unpack(reader, staged.data).await?;
@@ -127,7 +127,7 @@ async fn receive(
         } else {
             match volumes.promote(name).await {
                 Ok(()) => Ok(staged.volume),
-                Err(error) => Err(Status::failed_precondition(error)),
+                Err(error) => Err(Status::failed_precondition(error.message)),
             }
         }
     };
@@ -135,7 +135,10 @@ async fn receive(
     if activated.is_err()
         && let Err(error) = volumes.discard(name).await
     {
-        tracing::warn!(error, "cannot delete the files of a failed restore");
+        tracing::warn!(
+            error = error.message,
+            "cannot delete the files of a failed restore"
+        );
     }
     Ok(RestoredVolume {
         id: activated?.id(),

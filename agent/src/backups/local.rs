@@ -48,7 +48,10 @@ impl LocalVolumes {
             if staged.volume.generation == 0
                 && let Err(error) = containers.discard(&staged.volume.name).await
             {
-                tracing::warn!(error, "cannot delete the files of an interrupted restore");
+                tracing::warn!(
+                    error = error.message,
+                    "cannot delete the files of an interrupted restore"
+                );
             }
         }
         Self {

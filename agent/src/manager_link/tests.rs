@@ -1,12 +1,14 @@
 use std::cell::Cell;
 use std::future::{pending, ready};
 
+use swarm_identity::AddrError;
+
 use super::*;
 
 struct Unconnected;
 
 impl Connector for Unconnected {
-    fn channel(&self, _: &str) -> Result<Channel, String> {
+    fn channel(&self, _: &str) -> Result<Channel, AddrError> {
         Ok(Channel::from_static("http://127.0.0.1:1").connect_lazy())
     }
 }

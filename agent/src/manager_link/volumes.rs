@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use swarm_engine::ContainerError;
 use swarm_engine::copies::VolumeCopies;
 use swarm_proto::v1::node_volumes_client::NodeVolumesClient;
 use swarm_proto::v1::{
@@ -69,7 +70,7 @@ impl VolumeLink {
 
     /// Gives new identities to the volumes that still have one of these IDs, except superseded
     /// copies, which rightly share their ID with the authoritative copy.
-    pub async fn renew_identities(&self, ids: &[String]) -> Result<(), String> {
+    pub async fn renew_identities(&self, ids: &[String]) -> Result<(), ContainerError> {
         if ids.is_empty() {
             return Ok(());
         }

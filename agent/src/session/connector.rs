@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use swarm_identity::AddrError;
 use swarm_identity::identity::trust;
 use swarm_identity::identity::trust::Distrust;
 use swarm_proto::v1::SessionInfo;
@@ -14,7 +15,7 @@ pub trait Connector: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if `addr` is invalid.
-    fn channel(&self, addr: &str) -> Result<Channel, String>;
+    fn channel(&self, addr: &str) -> Result<Channel, AddrError>;
 
     /// Records the current list of managers, which is used to verify later connections.
     fn learn(&self, _info: &SessionInfo) {}
@@ -31,8 +32,8 @@ pub trait Connector: Send + Sync + 'static {
 }
 
 impl Connector for Arc<swarm_identity::Identity> {
-    fn channel(&self, addr: &str) -> Result<Channel, String> {
-        swarm_identity::Identity::session_channel(self, addr).map_err(|error| error.to_string())
+    fn channel(&self, addr: &str) -> Result<Channel, AddrError> {
+        swarm_identity::Identity::session_channel(self, addr)
     }
 
     fn learn(&self, info: &SessionInfo) {

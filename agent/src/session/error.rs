@@ -12,7 +12,7 @@ pub(super) enum SessionError {
     #[error("no manager address is known: join a cluster first")]
     NoManager,
     #[error("{0}")]
-    Address(String),
+    Address(swarm_identity::AddrError),
     #[error("manager {addr} rejected the session: {status}")]
     Refused { addr: String, status: String },
     #[error(

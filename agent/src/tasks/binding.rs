@@ -139,7 +139,10 @@ impl Binding<'_> {
 
     /// Calls `BindVolume` until a manager decides. Returns `None` if the managers are too old to
     /// record volumes.
-    async fn ask(&self, request: BindVolumeRequest) -> Result<Option<BindVolumeResponse>, String> {
+    async fn ask(
+        &self,
+        request: BindVolumeRequest,
+    ) -> Result<Option<BindVolumeResponse>, ContainerError> {
         let name = &self.mount.source;
         let asking = async {
             let never = CancellationToken::new();
@@ -155,7 +158,7 @@ impl Binding<'_> {
                     Code::FailedPrecondition
                     | Code::InvalidArgument
                     | Code::PermissionDenied
-                    | Code::ResourceExhausted => return Err(status.message().to_owned()),
+                    | Code::ResourceExhausted => return Err(status.message().to_owned().into()),
                     _ => tracing::info!(volume = name, %status, "cannot bind the volume; retrying"),
                 }
                 attempt += 1;

@@ -25,6 +25,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use swarm_engine::probe::Prober;
 use swarm_engine::tasks::expanded::{Expanded, expand};
+use swarm_engine::tasks::spec::SpecError;
 use swarm_engine::tasks::view::TaskView;
 use swarm_engine::tasks::volumes::TaskVolumes;
 use swarm_network::failover::Transitions;
@@ -128,7 +129,7 @@ struct Driver {
     machine: Machine,
     wanted: watch::Receiver<Assignment>,
     /// The task with its templates expanded. Steps and the status cache use this form.
-    expanded: Result<Expanded, String>,
+    expanded: Result<Expanded, SpecError>,
     steps: FuturesUnordered<BoxFuture<'static, Done>>,
     /// Intermediate events from steps in flight.
     notes: (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>),
@@ -670,8 +671,8 @@ impl Driver {
     }
 }
 
-fn invalid(text: String) -> StepFailure {
-    StepFailure::new("invalid-config", text)
+fn invalid(reason: impl std::fmt::Display) -> StepFailure {
+    StepFailure::new("invalid-config", reason.to_string())
 }
 
 fn runtime_failure(code: &'static str, error: &RuntimeError) -> StepFailure {

@@ -38,7 +38,7 @@ pub(super) async fn drive_or_fail(
         let driven = drive(deps.clone(), machine, wanted.clone(), cancel.clone());
         let reason = match caught(driven).await {
             Ok(gone) => return gone,
-            Err(reason) => reason,
+            Err(panic) => panic.to_string(),
         };
         tracing::error!(reason, "the task's lifecycle loop panicked");
         if !pause(panics, &cancel).await {
@@ -96,10 +96,7 @@ async fn fail(
 
     let owner = &Owner::Task(id.clone());
     let exit = stop_container(&*deps.runtime, owner, stop_grace(task), cancel).await?;
-    let remove_sandbox = |_| async move {
-        let removed = deps.dataplane.remove_sandbox(owner).await;
-        removed.map_err(|error| error.to_string())
-    };
+    let remove_sandbox = |_| deps.dataplane.remove_sandbox(owner);
     retried("remove the sandbox", cancel, remove_sandbox).await?;
 
     status.set_state(TaskState::Failed);

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use swarm_engine::etc_files::{etc_hosts, resolv_conf};
-use swarm_engine::tasks::spec::{container_spec, labels};
+use swarm_engine::tasks::spec::{SpecError, container_spec, labels};
 use swarm_network::{Sandbox, SandboxAttachment, SandboxSpec};
 use swarm_proto::defaults::STOP_GRACE;
 use swarm_proto::extra_host::{self, Address};
@@ -24,17 +24,17 @@ use crate::assignments::state::AssignmentState;
 ///
 /// # Errors
 /// Fails if a network has no address or a DNS server is not an IP address.
-pub fn sandbox_spec(task: &Task) -> Result<SandboxSpec, String> {
+pub fn sandbox_spec(task: &Task) -> Result<SandboxSpec, SpecError> {
     let spec = container_spec(task)?;
     check_isolation(task)?;
     let mut attachments = Vec::new();
     let mut ingress = None;
     for attachment in &task.networks {
         let Some(addr) = attachment.addresses.first() else {
-            return Err(format!(
-                "task {} has no address on network {}",
-                task.id, attachment.network_id
-            ));
+            return Err(SpecError::NoAddress {
+                task: task.id.clone(),
+                network: attachment.network_id.clone(),
+            });
         };
         let network = NetworkId::from(&attachment.network_id);
         let place = SandboxAttachment {
@@ -51,7 +51,7 @@ pub fn sandbox_spec(task: &Task) -> Result<SandboxSpec, String> {
     for server in &spec.dns_nameservers {
         let addr: IpAddr = server
             .parse()
-            .map_err(|_| format!("DNS server {server:?} is not an IP address"))?;
+            .map_err(|_| SpecError::DnsServer(server.clone()))?;
         nameservers.push(addr);
     }
     Ok(SandboxSpec {
@@ -68,11 +68,10 @@ pub fn sandbox_spec(task: &Task) -> Result<SandboxSpec, String> {
 
 /// Refuses what would reach out of a rehearsal. The managers start no such service, but a one-off
 /// task or an earlier version may ask for it.
-fn check_isolation(task: &Task) -> Result<(), String> {
+fn check_isolation(task: &Task) -> Result<(), SpecError> {
     let spec = task.spec.as_deref().filter(|_| task.isolated);
-    spec.and_then(rehearsal::obstacle).map_or(Ok(()), |why| {
-        Err(format!("a rehearsal runs no task that {why}"))
-    })
+    spec.and_then(rehearsal::obstacle)
+        .map_or(Ok(()), |why| Err(SpecError::NotIsolated(why)))
 }
 
 /// Returns the spec of the node's own sandbox on the ingress network, as last assigned.
@@ -119,7 +118,7 @@ fn host_ports(task: &Task) -> Vec<PortConfig> {
 ///
 /// # Errors
 /// Fails if the task has no container spec or an invalid host entry.
-pub fn container_config(task: &Task, sandbox: &Sandbox) -> Result<ContainerConfig, String> {
+pub fn container_config(task: &Task, sandbox: &Sandbox) -> Result<ContainerConfig, SpecError> {
     let mut spec = container_spec(task)?.clone();
     check_isolation(task)?;
     if task.isolated {
@@ -273,7 +272,7 @@ mod tests {
             gateway_addr: None,
             ..sandbox()
         };
-        let error = container_config(&task(), &shut).unwrap_err();
+        let error = container_config(&task(), &shut).unwrap_err().to_string();
         assert!(error.contains("all networks are internal"), "{error}");
     }
 
@@ -283,9 +282,14 @@ mod tests {
         let spec = bad.spec.as_mut().unwrap().container.as_mut().unwrap();
         spec.hosts = vec!["db".to_owned()];
         spec.dns_nameservers = vec!["dns.example".to_owned()];
-        let error = container_config(&bad, &sandbox()).unwrap_err();
+        let error = container_config(&bad, &sandbox()).unwrap_err().to_string();
         assert!(error.contains("\"db\""), "{error}");
-        assert!(sandbox_spec(&bad).unwrap_err().contains("dns.example"));
+        assert!(
+            sandbox_spec(&bad)
+                .unwrap_err()
+                .to_string()
+                .contains("dns.example")
+        );
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use swarm_engine::ContainerError;
 use swarm_engine::copies::VolumeCopies;
 use swarm_identity::Identity;
 use swarm_proto::v1::move_update::Update;
@@ -59,7 +60,7 @@ pub(super) struct MoveState {
     /// This node's copies of those volumes, except superseded ones.
     pub copies: Vec<Volume>,
     /// Why one of the copies could not be given its role.
-    pub refusal: Option<String>,
+    pub refusal: Option<ContainerError>,
     pub images: Vec<AssignedImage>,
 }
 

@@ -33,12 +33,12 @@ pub struct DiskTransfer;
 
 #[async_trait::async_trait]
 impl Transfer for DiskTransfer {
-    async fn measure(&self, data: &Path) -> Result<u64, String> {
+    async fn measure(&self, data: &Path) -> Result<u64, TransferError> {
         let data = data.to_owned();
         on_thread(move |_| measure(&data)).await
     }
 
-    async fn capacity(&self, staged: &Staged) -> Result<Capacity, String> {
+    async fn capacity(&self, staged: &Staged) -> Result<Capacity, TransferError> {
         exclusively(staged, |staged, _| {
             Ok(Capacity {
                 used: measure(&staged.data)?,
@@ -84,7 +84,7 @@ impl Transfer for DiskTransfer {
         &self,
         staged: &Staged,
         receipt: &TransferReceipt,
-    ) -> Result<(), String> {
+    ) -> Result<(), TransferError> {
         let bytes = receipt.encode_to_vec();
         exclusively(staged, move |staged, thread| {
             let path = staged.scratch.join(RECEIPT);
@@ -99,7 +99,7 @@ impl Transfer for DiskTransfer {
         .await
     }
 
-    async fn receipt(&self, staged: &Staged) -> Result<Option<TransferReceipt>, String> {
+    async fn receipt(&self, staged: &Staged) -> Result<Option<TransferReceipt>, TransferError> {
         exclusively(staged, |staged, _| {
             let path = staged.scratch.join(RECEIPT);
             match std::fs::read(&path) {
@@ -128,8 +128,12 @@ pub(super) async fn send_copy(
 }
 
 /// Makes the tree `to` equal to the received tree `from`, on disk.
-pub(super) async fn mirror(from: &Staged, to: Staged, control: Arc<Control>) -> Result<(), String> {
-    let mirrored = exclusively(from, move |from, _| {
+pub(super) async fn mirror(
+    from: &Staged,
+    to: Staged,
+    control: Arc<Control>,
+) -> Result<(), TransferError> {
+    exclusively(from, move |from, _| {
         let lifetime = Lifetime::Durable;
         swarm_transfer::compact(&from.data, &from.scratch.join(WORK), lifetime)?;
         if !swarm_transfer::can_clone(&from.scratch, &from.scratch) {
@@ -154,9 +158,9 @@ pub(super) async fn mirror(from: &Staged, to: Staged, control: Arc<Control>) -> 
         }
         swarm_transfer::clone_tree(&from.data, &to.data, &to.scratch, &control)?;
         let synced = File::open(&to.data).and_then(|root| Ok(nix::unistd::syncfs(root)?));
-        synced.map_err(|error| TransferError::from(failed(&to.data, error)))
-    });
-    mirrored.await.map_err(|error| error.to_string())
+        synced.map_err(|error| failed(&to.data, error))
+    })
+    .await
 }
 
 impl From<swarm_transfer::Error> for TransferError {
@@ -169,8 +173,9 @@ impl From<swarm_transfer::Error> for TransferError {
     }
 }
 
-fn measure(data: &Path) -> Result<u64, String> {
-    let usage = swarm_transfer::measure(data).map_err(|error| error.to_string())?;
+fn measure(data: &Path) -> Result<u64, TransferError> {
+    let usage = swarm_transfer::measure(data);
+    let usage = usage.map_err(|error| TransferError::Failed(error.to_string()))?;
     Ok(usage.bytes)
 }
 
@@ -181,8 +186,8 @@ fn delete_receipt(scratch: &Path) -> io::Result<()> {
     }
 }
 
-fn failed(path: &Path, error: impl std::fmt::Display) -> String {
-    format!("{}: {error}", path.display())
+fn failed(path: &Path, error: impl std::fmt::Display) -> TransferError {
+    TransferError::Failed(format!("{}: {error}", path.display()))
 }
 
 /// A blocking thread's access to the runtime.
@@ -245,12 +250,11 @@ impl Write for Blocking<WriteHalf<BoxStream>> {
     }
 }
 
-async fn on_thread<T, E>(
-    work: impl FnOnce(&Thread) -> Result<T, E> + Send + 'static,
-) -> Result<T, E>
+async fn on_thread<T>(
+    work: impl FnOnce(&Thread) -> Result<T, TransferError> + Send + 'static,
+) -> Result<T, TransferError>
 where
     T: Send + 'static,
-    E: From<String> + Send + 'static,
 {
     let thread = Thread {
         runtime: Handle::current(),
@@ -258,17 +262,16 @@ where
     };
     let _abandon = thread.abandoned.clone().drop_guard();
     let done = tokio::task::spawn_blocking(move || work(&thread)).await;
-    done.map_err(|error| format!("internal error in swarmd: {error}"))?
+    done.map_err(|error| TransferError::Failed(format!("internal error in swarmd: {error}")))?
 }
 
 /// Runs `work` on a thread that holds a lock on the copy's scratch directory.
-async fn exclusively<T, E>(
+async fn exclusively<T>(
     staged: &Staged,
-    work: impl FnOnce(&Staged, &Thread) -> Result<T, E> + Send + 'static,
-) -> Result<T, E>
+    work: impl FnOnce(&Staged, &Thread) -> Result<T, TransferError> + Send + 'static,
+) -> Result<T, TransferError>
 where
     T: Send + 'static,
-    E: From<String> + Send + 'static,
 {
     let staged = staged.clone();
     on_thread(move |thread| {
@@ -278,7 +281,9 @@ where
             .map_err(|(_, error)| failed(scratch, error))?;
         // Later work may have taken the lock first, and this work must not undo it.
         if thread.abandoned.is_cancelled() {
-            return Err("the transfer was cancelled".to_owned().into());
+            return Err(TransferError::Failed(
+                "the transfer was cancelled".to_owned(),
+            ));
         }
         work(&staged, thread)
     })

@@ -9,6 +9,8 @@ use swarm_proto::v1::{
 };
 use swarm_proto::volume_record::{RECOVERY, is_built_in};
 
+use super::move_error::MoveError;
+
 /// Number of moves that a node starts at once, as source or target.
 const MOVES_MAX: usize = 4;
 
@@ -185,18 +187,14 @@ pub(super) fn staged_record(
     offered: &Volume,
     moved: &MovedVolume,
     record: &AssignedVolume,
-) -> Result<Volume, String> {
+) -> Result<Volume, MoveError> {
     let name = &moved.name;
     if offered.name != *name || offered.id() != moved.id || offered.generation != record.generation
     {
-        return Err(format!(
-            "the source's volume {name} is not the copy that the cluster has recorded"
-        ));
+        return Err(MoveError::OtherCopy(name.clone()));
     }
     if offered.anonymous || !is_built_in(&offered.driver) || !offered.options.is_empty() {
-        return Err(format!(
-            "volume {name} cannot be moved: only named volumes of the local driver without options can"
-        ));
+        return Err(MoveError::Immovable(name.clone()));
     }
     Ok(Volume {
         name: name.clone(),
@@ -494,12 +492,12 @@ mod tests {
         };
         let staged = staged_record(&offered, &moved(), &record("source", 1));
         assert_eq!(
-            staged,
-            Ok(Volume {
+            staged.unwrap(),
+            Volume {
                 generation: 2,
                 standby_serial: 4,
                 ..offered
-            })
+            }
         );
     }
 }

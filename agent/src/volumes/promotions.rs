@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use swarm_engine::ContainerError;
 use swarm_proto::v1::{AssignedPromotion, FailRestoreRequest};
-use swarm_sys::panics::caught;
+use swarm_sys::panics::try_caught;
 use tokio::sync::{Notify, watch};
 
 use super::attempt::Node;
@@ -29,7 +30,9 @@ pub(super) async fn run(
             continue;
         };
         begun.insert(id.clone());
-        let Err(message) = caught(node.copies.promote_copies(&copies)).await.flatten() else {
+        let Err(ContainerError { message, .. }) =
+            try_caught(node.copies.promote_copies(&copies)).await
+        else {
             promoted.notify_one();
             continue;
         };

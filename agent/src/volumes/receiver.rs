@@ -14,8 +14,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::attempt::Attempt;
+use super::move_error::{MoveError, Retries};
 use super::plan::staged_record;
-use super::transfer::{Mode, Pass, Retries, TransferError};
+use super::transfer::{Mode, Pass, TransferError};
 use super::wire;
 
 /// Pause between two rounds while a move awaits its turn.
@@ -55,7 +56,7 @@ impl<'a> Receiver<'a> {
     pub async fn run(
         mut self,
         mut connections: mpsc::Receiver<BoxStream>,
-    ) -> Result<Vec<Staged>, String> {
+    ) -> Result<Vec<Staged>, MoveError> {
         let mut retries = Retries::default();
         let mut next = connections.recv().await;
         while let Some(peer) = next {
@@ -63,18 +64,19 @@ impl<'a> Receiver<'a> {
                 next = connections.recv() => next,
                 received = self.receive(peer) => match received {
                     Ok(()) => return Ok(self.staged),
+                    Err(error) if !retries.allow(&error) => return Err(error),
                     Err(error) => {
-                        let error = retries.allow(error)?;
+                        let error = error.to_string();
                         tracing::info!(error, "waiting for the source to connect again");
                         connections.recv().await
                     }
                 },
             };
         }
-        Err("the target has stopped accepting the source".to_owned())
+        Err(MoveError::NotAccepting)
     }
 
-    async fn receive(&mut self, mut peer: BoxStream) -> Result<(), TransferError> {
+    async fn receive(&mut self, mut peer: BoxStream) -> Result<(), MoveError> {
         let attempt = self.attempt;
         self.accept_offer(&mut peer).await?;
         if !attempt.stops_tasks() {
@@ -104,7 +106,7 @@ impl<'a> Receiver<'a> {
     }
 
     /// Reads an offer, and stages its volumes unless their records are unchanged.
-    async fn accept_offer(&mut self, peer: &mut BoxStream) -> Result<(), TransferError> {
+    async fn accept_offer(&mut self, peer: &mut BoxStream) -> Result<(), MoveError> {
         let offer: TransferOffer = wire::read(peer).await.map_err(TransferError::connection)?;
         if self.staged.is_empty() || offer.volumes != self.offer.volumes {
             let records = self.records(&offer)?;
@@ -119,7 +121,7 @@ impl<'a> Receiver<'a> {
         Ok(())
     }
 
-    fn records(&self, offer: &TransferOffer) -> Result<Vec<Volume>, String> {
+    fn records(&self, offer: &TransferOffer) -> Result<Vec<Volume>, MoveError> {
         let state = self.attempt.state.borrow();
         let volumes = self.attempt.moving.volumes.iter().enumerate();
         let records = volumes.map(|(at, moved)| {
@@ -128,13 +130,13 @@ impl<'a> Receiver<'a> {
                 .volumes
                 .get(at)
                 .zip(record)
-                .ok_or_else(|| format!("the record of volume {} is missing", moved.name))?;
+                .ok_or_else(|| MoveError::MissingRecord(moved.name.clone()))?;
             staged_record(offered, moved, record)
         });
         records.collect()
     }
 
-    async fn check_space(&self) -> Result<(), String> {
+    async fn check_space(&self) -> Result<(), MoveError> {
         let (mut needed, mut free) = (self.offer.size_bytes, u64::MAX);
         for staged in &self.staged {
             let capacity = self.attempt.node.transfer.capacity(staged).await?;
@@ -144,13 +146,11 @@ impl<'a> Receiver<'a> {
         if needed <= free {
             return Ok(());
         }
-        Err(format!(
-            "not enough free space on the target for {}: {} MiB are needed, but {} MiB are free \
-             above the disk's reserve; free some space or choose another node",
-            self.attempt.moving.names(),
-            needed.div_ceil(1 << 20),
-            free >> 20,
-        ))
+        Err(MoveError::NoSpace {
+            volumes: self.attempt.moving.names(),
+            needed_bytes: needed,
+            free_bytes: free,
+        })
     }
 
     /// Receives one pass over each volume, and returns their sum.
@@ -158,7 +158,7 @@ impl<'a> Receiver<'a> {
         &mut self,
         mut peer: BoxStream,
         mode: Mode,
-    ) -> Result<(Pass, BoxStream), TransferError> {
+    ) -> Result<(Pass, BoxStream), MoveError> {
         let Attempt { node, moving, .. } = self.attempt;
         let number = self.progress.borrow().pass.saturating_add(1);
         let mut sum = Pass::default();
@@ -187,9 +187,7 @@ impl<'a> Receiver<'a> {
                 .await;
             let (sent_mode, pass, rest) = received.map_err(|error| error.in_volume(&moved.name))?;
             if sent_mode != mode {
-                return Err("the source did not send the requested kind of pass"
-                    .to_owned()
-                    .into());
+                return Err(MoveError::OtherPass);
             }
             sum.total_bytes = sum.total_bytes.saturating_add(pass.total_bytes);
             sum.sent_bytes = sum.sent_bytes.saturating_add(pass.sent_bytes);

@@ -8,11 +8,12 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use swarm_engine::ContainerError;
 use swarm_engine::copies::Staged;
 use swarm_proto::NodeId;
 use swarm_proto::v1::move_update::Update;
 use swarm_proto::v1::{Volume, VolumeMove, VolumeRole};
-use swarm_sys::panics::caught;
+use swarm_sys::panics::try_caught;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -21,6 +22,7 @@ use tracing::Instrument as _;
 
 use super::attempt::{Attempt, MoveState, Node};
 use super::managers::Assigned;
+use super::move_error::MoveError;
 use super::plan::{self, Fate, Origin};
 use super::{source, target};
 
@@ -35,7 +37,7 @@ pub(super) struct Reconciler {
     /// The loops of the active moves, by move ID. A loop that has ended keeps its entry.
     moves: BTreeMap<String, Running>,
     /// Why copies did not get their role, by name.
-    refusals: BTreeMap<String, String>,
+    refusals: BTreeMap<String, ContainerError>,
     /// The jobs that promote or discard staged copies. Each returns its copy's name and whether it
     /// has succeeded.
     jobs: JoinSet<(String, bool)>,
@@ -145,11 +147,11 @@ impl Reconciler {
             self.settling.insert(name.clone());
             let (node, assigned) = (self.node.clone(), assigned.clone());
             let job = async move {
-                let settled = caught(settle(&node, &assigned, &staged)).await.flatten();
+                let settled = try_caught(settle(&node, &assigned, &staged)).await;
                 if let Err(error) = &settled {
                     tracing::warn!(
                         volume = name,
-                        error,
+                        error = error.to_string(),
                         "cannot clean up after a move; retrying"
                     );
                     sleep(RETRY).await;
@@ -179,7 +181,7 @@ impl Reconciler {
                     tracing::warn!(
                         volume = name,
                         ?role,
-                        error,
+                        error = error.message,
                         "cannot change the volume's role"
                     );
                 }
@@ -247,11 +249,12 @@ impl Reconciler {
         };
         let side = async move {
             let ended = if is_source {
-                caught(source::run(&attempt)).await
+                try_caught(source::run(&attempt)).await
             } else {
-                caught(target::run(&attempt)).await
+                try_caught(target::run(&attempt)).await
             };
-            if let Err(reason) = ended.flatten() {
+            if let Err(error) = ended {
+                let reason = error.to_string();
                 tracing::warn!(reason, "the move has failed");
                 attempt.update(Update::Failure(reason)).await;
             }
@@ -266,7 +269,7 @@ impl Reconciler {
 }
 
 /// Promotes, discards or keeps a staged copy whose move has ended.
-async fn settle(node: &Node, assigned: &Assigned, staged: &Staged) -> Result<(), String> {
+async fn settle(node: &Node, assigned: &Assigned, staged: &Staged) -> Result<(), MoveError> {
     let (volume, id) = (&staged.volume, staged.volume.id());
     let receipt = node.transfer.receipt(staged).await?;
     let record = assigned
@@ -281,8 +284,8 @@ async fn settle(node: &Node, assigned: &Assigned, staged: &Staged) -> Result<(),
         node_id: &identity.node_id,
     };
     match plan::fate(origin, volume.generation, receipt.as_ref(), record) {
-        Fate::Promote => node.copies.promote(&volume.name).await,
-        Fate::Discard => node.copies.discard(&volume.name).await,
+        Fate::Promote => node.copies.promote(&volume.name).await?,
+        Fate::Discard => node.copies.discard(&volume.name).await?,
         Fate::Keep => {
             let kept_as = node.copies.keep(&volume.name).await?;
             tracing::warn!(
@@ -290,7 +293,6 @@ async fn settle(node: &Node, assigned: &Assigned, staged: &Staged) -> Result<(),
                 kept_as,
                 "the cluster's state does not show how the volume's move ended; keeping the received copy"
             );
-            Ok(())
         }
         Fate::Leave => {
             tracing::warn!(
@@ -299,7 +301,7 @@ async fn settle(node: &Node, assigned: &Assigned, staged: &Staged) -> Result<(),
                 "the received copy of the volume has no receipt, and is not used; to replace it, move \
                  the volume to this node again"
             );
-            Ok(())
         }
     }
+    Ok(())
 }

@@ -51,10 +51,10 @@ async fn report(link: &VolumeLink) -> Result<VolumeReport, Status> {
     let removed = std::mem::take(&mut report.removed);
     if !removed.is_empty() {
         let acknowledged = link.copies.acknowledge_removed(&removed).await;
-        acknowledged.map_err(Status::internal)?;
+        acknowledged.map_err(|error| Status::internal(error.message))?;
     }
     let renewed = link.renew_identities(&response.duplicates).await;
-    renewed.map_err(Status::internal)?;
+    renewed.map_err(|error| Status::internal(error.message))?;
     Ok(report)
 }
 

@@ -10,7 +10,8 @@ use tokio::time::{Instant, timeout};
 
 use super::attempt::{Attempt, MoveState};
 use super::link::Link;
-use super::transfer::{Mode, Retries, TransferError};
+use super::move_error::{MoveError, Retries};
+use super::transfer::{Mode, TransferError};
 use super::wire;
 use crate::timing::LINK_BACKOFF;
 
@@ -20,7 +21,7 @@ const ROLE_TIMEOUT: Duration = Duration::from_secs(20);
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
 /// Serves the target until the loop is aborted. Returns only why the move cannot succeed.
-pub(super) async fn run(attempt: &Attempt) -> Result<(), String> {
+pub(super) async fn run(attempt: &Attempt) -> Result<(), MoveError> {
     let Attempt { node, moving, .. } = attempt;
     let mut size_bytes = 0_u64;
     for volume in wait_for_roles(attempt, Mode::Live).await? {
@@ -28,27 +29,29 @@ pub(super) async fn run(attempt: &Attempt) -> Result<(), String> {
             .transfer
             .measure(&node.copies.data_dir(&volume.name))
             .await;
-        let size = size.map_err(|error| format!("volume {}: {error}", volume.name))?;
+        let size = size.map_err(|error| MoveError::Measure(volume.name.clone(), error))?;
         size_bytes = size_bytes.saturating_add(size);
     }
     let (mut backoff, mut outage) = (LINK_BACKOFF, None);
     let mut retries = Retries::default();
     loop {
         let Err(error) = serve(attempt, size_bytes).await;
-        let error = retries.allow(error)?;
+        if !retries.allow(&error) {
+            return Err(error);
+        }
         tracing::info!(
             target_node = moving.target,
-            error,
+            error = error.to_string(),
             "no connection to the target"
         );
         if attempt.stops_tasks() && outage.get_or_insert_with(Instant::now).elapsed() > OUTAGE_MAX {
-            return Err(format!("the source cannot reach the target: {error}"));
+            return Err(MoveError::TargetUnreachable(Box::new(error)));
         }
         tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 
-async fn serve(attempt: &Attempt, size_bytes: u64) -> Result<Infallible, TransferError> {
+async fn serve(attempt: &Attempt, size_bytes: u64) -> Result<Infallible, MoveError> {
     let Attempt { node, moving, .. } = attempt;
     let mut peer = connect(attempt).await.map_err(TransferError::connection)?;
     loop {
@@ -65,9 +68,7 @@ async fn serve(attempt: &Attempt, size_bytes: u64) -> Result<Infallible, Transfe
             .volumes
             .iter()
             .find(|moved| moved.id == request.volume_id)
-            .ok_or_else(|| {
-                "the target requested a volume that is not part of the move".to_owned()
-            })?;
+            .ok_or(MoveError::ForeignRequest)?;
         let mode = if request.frozen {
             Mode::Final
         } else {
@@ -88,15 +89,17 @@ async fn serve(attempt: &Attempt, size_bytes: u64) -> Result<Infallible, Transfe
 
 /// Waits until the move's volumes have a role that allows a pass in `mode`. Returns their records,
 /// in the move's order.
-async fn wait_for_roles(attempt: &Attempt, mode: Mode) -> Result<Vec<Volume>, String> {
+async fn wait_for_roles(attempt: &Attempt, mode: Mode) -> Result<Vec<Volume>, MoveError> {
     let allows =
         |role| role == VolumeRole::Frozen || (role, mode) == (VolumeRole::Moving, Mode::Live);
     let records = |state: &MoveState| {
         let record = |moved: &MovedVolume| {
             let copy = state.copies.iter().find(|copy| copy.id() == moved.id);
             let copy = copy.filter(|copy| allows(copy.role())).cloned();
-            let missing = || format!("the source does not have volume {}", moved.name);
-            copy.ok_or_else(|| state.refusal.clone().unwrap_or_else(missing))
+            copy.ok_or_else(|| match &state.refusal {
+                Some(refusal) => MoveError::Store(refusal.clone()),
+                None => MoveError::MissingVolume(moved.name.clone()),
+            })
         };
         attempt.moving.volumes.iter().map(record).collect()
     };

@@ -115,11 +115,12 @@ fn start(
     };
     let work = async move {
         loop {
-            let Err(error) = if is_source {
+            let Err(panic) = if is_source {
                 caught(source::run(&side)).await
             } else {
                 caught(target::run(&side)).await
             };
+            let error = panic.to_string();
             tracing::error!(error, "the standby has stopped; restarting it");
             sleep(every).await;
         }

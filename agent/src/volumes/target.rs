@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::attempt::Attempt;
 use super::link::Link;
+use super::move_error::MoveError;
 use super::receiver::Receiver;
 
 /// Minimum time between two progress reports, each of which is a Raft write.
@@ -20,7 +21,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const PULL_MAX: Duration = Duration::from_secs(600);
 
 /// Runs the attempt to its end. Fails with the reason why the move cannot succeed.
-pub(super) async fn run(attempt: &Attempt) -> Result<(), String> {
+pub(super) async fn run(attempt: &Attempt) -> Result<(), MoveError> {
     let Attempt { node, moving, .. } = attempt;
     let receipt = TransferReceipt {
         cluster_id: node.identity.cluster_id().into(),
@@ -43,7 +44,10 @@ pub(super) async fn run(attempt: &Attempt) -> Result<(), String> {
             // The move can no longer fail. The next assignments lead to another try.
             match node.copies.promote(&moved.name).await {
                 Ok(()) => tracing::info!(volume = moved.name, "the volume has moved to this node"),
-                Err(error) => tracing::warn!(volume = moved.name, error, "cannot promote the copy"),
+                Err(error) => {
+                    let error = error.message;
+                    tracing::warn!(volume = moved.name, error, "cannot promote the copy");
+                }
             }
         }
     }
@@ -51,7 +55,7 @@ pub(super) async fn run(attempt: &Attempt) -> Result<(), String> {
 }
 
 /// Whether the staged copies of all the move's volumes have this receipt.
-async fn is_verified(attempt: &Attempt, receipt: &TransferReceipt) -> Result<bool, String> {
+async fn is_verified(attempt: &Attempt, receipt: &TransferReceipt) -> Result<bool, MoveError> {
     let Attempt { node, moving, .. } = attempt;
     let mut verified = 0;
     for staged in node.copies.staged() {
@@ -65,7 +69,7 @@ async fn is_verified(attempt: &Attempt, receipt: &TransferReceipt) -> Result<boo
 }
 
 /// Returns the staged copies once they equal the frozen volumes and are on disk.
-async fn receive(attempt: &Attempt) -> Result<Vec<Staged>, String> {
+async fn receive(attempt: &Attempt) -> Result<Vec<Staged>, MoveError> {
     let port = &attempt.node.port;
     let connections = Link::from(&attempt.moving).expect(&attempt.node);
     let listener = port.open().await.inspect_err(|error| {

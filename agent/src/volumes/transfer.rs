@@ -39,46 +39,20 @@ impl TransferError {
     }
 }
 
-/// Decides which errors one side of a move survives: lost connections, and one mismatch.
-#[derive(Default)]
-pub(super) struct Retries {
-    has_mismatched: bool,
-}
-
-impl Retries {
-    /// Returns the error's message: as `Ok` if the move continues over a new connection.
-    pub fn allow(&mut self, error: TransferError) -> Result<String, String> {
-        match error {
-            TransferError::Connection(reason) => Ok(reason),
-            TransferError::Mismatch(reason) if !self.has_mismatched => {
-                self.has_mismatched = true;
-                Ok(reason)
-            }
-            TransferError::Mismatch(reason) | TransferError::Failed(reason) => Err(reason),
-        }
-    }
-}
-
-impl From<String> for TransferError {
-    fn from(reason: String) -> Self {
-        Self::Failed(reason)
-    }
-}
-
 /// Receives the bytes done so far and in all, during a pass.
 pub type Progress = Arc<dyn Fn(u64, u64) + Send + Sync>;
 
-/// Reads and writes the data of volumes. Errors are messages for users.
+/// Reads and writes the data of volumes.
 ///
 /// Dropping a future stops its work, but possibly not at once. Every method that takes a staged
 /// copy therefore first waits until earlier work on that copy has ended.
 #[async_trait::async_trait]
 pub trait Transfer: Send + Sync + 'static {
     /// Returns the space that a copy of the directory `data` needs, in bytes.
-    async fn measure(&self, data: &Path) -> Result<u64, String>;
+    async fn measure(&self, data: &Path) -> Result<u64, TransferError>;
 
     /// Returns the present size of a staged copy, and the free space next to it.
-    async fn capacity(&self, staged: &Staged) -> Result<Capacity, String>;
+    async fn capacity(&self, staged: &Staged) -> Result<Capacity, TransferError>;
 
     /// Sends one pass over the directory `data`, and hands the connection back.
     async fn send(
@@ -97,11 +71,14 @@ pub trait Transfer: Send + Sync + 'static {
     ) -> Result<(Mode, Pass, BoxStream), TransferError>;
 
     /// Stores the receipt of a verified copy durably.
-    async fn write_receipt(&self, staged: &Staged, receipt: &TransferReceipt)
-    -> Result<(), String>;
+    async fn write_receipt(
+        &self,
+        staged: &Staged,
+        receipt: &TransferReceipt,
+    ) -> Result<(), TransferError>;
 
     /// Returns the copy's receipt, or `None` if the copy is not verified.
-    async fn receipt(&self, staged: &Staged) -> Result<Option<TransferReceipt>, String>;
+    async fn receipt(&self, staged: &Staged) -> Result<Option<TransferReceipt>, TransferError>;
 }
 
 /// The space available to a staged copy, in bytes.
@@ -111,17 +88,4 @@ pub struct Capacity {
     pub used: u64,
     /// Free space on the file system, which all staged copies share.
     pub free: u64,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_first_mismatch_is_retried() {
-        let mut retries = Retries::default();
-        assert!(retries.allow(TransferError::Mismatch("a".into())).is_ok());
-        assert!(retries.allow(TransferError::Connection("b".into())).is_ok());
-        assert!(retries.allow(TransferError::Mismatch("c".into())).is_err());
-    }
 }

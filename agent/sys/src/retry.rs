@@ -1,5 +1,6 @@
 //! Retries with exponential backoff.
 
+use std::error::Error;
 use std::time::Duration;
 
 use swarm_proto::backoff::Backoff;
@@ -27,20 +28,23 @@ pub async fn pause(attempt: u32, stop: &CancellationToken) -> bool {
 
 /// Calls a cleanup step with the attempt number until it completes without an error or a panic.
 /// Returns `None` if cancelled.
-pub async fn retried<T, F>(
+pub async fn retried<T, E, F>(
     what: &str,
     cancel: &CancellationToken,
     step: impl Fn(u32) -> F,
 ) -> Option<T>
 where
-    F: Future<Output = Result<T, String>>,
+    E: Error,
+    F: Future<Output = Result<T, E>>,
 {
     let mut attempt = 0;
     while pause(attempt, cancel).await {
-        match cancel.run_until_cancelled(caught(step(attempt))).await? {
+        let error = match cancel.run_until_cancelled(caught(step(attempt))).await? {
             Ok(Ok(done)) => return Some(done),
-            Ok(Err(error)) | Err(error) => tracing::warn!(error, "cannot {what}; retrying"),
-        }
+            Ok(Err(error)) => error.to_string(),
+            Err(panic) => panic.to_string(),
+        };
+        tracing::warn!(error, "cannot {what}; retrying");
         attempt += 1;
     }
     None

@@ -98,6 +98,6 @@ pub fn save(image: &str, dir: &Path, platform: &str, quiet: bool) -> Result<Vec<
         (false, message) if !message.is_empty() && !message.ends_with("broken pipe") => {
             Err(format!("`docker save` failed for {image}: {message}"))
         }
-        _ => bundles,
+        _ => bundles.map_err(|error| error.to_string()),
     }
 }

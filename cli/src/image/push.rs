@@ -170,8 +170,10 @@ pub async fn push(
         Source::Docker(image) => docker::save(&tagged(&image), &path, &platform, quiet),
         Source::File(file, place) => {
             Bundle::read_file(Metered::new(file, "Read", quiet), &place, &path, &platform)
+                .map_err(|error| error.to_string())
         }
-        Source::Archive(file) => Bundle::read(Metered::new(file, "Read", quiet), &path, &platform),
+        Source::Archive(file) => Bundle::read(Metered::new(file, "Read", quiet), &path, &platform)
+            .map_err(|error| error.to_string()),
     });
     let bundles = bundles.await.map_err(|error| error.to_string())??;
     let (name, bundle) = select(bundles, options.name)?;

@@ -20,7 +20,7 @@ pub async fn restore(daemon: &Daemon, image: &ClusterImage, archive: &Path) -> R
     let bundles = tokio::task::spawn_blocking(move || {
         let file = File::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
         // The archive has one manifest, which is taken whatever its platform is.
-        Bundle::read_file(file, &path, &scratch, "linux/amd64")
+        Bundle::read_file(file, &path, &scratch, "linux/amd64").map_err(|error| error.to_string())
     });
     let bundles = bundles.await.map_err(|error| error.to_string())??;
     let bundle = bundles

@@ -113,7 +113,7 @@ impl Node {
                 copies
                     .renew_identity(&volume.name)
                     .await
-                    .map_err(Status::internal)?;
+                    .map_err(|error| Status::internal(error.message))?;
             }
         }
         // Record the departure on disk first, so that no later failure can restore the membership.

@@ -7,8 +7,14 @@ use reqwest::{Client, ClientBuilder, Proxy};
 
 pub use self::proxies::{Proxies, address_of, is_loopback};
 
-/// The parser's message may quote the URL, which may contain a password.
-const INVALID: &str = "invalid proxy in the environment: expected a URL such as http://host:3128 in HTTP_PROXY, HTTPS_PROXY and ALL_PROXY";
+/// A proxy in the environment is not a URL.
+///
+/// The parser's error is left out, because it may quote the URL, which may contain a password.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "invalid proxy in the environment: expected a URL such as http://host:3128 in HTTP_PROXY, HTTPS_PROXY and ALL_PROXY"
+)]
+pub struct InvalidProxy;
 
 /// Begins a client that uses no proxy, and follows no redirects.
 #[expect(clippy::disallowed_methods, reason = "this is the one caller")]
@@ -23,9 +29,9 @@ pub fn direct() -> ClientBuilder {
 ///
 /// # Errors
 /// Fails if that proxy is not a URL.
-pub fn to(url: &reqwest::Url, proxies: &Proxies) -> Result<ClientBuilder, &'static str> {
+pub fn to(url: &reqwest::Url, proxies: &Proxies) -> Result<ClientBuilder, InvalidProxy> {
     match proxies.for_url(url) {
-        Some(proxy) => Ok(direct().proxy(Proxy::all(proxy).map_err(|_| INVALID)?)),
+        Some(proxy) => Ok(direct().proxy(Proxy::all(proxy).map_err(|_| InvalidProxy)?)),
         None => Ok(direct()),
     }
 }
@@ -34,10 +40,10 @@ pub fn to(url: &reqwest::Url, proxies: &Proxies) -> Result<ClientBuilder, &'stat
 ///
 /// # Errors
 /// Fails if a proxy is not a URL. The client would bypass it.
-pub fn to_any(proxies: Proxies) -> Result<ClientBuilder, &'static str> {
+pub fn to_any(proxies: Proxies) -> Result<ClientBuilder, InvalidProxy> {
     let is_invalid = |proxy: &str| !proxy.is_empty() && Proxy::all(proxy).is_err();
     if is_invalid(&proxies.http) || is_invalid(&proxies.https) {
-        return Err(INVALID);
+        return Err(InvalidProxy);
     }
     let choose = move |url: &_| proxies.for_url(url).map(str::to_owned);
     Ok(direct().proxy(Proxy::custom(choose)))

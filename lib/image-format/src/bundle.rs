@@ -7,6 +7,7 @@ use std::path::Path;
 use swarm_proto::v1::Platform;
 
 use crate::config::ImageConfig;
+use crate::error::ArchiveError;
 use crate::load::{Extracted, Files, Selected};
 use crate::platform::Platforms;
 
@@ -31,7 +32,7 @@ impl Bundle {
     ///
     /// # Errors
     /// Fails if the archive is invalid or incomplete, or cannot be written.
-    pub fn read(archive: impl Read, dir: &Path, platform: &str) -> Result<Vec<Self>, String> {
+    pub fn read(archive: impl Read, dir: &Path, platform: &str) -> Result<Vec<Self>, ArchiveError> {
         let machine = Platforms::only(platform)?;
         Self::all(
             Files::collect(archive, dir, crate::UNPACKED_MAX),
@@ -50,17 +51,19 @@ impl Bundle {
         path: &Path,
         dir: &Path,
         platform: &str,
-    ) -> Result<Vec<Self>, String> {
+    ) -> Result<Vec<Self>, ArchiveError> {
         let machine = Platforms::only(platform)?;
         Self::all(Files::locate(archive, path, dir), dir, &machine)
     }
 
-    fn all(files: io::Result<Files>, dir: &Path, machine: &Platforms) -> Result<Vec<Self>, String> {
-        let files = files.map_err(|err| {
-            format!(
-                "cannot extract the image archive into {}: {err}",
-                dir.display()
-            )
+    fn all(
+        files: io::Result<Files>,
+        dir: &Path,
+        machine: &Platforms,
+    ) -> Result<Vec<Self>, ArchiveError> {
+        let files = files.map_err(|source| ArchiveError::Extract {
+            dir: dir.to_owned(),
+            source,
         })?;
         let origins = files.origins();
         let mut bundles: Vec<Self> = Vec::new();
@@ -76,7 +79,7 @@ impl Bundle {
         Ok(bundles)
     }
 
-    fn of(files: &Files, Selected { image, origin }: Selected<'_>) -> Result<Self, String> {
+    fn of(files: &Files, Selected { image, origin }: Selected<'_>) -> Result<Self, ArchiveError> {
         let layers = image.layers.iter().map(|path| files.file(path));
         let layers = layers.collect::<Result<Vec<_>, _>>()?;
         let manifest = match origin {
@@ -140,7 +143,7 @@ mod tests {
         archive.into_inner().unwrap()
     }
 
-    fn architectures(archive: &[u8], platform: &str) -> Result<Vec<String>, String> {
+    fn architectures(archive: &[u8], platform: &str) -> Result<Vec<String>, ArchiveError> {
         let dir = tempfile::tempdir().unwrap();
         let bundles = Bundle::read(archive, dir.path(), platform)?.into_iter();
         Ok(bundles.map(|it| it.platform.architecture).collect())
@@ -192,7 +195,8 @@ mod tests {
             assert_eq!(blob.place, file.path());
             assert_eq!(blob.compute_digest().unwrap(), digest);
             assert_eq!(blob.open(size - 2).unwrap().limit(), 2);
-            assert!(read(&bytes[..9000]).unwrap_err().contains("end of file"));
+            let error = read(&bytes[..9000]).unwrap_err().to_string();
+            assert!(error.contains("end of file"));
         }
     }
 
@@ -200,7 +204,7 @@ mod tests {
     #[test]
     fn an_archive_without_its_layers_is_refused_with_a_remedy() {
         let archive = layout(&[Descriptor::new("", &digest_of(b"x"), 1)], |_| json!({}));
-        let error = architectures(&archive, "amd64").unwrap_err();
+        let error = architectures(&archive, "amd64").unwrap_err().to_string();
         assert!(error.contains("--output type=oci"), "{error}");
     }
 }

@@ -8,10 +8,12 @@ mod bundle;
 pub mod config;
 pub mod digest;
 pub mod document;
+mod error;
 pub mod load;
 pub mod platform;
 
 pub use bundle::Bundle;
+pub use error::ArchiveError;
 
 /// Maximum size of a manifest, index or configuration, in bytes.
 pub const MAX_JSON: u64 = 16 << 20;

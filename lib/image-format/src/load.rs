@@ -23,6 +23,7 @@ use crate::archive::{Archive, Compression, Kind, decompress};
 use crate::config::null_is_default;
 use crate::digest::{self, Digester, parse_digest};
 use crate::document::{Descriptor, Document, MAX_DEPTH};
+use crate::error::ArchiveError;
 use crate::platform::Platforms;
 
 /// Maximum number of files in one archive.
@@ -178,32 +179,28 @@ impl Files {
     }
 
     /// Returns the file at `path` in the archive.
-    pub fn file(&self, path: &Path) -> Result<&Extracted, String> {
+    pub fn file(&self, path: &Path) -> Result<&Extracted, ArchiveError> {
         let found = self.0.get(path);
-        found.ok_or_else(|| {
-            format!(
-                "{} is not in the archive; Docker's containerd image store can omit layers that images share: export the image with `docker buildx build --output type=oci,dest=FILE` or `skopeo copy`, and use that archive",
-                path.display()
-            )
-        })
+        found.ok_or_else(|| ArchiveError::MissingFile(path.to_owned()))
     }
 
     /// Reads a file of at most [`MAX_JSON`] bytes.
-    pub fn read(&self, path: &Path) -> Result<Vec<u8>, String> {
+    pub fn read(&self, path: &Path) -> Result<Vec<u8>, ArchiveError> {
         let Extracted { place, size, .. } = self.file(path)?;
-        let failed = |why: String| format!("{}: {why}", path.display());
-        if *size > MAX_JSON {
-            return Err(failed(format!(
-                "the file size of {size} bytes exceeds the limit of {MAX_JSON} bytes"
-            )));
+        let (path, size) = (path.to_owned(), *size);
+        if size > MAX_JSON {
+            return Err(ArchiveError::TooLarge { path, size });
         }
-        fs::read(place).map_err(|err| failed(err.to_string()))
+        fs::read(place).map_err(|source| ArchiveError::Read { path, source })
     }
 
     /// Reads a file and parses it as JSON.
-    pub fn json<T: DeserializeOwned>(&self, path: &Path) -> Result<T, String> {
+    pub fn json<T: DeserializeOwned>(&self, path: &Path) -> Result<T, ArchiveError> {
         let bytes = self.read(path)?;
-        serde_json::from_slice(&bytes).map_err(|err| format!("{}: {err}", path.display()))
+        serde_json::from_slice(&bytes).map_err(|source| ArchiveError::Parse {
+            path: path.to_owned(),
+            source,
+        })
     }
 
     /// Creates the manifest of an image that has none in the archive.
@@ -211,25 +208,31 @@ impl Files {
         &self,
         image: &ArchivedImage,
         config: &[u8],
-    ) -> Result<Document, String> {
+    ) -> Result<Document, ArchiveError> {
         let mut layers = Vec::new();
         for layer in &image.layers {
             let file = self.file(layer)?;
             let compression = file.open(0).and_then(Compression::of_file);
-            let compression = compression.map_err(|err| format!("{}: {err}", layer.display()))?;
+            let compression = compression.map_err(|source| ArchiveError::Read {
+                path: layer.clone(),
+                source,
+            })?;
             let media_type = compression.layer_media_type();
             layers.push(Descriptor::new(media_type, &file.digest, file.size));
         }
         Ok(Document::generate(config, &layers))
     }
 
-    fn document(&self, path: &Path) -> Result<Document, String> {
-        Document::parse(self.read(path)?).map_err(|err| format!("{}: {err}", path.display()))
+    fn document(&self, path: &Path) -> Result<Document, ArchiveError> {
+        Document::parse(self.read(path)?).map_err(|source| ArchiveError::Parse {
+            path: path.to_owned(),
+            source,
+        })
     }
 
     /// Lists the images in the archive. For a multi-platform image, picks the best match for
     /// `machine`.
-    pub fn images(&self, machine: &Platforms) -> Result<Vec<ArchivedImage>, String> {
+    pub fn images(&self, machine: &Platforms) -> Result<Vec<ArchivedImage>, ArchiveError> {
         if self.0.contains_key(Path::new("manifest.json")) {
             let images: Vec<DockerImage> = self.json(Path::new("manifest.json"))?;
             let found = images.into_iter().map(|image| ArchivedImage {
@@ -244,7 +247,7 @@ impl Files {
             return Ok(found.collect());
         }
         if !self.0.contains_key(Path::new("index.json")) {
-            return Err("the archive contains neither manifest.json nor index.json: create it with `docker save`".into());
+            return Err(ArchiveError::NoIndex);
         }
         let index = self.document(Path::new("index.json"))?;
         let mut found: Vec<ArchivedImage> = Vec::new();
@@ -262,7 +265,7 @@ impl Files {
             }
         }
         if found.is_empty() {
-            Err("the archive contains no image for this platform".into())
+            Err(ArchiveError::NoImage)
         } else {
             Ok(found)
         }
@@ -294,7 +297,7 @@ impl Files {
         digest: &str,
         machine: &Platforms,
         depth: u32,
-    ) -> Result<Option<ArchivedImage>, String> {
+    ) -> Result<Option<ArchivedImage>, ArchiveError> {
         let manifest = self.document(&blob(digest)?)?;
         if let Some(config) = manifest.config {
             let layers = manifest.layers.iter().map(|layer| blob(&layer.digest));
@@ -305,7 +308,7 @@ impl Files {
             }));
         }
         if depth == MAX_DEPTH {
-            return Err("image indexes are nested too deeply".into());
+            return Err(ArchiveError::TooDeep);
         }
         let rank = |entry: &Descriptor| match &entry.platform {
             Some(it) => machine.rank(&it.os, &it.architecture, &it.variant),
@@ -324,8 +327,9 @@ impl Files {
     }
 }
 
-fn blob(digest: &str) -> Result<PathBuf, String> {
-    let hex = parse_digest(digest).ok_or_else(|| format!("unsupported digest {digest:?}"))?;
+fn blob(digest: &str) -> Result<PathBuf, ArchiveError> {
+    let hex =
+        parse_digest(digest).ok_or_else(|| ArchiveError::UnsupportedDigest(digest.to_owned()))?;
     Ok(Path::new("blobs/sha256").join(hex))
 }
 
@@ -411,7 +415,10 @@ mod tests {
     fn an_invalid_image_archive_is_refused() {
         let refused = |all: &[(&str, &[u8])]| {
             let (_dir, all) = files(all);
-            all.unwrap().images(Platforms::this()).unwrap_err()
+            all.unwrap()
+                .images(Platforms::this())
+                .unwrap_err()
+                .to_string()
         };
         assert!(refused(&[("etc/passwd", b"")]).contains("neither manifest.json"));
         assert!(refused(&[("manifest.json", b"{")]).contains("manifest.json: "));

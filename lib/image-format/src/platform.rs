@@ -5,6 +5,17 @@
 
 use std::sync::OnceLock;
 
+/// A requested platform that no node can have.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PlatformError {
+    /// The platform has another operating system.
+    #[error("{0:?} is not a Linux platform")]
+    NotLinux(String),
+    /// The architecture or its variant is unknown.
+    #[error("unknown platform {0:?}: expected a value such as linux/amd64")]
+    Unknown(String),
+}
+
 /// The architectures and variants that a machine can run, best first.
 #[derive(Debug)]
 pub struct Platforms(Vec<(&'static str, String)>);
@@ -21,12 +32,12 @@ impl Platforms {
     ///
     /// # Errors
     /// Fails if the platform is unknown or not Linux.
-    pub fn only(platform: &str) -> Result<Self, String> {
+    pub fn only(platform: &str) -> Result<Self, PlatformError> {
         let parts: Vec<&str> = platform.split('/').collect();
         let (architecture, variant) = match parts[..] {
             ["linux", architecture] | [architecture] => (architecture, ""),
             ["linux", architecture, variant] => (architecture, variant),
-            _ => return Err(format!("{platform:?} is not a Linux platform")),
+            _ => return Err(PlatformError::NotLinux(platform.to_owned())),
         };
         let known = [
             "x86_64",
@@ -42,14 +53,12 @@ impl Platforms {
             let rank = all.rank("linux", architecture, variant)?;
             all.0.into_iter().nth(rank)
         });
-        let found = found.ok_or_else(|| {
-            format!("unknown platform {platform:?}: expected a value such as linux/amd64")
-        })?;
+        let found = found.ok_or_else(|| PlatformError::Unknown(platform.to_owned()))?;
         Ok(Self(vec![found]))
     }
 
     /// Like [`Self::only`], but returns `None` if `platform` is empty.
-    pub fn requested(platform: &str) -> Result<Option<Self>, String> {
+    pub fn requested(platform: &str) -> Result<Option<Self>, PlatformError> {
         let is_given = !platform.is_empty();
         is_given.then(|| Self::only(platform)).transpose()
     }

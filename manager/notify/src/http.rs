@@ -58,7 +58,8 @@ impl Client {
         }
         let tls = swarm_tls::client(Some(trust)).map_err(|error| unavailable(&error))?;
         let proxies = Proxies::from_env();
-        let http = swarm_http_client::to(&url, &proxies)?
+        let http = swarm_http_client::to(&url, &proxies)
+            .map_err(|error| error.to_string())?
             .tls_backend_preconfigured(tls.with_no_client_auth())
             .timeout(TIMEOUT)
             .build()

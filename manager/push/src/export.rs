@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde_json::json;
-use swarm_image::{BlobSource, BlobStream};
+use swarm_image::{BlobError, BlobSource, BlobStream};
 use swarm_image_format::digest::Hasher;
 use swarm_image_format::document::{Document, NAME_ANNOTATION, OCI_INDEX, layout_path};
 use swarm_image_format::{CHUNK_MAX, MAX_JSON};
@@ -81,11 +81,10 @@ struct Relayed {
 
 #[async_trait::async_trait]
 impl BlobSource for Relayed {
-    async fn open(&self, _: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
-        let reason = |status: Status| status.message().to_owned();
-        let chunks = blob_relay::read(&self.relay, &self.source, digest, offset).await;
-        let chunks = chunks.map_err(reason)?.map_ok(|chunk| chunk.data);
-        Ok(Box::pin(chunks.map_err(reason)))
+    async fn open(&self, _: &str, digest: &str, offset: u64) -> Result<BlobStream, BlobError> {
+        let chunks = blob_relay::read(&self.relay, &self.source, digest, offset).await?;
+        let chunks = chunks.map_ok(|chunk| chunk.data);
+        Ok(Box::pin(chunks.map_err(BlobError::from)))
     }
 }
 
@@ -208,11 +207,12 @@ impl<S: BlobSource> Reader<'_, S> {
     /// Returns the next chunk, or `None` once the blob is complete and verified.
     async fn next(&mut self) -> Result<Option<Bytes>, String> {
         while let Some(((hostname, node), others)) = self.nodes.split_first() {
-            let read = timeout(STALL_TIMEOUT, self.read(node)).await;
-            match read.unwrap_or_else(|_| Err("the transfer has stalled".to_owned())) {
-                Ok(chunk) => return self.verified(chunk),
-                Err(why) => self.reasons += &format!("; {hostname}: {why}"),
-            }
+            let why = match timeout(STALL_TIMEOUT, self.read(node)).await {
+                Ok(Ok(chunk)) => return self.verified(chunk),
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => "the transfer has stalled".to_owned(),
+            };
+            self.reasons += &format!("; {hostname}: {why}");
             (self.nodes, self.open) = (others, None);
         }
         Err(format!(
@@ -221,7 +221,7 @@ impl<S: BlobSource> Reader<'_, S> {
         ))
     }
 
-    async fn read(&mut self, node: &S) -> Result<Option<Bytes>, String> {
+    async fn read(&mut self, node: &S) -> Result<Option<Bytes>, BlobError> {
         let open = match self.open.take() {
             Some(open) => open,
             None => node.open("", self.digest, self.offset).await?,
@@ -269,11 +269,14 @@ mod tests {
 
     #[async_trait::async_trait]
     impl BlobSource for Node {
-        async fn open(&self, _: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
-            let blob = self.blobs.get(digest).ok_or("it lacks the blob")?;
+        async fn open(&self, _: &str, digest: &str, offset: u64) -> Result<BlobStream, BlobError> {
+            let blob = self
+                .blobs
+                .get(digest)
+                .ok_or_else(|| Status::not_found("it lacks the blob"))?;
             let rest = &blob[offset as usize..];
             let sent = Bytes::copy_from_slice(&rest[..rest.len().min(self.limit)]);
-            let cut = (sent.len() < rest.len()).then(|| Err("reset".to_owned()));
+            let cut = (sent.len() < rest.len()).then(|| Err(Status::unavailable("reset").into()));
             Ok(Box::pin(stream::iter([Ok(sent)].into_iter().chain(cut))))
         }
     }

@@ -7,7 +7,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use swarm_image::{BlobSource, BlobStream, SharedImages};
+use swarm_image::{BlobError, BlobSource, BlobStream, SharedImages};
 use swarm_image_format::document::Document;
 use swarm_image_format::{CHUNK_MAX, MAX_JSON};
 use swarm_manager::Relay;
@@ -35,14 +35,14 @@ pub(super) struct Watched<S> {
 
 #[async_trait::async_trait]
 impl<S: BlobSource> BlobSource for Watched<S> {
-    async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
+    async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, BlobError> {
         let (arrived, is_config) = (self.arrived.clone(), digest == self.config);
         let chunks = self.source.open(image, digest, offset).await?;
         // A chunk is announced before it is written, so the last one needs another notification.
         let written = self.arrived.clone();
         let end = stream::poll_fn(move |_| {
             written.send_modify(|_| {});
-            Poll::Ready(None::<Result<Bytes, String>>)
+            Poll::Ready(None::<Result<Bytes, BlobError>>)
         });
         Ok(Box::pin(chunks.chain(end).inspect_ok(move |chunk| {
             arrived.send_modify(|config| {

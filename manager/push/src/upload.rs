@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::{TryStreamExt as _, stream};
-use swarm_image::{BlobSource, BlobStream};
+use swarm_image::{BlobError, BlobSource, BlobStream};
 use swarm_image_format::CHUNK_MAX;
 use swarm_image_format::digest::digest_of;
 use swarm_manager::Relay;
@@ -13,8 +13,6 @@ use swarm_manager::images::sources::Source;
 use swarm_proto::v1::{PushRequest, PushResponse, WantedBlob, push_request, push_response};
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tonic::{Status, Streaming};
-
-const BROKEN_OFF: &str = "the client has broken off the upload";
 
 pub(super) type Responses = mpsc::Sender<Result<PushResponse, Status>>;
 
@@ -70,12 +68,12 @@ impl Client {
 
 #[async_trait::async_trait]
 impl BlobSource for Upload {
-    async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
+    async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, BlobError> {
         let source = self.elsewhere.lock().remove(digest);
         if let Some(source) = source
             && let Ok(chunks) = blob_relay::read(&self.relay, &source, digest, offset).await
         {
-            let chunks = chunks.map_err(|status| status.message().to_owned());
+            let chunks = chunks.map_err(BlobError::from);
             return Ok(Box::pin(chunks.map_ok(|chunk| chunk.data)));
         }
         self.client.open(image, digest, offset).await
@@ -84,24 +82,24 @@ impl BlobSource for Upload {
 
 #[async_trait::async_trait]
 impl BlobSource for Client {
-    async fn open(&self, _: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
+    async fn open(&self, _: &str, digest: &str, offset: u64) -> Result<BlobStream, BlobError> {
         if digest == self.manifest.0 {
             return Ok(Box::pin(stream::iter([Ok(self.manifest.1.clone())])));
         }
         let digest = digest.to_owned();
         let turn = self.request(WantedBlob { digest, offset }).await;
-        let turn = turn.ok_or(BROKEN_OFF)?;
+        let turn = turn.ok_or(BlobError::UploadBrokenOff)?;
         Ok(Box::pin(stream::try_unfold(Some(turn), next_chunk)))
     }
 }
 
-async fn next_chunk(turn: Option<Turn>) -> Result<Option<(Bytes, Option<Turn>)>, String> {
+async fn next_chunk(turn: Option<Turn>) -> Result<Option<(Bytes, Option<Turn>)>, BlobError> {
     let Some(mut turn) = turn else {
         return Ok(None);
     };
     let request = turn.requests.message().await.ok().flatten();
     let Some(push_request::Message::Chunk(chunk)) = request.and_then(|it| it.message) else {
-        return Err(BROKEN_OFF.to_owned());
+        return Err(BlobError::UploadBrokenOff);
     };
     let turn = if chunk.last {
         let _ = turn.next.send(turn.requests);
@@ -112,7 +110,7 @@ async fn next_chunk(turn: Option<Turn>) -> Result<Option<(Bytes, Option<Turn>)>,
     let data = if chunk.compressed {
         zstd::bulk::decompress(&chunk.data, CHUNK_MAX)
             .map(Bytes::from)
-            .map_err(|error| format!("cannot decompress a chunk: {error}"))?
+            .map_err(BlobError::Decompress)?
     } else {
         chunk.data
     };

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::Containers;
 use crate::copies::{Assignment, Staged, VolumeCopies};
+use crate::error::ContainerError;
 
 #[async_trait::async_trait]
 impl VolumeCopies for Containers {
@@ -25,53 +26,45 @@ impl VolumeCopies for Containers {
         self.0.volumes.changes()
     }
 
-    async fn acknowledge_removed(&self, ids: &[String]) -> Result<(), String> {
-        let acknowledged = self.0.volumes.acknowledge_removed(ids).await;
-        acknowledged.map_err(|error| error.message)
+    async fn acknowledge_removed(&self, ids: &[String]) -> Result<(), ContainerError> {
+        self.0.volumes.acknowledge_removed(ids).await
     }
 
-    async fn renew_identity(&self, name: &str) -> Result<(), String> {
-        let renewed = self.0.volumes.renew_identity(name).await;
-        renewed.map_err(|error| error.message)
+    async fn renew_identity(&self, name: &str) -> Result<(), ContainerError> {
+        self.0.volumes.renew_identity(name).await
     }
 
-    async fn assign(&self, name: &str, assignment: Assignment) -> Result<(), String> {
+    async fn assign(&self, name: &str, assignment: Assignment) -> Result<(), ContainerError> {
         let tolerated = self.users_compatible_with(name, assignment.role).await?;
-        let assigned = self.0.volumes.assign(name, assignment, tolerated).await;
-        assigned.map_err(|error| error.message)
+        self.0.volumes.assign(name, assignment, tolerated).await
     }
 
     fn data_dir(&self, name: &str) -> PathBuf {
         self.0.volumes.path(name)
     }
 
-    async fn stage(&self, volume: Volume) -> Result<Staged, String> {
-        let staged = self.0.volumes.stage(volume).await;
-        staged.map_err(|error| error.message)
+    async fn stage(&self, volume: Volume) -> Result<Staged, ContainerError> {
+        self.0.volumes.stage(volume).await
     }
 
     fn staged(&self) -> Vec<Staged> {
         self.0.volumes.staged()
     }
 
-    async fn promote(&self, name: &str) -> Result<(), String> {
-        let promoted = self.0.volumes.promote(name).await;
-        promoted.map_err(|error| error.message)
+    async fn promote(&self, name: &str) -> Result<(), ContainerError> {
+        self.0.volumes.promote(name).await
     }
 
-    async fn promote_copies(&self, copies: &[PromotedCopy]) -> Result<(), String> {
-        let promoted = self.0.volumes.promote_copies(copies).await;
-        promoted.map_err(|error| error.message)
+    async fn promote_copies(&self, copies: &[PromotedCopy]) -> Result<(), ContainerError> {
+        self.0.volumes.promote_copies(copies).await
     }
 
-    async fn keep(&self, name: &str) -> Result<String, String> {
-        let kept = self.0.volumes.keep(name).await;
-        kept.map_err(|error| error.message)
+    async fn keep(&self, name: &str) -> Result<String, ContainerError> {
+        self.0.volumes.keep(name).await
     }
 
-    async fn discard(&self, name: &str) -> Result<(), String> {
-        let discarded = self.0.volumes.discard(name).await;
-        discarded.map_err(|error| error.message)
+    async fn discard(&self, name: &str) -> Result<(), ContainerError> {
+        self.0.volumes.discard(name).await
     }
 }
 
@@ -81,12 +74,12 @@ impl Containers {
         &self,
         name: &str,
         role: VolumeRole,
-    ) -> Result<BTreeSet<ContainerId>, String> {
+    ) -> Result<BTreeSet<ContainerId>, ContainerError> {
         let mut users = self.0.volumes.taken().remove(name).unwrap_or_default();
         match role {
             VolumeRole::Frozen if !users.is_empty() => {
                 let all = self.0.runtime.list().await;
-                let all = all.map_err(|error| error.to_string())?;
+                let all = all.map_err(|error| ContainerError::failed(error.to_string()))?;
                 // A task starts at most once, so one that has exited cannot write again.
                 let ended: BTreeSet<&str> = all
                     .iter()

@@ -9,7 +9,7 @@ use swarm_proto::NodeId;
 use swarm_proto::template::{self, Placeholders};
 use swarm_proto::v1::{NodeDescription, Task};
 
-use super::spec::container_spec;
+use super::spec::{SpecError, container_spec};
 
 /// The result of expanding a task's templates.
 #[derive(Clone, Debug)]
@@ -37,10 +37,10 @@ impl EnvTemplate {
     }
 
     /// Returns all variables of the task's spec, expanded.
-    pub fn expand(&self) -> Result<Vec<String>, String> {
+    pub fn expand(&self) -> Result<Vec<String>, SpecError> {
         let mut env = container_spec(&self.task)?.env.clone();
         let place = Placeholders::of(&self.task, self.node_id.as_str(), Some(&self.node));
-        template::expand_env(&mut env, place).map_err(|error| error.to_string())?;
+        template::expand_env(&mut env, place)?;
         Ok(env)
     }
 }
@@ -51,12 +51,11 @@ pub fn expand(
     node_id: &NodeId,
     node: &NodeDescription,
     task: &Arc<Task>,
-) -> Result<Expanded, String> {
+) -> Result<Expanded, SpecError> {
     let assigned = container_spec(task)?;
     let mut container = assigned.clone();
     let place = Placeholders::of(task, node_id.as_str(), Some(node));
-    let size =
-        template::expand_except_env(&mut container, place).map_err(|error| error.to_string())?;
+    let size = template::expand_except_env(&mut container, place)?;
     let has_placeholders = assigned.env.iter().any(|one| !template::is_plain(one));
     let env = has_placeholders.then(|| {
         Arc::new(EnvTemplate {

@@ -3,14 +3,45 @@
 use sha2::{Digest as _, Sha256};
 use swarm_proto::names::task_name;
 use swarm_proto::v1::{ContainerSpec, Mount, MountType, Task};
+use swarm_proto::validate::Invalid;
+
+use crate::etc_files::HostEntryError;
+
+/// Why a task's spec does not describe a container that this node can create.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum SpecError {
+    /// The task with this ID runs no container.
+    #[error("task {0} has no container spec")]
+    NoContainer(String),
+    /// A template is invalid, or too large once it is expanded.
+    #[error(transparent)]
+    Template(#[from] Invalid),
+    /// The managers have allocated no address.
+    #[error("task {task} has no address on network {network}")]
+    NoAddress {
+        /// The task's ID.
+        task: String,
+        /// The network's ID.
+        network: String,
+    },
+    /// A DNS server is not given by its address.
+    #[error("DNS server {0:?} is not an IP address")]
+    DnsServer(String),
+    /// An entry for /etc/hosts cannot be used.
+    #[error(transparent)]
+    HostEntry(#[from] HostEntryError),
+    /// The task would reach out of a rehearsal in this way.
+    #[error("a rehearsal runs no task that {0}")]
+    NotIsolated(String),
+}
 
 /// The part of the spec that describes the container.
 ///
 /// # Errors
 /// Fails if the task has no container spec.
-pub fn container_spec(task: &Task) -> Result<&ContainerSpec, String> {
+pub fn container_spec(task: &Task) -> Result<&ContainerSpec, SpecError> {
     task.container()
-        .ok_or_else(|| format!("task {} has no container spec", task.id))
+        .ok_or_else(|| SpecError::NoContainer(task.id.clone()))
 }
 
 /// Returns the labels by which Docker clients find a service's containers.

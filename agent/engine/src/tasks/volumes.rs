@@ -114,7 +114,7 @@ pub fn redirect_docker_volumes(mount: &mut Mount, data_dir: &Path) {
 }
 
 /// Creates a missing bind mount source as a directory, if the mount has `create_source` set.
-pub async fn make_source(mount: &Mount) -> Result<(), String> {
+pub async fn make_source(mount: &Mount) -> Result<(), ContainerError> {
     let path = Path::new(&mount.source);
     // A directory at the socket's path would keep Docker and swarmd from listening there.
     let may_create = mount.create_source && !docker_paths::is_socket(&mount.source);
@@ -123,9 +123,9 @@ pub async fn make_source(mount: &Mount) -> Result<(), String> {
     }
     let made = tokio::fs::create_dir_all(path).await;
     made.map_err(|error| {
-        format!(
+        ContainerError::failed(format!(
             "error while creating mount source path '{}': {error}",
             mount.source
-        )
+        ))
     })
 }

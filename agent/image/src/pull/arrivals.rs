@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 use tokio::sync::watch;
 
 use super::part::{Part, Progress};
-use super::peers::BlobStream;
+use super::peers::{BlobError, BlobStream};
 
 /// The blobs of all pulls in progress.
 #[derive(Default)]
@@ -120,22 +120,22 @@ struct Reader {
 }
 
 impl Reader {
-    async fn next(mut self) -> Result<Option<(Bytes, Self)>, String> {
+    async fn next(mut self) -> Result<Option<(Bytes, Self)>, BlobError> {
         let mut chunk = BytesMut::with_capacity(CHUNK_MAX / 4);
         loop {
             let progress = *self.progress.borrow_and_update();
             if progress.has_restarted {
-                return Err("the other node's download has started over".to_owned());
+                return Err(BlobError::DownloadRestarted);
             }
             let count = self.file.read_buf(&mut chunk).await;
-            if count.map_err(|error| format!("cannot read the download: {error}"))? > 0 {
+            if count.map_err(BlobError::ReadDownload)? > 0 {
                 return Ok(Some((chunk.freeze(), self)));
             }
             if progress.is_verified {
                 return Ok(None);
             }
             let changed = self.progress.changed().await;
-            changed.map_err(|_| "the other node's download did not complete")?;
+            changed.map_err(|_| BlobError::DownloadIncomplete)?;
         }
     }
 }

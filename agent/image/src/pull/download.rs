@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::manifest::Descriptor;
 use super::part::Part;
+use super::peers::BlobError;
 use super::remote::{Pull, Remote};
 use super::{Puller, truncated};
 use crate::error::ImageError;
@@ -25,6 +26,20 @@ const PEER_ATTEMPTS: u32 = 3;
 /// [`crate::ImageLimits::registry_timeout`]. Only a few layers download at once, so a registry that
 /// trickles data would otherwise block other pulls.
 const RATE_MIN: u64 = 16 << 10;
+
+/// Why the other nodes have not delivered a layer.
+#[derive(Debug, thiserror::Error)]
+enum PeerError {
+    #[error(transparent)]
+    Unavailable(#[from] BlobError),
+    #[error("the transfer of layer {digest} was interrupted: {source}")]
+    Interrupted {
+        digest: String,
+        source: RegistryError,
+    },
+    #[error("digest mismatch in layer {digest}")]
+    DigestMismatch { digest: String },
+}
 
 /// Returns the error for a download that cannot be written to `path`.
 pub(super) fn write_error(path: &Path, error: &io::Error) -> ImageError {
@@ -48,11 +63,11 @@ impl Puller {
         let path = part.path.clone();
         let failed = |err| write_error(&path, &err);
         let copied = self.copy_from_peers(remote, layer, &mut part).await;
-        if let Err(reason) = copied.map_err(failed)?
+        if let Err(error) = copied.map_err(failed)?
             && remote.pull.peers.are_only_source
         {
             part.flush().await.map_err(failed)?;
-            return Err(remote.fail(truncated(reason)));
+            return Err(remote.fail(truncated(error.to_string())));
         }
         let mut retries = remote.repository.retries();
         // The guard spans the attempts that follow each other without a pause, so that a registry
@@ -112,25 +127,25 @@ impl Puller {
         remote: &Remote<'_>,
         layer: &Descriptor,
         part: &mut Part,
-    ) -> io::Result<Result<(), String>> {
+    ) -> io::Result<Result<(), PeerError>> {
         let (Pull { image, peers, .. }, digest) = (remote.pull, &layer.digest);
-        let mut reason = String::new();
+        let mut interruption = None;
         for _ in 0..PEER_ATTEMPTS {
             let mut chunks = match peers.open(image, digest, part.size).await {
                 Ok(chunks) => chunks,
-                Err(reason) => return Ok(Err(reason)),
+                Err(error) => return Ok(Err(error.into())),
             };
             let mut rate = RateGuard::new(self.limits.registry_timeout);
-            reason = format!("digest mismatch in layer {digest}");
+            interruption = None;
             while part.size <= layer.size {
-                match rate
-                    .next(chunks.try_next().map_err(RegistryError::Unusable))
-                    .await
-                {
+                let chunk = chunks
+                    .try_next()
+                    .map_err(|error| RegistryError::Unusable(error.to_string()));
+                match rate.next(chunk).await {
                     Ok(Some(chunk)) => part.append(&chunk).await?,
                     Ok(None) => break,
                     Err(error) => {
-                        reason = format!("the transfer of layer {digest} was interrupted: {error}");
+                        interruption = Some(error);
                         break;
                     }
                 }
@@ -149,7 +164,11 @@ impl Puller {
         if !peers.are_only_source {
             part.clear().await?;
         }
-        Ok(Err(reason))
+        let digest = digest.clone();
+        Ok(Err(match interruption {
+            Some(source) => PeerError::Interrupted { digest, source },
+            None => PeerError::DigestMismatch { digest },
+        }))
     }
 
     /// Appends one response to `part`, until it has at least the layer's size. The outer error is a

@@ -27,6 +27,17 @@ use crate::store::{ImageStore, MAX_LAYERS, at, dedup_layers};
 /// compressions.
 const MAX_BLOBS: usize = 2 * MAX_LAYERS;
 
+/// Why layers cannot be made ready for containers.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UnpackError {
+    #[error("unsupported digest {0:?}")]
+    UnsupportedDigest(String),
+    #[error("{}", truncated(chain(.0)))]
+    Layer(LayerError),
+    #[error("{}", truncated(.0.to_string()))]
+    Stack(io::Error),
+}
+
 impl Puller {
     /// Downloads and unpacks the layers that are missing from the store, and returns the layers to
     /// mount.
@@ -83,7 +94,7 @@ impl Puller {
             self.if_room_for(&image.config, &layers, fetch).await?;
         }
         let stacked = self.stack(needed).await;
-        stacked.map_err(|reason| remote.fail(reason))
+        stacked.map_err(|error| remote.fail(error.to_string()))
     }
 
     /// Returns whether the image with this ID is unpacked under any name.
@@ -242,9 +253,14 @@ impl Puller {
     ///
     /// # Errors
     /// Fails if the layer is invalid or cannot be written.
-    pub async fn unpack(&self, file: &Path, digest: &str, diff_id: &str) -> Result<(), String> {
+    pub async fn unpack(
+        &self,
+        file: &Path,
+        digest: &str,
+        diff_id: &str,
+    ) -> Result<(), UnpackError> {
         if parse_digest(diff_id).is_none() {
-            return Err(format!("unsupported digest {diff_id:?}"));
+            return Err(UnpackError::UnsupportedDigest(diff_id.to_owned()));
         }
         let guard = self.locks.lock(diff_id).await;
         if digest == diff_id && self.store.has_layer(diff_id) {
@@ -253,7 +269,7 @@ impl Puller {
         let (file, diff_id) = (file.to_owned(), diff_id.to_owned());
         let unpack = move |store: &ImageStore, limit| unpack_file(store, &file, &diff_id, limit);
         let unpacked = self.spawn_locked(Arc::new(guard), unpack).await;
-        unpacked.map_err(|err| truncated(chain(&err)))
+        unpacked.map_err(UnpackError::Layer)
     }
 
     /// Returns the layers to mount for `layers`. If necessary, adds a supplement: a top layer that
@@ -261,13 +277,13 @@ impl Puller {
     ///
     /// # Errors
     /// Fails if the layers cannot be stacked.
-    pub async fn stack(&self, layers: Vec<String>) -> Result<Vec<String>, String> {
+    pub async fn stack(&self, layers: Vec<String>) -> Result<Vec<String>, UnpackError> {
         // Serialise the creation of the extra top layer. If two pulls created the same layer, the
         // second would replace it while a running container might be using it.
         let guard = self.locks.lock("supplement").await;
         let stack = move |store: &ImageStore, _| store.stack(layers);
         let made = self.spawn_locked(Arc::new(guard), stack).await;
-        made.map_err(|err| truncated(err.to_string()))
+        made.map_err(UnpackError::Stack)
     }
 }
 

@@ -9,6 +9,23 @@ use crate::platform::Platforms;
 /// Maximum number of entries in an index.
 const MAX_PLATFORMS: usize = 1024;
 
+/// Why a manifest or an index does not lead to an image.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ManifestError {
+    #[error("damaged manifest: {0}")]
+    Damaged(serde_json::Error),
+    #[error(
+        "manifests of schema version {0} are not supported: push the image again with a current builder"
+    )]
+    OldSchema(u32),
+    #[error("the index lists more than {MAX_PLATFORMS} images")]
+    TooManyImages,
+    #[error("the manifest does not describe an image")]
+    NotAnImage,
+    #[error("damaged image configuration: {0}")]
+    DamagedConfig(serde_json::Error),
+}
+
 /// The fields of an image manifest or index that a pull needs.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -96,21 +113,17 @@ impl FetchedImage {
 }
 
 /// Parses a manifest or an index.
-pub(crate) fn parse_manifest(body: &[u8]) -> Result<Manifest, String> {
-    let manifest: Manifest =
-        serde_json::from_slice(body).map_err(|err| format!("damaged manifest: {err}"))?;
+pub(crate) fn parse_manifest(body: &[u8]) -> Result<Manifest, ManifestError> {
+    let manifest: Manifest = serde_json::from_slice(body).map_err(ManifestError::Damaged)?;
     if manifest.schema_version != 2 {
-        return Err(format!(
-            "manifests of schema version {} are not supported: push the image again with a current builder",
-            manifest.schema_version
-        ));
+        return Err(ManifestError::OldSchema(manifest.schema_version));
     }
     if manifest
         .manifests
         .as_ref()
         .is_some_and(|it| it.len() > MAX_PLATFORMS)
     {
-        return Err(format!("the index lists more than {MAX_PLATFORMS} images"));
+        return Err(ManifestError::TooManyImages);
     }
     Ok(manifest)
 }

@@ -1,5 +1,6 @@
 //! Gets blobs from other nodes instead of a registry. Nothing that they send is trusted.
 
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,8 +14,52 @@ use super::PARALLEL_LAYERS;
 use crate::digest::digest_of;
 use crate::registry::MANIFEST_MAX;
 
+/// Why a [`BlobSource`] does not deliver a blob. A string in a variant is the blob's digest.
+#[derive(Debug, thiserror::Error)]
+pub enum BlobError {
+    /// The pull has no source, or has given up on it.
+    #[error("this node is not connected to a cluster")]
+    NoCluster,
+    /// The node has no session through which to ask.
+    #[error("this node is not connected to a manager")]
+    NoSession,
+    /// Only this node can be asked, and it does not have the blob.
+    #[error("this node lacks {0}")]
+    Missing(String),
+    /// The manager or the other node has refused, or the connection has failed.
+    #[error("{}", .0.message())]
+    Rpc(#[from] tonic::Status),
+    /// The client that pushes the image has gone.
+    #[error("the client has broken off the upload")]
+    UploadBrokenOff,
+    /// The client has sent invalid compressed data.
+    #[error("cannot decompress a chunk: {0}")]
+    Decompress(io::Error),
+    /// The sender cannot read its stored blob.
+    #[error("cannot read {0}: {1}")]
+    Read(String, io::Error),
+    /// The sender has found its stored blob damaged, and has discarded it.
+    #[error("the other node's copy of {0} is damaged")]
+    Damaged(String),
+    /// The sender cannot read the download that it forwards.
+    #[error("cannot read the download: {0}")]
+    ReadDownload(io::Error),
+    /// The download that the sender forwards has begun again, so the bytes so far are invalid.
+    #[error("the other node's download has started over")]
+    DownloadRestarted,
+    /// The download that the sender forwards has failed.
+    #[error("the other node's download did not complete")]
+    DownloadIncomplete,
+    /// The received bytes have another digest.
+    #[error("digest mismatch in {0}")]
+    DigestMismatch(String),
+    /// The transfer has taken too long.
+    #[error("the transfer of {0} timed out")]
+    TimedOut(String),
+}
+
 /// The bytes of a blob. An error says why the transfer broke off.
-pub type BlobStream = Pin<Box<dyn Stream<Item = Result<Bytes, String>> + Send>>;
+pub type BlobStream = Pin<Box<dyn Stream<Item = Result<Bytes, BlobError>> + Send>>;
 
 /// A provider of blobs other than a registry.
 #[async_trait::async_trait]
@@ -23,7 +68,7 @@ pub trait BlobSource: Send + Sync {
     ///
     /// # Errors
     /// Fails with the reason why the blob is not available.
-    async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, String>;
+    async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, BlobError>;
 
     /// Returns a source that replaces this one for one pull, to reuse connections during it.
     fn for_pull(&self) -> Option<Arc<dyn BlobSource>> {
@@ -58,10 +103,15 @@ impl Peers {
         }
     }
 
-    pub async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
+    pub async fn open(
+        &self,
+        image: &str,
+        digest: &str,
+        offset: u64,
+    ) -> Result<BlobStream, BlobError> {
         let is_skipped = !self.are_only_source && self.has_failed.load(Ordering::Relaxed);
         let source = self.source.as_ref().filter(|_| !is_skipped);
-        let source = source.ok_or("this node is not connected to a cluster")?;
+        let source = source.ok_or(BlobError::NoCluster)?;
         let opened = source.open(image, digest, offset).await;
         opened.inspect_err(|_| self.has_failed.store(true, Ordering::Relaxed))
     }
@@ -72,7 +122,7 @@ impl Peers {
         image: &str,
         digest: &str,
         timeout: Duration,
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Vec<u8>, BlobError> {
         let mut chunks = self.open(image, digest, 0).await?;
         let read = async {
             let mut bytes = Vec::new();
@@ -84,10 +134,10 @@ impl Peers {
             if digest_of(&bytes) == digest {
                 Ok(bytes)
             } else {
-                Err(format!("digest mismatch in {digest}"))
+                Err(BlobError::DigestMismatch(digest.to_owned()))
             }
         };
         let read = tokio::time::timeout(timeout, read).await;
-        read.map_err(|_| format!("the transfer of {digest} timed out"))?
+        read.map_err(|_| BlobError::TimedOut(digest.to_owned()))?
     }
 }

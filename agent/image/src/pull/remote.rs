@@ -11,7 +11,7 @@ use swarm_proto::v1::Cause;
 
 use super::arrivals::{Content, Listing};
 use super::local::Reusable;
-use super::manifest::{Descriptor, FetchedImage, Manifest, parse_manifest};
+use super::manifest::{Descriptor, FetchedImage, Manifest, ManifestError, parse_manifest};
 use super::peers::Peers;
 use super::{Puller, truncated};
 use crate::credential_helper::Credentials;
@@ -147,7 +147,7 @@ impl<'a> Remote<'a> {
         let timeout = self.puller.limits.registry_timeout;
         match peers.document(image, digest, timeout).await {
             Ok(bytes) => Ok(bytes),
-            Err(reason) if peers.are_only_source => Err(RegistryError::Unusable(reason)),
+            Err(error) if peers.are_only_source => Err(RegistryError::Unusable(error.to_string())),
             Err(_) => Ok(self.remember(fetch.await?)),
         }
     }
@@ -163,7 +163,7 @@ impl<'a> Remote<'a> {
     }
 
     pub(super) fn parse(&self, body: &[u8]) -> Result<Manifest, ImageError> {
-        parse_manifest(body).map_err(|reason| self.fail(reason))
+        parse_manifest(body).map_err(|error| self.fail(error.to_string()))
     }
 
     /// Fetches the image configuration for `manifest`. The outer error is a failed fetch; the inner
@@ -173,9 +173,9 @@ impl<'a> Remote<'a> {
         manifest: Manifest,
         bytes: Vec<u8>,
         digest: String,
-    ) -> Result<Result<FetchedImage, String>, ImageError> {
+    ) -> Result<Result<FetchedImage, ManifestError>, ImageError> {
         let (Some(config), Some(layers)) = (manifest.config, manifest.layers) else {
-            return Ok(Err("the manifest does not describe an image".to_owned()));
+            return Ok(Err(ManifestError::NotAnImage));
         };
         let config_bytes = self.config(&config).await?;
         Ok(match serde_json::from_slice(&config_bytes) {
@@ -188,7 +188,7 @@ impl<'a> Remote<'a> {
                 image,
                 indexes: Vec::new(),
             }),
-            Err(err) => Err(format!("damaged image configuration: {err}")),
+            Err(err) => Err(ManifestError::DamagedConfig(err)),
         })
     }
 

@@ -52,7 +52,7 @@ impl Remote<'_> {
                     // Skip an entry that is not an image, because indexes also list signatures and
                     // the like.
                     Err(_) if !known => {}
-                    Err(reason) => return Err(self.fail(reason)),
+                    Err(error) => return Err(self.fail(error.to_string())),
                 }
             }
             (manifest, body, digest) = loop {

@@ -113,7 +113,7 @@ impl Repository<'_> {
             response = transport.send(&request, &url, password).await?;
         }
         let body = read(finished(response).await?, RESPONSE_MAX).await?;
-        let (token, lifetime) = parse_token(&body).map_err(RegistryError::Unusable)?;
+        let (token, lifetime) = parse_token(&body)?;
         Ok(Token::new(secret("Bearer", &token)?, lifetime))
     }
 }
@@ -192,7 +192,7 @@ pub(crate) fn parse_challenges(header: &str) -> Option<Vec<Challenge>> {
 }
 
 /// Extracts the token and its lifetime from a token server's response.
-pub(crate) fn parse_token(body: &[u8]) -> Result<(String, Duration), String> {
+pub(crate) fn parse_token(body: &[u8]) -> Result<(String, Duration), RegistryError> {
     #[derive(Default, Deserialize)]
     #[serde(default)]
     struct TokenResponse {
@@ -200,13 +200,13 @@ pub(crate) fn parse_token(body: &[u8]) -> Result<(String, Duration), String> {
         access_token: Option<String>,
         expires_in: serde_json::Value,
     }
-    let parsed: TokenResponse =
-        serde_json::from_slice(body).map_err(|err| format!("invalid token response: {err}"))?;
+    let parsed: TokenResponse = serde_json::from_slice(body)
+        .map_err(|err| RegistryError::Unusable(format!("invalid token response: {err}")))?;
     let mut tokens = [parsed.token, parsed.access_token].into_iter().flatten();
     let token = tokens.find(|token| !token.is_empty());
     let lifetime = parsed.expires_in.as_u64().filter(|seconds| *seconds > 0);
     Ok((
-        token.ok_or("the token server sent no token")?,
+        token.ok_or_else(|| RegistryError::Unusable("the token server sent no token".into()))?,
         lifetime.map_or(TOKEN_LIFETIME, Duration::from_secs),
     ))
 }

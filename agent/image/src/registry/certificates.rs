@@ -12,6 +12,23 @@ use super::insecure::names_of;
 /// The host that serves Docker Hub's images.
 pub(super) const HUB_HOST: &str = "registry-1.docker.io";
 
+/// Why the files in a server's directory cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CertificateFileError {
+    #[error("cannot read {}: {}", .0.display(), .1)]
+    Directory(PathBuf, io::Error),
+    #[error("missing client certificate {} for key {}", certificate.display(), key.display())]
+    MissingCertificate { certificate: PathBuf, key: PathBuf },
+    #[error(
+        "missing key {} for client certificate {}. CA certificates must use the extension .crt",
+        key.display(),
+        certificate.display()
+    )]
+    MissingKey { certificate: PathBuf, key: PathBuf },
+    #[error(transparent)]
+    Pem(#[from] swarm_pem::FileError),
+}
+
 /// The certificates that are configured for one server.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Certificates {
@@ -29,7 +46,7 @@ pub(super) struct ClientCertificate {
 
 impl Certificates {
     /// Reads the directories for the server of `url` below each of `roots`.
-    pub fn read(roots: &[PathBuf], url: &Url) -> Result<Self, String> {
+    pub fn read(roots: &[PathBuf], url: &Url) -> Result<Self, CertificateFileError> {
         let mut names = names_of(url);
         if url.host_str() == Some(HUB_HOST) {
             names.push("docker.io".to_owned());
@@ -43,11 +60,11 @@ impl Certificates {
         Ok(found)
     }
 
-    fn add_dir(&mut self, dir: &Path) -> Result<(), String> {
+    fn add_dir(&mut self, dir: &Path) -> Result<(), CertificateFileError> {
         let entries = match fs::read_dir(dir) {
             Ok(entries) => entries,
             Err(err) if is_absent(&err) => return Ok(()),
-            Err(err) => return Err(unreadable(dir, &err)),
+            Err(err) => return Err(CertificateFileError::Directory(dir.to_owned(), err)),
         };
         let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
         paths.sort();
@@ -56,11 +73,10 @@ impl Certificates {
                 Some("crt") => self.trusted.extend(read_chain(&path)?),
                 Some("cert") => self.clients.push(read_pair(&path)?),
                 Some("key") if !path.with_extension("cert").exists() => {
-                    return Err(format!(
-                        "missing client certificate {} for key {}",
-                        path.with_extension("cert").display(),
-                        path.display()
-                    ));
+                    return Err(CertificateFileError::MissingCertificate {
+                        certificate: path.with_extension("cert"),
+                        key: path,
+                    });
                 }
                 _ => {}
             }
@@ -69,17 +85,15 @@ impl Certificates {
     }
 }
 
-fn read_pair(certificate: &Path) -> Result<ClientCertificate, String> {
+fn read_pair(certificate: &Path) -> Result<ClientCertificate, CertificateFileError> {
     let key_path = certificate.with_extension("key");
     if !key_path.exists() {
-        return Err(format!(
-            "missing key {} for client certificate {}. CA certificates must use the extension .crt",
-            key_path.display(),
-            certificate.display()
-        ));
+        return Err(CertificateFileError::MissingKey {
+            certificate: certificate.to_owned(),
+            key: key_path,
+        });
     }
-    let key = swarm_pem::read_file(&key_path, swarm_pem::private_key);
-    let key = key.map_err(|error| error.to_string())?;
+    let key = swarm_pem::read_file(&key_path, swarm_pem::private_key)?;
     Ok(ClientCertificate {
         chain: read_chain(certificate)?,
         key_path,
@@ -87,15 +101,11 @@ fn read_pair(certificate: &Path) -> Result<ClientCertificate, String> {
     })
 }
 
-fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    swarm_pem::read_file(path, swarm_pem::certificates).map_err(|error| error.to_string())
+fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, CertificateFileError> {
+    Ok(swarm_pem::read_file(path, swarm_pem::certificates)?)
 }
 
 fn is_absent(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidFilename, NotADirectory, NotFound};
     matches!(error.kind(), NotFound | NotADirectory | InvalidFilename)
-}
-
-fn unreadable(path: &Path, reason: &dyn std::fmt::Display) -> String {
-    format!("cannot read {}: {reason}", path.display())
 }

@@ -1,5 +1,6 @@
 //! The TLS configuration for one server: which certificates to accept, and which to present.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustls::client::ResolvesClientCert;
@@ -11,6 +12,15 @@ use x509_parser::parse_x509_certificate;
 
 use super::certificates::Certificates;
 
+/// Why there is no TLS configuration.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConfigError {
+    #[error("cannot use {}: {}", .0.display(), .1)]
+    Key(PathBuf, rustls::Error),
+    #[error(transparent)]
+    Tls(#[from] rustls::Error),
+}
+
 /// Logs a warning if the system has no root certificates. Blocks while it reads them.
 pub(super) fn warn_if_no_roots() {
     if Trust::system_and([]).is_empty() {
@@ -20,18 +30,21 @@ pub(super) fn warn_if_no_roots() {
 
 /// Builds the configuration. If `verify` is set, the server's certificate must be trusted by
 /// `certificates` or by the system. Blocks while it reads the system's roots.
-pub(super) fn config(certificates: &Certificates, verify: bool) -> Result<ClientConfig, String> {
+pub(super) fn config(
+    certificates: &Certificates,
+    verify: bool,
+) -> Result<ClientConfig, ConfigError> {
     let provider = rustls::crypto::ring::default_provider();
     let mut keys = Vec::new();
     for client in &certificates.clients {
         let key = provider
             .key_provider
             .load_private_key(client.key.clone_key());
-        let key = key.map_err(|err| format!("cannot use {}: {err}", client.key_path.display()))?;
+        let key = key.map_err(|err| ConfigError::Key(client.key_path.clone(), err))?;
         keys.push(Arc::new(CertifiedKey::new(client.chain.clone(), key)));
     }
     let trust = verify.then(|| Trust::system_and(certificates.trusted.iter().cloned()));
-    let builder = swarm_tls::client(trust).map_err(|err| err.to_string())?;
+    let builder = swarm_tls::client(trust)?;
     Ok(builder.with_client_cert_resolver(Arc::new(ClientKeys(keys))))
 }
 

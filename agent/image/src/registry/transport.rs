@@ -1,8 +1,6 @@
 //! Sends one HTTP request with the certificates and the proxy of its origin. Follows no redirects.
 
 use std::collections::HashMap;
-use std::error::Error;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -10,14 +8,15 @@ use parking_lot::Mutex;
 use reqwest::header::{AUTHORIZATION, CONTENT_LENGTH, HeaderName, HeaderValue};
 use reqwest::{Client, ClientBuilder, Method, Response, Url};
 use rustls::{AlertDescription, CertificateError};
+use swarm_http_client::{InvalidProxy, Proxies};
 use swarm_proto::errors::chain;
+use tokio::task::JoinError;
 
-use super::certificates::Certificates;
+use super::certificates::{CertificateFileError, Certificates};
 use super::error::RegistryError;
 use super::insecure::{InsecureRegistries, names_of};
 use super::tls;
 use crate::timing::REGISTRY_CONNECT_TIMEOUT;
-use swarm_http_client::Proxies;
 
 /// Maximum number of origins whose connections are kept.
 const CLIENTS_MAX: usize = 64;
@@ -67,6 +66,21 @@ impl Request {
     }
 }
 
+/// Why there is no HTTP client for an origin.
+#[derive(Debug, thiserror::Error)]
+enum ClientError {
+    #[error(transparent)]
+    Proxy(#[from] InvalidProxy),
+    #[error(transparent)]
+    Certificates(#[from] CertificateFileError),
+    #[error(transparent)]
+    Tls(#[from] tls::ConfigError),
+    #[error("{}", chain(.0))]
+    Build(#[from] reqwest::Error),
+    #[error(transparent)]
+    Thread(#[from] JoinError),
+}
+
 /// The HTTP clients. Each origin has its own, so that no certificate is used for another.
 #[derive(Debug)]
 pub(super) struct Transport {
@@ -101,7 +115,8 @@ impl Transport {
         url: &Url,
         authorization: Option<&HeaderValue>,
     ) -> Result<Response, RegistryError> {
-        let client = self.client(url).await.map_err(RegistryError::Tls)?;
+        let client = self.client(url).await;
+        let client = client.map_err(|error| RegistryError::Tls(error.to_string()))?;
         let mut builder = client.request(request.method.clone(), url.clone());
         for (name, value) in &request.headers {
             builder = builder.header(name, value);
@@ -124,7 +139,7 @@ impl Transport {
     }
 
     /// Returns the client for the URL's origin, with the certificates that are now on disk.
-    async fn client(&self, url: &Url) -> Result<Client, String> {
+    async fn client(&self, url: &Url) -> Result<Client, ClientError> {
         let is_tls = url.scheme() == "https";
         let verify = is_tls && !self.insecure.contains(url).await;
         let builder = swarm_http_client::to(url, &self.proxies);
@@ -152,7 +167,7 @@ impl Transport {
             clients.insert(origin, (security, client.clone()));
             Ok(client)
         });
-        found.await.map_err(|err| err.to_string())?
+        found.await?
     }
 
     /// Classifies a failed exchange, and adds the remedy for a TLS failure.
@@ -161,7 +176,7 @@ impl Transport {
         if let Some(url) = error.url_mut() {
             url.set_query(None);
         }
-        let Some(cause) = tls_cause(&error) else {
+        let Some(cause) = swarm_tls::cause_of(&error) else {
             return if error.is_connect() || error.is_timeout() || error.is_builder() {
                 RegistryError::Unreachable(chain(&error))
             } else {
@@ -206,23 +221,9 @@ impl Transport {
     }
 }
 
-fn build(security: &Security, builder: ClientBuilder) -> Result<Client, String> {
+fn build(security: &Security, builder: ClientBuilder) -> Result<Client, ClientError> {
     let builder = builder
         .connect_timeout(REGISTRY_CONNECT_TIMEOUT)
         .tls_backend_preconfigured(tls::config(&security.certificates, security.verify)?);
-    builder.build().map_err(|err| chain(&err))
-}
-
-/// Finds the TLS error among the causes of `error`.
-fn tls_cause<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
-    loop {
-        if let Some(found) = error.downcast_ref() {
-            return Some(found);
-        }
-        // The `source` of an I/O error skips the error that it wraps.
-        error = match error.downcast_ref::<io::Error>() {
-            Some(wrapper) => wrapper.get_ref()?,
-            None => error.source()?,
-        };
-    }
+    Ok(builder.build()?)
 }

@@ -10,7 +10,7 @@ use super::lookup::{NamedImage, find};
 use crate::error::{ImageError, blocking};
 use crate::model::rebuilt_warning;
 use crate::progress::{Progress, ProgressSender, ProgressStream};
-use crate::push::Push;
+use crate::push::{Push, PushError};
 use crate::reference::{familiar, parse, repository_of};
 use crate::registry::Repository;
 use crate::repack::Exportable;
@@ -75,8 +75,8 @@ impl ImageService {
                 () = progress.closed() => return,
                 pushed = push(&store, record, &reference, &repository, &progress) => pushed,
             };
-            if let Err(reason) = pushed {
-                progress.fail(ImageError::Invalid(reason)).await;
+            if let Err(error) = pushed {
+                progress.fail(ImageError::Invalid(error.to_string())).await;
             }
         });
         Ok(stream)
@@ -89,7 +89,7 @@ async fn push(
     reference: &ImageRef,
     repository: &Repository<'_>,
     progress: &ProgressSender,
-) -> Result<(), String> {
+) -> Result<(), PushError> {
     let (whole, id) = (reference.whole(), record.config.clone());
     let refers = format!("The push refers to repository [{}]", repository_of(&whole));
     progress.status("", &refers).await;
@@ -117,7 +117,7 @@ async fn push(
                 record.digests.push(digest);
             })
         });
-        recorded.await.map_err(|err| err.to_string())?;
+        recorded.await?;
     }
     let done = format!("{tag}: digest: {digest} size: {size}");
     progress.status("", &done).await;

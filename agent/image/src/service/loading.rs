@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde_json::Value;
-use swarm_proto::image::ImageRef;
+use swarm_image_format::ArchiveError;
+use swarm_proto::image::{ImageRef, ImageRefError};
 use swarm_sys::byte_stream::{ByteStream, Source, feed};
 use swarm_sys::tree::remove_tree;
 
@@ -20,15 +21,42 @@ use crate::error::{ImageError, blocking};
 use crate::load::{ArchivedImage, Files, Selected};
 use crate::platform::Platforms;
 use crate::progress::{Progress, ProgressSender, ProgressStream};
-use crate::pull::Puller;
+use crate::pull::{Puller, UnpackError};
 use crate::reference::{familiar, parse_tag, short};
 use crate::store::{ImageRecord, ImageStore, dedup_layers};
+
+/// Why an archive's images are not stored.
+#[derive(Debug, thiserror::Error)]
+enum LoadError {
+    #[error(transparent)]
+    Extract(io::Error),
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+    #[error("the archive contains no image for the requested platform")]
+    OtherPlatform,
+    #[error(transparent)]
+    Name(#[from] ImageRefError),
+    #[error("damaged image configuration: {0}")]
+    DamagedConfig(serde_json::Error),
+    #[error("invalid manifest, layers length mismatch: expected {expected}, got {found}")]
+    LayerCount { expected: usize, found: usize },
+    #[error(transparent)]
+    Unpack(#[from] UnpackError),
+    #[error(transparent)]
+    Store(#[from] ImageError),
+}
+
+impl From<LoadError> for ImageError {
+    fn from(error: LoadError) -> Self {
+        Self::Invalid(format!("invalid archive: {error}"))
+    }
+}
 
 impl ImageService {
     /// Loads images from a `docker save` archive or an OCI layout, plain or compressed. If
     /// `platform`, such as "linux/arm64", is not empty, loads only the images for that platform.
     pub fn load(&self, archive: ByteStream, platform: &str) -> Result<ProgressStream, ImageError> {
-        let only = Platforms::requested(platform).map_err(ImageError::Invalid)?;
+        let only = Platforms::requested(platform)?;
         let (progress, stream) = ProgressSender::channel();
         let (lock, loader) = (self.lock.clone(), self.loader(progress));
         let max_bytes = self.limits.unpacked_bytes;
@@ -42,8 +70,8 @@ impl ImageService {
             };
             let loaded = loaded.await;
             let _ = tokio::task::spawn_blocking(move || remove_tree(&dir)).await;
-            if let Err(reason) = loaded {
-                loader.progress.fail(invalid_archive(&reason)).await;
+            if let Err(error) = loaded {
+                loader.progress.fail(error.into()).await;
             }
         });
         Ok(stream)
@@ -87,8 +115,7 @@ impl ImageService {
             let _ = tokio::task::spawn_blocking(move || remove_tree(&dir)).await;
             made
         });
-        let made = importing.await.expect("an import does not panic");
-        let id = made.map_err(|reason| invalid_archive(&reason))?;
+        let id = importing.await.expect("an import does not panic")?;
         if !name.is_empty() {
             self.tag(&id, name).await?;
         }
@@ -104,17 +131,13 @@ impl ImageService {
     }
 }
 
-fn invalid_archive(reason: &str) -> ImageError {
-    ImageError::Invalid(format!("invalid archive: {reason}"))
-}
-
 /// Passes `archive` to `collect`, which writes files into the new directory `dir`. The caller must
 /// remove the directory.
 async fn receive(
     archive: ByteStream,
     dir: PathBuf,
     collect: impl FnOnce(Source, &Path) -> io::Result<Files> + Send + 'static,
-) -> Result<Files, String> {
+) -> Result<Files, LoadError> {
     let (feeder, source) = Source::new();
     let collect = tokio::task::spawn_blocking(move || {
         fs::create_dir(&dir)?;
@@ -122,7 +145,7 @@ async fn receive(
     });
     let ((), files) = tokio::join!(feed(archive, feeder), collect);
     let files = files.expect("reading an archive does not panic");
-    files.map_err(|err| err.to_string())
+    files.map_err(LoadError::Extract)
 }
 
 /// Stores the images of an extracted archive. The caller holds the store lock.
@@ -133,7 +156,7 @@ struct Loader {
 }
 
 impl Loader {
-    async fn load_all(&self, files: &Files, only: Option<&Platforms>) -> Result<(), String> {
+    async fn load_all(&self, files: &Files, only: Option<&Platforms>) -> Result<(), LoadError> {
         let machine = only.unwrap_or(Platforms::this());
         let origins = files.origins();
         let mut selected = Vec::new();
@@ -143,7 +166,7 @@ impl Loader {
         if only.is_some() {
             selected.retain(|it| files.rank(&it.image.config, machine).is_some());
             if selected.is_empty() {
-                return Err("the archive contains no image for the requested platform".into());
+                return Err(LoadError::OtherPlatform);
             }
         }
         for image in selected {
@@ -153,10 +176,10 @@ impl Loader {
     }
 
     /// Stores and names one image, and returns its ID.
-    async fn load_one(&self, files: &Files, selected: Selected<'_>) -> Result<String, String> {
+    async fn load_one(&self, files: &Files, selected: Selected<'_>) -> Result<String, LoadError> {
         let Selected { image, origin } = selected;
         let names = image.names.iter().map(|name| ImageRef::parse(name));
-        let names = names.map(|name| name.map(|name| name.whole()).map_err(|it| it.to_string()));
+        let names = names.map(|name| name.map(|name| name.whole()));
         let names = names.collect::<Result<Vec<_>, _>>()?;
         let config = files.read(&image.config)?;
         let id = digest_of(&config);
@@ -179,7 +202,7 @@ impl Loader {
             store.put_blob(&record.config, &config)?;
             put_image(&store, record, &content, all)
         });
-        stored.await.map_err(|err| err.to_string())?;
+        stored.await?;
         if names.is_empty() {
             let text = format!("Loaded image ID: {id}\n");
             self.progress.send(Progress::Text(text)).await;
@@ -197,16 +220,15 @@ impl Loader {
         files: &Files,
         image: &ArchivedImage,
         config: &[u8],
-    ) -> Result<Vec<String>, String> {
-        let config: ImageConfig = serde_json::from_slice(config)
-            .map_err(|err| format!("damaged image configuration: {err}"))?;
+    ) -> Result<Vec<String>, LoadError> {
+        let config: ImageConfig =
+            serde_json::from_slice(config).map_err(LoadError::DamagedConfig)?;
         let diff_ids = config.rootfs.diff_ids;
         if diff_ids.len() != image.layers.len() {
-            return Err(format!(
-                "invalid manifest, layers length mismatch: expected {}, got {}",
-                image.layers.len(),
-                diff_ids.len()
-            ));
+            return Err(LoadError::LayerCount {
+                expected: image.layers.len(),
+                found: diff_ids.len(),
+            });
         }
         for (diff_id, layer) in diff_ids.iter().zip(&image.layers) {
             let is_new = !self.store.has_layer(diff_id);
@@ -214,7 +236,7 @@ impl Loader {
                 Ok(file) => file,
                 // Like Docker, accept an archive that omits the layers which the node has.
                 Err(_) if !is_new => continue,
-                Err(reason) => return Err(reason),
+                Err(error) => return Err(error.into()),
             };
             let show = |done| {
                 if is_new {
@@ -228,7 +250,7 @@ impl Loader {
                 .await?;
             show(file.size);
         }
-        self.puller.stack(dedup_layers(&diff_ids)).await
+        Ok(self.puller.stack(dedup_layers(&diff_ids)).await?)
     }
 }
 
@@ -242,7 +264,7 @@ struct Content {
 }
 
 impl Content {
-    fn of_documents(files: &Files, documents: &[Document]) -> Result<Self, String> {
+    fn of_documents(files: &Files, documents: &[Document]) -> Result<Self, LoadError> {
         let mut content = Self::default();
         for document in documents {
             let blobs = document.blobs().map(|blob| &blob.digest);
@@ -255,7 +277,7 @@ impl Content {
     }
 
     /// Returns no content if the archive omits a layer.
-    fn generated(files: &Files, image: &ArchivedImage, config: &[u8]) -> Result<Self, String> {
+    fn generated(files: &Files, image: &ArchivedImage, config: &[u8]) -> Result<Self, LoadError> {
         let mut content = Self::default();
         for layer in &image.layers {
             let Ok(file) = files.file(layer) else {

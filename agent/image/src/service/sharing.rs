@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::ImageService;
 use crate::config::declared_volumes;
 use crate::error::{ImageError, blocking, failed};
-use crate::pull::{BlobSource, BlobStream};
+use crate::pull::{BlobError, BlobSource, BlobStream};
 use crate::reference::parse;
 use crate::store::ImageStore;
 use crate::timing::{PEER_PULL_START, PEER_PULL_TIMEOUT};
@@ -258,10 +258,10 @@ struct BlobReader {
 }
 
 impl BlobReader {
-    async fn next(mut self) -> Result<Option<(bytes::Bytes, Self)>, String> {
+    async fn next(mut self) -> Result<Option<(bytes::Bytes, Self)>, BlobError> {
         let mut chunk = BytesMut::with_capacity(CHUNK_MAX / 4);
         let count = self.file.read_buf(&mut chunk).await;
-        if count.map_err(|err| format!("cannot read {}: {err}", self.digest))? > 0 {
+        if count.map_err(|err| BlobError::Read(self.digest.clone(), err))? > 0 {
             self.hash.iter_mut().for_each(|hash| hash.update(&chunk));
             return Ok(Some((chunk.freeze(), self)));
         }
@@ -270,10 +270,7 @@ impl BlobReader {
             tracing::warn!(blob = self.digest, "discarding a damaged blob");
             self.store.discard_content(&self.digest);
             self.damaged.notify_one();
-            return Err(format!(
-                "the other node's copy of {} is damaged",
-                self.digest
-            ));
+            return Err(BlobError::Damaged(self.digest));
         }
         Ok(None)
     }

@@ -25,7 +25,7 @@ impl ImageService {
         parse(image)?;
         let platform = match platform {
             "" => None,
-            platform => Some(Platforms::only(platform).map_err(ImageError::Invalid)?),
+            platform => Some(Platforms::only(platform)?),
         };
         let (progress, stream) = ProgressSender::channel();
         let fetch = Fetch {

@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use self::desired::{Desired, Job, Subject};
+use self::desired::{Desired, Job, Subject, UpdateError};
 use self::updater::Updater;
 use super::wire::{NetworkRecords, SandboxDns, ServiceRecord, SlotNames, Subnet, TaskRecord};
 use crate::config::DataplaneConfig;
@@ -67,18 +67,18 @@ impl DnsClient {
     }
 
     async fn submit(&self, subject: Subject) -> Result<Duration, NetworkError> {
-        let failed = |reason: String| NetworkError::Kernel {
+        let failed = |error: UpdateError| NetworkError::Kernel {
             step: "update the DNS server".to_owned(),
-            reason,
+            reason: error.to_string(),
         };
         let (done, answer) = oneshot::channel();
         self.queue
             .send(Job { subject, done })
             .await
-            .map_err(|_| failed("the DNS client has shut down".to_owned()))?;
+            .map_err(|_| failed(UpdateError::ShutDown))?;
         answer
             .await
-            .map_err(|_| failed("the DNS client has shut down".to_owned()))?
+            .map_err(|_| failed(UpdateError::ShutDown))?
             .inspect(|_| self.responded.notify_waiters())
             .map_err(failed)
     }

@@ -24,6 +24,7 @@ use tokio::task::{JoinHandle, JoinSet, LocalSet};
 use tokio::time::timeout;
 
 use super::answer::{self, Outcome};
+use super::error::{SandboxError, StartError};
 use super::forward::{UpstreamConfig, forward};
 use super::handover::Inherited;
 use super::recent_answers::RecentAnswers;
@@ -72,9 +73,11 @@ pub async fn run(
     run_dir: PathBuf,
     resolv_conf: PathBuf,
     inherited: Inherited,
-) -> Result<(), String> {
-    let step = |what: &str, error: io::Error| {
-        format!("names: cannot {what} in {}: {error}", run_dir.display())
+) -> Result<(), StartError> {
+    let step = |step: &'static str, source: io::Error| StartError::RunDir {
+        step,
+        run_dir: run_dir.clone(),
+        source,
     };
     // Detach from the agent's session and terminal. Fails only if we are already a session leader.
     let _ = nix::unistd::setsid();
@@ -200,7 +203,7 @@ async fn serve_agent(state: Rc<State>, mut stream: UnixStream) {
         let ends = request == Request::End;
         let reply = match state.apply(request).await {
             Ok(reply) => reply,
-            Err(error) => Reply::Failed(error),
+            Err(error) => Reply::Failed(error.to_string()),
         };
         if wire::send(&mut stream, &reply).await.is_err() {
             break;
@@ -212,7 +215,7 @@ async fn serve_agent(state: Rc<State>, mut stream: UnixStream) {
 }
 
 impl State {
-    async fn apply(self: &Rc<Self>, request: Request) -> Result<Reply, String> {
+    async fn apply(self: &Rc<Self>, request: Request) -> Result<Reply, SandboxError> {
         let mut cache_lifetime = Duration::ZERO;
         match request {
             Request::Hello(_) => return Ok(Reply::Hello(VERSION)),
@@ -262,12 +265,10 @@ impl State {
     }
 
     /// Starts serving a sandbox. Keeps its sockets open if only its configuration changed.
-    async fn add_sandbox(self: &Rc<Self>, names: SandboxDns) -> Result<(), String> {
-        let failed = |error: io::Error| {
-            format!(
-                "cannot open DNS sockets in {}: {error}",
-                names.netns.display()
-            )
+    async fn add_sandbox(self: &Rc<Self>, names: SandboxDns) -> Result<(), SandboxError> {
+        let failed = |source| SandboxError {
+            netns: names.netns.clone(),
+            source,
         };
         let inode = fs::metadata(&names.netns).map_err(failed)?.ino();
         if let Some(served) = self.sandboxes.borrow_mut().get_mut(&names.id)

@@ -53,6 +53,17 @@ struct State {
     stopped: Option<Arc<Handle>>,
 }
 
+/// Why a port for routes is not open.
+#[derive(Debug, thiserror::Error)]
+enum PortError {
+    #[error(
+        "routes need port {port}, which is in use by {program}: stop it, or set https-listen in swarmd.toml"
+    )]
+    InUse { port: u16, program: String },
+    #[error("cannot open port {port} for routes: {source}")]
+    Other { port: u16, source: std::io::Error },
+}
+
 impl Https {
     /// Takes over a running proxy, if any.
     pub fn new(config: &DataplaneConfig) -> Self {
@@ -175,7 +186,7 @@ impl Https {
                         is_current && self.call(Request::Listen(port), Some(&socket)).is_ok();
                     state.listeners.insert(port, socket);
                 }
-                Ok(Err(why)) => problems.push(why),
+                Ok(Err(error)) => problems.push(error.to_string()),
                 Err(error) => problems.push(format!("cannot open port {port} for routes: {error}")),
             }
         }
@@ -201,7 +212,7 @@ impl Https {
     }
 
     /// Opens a port in the calling thread's namespace.
-    fn bind(&self, port: u16) -> Result<OwnedFd, String> {
+    fn bind(&self, port: u16) -> Result<OwnedFd, PortError> {
         let addr = self.addr.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
         let bound = listener(SocketAddr::new(addr, port)).or_else(|error| {
             let has_no_ipv6 = addr.is_unspecified() && error != rustix::io::Errno::ADDRINUSE;
@@ -212,10 +223,11 @@ impl Https {
             }
         });
         bound.map_err(|error| match program_at(libc::IPPROTO_TCP as u8, port) {
-            Ok(Some(program)) => format!(
-                "routes need port {port}, which is in use by {program}: stop it, or set https-listen in swarmd.toml"
-            ),
-            _ => format!("cannot open port {port} for routes: {error}"),
+            Ok(Some(program)) => PortError::InUse { port, program },
+            _ => PortError::Other {
+                port,
+                source: error.into(),
+            },
         })
     }
 

@@ -21,8 +21,9 @@ use parking_lot::Mutex;
 use swarm_proto::defaults::LOG_LINE_MAX;
 use swarm_proto::log_driver::Destination;
 use swarm_sys::owner::Owner;
-use swarm_sys::panics::caught;
+use swarm_sys::panics::{Panic, try_caught};
 use swarm_sys::retry::BACKOFF;
+use tokio::task::JoinError;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -54,6 +55,20 @@ impl From<std::io::Error> for SendError {
     fn from(err: std::io::Error) -> Self {
         Self::Unavailable(err.to_string())
     }
+}
+
+/// Why a loop has stopped before the end of the log.
+#[derive(Debug, thiserror::Error)]
+enum ForwardError {
+    #[error(transparent)]
+    Read(#[from] RuntimeError),
+    /// The receiver is still unavailable, and the container has been removed.
+    #[error(transparent)]
+    Send(#[from] SendError),
+    #[error(transparent)]
+    SavePosition(#[from] JoinError),
+    #[error(transparent)]
+    Panic(#[from] Panic),
 }
 
 /// A client for one log driver's destination.
@@ -163,10 +178,11 @@ impl Senders {
 /// Repeats `attempt` after an error or a panic, until it succeeds or the container is removed.
 async fn keep_sending<F>(dir: &Path, metadata: &LogMetadata, attempt: impl Fn() -> F)
 where
-    F: Future<Output = Result<(), String>>,
+    F: Future<Output = Result<(), ForwardError>>,
 {
     let mut backoff = BACKOFF;
-    while let Ok(Err(reason)) | Err(reason) = caught(attempt()).await {
+    while let Err(error) = try_caught(attempt()).await {
+        let reason = error.to_string();
         let (container, driver) = (&metadata.name, &metadata.driver);
         tracing::warn!(container, driver, reason, "log forwarding failed");
         if !dir.exists() {
@@ -181,17 +197,15 @@ async fn follow_and_send(
     dir: &Path,
     metadata: &LogMetadata,
     receiver: &mut Receiver,
-) -> Result<(), String> {
-    let text = |err: RuntimeError| err.to_string();
+) -> Result<(), ForwardError> {
     let start = Start::At(read_position(dir));
-    let log = Follower::open(dir.to_owned(), true, start, receiver.line_max()).await;
-    let mut log = log.map_err(text)?;
-    while let Some(lines) = log.next().await.map_err(text)? {
+    let mut log = Follower::open(dir.to_owned(), true, start, receiver.line_max()).await?;
+    while let Some(lines) = log.next().await? {
         send_all(dir, metadata, receiver, &lines).await?;
         if let Some(position) = log.position() {
             let dir = dir.to_owned();
             let written = tokio::task::spawn_blocking(move || write_position(&dir, position));
-            written.await.map_err(|err| err.to_string())?;
+            written.await?;
         }
     }
     Ok(())
@@ -204,7 +218,7 @@ async fn send_all(
     metadata: &LogMetadata,
     receiver: &mut Receiver,
     lines: &[LogLine],
-) -> Result<(), String> {
+) -> Result<(), ForwardError> {
     let (mut done, mut backoff, mut removed) = (0, BACKOFF, None);
     while done < lines.len() {
         let sending = receiver.send(metadata, lines, &mut done);
@@ -241,7 +255,7 @@ async fn send_all(
         if !dir.exists() {
             let since: &mut Instant = removed.get_or_insert_with(Instant::now);
             if since.elapsed() > LOG_FLUSH_TIMEOUT {
-                return Err(reason);
+                return Err(SendError::Unavailable(reason).into());
             }
         }
         tokio::time::sleep(delay).await;

@@ -44,7 +44,7 @@ impl OciRuntime {
         let written = tokio::task::spawn_blocking(write).await;
         written
             .expect("the blocking file task should not panic")
-            .map_err(failed_to_create)
+            .map_err(|err| failed_to_create(err.to_string()))
     }
 
     /// Returns the container's image: the one recorded in its previous shim configuration (`known`)

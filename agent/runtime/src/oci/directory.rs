@@ -10,7 +10,16 @@ use super::etc;
 use crate::overwrite::overwrite;
 use crate::shim::record::{ShimConfig, names};
 use crate::spec::parts;
-use crate::spec::seccomp::{Compiled, UNCONFINED};
+use crate::spec::seccomp::{Compiled, FilterError, UNCONFINED};
+
+/// Why a container's directory is incomplete.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DirectoryError {
+    #[error("{}: {}", .0.display(), .1)]
+    File(PathBuf, io::Error),
+    #[error(transparent)]
+    Filter(#[from] FilterError),
+}
 
 /// The contents of a container's directory.
 pub(super) struct Contents {
@@ -28,7 +37,7 @@ pub(super) struct Contents {
 
 impl Contents {
     /// Creates or updates the container's directory `dir`, and creates its run directory.
-    pub fn write(&self, dir: &Path, filters: &Compiled) -> Result<(), String> {
+    pub fn write(&self, dir: &Path, filters: &Compiled) -> Result<(), DirectoryError> {
         let parts = ["work", names::ROOTFS, names::LOG].map(|part| dir.join(part));
         let hostname_file = dir.join(&self.hostname_file);
         for dir in [dir, &self.shim.run_dir]
@@ -36,14 +45,14 @@ impl Contents {
             .chain(parts.iter().map(PathBuf::as_path))
             .chain(hostname_file.parent())
         {
-            private_dir(dir).map_err(|err| named(dir, &err))?;
+            private_dir(dir).map_err(|err| named(dir, err))?;
         }
         // Set up the overlayfs upper directory only for a new container. Its mode is the mode of
         // the container's `/`, which an existing container may have changed.
         if !dir.join(names::ROOTFS_CREATED).exists() {
             let upper = dir.join("upper");
             let made = private_dir(&upper).and_then(|()| set_mode(&upper, 0o755));
-            made.map_err(|err| named(&upper, &err))?;
+            made.map_err(|err| named(&upper, err))?;
         }
         for (name, text) in [
             (etc::HOSTS, &self.hosts),
@@ -51,7 +60,7 @@ impl Contents {
         ] {
             let path = dir.join(name);
             let written = etc::write(dir, name, text).and_then(|()| set_mode(&path, 0o644));
-            written.map_err(|err| named(&path, &err))?;
+            written.map_err(|err| named(&path, err))?;
         }
         for (path, mode, text) in [
             (
@@ -71,7 +80,7 @@ impl Contents {
                 .and_then(|text| overwrite(&path, text));
             written
                 .and_then(|()| set_mode(&path, mode))
-                .map_err(|err| named(&path, &err))?;
+                .map_err(|err| named(&path, err))?;
         }
         if self.shim.engine.is_none() {
             let path = dir.join(names::FILTER);
@@ -79,7 +88,7 @@ impl Contents {
                 Some(filter) => overwrite(&path, filters.program(filter)?),
                 None => overwrite(&path, UNCONFINED),
             };
-            written.map_err(|err| named(&path, &err))?;
+            written.map_err(|err| named(&path, err))?;
         }
         Ok(())
     }
@@ -95,6 +104,6 @@ fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
-fn named(path: &Path, err: &io::Error) -> String {
-    format!("{}: {err}", path.display())
+fn named(path: &Path, err: io::Error) -> DirectoryError {
+    DirectoryError::File(path.to_owned(), err)
 }

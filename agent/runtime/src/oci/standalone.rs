@@ -252,7 +252,7 @@ impl StandaloneRuntime for OciRuntime {
         let (group, arguments) = (self.cgroup(owner), arguments.to_vec());
         let listed = tokio::task::spawn_blocking(move || stats::processes(&group, &arguments));
         let listed = listed.await.expect("reading processes does not panic");
-        listed.map_err(RuntimeError::InvalidConfig)
+        listed.map_err(|err| RuntimeError::InvalidConfig(err.to_string()))
     }
 
     async fn changes(&self, owner: &Owner) -> Result<Vec<Change>, RuntimeError> {

@@ -10,6 +10,7 @@ use std::path::Path;
 use nix::mount::{MsFlags, mount};
 use oci_spec::runtime::{Mount, Spec};
 
+use super::error::{ShimError, syscall_cannot_at};
 use crate::spec::mounts::default_at;
 use crate::spec::parts::{self, MountExt};
 
@@ -43,7 +44,7 @@ pub(crate) fn stage(mounts: &mut Vec<Mount>) {
 
 /// Mounts the user's directory from [`STAGING`] over `/dev`, inside the container. Returns `false`
 /// if the user has no bind mount at `/dev`.
-pub(crate) fn reveal(spec: &Spec) -> Result<bool, String> {
+pub(crate) fn reveal(spec: &Spec) -> Result<bool, ShimError> {
     let mut mounts = spec.mounts().iter().flatten();
     if !mounts.any(|mount| mount.destination() == Path::new(STAGING)) {
         return Ok(false);
@@ -52,7 +53,7 @@ pub(crate) fn reveal(spec: &Spec) -> Result<bool, String> {
     // also unmount it on the host.
     let (none, flags) = (None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC);
     mount(Some(STAGING), DEV, none, flags, none)
-        .map_err(|err| format!("cannot mount {DEV}: {}", err.desc()))?;
+        .map_err(syscall_cannot_at("mount", Path::new(DEV)))?;
     Ok(true)
 }
 

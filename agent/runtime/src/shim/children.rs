@@ -9,12 +9,14 @@ use nix::sys::stat::Mode;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork};
 
+use super::error::{ShimError, syscall_cannot};
+
 /// Makes this process a child subreaper, blocks termination signals, and returns a signalfd for
 /// SIGCHLD. Also resets the umask to 022, so that neither the shim nor the container inherits
 /// swarmd's.
-pub(crate) fn become_reaper() -> Result<SignalFd, String> {
+pub(crate) fn become_reaper() -> Result<SignalFd, ShimError> {
     nix::sys::stat::umask(Mode::from_bits_truncate(0o022));
-    let failed = |err: nix::Error| format!("cannot set up signal handling: {err}");
+    let failed = syscall_cannot("set up signal handling");
     prctl::set_child_subreaper(true).map_err(failed)?;
     let mut ignored = SigSet::empty();
     for signal in [
@@ -32,22 +34,21 @@ pub(crate) fn become_reaper() -> Result<SignalFd, String> {
 }
 
 /// Runs `work` in a forked child, so that the memory it allocates is released afterwards.
-pub(crate) fn in_child(work: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+pub(crate) fn in_child(work: impl FnOnce() -> Result<(), ShimError>) -> Result<(), ShimError> {
     use std::io::{Read, Write};
-    let failed = |what: &str, err: nix::Error| format!("cannot {what}: {err}");
+
     let (read, write) =
         nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC | nix::fcntl::OFlag::O_NONBLOCK)
-            .map_err(|err| failed("create pipe", err))?;
+            .map_err(syscall_cannot("create pipe"))?;
     // SAFETY: the caller is single-threaded.
-    match unsafe { fork() }.map_err(|err| failed("fork", err))? {
+    match unsafe { fork() }.map_err(syscall_cannot("fork"))? {
         ForkResult::Child => {
             drop(read);
             let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work))
-                .unwrap_or_else(|_| {
-                    Err("internal error: the shim's child process panicked".to_owned())
-                });
+                .unwrap_or(Err(ShimError::ChildPanicked));
             let failed = result.is_err();
-            if let Err(reason) = result {
+            if let Err(error) = result {
+                let reason = error.to_string();
                 let end = reason.len().min(4096);
                 let _ = File::from(write).write_all(&reason.as_bytes()[..end]);
             }
@@ -58,7 +59,7 @@ pub(crate) fn in_child(work: impl FnOnce() -> Result<(), String>) -> Result<(), 
             let status = loop {
                 match waitpid(child, None) {
                     Err(nix::Error::EINTR) => {}
-                    other => break other.map_err(|err| failed("wait", err))?,
+                    other => break other.map_err(syscall_cannot("wait"))?,
                 }
             };
             if status == WaitStatus::Exited(child, 0) {
@@ -68,9 +69,11 @@ pub(crate) fn in_child(work: impl FnOnce() -> Result<(), String>) -> Result<(), 
             // The container's init process may still hold the write end, so read without blocking.
             let _ = File::from(read).read_to_end(&mut reason);
             if reason.is_empty() {
-                Err(format!("{status:?}"))
+                Err(ShimError::ChildEnded(status))
             } else {
-                Err(String::from_utf8_lossy(&reason).into_owned())
+                Err(ShimError::InChild(
+                    String::from_utf8_lossy(&reason).into_owned(),
+                ))
             }
         }
     }

@@ -26,6 +26,7 @@ use swarm_sys::process::Process;
 
 use self::event_loop::Shim;
 use super::children::{become_reaper, in_child};
+use super::error::{ShimError, cannot, syscall_cannot};
 use super::record::{ShimConfig, load, names, write_json};
 use super::stdio::{listen, null_stdio};
 use super::{engine, files, rootfs};
@@ -79,24 +80,21 @@ pub(super) fn run(dir: &Path) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(reason) => {
-            println!("error {}", reason.replace('\n', " "));
+            println!("error {}", reason.to_string().replace('\n', " "));
             ExitCode::FAILURE
         }
     }
 }
 
 /// Starts a new session and writes the shim's PID file.
-fn register(config: &ShimConfig) -> Result<(), String> {
-    nix::unistd::setsid().map_err(|err| format!("cannot start a new session (setsid): {err}"))?;
-    let own = Process::find(nix::unistd::getpid().as_raw())
-        .ok_or("cannot find the shim process in /proc")?;
-    write_json(&config.run_dir.join(names::SHIM), &own)
-        .map_err(|err| format!("cannot write the shim's PID file: {err}"))
+fn register(config: &ShimConfig) -> Result<(), ShimError> {
+    nix::unistd::setsid().map_err(syscall_cannot("start a new session (setsid)"))?;
+    let own = Process::find(nix::unistd::getpid().as_raw()).ok_or(ShimError::NotInProc)?;
+    write_json(&config.run_dir.join(names::SHIM), &own).map_err(cannot("write the shim's PID file"))
 }
 
 /// Mounts the container's file systems, creates the container and opens the shim's socket.
-fn prepare<'a>(config: &'a ShimConfig, dir: &'a Path) -> Result<Shim<'a>, String> {
-    let step = |what: &'static str| move |err: io::Error| format!("cannot {what}: {err}");
+fn prepare<'a>(config: &'a ShimConfig, dir: &'a Path) -> Result<Shim<'a>, ShimError> {
     let signals = become_reaper()?;
     if config.engine.is_some() {
         engine::hide_hybrid_cgroups()?;
@@ -104,8 +102,7 @@ fn prepare<'a>(config: &'a ShimConfig, dir: &'a Path) -> Result<Shim<'a>, String
     // Mount the volume subpaths before the root, because creating a mount point requires knowing
     // whether its source is a file or a directory.
     rootfs::mount_subpaths(&config.parts, &dir.join(names::PARTS))?;
-    rootfs::mount_root(config, dir)
-        .map_err(|err| format!("cannot mount root file system: {err}"))?;
+    rootfs::mount_root(config, dir)?;
     if config.has_files {
         files::receive(&dir.join(names::FILES))?;
     }
@@ -118,19 +115,19 @@ fn prepare<'a>(config: &'a ShimConfig, dir: &'a Path) -> Result<Shim<'a>, String
         max_files: config.log_max_files,
     };
     let log =
-        LogWriter::open(&dir.join(names::LOG), limits).map_err(step("open the container log"))?;
+        LogWriter::open(&dir.join(names::LOG), limits).map_err(cannot("open the container log"))?;
     let (stdio, pending) = streams::open(config)?;
-    super::record::prepare_exit(dir).map_err(step("create the file for the exit status"))?;
+    super::record::prepare_exit(dir).map_err(cannot("create the file for the exit status"))?;
     let init = create::create(config, dir, stdio)?;
     let streams = pending.connect(config)?;
     write_json(&config.run_dir.join(names::INIT), &init)
-        .map_err(step("write the container's PID file"))?;
+        .map_err(cannot("write the container's PID file"))?;
     let listener =
-        listen(&config.run_dir.join(names::SOCKET)).map_err(step("create the shim socket"))?;
+        listen(&config.run_dir.join(names::SOCKET)).map_err(cannot("create the shim socket"))?;
     listener
         .set_nonblocking(true)
-        .map_err(step("create the shim socket"))?;
-    File::create(dir.join(names::READY)).map_err(step("mark the container as ready"))?;
+        .map_err(cannot("create the shim socket"))?;
+    File::create(dir.join(names::READY)).map_err(cannot("mark the container as ready"))?;
     let container = commands::Target::new(config, dir, init);
     Ok(Shim::new(container, signals, listener, streams, log))
 }

@@ -11,6 +11,7 @@ use std::path::Path;
 use oci_spec::runtime::{Mount, Spec};
 use swarm_sys::tree;
 
+use super::error::{ShimError, cannot};
 use super::record::names;
 use super::{files, mount_points};
 use crate::spec::mounts;
@@ -26,14 +27,11 @@ const FALLBACK_PATH: &str = "/.docker-init";
 
 /// Mounts the init in the container in `dir`, and puts it before the command in `spec`. The
 /// destinations of the other mounts must have been resolved.
-pub(crate) fn install(spec: &mut Spec, dir: &Path) -> Result<(), String> {
+pub(crate) fn install(spec: &mut Spec, dir: &Path) -> Result<(), ShimError> {
     if PROGRAM.is_empty() {
-        let architecture = std::env::consts::ARCH;
-        return Err(format!(
-            "--init is not supported on {architecture}: remove it, and put an init in the image"
-        ));
+        return Err(ShimError::InitUnsupported);
     }
-    let failed = |err: io::Error| format!("cannot install the init program: {err}");
+    let failed = cannot("install the init program");
     let root = dir.join(names::ROOTFS);
     let path = choose_path(&File::open(&root).map_err(failed)?, spec.edit_mounts());
     let source = dir.join(names::DOCKER_INIT).join("docker-init");

@@ -24,6 +24,7 @@ use swarm_sys::tree::remove_tree;
 use super::bound_dev;
 use super::children::exit_now;
 use super::entry::{self, DeferredSetup, Entry};
+use super::error::{ProgramError, ShimError, cannot, cannot_at, syscall_cannot};
 use super::error_reports::{self, Reports};
 use super::record::{ShimConfig, names};
 use super::secret_env::private_bundle;
@@ -53,7 +54,7 @@ pub(crate) fn create(
     identity: Credentials,
     pid_file: &Path,
     stdio: Stdio3,
-) -> Result<(), String> {
+) -> Result<(), ShimError> {
     let bundle = private_bundle(config, dir).unwrap_or_else(|| dir.to_owned());
     if let Some(program) = &config.engine {
         let mut command = engine_command(program, config);
@@ -68,8 +69,7 @@ pub(crate) fn create(
     let (entry, aside) = entry(config, dir, identity, None)?;
     let reports = Reports::collect()?;
     let builder = builder(config, &config.engine_root)?
-        .with_pid_file(Some(pid_file))
-        .map_err(|err| chain(&err))?
+        .with_pid_file(Some(pid_file))?
         .with_executor(Launcher {
             entry,
             first: Some(aside.read_only),
@@ -80,11 +80,11 @@ pub(crate) fn create(
         .with_detach(true)
         .build()
         .map(drop)
-        .map_err(|err| reports.explain(&chain(&err)))
+        .map_err(|err| ShimError::InChild(reports.explain(&chain(&err))))
 }
 
 /// Starts the program of a created container.
-pub(crate) fn start(config: &ShimConfig) -> Result<(), String> {
+pub(crate) fn start(config: &ShimConfig) -> Result<(), ShimError> {
     if let Some(program) = &config.engine {
         let mut command = engine_command(program, config);
         command
@@ -93,9 +93,8 @@ pub(crate) fn start(config: &ShimConfig) -> Result<(), String> {
             .stderr(Stdio::null());
         return run(command.arg("start").arg(&config.id), config);
     }
-    let mut container =
-        Container::load(config.engine_root.join(&config.id)).map_err(|err| chain(&err))?;
-    container.start().map_err(|err| chain(&err))
+    let mut container = Container::load(config.engine_root.join(&config.id))?;
+    Ok(container.start()?)
 }
 
 /// Starts a process inside a running container as the user `identity`, and returns its PID.
@@ -109,7 +108,7 @@ pub(crate) fn enter(
     scratch: &Path,
     stdio: Stdio3,
     privileged: bool,
-) -> Result<i32, String> {
+) -> Result<i32, ShimError> {
     let pid_file = scratch.with_extension("pid");
     let result = if let Some(program) = &config.engine {
         process.set_user(identity.to_oci());
@@ -138,7 +137,7 @@ pub(crate) fn enter(
         let copied = fs::create_dir_all(root.join(&config.id))
             .and_then(|()| fs::copy(state(&config.engine_root), state(&root)));
         let entered = copied
-            .map_err(|err| format!("cannot copy the container's state: {err}"))
+            .map_err(cannot("copy the container's state"))
             .and_then(|_| builder(config, &root))
             .and_then(|builder| {
                 let builder = builder.with_executor(Launcher { entry, first: None });
@@ -149,7 +148,7 @@ pub(crate) fn enter(
                     .with_detach(true)
                     .build()
                     .map(|pid| pid.as_raw())
-                    .map_err(|err| reports.explain(&chain(&err)))
+                    .map_err(|err| ShimError::InChild(reports.explain(&chain(&err))))
             });
         let _ = remove_tree(&root);
         entered
@@ -159,24 +158,22 @@ pub(crate) fn enter(
     result
 }
 
-pub(crate) fn read_pid(file: &Path) -> Result<i32, String> {
-    let text =
-        fs::read_to_string(file).map_err(|err| format!("cannot read the PID file: {err}"))?;
+pub(crate) fn read_pid(file: &Path) -> Result<i32, ShimError> {
+    let text = fs::read_to_string(file).map_err(cannot("read the PID file"))?;
     text.trim()
         .parse()
-        .map_err(|_| format!("invalid PID {text:?} in the PID file"))
+        .map_err(|_| ShimError::InvalidPid(text.clone()))
 }
 
-fn write_process(path: &Path, process: &Process) -> Result<(), String> {
-    let json = serde_json::to_vec(process)
-        .map_err(|err| format!("cannot encode the OCI process spec: {err}"))?;
-    fs::write(path, json).map_err(|err| format!("cannot write {}: {err}", path.display()))
+fn write_process(path: &Path, process: &Process) -> Result<(), ShimError> {
+    let json = serde_json::to_vec(process).map_err(std::io::Error::other);
+    let json = json.map_err(cannot("encode the OCI process spec"))?;
+    fs::write(path, json).map_err(cannot_at("write", path))
 }
 
-fn builder(config: &ShimConfig, root: &Path) -> Result<ContainerBuilder, String> {
-    ContainerBuilder::new(config.id.clone(), SyscallType::default())
-        .with_root_path(root)
-        .map_err(|err| chain(&err))
+fn builder(config: &ShimConfig, root: &Path) -> Result<ContainerBuilder, ShimError> {
+    let builder = ContainerBuilder::new(config.id.clone(), SyscallType::default());
+    Ok(builder.with_root_path(root)?)
 }
 
 fn attach_builder(builder: ContainerBuilder, stdio: Stdio3) -> ContainerBuilder {
@@ -210,7 +207,7 @@ fn engine_command(program: &Path, config: &ShimConfig) -> Command {
 
 /// Unmounts the cgroup v2 hierarchy in the shim's mount namespace on a hybrid host. Containers use
 /// v1 there, and crun otherwise fails with "cgroups in hybrid mode not supported".
-pub(crate) fn hide_hybrid_cgroups() -> Result<(), String> {
+pub(crate) fn hide_hybrid_cgroups() -> Result<(), ShimError> {
     use nix::mount::{MntFlags, umount2};
     use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
     let unified = "/sys/fs/cgroup/unified";
@@ -219,7 +216,7 @@ pub(crate) fn hide_hybrid_cgroups() -> Result<(), String> {
     if is_unified("/sys/fs/cgroup") || !is_unified(unified) {
         return Ok(());
     }
-    umount2(unified, MntFlags::MNT_DETACH).map_err(|err| format!("cannot unmount {unified}: {err}"))
+    umount2(unified, MntFlags::MNT_DETACH).map_err(syscall_cannot("unmount /sys/fs/cgroup/unified"))
 }
 
 fn engine_log(config: &ShimConfig) -> PathBuf {
@@ -247,10 +244,10 @@ fn attach(command: &mut Command, stdio: Stdio3) {
     }
 }
 
-fn run(command: &mut Command, config: &ShimConfig) -> Result<(), String> {
+fn run(command: &mut Command, config: &ShimConfig) -> Result<(), ShimError> {
     let status = command
         .status()
-        .map_err(|err| format!("{:?}: {err}", command.get_program()))?;
+        .map_err(|err| ShimError::RunEngine(command.get_program().to_owned(), err))?;
     let log = engine_log(config);
     let output = fs::read_to_string(&log).unwrap_or_default();
     let _ = fs::remove_file(&log);
@@ -261,10 +258,11 @@ fn run(command: &mut Command, config: &ShimConfig) -> Result<(), String> {
         .lines()
         .rfind(|line| !line.trim().is_empty())
         .unwrap_or("no reason given");
-    Err(format!(
-        "{:?} failed ({status}): {last}",
-        command.get_program()
-    ))
+    Err(ShimError::EngineFailed {
+        program: command.get_program().to_owned(),
+        status,
+        last_log_line: last.to_owned(),
+    })
 }
 
 /// Resets all signal actions and the signal mask, so that programs do not inherit swarmd's.
@@ -330,9 +328,9 @@ const NEEDED: [Capability; 7] = [
 ];
 
 /// Returns all capabilities of this process, in the format of an OCI spec's `process.capabilities`.
-pub(crate) fn all_capabilities() -> Result<LinuxCapabilities, String> {
-    let all = capabilities(&["ALL".to_owned()], &[], host::capabilities()?);
-    Ok(capability_sets(&all.map_err(|err| err.to_string())?))
+pub(crate) fn all_capabilities() -> Result<LinuxCapabilities, ShimError> {
+    let all = capabilities(&["ALL".to_owned()], &[], host::capabilities()?)?;
+    Ok(capability_sets(&all))
 }
 
 /// Builds the final setup ([`Entry`]) for a process that runs as the user `identity`. `dir` is its
@@ -342,11 +340,11 @@ fn entry(
     container: &Path,
     identity: Credentials,
     dir: Option<PathBuf>,
-) -> Result<(Entry, DeferredSetup), String> {
+) -> Result<(Entry, DeferredSetup), ShimError> {
     let aside = config.aside.clone();
-    let aside = aside.ok_or("the container was created by an earlier version of swarmd and its stored configuration is incomplete: recreate the container")?;
+    let aside = aside.ok_or(ShimError::OutdatedRecord)?;
     let path = container.join(names::FILTER);
-    let filter = fs::read(&path).map_err(|err| format!("cannot read {}: {err}", path.display()))?;
+    let filter = fs::read(&path).map_err(cannot_at("read", &path))?;
     let entry = Entry {
         identity,
         dir: dir.unwrap_or_else(|| aside.dir.clone()),
@@ -368,7 +366,7 @@ struct Launcher {
 impl Launcher {
     /// Sets up the init process just before its program runs, while a failure can still be reported
     /// as a failure to create the container.
-    fn prepare(&self, spec: &Spec, read_only: bool) -> Result<(), String> {
+    fn prepare(&self, spec: &Spec, read_only: bool) -> Result<(), ShimError> {
         let mut entered = self.entry.enter_dir(true);
         entry::finish_mounts(spec, read_only)?;
         if bound_dev::reveal(spec)? {
@@ -380,20 +378,20 @@ impl Launcher {
         let name = process
             .and_then(|process| process.args().as_ref())
             .and_then(|args| args.first())
-            .ok_or("no command specified for the container")?;
+            .ok_or(ProgramError::NoCommand)?;
         let path = process
             .and_then(|process| process.env().as_ref())
             .and_then(|env| env.iter().find_map(|entry| entry.strip_prefix("PATH=")))
             .unwrap_or_default();
         if entered.is_ok() && find_program(name, path).is_none() {
-            // Docker clients derive their exit code from this wording.
-            return Err(match Path::new(name).metadata() {
+            let error = match Path::new(name).metadata() {
                 Ok(meta) if name.contains('/') && meta.is_dir() => {
-                    format!("exec: {name:?}: is a directory")
+                    ProgramError::IsDirectory(name.clone())
                 }
-                Ok(_) if name.contains('/') => format!("exec: {name:?}: permission denied"),
-                _ => format!("exec: {name:?}: executable file not found in $PATH"),
-            });
+                Ok(_) if name.contains('/') => ProgramError::NotExecutable(name.clone()),
+                _ => ProgramError::NotFound(name.clone()),
+            };
+            return Err(error.into());
         }
         self.entry.confine(entered)
     }
@@ -421,7 +419,8 @@ impl Executor for Launcher {
             // Skip validation for an `exec` process, which reports failures later by its exit code.
             return Ok(());
         };
-        self.prepare(spec, read_only).map_err(|reason| {
+        self.prepare(spec, read_only).map_err(|error| {
+            let reason = error.to_string();
             error_reports::report(&reason);
             ExecutorValidationError::ArgValidationError(reason)
         })

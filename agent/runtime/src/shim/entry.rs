@@ -19,6 +19,7 @@ use nix::unistd::{Gid, Uid, fchown};
 use oci_spec::runtime::{LinuxCapabilities, Mount, Spec};
 use serde::{Deserialize, Serialize};
 
+use super::error::{ShimError, cannot, cannot_at, syscall_cannot, syscall_cannot_at};
 use crate::spec::seccomp;
 use crate::spec::user::Credentials;
 
@@ -54,23 +55,18 @@ impl Entry {
     /// Makes the container's user the owner of the standard streams, loads the seccomp filter,
     /// switches to that user and drops capabilities. `entered` is the result of
     /// [`Self::enter_dir`]; if that failed, entering the working directory is retried as the user.
-    pub fn confine(&self, entered: io::Result<()>) -> Result<(), String> {
+    pub fn confine(&self, entered: io::Result<()>) -> Result<(), ShimError> {
         give_streams(&self.identity)?;
         seccomp::load(&self.filter)?;
         become_user(&self.identity)?;
         // Retry as the user: some network file systems give root less access than other users.
         if entered.is_err() && enter_dir(&self.dir, false).is_err() {
-            entered.map_err(|err| {
-                format!(
-                    "cannot enter working directory {}: {err}",
-                    self.dir.display()
-                )
-            })?;
+            entered.map_err(cannot_at("enter working directory", &self.dir))?;
         }
         let syscall = create_syscall();
         capabilities::reset_effective(syscall.as_ref())
             .and_then(|()| capabilities::drop_privileges(&self.capabilities, syscall.as_ref()))
-            .map_err(|err| format!("cannot drop capabilities: {err}"))
+            .map_err(ShimError::DropCapabilities)
     }
 }
 
@@ -119,8 +115,8 @@ fn make_dir(dir: &Path, links: u32) -> io::Result<()> {
 
 /// Lets the container's user open the standard streams by path (such as /dev/stdout), which web
 /// servers do to write their logs.
-fn give_streams(identity: &Credentials) -> Result<(), String> {
-    let failed = |err: nix::Error| format!("cannot set up the standard streams: {err}");
+fn give_streams(identity: &Credentials) -> Result<(), ShimError> {
+    let failed = syscall_cannot("set up the standard streams");
     let null = makedev(1, 3);
     for number in 0..3 {
         // SAFETY: the standard streams stay open through this function.
@@ -137,7 +133,7 @@ fn give_streams(identity: &Credentials) -> Result<(), String> {
                 // A directory bind-mounted at /dev may have no `null`. For standard input, use a
                 // pipe without a writer instead, which also returns EOF.
                 Err(_) if number == 0 => nix::unistd::pipe2(OFlag::O_CLOEXEC).map_err(failed)?.0,
-                Err(err) => return Err(format!("cannot open /dev/null: {err}")),
+                Err(err) => return Err(cannot("open /dev/null")(err)),
             };
             // SAFETY: replaces a standard stream, which no `OwnedFd` owns.
             unsafe { libc::dup2(own.as_raw_fd(), number) };
@@ -153,24 +149,23 @@ fn give_streams(identity: &Credentials) -> Result<(), String> {
 }
 
 /// Switches to the user and groups of `identity`, keeping the current capabilities.
-fn become_user(identity: &Credentials) -> Result<(), String> {
-    let step = |what: &str, err: nix::Error| format!("cannot {what}: {err}");
+fn become_user(identity: &Credentials) -> Result<(), ShimError> {
     let groups = identity.groups.iter().copied().map(Gid::from_raw);
     let groups: Vec<Gid> = groups.collect();
     let (uid, gid) = (Uid::from_raw(identity.uid), Gid::from_raw(identity.gid));
-    nix::sys::prctl::set_keepcaps(true).map_err(|err| step("keep capabilities", err))?;
-    nix::unistd::setgroups(&groups).map_err(|err| step("set supplementary groups", err))?;
-    nix::unistd::setresgid(gid, gid, gid).map_err(|err| step("set the group ID", err))?;
-    nix::unistd::setresuid(uid, uid, uid).map_err(|err| step("set the user ID", err))?;
-    nix::sys::prctl::set_keepcaps(false).map_err(|err| step("keep capabilities", err))
+    nix::sys::prctl::set_keepcaps(true).map_err(syscall_cannot("keep capabilities"))?;
+    nix::unistd::setgroups(&groups).map_err(syscall_cannot("set supplementary groups"))?;
+    nix::unistd::setresgid(gid, gid, gid).map_err(syscall_cannot("set the group ID"))?;
+    nix::unistd::setresuid(uid, uid, uid).map_err(syscall_cannot("set the user ID"))?;
+    nix::sys::prctl::set_keepcaps(false).map_err(syscall_cannot("keep capabilities"))
 }
 
 /// Adjusts the mounts that libcontainer has created. If `read_only` is set, the last step remounts
 /// the root read-only, so no files can be created in it afterwards.
-pub(crate) fn finish_mounts(spec: &Spec, read_only: bool) -> Result<(), String> {
+pub(crate) fn finish_mounts(spec: &Spec, read_only: bool) -> Result<(), ShimError> {
     let mounts = spec.mounts().as_deref().unwrap_or_default();
-    let table = fs::read_to_string("/proc/self/mountinfo")
-        .map_err(|err| format!("cannot read /proc/self/mountinfo: {err}"))?;
+    let table =
+        fs::read_to_string("/proc/self/mountinfo").map_err(cannot("read /proc/self/mountinfo"))?;
     let locked = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     for point in own_cgroup_mounts(&table, mounts) {
         // Use a bind remount, which changes only this mount point. A plain remount would make the
@@ -210,12 +205,8 @@ fn change(point: &Path, flags: MsFlags) -> nix::Result<()> {
     mount(none, point, none, flags, none)
 }
 
-fn failed(point: &Path, err: nix::Error) -> String {
-    format!(
-        "cannot change the mount at {}: {}",
-        point.display(),
-        err.desc()
-    )
+fn failed(point: &Path, err: nix::Error) -> ShimError {
+    syscall_cannot_at("change the mount at", point)(err)
 }
 
 /// Returns the container's default cgroup mounts from `mountinfo`, excluding those that the user

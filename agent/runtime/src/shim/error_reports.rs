@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 use tracing::field::{Field, Visit};
 use tracing::span;
 
+use super::error::{ShimError, syscall_cannot};
+
 /// The tracing target of events that are already user-facing messages.
 const OURS: &str = "user_message";
 
@@ -32,12 +34,12 @@ pub(crate) struct Reports(Arc<File>);
 
 impl Reports {
     /// Starts collecting error events. Call at most once per process.
-    pub fn collect() -> Result<Self, String> {
+    pub fn collect() -> Result<Self, ShimError> {
         let file = memfd_create("reports", MFdFlags::MFD_CLOEXEC);
-        let file = file.map_err(|err| format!("cannot create memfd: {err}"))?;
+        let file = file.map_err(syscall_cannot("create memfd"))?;
         let file = Arc::new(File::from(file));
         let collector = Collector(file.clone());
-        tracing::subscriber::set_global_default(collector).map_err(|err| err.to_string())?;
+        tracing::subscriber::set_global_default(collector)?;
         Ok(Self(file))
     }
 

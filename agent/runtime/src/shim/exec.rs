@@ -26,6 +26,7 @@ use swarm_sys::process::{Process, kill_family};
 use swarm_sys::tree::remove_tree;
 
 use super::engine::{self, Stdio3};
+use super::error::{RequestError, ShimError, cannot, syscall_cannot};
 use super::record::{self, names};
 use super::{children, rootfs, secret_env, stdio};
 use crate::cgroup;
@@ -66,14 +67,14 @@ pub(crate) fn frame(kind: u8, data: &[u8]) -> Vec<u8> {
 
 /// Removes and returns the first complete frame in `bytes`. Fails if the frame exceeds
 /// [`MAX_FRAME`].
-pub(crate) fn take_frame(bytes: &mut Vec<u8>) -> Result<Option<(u8, Vec<u8>)>, &'static str> {
+pub(crate) fn take_frame(bytes: &mut Vec<u8>) -> Result<Option<(u8, Vec<u8>)>, RequestError> {
     let Some(header) = bytes.get(..5) else {
         return Ok(None);
     };
     let kind = header[0];
     let length = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
     if length > MAX_FRAME {
-        return Err("shim protocol frame is too long");
+        return Err(RequestError::FrameTooLong);
     }
     if bytes.len() < 5 + length {
         return Ok(None);
@@ -110,7 +111,7 @@ pub(crate) fn run(dir: &Path) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(reason) => {
-            let _ = agent.write_all(&failure_frame(&reason));
+            let _ = agent.write_all(&failure_frame(&reason.to_string()));
             ExitCode::FAILURE
         }
     }
@@ -130,21 +131,21 @@ struct ExecProcess {
 }
 
 /// Reads the request, which is the agent's first frame.
-fn request(agent: &mut UnixStream) -> Result<ExecRequest, String> {
+fn request(agent: &mut UnixStream) -> Result<ExecRequest, ShimError> {
     let mut received = Vec::new();
     loop {
         if let Some((kind, data)) = take_frame(&mut received)? {
             if kind != b's' {
-                return Err("the agent sent no exec request".into());
+                return Err(RequestError::NoExec.into());
             }
             return serde_json::from_slice(&data)
-                .map_err(|err| format!("invalid exec request: {err}"));
+                .map_err(|err| RequestError::InvalidExec(err).into());
         }
         let mut buffer = [0; 4096];
         match agent.read(&mut buffer) {
-            Ok(0) => return Err("the agent sent no exec request".into()),
+            Ok(0) => return Err(RequestError::NoExec.into()),
             Ok(n) => received.extend_from_slice(&buffer[..n]),
-            Err(err) => return Err(format!("cannot read the exec request: {err}")),
+            Err(err) => return Err(cannot("read the exec request")(err)),
         }
     }
 }
@@ -153,13 +154,13 @@ fn request(agent: &mut UnixStream) -> Result<ExecRequest, String> {
 fn apply_request(
     process: &mut oci_spec::runtime::Process,
     request: &ExecRequest,
-) -> Result<(), String> {
+) -> Result<(), ShimError> {
     let env = process.env_mut().get_or_insert_default();
     if request.tty.is_some() && !env.iter().any(|entry| entry.starts_with("TERM=")) {
         env.push("TERM=xterm".to_owned());
     }
     for entry in &request.env {
-        merge_env(env, entry).map_err(|err| err.to_string())?;
+        merge_env(env, entry)?;
     }
     process.set_args(Some(request.command.clone()));
     if request.privileged {
@@ -178,18 +179,67 @@ fn apply_request(
     Ok(())
 }
 
+/// Returns the streams of a detached process.
+fn null_streams() -> Result<Stdio3, ShimError> {
+    let null = || {
+        let null = fs::File::options().read(true).write(true).open("/dev/null");
+        null.map(OwnedFd::from).map_err(cannot("open /dev/null"))
+    };
+    Ok(Stdio3::Pipes {
+        stdin: null()?,
+        stdout: null()?,
+        stderr: null()?,
+    })
+}
+
+/// Creates the three pipes. Returns the process's ends, and the shim's.
+fn pipes() -> Result<(Stdio3, Vec<OwnedFd>), ShimError> {
+    let pipe = || -> Result<(OwnedFd, OwnedFd), ShimError> {
+        let (read, write) = stdio::pipe().map_err(cannot("create pipe"))?;
+        // The kernel may refuse to enlarge the pipe if the user has many pipes. The pipe still
+        // works, but more slowly.
+        let _ = fcntl(&write, FcntlArg::F_SETPIPE_SZ(PIPE_SIZE));
+        Ok((read, write))
+    };
+    let (stdin_end, stdin) = pipe()?;
+    let (stdout, stdout_end) = pipe()?;
+    let (stderr, stderr_end) = pipe()?;
+    for end in [&stdin, &stdout, &stderr] {
+        stdio::set_nonblocking(end).map_err(cannot("set up pipe"))?;
+    }
+    let theirs = Stdio3::Pipes {
+        stdin: stdin_end,
+        stdout: stdout_end,
+        stderr: stderr_end,
+    };
+    Ok((theirs, vec![stdin, stdout, stderr]))
+}
+
+/// Calls `enter` with a console socket at `path`. Returns the process's ID and its terminal.
+fn with_terminal(
+    path: &Path,
+    enter: impl FnOnce(Stdio3) -> Result<i32, ShimError>,
+) -> Result<(i32, Vec<OwnedFd>), ShimError> {
+    let console = stdio::listen(path).map_err(cannot("create console socket"))?;
+    let pid = enter(Stdio3::Console(path.to_owned()));
+    let _ = remove_tree(path);
+    let pid = pid?;
+    let terminal =
+        stdio::receive_terminal(&console).map_err(cannot("receive the exec process's terminal"))?;
+    stdio::set_nonblocking(&terminal).map_err(cannot("set up terminal"))?;
+    Ok((pid, vec![terminal.into()]))
+}
+
 impl ExecProcess {
     /// Starts the process. Returns it with the shim's ends of its streams: stdin, stdout and
     /// stderr, or its terminal.
-    fn start(dir: &Path, agent: &mut UnixStream) -> Result<(Self, Vec<OwnedFd>), String> {
-        let step = |what: &'static str| move |err: io::Error| format!("cannot {what}: {err}");
-        nix::unistd::setsid()
-            .map_err(|err| format!("cannot start a new session (setsid): {err}"))?;
+    fn start(dir: &Path, agent: &mut UnixStream) -> Result<(Self, Vec<OwnedFd>), ShimError> {
+        nix::unistd::setsid().map_err(syscall_cannot("start a new session (setsid)"))?;
         let signals = children::become_reaper()?;
         let request = request(agent)?;
         let config = record::load(dir)?;
-        let init = record::live_process(&config.run_dir.join(names::INIT))
-            .ok_or("the container is not running")?;
+        let init =
+            record::live_process(&config.run_dir.join(names::INIT)).ok_or(ShimError::NotRunning)?;
         let private = secret_env::private_bundle(&config, dir);
         if private.is_some() {
             secret_env::join_shim(&config)?;
@@ -212,68 +262,30 @@ impl ExecProcess {
         }
         apply_request(&mut process, &request)?;
 
-        let privileged = request.privileged;
         let own = std::process::id();
         let scratch_dir = private.as_ref().unwrap_or(&config.run_dir);
         let scratch = scratch_dir.join(format!("exec-{own}.json"));
-        let console_path = config.run_dir.join(format!("exec-{own}.sock"));
-        let detached = request.detached;
-        let entered = |pid| Self {
+        let (privileged, detached) = (request.privileged, request.detached);
+        let enter = |stdio| {
+            engine::enter(
+                &config, dir, process, &identity, &scratch, stdio, privileged,
+            )
+        };
+        let (pid, streams) = if detached {
+            (enter(null_streams()?)?, Vec::new())
+        } else if request.tty.is_some() {
+            with_terminal(&config.run_dir.join(format!("exec-{own}.sock")), enter)?
+        } else {
+            let (theirs, ours) = pipes()?;
+            (enter(theirs)?, ours)
+        };
+        let entered = Self {
             pid,
             detached,
             group: config.cgroup.clone(),
             signals,
         };
-        if request.tty.is_some() && !detached {
-            let console = stdio::listen(&console_path).map_err(step("create console socket"))?;
-            let stdio = Stdio3::Console(console_path.clone());
-            let pid = engine::enter(
-                &config, dir, process, &identity, &scratch, stdio, privileged,
-            );
-            let _ = remove_tree(&console_path);
-            let entered = entered(pid?);
-            let terminal = stdio::receive_terminal(&console)
-                .map_err(step("receive the exec process's terminal"))?;
-            stdio::set_nonblocking(&terminal).map_err(step("set up terminal"))?;
-            return Ok((entered, vec![terminal.into()]));
-        }
-        if detached {
-            let null = || -> io::Result<OwnedFd> {
-                let null = fs::File::options().read(true).write(true).open("/dev/null");
-                Ok(null?.into())
-            };
-            let stdio = Stdio3::Pipes {
-                stdin: null().map_err(step("open /dev/null"))?,
-                stdout: null().map_err(step("open /dev/null"))?,
-                stderr: null().map_err(step("open /dev/null"))?,
-            };
-            let pid = engine::enter(
-                &config, dir, process, &identity, &scratch, stdio, privileged,
-            )?;
-            return Ok((entered(pid), Vec::new()));
-        }
-        let pipe = || -> io::Result<(OwnedFd, OwnedFd)> {
-            let (read, write) = stdio::pipe()?;
-            // The kernel may refuse to enlarge the pipe if the user has many pipes. The pipe still
-            // works, but more slowly.
-            let _ = fcntl(&write, FcntlArg::F_SETPIPE_SZ(PIPE_SIZE));
-            Ok((read, write))
-        };
-        let (stdin_end, stdin) = pipe().map_err(step("create pipe"))?;
-        let (stdout, stdout_end) = pipe().map_err(step("create pipe"))?;
-        let (stderr, stderr_end) = pipe().map_err(step("create pipe"))?;
-        for end in [&stdin, &stdout, &stderr] {
-            stdio::set_nonblocking(end).map_err(step("set up pipe"))?;
-        }
-        let stdio = Stdio3::Pipes {
-            stdin: stdin_end,
-            stdout: stdout_end,
-            stderr: stderr_end,
-        };
-        let pid = engine::enter(
-            &config, dir, process, &identity, &scratch, stdio, privileged,
-        )?;
-        Ok((entered(pid), vec![stdin, stdout, stderr]))
+        Ok((entered, streams))
     }
 
     /// Sends the process's streams to the agent and closes the shim's copies.
@@ -352,11 +364,14 @@ mod tests {
     fn frames_are_taken_whole_and_in_order() {
         let mut bytes = [frame(b'i', b"abc"), frame(b'c', b""), frame(b'i', b"x")].concat();
         bytes.pop();
-        assert_eq!(take_frame(&mut bytes), Ok(Some((b'i', b"abc".to_vec()))));
-        assert_eq!(take_frame(&mut bytes), Ok(Some((b'c', Vec::new()))));
-        assert_eq!(take_frame(&mut bytes), Ok(None));
+        assert_eq!(
+            take_frame(&mut bytes).unwrap(),
+            Some((b'i', b"abc".to_vec()))
+        );
+        assert_eq!(take_frame(&mut bytes).unwrap(), Some((b'c', Vec::new())));
+        assert_eq!(take_frame(&mut bytes).unwrap(), None);
         bytes.push(b'x');
-        assert_eq!(take_frame(&mut bytes), Ok(Some((b'i', b"x".to_vec()))));
+        assert_eq!(take_frame(&mut bytes).unwrap(), Some((b'i', b"x".to_vec())));
     }
 
     #[test]

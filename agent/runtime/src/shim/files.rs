@@ -13,6 +13,7 @@ use nix::mount::{MsFlags, mount};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
+use super::error::{ShimError, cannot};
 use crate::ContainerFile;
 
 /// A secret or config as the agent sends it to the shim, which uses the file's index in the list as
@@ -45,8 +46,8 @@ pub(crate) async fn send(
 }
 
 /// Reads the secrets and configs from standard input, and stores them in a new tmpfs at `target`.
-pub(crate) fn receive(target: &Path) -> Result<(), String> {
-    let failed = |err: io::Error| format!("cannot write secrets and configs: {err}");
+pub(crate) fn receive(target: &Path) -> Result<(), ShimError> {
+    let failed = cannot("write secrets and configs");
     let mut sent = Vec::new();
     io::stdin().lock().read_to_end(&mut sent).map_err(failed)?;
     let files: Vec<WireFile<'_>> =

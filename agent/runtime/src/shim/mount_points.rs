@@ -16,14 +16,15 @@ use nix::unistd::{UnlinkatFlags, unlinkat};
 use oci_spec::runtime::Mount;
 use swarm_sys::tree;
 
+use super::error::{ShimError, cannot_at};
 use super::record::names;
 use crate::spec::parts::MountExt;
 
 /// Creates the target of every mount in an OCI spec, and rewrites each destination to its resolved
 /// path. `own` is the directory of the files that the runtime generates, such as `/etc/hosts`.
 /// Image entries that would prevent mounting a generated file are removed.
-pub(crate) fn prepare(root: &Path, own: &Path, mounts: &mut [Mount]) -> Result<(), String> {
-    let root = File::open(root).map_err(|err| format!("cannot open {}: {err}", root.display()))?;
+pub(crate) fn prepare(root: &Path, own: &Path, mounts: &mut [Mount]) -> Result<(), ShimError> {
+    let root = File::open(root).map_err(cannot_at("open", root))?;
     let mut covered: Vec<PathBuf> = Vec::new();
     let mut shared: Vec<PathBuf> = Vec::new();
     let parts = own.join(names::PARTS);
@@ -41,16 +42,14 @@ pub(crate) fn prepare(root: &Path, own: &Path, mounts: &mut [Mount]) -> Result<(
             _ => Kind::Directory,
         };
         let place = make(&root, &target, kind, &covered);
-        let place = place
-            .map_err(|err| format!("cannot create mount point {}: {err}", target.display()))?;
+        let place = place.map_err(cannot_at("create mount point", &target))?;
         // Reject a mount inside a shared bind mount, because it would propagate to the host and
         // remain there.
         if let Some(above) = shared.iter().find(|above| place.starts_with(above)) {
-            return Err(format!(
-                "a mount at /{} would propagate to the host, because it is inside the shared bind mount /{}",
-                place.display(),
-                above.display()
-            ));
+            return Err(ShimError::InsideSharedMount {
+                shared: above.clone(),
+                place,
+            });
         }
         if mount.kind() == "bind" && (mount.has_option("shared") || mount.has_option("rshared")) {
             shared.push(place.clone());
@@ -180,7 +179,7 @@ mod tests {
 
     /// Prepares the mount points and returns their resolved paths. Checks that nothing outside the
     /// root is touched.
-    fn prepared(make: impl FnOnce(&Path)) -> (tempfile::TempDir, Result<Vec<String>, String>) {
+    fn prepared(make: impl FnOnce(&Path)) -> (tempfile::TempDir, Result<Vec<String>, ShimError>) {
         let dir = tempfile::tempdir().unwrap();
         let (root, own) = (dir.path().join("root"), dir.path().join("own"));
         let outside = dir.path().join("outside");
@@ -272,7 +271,7 @@ mod tests {
         let targets = targets.unwrap();
         assert_eq!(targets[6..8], ["/srv/data", "/srv/data/sub"]);
         let (_dir, refused) = prepared(|root| fs::write(root.join("data"), "").unwrap());
-        let err = refused.unwrap_err();
+        let err = refused.unwrap_err().to_string();
         assert_eq!(
             err,
             "cannot create mount point /data: /data: Not a directory (os error 20)"
@@ -281,6 +280,7 @@ mod tests {
         assert!(
             refused
                 .unwrap_err()
+                .to_string()
                 .contains("/one/file: the mount target is a directory")
         );
     }

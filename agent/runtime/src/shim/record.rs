@@ -14,6 +14,7 @@ use swarm_sys::process::Process;
 
 use super::entry::DeferredSetup;
 use crate::Exit;
+use crate::json_file::{self, JsonFileError};
 use crate::logs::metadata::LogMetadata;
 use crate::spec::user::UserSpec;
 
@@ -146,8 +147,8 @@ pub(crate) mod names {
 
 /// Reads the shim configuration of the container in `dir`. Also accepts the formats of earlier
 /// releases.
-pub(crate) fn load(dir: &Path) -> Result<ShimConfig, String> {
-    let mut config: ShimConfig = read_json(dir, names::CONFIG)?;
+pub(crate) fn load(dir: &Path) -> Result<ShimConfig, JsonFileError> {
+    let mut config: ShimConfig = json_file::read(dir, names::CONFIG)?;
     if config.engine.is_none() && config.aside.is_none() {
         // Continue if the old format cannot be converted, because only `exec` needs these settings.
         // The rest of the configuration is still needed to stop the container and to protect its
@@ -164,25 +165,20 @@ pub(crate) fn load(dir: &Path) -> Result<ShimConfig, String> {
 /// Builds the [`DeferredSetup`] for a container created by the first swarmd release. That release
 /// stored the capabilities at the top level of `shim.json` and the other settings in the OCI
 /// configuration.
-fn migrate_deferred_setup(dir: &Path) -> Result<DeferredSetup, String> {
+fn migrate_deferred_setup(dir: &Path) -> Result<DeferredSetup, JsonFileError> {
     #[derive(Deserialize)]
     struct FirstRelease {
         capabilities: LinuxCapabilities,
     }
     // Read the capabilities from `shim.json`. Those in the OCI spec include CAP_SYS_ADMIN, which is
     // granted only during setup.
-    let FirstRelease { capabilities } = read_json(dir, names::CONFIG)?;
-    let spec: Value = read_json(dir, "config.json")?;
+    let FirstRelease { capabilities } = json_file::read(dir, names::CONFIG)?;
+    let spec: Value = json_file::read(dir, "config.json")?;
     Ok(DeferredSetup {
         capabilities,
         dir: spec["process"]["cwd"].as_str().unwrap_or("/").into(),
         read_only: spec["root"]["readonly"] == true,
     })
-}
-
-fn read_json<T: serde::de::DeserializeOwned>(dir: &Path, name: &str) -> Result<T, String> {
-    let bytes = fs::read(dir.join(name)).map_err(|err| format!("cannot read {name}: {err}"))?;
-    serde_json::from_slice(&bytes).map_err(|err| format!("cannot read {name}: {err}"))
 }
 
 /// Returns the process that is recorded at `path`, if it is alive.

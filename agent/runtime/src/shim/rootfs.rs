@@ -17,6 +17,7 @@ use nix::sys::stat::Mode;
 use nix::unistd::{UnlinkatFlags, unlinkat};
 use swarm_sys::tree;
 
+use super::error::{RootError, ShimError, cannot, cannot_at, syscall_cannot_at};
 use super::record::{ShimConfig, names};
 use crate::files::subpath;
 use crate::spec::user;
@@ -27,11 +28,11 @@ const MAX_TABLE: u64 = 4 << 20;
 
 /// Reads a text file in the container's root. Returns an empty string if the file is missing or not
 /// a regular file. Never opens a device, because that can have side effects.
-fn read_table(root: impl AsFd, path: &str) -> Result<String, String> {
+fn read_table(root: impl AsFd, path: &'static str) -> Result<String, ShimError> {
     let found = match tree::open(root, Path::new(path), OFlag::O_PATH) {
         Ok(found) => found,
         Err(nix::Error::ENOENT | nix::Error::ENOTDIR) => return Ok(String::new()),
-        Err(err) => return Err(format!("cannot open {path}: {err}")),
+        Err(err) => return Err(ShimError::OpenUserTable(path, err)),
     };
     let read = || {
         let mut bytes = Vec::new();
@@ -41,29 +42,32 @@ fn read_table(root: impl AsFd, path: &str) -> Result<String, String> {
         }
         io::Result::Ok(String::from_utf8_lossy(&bytes).into_owned())
     };
-    read().map_err(|err| format!("cannot read {path}: {err}"))
+    read().map_err(cannot_at("read", Path::new(path)))
 }
 
 /// Resolves user and group names using the root's /etc/passwd and /etc/group.
-pub(crate) fn resolve_user(root: &Path, wanted: &UserSpec) -> Result<Credentials, String> {
-    let root = File::open(root).map_err(|err| format!("cannot open {}: {err}", root.display()))?;
+pub(crate) fn resolve_user(root: &Path, wanted: &UserSpec) -> Result<Credentials, ShimError> {
+    let root = File::open(root).map_err(cannot_at("open", root))?;
     resolve_user_in(&root, wanted)
 }
 
 /// Like [`resolve_user`], for a root that is already open.
-pub(crate) fn resolve_user_in(root: impl AsFd, wanted: &UserSpec) -> Result<Credentials, String> {
+pub(crate) fn resolve_user_in(
+    root: impl AsFd,
+    wanted: &UserSpec,
+) -> Result<Credentials, ShimError> {
     let (users, groups) = (
         read_table(&root, "etc/passwd")?,
         read_table(&root, "etc/group")?,
     );
-    user::resolve_user(wanted, &users, &groups)
+    Ok(user::resolve_user(wanted, &users, &groups)?)
 }
 
 /// Creates `/.dockerenv` and `/etc/mtab`, which programs expect in a container. As in Docker, they
 /// replace the image's versions.
-pub(crate) fn complete(root: &Path) -> Result<(), String> {
-    let failed = |path: &str, err: nix::Error| format!("cannot create {path}: {}", err.desc());
-    let root = File::open(root).map_err(|err| format!("cannot open {}: {err}", root.display()))?;
+pub(crate) fn complete(root: &Path) -> Result<(), ShimError> {
+    let failed = |path: &str, err: nix::Error| syscall_cannot_at("create", Path::new(path))(err);
+    let root = File::open(root).map_err(cannot_at("open", root))?;
     let _ = unlinkat(&root, ".dockerenv", UnlinkatFlags::NoRemoveDir);
     let new = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;
     match nix::fcntl::openat(&root, ".dockerenv", new, Mode::from_bits_truncate(0o755)) {
@@ -84,13 +88,18 @@ pub(crate) fn complete(root: &Path) -> Result<(), String> {
 
 /// Mounts the overlay of the image layers and the container's writable layer. Changes the working
 /// directory to `/`.
-pub(crate) fn mount_root(config: &ShimConfig, dir: &Path) -> Result<(), String> {
-    let open = |path: &Path| File::open(path).map_err(|err| format!("{}: {err}", path.display()));
+pub(crate) fn mount_root(config: &ShimConfig, dir: &Path) -> Result<(), RootError> {
+    let open = |path: &Path| File::open(path).map_err(|err| RootError::Open(path.to_owned(), err));
     let rootfs = dir.join(names::ROOTFS);
     let mut lower = Vec::new();
     for (name, digest) in config.layers.iter().zip(&config.diff_ids).rev() {
-        let files = open(&config.layers_dir.join(name).join("fs"));
-        lower.push(files.map_err(|err| format!("cannot open layer {digest}: {err}"))?);
+        let path = config.layers_dir.join(name).join("fs");
+        let files = File::open(&path).map_err(|source| RootError::OpenLayer {
+            digest: digest.clone(),
+            path,
+            source,
+        });
+        lower.push(files?);
     }
     if lower.is_empty() {
         // The image has no layers, but overlayfs needs at least one lower directory.
@@ -120,12 +129,8 @@ pub(crate) fn mount_root(config: &ShimConfig, dir: &Path) -> Result<(), String> 
         std::env::set_current_dir("/")?;
         Ok(mount(none, &rootfs, none, MsFlags::MS_PRIVATE, none)?)
     };
-    mount().map_err(|err| {
-        format!(
-            "cannot mount the overlay of {} image layers: {err}",
-            config.layers.len()
-        )
-    })
+    let layers = config.layers.len();
+    mount().map_err(|source| RootError::Overlay { layers, source })
 }
 
 fn mount_overlay(target: &Path, options: &str) -> nix::Result<()> {
@@ -147,7 +152,7 @@ fn mount_volatile(target: &Path, options: &str, work: &Path) -> io::Result<()> {
 
 /// Mounts the `/dev/shm` of the container with init process `pid` at `target`. The caller must be
 /// single-threaded, because this briefly enters that container's mount namespace.
-pub(crate) fn mount_shm_of(pid: i32, target: &Path) -> Result<(), String> {
+pub(crate) fn mount_shm_of(pid: i32, target: &Path) -> Result<(), ShimError> {
     use nix::sched::{CloneFlags, setns};
     let join = || -> io::Result<()> {
         make_dir(target)?;
@@ -160,12 +165,12 @@ pub(crate) fn mount_shm_of(pid: i32, target: &Path) -> Result<(), String> {
         setns(own, CloneFlags::CLONE_NEWNS)?;
         put(&memory?, target)
     };
-    join().map_err(|err| format!("cannot join the shared memory of another container: {err}"))
+    join().map_err(cannot("join the shared memory of another container"))
 }
 
 /// Mounts each volume subpath under the directory `at`, named by its index in `parts`. Fails if a
 /// subpath leaves its volume.
-pub(crate) fn mount_subpaths(parts: &[(String, String)], at: &Path) -> Result<(), String> {
+pub(crate) fn mount_subpaths(parts: &[(String, String)], at: &Path) -> Result<(), ShimError> {
     for (number, (volume, path)) in parts.iter().enumerate() {
         let place = at.join(number.to_string());
         let mount = || -> io::Result<()> {
@@ -181,7 +186,7 @@ pub(crate) fn mount_subpaths(parts: &[(String, String)], at: &Path) -> Result<()
                 &place,
             )
         };
-        mount().map_err(|err| format!("cannot access path {path:?} in the volume: {err}"))?;
+        mount().map_err(|err| ShimError::Subpath(path.clone(), err))?;
     }
     Ok(())
 }
@@ -189,10 +194,12 @@ pub(crate) fn mount_subpaths(parts: &[(String, String)], at: &Path) -> Result<()
 /// Clones the bind mounts that have shared propagation, and returns each with the intermediate path
 /// where the shim will attach it. Submounts then propagate both ways between container and host.
 /// Must run in the host's mount namespace.
-pub(crate) fn copy_shared(shared: &[(String, PathBuf)]) -> Result<Vec<(OwnedFd, PathBuf)>, String> {
+pub(crate) fn copy_shared(
+    shared: &[(String, PathBuf)],
+) -> Result<Vec<(OwnedFd, PathBuf)>, ShimError> {
     let mut copies = Vec::new();
     for (source, place) in shared {
-        let failed = |err: io::Error| format!("cannot access bind source path {source}: {err}");
+        let failed = cannot_at("access bind source path", Path::new(source));
         let mut options = File::options();
         options.read(true).custom_flags(libc::O_PATH);
         let file = options.open(source).map_err(failed)?;
@@ -200,10 +207,10 @@ pub(crate) fn copy_shared(shared: &[(String, PathBuf)]) -> Result<Vec<(OwnedFd, 
         let of_file = format!("/proc/self/fdinfo/{}", file.as_raw_fd());
         let of_file = std::fs::read_to_string(of_file).map_err(failed)?;
         if let Some(point) = unshared(&table, &of_file) {
-            // The message matches Docker's.
-            return Err(format!(
-                "path {source} is mounted on {point} but it is not a shared mount"
-            ));
+            return Err(ShimError::NotShared {
+                path: source.clone(),
+                mount_point: point.to_owned(),
+            });
         }
         let make = || -> io::Result<OwnedFd> {
             make_dir(place.parent().unwrap_or(place))?;
@@ -222,14 +229,14 @@ pub(crate) fn copy_shared(shared: &[(String, PathBuf)]) -> Result<Vec<(OwnedFd, 
 
 /// Enters a new mount namespace that receives the host's mounts but propagates none back, and
 /// attaches the clones in `shared` there.
-pub(crate) fn unshare_mounts(shared: Vec<(OwnedFd, PathBuf)>) -> Result<(), String> {
+pub(crate) fn unshare_mounts(shared: Vec<(OwnedFd, PathBuf)>) -> Result<(), ShimError> {
     let enter = || -> io::Result<()> {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS)?;
         let none = None::<&str>;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
         shared.iter().try_for_each(|(tree, place)| put(tree, place))
     };
-    enter().map_err(|err| format!("cannot create a mount namespace: {err}"))
+    enter().map_err(cannot("create a mount namespace"))
 }
 
 /// Checks whether the mount that contains an open file has shared propagation. Returns `None` if it

@@ -13,6 +13,7 @@ use nix::sched::{CloneFlags, setns};
 use oci_spec::runtime::Spec;
 use swarm_proto::secret_env;
 
+use super::error::{ShimError, cannot};
 use super::files;
 use super::record::{self, ShimConfig, names};
 use crate::spec::bundle::merge_env;
@@ -29,30 +30,31 @@ pub(crate) fn private_bundle(config: &ShimConfig, dir: &Path) -> Option<PathBuf>
 
 /// Mounts the private bundle, if the container needs one, and writes `spec` with the secret
 /// variables to it. The shim must have received the secrets.
-pub(crate) fn write_bundle(config: &ShimConfig, dir: &Path, spec: &Spec) -> Result<(), String> {
+pub(crate) fn write_bundle(config: &ShimConfig, dir: &Path, spec: &Spec) -> Result<(), ShimError> {
     let Some(bundle) = private_bundle(config, dir) else {
         return Ok(());
     };
-    let failed = |err: io::Error| format!("cannot set the secret variables: {err}");
+    let failed = cannot("set the secret variables");
     let mut spec = spec.clone();
     let env = spec.edit_process().env_mut().get_or_insert_default();
     for (name, number) in &config.secret_env {
         let data = fs::read(dir.join(names::FILES).join(number.to_string())).map_err(failed)?;
-        let entry = format!("{name}={}", secret_env::value(name, &data)?);
+        let value = secret_env::value(name, &data).map_err(ShimError::SecretValue)?;
+        let entry = format!("{name}={value}");
         // The original error would quote the value.
-        merge_env(env, &entry).map_err(|_| format!("invalid variable name {name:?}"))?;
+        merge_env(env, &entry).map_err(|_| ShimError::VariableName(name.clone()))?;
     }
     files::mount_tmpfs(&bundle, BUNDLE_MAX).map_err(failed)?;
     record::write_json(&bundle.join(parts::FILE), &spec).map_err(failed)
 }
 
 /// Enters the mount namespace of the container's shim, in which its private bundle is visible.
-pub(crate) fn join_shim(config: &ShimConfig) -> Result<(), String> {
+pub(crate) fn join_shim(config: &ShimConfig) -> Result<(), ShimError> {
     let join = || -> io::Result<()> {
         let shim = record::live_process(&config.run_dir.join(names::SHIM));
         let shim = shim.ok_or_else(|| io::Error::other("its shim has exited"))?;
         let namespace = File::open(format!("/proc/{}/ns/mnt", shim.pid))?;
         Ok(setns(namespace, CloneFlags::CLONE_NEWNS)?)
     };
-    join().map_err(|err| format!("cannot read the container's secret variables: {err}"))
+    join().map_err(cannot("read the container's secret variables"))
 }

@@ -4,7 +4,7 @@
 use std::fs;
 use std::io::{self, Write as _};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 
 /// Docker's name for the profile, so that a profile loaded by Docker is reused.
 const NAME: &str = "docker-default";
@@ -49,19 +49,34 @@ profile docker-default flags=(attach_disconnected,mediate_deleted) {
 }
 "#;
 
+/// The kernel's list of loaded profiles.
+const LOADED_PROFILES: &str = "/sys/kernel/security/apparmor/profiles";
+
+/// Why the profile is not loaded.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LoadError {
+    #[error("cannot read {LOADED_PROFILES}: {0}")]
+    List(io::Error),
+    #[error("cannot run apparmor_parser: {0}")]
+    Run(io::Error),
+    /// Has the beginning of the parser's standard error.
+    #[error("apparmor_parser failed ({0}): {1}")]
+    Rejected(ExitStatus, String),
+}
+
 /// Returns the profile name for a new container, or `None` if the kernel has no AppArmor. Loads the
 /// profile if it is missing, for example after an AppArmor upgrade. Blocking.
 ///
 /// # Errors
 /// Fails if AppArmor is enabled but the profile cannot be loaded. Containers then run without it,
 /// as in Docker.
-pub(crate) fn profile() -> Result<Option<&'static str>, String> {
+pub(crate) fn profile() -> Result<Option<&'static str>, LoadError> {
     let enabled = fs::read_to_string("/sys/module/apparmor/parameters/enabled");
     if !enabled.is_ok_and(|enabled| enabled.starts_with('Y')) {
         return Ok(None);
     }
-    let path = "/sys/kernel/security/apparmor/profiles";
-    let loaded = fs::read_to_string(path).map_err(|err| format!("cannot read {path}: {err}"))?;
+
+    let loaded = fs::read_to_string(LOADED_PROFILES).map_err(LoadError::List)?;
     if !is_loaded(&loaded) {
         load()?;
     }
@@ -74,8 +89,7 @@ fn is_loaded(profiles: &str) -> bool {
     names.into_iter().any(|(name, _)| name == NAME)
 }
 
-fn load() -> Result<(), String> {
-    let failed = |err: io::Error| format!("cannot run apparmor_parser: {err}");
+fn load() -> Result<(), LoadError> {
     let mut parser = Command::new("apparmor_parser")
         // `--replace` succeeds even if another process has just loaded the profile, and
         // `--skip-cache` avoids writing a cache file.
@@ -84,7 +98,7 @@ fn load() -> Result<(), String> {
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
-        .map_err(failed)?;
+        .map_err(LoadError::Run)?;
     // Pin AppArmor policy ABI 3.0, because the profile's `network` rule allows less in later ABIs.
     let abi = if Path::new("/etc/apparmor.d/abi/3.0").exists() {
         "abi <abi/3.0>,\n"
@@ -95,16 +109,13 @@ fn load() -> Result<(), String> {
     // Ignore a write error: if `apparmor_parser` has exited early, its stderr explains why.
     let _ = input.write_all(format!("{abi}{PROFILE}").as_bytes());
     drop(input);
-    let output = parser.wait_with_output().map_err(failed)?;
+    let output = parser.wait_with_output().map_err(LoadError::Run)?;
     if output.status.success() {
         return Ok(());
     }
     let stderr_text = String::from_utf8_lossy(&output.stderr);
     let stderr_text: String = stderr_text.trim().chars().take(500).collect();
-    Err(format!(
-        "apparmor_parser failed ({}): {stderr_text}",
-        output.status
-    ))
+    Err(LoadError::Rejected(output.status, stderr_text))
 }
 
 #[cfg(test)]

@@ -86,21 +86,13 @@ pub(crate) struct Hook {
 /// only a warning, because it may describe a device that the container does not need.
 pub(super) fn read(dirs: &[PathBuf]) -> Vec<Description> {
     let paths = dirs.iter().flat_map(|dir| spec_files(dir));
-    let read = |path: &Path| -> Result<Description, String> {
-        let length = fs::metadata(path).map_err(|err| err.to_string())?.len();
-        if length > LENGTH_MAX {
-            return Err(format!(
-                "CDI spec size of {length} bytes exceeds the limit of {LENGTH_MAX} bytes"
-            ));
-        }
-        let text = fs::read_to_string(path).map_err(|err| err.to_string())?;
-        parse(&text)
-    };
+
     let mut found = Vec::new();
     for path in paths {
-        match read(&path) {
+        match read_file(&path) {
             Ok(description) => found.push(description),
-            Err(reason) => {
+            Err(error) => {
+                let reason = error.to_string();
                 tracing::warn!(path = %path.display(), reason, "skipping an invalid CDI spec")
             }
         }
@@ -120,9 +112,40 @@ fn spec_files(dir: &Path) -> Vec<PathBuf> {
     paths
 }
 
+/// Why a file is not a usable CDI spec.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FileError {
+    #[error(transparent)]
+    Read(#[from] std::io::Error),
+    #[error("CDI spec size of {0} bytes exceeds the limit of {LENGTH_MAX} bytes")]
+    TooLarge(u64),
+    #[error(transparent)]
+    Parse(Box<serde_saphyr::Error>),
+}
+
+fn read_file(path: &Path) -> Result<Description, FileError> {
+    let length = fs::metadata(path)?.len();
+    if length > LENGTH_MAX {
+        return Err(FileError::TooLarge(length));
+    }
+    parse(&fs::read_to_string(path)?)
+}
+
 /// Parses a CDI spec in JSON or YAML.
-pub(crate) fn parse(text: &str) -> Result<Description, String> {
-    serde_saphyr::from_str(text).map_err(|err| err.to_string())
+pub(crate) fn parse(text: &str) -> Result<Description, FileError> {
+    serde_saphyr::from_str(text).map_err(|err| FileError::Parse(Box::new(err)))
+}
+
+/// No CDI spec defines a device.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UnknownDevice {
+    #[error(
+        "this node has no CDI specs; for NVIDIA GPUs, `nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml` writes one"
+    )]
+    NoSpecs,
+    /// Has the names of some devices that are defined.
+    #[error("CDI devices available on this node: {}", .0.join(", "))]
+    NotAmong(Vec<String>),
 }
 
 /// Returns the container edits for the device `name`: first those for its whole device class, then
@@ -133,7 +156,7 @@ pub(crate) fn parse(text: &str) -> Result<Description, String> {
 pub(super) fn find<'a>(
     descriptions: &'a [Description],
     name: &str,
-) -> Result<(&'a Edits, &'a Edits), String> {
+) -> Result<(&'a Edits, &'a Edits), UnknownDevice> {
     let (kind, device) = name.split_once('=').unwrap_or((name, ""));
     // Later specs of the same device override earlier ones.
     let of_kind = descriptions.iter().rev().filter(|one| one.kind == kind);
@@ -151,11 +174,10 @@ pub(super) fn find<'a>(
             .map(move |device| format!("{kind}={}", device.name))
     });
     let known: Vec<_> = known.take(20).collect();
-    Err(match known.as_slice() {
-        [] => "this node has no CDI specs; for NVIDIA GPUs, \
-               `nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml` writes one"
-            .to_owned(),
-        known => format!("CDI devices available on this node: {}", known.join(", ")),
+    Err(if known.is_empty() {
+        UnknownDevice::NoSpecs
+    } else {
+        UnknownDevice::NotAmong(known)
     })
 }
 
@@ -341,7 +363,7 @@ containerEdits:
     #[test]
     fn the_error_for_an_unknown_device_lists_the_available_ones() {
         let known = [parse(NVIDIA).unwrap()];
-        let error = find(&known, "nvidia.com/gpu=7").unwrap_err();
+        let error = find(&known, "nvidia.com/gpu=7").unwrap_err().to_string();
         assert_eq!(
             error,
             "CDI devices available on this node: nvidia.com/gpu=0, nvidia.com/gpu=all"
@@ -349,6 +371,7 @@ containerEdits:
         assert!(
             find(&[], "nvidia.com/gpu=all")
                 .unwrap_err()
+                .to_string()
                 .contains("nvidia-ctk")
         );
     }

@@ -15,14 +15,8 @@ use swarm_sys::bpf;
 use swarm_sys::bpf::{Register, instruction};
 
 /// Restricts the cgroup at the directory `group` to the devices that `rules` allow.
-pub(crate) fn restrict(group: &Path, rules: &[LinuxDeviceCgroup]) -> Result<(), String> {
-    let failed = |err: io::Error| {
-        format!(
-            "cannot restrict device access in cgroup {}: {err}",
-            group.display()
-        )
-    };
-    attach(group, &program(rules)).map_err(failed)
+pub(crate) fn restrict(group: &Path, rules: &[LinuxDeviceCgroup]) -> io::Result<()> {
+    attach(group, &program(rules))
 }
 
 // The eBPF registers for the fields of a device access. Register 1 holds the context pointer.

@@ -35,7 +35,7 @@ pub(crate) struct HostFacts {
 impl HostFacts {
     pub fn read() -> Result<Self, RuntimeError> {
         let failed = |reason: String| RuntimeError::failed("open runtime", reason);
-        let capabilities = capabilities().map_err(failed)?;
+        let capabilities = capabilities().map_err(|err| failed(err.to_string()))?;
         Ok(Self {
             open_files: raise_open_files()
                 .map_err(|err| failed(format!("cannot raise the open file limit: {err}")))?,
@@ -153,7 +153,8 @@ fn by_name(
     };
     let (mut kinds, mut seen) = (BTreeSet::new(), BTreeSet::new());
     for name in wanted.iter().filter(|name| seen.insert(*name)) {
-        let (common, own) = cdi::find(descriptions, name).map_err(|why| refused(name, why))?;
+        let (common, own) =
+            cdi::find(descriptions, name).map_err(|why| refused(name, why.to_string()))?;
         if kinds.insert(name.split('=').next()) {
             edits.extend(common);
         }
@@ -248,13 +249,23 @@ fn raise_limit(
     Ok(limit.min(OPEN_FILES))
 }
 
+const OWN_STATUS: &str = "/proc/self/status";
+
+/// Why the capabilities of this process are unknown.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CapabilitiesError {
+    #[error("cannot read {OWN_STATUS}: {0}")]
+    Read(std::io::Error),
+    #[error("{OWN_STATUS} has no valid CapEff line")]
+    Missing,
+}
+
 /// Returns the effective capabilities of this process, as a bit mask.
-pub(crate) fn capabilities() -> Result<u64, String> {
-    let path = "/proc/self/status";
-    let status = fs::read_to_string(path).map_err(|err| format!("cannot read {path}: {err}"))?;
+pub(crate) fn capabilities() -> Result<u64, CapabilitiesError> {
+    let status = fs::read_to_string(OWN_STATUS).map_err(CapabilitiesError::Read)?;
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let bits = line.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok());
-    bits.ok_or_else(|| format!("{path} has no valid CapEff line"))
+    bits.ok_or(CapabilitiesError::Missing)
 }
 
 fn oom_score_adj(capabilities: u64) -> i32 {

@@ -301,7 +301,7 @@ fn security(spec: &mut Spec, options: &HostOptions) -> Result<(), RuntimeError> 
                 let filter =
                     seccomp::profile::parse(profile, &capabilities, std::env::consts::ARCH);
                 spec.edit_linux()
-                    .set_seccomp(Some(filter.map_err(refused)?));
+                    .set_seccomp(Some(filter.map_err(|err| refused(err.to_string()))?));
             }
             SecurityOption::WritableCgroups(true) => make_writable(spec, "cgroup"),
             // Applied by `SystemPaths`.

@@ -4,7 +4,6 @@
 //! describe a sample container, with its own mounts, namespaces, capabilities and limits. Never use
 //! them: start from the empty values here, so that a container gets only what this crate sets.
 
-use std::fs;
 use std::path::Path;
 
 use oci_spec::OciSpecError;
@@ -13,6 +12,8 @@ use oci_spec::runtime::{
     PosixRlimitBuilder, PosixRlimitType, Process, Spec,
 };
 use serde::de::DeserializeOwned;
+
+use crate::json_file::{self, JsonFileError};
 
 /// The name of the spec's file in a container's directory.
 pub(crate) const FILE: &str = "config.json";
@@ -34,9 +35,8 @@ pub(crate) fn built<T>(result: Result<T, OciSpecError>) -> T {
 }
 
 /// Reads the spec of the container in `dir`.
-pub(crate) fn read(dir: &Path) -> Result<Spec, String> {
-    let bytes = fs::read(dir.join(FILE)).map_err(|err| format!("cannot read {FILE}: {err}"))?;
-    serde_json::from_slice(&bytes).map_err(|err| format!("cannot read {FILE}: {err}"))
+pub(crate) fn read(dir: &Path) -> Result<Spec, JsonFileError> {
+    json_file::read(dir, FILE)
 }
 
 /// Mutable access to the optional sections of a [`Spec`]. A missing section is created empty.

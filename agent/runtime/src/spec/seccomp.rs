@@ -97,21 +97,36 @@ fn rule(names: Vec<String>, action: Action) -> LinuxSyscall {
     rule
 }
 
+/// Why a filter cannot be compiled or applied.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FilterError {
+    #[error("cannot compile the seccomp filter: {0}")]
+    Compile(#[from] SeccompError),
+    #[error("cannot create memfd: {0}")]
+    Memfd(nix::Error),
+    #[error("cannot read the seccomp filter: {0}")]
+    Read(std::io::Error),
+    #[error("cannot load the seccomp filter: the BPF program is too long")]
+    TooLong,
+    #[error("cannot load the seccomp filter: the BPF program is damaged")]
+    Damaged,
+    #[error("cannot load the seccomp filter: {0}")]
+    Rejected(std::io::Error),
+}
+
 /// Compiles the filter to classic BPF, which takes milliseconds.
 ///
 /// # Errors
 /// Fails if this machine's libseccomp rejects the filter.
-pub(crate) fn compile(filter: &LinuxSeccomp) -> Result<Vec<u8>, String> {
-    let program = context(filter);
-    let program = program.map_err(|err| format!("cannot compile the seccomp filter: {err}"))?;
+pub(crate) fn compile(filter: &LinuxSeccomp) -> Result<Vec<u8>, FilterError> {
+    let program = context(filter)?;
     let file = memfd_create("seccomp", MFdFlags::MFD_CLOEXEC);
-    let mut file = File::from(file.map_err(|err| format!("cannot create memfd: {err}"))?);
-    let exported = program.export_bpf(&file);
-    exported.map_err(|err| format!("cannot compile the seccomp filter: {err}"))?;
+    let mut file = File::from(file.map_err(FilterError::Memfd)?);
+    program.export_bpf(&file)?;
     let mut bytes = prelude::build(filter);
     file.rewind()
         .and_then(|()| file.read_to_end(&mut bytes))
-        .map_err(|err| format!("cannot read the seccomp filter: {err}"))?;
+        .map_err(FilterError::Read)?;
     Ok(bytes)
 }
 
@@ -217,7 +232,7 @@ impl Compiled {
     const MAX: usize = 16;
 
     /// Returns the BPF program for `filter`, compiling it on first use.
-    pub(crate) fn program(&self, filter: &LinuxSeccomp) -> Result<Arc<[u8]>, String> {
+    pub(crate) fn program(&self, filter: &LinuxSeccomp) -> Result<Arc<[u8]>, FilterError> {
         // Hold the lock while compiling, so that concurrent callers reuse the result.
         let mut known = self.0.lock();
         if let Some((_, program)) = known.iter().find(|(known, _)| known == filter) {
@@ -235,16 +250,16 @@ impl Compiled {
 ///
 /// # Errors
 /// Fails if the program is malformed or the kernel rejects it.
-pub(crate) fn load(program: &[u8]) -> Result<(), String> {
+pub(crate) fn load(program: &[u8]) -> Result<(), FilterError> {
     if program == UNCONFINED {
         return Ok(());
     }
     const INSTRUCTION: usize = size_of::<libc::sock_filter>();
-    let failed = |why: &dyn std::fmt::Display| format!("cannot load the seccomp filter: {why}");
+
     let length = u16::try_from(program.len() / INSTRUCTION);
-    let length = length.map_err(|_| failed(&"the BPF program is too long"))?;
+    let length = length.map_err(|_| FilterError::TooLong)?;
     if length == 0 || !program.len().is_multiple_of(INSTRUCTION) {
-        return Err(failed(&"the BPF program is damaged"));
+        return Err(FilterError::Damaged);
     }
     let program = libc::sock_fprog {
         len: length,
@@ -260,7 +275,7 @@ pub(crate) fn load(program: &[u8]) -> Result<(), String> {
     };
     match result {
         0 => Ok(()),
-        _ => Err(failed(&std::io::Error::last_os_error())),
+        _ => Err(FilterError::Rejected(std::io::Error::last_os_error())),
     }
 }
 
@@ -505,8 +520,13 @@ mod tests {
 
     #[test]
     fn a_malformed_program_is_not_loaded() {
-        assert!(load(&[]).unwrap_err().contains("damaged"));
-        assert!(load(&[0; 7]).unwrap_err().contains("damaged"));
-        assert!(load(&[0; 8 << 16]).unwrap_err().contains("too long"));
+        assert!(load(&[]).unwrap_err().to_string().contains("damaged"));
+        assert!(load(&[0; 7]).unwrap_err().to_string().contains("damaged"));
+        assert!(
+            load(&[0; 8 << 16])
+                .unwrap_err()
+                .to_string()
+                .contains("too long")
+        );
     }
 }

@@ -73,8 +73,21 @@ fn is_number(text: &str) -> bool {
     text.parse::<i128>().is_ok()
 }
 
-fn out_of_range(what: &str, number: &str) -> String {
-    format!("{what} {number} is out of range: expected 0 to {MAX_ID}")
+/// A user or a group that the image cannot resolve, as it was requested.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum UserError {
+    #[error("user {0} is out of range: expected 0 to {MAX_ID}")]
+    UserOutOfRange(String),
+    #[error("unable to find user {0}: no matching entries in passwd file")]
+    NoSuchUser(String),
+    #[error("user {0:?} has no valid ID in the image's /etc/passwd")]
+    InvalidUser(String),
+    #[error("group {0} is out of range: expected 0 to {MAX_ID}")]
+    GroupOutOfRange(String),
+    #[error("group {0:?} is not in the image's /etc/group")]
+    NoSuchGroup(String),
+    #[error("group {0:?} has no valid ID in the image's /etc/group")]
+    InvalidGroup(String),
 }
 
 /// Resolves "user[:group]" as Docker does. Each part is a name or a number, and a number need not
@@ -84,23 +97,20 @@ pub(crate) fn resolve_user(
     wanted: &UserSpec,
     passwd: &str,
     group: &str,
-) -> Result<Credentials, String> {
+) -> Result<Credentials, UserError> {
     let mut words = wanted.user.split(':');
     let user = words.next().filter(|user| !user.is_empty()).unwrap_or("0");
     let own_group = words.next().filter(|group| !group.is_empty());
     let uid = id(user);
     if uid.is_none() && is_number(user) {
-        return Err(out_of_range("user", user));
+        return Err(UserError::UserOutOfRange(user.to_owned()));
     }
     // Look up a numeric user by UID only, even if an entry has that number as its name.
     let entry = entries(passwd, 4).map(User).find(|entry| match uid {
         Some(_) => id(entry.0[2]) == uid,
         None => entry.0[0] == user,
     });
-    let number = |field: &str| {
-        let bad = || format!("user {user:?} has no valid ID in the image's /etc/passwd");
-        id(field).ok_or_else(bad)
-    };
+    let number = |field: &str| id(field).ok_or_else(|| UserError::InvalidUser(user.to_owned()));
     let mut identity = match (&entry, uid) {
         (Some(entry), _) => Credentials {
             uid: number(entry.0[2])?,
@@ -114,24 +124,20 @@ pub(crate) fn resolve_user(
             ..Credentials::default()
         },
         (None, None) => {
-            return Err(format!(
-                "unable to find user {user}: no matching entries in passwd file"
-            ));
+            return Err(UserError::NoSuchUser(user.to_owned()));
         }
     };
     let groups: Vec<Group<'_>> = entries(group, 3).map(Group).collect();
-    let find = |wanted: &str| -> Result<u32, String> {
+    let find = |wanted: &str| -> Result<u32, UserError> {
         if let Some(gid) = id(wanted) {
             return Ok(gid);
         }
         if is_number(wanted) {
-            return Err(out_of_range("group", wanted));
+            return Err(UserError::GroupOutOfRange(wanted.to_owned()));
         }
         let listed = groups.iter().find(|group| group.0[0] == wanted);
-        let listed =
-            listed.ok_or_else(|| format!("group {wanted:?} is not in the image's /etc/group"));
-        let bad = || format!("group {wanted:?} has no valid ID in the image's /etc/group");
-        id(listed?.0[2]).ok_or_else(bad)
+        let listed = listed.ok_or_else(|| UserError::NoSuchGroup(wanted.to_owned()))?;
+        id(listed.0[2]).ok_or_else(|| UserError::InvalidGroup(wanted.to_owned()))
     };
     match (own_group, &entry) {
         (Some(group), _) => identity.gid = find(group)?,
@@ -160,7 +166,7 @@ mod tests {
     const GROUP: &str = "root:x:0:root\nweb:x:101:\nmore:x:200:root,web\nother:x:300:\nfew:x:400\n\
         same:x:500:same\nbad:x:many:\n99:x:600:\n";
 
-    fn find(user: &str, groups: &[&str]) -> Result<Credentials, String> {
+    fn find(user: &str, groups: &[&str]) -> Result<Credentials, UserError> {
         let wanted = UserSpec {
             user: user.into(),
             groups: groups.iter().map(|&group| group.to_owned()).collect(),
@@ -218,7 +224,7 @@ mod tests {
             ("1", &["4294967295"], "out of range"),
             ("99999999999999999999", &[], "out of range"),
         ] {
-            let refused = find(user, more).unwrap_err();
+            let refused = find(user, more).unwrap_err().to_string();
             assert!(refused.contains(word), "{user:?} {more:?}: {refused}");
         }
     }

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use swarm_disk::Changes;
 
+use super::LocalError;
 use super::batch::WriteBatch;
 use super::contents::LocalState;
 use super::records::{Checksum, SUM, put_parts, read_all, split_key};
@@ -25,7 +26,7 @@ pub(crate) fn records(batch: &WriteBatch) -> BTreeMap<Vec<u8>, Vec<u8>> {
 }
 
 /// Parses these records as a store, after adding the correct checksum.
-pub(crate) fn read(mut records: BTreeMap<Vec<u8>, Vec<u8>>) -> Result<LocalState, String> {
+pub(crate) fn read(mut records: BTreeMap<Vec<u8>, Vec<u8>>) -> Result<LocalState, LocalError> {
     let name = |key: &[u8]| split_key(key).map(|(name, _)| name);
     records.retain(|key, _| name(key).as_deref() != Some(SUM));
     let mut sum = Checksum::default();
@@ -40,11 +41,11 @@ pub(crate) fn read(mut records: BTreeMap<Vec<u8>, Vec<u8>>) -> Result<LocalState
             .filter_map(|(key, value)| Some((key, value?))),
     );
     let read = read_all(records.into_iter().map(Ok), Path::new("db"));
-    read.map(|(state, _)| state).map_err(|e| e.to_string())
+    read.map(|(state, _)| state)
 }
 
 /// Writes `held` to an empty store and reads it back.
-pub(crate) fn reread(held: &AssignmentState) -> Result<LocalState, String> {
+pub(crate) fn reread(held: &AssignmentState) -> Result<LocalState, LocalError> {
     let mut batch = WriteBatch::default();
     batch.assignments(&AssignmentState::default(), held);
     read(records(&batch))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use swarm_engine::host_files::HostFiles;
 use swarm_engine::tasks::expanded::Expanded;
-use swarm_engine::tasks::spec::container_spec;
+use swarm_engine::tasks::spec::{SpecError, container_spec};
 use swarm_network::{NetworkError, Sandbox};
 use swarm_proto::TaskId;
 use swarm_proto::defaults::FILE_MODE;
@@ -71,7 +71,7 @@ pub(super) async fn sandbox(
     }
     let spec = match sandbox_spec(task) {
         Ok(spec) => spec,
-        Err(text) => return Some(Err(invalid(text))),
+        Err(error) => return Some(Err(invalid(error))),
     };
     let needed = networks_of(task);
     let mut programmed = deps.programmed.clone();
@@ -152,13 +152,12 @@ async fn files(deps: &Deps, task: &Task, start: Start) -> Result<Vec<ContainerFi
 
 pub(super) async fn create(
     deps: &Deps,
-    expanded: Result<Expanded, String>,
+    expanded: Result<Expanded, SpecError>,
     sandbox: Option<Sandbox>,
     mounted: Mounted,
     start: Start,
 ) -> Result<(), StepFailure> {
-    let sandbox =
-        sandbox.ok_or_else(|| invalid("the task's network sandbox is missing".to_owned()))?;
+    let sandbox = sandbox.ok_or_else(|| invalid("the task's network sandbox is missing"))?;
     let Expanded { mut task, env } = expanded.map_err(invalid)?;
     // The assignment that has the hostname may arrive later.
     if !mounted.kept_hostname.is_empty() {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, select_all};
 use swarm_engine::copies::Staged;
-use swarm_engine::{Containers, Ending, StandbyLease};
+use swarm_engine::{ContainerError, Containers, Ending, StandbyLease};
 use swarm_identity::net::BoxStream;
 use swarm_proto::v1::{MovedVolume, StandbyRound, StoredStandby, Volume};
 use swarm_transfer::Control;
@@ -34,37 +34,35 @@ impl StandbyStore for LocalVolumes {
         })
     }
 
-    async fn note_round(&self, sent: Volume) -> Result<(), String> {
-        let noted = self.containers.note_round(sent).await;
-        noted.map_err(|error| error.message)
+    async fn note_round(&self, sent: Volume) -> Result<(), ContainerError> {
+        self.containers.note_round(sent).await
     }
 
-    fn standbys(&self) -> Result<BTreeMap<String, StoredStandby>, String> {
-        self.containers.standbys().map_err(|error| error.message)
+    fn standbys(&self) -> Result<BTreeMap<String, StoredStandby>, ContainerError> {
+        self.containers.standbys()
     }
 
     fn standby_ids(&self) -> Vec<String> {
         self.containers.standby_ids()
     }
 
-    async fn lease(&self, ids: &[String]) -> Result<Arc<dyn StandbyTrees>, String> {
+    async fn lease(&self, ids: &[String]) -> Result<Arc<dyn StandbyTrees>, ContainerError> {
         let mut leases = BTreeMap::new();
         for id in ids {
-            let lease = self.containers.lease_standby(id).await;
-            leases.insert(id.clone(), Arc::new(lease.map_err(|error| error.message)?));
+            let lease = self.containers.lease_standby(id).await?;
+            leases.insert(id.clone(), Arc::new(lease));
         }
         let store = self.containers.clone();
         Ok(Arc::new(DiskTrees { store, leases }))
     }
 
-    async fn promote(&self, name: &str, ids: &[String]) -> Result<(), String> {
+    async fn promote(&self, name: &str, ids: &[String]) -> Result<(), ContainerError> {
         let promoted = self.containers.promote_standbys(name, ids).await;
-        promoted.map(drop).map_err(|error| error.message)
+        promoted.map(drop)
     }
 
-    async fn end(&self, id: &str, ending: Ending) -> Result<(), String> {
-        let ended = self.containers.end_standby(id, ending).await;
-        ended.map_err(|error| error.message)
+    async fn end(&self, id: &str, ending: Ending) -> Result<(), ContainerError> {
+        self.containers.end_standby(id, ending).await
     }
 }
 
@@ -87,7 +85,8 @@ impl Snapshots for DiskSnapshots {
 
     async fn send(&self, id: &str, peer: BoxStream) -> Result<(Pass, BoxStream), TransferError> {
         let snapshot = self.by_id.get(id);
-        let snapshot = snapshot.ok_or_else(|| "it has no temporary copy".to_owned())?;
+        let snapshot =
+            snapshot.ok_or_else(|| TransferError::Failed("it has no temporary copy".to_owned()))?;
         disk_transfer::send_copy(snapshot.tree(), peer).await
     }
 
@@ -107,20 +106,20 @@ struct DiskTrees {
 }
 
 impl DiskTrees {
-    fn lease(&self, id: &str) -> Result<&Arc<StandbyLease>, String> {
-        self.leases
-            .get(id)
-            .ok_or_else(|| format!("volume {id} is not part of this standby"))
+    fn lease(&self, id: &str) -> Result<&Arc<StandbyLease>, TransferError> {
+        self.leases.get(id).ok_or_else(|| {
+            TransferError::Failed(format!("volume {id} is not part of this standby"))
+        })
     }
 }
 
 #[async_trait::async_trait]
 impl StandbyTrees for DiskTrees {
-    fn inbox(&self, id: &str) -> Result<Staged, String> {
+    fn inbox(&self, id: &str) -> Result<Staged, TransferError> {
         Ok(self.lease(id)?.inbox.clone())
     }
 
-    async fn mirror_as_inbox(&self, id: &str) -> Result<Staged, String> {
+    async fn mirror_as_inbox(&self, id: &str) -> Result<Staged, TransferError> {
         let mirror = self.lease(id)?.mirror.clone();
         let scratch = mirror.scratch.clone();
         // Local copies and received passes have separate indexes, and each outdates the other's.
@@ -130,11 +129,13 @@ impl StandbyTrees for DiskTrees {
             }
             std::fs::create_dir(&scratch)
         });
-        let emptied = emptied.await.map_err(|status| status.message().to_owned());
+        let emptied = emptied
+            .await
+            .map_err(|status| TransferError::Failed(status.message().to_owned()));
         emptied.map(|()| mirror)
     }
 
-    async fn update_mirror(&self, id: &str) -> Result<(), String> {
+    async fn update_mirror(&self, id: &str) -> Result<(), TransferError> {
         let (lease, control) = (self.lease(id)?, Arc::new(Control::default()));
         let stop_if_revoked = async {
             lease.revoked.cancelled().await;
@@ -147,13 +148,13 @@ impl StandbyTrees for DiskTrees {
         }
     }
 
-    async fn commit(&self, copies: BTreeMap<String, StoredStandby>) -> Result<(), String> {
+    async fn commit(&self, copies: BTreeMap<String, StoredStandby>) -> Result<(), TransferError> {
         let mut leased = Vec::new();
         for (id, copy) in copies {
             leased.push((self.lease(&id)?.clone(), copy));
         }
         let committed = self.store.commit_standbys(leased).await;
-        committed.map_err(|error| error.message)
+        committed.map_err(|error| TransferError::Failed(error.message))
     }
 
     async fn revoked(&self) {

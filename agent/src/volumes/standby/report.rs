@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use swarm_engine::Ending;
+use swarm_engine::{ContainerError, Ending};
 use swarm_proto::v1::{
     AssignedStandby, HeldStandby, StandbyCopy, StandbyReport, StoredStandby, TransferEndpoint,
 };
@@ -24,6 +24,15 @@ struct News {
     report: StandbyReport,
     standbys: Vec<AssignedStandby>,
     listed: Vec<String>,
+}
+
+/// Why the managers do not have the node's report, or it has not been acted on.
+#[derive(Debug, thiserror::Error)]
+enum ReportError {
+    #[error(transparent)]
+    Store(#[from] ContainerError),
+    #[error("{}", .0.message())]
+    Manager(#[from] tonic::Status),
 }
 
 struct Reporter<'a> {
@@ -62,7 +71,10 @@ pub(super) async fn run(
                     None => Ok(()),
                 };
                 let retry = reported.err().map(|error| {
-                    tracing::info!(error, "cannot report the node's standbys; retrying");
+                    tracing::info!(
+                        error = error.to_string(),
+                        "cannot report the node's standbys; retrying"
+                    );
                     backoff.next_delay()
                 });
                 if retry.is_none() {
@@ -87,7 +99,7 @@ impl Reporter<'_> {
         assigned: &Assigned,
         problems: BTreeMap<String, String>,
         manager: &Session,
-    ) -> Result<(), String> {
+    ) -> Result<(), ReportError> {
         let (all, own) = (&assigned.assignments, self.node.identity.node_id());
         let incoming = all.standbys.iter().filter(|it| it.target == *own);
         let receiving = BTreeSet::from_iter(incoming.flat_map(|it| &it.volumes).map(|it| &it.id));
@@ -105,8 +117,7 @@ impl Reporter<'_> {
         };
         let mut ended = BTreeMap::from_iter(incomplete.into_iter().map(|id| (id, Ending::Delete)));
         if news != self.sent {
-            let response = self.node.managers.report_standbys(&news.report).await;
-            let response = response.map_err(|status| status.message().to_owned())?;
+            let response = self.node.managers.report_standbys(&news.report).await?;
             ended.extend(response.obsolete.into_iter().map(|id| (id, Ending::Delete)));
             ended.extend(
                 response

@@ -167,13 +167,13 @@ async fn send(
         announce(&mut peer, round).await?;
         let _closed = await_reply(&mut peer).await;
         let name = &volume.name;
-        return Err(format!(
+        return Err(TransferError::Failed(format!(
             "volume {name} is older than its standby, as after a rollback of its disk; rounds resume once the standby's node has set that copy aside"
-        )
-        .into());
+        )));
     }
     for volume in &round.volumes {
-        side.store.note_round(volume.clone()).await?;
+        let noted = side.store.note_round(volume.clone()).await;
+        noted.map_err(|error| TransferError::Failed(error.message))?;
     }
     announce(&mut peer, round).await?;
     let mut sent_bytes = 0;
@@ -196,7 +196,10 @@ async fn await_reply(peer: &mut BoxStream) -> Result<BTreeMap<String, u64>, Tran
     if reply.failure.is_empty() {
         Ok(reply.serials)
     } else {
-        Err(format!("on the standby's node: {}", reply.failure).into())
+        Err(TransferError::Failed(format!(
+            "on the standby's node: {}",
+            reply.failure
+        )))
     }
 }
 

@@ -1,13 +1,13 @@
 //! The interface between the loops of standbys and the disk. The simulation replaces its
-//! implementation. Errors are messages for users.
+//! implementation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use swarm_engine::Ending;
 use swarm_engine::copies::Staged;
+use swarm_engine::{ContainerError, Ending};
 use swarm_identity::net::BoxStream;
 use swarm_proto::v1::{MovedVolume, StandbyRound, StoredStandby, Volume};
 
@@ -25,22 +25,22 @@ pub trait StandbyStore: Send + Sync + 'static {
     fn snapshots(&self) -> Box<dyn Snapshots>;
 
     /// Records that another node's standby may get the data of `sent`.
-    async fn note_round(&self, sent: Volume) -> Result<(), String>;
+    async fn note_round(&self, sent: Volume) -> Result<(), ContainerError>;
 
     /// Returns the complete copies.
-    fn standbys(&self) -> Result<BTreeMap<String, StoredStandby>, String>;
+    fn standbys(&self) -> Result<BTreeMap<String, StoredStandby>, ContainerError>;
 
     /// Returns the IDs of all copies, including those before their first round.
     fn standby_ids(&self) -> Vec<String>;
 
     /// Waits until nothing else writes to these copies, and creates their trees.
-    async fn lease(&self, ids: &[String]) -> Result<Arc<dyn StandbyTrees>, String>;
+    async fn lease(&self, ids: &[String]) -> Result<Arc<dyn StandbyTrees>, ContainerError>;
 
     /// Makes volumes of these copies, all or none. One of them is called `name`.
-    async fn promote(&self, name: &str, ids: &[String]) -> Result<(), String>;
+    async fn promote(&self, name: &str, ids: &[String]) -> Result<(), ContainerError>;
 
     /// Revokes the lease on a copy, waits until it is dropped, and ends the copy.
-    async fn end(&self, id: &str, ending: Ending) -> Result<(), String>;
+    async fn end(&self, id: &str, ending: Ending) -> Result<(), ContainerError>;
 }
 
 /// The point-in-time copies of a group of volumes. Dropping them deletes them.
@@ -77,16 +77,16 @@ pub enum NoCapture {
 #[async_trait::async_trait]
 pub trait StandbyTrees: Send + Sync {
     /// Returns the inbox of a copy, for [`Transfer::receive`](super::super::Transfer::receive).
-    fn inbox(&self, id: &str) -> Result<Staged, String>;
+    fn inbox(&self, id: &str) -> Result<Staged, TransferError>;
 
     /// Prepares the mirror of a copy to receive a pass in place of the inbox, and returns it.
-    async fn mirror_as_inbox(&self, id: &str) -> Result<Staged, String>;
+    async fn mirror_as_inbox(&self, id: &str) -> Result<Staged, TransferError>;
 
     /// Makes the mirror of a copy equal to its inbox.
-    async fn update_mirror(&self, id: &str) -> Result<(), String>;
+    async fn update_mirror(&self, id: &str) -> Result<(), TransferError>;
 
     /// Records all `copies` at once, unless the lease has been revoked. Their trees are on disk.
-    async fn commit(&self, copies: BTreeMap<String, StoredStandby>) -> Result<(), String>;
+    async fn commit(&self, copies: BTreeMap<String, StoredStandby>) -> Result<(), TransferError>;
 
     /// Resolves when one of the copies is promoted or removed.
     async fn revoked(&self);

@@ -2,23 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryFutureExt as _;
 use parking_lot::Mutex;
-use swarm_engine::Ending;
+use swarm_engine::{ContainerError, Ending};
 use swarm_identity::net::BoxStream;
 use swarm_proto::backoff::Backoff;
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::{AssignedStandby, MovedVolume, StandbyReply, StandbyRound, StoredStandby};
 use swarm_proto::v1::{Volume, VolumeRole};
 use swarm_proto::volume_record::is_built_in;
+use tokio::task::JoinError;
 use tokio::time::sleep;
 use tracing::Instrument as _;
 
 use super::super::link::Link;
-use super::super::transfer::Mode;
+use super::super::transfer::{Mode, TransferError};
 use super::super::wire;
 use super::Side;
 use super::store::{StandbyStore, StandbyTrees};
@@ -28,6 +30,27 @@ const PULL_RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_
 
 /// Complete copies, by volume ID.
 type Copies = BTreeMap<String, StoredStandby>;
+
+/// Why the target has not stored a round.
+#[derive(Debug, thiserror::Error)]
+enum RoundError {
+    #[error(transparent)]
+    Connection(#[from] io::Error),
+    #[error(transparent)]
+    Transfer(#[from] TransferError),
+    #[error(transparent)]
+    Store(#[from] ContainerError),
+    #[error(transparent)]
+    Mirroring(#[from] JoinError),
+    #[error("the volume is older than its standby")]
+    RolledBack,
+    #[error("the standby has been promoted or removed")]
+    Revoked,
+    #[error("the source did not send a final pass")]
+    NotFinal,
+    #[error("the source has sent another volume than {0}")]
+    OtherVolume(String),
+}
 
 struct Target<'a> {
     side: &'a Side,
@@ -82,7 +105,7 @@ impl Target<'_> {
                 next = connections.recv() => next,
                 received = self.round(peer) => {
                     if let Err(error) = received {
-                        tracing::debug!(error, "the round has failed");
+                        tracing::debug!(error = error.to_string(), "the round has failed");
                     }
                     connections.recv().await
                 }
@@ -91,23 +114,23 @@ impl Target<'_> {
         std::future::pending().await
     }
 
-    async fn round(&self, mut peer: BoxStream) -> Result<(), String> {
+    async fn round(&self, mut peer: BoxStream) -> Result<(), RoundError> {
         let prepared = self.prepare().await;
         let held = prepared.iter().flat_map(|(_, held)| held);
         let serials = held.filter_map(|(id, it)| Some((id.clone(), it.volume.as_ref()?.serial)));
         let serials = serials.collect();
         let (trees, held) = reply(&mut peer, prepared, serials).await?;
-        let round: StandbyRound = wire::read(&mut peer).await.map_err(|it| it.to_string())?;
+        let round: StandbyRound = wire::read(&mut peer).await?;
         if is_rolled_back(&round, &held) {
             self.mark_diverged(trees, held.clone()).await?;
             self.keep_diverged(&held).await?;
-            return Err("the volume is older than its standby".to_owned());
+            return Err(RoundError::RolledBack);
         }
         let (copies, mut peer) = tokio::select! {
             received = self.receive(&round, &*trees, &held, peer) => received?,
-            () = trees.revoked() => return Err("the standby has been promoted or removed".to_owned()),
+            () = trees.revoked() => return Err(RoundError::Revoked),
         };
-        let committed = trees.commit(copies).await;
+        let committed = trees.commit(copies).await.map_err(RoundError::from);
         let mirroring = self.mirror(trees);
         reply(&mut peer, committed, BTreeMap::new()).await?;
         mirroring.await
@@ -119,14 +142,14 @@ impl Target<'_> {
     }
 
     /// Returns the group's complete copies.
-    fn held(&self) -> Result<Copies, String> {
+    fn held(&self) -> Result<Copies, RoundError> {
         let (mut copies, ids) = (self.side.store.standbys()?, self.ids());
         copies.retain(|id, _| ids.contains(id));
         Ok(copies)
     }
 
     /// Returns the trees for a round, and the copies in them. None of those has diverged.
-    async fn prepare(&self) -> Result<(Arc<dyn StandbyTrees>, Copies), String> {
+    async fn prepare(&self) -> Result<(Arc<dyn StandbyTrees>, Copies), RoundError> {
         loop {
             let trees = self.side.store.lease(&self.ids()).await?;
             let held = self.held()?;
@@ -138,7 +161,7 @@ impl Target<'_> {
             if let Err(error) = self.mirror(trees.clone()).await {
                 // The volume may have shrunk since, so that the mirror has room for the next round.
                 tracing::debug!(
-                    error,
+                    error = error.to_string(),
                     "cannot update the mirror, which gets the round itself"
                 );
             }
@@ -151,27 +174,30 @@ impl Target<'_> {
         &self,
         trees: Arc<dyn StandbyTrees>,
         mut copies: Copies,
-    ) -> Result<(), String> {
+    ) -> Result<(), RoundError> {
         if Bug::RoundErasesRollback.enabled() {
             return Ok(());
         }
         copies.values_mut().for_each(|it| it.diverged = true);
-        trees.commit(copies).await
+        Ok(trees.commit(copies).await?)
     }
 
     /// Promotes copies that are newer than their volumes, or else sets them aside. The managers then
     /// report them as diverged.
-    async fn keep_diverged(&self, copies: &Copies) -> Result<(), String> {
+    async fn keep_diverged(&self, copies: &Copies) -> Result<(), RoundError> {
         tracing::warn!("the volume is older than its standby, which is kept as a diverged copy");
         self.in_step.lock().clear();
         let (store, ids) = (&self.side.store, Vec::from_iter(copies.keys().cloned()));
         let first = copies.values().find_map(|it| it.volume.as_ref());
         let error = match store.promote(first.map_or("", |it| &it.name), &ids).await {
             Ok(()) => return Ok(()),
-            Err(error) if Bug::RoundErasesRollback.enabled() => return Err(error),
+            Err(error) if Bug::RoundErasesRollback.enabled() => return Err(error.into()),
             Err(error) => error,
         };
-        tracing::info!(error, "cannot promote the diverged copy; setting it aside");
+        tracing::info!(
+            error = error.message,
+            "cannot promote the diverged copy; setting it aside"
+        );
         for id in &ids {
             store.end(id, Ending::Supersede).await?;
         }
@@ -186,7 +212,7 @@ impl Target<'_> {
         trees: &dyn StandbyTrees,
         held: &Copies,
         mut peer: BoxStream,
-    ) -> Result<(Copies, BoxStream), String> {
+    ) -> Result<(Copies, BoxStream), RoundError> {
         let mut copies = Copies::new();
         for (at, wanted @ MovedVolume { id, .. }) in self.standby.volumes.iter().enumerate() {
             let volume = stored_record(round.volumes.get(at), wanted)?;
@@ -200,8 +226,8 @@ impl Target<'_> {
             };
             let transfer = &self.side.node.transfer;
             let received = transfer.receive(&tree, peer, Arc::new(|_, _| {}));
-            let (Mode::Final, pass, rest) = received.await.map_err(|it| it.to_string())? else {
-                return Err("the source did not send a final pass".to_owned());
+            let (Mode::Final, pass, rest) = received.await? else {
+                return Err(RoundError::NotFinal);
             };
             let is_in_step = was_in_step && (pass.changed_entries, pass.sent_bytes) == (0, 0);
             if is_in_step {
@@ -225,7 +251,7 @@ impl Target<'_> {
     fn mirror(
         &self,
         trees: Arc<dyn StandbyTrees>,
-    ) -> impl Future<Output = Result<(), String>> + use<> {
+    ) -> impl Future<Output = Result<(), RoundError>> + use<> {
         let (store, in_step, ids) = (self.side.store.clone(), self.in_step.clone(), self.ids());
         let work = async move {
             for id in ids.into_iter().filter(|_| !Bug::TornStandby.enabled()) {
@@ -236,7 +262,7 @@ impl Target<'_> {
             Ok(())
         };
         let task = tokio::spawn(work.in_current_span());
-        async move { task.await.map_err(|error| error.to_string())? }
+        async move { task.await? }
     }
 }
 
@@ -254,7 +280,7 @@ async fn mirror(
     store: &dyn StandbyStore,
     trees: &dyn StandbyTrees,
     id: &str,
-) -> Result<bool, String> {
+) -> Result<bool, RoundError> {
     let Some(mut copy) = store.standbys()?.remove(id).filter(|it| it.in_inbox) else {
         return Ok(false);
     };
@@ -267,16 +293,20 @@ async fn mirror(
 /// Tells the source whether a step has succeeded, and returns its result.
 async fn reply<T>(
     peer: &mut BoxStream,
-    result: Result<T, String>,
+    result: Result<T, RoundError>,
     serials: BTreeMap<String, u64>,
-) -> Result<T, String> {
-    let failure = result.as_ref().err().cloned().unwrap_or_default();
-    let written = wire::write(peer, &StandbyReply { failure, serials }).await;
-    written.map_err(|error| error.to_string()).and(result)
+) -> Result<T, RoundError> {
+    let failure = result
+        .as_ref()
+        .err()
+        .map(RoundError::to_string)
+        .unwrap_or_default();
+    wire::write(peer, &StandbyReply { failure, serials }).await?;
+    result
 }
 
 /// Checks the record that the source has sent, and returns what is kept of it.
-fn stored_record(sent: Option<&Volume>, wanted: &MovedVolume) -> Result<Volume, String> {
+fn stored_record(sent: Option<&Volume>, wanted: &MovedVolume) -> Result<Volume, RoundError> {
     let is_wanted = |it: &&Volume| {
         (it.id(), &it.name) == (wanted.id.clone(), &wanted.name)
             && !it.anonymous
@@ -289,6 +319,6 @@ fn stored_record(sent: Option<&Volume>, wanted: &MovedVolume) -> Result<Volume, 
         moved_to: String::new(),
         created_for: String::new(),
         thawed: false,
-        ..sent.ok_or_else(|| format!("the source has sent another volume than {}", wanted.name))?
+        ..sent.ok_or_else(|| RoundError::OtherVolume(wanted.name.clone()))?
     })
 }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
+use swarm_engine::ContainerError;
 use swarm_engine::copies::{Assignment, Staged, VolumeCopies};
+use swarm_identity::AddrError;
 use swarm_proto::v1::move_update::Update;
 use swarm_proto::v1::node_volumes_server::{NodeVolumes, NodeVolumesServer};
 use swarm_proto::v1::volume_transfers_server::{VolumeTransfers, VolumeTransfersServer};
@@ -35,7 +37,7 @@ type PairCall = (Stream<RelayChunk>, oneshot::Sender<Stream<RelayChunk>>);
 pub struct Plain;
 
 impl Connector for Plain {
-    fn channel(&self, addr: &str) -> Result<Channel, String> {
+    fn channel(&self, addr: &str) -> Result<Channel, AddrError> {
         let endpoint = Endpoint::from_shared(format!("http://{addr}")).unwrap();
         Ok(endpoint.connect_lazy())
     }
@@ -251,15 +253,15 @@ impl VolumeCopies for Copies {
         self.changed.subscribe()
     }
 
-    async fn acknowledge_removed(&self, _: &[String]) -> Result<(), String> {
-        Err("not used by moves".into())
+    async fn acknowledge_removed(&self, _: &[String]) -> Result<(), ContainerError> {
+        Err("not used by moves".to_owned().into())
     }
 
-    async fn renew_identity(&self, _: &str) -> Result<(), String> {
-        Err("not used by moves".into())
+    async fn renew_identity(&self, _: &str) -> Result<(), ContainerError> {
+        Err("not used by moves".to_owned().into())
     }
 
-    async fn assign(&self, _: &str, assignment: Assignment) -> Result<(), String> {
+    async fn assign(&self, _: &str, assignment: Assignment) -> Result<(), ContainerError> {
         self.create(Volume {
             role: assignment.role.into(),
             reserved_for: assignment.reserved_for,
@@ -274,9 +276,9 @@ impl VolumeCopies for Copies {
         self.dir.path().join("data")
     }
 
-    async fn stage(&self, volume: Volume) -> Result<Staged, String> {
+    async fn stage(&self, volume: Volume) -> Result<Staged, ContainerError> {
         if self.volume.lock().is_some() {
-            return Err(format!("volume {} exists", volume.name));
+            return Err(format!("volume {} exists", volume.name).into());
         }
         let [data, scratch] = ["staged", "scratch"].map(|name| self.dir.path().join(name));
         for dir in [&data, &scratch] {
@@ -294,28 +296,28 @@ impl VolumeCopies for Copies {
         self.staged.lock().iter().cloned().collect()
     }
 
-    async fn promote(&self, name: &str) -> Result<(), String> {
+    async fn promote(&self, name: &str) -> Result<(), ContainerError> {
         let staged = self.staged.lock().take().unwrap();
         std::fs::rename(staged.data, self.data_dir(name)).unwrap();
         self.create(staged.volume);
         Ok(())
     }
 
-    async fn promote_copies(&self, copies: &[PromotedCopy]) -> Result<(), String> {
+    async fn promote_copies(&self, copies: &[PromotedCopy]) -> Result<(), ContainerError> {
         let name = &copies[0].name;
         self.promoted.lock().push(name.clone());
         self.changed.send_replace(());
         if name == "busy" {
-            return Err("volume busy is in use".into());
+            return Err("volume busy is in use".to_owned().into());
         }
         Ok(())
     }
 
-    async fn keep(&self, _: &str) -> Result<String, String> {
-        Err("the rig's moves have a known end".into())
+    async fn keep(&self, _: &str) -> Result<String, ContainerError> {
+        Err("the rig's moves have a known end".to_owned().into())
     }
 
-    async fn discard(&self, _: &str) -> Result<(), String> {
+    async fn discard(&self, _: &str) -> Result<(), ContainerError> {
         self.staged.lock().take().unwrap();
         self.changed.send_replace(());
         Ok(())

@@ -9,6 +9,7 @@ use swarm_proto::image::ImageRef;
 
 use super::{ArchivedImage, Files};
 use crate::document::{Descriptor, Document, Platform, layout_path, walk};
+use crate::error::ArchiveError;
 use crate::platform::Platforms;
 
 /// Maximum total size of the documents that are examined in one archive, in bytes.
@@ -83,7 +84,7 @@ impl Files {
         image: &ArchivedImage,
         origins: &'a [Origin],
         machine: &Platforms,
-    ) -> Result<Vec<Selected<'a>>, String> {
+    ) -> Result<Vec<Selected<'a>>, ArchiveError> {
         let config = &self.file(&image.config)?.digest;
         let found = origins.iter();
         let found = found.filter_map(|origin| Some((origin.manifest_of(config)?, origin)));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{TryStreamExt as _, stream};
 use parking_lot::Mutex;
-use swarm_image::{BlobSource, BlobStream, ImageError, Received, SharedImages};
+use swarm_image::{BlobError, BlobSource, BlobStream, ImageError, Received, SharedImages};
 use swarm_proto::v1::Platform;
 use tokio::sync::{RwLock, RwLockReadGuard};
 
@@ -79,18 +79,18 @@ impl SimImages {
     ) -> Result<(), ImageError> {
         let digest = digest_in(image);
         let read = async |blob: &str| {
-            let source = source.as_ref().ok_or("there are no peers")?;
+            let source = source.as_ref().ok_or(BlobError::NoCluster)?;
             let chunks = source.open(image, blob, 0).await?.map_ok(Vec::from);
             let read = tokio::time::timeout(STALL, chunks.try_concat()).await;
-            read.map_err(|_| "the transfer has stalled")?
+            read.map_err(|_| BlobError::TimedOut(blob.to_owned()))?
         };
-        let failed = |reason: String| ImageError::Failed {
+        let failed = |error: BlobError| ImageError::Failed {
             step: "cannot get a blob",
-            reason,
+            reason: error.to_string(),
         };
         let manifest = read(&digest).await.map_err(failed)?;
         if read(&format!("{LAYER}-{digest}")).await.map_err(failed)? != manifest {
-            return Err(failed("digest mismatch".to_owned()));
+            return Err(failed(BlobError::DigestMismatch(digest)));
         }
         world::sleep(WRITE).await;
         let mut disk = self.disk.lock();

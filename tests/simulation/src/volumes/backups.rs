@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::time::{Duration, SystemTime};
 
+use swarm_engine::ContainerError;
 use swarm_engine::copies::records::{self, Aside};
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{CopyState, DataCopy, Volume, VolumeAncestor, VolumeRole};
@@ -72,7 +73,7 @@ pub fn lose() {
 }
 
 /// Backs up a volume. Runs on its host.
-pub async fn create(store: &SimVolumes, name: &str) -> Result<DataCopy, String> {
+pub async fn create(store: &SimVolumes, name: &str) -> Result<DataCopy, ContainerError> {
     let numbering = store.change(|contents| {
         let volume = &contents.copy(name)?.volume;
         if volume.role() != VolumeRole::Active || volume.claim.is_none() {
@@ -114,7 +115,7 @@ pub async fn restore(
     Backup { entry, records, .. }: Backup,
     name: &str,
     replace: bool,
-) -> Result<(), String> {
+) -> Result<(), ContainerError> {
     let mut ancestry = entry.ancestry().through(VolumeAncestor {
         volume_id: entry.volume_id.clone(),
         serial: entry.serial.unwrap_or_default(),

@@ -11,14 +11,15 @@ use parking_lot::Mutex;
 use swarm_agent::volumes::{
     Mode, NoCapture, Pass, Snapshots, StandbyStore, StandbyTrees, TransferError,
 };
-use swarm_engine::Ending;
 use swarm_engine::copies::{Staged, VolumeCopies as _};
 use swarm_engine::tasks::volumes::TaskVolumes as _;
+use swarm_engine::{ContainerError, Ending};
 use swarm_identity::net::BoxStream;
 use swarm_proto::v1::{MovedVolume, PromotedCopy, StandbyRound, StoredStandby, Volume, VolumeRole};
 use tokio::sync::OwnedMutexGuard;
 
 use super::store::{Contents, SimVolumes};
+use super::transfer::failed;
 use super::{content, transfer};
 use crate::units::MILLI;
 use crate::{check, world};
@@ -150,7 +151,7 @@ impl StandbyStore for SimStandbys {
         })
     }
 
-    async fn note_round(&self, sent: Volume) -> Result<(), String> {
+    async fn note_round(&self, sent: Volume) -> Result<(), ContainerError> {
         let noting = self.store.change(|contents| {
             current(contents, &sent.name, &sent.id())?;
             contents.copy(&sent.name)?.volume.standby_serial = sent.serial;
@@ -159,7 +160,7 @@ impl StandbyStore for SimStandbys {
         noting.await
     }
 
-    fn standbys(&self) -> Result<BTreeMap<String, StoredStandby>, String> {
+    fn standbys(&self) -> Result<BTreeMap<String, StoredStandby>, ContainerError> {
         Ok(self.store.contents().stored_standbys())
     }
 
@@ -167,7 +168,7 @@ impl StandbyStore for SimStandbys {
         self.store.contents().standbys.keys().cloned().collect()
     }
 
-    async fn lease(&self, ids: &[String]) -> Result<Arc<dyn StandbyTrees>, String> {
+    async fn lease(&self, ids: &[String]) -> Result<Arc<dyn StandbyTrees>, ContainerError> {
         let (lease, mut turns) = (self.store.new_identity(), Vec::new());
         for id in ids {
             turns.push(self.turn(id).await);
@@ -185,7 +186,7 @@ impl StandbyStore for SimStandbys {
         }))
     }
 
-    async fn promote(&self, _: &str, ids: &[String]) -> Result<(), String> {
+    async fn promote(&self, _: &str, ids: &[String]) -> Result<(), ContainerError> {
         let standbys = self.standbys()?;
         let copies = ids.iter().filter_map(|id| {
             Some(PromotedCopy {
@@ -197,7 +198,7 @@ impl StandbyStore for SimStandbys {
         self.store.promote_copies(&Vec::from_iter(copies)).await
     }
 
-    async fn end(&self, id: &str, ending: Ending) -> Result<(), String> {
+    async fn end(&self, id: &str, ending: Ending) -> Result<(), ContainerError> {
         let revoking = self.store.change(|contents| {
             if let Some(standby) = contents.standbys.get_mut(id) {
                 standby.lease = None;
@@ -247,7 +248,9 @@ impl Snapshots for SimSnapshots {
             round.time = Some(SystemTime::now().into());
             Ok(())
         });
-        capturing.await.map_err(NoCapture::Failed)?;
+        capturing
+            .await
+            .map_err(|error| NoCapture::Failed(error.message))?;
         Ok((round, Duration::ZERO))
     }
 
@@ -298,20 +301,26 @@ fn staged(tree: &str, id: &str) -> Staged {
 
 #[async_trait::async_trait]
 impl StandbyTrees for SimTrees {
-    fn inbox(&self, id: &str) -> Result<Staged, String> {
+    fn inbox(&self, id: &str) -> Result<Staged, TransferError> {
         Ok(staged(INBOX, id))
     }
 
-    async fn mirror_as_inbox(&self, id: &str) -> Result<Staged, String> {
+    async fn mirror_as_inbox(&self, id: &str) -> Result<Staged, TransferError> {
         Ok(staged(MIRROR, id))
     }
 
-    async fn update_mirror(&self, id: &str) -> Result<(), String> {
-        let inbox = self.leased(&mut self.store.contents(), id)?.inbox.clone();
-        patch(&self.store, id, false, inbox).await.map(drop)
+    async fn update_mirror(&self, id: &str) -> Result<(), TransferError> {
+        let inbox = self
+            .leased(&mut self.store.contents(), id)
+            .map(|it| it.inbox.clone());
+        let inbox = inbox.map_err(failed)?;
+        patch(&self.store, id, false, inbox)
+            .await
+            .map(drop)
+            .map_err(failed)
     }
 
-    async fn commit(&self, copies: BTreeMap<String, StoredStandby>) -> Result<(), String> {
+    async fn commit(&self, copies: BTreeMap<String, StoredStandby>) -> Result<(), TransferError> {
         let committing = self.store.change(|contents| {
             for id in copies.keys() {
                 self.leased(contents, id)?;
@@ -330,7 +339,7 @@ impl StandbyTrees for SimTrees {
             }
             Ok(())
         });
-        committing.await
+        committing.await.map_err(failed)
     }
 
     async fn revoked(&self) {

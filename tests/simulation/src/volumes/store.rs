@@ -169,7 +169,7 @@ impl SimVolumes {
     pub async fn change<T>(
         &self,
         change: impl FnOnce(&mut Contents) -> Result<T, String>,
-    ) -> Result<T, String> {
+    ) -> Result<T, ContainerError> {
         let synced = self.disk.sync(Path::new("volumes")).await;
         synced.map_err(|error| error.to_string())?;
         let result = change(&mut self.contents())?;
@@ -389,7 +389,7 @@ impl VolumeCopies for SimVolumes {
         self.changed.subscribe()
     }
 
-    async fn acknowledge_removed(&self, ids: &[String]) -> Result<(), String> {
+    async fn acknowledge_removed(&self, ids: &[String]) -> Result<(), ContainerError> {
         self.change(|contents| {
             contents.removed.retain(|id| !ids.contains(id));
             Ok(())
@@ -397,7 +397,7 @@ impl VolumeCopies for SimVolumes {
         .await
     }
 
-    async fn renew_identity(&self, name: &str) -> Result<(), String> {
+    async fn renew_identity(&self, name: &str) -> Result<(), ContainerError> {
         self.change(|contents| {
             let volume = &mut contents.copy(name)?.volume;
             if volume.role() != VolumeRole::Superseded {
@@ -408,7 +408,7 @@ impl VolumeCopies for SimVolumes {
         .await
     }
 
-    async fn assign(&self, name: &str, assignment: Assignment) -> Result<(), String> {
+    async fn assign(&self, name: &str, assignment: Assignment) -> Result<(), ContainerError> {
         let may_write = |task: &&String| {
             let container = self.container(task);
             !matches!(container, Some(ContainerState::Exited(_)))
@@ -438,7 +438,7 @@ impl VolumeCopies for SimVolumes {
         Path::new("/volumes").join(name)
     }
 
-    async fn stage(&self, mut volume: Volume) -> Result<Staged, String> {
+    async fn stage(&self, mut volume: Volume) -> Result<Staged, ContainerError> {
         volume.set_role(VolumeRole::Active);
         volume.moved_to.clear();
         volume.origin = None;
@@ -464,7 +464,7 @@ impl VolumeCopies for SimVolumes {
             .collect()
     }
 
-    async fn promote(&self, name: &str) -> Result<(), String> {
+    async fn promote(&self, name: &str) -> Result<(), ContainerError> {
         self.change(|contents| {
             contents.check_vacant(name)?;
             let copy = std::mem::take(contents.staged_copy(name)?);
@@ -483,7 +483,7 @@ impl VolumeCopies for SimVolumes {
         .await
     }
 
-    async fn promote_copies(&self, copies: &[PromotedCopy]) -> Result<(), String> {
+    async fn promote_copies(&self, copies: &[PromotedCopy]) -> Result<(), ContainerError> {
         self.change(|contents| {
             let revived = copies.iter().filter(|it| !it.local_name.is_empty());
             if let Some(name) = revived
@@ -513,7 +513,7 @@ impl VolumeCopies for SimVolumes {
         .await
     }
 
-    async fn keep(&self, name: &str) -> Result<String, String> {
+    async fn keep(&self, name: &str) -> Result<String, ContainerError> {
         self.change(|contents| {
             let copy = std::mem::take(contents.staged_copy(name)?);
             contents.staged.remove(name);
@@ -526,7 +526,7 @@ impl VolumeCopies for SimVolumes {
         .await
     }
 
-    async fn discard(&self, name: &str) -> Result<(), String> {
+    async fn discard(&self, name: &str) -> Result<(), ContainerError> {
         self.change(|contents| {
             contents.staged.remove(name);
             Ok(())

@@ -40,12 +40,17 @@ impl SimTransfer {
         Arc::new(Self { store, rng })
     }
 
-    fn read(&self, data: &Path) -> Result<Vec<u64>, String> {
+    fn read(&self, data: &Path) -> Result<Vec<u64>, TransferError> {
         let name = data.file_name().unwrap_or_default().to_string_lossy();
         let contents = self.store.contents();
         let records = contents.copies.get(&*name).map(|copy| copy.records.clone());
-        records.ok_or_else(|| format!("{} does not exist", data.display()))
+        records.ok_or_else(|| failed(format!("{} does not exist", data.display())))
     }
+}
+
+/// Reports an error of the simulated disk.
+pub fn failed(error: impl ToString) -> TransferError {
+    TransferError::Failed(error.to_string())
 }
 
 fn lost(error: io::Error) -> TransferError {
@@ -104,11 +109,11 @@ async fn confirm(peer: &mut BoxStream, pass: Pass) -> Result<(), TransferError> 
 
 #[async_trait::async_trait]
 impl Transfer for SimTransfer {
-    async fn measure(&self, data: &Path) -> Result<u64, String> {
+    async fn measure(&self, data: &Path) -> Result<u64, TransferError> {
         Ok(self.read(data)?.len() as u64 * RECORD_BYTES)
     }
 
-    async fn capacity(&self, _: &Staged) -> Result<Capacity, String> {
+    async fn capacity(&self, _: &Staged) -> Result<Capacity, TransferError> {
         Ok(Capacity {
             used: 0,
             free: u64::MAX,
@@ -133,7 +138,12 @@ impl Transfer for SimTransfer {
         if let Some(tree) = standbys::tree_at(&staged.data) {
             let (mode, records) = read_pass(&mut peer).await?;
             let total = records.len();
-            let pass = pass(total, standbys::receive(&self.store, tree, records).await?);
+            let pass = pass(
+                total,
+                standbys::receive(&self.store, tree, records)
+                    .await
+                    .map_err(failed)?,
+            );
             return confirm(&mut peer, pass).await.map(|()| (mode, pass, peer));
         }
         let name = &staged.volume.name;
@@ -142,7 +152,7 @@ impl Transfer for SimTransfer {
             copy.receipt = None;
             Ok(copy.records.clone())
         });
-        let present = invalidating.await?;
+        let present = invalidating.await.map_err(failed)?;
         let (mode, records) = read_pass(&mut peer).await?;
         let pairs = present.iter().zip(&records);
         let mut done = pairs.take_while(|(old, new)| old == new).count();
@@ -151,7 +161,11 @@ impl Transfer for SimTransfer {
             let duration = self.rng.lock().around(BATCH_DURATION);
             world::sleep(duration).await;
             done = records.len().min(done + BATCH);
-            self.store.contents().staged_copy(name)?.records = records[..done].to_vec();
+            self.store
+                .contents()
+                .staged_copy(name)
+                .map_err(failed)?
+                .records = records[..done].to_vec();
             progress(done as u64 * RECORD_BYTES, pass.total_bytes);
             if done == records.len() {
                 break;
@@ -164,15 +178,15 @@ impl Transfer for SimTransfer {
         &self,
         staged: &Staged,
         receipt: &TransferReceipt,
-    ) -> Result<(), String> {
+    ) -> Result<(), TransferError> {
         let writing = self.store.change(|contents| {
             contents.staged_copy(&staged.volume.name)?.receipt = Some(receipt.clone());
             Ok(())
         });
-        writing.await
+        writing.await.map_err(failed)
     }
 
-    async fn receipt(&self, staged: &Staged) -> Result<Option<TransferReceipt>, String> {
+    async fn receipt(&self, staged: &Staged) -> Result<Option<TransferReceipt>, TransferError> {
         let contents = self.store.contents();
         let copy = contents.staged.get(&staged.volume.name);
         Ok(copy.and_then(|copy| copy.receipt.clone()))

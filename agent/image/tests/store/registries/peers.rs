@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::json;
-use swarm_image::{BlobSource, BlobStream, SharedImages as _};
+use swarm_image::{BlobError, BlobSource, BlobStream, SharedImages as _};
 use swarm_test_registry::{Fault, Layer, digest};
 
 use super::{Node, archive, assert_fails, public, put};
@@ -13,8 +13,12 @@ struct Blobs(BTreeMap<String, Vec<u8>>);
 
 #[async_trait::async_trait]
 impl BlobSource for Blobs {
-    async fn open(&self, _: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
-        let bytes = self.0.get(digest).ok_or("not sent")?[offset as usize..].to_vec();
+    async fn open(&self, _: &str, digest: &str, offset: u64) -> Result<BlobStream, BlobError> {
+        let bytes = self
+            .0
+            .get(digest)
+            .ok_or_else(|| tonic::Status::not_found("not sent"))?[offset as usize..]
+            .to_vec();
         Ok(Box::pin(futures::stream::iter([Ok(bytes.into())])))
     }
 }
@@ -67,9 +71,11 @@ struct Peer(Node);
 
 #[async_trait::async_trait]
 impl BlobSource for Peer {
-    async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, String> {
+    async fn open(&self, image: &str, digest: &str, offset: u64) -> Result<BlobStream, BlobError> {
         let found = self.0.images.read_blob(image, digest, offset, false).await;
-        found.unwrap().ok_or_else(|| "no such blob".to_owned())
+        found
+            .unwrap()
+            .ok_or_else(|| BlobError::Missing(digest.to_owned()))
     }
 }
 

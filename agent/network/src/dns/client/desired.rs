@@ -19,10 +19,22 @@ pub enum Subject {
     End,
 }
 
+/// Why the DNS server does not have an update.
+#[derive(Debug, thiserror::Error)]
+pub enum UpdateError {
+    #[error(transparent)]
+    Connect(std::io::Error),
+    /// Has the server's message.
+    #[error("{0}")]
+    Refused(String),
+    #[error("the DNS client has shut down")]
+    ShutDown,
+}
+
 /// A request to the update loop, with a channel for the result.
 pub struct Job {
     pub subject: Subject,
-    pub done: oneshot::Sender<Result<Duration, String>>,
+    pub done: oneshot::Sender<Result<Duration, UpdateError>>,
 }
 
 /// The sandboxes and records that the DNS server must have.

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::desired::{Desired, Job, Subject};
+use super::desired::{Desired, Job, Subject, UpdateError};
 use crate::config::DataplaneConfig;
 use crate::dns::wire::{Reply, Request, VERSION};
 use crate::dns::{handover, wire};
@@ -109,7 +109,7 @@ impl Updater {
                     delay = self.helper.restart_delay();
                     tracing::warn!(%error, "cannot connect to the DNS server");
                     if let Some(job) = pending.take() {
-                        let _ = job.done.send(Err(error.to_string()));
+                        let _ = job.done.send(Err(UpdateError::Connect(error)));
                     }
                 }
             }
@@ -156,7 +156,7 @@ impl Updater {
             let mut result = Ok(Duration::ZERO);
             for request in self.requests(&job.subject) {
                 match exchange(&mut connection.stream, &request).await {
-                    Ok(Reply::Failed(reason)) => result = Err(reason),
+                    Ok(Reply::Failed(reason)) => result = Err(UpdateError::Refused(reason)),
                     Ok(Reply::Done(cache_lifetime)) => {
                         result = result.map(|longest: Duration| longest.max(cache_lifetime))
                     }

@@ -2,10 +2,19 @@
 
 use parking_lot::Mutex;
 use reqwest::{Client, ClientBuilder};
-use swarm_http_client::Proxies;
+use swarm_http_client::{InvalidProxy, Proxies};
 use swarm_proto::errors::chain;
 
 const NO_ROOTS: &str = "this machine has no root certificates for verifying TLS servers: install the package ca-certificates";
+
+/// Why there is no client.
+#[derive(Debug, thiserror::Error)]
+pub enum BuildError {
+    #[error(transparent)]
+    Proxy(#[from] InvalidProxy),
+    #[error("{}", chain(.0))]
+    Client(#[from] reqwest::Error),
+}
 
 /// An HTTP client that is built on first use. If the host has no root certificates, it supports
 /// only plain HTTP until they are installed.
@@ -34,7 +43,7 @@ impl HttpClient {
     ///
     /// # Errors
     /// Fails if no client can be built, even without root certificates.
-    pub fn get(&self) -> Result<Client, String> {
+    pub fn get(&self) -> Result<Client, BuildError> {
         let builder = || swarm_http_client::to_any(Proxies::from_env()).map(self.configure);
         let mut built = self.built.lock();
         if let Some(built) = built.as_ref().filter(|built| built.has_roots) {
@@ -45,8 +54,7 @@ impl HttpClient {
             (Err(_), Some(plain)) => (plain.client, false),
             (Err(error), None) => {
                 tracing::warn!(reason = chain(&error), "{NO_ROOTS}");
-                let plain = builder()?.tls_certs_only([]).build();
-                (plain.map_err(|error| chain(&error))?, false)
+                (builder()?.tls_certs_only([]).build()?, false)
             }
         };
         *built = Some(Built {

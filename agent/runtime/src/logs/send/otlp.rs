@@ -55,7 +55,9 @@ impl Collector {
             "scopeLogs": [{"scope": {"name": "swarm"}, "logRecords": records}],
         }]});
         let url = format!("{}/v1/logs", self.to.endpoint);
-        let client = CLIENT.get().map_err(SendError::Unavailable)?;
+        let client = CLIENT
+            .get()
+            .map_err(|err| SendError::Unavailable(err.to_string()))?;
         let mut request = client
             .post(&url)
             .header("Content-Type", "application/json")

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use rustls_platform_verifier::BuilderVerifierExt;
 use swarm_proto::log_driver::LogAddress;
@@ -169,7 +169,8 @@ async fn connect(address: &LogAddress) -> Result<Connection, SendError> {
             Ok(Connection::Stream(Box::new(stream)))
         }
         LogAddress::Tls { address, ca, own } => {
-            let config = tls(ca.as_deref(), own.as_ref()).map_err(SendError::Unavailable)?;
+            let config = tls(ca.as_deref(), own.as_ref());
+            let config = config.map_err(|err| SendError::Unavailable(err.to_string()))?;
             let host = address.rsplit_once(':').map_or(address.as_str(), |at| at.0);
             let host = host.trim_matches(['[', ']']).to_owned();
             let name = ServerName::try_from(host);
@@ -196,18 +197,32 @@ async fn unix(path: &str) -> Result<Connection, SendError> {
     Ok(Connection::Stream(Box::new(stream)))
 }
 
+/// Why there is no TLS configuration.
+#[derive(Debug, thiserror::Error)]
+enum TlsError {
+    #[error(transparent)]
+    SystemRoots(rustls::Error),
+    #[error(transparent)]
+    File(#[from] swarm_pem::FileError),
+    /// The file at this path has a certificate that cannot be used.
+    #[error("{0}: {1}")]
+    Certificate(String, rustls::Error),
+}
+
 /// Builds the TLS configuration from an optional CA file and an optional client certificate and
 /// key.
-fn tls(ca: Option<&str>, own: Option<&(String, String)>) -> Result<ClientConfig, String> {
+fn tls(ca: Option<&str>, own: Option<&(String, String)>) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder();
     let builder = match ca {
         None => builder
             .with_platform_verifier()
-            .map_err(|err| err.to_string())?,
+            .map_err(TlsError::SystemRoots)?,
         Some(path) => {
             let mut roots = RootCertStore::empty();
-            for root in certificates(path)? {
-                roots.add(root).map_err(|err| format!("{path}: {err}"))?;
+            for root in swarm_pem::read_file(path, swarm_pem::certificates)? {
+                roots
+                    .add(root)
+                    .map_err(|err| TlsError::Certificate(path.to_owned(), err))?;
             }
             builder.with_root_certificates(roots)
         }
@@ -215,16 +230,12 @@ fn tls(ca: Option<&str>, own: Option<&(String, String)>) -> Result<ClientConfig,
     match own {
         None => Ok(builder.with_no_client_auth()),
         Some((certificate, key)) => {
-            let secret =
-                swarm_pem::read_file(key, swarm_pem::private_key).map_err(|err| err.to_string())?;
-            let config = builder.with_client_auth_cert(certificates(certificate)?, secret);
-            config.map_err(|err| format!("{certificate}: {err}"))
+            let secret = swarm_pem::read_file(key, swarm_pem::private_key)?;
+            let chain = swarm_pem::read_file(certificate, swarm_pem::certificates)?;
+            let config = builder.with_client_auth_cert(chain, secret);
+            config.map_err(|err| TlsError::Certificate(certificate.clone(), err))
         }
     }
-}
-
-fn certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    swarm_pem::read_file(path, swarm_pem::certificates).map_err(|err| err.to_string())
 }
 
 #[cfg(test)]

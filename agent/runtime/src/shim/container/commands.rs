@@ -12,6 +12,7 @@ use super::fence::Guard;
 use crate::shim::attached::Input;
 use crate::shim::children::in_child;
 use crate::shim::engine;
+use crate::shim::error::{RequestError, ShimError, cannot};
 use crate::shim::record::{ShimConfig, names};
 
 /// Maximum length of a command, in bytes.
@@ -67,7 +68,7 @@ impl<'a> Target<'a> {
             let attach = line.trim_end().strip_prefix("attach ");
             let response = match self.execute(line.trim_end(), input) {
                 Ok(value) => format!("ok {value}\n"),
-                Err(reason) => format!("error {}\n", reason.replace('\n', " ")),
+                Err(reason) => format!("error {}\n", reason.to_string().replace('\n', " ")),
             };
             if client.stream.write_all(response.as_bytes()).is_err() {
                 return ClientState::End;
@@ -85,7 +86,7 @@ impl<'a> Target<'a> {
         }
     }
 
-    fn execute(&mut self, line: &str, input: Option<&Input>) -> Result<String, String> {
+    fn execute(&mut self, line: &str, input: Option<&Input>) -> Result<String, ShimError> {
         match line.split_once(' ') {
             None if line == "start" => {
                 if !self.started {
@@ -94,14 +95,14 @@ impl<'a> Target<'a> {
                     // without them.
                     File::create(self.dir.join(names::EVER_STARTED))
                         .and_then(|_| remove_tree(&self.dir.join(names::EXIT)))
-                        .map_err(|err| format!("cannot mark the container as started: {err}"))?;
+                        .map_err(cannot("mark the container as started"))?;
                     File::create(self.config.run_dir.join(names::STARTED))
-                        .map_err(|err| format!("cannot mark the container as started: {err}"))?;
+                        .map_err(cannot("mark the container as started"))?;
                     in_child(|| engine::start(self.config))?;
                     self.started = true;
                     if let Some(Err(err)) = guard.map(|guard| guard.arm(self.init)) {
                         let _ = self.init.kill();
-                        return Err(format!("cannot enforce --on-silence stop: {err}"));
+                        return Err(cannot("enforce --on-silence stop")(err));
                     }
                 }
                 Ok(self.init.pid.to_string())
@@ -111,24 +112,22 @@ impl<'a> Target<'a> {
             Some(("resize", size)) => {
                 let size = size.split_once(' ');
                 let size = size.and_then(|(r, c)| Some((r.parse().ok()?, c.parse().ok()?)));
-                let (rows, columns) = size.ok_or_else(|| "invalid terminal size".to_owned())?;
+                let (rows, columns) = size.ok_or(RequestError::TerminalSize)?;
                 if let Some(input) = input {
                     input.resize(rows, columns);
                 }
                 Ok(String::new())
             }
             Some(("signal", number)) => {
-                let number: i32 = number
-                    .parse()
-                    .map_err(|_| "invalid signal number".to_owned())?;
+                let number: i32 = number.parse().map_err(|_| RequestError::SignalNumber)?;
                 // The process is an unreaped child, so its PID cannot have been reused.
                 // SAFETY: sends a signal; invalid numbers are refused by the kernel.
                 match unsafe { libc::kill(self.init.pid, number) } {
                     0 => Ok(String::new()),
-                    _ => Err(io::Error::last_os_error().to_string()),
+                    _ => Err(RequestError::Signal(io::Error::last_os_error()).into()),
                 }
             }
-            _ => Err("unknown shim command".to_owned()),
+            _ => Err(RequestError::UnknownCommand.into()),
         }
     }
 }

@@ -12,6 +12,7 @@ use nix::sys::time::TimeSpec;
 use swarm_proto::defaults::STOP_GRACE;
 use swarm_sys::process::Process;
 
+use crate::shim::error::{ShimError, cannot};
 use crate::shim::record::{ShimConfig, names};
 use crate::{cgroup, fence};
 
@@ -30,15 +31,14 @@ pub(super) struct Guard {
 
 impl Guard {
     /// Returns `None` if the container has no deadline. Fails if that has passed.
-    pub fn of(config: &ShimConfig) -> Result<Option<Self>, String> {
-        let failed =
-            |err: io::Error| format!("cannot read the deadline of --on-silence stop: {err}");
+    pub fn of(config: &ShimConfig) -> Result<Option<Self>, ShimError> {
+        let failed = cannot("read the deadline of --on-silence stop");
         let file = match File::open(fence::path(&config.run_dir)) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file.map_err(failed)?,
         };
         if fence::read(&file).map_err(failed)?[0] <= fence::now() {
-            return Err("the node has lost contact with the leader (--on-silence stop)".to_owned());
+            return Err(ShimError::Fenced);
         }
         Ok(Some(Self {
             file,

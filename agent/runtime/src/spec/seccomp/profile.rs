@@ -1,7 +1,5 @@
 //! Parses a custom seccomp profile in Docker's JSON format.
 
-use std::fmt::Display;
-
 use nix::sys::utsname::uname;
 use oci_spec::runtime::{
     Capabilities, LinuxSeccomp, LinuxSeccompAction as Action, LinuxSeccompArg,
@@ -91,6 +89,17 @@ impl Condition {
     }
 }
 
+/// Why a text is not a usable profile.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProfileError {
+    #[error("decoding seccomp profile failed: {0}")]
+    Syntax(#[from] serde_json::Error),
+    #[error("decoding seccomp profile failed: unknown architecture {0:?}")]
+    UnknownArchitecture(String),
+    #[error("decoding seccomp profile failed: the action {0} is not supported")]
+    UnsupportedAction(Action),
+}
+
 /// Parses a profile for the given capabilities and architecture, such as "x86_64".
 ///
 /// # Errors
@@ -99,8 +108,8 @@ pub(crate) fn parse(
     text: &str,
     capabilities: &Capabilities,
     architecture: &str,
-) -> Result<LinuxSeccomp, String> {
-    let profile: Profile = serde_json::from_str(text).map_err(invalid)?;
+) -> Result<LinuxSeccomp, ProfileError> {
+    let profile: Profile = serde_json::from_str(text)?;
     let (docker, native) = match architecture {
         "x86_64" => ("amd64", "SCMP_ARCH_X86_64"),
         "aarch64" => ("arm64", "SCMP_ARCH_AARCH64"),
@@ -139,9 +148,10 @@ pub(crate) fn parse(
     };
     let architecture = |name: String| {
         name.parse()
-            .map_err(|_| invalid(format!("unknown architecture {name:?}")))
+            .map_err(|_| ProfileError::UnknownArchitecture(name))
     };
-    let architectures: Result<_, String> = architectures.into_iter().map(architecture).collect();
+    let architectures: Result<_, ProfileError> =
+        architectures.into_iter().map(architecture).collect();
     let errno = profile
         .default_errno_ret
         .unwrap_or(libc::EPERM.cast_unsigned());
@@ -150,23 +160,21 @@ pub(crate) fn parse(
         .set_default_action(supported(profile.default_action)?)
         .set_default_errno_ret(Some(errno))
         .set_architectures(Some(architectures?))
-        .set_syscalls(Some(entries.map(rule).collect::<Result<_, String>>()?));
+        .set_syscalls(Some(
+            entries.map(rule).collect::<Result<_, ProfileError>>()?,
+        ));
     Ok(filter)
 }
 
 /// Rejects seccomp actions that hand the syscall to a supervisor process, because the runtime
 /// provides none.
-fn supported(action: Action) -> Result<Action, String> {
+fn supported(action: Action) -> Result<Action, ProfileError> {
     match action {
         Action::ScmpActNotify | Action::ScmpActTrace => {
-            Err(invalid(format!("the action {action} is not supported")))
+            Err(ProfileError::UnsupportedAction(action))
         }
         action => Ok(action),
     }
-}
-
-fn invalid(reason: impl Display) -> String {
-    format!("decoding seccomp profile failed: {reason}")
 }
 
 #[cfg(test)]
@@ -209,7 +217,9 @@ mod tests {
             r#"{"defaultAction": "SCMP_ACT_FLY"}"#,
             r#"{"defaultAction": "SCMP_ACT_NOTIFY"}"#,
         ] {
-            let error = parse(wrong, &Capabilities::new(), "x86_64").unwrap_err();
+            let error = parse(wrong, &Capabilities::new(), "x86_64")
+                .unwrap_err()
+                .to_string();
             assert!(
                 error.starts_with("decoding seccomp profile failed"),
                 "{error}"

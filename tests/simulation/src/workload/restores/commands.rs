@@ -292,7 +292,8 @@ impl Client {
                 if super::nodes::node_id(host) != Some(node_id) {
                     return Err("the node has left".to_owned());
                 }
-                backups::restore(&store, backup, &wanted.name, wanted.replace).await
+                let restored = backups::restore(&store, backup, &wanted.name, wanted.replace);
+                restored.await.map_err(|error| error.message)
             };
             on_host(host, restoring).await.ok_or("the node is down")??;
         }
