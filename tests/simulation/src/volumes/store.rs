@@ -322,7 +322,6 @@ impl TaskVolumes for SimVolumes {
             }
         })
         .await
-        .map_err(Into::into)
     }
 
     async fn acquire(&self, task: &Task, volume: &Volume) -> Result<PathBuf, ContainerError> {
@@ -339,7 +338,6 @@ impl TaskVolumes for SimVolumes {
             Ok(self.data_dir(name))
         })
         .await
-        .map_err(Into::into)
     }
 
     async fn release(&self, task: &Task) {
