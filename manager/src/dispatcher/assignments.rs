@@ -16,6 +16,7 @@ mod hostname;
 mod journal;
 mod node;
 mod rows;
+mod touched;
 
 use swarm_proto::NetworkId;
 use swarm_proto::task_state::is_terminal;

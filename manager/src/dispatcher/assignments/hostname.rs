@@ -87,7 +87,7 @@ mod tests {
     use swarm_store::Store;
     use swarm_store::testing::{create, network, service, task, transaction};
 
-    use super::super::delta::{Delta, Row};
+    use super::super::{delta::Delta, touched::Row};
     use super::*;
 
     fn hostname(text: &str, domain: &str) -> Option<String> {

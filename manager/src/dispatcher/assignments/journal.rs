@@ -6,10 +6,11 @@ use std::sync::Arc;
 use swarm_proto::{NetworkId, NodeId, TaskId};
 use swarm_store::State;
 
-use super::delta::{Delta, Row, Rows, TaskChange, TaskChanges, merge, table_changes};
+use super::delta::{Delta, table_changes};
 use super::encode::CommonChanges;
 use super::node::NodeAssignments;
 use super::rows::{nodes_on, tables_of_node};
+use super::touched::{Row, Rows, TaskChange, TaskChanges, merge};
 
 /// Maximum number of row keys in a [`Journal`]. Each takes about 100 bytes.
 const JOURNAL_ROWS: usize = 50_000;

@@ -503,7 +503,7 @@ mod tests {
         use swarm_proto::v1::ObjectKind;
         use swarm_store::testing::{remove, service};
 
-        use super::super::delta::{Delta, Row};
+        use super::super::{delta::Delta, touched::Row};
 
         let routed = |id: &str, address: &str, allow: &[&str]| {
             let route = Route {
