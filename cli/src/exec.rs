@@ -221,18 +221,7 @@ async fn in_task(
         tokio::spawn(forward_sizes(resized, input.clone()));
     }
     if flags.interactive {
-        let input = input.clone();
-        tokio::spawn(async move {
-            let mut typed = terminal::input();
-            while let Some(chunk) = typed.recv().await {
-                let chunk = message(exec_request::Message::Stdin(chunk));
-                if input.send(chunk).await.is_err() {
-                    return;
-                }
-            }
-            let closed = message(exec_request::Message::StdinClosed(true));
-            let _ = input.send(closed).await;
-        });
+        tokio::spawn(forward_input(input.clone()));
     } else {
         let _ = input.try_send(message(exec_request::Message::StdinClosed(true)));
     }
@@ -279,6 +268,19 @@ async fn in_task(
     writer.finish().await?;
     drop(raw);
     exit(code.into())
+}
+
+/// Sends standard input to the process, and then its end.
+async fn forward_input(input: mpsc::Sender<ExecRequest>) {
+    let mut typed = terminal::input();
+    while let Some(chunk) = typed.recv().await {
+        let chunk = message(exec_request::Message::Stdin(chunk));
+        if input.send(chunk).await.is_err() {
+            return;
+        }
+    }
+    let closed = message(exec_request::Message::StdinClosed(true));
+    let _ = input.send(closed).await;
 }
 
 /// Expands `--env` values. A bare name takes its value from the local environment, or is dropped.

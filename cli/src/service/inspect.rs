@@ -7,8 +7,9 @@ use swarm_proto::names::file_path;
 use swarm_proto::ports::IPV6_LABEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    BackendPreference, HealthConfig, HostOptions, ObjectKind, Resources, Route, Service,
-    UpdateConfig, UpdateState, placement_preference,
+    BackendPreference, ContainerSpec, HealthConfig, HostOptions, ObjectKind, Placement,
+    ResourceRequirements, Resources, Route, Service, ServiceSpec, UpdateConfig, UpdateState,
+    placement_preference,
 };
 
 use super::common;
@@ -75,27 +76,7 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
     out.put("ID", &service.id);
     out.put("Name", &annotations.name);
     out.labels("Labels", &annotations.labels);
-    match spec.mode.and_then(|mode| mode.mode) {
-        Some(Mode::Global(_)) => out.put("Service Mode", "Global"),
-        Some(Mode::GlobalJob(_)) => out.put("Service Mode", "Global Job"),
-        Some(Mode::ReplicatedJob(job)) => {
-            out.put("Service Mode", "Replicated Job");
-            out.indented("Max Concurrent", &job.at_once().to_string());
-            out.indented("Total Completions", &job.total().to_string());
-        }
-        Some(Mode::Replicated(_)) | None => {
-            out.put("Service Mode", "Replicated");
-            let replicas = common::replicas(&spec).unwrap_or(1);
-            out.indented("Replicas", &replicas.to_string());
-            if let Some(range) = spec.autoscale() {
-                out.indented("Range", &format!("{}..{}", range.min, range.max));
-                out.indented(
-                    "Target",
-                    &super::autoscale::show_target(range.target.unwrap_or_default()),
-                );
-            }
-        }
-    }
+    mode(&mut out, &spec);
     if let Some(policy) = task.silence {
         out.put("On silence", &super::autoscale::show_silence(policy));
     }
@@ -106,6 +87,69 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
             &format!("{}, next {next}", super::host::show(schedule)),
         );
     }
+    progress(&mut out, service);
+    placement(&mut out, &task.placement.clone().unwrap_or_default());
+    for (name, config) in [
+        ("UpdateConfig", &spec.update),
+        ("RollbackConfig", &spec.rollback),
+    ] {
+        if let Some(config) = config {
+            update_config(&mut out, name, config);
+        }
+    }
+    container_spec(&mut out, &container);
+    if let Some(driver) = &task.log_driver {
+        out.head("Log Driver");
+        out.indented_some("Name", &driver.name);
+        let options = driver.options.iter();
+        let options: Vec<_> = options
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
+        out.indented_some("LogOpts", &options.join(" "));
+    }
+    if let Some(host) = &task.host {
+        host_options(&mut out, host);
+    }
+    requirements(&mut out, task.resources.unwrap_or_default());
+    if !networks.is_empty() {
+        out.put("Networks", &networks.join(" "));
+    }
+    endpoint(&mut out, service, &spec);
+    if let Some(health) = &container.healthcheck {
+        health_check(&mut out, health);
+    }
+    if let Some(reason) = &service.reason {
+        out.put("Waiting", &capitalize(&reason.message));
+    }
+    out.done()
+}
+
+fn mode(out: &mut Pretty, spec: &ServiceSpec) {
+    match spec.mode.and_then(|mode| mode.mode) {
+        Some(Mode::Global(_)) => out.put("Service Mode", "Global"),
+        Some(Mode::GlobalJob(_)) => out.put("Service Mode", "Global Job"),
+        Some(Mode::ReplicatedJob(job)) => {
+            out.put("Service Mode", "Replicated Job");
+            out.indented("Max Concurrent", &job.at_once().to_string());
+            out.indented("Total Completions", &job.total().to_string());
+        }
+        Some(Mode::Replicated(_)) | None => {
+            out.put("Service Mode", "Replicated");
+            let replicas = common::replicas(spec).unwrap_or(1);
+            out.indented("Replicas", &replicas.to_string());
+            if let Some(range) = spec.autoscale() {
+                out.indented("Range", &format!("{}..{}", range.min, range.max));
+                out.indented(
+                    "Target",
+                    &super::autoscale::show_target(range.target.unwrap_or_default()),
+                );
+            }
+        }
+    }
+}
+
+/// Adds the state of the service's current run and of its update.
+fn progress(out: &mut Pretty, service: &Service) {
     if let Some(run) = service.current_run() {
         let began = ago(run.started_at.as_ref(), now());
         let text = format!(
@@ -128,8 +172,11 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
         }
         out.indented("Message", &update.message);
     }
+}
+
+fn placement(out: &mut Pretty, placement: &Placement) {
     out.head("Placement");
-    let placement = task.placement.clone().unwrap_or_default();
+
     out.indented_some("Constraints", &placement.constraints.join(", "));
     let preferences: Vec<_> = placement
         .preferences
@@ -143,14 +190,9 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
     if placement.max_replicas > 0 {
         out.indented("Max Replicas Per Node", &placement.max_replicas.to_string());
     }
-    for (name, config) in [
-        ("UpdateConfig", &spec.update),
-        ("RollbackConfig", &spec.rollback),
-    ] {
-        if let Some(config) = config {
-            update_config(&mut out, name, config);
-        }
-    }
+}
+
+fn container_spec(out: &mut Pretty, container: &ContainerSpec) {
     out.head("ContainerSpec");
     out.indented("Image", &container.image);
     out.indented_some("Pull policy", container.pull_policy().word());
@@ -188,33 +230,24 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
             out.indented("\tSource", &file.name);
         }
     }
-    if let Some(driver) = &task.log_driver {
-        out.head("Log Driver");
-        out.indented_some("Name", &driver.name);
-        let options = driver.options.iter();
-        let options: Vec<_> = options
-            .map(|(key, value)| format!("{key}={value}"))
-            .collect();
-        out.indented_some("LogOpts", &options.join(" "));
-    }
-    if let Some(host) = &task.host {
-        host_options(&mut out, host);
-    }
-    let wanted = task.resources.unwrap_or_default();
+}
+
+fn requirements(out: &mut Pretty, wanted: ResourceRequirements) {
     // The PID limit is printed under "Limits", so it needs that heading even without other limits.
     let has_pids = wanted.pids_limit > 0;
     let limits = wanted.limits.or_else(|| has_pids.then(Resources::default));
     if limits.is_some() || wanted.reservations.is_some() {
         out.head("Resources");
-        resources(&mut out, "Reservations", wanted.reservations.as_ref());
-        resources(&mut out, "Limits", limits.as_ref());
+        resources(out, "Reservations", wanted.reservations.as_ref());
+        resources(out, "Limits", limits.as_ref());
     }
     if has_pids {
         out.indented("\tPIDs", &wanted.pids_limit.to_string());
     }
-    if !networks.is_empty() {
-        out.put("Networks", &networks.join(" "));
-    }
+}
+
+/// Adds how clients reach the service: its ports and routes.
+fn endpoint(out: &mut Pretty, service: &Service, spec: &ServiceSpec) {
     let endpoint = spec.endpoint.clone().unwrap_or_default();
     out.put("Endpoint Mode", endpoint.mode().word());
     if spec.backend_preference() != BackendPreference::Any {
@@ -246,13 +279,6 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
     for line in spec.routes().iter().flat_map(route_lines) {
         out.line(&line);
     }
-    if let Some(health) = &container.healthcheck {
-        health_check(&mut out, health);
-    }
-    if let Some(reason) = &service.reason {
-        out.put("Waiting", &capitalize(&reason.message));
-    }
-    out.done()
 }
 
 /// Appends the host options: sysctls, ulimits, devices, privileges and network mode.

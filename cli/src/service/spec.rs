@@ -132,6 +132,21 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
         task.force_update += 1;
     }
     let container = task.container.get_or_insert_default();
+    change_process(container, flags)?;
+    change_name_resolution(container, flags)?;
+    change_mounts(container, flags)?;
+    change_capabilities(container, flags);
+    change_networks(task, flags)?;
+    change_placement(task, flags)?;
+    host_options::update(task, flags)?;
+    change_ports(&mut spec, flags)?;
+    change_routes(&mut spec, flags)?;
+    common(&mut spec, &flags.common)?;
+    check_effective(&spec, &flags.constraint_add, &flags.publish_add)?;
+    Ok(spec)
+}
+
+fn change_process(container: &mut ContainerSpec, flags: &Update) -> Result<(), String> {
     if let Some(image) = &flags.image {
         container.image.clone_from(image);
     }
@@ -153,6 +168,10 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
     change(&mut container.groups, flags.group_add.clone(), |group| {
         flags.group_rm.contains(group)
     });
+    Ok(())
+}
+
+fn change_name_resolution(container: &mut ContainerSpec, flags: &Update) -> Result<(), String> {
     change(
         &mut container.hosts,
         each(&flags.host_add, flag_values::extra_host)?,
@@ -178,6 +197,11 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
         flags.dns_option_add.clone(),
         |one| flags.dns_option_rm.contains(one),
     );
+    Ok(())
+}
+
+/// Changes the mounts, the secrets and the configs.
+fn change_mounts(container: &mut ContainerSpec, flags: &Update) -> Result<(), String> {
     let mounts = each(&flags.mount_add, flag_values::mount)?;
     container.mounts.retain(|mount| {
         let mut targets = flags
@@ -189,6 +213,10 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
     container.mounts.extend(mounts);
     files::change(&mut container.secrets, &flags.secret_add, &flags.secret_rm)?;
     files::change(&mut container.configs, &flags.config_add, &flags.config_rm)?;
+    Ok(())
+}
+
+fn change_capabilities(container: &mut ContainerSpec, flags: &Update) {
     // Adding a capability cancels an earlier drop, and vice versa.
     let (add, drop) = flag_values::capabilities(&flags.cap_add, &flags.cap_drop);
     // Normalise before comparing: the spec may spell a capability as "CAP_ALL" or "net_admin".
@@ -200,7 +228,9 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
     container.capability_drop.retain(|cap| !lists(&add, cap));
     change(&mut container.capability_add, add, |_| false);
     change(&mut container.capability_drop, drop, |_| false);
+}
 
+fn change_networks(task: &mut TaskSpec, flags: &Update) -> Result<(), String> {
     for text in &flags.network_add {
         let attachment = flag_values::network(text)?;
         if task
@@ -221,13 +251,7 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
     }
     task.networks
         .extend(each(&flags.network_add, flag_values::network)?);
-    change_placement(task, flags)?;
-    host_options::update(task, flags)?;
-    change_ports(&mut spec, flags)?;
-    change_routes(&mut spec, flags)?;
-    common(&mut spec, &flags.common)?;
-    check_effective(&spec, &flags.constraint_add, &flags.publish_add)?;
-    Ok(spec)
+    Ok(())
 }
 
 fn change_placement(task: &mut TaskSpec, flags: &Update) -> Result<(), String> {
