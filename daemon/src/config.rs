@@ -271,7 +271,20 @@ impl File {
         let file: Self = good
             .try_into()
             .map_err(|error: toml::de::Error| error.to_string())?;
-        for registry in &file.insecure_registries {
+        file.check_registries(&mut problems);
+        file.check_values(&mut problems);
+        file.check_listeners(&mut problems);
+
+        problems.extend(more(&file));
+        if problems.is_empty() {
+            Ok(file)
+        } else {
+            Err(problems.join("\n"))
+        }
+    }
+
+    fn check_registries(&self, problems: &mut Vec<String>) {
+        for registry in &self.insecure_registries {
             let is_network = registry.parse::<ipnet::IpNet>().is_ok();
             if registry.is_empty() || (registry.contains('/') && !is_network) {
                 problems.push(format!(
@@ -279,7 +292,7 @@ impl File {
                 ));
             }
         }
-        for (registry, name) in &file.credential_helpers {
+        for (registry, name) in &self.credential_helpers {
             if name.is_empty()
                 || name.contains('/') != name.starts_with('/')
                 || registry.contains('/')
@@ -290,7 +303,7 @@ impl File {
                 ));
             }
         }
-        for mirror in &file.registry_mirrors {
+        for mirror in &self.registry_mirrors {
             let host = ["http://", "https://"]
                 .iter()
                 .find_map(|scheme| mirror.strip_prefix(scheme));
@@ -301,7 +314,11 @@ impl File {
                 ));
             }
         }
-        if let Some(runtime) = &file.oci_runtime
+    }
+
+    /// Checks the ranges and formats of the other settings.
+    fn check_values(&self, problems: &mut Vec<String>) {
+        if let Some(runtime) = &self.oci_runtime
             && runtime != "builtin"
             && !runtime.starts_with('/')
         {
@@ -309,34 +326,34 @@ impl File {
                 "oci-runtime: {runtime:?} is neither \"builtin\" nor an absolute path"
             ));
         }
-        for name in &file.docker_names {
+        for name in &self.docker_names {
             if !swarm_identity::docker::is_server_name(name) {
                 problems.push(format!(
                     "docker-names: {name:?} is not a valid hostname or IP address"
                 ));
             }
         }
-        if file.dashboard_certificate.is_some() != file.dashboard_key.is_some() {
+        if self.dashboard_certificate.is_some() != self.dashboard_key.is_some() {
             problems.push("dashboard-certificate, dashboard-key: set both or neither".to_owned());
         }
-        if file.docker_names.len() > 32 {
+        if self.docker_names.len() > 32 {
             problems.push("docker-names: at most 32 names are allowed".to_owned());
         }
-        if let Some(parent) = &file.cgroup_parent
+        if let Some(parent) = &self.cgroup_parent
             && (!parent.starts_with('/') || parent.split('/').any(|part| part == ".."))
         {
             problems.push(format!("cgroup-parent: {parent:?} is not an absolute path"));
         }
-        if file.log_max_size.is_some_and(|size| size < 64 << 10) {
+        if self.log_max_size.is_some_and(|size| size < 64 << 10) {
             problems.push("log-max-size: must be at least 64 KiB".to_owned());
         }
-        if file.log_retention_size.is_some_and(|size| size < 64 << 10) {
+        if self.log_retention_size.is_some_and(|size| size < 64 << 10) {
             problems.push("log-retention-size: must be at least 64 KiB".to_owned());
         }
-        if file.log_max_files == Some(0) {
+        if self.log_max_files == Some(0) {
             problems.push("log-max-files: must be at least 1".to_owned());
         }
-        for line in &file.generic_resources {
+        for line in &self.generic_resources {
             let good = |part: &str| {
                 let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:".contains(c);
                 !part.is_empty() && part.chars().all(plain)
@@ -350,10 +367,14 @@ impl File {
                 ));
             }
         }
+    }
+
+    /// Checks that no two listeners use one port.
+    fn check_listeners(&self, problems: &mut Vec<String>) {
         let listens = [
-            ("docker-listen", file.docker_listen),
-            ("cluster-listen", file.cluster_listen),
-            ("metrics-listen", file.metrics_listen),
+            ("docker-listen", self.docker_listen),
+            ("cluster-listen", self.cluster_listen),
+            ("metrics-listen", self.metrics_listen),
         ];
         for (at, (key, own)) in listens.into_iter().enumerate() {
             for (other_key, other) in &listens[..at] {
@@ -367,12 +388,6 @@ impl File {
                     ));
                 }
             }
-        }
-        problems.extend(more(&file));
-        if problems.is_empty() {
-            Ok(file)
-        } else {
-            Err(problems.join("\n"))
         }
     }
 }

@@ -201,20 +201,8 @@ impl RunningManager {
             Arc::clone(&context.identity),
         )
         .await?;
-        let config = context.raft_config();
         let joining = matches!(start_mode, StartMode::Join(_));
-        let member = match start_mode {
-            StartMode::Bootstrap(transaction) => RaftNode::bootstrap(config, *transaction),
-            StartMode::Join(remotes) => RaftNode::join(config, remotes),
-            StartMode::Resume => RaftNode::start(config),
-            StartMode::Epoch(state) => {
-                swarm_raft::found(&config, &state).await?;
-                RaftNode::start(config)
-            }
-        };
-        let raft = unless_stopped(stop, member)
-            .await
-            .context("cannot start the Raft member")?;
+        let raft = start_raft(context, start_mode, stop).await?;
         let for_journal = raft.store().hold_changes();
         let replica = Arc::downgrade(&raft);
         context.identity.trust().set_replica(Some(Box::new(move || {
@@ -281,32 +269,7 @@ impl RunningManager {
             })
         };
         let backup_reports = Arc::<swarm_backup_schedule::Reports>::default();
-        let mut background = JoinSet::new();
-        background.spawn(autolock::follow(raft.clone(), context.key_store.clone()));
-        background.spawn(docker_events::follow(raft.clone(), context.slot.events()));
-        let backups = swarm_backup_schedule::Context {
-            consensus: raft.clone(),
-            control: manager.control().clone(),
-            relay: manager.relay().clone(),
-            own: context.identity.node_id(),
-        };
-        background.spawn(swarm_backup_schedule::run(backups, backup_reports.clone()));
-        let nodes = Arc::new(manager.relay().clone());
-        background.spawn(swarm_notify::run(swarm_notify::Context {
-            consensus: raft.clone(),
-            control: manager.control().clone(),
-            access: Arc::new(NodeQueryContext::of_manager(raft.clone(), nodes)),
-            clock: system_clock(),
-            own: context.identity.node_id(),
-            disk: Arc::clone(&context.env.disk),
-            quorum_file: context.env.data_dir.join("quorum-notices"),
-        }));
-        background.spawn(quorum_recovery::follow_epoch(
-            Arc::clone(&raft),
-            Arc::clone(&context.identity),
-            context.key_store.clone(),
-            context.remotes.clone(),
-        ));
+        let background = spawn_background(context, &raft, &manager, backup_reports.clone());
         let running = Self {
             background,
             backup_reports,
@@ -447,6 +410,63 @@ impl RunningManager {
         let _ = self.health_task.await;
         let _ = self.journal_task.await;
     }
+}
+
+async fn start_raft(
+    context: &ManagerContext,
+    start_mode: StartMode,
+    stop: &CancellationToken,
+) -> Result<Arc<RaftNode>> {
+    let config = context.raft_config();
+
+    let member = match start_mode {
+        StartMode::Bootstrap(transaction) => RaftNode::bootstrap(config, *transaction),
+        StartMode::Join(remotes) => RaftNode::join(config, remotes),
+        StartMode::Resume => RaftNode::start(config),
+        StartMode::Epoch(state) => {
+            swarm_raft::found(&config, &state).await?;
+            RaftNode::start(config)
+        }
+    };
+    unless_stopped(stop, member)
+        .await
+        .context("cannot start the Raft member")
+}
+
+/// Starts the loops that end with the manager and need no orderly shutdown.
+fn spawn_background(
+    context: &ManagerContext,
+    raft: &Arc<RaftNode>,
+    manager: &Manager,
+    backup_reports: Arc<swarm_backup_schedule::Reports>,
+) -> JoinSet<()> {
+    let mut background = JoinSet::new();
+    background.spawn(autolock::follow(raft.clone(), context.key_store.clone()));
+    background.spawn(docker_events::follow(raft.clone(), context.slot.events()));
+    let backups = swarm_backup_schedule::Context {
+        consensus: raft.clone(),
+        control: manager.control().clone(),
+        relay: manager.relay().clone(),
+        own: context.identity.node_id(),
+    };
+    background.spawn(swarm_backup_schedule::run(backups, backup_reports));
+    let nodes = Arc::new(manager.relay().clone());
+    background.spawn(swarm_notify::run(swarm_notify::Context {
+        consensus: raft.clone(),
+        control: manager.control().clone(),
+        access: Arc::new(NodeQueryContext::of_manager(raft.clone(), nodes)),
+        clock: system_clock(),
+        own: context.identity.node_id(),
+        disk: Arc::clone(&context.env.disk),
+        quorum_file: context.env.data_dir.join("quorum-notices"),
+    }));
+    background.spawn(quorum_recovery::follow_epoch(
+        Arc::clone(raft),
+        Arc::clone(&context.identity),
+        context.key_store.clone(),
+        context.remotes.clone(),
+    ));
+    background
 }
 
 /// Opens the journal. A failure is only logged, because the manager works without a journal.

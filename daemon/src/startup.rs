@@ -35,12 +35,7 @@ use crate::upgrade::process::{Handover, ProcessRole, reap_inherited};
 /// Fails if the node cannot start, or after a fatal error.
 pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
     tokio::spawn(reap_inherited());
-    for dir in [&args.data_dir, &args.run_dir] {
-        // Create with mode 0700 to exclude other users. An existing directory keeps its mode, since
-        // it may contain unrelated files.
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        made.with_context(|| format!("cannot create directory {}", dir.display()))?;
-    }
+    create_directories(&args)?;
     if args.shutdown {
         return shutdown::run(&args, &file).await;
     }
@@ -131,6 +126,16 @@ pub async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> 
     process.role = ProcessRole::Supervisor(trial);
     process.unlock_key = node.keys().unlock_key().as_ref().map(UnlockKey::text);
     Err(process.exec())
+}
+
+fn create_directories(args: &Args) -> Result<()> {
+    for dir in [&args.data_dir, &args.run_dir] {
+        // Create with mode 0700 to exclude other users. An existing directory keeps its mode, since
+        // it may contain unrelated files.
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        made.with_context(|| format!("cannot create directory {}", dir.display()))?;
+    }
+    Ok(())
 }
 
 /// Replaces this process after a mount over the data directory. Skips the graceful shutdown, which

@@ -176,44 +176,8 @@ impl Node {
             ));
         }
         let net = &self.env.net;
-        // An existing member keeps its identity and only learns the new manager addresses.
         if let Some(current) = &*member {
-            let check = |remote| {
-                fetch_root(net, remote, &token)
-                    .map_ok(move |_| remote)
-                    .boxed()
-            };
-            let given = first_response(&remotes, check).await?.to_owned();
-            let mut response = JoinClusterResponse {
-                node_id: current.identity.node_id().to_string(),
-                role: current.identity.role().into(),
-            };
-            let mut settings = current.stored.clone();
-            let is_expired = current
-                .identity
-                .validity()
-                .expired(std::time::SystemTime::now());
-            match epoch_at(current, &remotes).await {
-                Ok(epoch) => settings.approved_epoch = epoch,
-                // Managers reject the query if this node's certificate has expired. Continue
-                // anyway: the node needs the new addresses to renew the certificate.
-                Err(_) if is_expired => {}
-                Err(status) => return Err(status),
-            }
-            // If the cluster was recovered since this node's last session, the node rejoins as a
-            // worker, even if it was a manager.
-            let own_epoch = current
-                .agent
-                .session()
-                .borrow()
-                .info
-                .as_ref()
-                .map(|info| info.epoch);
-            if own_epoch.is_some_and(|own| own < settings.approved_epoch) {
-                response.set_role(NodeRole::Worker);
-            }
-            settings.remotes = remotes;
-            settings.save(&self.env.data_dir).map_err(failed)?;
+            let (given, response) = self.learn_managers(current, remotes, &token).await?;
             self.restart_at(NodeGuard(member), Some(given)).await?;
             return self.confirm_connection().await.map(|()| response);
         }
@@ -254,6 +218,54 @@ impl Node {
             node_id,
             role: role.into(),
         })
+    }
+
+    /// Stores other manager addresses for an existing member, which keeps its identity. Returns the
+    /// first address that has responded, and the response for the user.
+    async fn learn_managers(
+        &self,
+        current: &Membership,
+        remotes: Vec<String>,
+        token: &JoinToken,
+    ) -> Result<(String, JoinClusterResponse), Status> {
+        let net = &self.env.net;
+        let check = |remote| {
+            fetch_root(net, remote, token)
+                .map_ok(move |_| remote)
+                .boxed()
+        };
+        let given = first_response(&remotes, check).await?.to_owned();
+        let mut response = JoinClusterResponse {
+            node_id: current.identity.node_id().to_string(),
+            role: current.identity.role().into(),
+        };
+        let mut settings = current.stored.clone();
+        let is_expired = current
+            .identity
+            .validity()
+            .expired(std::time::SystemTime::now());
+        match epoch_at(current, &remotes).await {
+            Ok(epoch) => settings.approved_epoch = epoch,
+            // Managers reject the query if this node's certificate has expired. Continue
+            // anyway: the node needs the new addresses to renew the certificate.
+            Err(_) if is_expired => {}
+            Err(status) => return Err(status),
+        }
+        // If the cluster was recovered since this node's last session, the node rejoins as a
+        // worker, even if it was a manager.
+        let own_epoch = current
+            .agent
+            .session()
+            .borrow()
+            .info
+            .as_ref()
+            .map(|info| info.epoch);
+        if own_epoch.is_some_and(|own| own < settings.approved_epoch) {
+            response.set_role(NodeRole::Worker);
+        }
+        settings.remotes = remotes;
+        settings.save(&self.env.data_dir).map_err(failed)?;
+        Ok((given, response))
     }
 
     /// Saves the identity and settings, then starts the components. Undoes both on failure.
