@@ -225,21 +225,7 @@ impl Agent {
         let cancel = CancellationToken::new();
         let session_cancel = CancellationToken::new();
         let session_leave = CancellationToken::new();
-        let status_cache = Arc::new(StatusCache::default());
-        // Fill the cache now, so that lookups find a task before its loop has started.
-        for task in &adopted {
-            let view = TaskView {
-                task: task.task.clone(),
-                env_template: None,
-                image_volumes: task.machine.image_volumes(),
-                // The loop publishes an exit that happened meanwhile, and so emits its event.
-                status: task.machine.status().clone(),
-                running: task.machine.is_running(),
-                started_at: task.machine.restarted_at(),
-                replace: None,
-            };
-            status_cache.set(&TaskId::from(&task.task.id), view);
-        }
+        let status_cache = Arc::new(status_cache_of(&adopted));
         let collect = Arc::new(Notify::new());
         let (goal, goal_watch) = watch::channel(Goal::default());
         let (programmed, programmed_watch) = watch::channel(Programmed::default());
@@ -622,6 +608,25 @@ fn why_not_running(status: &TaskStatus) -> String {
         "" => status.message.clone(),
         err => err.to_owned(),
     }
+}
+
+/// Returns a cache with the adopted tasks, so that lookups find a task before its loop has started.
+fn status_cache_of(adopted: &[Adopted]) -> StatusCache {
+    let status_cache = StatusCache::default();
+    for task in adopted {
+        let view = TaskView {
+            task: task.task.clone(),
+            env_template: None,
+            image_volumes: task.machine.image_volumes(),
+            // The loop publishes an exit that happened meanwhile, and so emits its event.
+            status: task.machine.status().clone(),
+            running: task.machine.is_running(),
+            started_at: task.machine.restarted_at(),
+            replace: None,
+        };
+        status_cache.set(&TaskId::from(&task.task.id), view);
+    }
+    status_cache
 }
 
 #[cfg(test)]

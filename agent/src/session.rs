@@ -28,7 +28,9 @@ use swarm_proto::liveness::lease;
 use swarm_proto::v1::agent_message::Message as ToManager;
 use swarm_proto::v1::dispatcher_client::DispatcherClient;
 use swarm_proto::v1::manager_message::Message as FromManager;
-use swarm_proto::v1::{Heartbeat, NodeDescription, Register, Registered, SessionInfo};
+use swarm_proto::v1::{
+    AgentMessage, Heartbeat, NodeDescription, Register, Registered, SessionInfo,
+};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -235,26 +237,11 @@ impl SessionLoop {
                 opened.map_err(|_| SessionError::Slow { addr, waited: register_timeout })??
             }
         };
-        let epoch = |info: &Option<SessionInfo>| info.as_ref().map_or(0, |info| info.epoch);
-        if epoch(&registered.info) < epoch(&self.state.borrow().info) {
-            return Err(Distrust::Outdated(addr.to_owned()).into());
-        }
         let period = heartbeat_period(&registered);
-        let mut verified = self.connector.verify(addr, Some(epoch(&registered.info)));
-        // Verifying this manager may involve waiting for other, unreachable managers. Keep sending
-        // heartbeats meanwhile, so that this node is not marked as down.
-        loop {
-            match tokio::time::timeout(Heartbeats::interval(period), &mut verified).await {
-                Ok(result) => break result?,
-                Err(_) => {
-                    drop(outbox.try_send(message(ToManager::Heartbeat(Heartbeat::default()))))
-                }
-            }
-        }
-        drop(verified);
+        self.verify_manager(addr, &registered, &outbox).await?;
         self.reporter
             .set_level(registered.info.as_ref().map_or(0, |it| it.feature_level));
-        if epoch(&registered.info) > epoch(&self.state.borrow().info) {
+        if epoch(registered.info.as_ref()) > epoch(self.state.borrow().info.as_ref()) {
             self.reporter.revoke_acknowledgements();
         }
         let mut heartbeats =
@@ -263,6 +250,32 @@ impl SessionLoop {
         self.begin(addr, registered);
         let mut live = Live::new(addr, outbox, inbox, heartbeats);
         live.run(&mut self.context()).await
+    }
+
+    /// Checks that the manager with which the node has registered belongs to the current cluster.
+    async fn verify_manager(
+        &self,
+        addr: &str,
+        registered: &Registered,
+        outbox: &mpsc::Sender<AgentMessage>,
+    ) -> Result<(), SessionError> {
+        if epoch(registered.info.as_ref()) < epoch(self.state.borrow().info.as_ref()) {
+            return Err(Distrust::Outdated(addr.to_owned()).into());
+        }
+        let period = heartbeat_period(registered);
+        let mut verified = self
+            .connector
+            .verify(addr, Some(epoch(registered.info.as_ref())));
+        // Verifying this manager may involve waiting for other, unreachable managers. Keep sending
+        // heartbeats meanwhile, so that this node is not marked as down.
+        loop {
+            match tokio::time::timeout(Heartbeats::interval(period), &mut verified).await {
+                Ok(result) => return Ok(result?),
+                Err(_) => {
+                    drop(outbox.try_send(message(ToManager::Heartbeat(Heartbeat::default()))))
+                }
+            }
+        }
     }
 
     fn context(&mut self) -> Context<'_> {
@@ -310,4 +323,8 @@ fn heartbeat_period(registered: &Registered) -> Duration {
         .and_then(|period| Duration::try_from(period).ok())
         .unwrap_or(HEARTBEAT);
     period.clamp(Duration::from_millis(20), Duration::from_secs(600))
+}
+
+fn epoch(info: Option<&SessionInfo>) -> u64 {
+    info.map_or(0, |info| info.epoch)
 }

@@ -14,7 +14,7 @@ use swarm_sys::process::{Process, all_pids, kill_family};
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -47,34 +47,11 @@ pub(super) async fn start(
     group: String,
     config: ExecConfig,
 ) -> Result<ExecSession, RuntimeError> {
-    if config.command.is_empty() || config.command[0].is_empty() {
-        return Err(RuntimeError::InvalidConfig("no command to execute".into()));
-    }
-    if !config.dir.is_empty() && !config.dir.starts_with('/') {
-        return Err(RuntimeError::InvalidConfig(format!(
-            "the working directory '{}' is invalid, it needs to be an absolute path",
-            config.dir
-        )));
-    }
-    let request = ExecRequest {
-        command: config.command,
-        env: config.env,
-        user: config.user,
-        dir: config.dir,
-        tty: config.tty,
-        privileged: config.privileged,
-        detached: config.detached,
-    };
     let detached = config.detached;
-    let request = serde_json::to_vec(&request).map_err(failed)?;
-    if request.len() > MAX_FRAME {
-        return Err(RuntimeError::InvalidConfig(
-            "the exec command is too long".into(),
-        ));
-    }
+    let request = encode(config)?;
     let (ours, theirs) = std::os::unix::net::UnixStream::pair().map_err(failed)?;
     ours.set_nonblocking(true).map_err(failed)?;
-    let mut shim = Command::from(shims.command())
+    let shim = Command::from(shims.command())
         .arg(exec::COMMAND)
         .arg(dir)
         .stdin(OwnedFd::from(theirs))
@@ -110,21 +87,7 @@ pub(super) async fn start(
         };
         // Closing the socket makes the shim kill the process, if it is still running, and exit.
         drop(channel);
-        let pid = shim.id().and_then(|pid| Process::find(pid.cast_signed()));
-        match tokio::time::timeout(SHIM_TIMEOUT, shim.wait()).await {
-            Ok(Ok(_)) => {}
-            Ok(Err(err)) => tracing::warn!(%err, "cannot wait for exec shim"),
-            // The shim did not exit, so kill it and its children. This happens if the container
-            // sends SIGSTOP to the exec process while that process is still entering the container.
-            Err(_) => {
-                let kill = move || pid.map_or(Ok(()), |pid| kill_family(pid, all_pids));
-                let killed = tokio::task::spawn_blocking(kill).await;
-                tracing::warn!(
-                    ?killed,
-                    "killed an exec process that hung while entering the container"
-                );
-            }
-        }
+        reap(shim).await;
         // No exit code arrived, so the shim may have died without killing the process. Kill it
         // here.
         if code.is_none()
@@ -143,6 +106,55 @@ pub(super) async fn start(
         input,
         output,
     })
+}
+
+/// Validates `config`, and returns the request for the exec shim.
+fn encode(config: ExecConfig) -> Result<Vec<u8>, RuntimeError> {
+    if config.command.is_empty() || config.command[0].is_empty() {
+        return Err(RuntimeError::InvalidConfig("no command to execute".into()));
+    }
+    if !config.dir.is_empty() && !config.dir.starts_with('/') {
+        return Err(RuntimeError::InvalidConfig(format!(
+            "the working directory '{}' is invalid, it needs to be an absolute path",
+            config.dir
+        )));
+    }
+    let request = ExecRequest {
+        command: config.command,
+        env: config.env,
+        user: config.user,
+        dir: config.dir,
+        tty: config.tty,
+        privileged: config.privileged,
+        detached: config.detached,
+    };
+
+    let request = serde_json::to_vec(&request).map_err(failed)?;
+    if request.len() > MAX_FRAME {
+        return Err(RuntimeError::InvalidConfig(
+            "the exec command is too long".into(),
+        ));
+    }
+    Ok(request)
+}
+
+/// Waits for an exec shim whose socket is closed.
+async fn reap(mut shim: Child) {
+    let pid = shim.id().and_then(|pid| Process::find(pid.cast_signed()));
+    match tokio::time::timeout(SHIM_TIMEOUT, shim.wait()).await {
+        Ok(Ok(_)) => {}
+        Ok(Err(err)) => tracing::warn!(%err, "cannot wait for exec shim"),
+        // The shim did not exit, so kill it and its children. This happens if the container
+        // sends SIGSTOP to the exec process while that process is still entering the container.
+        Err(_) => {
+            let kill = move || pid.map_or(Ok(()), |pid| kill_family(pid, all_pids));
+            let killed = tokio::task::spawn_blocking(kill).await;
+            tracing::warn!(
+                ?killed,
+                "killed an exec process that hung while entering the container"
+            );
+        }
+    }
 }
 
 /// The socket to the shim.
