@@ -9,8 +9,8 @@ use swarm_proto::network::Driver;
 use swarm_proto::privileges::host_privilege;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::{
-    GlobalMode, LogDriver, MountGrant, NetworkSpec, ObjectKind, PublishMode, Service, ServiceSpec,
-    Task, TaskState, VirtualIp, service_mode,
+    Endpoint, GlobalMode, LogDriver, MountGrant, NetworkSpec, ObjectKind, PublishMode, Service,
+    ServiceSpec, Task, TaskState, VirtualIp, service_mode,
 };
 use swarm_store::{State, files_of};
 
@@ -87,29 +87,32 @@ impl Adoption {
                 continue;
             }
             for &(holder, task) in tasks() {
-                let mut task = task.clone();
-                if self.state.task(&task.id).is_some() {
-                    self.disagreements.insert(format!(
-                        "task {} from {holder} is not adopted: another task has its ID",
-                        task_short_name(&task)
-                    ));
-                    continue;
-                }
-                let status = task.status.get_or_insert_default();
-                // Agents store no status for a standalone container's network attachment, so derive
-                // the status from its endpoint table row.
-                if task.service_id.is_empty()
-                    && rows.get(task.id.as_str()).is_some_and(|row| row.ready)
-                {
-                    status.set_state(TaskState::Running);
-                    status.healthy = true;
-                }
-                task.running_since = status
-                    .timestamp
-                    .filter(|_| status.state() == TaskState::Running);
-                self.take(&task_short_name(&task), holder, Kind::Task(task));
+                let is_ready = rows.get(task.id.as_str()).is_some_and(|row| row.ready);
+                self.task(holder, task.clone(), is_ready);
             }
         }
+    }
+
+    /// Adds a task that `holder` runs. `is_ready` is what its endpoint table row says.
+    fn task(&mut self, holder: &str, mut task: Task, is_ready: bool) {
+        if self.state.task(&task.id).is_some() {
+            self.disagreements.insert(format!(
+                "task {} from {holder} is not adopted: another task has its ID",
+                task_short_name(&task)
+            ));
+            return;
+        }
+        let status = task.status.get_or_insert_default();
+        // Agents store no status for a standalone container's network attachment, so derive
+        // the status from its endpoint table row.
+        if task.service_id.is_empty() && is_ready {
+            status.set_state(TaskState::Running);
+            status.healthy = true;
+        }
+        task.running_since = status
+            .timestamp
+            .filter(|_| status.state() == TaskState::Running);
+        self.take(&task_short_name(&task), holder, Kind::Task(task));
     }
 
     /// Reports each secret or config that `task` uses but that its node did not submit. Adopting
@@ -256,58 +259,9 @@ impl Adoption {
         ) {
             return false;
         }
-        endpoint.virtual_ips.clear();
-        for (id, table) in newest
-            .networks
-            .iter()
-            .filter_map(|place| tables.get_key_value(place.network_id.as_str()))
-        {
-            let Some(row) = table
-                .services
-                .iter()
-                .find(|row| row.service_id == newest.service_id)
-            else {
-                continue;
-            };
-            spec.set_prefer_backends(row.prefer_backends());
-            let mut ports = endpoint.ports.iter();
-            let publishes = ports.any(|port| port.publish_mode() == PublishMode::Ingress);
-            let is_ingress = newest
-                .networks
-                .iter()
-                .any(|it| it.ingress && it.network_id == *id);
-            if (publishes && !row.ports.is_empty()) || (is_ingress && !endpoint.routes.is_empty()) {
-                (*id).clone_into(&mut endpoint.ingress_network);
-            }
-            endpoint
-                .virtual_ips
-                .extend([&row.vip, &row.vip6].into_iter().filter_map(|vip| {
-                    let address: std::net::IpAddr = vip.parse().ok()?;
-                    let subnet = table
-                        .network
-                        .as_ref()?
-                        .cidrs()
-                        .find(|subnet| subnet.contains(&address))?;
-                    Some(VirtualIp {
-                        network_id: (*id).to_owned(),
-                        addr: format!("{vip}/{}", subnet.prefix_len()),
-                    })
-                }));
-        }
-        for kind in [ObjectKind::Secret, ObjectKind::Config] {
-            let files = spec
-                .task
-                .iter()
-                .flat_map(|task| &task.container)
-                .flat_map(|container| files_of(container, kind));
-            for file in files.filter(|file| self.state.file(kind, &file.id).is_none()) {
-                self.lost.insert(format!(
-                    "{} {}: no running container has it; service {name} needs it for its next task",
-                    kind.word(),
-                    file.name
-                ));
-            }
-        }
+        recover_addresses(&mut spec, &mut endpoint, newest, tables);
+        self.report_missing_files(&spec);
+
         let service = Service {
             id: newest.service_id.clone(),
             meta: newest.meta,
@@ -322,6 +276,25 @@ impl Adoption {
             ..Service::default()
         };
         self.take(&name, holders, Kind::Service(service))
+    }
+
+    /// Reports the secrets and configs of `spec` that were not recovered.
+    fn report_missing_files(&mut self, spec: &ServiceSpec) {
+        let name = spec.name();
+        for kind in [ObjectKind::Secret, ObjectKind::Config] {
+            let files = spec
+                .task
+                .iter()
+                .flat_map(|task| &task.container)
+                .flat_map(|container| files_of(container, kind));
+            for file in files.filter(|file| self.state.file(kind, &file.id).is_none()) {
+                self.lost.insert(format!(
+                    "{} {}: no running container has it; service {name} needs it for its next task",
+                    kind.word(),
+                    file.name
+                ));
+            }
+        }
     }
 }
 
@@ -370,4 +343,52 @@ fn differences(state: &State, a: &Task, b: &Task) -> Vec<String> {
 
 fn image_of(task: &Task) -> &str {
     task.container().map_or("", |container| &container.image)
+}
+
+/// Takes the virtual IPs, the ingress network and the backend preference of a task's service from
+/// the endpoint tables.
+fn recover_addresses(
+    spec: &mut ServiceSpec,
+    endpoint: &mut Endpoint,
+    newest: &Task,
+    tables: &Tables<'_>,
+) {
+    endpoint.virtual_ips.clear();
+    for (id, table) in newest
+        .networks
+        .iter()
+        .filter_map(|place| tables.get_key_value(place.network_id.as_str()))
+    {
+        let Some(row) = table
+            .services
+            .iter()
+            .find(|row| row.service_id == newest.service_id)
+        else {
+            continue;
+        };
+        spec.set_prefer_backends(row.prefer_backends());
+        let mut ports = endpoint.ports.iter();
+        let publishes = ports.any(|port| port.publish_mode() == PublishMode::Ingress);
+        let is_ingress = newest
+            .networks
+            .iter()
+            .any(|it| it.ingress && it.network_id == *id);
+        if (publishes && !row.ports.is_empty()) || (is_ingress && !endpoint.routes.is_empty()) {
+            (*id).clone_into(&mut endpoint.ingress_network);
+        }
+        endpoint
+            .virtual_ips
+            .extend([&row.vip, &row.vip6].into_iter().filter_map(|vip| {
+                let address: std::net::IpAddr = vip.parse().ok()?;
+                let subnet = table
+                    .network
+                    .as_ref()?
+                    .cidrs()
+                    .find(|subnet| subnet.contains(&address))?;
+                Some(VirtualIp {
+                    network_id: (*id).to_owned(),
+                    addr: format!("{vip}/{}", subnet.prefix_len()),
+                })
+            }));
+    }
 }

@@ -255,14 +255,7 @@ impl<'a> Pass<'a> {
             // While a task keeps its slot on a down node, start no other task in the slot, not even
             // for an update.
             may_start &= !is_kept;
-            let stays = is_kept
-                || (self
-                    .ended_before(task, &tasks)
-                    .is_none_or(|old| !is_wanted(old))
-                    && !self.is_obsolete(task)
-                    && !enforcer::blocks_volume_move(self.state, task)
-                    && (is_moving
-                        || !enforcer::must_leave(self.state, task, self.constraints_of(task))));
+            let stays = is_kept || self.may_stay(task, &tasks, is_moving);
             if !is_live(task) || !stays {
                 stopped_now.push(task);
             } else if is_moving || self.is_dirty(task) {
@@ -320,6 +313,15 @@ impl<'a> Pass<'a> {
         slot.touched = !group.is_empty();
         self.decision.push(group);
         slot
+    }
+
+    /// Returns whether nothing requires a wanted task of the slot to stop now.
+    fn may_stay(&self, task: &'a Arc<Task>, tasks: &[&'a Arc<Task>], is_moving: bool) -> bool {
+        self.ended_before(task, tasks)
+            .is_none_or(|old| !is_wanted(old))
+            && !self.is_obsolete(task)
+            && !enforcer::blocks_volume_move(self.state, task)
+            && (is_moving || !enforcer::must_leave(self.state, task, self.constraints_of(task)))
     }
 
     /// Updates a task that keeps running: it is not stranded, and has the service's restart policy.

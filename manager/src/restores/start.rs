@@ -9,9 +9,10 @@ use swarm_proto::level;
 use swarm_proto::names::{is_container_name, is_service_name};
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{
-    ClusterVolume, RestorePhase, RestoreStart, RestoredData, StartRestoresRequest, StoreAction,
-    Transaction, VolumeRestore, WantedData,
+    ClusterVolume, DataCopy, RestorePhase, RestoreStart, RestoredData, StartRestoresRequest,
+    StoreAction, Transaction, VolumeRestore, WantedData,
 };
+use swarm_restore::Inventory;
 use swarm_restore::{Wording, slot_names};
 use swarm_store::State;
 use tonic::Status;
@@ -132,18 +133,7 @@ fn plan(
     let (mut wanted, mut source) = (wanted.clone(), wanted.source());
     let inventory = &inventory::named(state, &source.volume_name);
     if !source.is_backup() {
-        let mut copies = inventory.copies_named(&source.volume_name).iter();
-        let found = copies.find(|it| (&it.id, &it.volume_id) == (&source.id, &source.volume_id));
-        let gone = || {
-            refuse(format!(
-                "the copy of {} on {} is gone, or its node is not Ready; run the command again",
-                wanted.name, source.hostname
-            ))
-        };
-        source = found
-            .filter(|it| it.is_available())
-            .ok_or_else(gone)?
-            .clone();
+        source = current_copy(inventory, &source, &wanted.name)?;
         wanted.source = Some(source.clone());
     }
     let words = Wording {
@@ -209,6 +199,25 @@ fn plan(
         },
         ..VolumeRestore::default()
     })
+}
+
+/// Returns the copy as the managers know it now, if it can be used. `name` is the wanted volume's.
+fn current_copy(
+    inventory: &Inventory,
+    source: &DataCopy,
+    name: &str,
+) -> Result<DataCopy, Box<RestoreStart>> {
+    let mut copies = inventory.copies_named(&source.volume_name).iter();
+    let found = copies.find(|it| (&it.id, &it.volume_id) == (&source.id, &source.volume_id));
+    found
+        .filter(|it| it.is_available())
+        .cloned()
+        .ok_or_else(|| {
+            refuse(format!(
+                "the copy of {name} on {} is gone, or its node is not Ready; run the command again",
+                source.hostname
+            ))
+        })
 }
 
 fn name_taken(wanted: &WantedData) -> Box<RestoreStart> {

@@ -96,7 +96,48 @@ pub(crate) fn adopt_restored(
     to.created_beside.clear();
     to.displaced = false;
     let is_chosen = |slot: &ClaimedSlot| slots.iter().any(|chosen| chosen.is(slot));
-    for known in state.volumes_named(name).filter(|it| it.id != target.id) {
+    release_other_volumes(state, target, &is_chosen, &mut adoption)?;
+    to.former_slots.retain(|slot| !is_chosen(slot));
+    for slot in &slots {
+        bindings::add(state, &mut to, slot.clone());
+    }
+    for binding in to.bindings.iter_mut().filter(|it| is_chosen(&it.claimed())) {
+        (binding.chosen_in, binding.disputed) = (chosen_in, false);
+    }
+    let points = claim.as_of.as_ref().zip(state.cluster());
+    if points.is_some_and(|(at, cluster)| !cluster.has_seen(at)) {
+        to.restore_kept_paths(claim);
+    }
+    adoption.actions.extend(record::save(state, to));
+    // No spec names a kept volume, so the user's choice for the slots' other data holds for it too.
+    if request.slots.is_empty() && target.kept_for().is_none() {
+        for (copy, slot) in kept::beside(state, target, &slots) {
+            let volume = VolumeRef {
+                r#ref: copy.id.clone(),
+                ..VolumeRef::default()
+            };
+            let request = AdoptVolumeRequest {
+                volume: Some(volume),
+                slots: vec![slot],
+                ..AdoptVolumeRequest::default()
+            };
+            adoption.include(adopt(state, &request)?);
+        }
+    }
+    Ok(adoption)
+}
+
+/// Takes the chosen slots from the other volumes that have the name of `target`.
+fn release_other_volumes(
+    state: &State,
+    target: &ClusterVolume,
+    is_chosen: &impl Fn(&ClaimedSlot) -> bool,
+    adoption: &mut Adoption,
+) -> Result<(), Status> {
+    for known in state
+        .volumes_named(target.name())
+        .filter(|it| it.id != target.id)
+    {
         let is_given_up =
             |slot: &ClaimedSlot| is_chosen(slot) && follows(state, known, slot, target);
         let mut from = ClusterVolume::clone(known);
@@ -131,34 +172,7 @@ pub(crate) fn adopt_restored(
             adoption.actions.extend(record::save(state, from))
         }
     }
-    to.former_slots.retain(|slot| !is_chosen(slot));
-    for slot in &slots {
-        bindings::add(state, &mut to, slot.clone());
-    }
-    for binding in to.bindings.iter_mut().filter(|it| is_chosen(&it.claimed())) {
-        (binding.chosen_in, binding.disputed) = (chosen_in, false);
-    }
-    let points = claim.as_of.as_ref().zip(state.cluster());
-    if points.is_some_and(|(at, cluster)| !cluster.has_seen(at)) {
-        to.restore_kept_paths(claim);
-    }
-    adoption.actions.extend(record::save(state, to));
-    // No spec names a kept volume, so the user's choice for the slots' other data holds for it too.
-    if request.slots.is_empty() && target.kept_for().is_none() {
-        for (copy, slot) in kept::beside(state, target, &slots) {
-            let volume = VolumeRef {
-                r#ref: copy.id.clone(),
-                ..VolumeRef::default()
-            };
-            let request = AdoptVolumeRequest {
-                volume: Some(volume),
-                slots: vec![slot],
-                ..AdoptVolumeRequest::default()
-            };
-            adoption.include(adopt(state, &request)?);
-        }
-    }
-    Ok(adoption)
+    Ok(())
 }
 
 /// Returns the bindings that go along with these slots: theirs from before a rename, so that its rollback

@@ -176,16 +176,9 @@ impl Report {
         for volume in expected.filter(|volume| present.insert(&volume.id)) {
             actions.extend(self.handle_unlisted(state, node, &history, volume));
         }
-        // A slot whose data the user has removed must not start with a part of it.
-        let removed = self.removed.iter().filter_map(|id| state.volume(id));
-        let gone = removed.filter(|it| it.node_id == node.id && actions.contains(&it.removal()));
-        let gone = Vec::from_iter(gone.map(|it| &**it));
-        let mut released = kept::release_with(state, &gone);
-        released.extend(gone.iter().flat_map(|it| spares::release(state, it)));
-        let consequences = [released, claims::end_disputes(state, &gone)];
         outcome
             .transactions
-            .extend(consequences.into_iter().filter(|it| !it.is_empty()));
+            .extend(self.consequences_of_removal(state, node, &actions));
         // This comes last: the scheduler relies on the task history until the flag is set.
         if holds_any && !node.volumes_recorded {
             let recorded = Node {
@@ -196,6 +189,26 @@ impl Report {
         }
         outcome.transactions.extend(record::batches(actions));
         outcome
+    }
+
+    /// Returns the transactions that follow from the volumes that the user has removed, and whose
+    /// records `actions` remove. A slot must not start with a part of its data.
+    fn consequences_of_removal(
+        &self,
+        state: &State,
+        node: &Node,
+        actions: &[StoreAction],
+    ) -> Vec<Vec<StoreAction>> {
+        let removed = self.removed.iter().filter_map(|id| state.volume(id));
+        let gone = removed.filter(|it| it.node_id == node.id && actions.contains(&it.removal()));
+        let gone = Vec::from_iter(gone.map(|it| &**it));
+        let mut released = kept::release_with(state, &gone);
+        released.extend(gone.iter().flat_map(|it| spares::release(state, it)));
+        let consequences = [released, claims::end_disputes(state, &gone)];
+        consequences
+            .into_iter()
+            .filter(|it| !it.is_empty())
+            .collect()
     }
 
     /// Returns the action for a record whose copy on `node` is not in the report.

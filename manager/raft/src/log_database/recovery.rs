@@ -4,6 +4,7 @@ use std::ops::Bound;
 
 use openraft::entry::RaftEntry as _;
 
+use super::mark::Mark;
 use super::record::{LogPosition, LogRecord, key_name, parse_key};
 use super::{LogDatabase, Recovered};
 use crate::error::DiskError;
@@ -85,6 +86,12 @@ impl LogDatabase {
                 return Err(self.damaged(key_name(first, 0), reason));
             }
         }
+        self.check_nothing_is_lost(&found, mark)?;
+        Ok(found)
+    }
+
+    /// Checks that the log and the vote have reached what `mark` records as durable.
+    fn check_nothing_is_lost(&self, found: &Recovered, mark: Mark) -> Result<(), DiskError> {
         let next = LogPosition::from(found.last).next;
         if next < mark.end.next {
             return Err(self.damaged(
@@ -105,6 +112,6 @@ impl LogDatabase {
                 ),
             ));
         }
-        Ok(found)
+        Ok(())
     }
 }

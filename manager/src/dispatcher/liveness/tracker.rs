@@ -89,6 +89,29 @@ pub(super) struct LastHeartbeat {
     stalled: Duration,
 }
 
+impl LastHeartbeat {
+    /// Returns the entry of a node that is seen for the first time. Its grace period begins after at
+    /// least `extra`, unless the node is awaited.
+    fn initial(node: &Node, extra: Duration, now: Instant) -> Self {
+        let awaited = node
+            .status
+            .as_ref()
+            .is_some_and(|status| status.message == AWAITED);
+        let extra = match node.state() {
+            _ if awaited => AWAITED_MAX,
+            NodeState::Unknown => extra.max(JOIN_TIME),
+            _ => extra,
+        };
+        Self {
+            at: now + extra,
+            by: None,
+            seen: Seen::NotYet,
+            revision: 0,
+            stalled: Duration::ZERO,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Seen {
     /// No heartbeat has arrived in this Raft term. The node keeps its stored state until the grace
@@ -202,22 +225,7 @@ impl Tracker {
         let mut timed_out = Vec::new();
         for node in state.nodes() {
             if !self.nodes.contains_key(node.id.as_str()) {
-                let awaited = node
-                    .status
-                    .as_ref()
-                    .is_some_and(|status| status.message == AWAITED);
-                let extra = match node.state() {
-                    _ if awaited => AWAITED_MAX,
-                    NodeState::Unknown => extra.max(JOIN_TIME),
-                    _ => extra,
-                };
-                let initial = LastHeartbeat {
-                    at: now + extra,
-                    by: None,
-                    seen: Seen::NotYet,
-                    revision: 0,
-                    stalled: Duration::ZERO,
-                };
+                let initial = LastHeartbeat::initial(node, extra, now);
                 self.nodes.insert(NodeId::from(&node.id), initial);
             }
             let Some(known) = self.nodes.get_mut(node.id.as_str()) else {

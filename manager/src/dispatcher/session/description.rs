@@ -128,17 +128,10 @@ impl Session {
                  remove the other node with `swarm node rm`"
             ));
         }
-        if level < level::NETWORKS || self.is_key_taken(state, &described.tunnel_key) {
+        if self.is_key_taken(state, &described.tunnel_key) {
             described.tunnel_key.clear();
         }
-        if level < level::GATEWAY_SUBNET {
-            described.gateway_subnet.clear();
-        }
-        described.foreign_docker_socket &= level >= level::DOCKER_SOCKET;
-        described.encryption.take_if(|_| level < level::REGIONS);
-        if level < level::OUTAGES {
-            described.set_departure(Departure::None);
-        }
+        reduce_to_level(&mut described, level);
         // Keep the announcement until the node is Ready, or its slots would stop waiting for it.
         if let Some(node) = state.node(&self.node_id)
             && is_lost(node)
@@ -150,9 +143,7 @@ impl Session {
             described.set_departure(node.departure());
             self.is_returning.store(true, Ordering::Relaxed);
         }
-        if level < 2 {
-            described.taken_ports.clear();
-        }
+
         let addr = ip_of(self.remote);
         let known = state.node(&self.node_id);
         described.machine = match known {
@@ -179,5 +170,23 @@ impl Session {
             ack: None,
         };
         self.sessions.intake.put(report).await
+    }
+}
+
+/// Clears the fields that managers at this feature level do not know.
+fn reduce_to_level(described: &mut NodeDescription, level: u32) {
+    if level < 2 {
+        described.taken_ports.clear();
+    }
+    if level < level::NETWORKS {
+        described.tunnel_key.clear();
+    }
+    if level < level::GATEWAY_SUBNET {
+        described.gateway_subnet.clear();
+    }
+    described.foreign_docker_socket &= level >= level::DOCKER_SOCKET;
+    described.encryption.take_if(|_| level < level::REGIONS);
+    if level < level::OUTAGES {
+        described.set_departure(Departure::None);
     }
 }

@@ -34,68 +34,13 @@ impl Planner<'_> {
             self.record_undo(kind, name, None);
             return Ok(());
         };
-        let has: Vec<_> = there.cidrs().collect();
+
         let (old, spec) = (
             there.spec.clone().unwrap_or_default(),
             new.spec.unwrap_or_default(),
         );
         self.check_owner(kind, name, old.annotations.as_ref())?;
-        let [first, wanted] = [&old, &spec].map(|spec| {
-            let mut pools = spec.ipam.clone().unwrap_or_default().configs;
-            for pool in &mut pools {
-                pool.auxiliary_addresses
-                    .retain(|name, _| !name.starts_with(network::OF_NODE));
-            }
-            pools
-        });
-        let narrowed: Vec<_> = wanted.iter().filter_map(addresses::narrowed).collect();
-        let is_kept = |pool| wanted.contains(pool) || narrowed.contains(pool);
-        // Ignore labels, which other clients may have written. Treat an unset value as equal to its
-        // default.
-        let settings = [
-            ("driver", "driver", old.kind() != spec.kind()),
-            ("enable_ipv4", "no_ipv4", old.no_ipv4 != spec.no_ipv4),
-            ("enable_ipv6", "ipv6", old.ipv6 != spec.ipv6),
-            (
-                "driver_opts",
-                "driver_opts",
-                old.driver_opts != spec.driver_opts,
-            ),
-            ("internal", "internal", old.internal != spec.internal),
-            (
-                "attachable",
-                "attachable",
-                old.attachable != spec.attachable,
-            ),
-            // A file that states no subnet accepts any, such as those that an import has kept.
-            (
-                "ipam",
-                "ipam",
-                !wanted.is_empty() && !first.iter().all(is_kept),
-            ),
-        ];
-        if let Some((setting, field, _)) = settings.iter().find(|(.., differs)| *differs) {
-            let message = format!(
-                "network {name} already exists with a different {setting}, which cannot be changed: give the new one another name, or remove the stack first"
-            );
-            return Err(with_field(Status::failed_precondition(message), field));
-        }
-        // Refuse to add a subnet: a deployment must be undoable, and subnets cannot be removed.
-        if let Some(new) = wanted.iter().find(|pool| {
-            !pool
-                .subnet
-                .parse()
-                .is_ok_and(|subnet| has.contains(&subnet))
-        }) {
-            let message = format!(
-                "network {name} already exists with a different ipam: first run `swarm network update --subnet-add {} {name}`",
-                new.subnet
-            );
-            return Err(with_field(
-                Status::failed_precondition(message),
-                "ipam.configs",
-            ));
-        }
+        check_unchangeable(&there, &old, &spec)?;
         // If the Compose file sets no network policy, keep the current one.
         if spec.policy == old.policy || (spec.policy.is_none() && self.rollback.is_none()) {
             self.step(StackAction::Keep, kind, name, String::new());
@@ -109,4 +54,71 @@ impl Planner<'_> {
         self.record_undo(kind, name, Some(Before::Network(old)));
         Ok(())
     }
+}
+
+/// Fails if `spec` differs from `old`, the spec of the existing network, in what no deployment can change.
+fn check_unchangeable(
+    existing: &Network,
+    old: &NetworkSpec,
+    spec: &NetworkSpec,
+) -> Result<(), Status> {
+    let name = spec.name();
+    let has: Vec<_> = existing.cidrs().collect();
+    let [first, wanted] = [old, spec].map(|spec| {
+        let mut pools = spec.ipam.clone().unwrap_or_default().configs;
+        for pool in &mut pools {
+            pool.auxiliary_addresses
+                .retain(|name, _| !name.starts_with(network::OF_NODE));
+        }
+        pools
+    });
+    let narrowed: Vec<_> = wanted.iter().filter_map(addresses::narrowed).collect();
+    let is_kept = |pool| wanted.contains(pool) || narrowed.contains(pool);
+    // Ignore labels, which other clients may have written. Treat an unset value as equal to its
+    // default.
+    let settings = [
+        ("driver", "driver", old.kind() != spec.kind()),
+        ("enable_ipv4", "no_ipv4", old.no_ipv4 != spec.no_ipv4),
+        ("enable_ipv6", "ipv6", old.ipv6 != spec.ipv6),
+        (
+            "driver_opts",
+            "driver_opts",
+            old.driver_opts != spec.driver_opts,
+        ),
+        ("internal", "internal", old.internal != spec.internal),
+        (
+            "attachable",
+            "attachable",
+            old.attachable != spec.attachable,
+        ),
+        // A file that states no subnet accepts any, such as those that an import has kept.
+        (
+            "ipam",
+            "ipam",
+            !wanted.is_empty() && !first.iter().all(is_kept),
+        ),
+    ];
+    if let Some((setting, field, _)) = settings.iter().find(|(.., differs)| *differs) {
+        let message = format!(
+            "network {name} already exists with a different {setting}, which cannot be changed: give the new one another name, or remove the stack first"
+        );
+        return Err(with_field(Status::failed_precondition(message), field));
+    }
+    // Refuse to add a subnet: a deployment must be undoable, and subnets cannot be removed.
+    if let Some(new) = wanted.iter().find(|pool| {
+        !pool
+            .subnet
+            .parse()
+            .is_ok_and(|subnet| has.contains(&subnet))
+    }) {
+        let message = format!(
+            "network {name} already exists with a different ipam: first run `swarm network update --subnet-add {} {name}`",
+            new.subnet
+        );
+        return Err(with_field(
+            Status::failed_precondition(message),
+            "ipam.configs",
+        ));
+    }
+    Ok(())
 }
