@@ -1,10 +1,10 @@
 //! `swarm backup`, and the places that hold backups.
 
-pub mod claim;
 mod create;
 mod images;
 pub mod location;
 mod ls;
+pub mod ownership;
 pub mod record;
 mod schedule;
 pub mod verify;

@@ -29,8 +29,8 @@ use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::claim::Claim;
 use crate::environment::Environment;
+use crate::identity_claim::IdentityClaim;
 use crate::query_context::NodeQueryContext;
 use crate::quorum_recovery::{self, InventoryStore};
 use crate::raft_dir::{RaftDir, Reason};
@@ -47,7 +47,7 @@ pub struct ManagerContext {
     /// This node's identity.
     pub identity: Arc<Identity>,
     /// This machine's claim to the identity; `None` if the host has no boot ID.
-    pub(crate) claim: Option<Arc<Claim>>,
+    pub(crate) claim: Option<Arc<IdentityClaim>>,
     /// Encryption key for the Raft log and snapshots.
     pub(crate) data_key: Arc<Mutex<DataKey>>,
     /// Storage for the node's identity and the Raft log's encryption key.

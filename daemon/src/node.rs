@@ -39,8 +39,8 @@ use swarm_proto::v1::NodeRole;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, mpsc, watch};
 use tonic::Status;
 
-use crate::claim::Claim;
 use crate::environment::Environment;
+use crate::identity_claim::IdentityClaim;
 use crate::manager::{ManagerContext, RunningManager, StartMode};
 use crate::member::{MemberConfig, Membership};
 use crate::pinned::Pinned;
@@ -76,7 +76,7 @@ pub struct Node {
     /// The database that the running agent has open.
     agent_store: Mutex<Option<Pinned>>,
     /// This machine's claim to the node's identity, while it is a member or a copy of one.
-    claim: watch::Sender<Option<Arc<Claim>>>,
+    claim: watch::Sender<Option<Arc<IdentityClaim>>>,
     /// The warnings about privileged services and conflicting state that `recover --from-agents`
     /// has already shown to the operator.
     reviewed: Mutex<BTreeSet<String>>,
@@ -259,7 +259,7 @@ impl Node {
     async fn start(
         &self,
         identity: Arc<Identity>,
-        claim: Option<Arc<Claim>>,
+        claim: Option<Arc<IdentityClaim>>,
         data_key: DataKey,
         settings: Settings,
         start_mode: Option<StartMode>,

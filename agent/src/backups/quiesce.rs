@@ -82,14 +82,14 @@ pub(super) async fn while_quiet<P, T, F: Future<Output = Result<T, Status>>>(
         let (to_pause, mut steps): (Vec<_>, Vec<_>) = all.partition(|step| step.pause);
         steps.retain(Step::has_commands);
         let commanded: BTreeSet<Owner> = steps.iter().map(Step::owner).collect();
-        if let Some(claim) = runtime.claim(commanded.clone()).now_or_never() {
-            break (hold, running, to_pause, steps, claim);
+        if let Some(reservation) = runtime.reserve(commanded.clone()).now_or_never() {
+            break (hold, running, to_pause, steps, reservation);
         }
-        // Containers may start while another backup's command runs. The claim is not kept, because
+        // Containers may start while another backup's command runs. The reservation is not kept, because
         // the next holder of `dirs` may need it.
         drop(hold);
         tokio::select! {
-            claim = runtime.claim(commanded) => drop(claim),
+            reservation = runtime.reserve(commanded) => drop(reservation),
             status = &mut aborted => return Err(status),
         }
     };
@@ -105,11 +105,11 @@ pub(super) async fn while_quiet<P, T, F: Future<Output = Result<T, Status>>>(
                 status = &mut aborted => return Err(status),
             }
         }
-        // These containers are claimed only for the pause, so that a command that hangs does not
+        // These containers are reserved only for the pause, so that a command that hangs does not
         // delay the backups of their other volumes.
-        let claim = timeout(BACKUP_COMMAND_TIMEOUT, runtime.claim(frozen.clone()));
+        let reservation = timeout(BACKUP_COMMAND_TIMEOUT, runtime.reserve(frozen.clone()));
         let _frozen = tokio::select! {
-            claim = claim => claim.map_err(|_| Status::aborted(BUSY))?,
+            reservation = reservation => reservation.map_err(|_| Status::aborted(BUSY))?,
             status = &mut aborted => return Err(status),
         };
         let prepared = tokio::select! {

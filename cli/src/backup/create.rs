@@ -13,9 +13,9 @@ use swarm_backup::layout::{CLUSTER_FILE, MANUAL, StateFile};
 use swarm_proto::defaults::BACKUP_MAGIC;
 use swarm_proto::v1::{BackupRecord, BackupRequest};
 
-use super::claim::{claim, keep_state};
 use super::images;
 use super::location::{self, Access};
+use super::ownership::{announce_writer, keep_state};
 use super::record::record;
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -103,7 +103,8 @@ async fn write_all(
     let (began, shown) = (SystemTime::now(), destination.show(&path));
     let state = fetch_state(passphrase.clone(), daemon).await?;
     let failed = |error| format!("cannot write {shown}: {error}");
-    if let (true, Destination::Directory(dir)) = (claim(&destination, daemon).await?, &destination)
+    if let (true, Destination::Directory(dir)) =
+        (announce_writer(&destination, daemon).await?, &destination)
     {
         keep_state(dir).map_err(failed)?;
     }

@@ -25,8 +25,8 @@ use tonic::Request;
 
 use super::locations::{Locations, hostnames};
 use super::{companions, inventory};
-use crate::backup::claim::claim;
 use crate::backup::location::{self, Access};
+use crate::backup::ownership::announce_writer;
 use crate::backup::record::record;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
@@ -119,7 +119,7 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
         let (volume, message) = (volume.ok_or(unknown)?, request.into_inner());
         request = filed_under(volume, message)?;
         let destination = location::open(&given, &flags.access, Some(daemon)).await?;
-        claim(&destination, daemon).await?;
+        announce_writer(&destination, daemon).await?;
         (destination, filed.insert(file_for(volume)?).path())
     };
     let (shown, began) = (destination.show(&file), SystemTime::now());

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use tonic::Status;
 
 use super::{Node, NodeGuard, failed, not_in_swarm};
-use crate::claim::{Claim, Verdict};
+use crate::identity_claim::{IdentityClaim, Verdict};
 use crate::router::{COPY, PREPARING};
 use crate::settings::Settings;
 
@@ -29,12 +29,12 @@ impl Node {
         &self,
         identity: &Arc<Identity>,
         stored: &Settings,
-    ) -> std::io::Result<Option<Arc<Claim>>> {
+    ) -> std::io::Result<Option<Arc<IdentityClaim>>> {
         let Some(boot_id) = self.env.host.boot_id() else {
             return Ok(None);
         };
         let (dir, local) = (self.env.data_dir.clone(), self.env.host.addresses()?);
-        Ok(Some(Arc::new(Claim::new(
+        Ok(Some(Arc::new(IdentityClaim::new(
             Arc::clone(identity),
             boot_id,
             dir,
@@ -45,7 +45,7 @@ impl Node {
 
     /// Checks the claim before the node's components start. If this machine is a copy, stops its
     /// tasks and returns true.
-    pub(super) async fn stands_down(&self, claim: &Arc<Claim>, stored: &Settings) -> bool {
+    pub(super) async fn stands_down(&self, claim: &Arc<IdentityClaim>, stored: &Settings) -> bool {
         let previous = self.claim.send_replace(None);
         let is_suspect = claim.machine.relocated
             || claim.copy_of().is_some()
@@ -150,7 +150,7 @@ impl Node {
         }
     }
 
-    async fn until_contested(&self, claim: &Claim) {
+    async fn until_contested(&self, claim: &IdentityClaim) {
         while claim.copy_of().is_some() {
             claim.report(false).await;
             sleep(INTERVAL).await;
@@ -198,7 +198,7 @@ impl Node {
 
     /// Reports on both machines that a sole manager runs twice. Neither stops, because each has a
     /// quorum and may be the one that clients use.
-    async fn report_twin(&self, claim: &Claim, addr: String) {
+    async fn report_twin(&self, claim: &IdentityClaim, addr: String) {
         claim.report(true).await;
         let twin = NodeCopy {
             node_id: claim.identity.node_id().to_string(),

@@ -222,7 +222,7 @@ impl Node {
         self.check_same_dir()?;
         // Remove the settings first: without them the node does not resume.
         Settings::remove(&self.env.data_dir)?;
-        crate::claim::record::forget(&self.env.data_dir)?;
+        crate::identity_claim::record::forget(&self.env.data_dir)?;
         // Delete or archive the Raft log before wiping the keys, because archiving copies the key
         // file.
         self.raft_dir.retire(reason).await?;

@@ -11,7 +11,7 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use crate::claim::record;
+use crate::identity_claim::record;
 use crate::node::Node;
 use crate::pinned::Pinned;
 use crate::settings::Settings;

@@ -1,8 +1,8 @@
 //! Which cluster a destination belongs to, as small files in it say.
 //!
 //! ```text
-//! .owner-NUMBER-EPOCH-CLUSTER-CLAIM     that epoch of that cluster has taken the destination over
-//! .intruder-NUMBER-EPOCH-CLUSTER-CLAIM  it has written there while the owner NUMBER was another
+//! .owner-NUMBER-EPOCH-CLUSTER-WRITER     that epoch of that cluster has taken the destination over
+//! .intruder-NUMBER-EPOCH-CLUSTER-WRITER  it has written there while the owner NUMBER was another
 //! ```
 //!
 //! The highest number is the owner. The names say everything and no file is replaced, so this needs
@@ -18,7 +18,7 @@ use crate::destination::{Destination, Entry};
 const OWNER: &str = ".owner-";
 const INTRUDER: &str = ".intruder-";
 const TEXT: &[u8] = b"The name of this file says which swarm writes its backups here.\n";
-/// The claim of a command, as opposed to that of a schedule.
+/// The writer of a command, as opposed to that of a schedule.
 const MANUAL: &str = "manual";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,18 +26,18 @@ struct Mark {
     number: u64,
     epoch: u64,
     cluster_id: String,
-    claim: String,
+    writer: String,
 }
 
 impl Mark {
     fn parse(name: &str, prefix: &str) -> Option<Self> {
-        let (rest, claim) = name.strip_prefix(prefix)?.rsplit_once('-')?;
+        let (rest, writer) = name.strip_prefix(prefix)?.rsplit_once('-')?;
         let mut parts = rest.splitn(3, '-');
         Some(Self {
             number: parts.next()?.parse().ok()?,
             epoch: parts.next()?.parse().ok()?,
             cluster_id: parts.next()?.to_owned(),
-            claim: claim.to_owned(),
+            writer: writer.to_owned(),
         })
     }
 
@@ -46,9 +46,9 @@ impl Mark {
             number,
             epoch,
             cluster_id,
-            claim,
+            writer,
         } = self;
-        format!("{prefix}{number}-{epoch}-{cluster_id}-{claim}")
+        format!("{prefix}{number}-{epoch}-{cluster_id}-{writer}")
     }
 
     fn is_of(&self, cluster: &Cluster) -> bool {
@@ -96,10 +96,10 @@ impl Marks {
             .is_some_and(|it| !it.is_of(cluster) && !it.precedes(cluster))
     }
 
-    /// Whether another cluster has taken the destination from the schedule with this `claim`.
+    /// Whether another cluster has taken the destination from the schedule with this `writer`.
     #[must_use]
-    pub fn is_taken_over(&self, cluster: &Cluster, claim: &str) -> bool {
-        self.has_claim(cluster, claim) && self.owners.last().is_some_and(|it| !it.is_of(cluster))
+    pub fn is_taken_over(&self, cluster: &Cluster, writer: &str) -> bool {
+        self.has_writer(cluster, writer) && self.owners.last().is_some_and(|it| !it.is_of(cluster))
     }
 
     /// Whether `cluster` is the owner, and another one has written there since it became that.
@@ -109,19 +109,19 @@ impl Marks {
         owner.is_some_and(|owner| self.intruders.iter().any(|it| it.number == owner.number))
     }
 
-    fn has_claim(&self, cluster: &Cluster, claim: &str) -> bool {
+    fn has_writer(&self, cluster: &Cluster, writer: &str) -> bool {
         self.owners
             .iter()
-            .any(|it| it.is_of(cluster) && it.claim == claim)
+            .any(|it| it.is_of(cluster) && it.writer == writer)
     }
 
-    /// Returns the name of the mark that must precede a backup. A schedule, which has a `claim`, takes
+    /// Returns the name of the mark that must precede a backup. A schedule, which has a `writer`, takes
     /// the destination over once in each epoch. A command takes it only from the cluster's origin.
-    fn due(&self, cluster: &Cluster, claim: Option<&str>) -> Option<String> {
+    fn due(&self, cluster: &Cluster, writer: Option<&str>) -> Option<String> {
         let owner = self.owners.last();
         let is_owner = owner.is_some_and(|it| it.is_of(cluster));
-        let takes_over = match claim {
-            Some(claim) => !self.has_claim(cluster, claim),
+        let takes_over = match writer {
+            Some(writer) => !self.has_writer(cluster, writer),
             None => !is_owner && !self.is_foreign(cluster),
         };
         let mark = Mark {
@@ -130,7 +130,7 @@ impl Marks {
                 .saturating_add(takes_over.into()),
             epoch: cluster.epoch,
             cluster_id: cluster.id.clone(),
-            claim: claim.unwrap_or(MANUAL).to_owned(),
+            writer: writer.unwrap_or(MANUAL).to_owned(),
         };
         if takes_over {
             Some(mark.name(OWNER))
@@ -145,9 +145,9 @@ impl Marks {
         &self,
         destination: &Destination,
         cluster: &Cluster,
-        claim: Option<&str>,
+        writer: Option<&str>,
     ) {
-        let Some(name) = self.due(cluster, claim) else {
+        let Some(name) = self.due(cluster, writer) else {
             return;
         };
         let _: io::Result<bool> = async {
@@ -172,17 +172,17 @@ mod tests {
     struct Place(Vec<Entry>);
 
     impl Place {
-        fn write(&mut self, cluster: &Cluster, claim: Option<&str>) {
-            let name = Marks::of(&self.0).due(cluster, claim);
+        fn write(&mut self, cluster: &Cluster, writer: Option<&str>) {
+            let name = Marks::of(&self.0).due(cluster, writer);
             self.0.extend(name.map(|name| Entry {
                 name,
                 ..Entry::default()
             }));
         }
 
-        fn has_error(&self, cluster: &Cluster, claim: &str) -> bool {
+        fn has_error(&self, cluster: &Cluster, writer: &str) -> bool {
             let marks = Marks::of(&self.0);
-            marks.is_taken_over(cluster, claim) || marks.is_contested(cluster)
+            marks.is_taken_over(cluster, writer) || marks.is_contested(cluster)
         }
     }
 
@@ -197,16 +197,17 @@ mod tests {
             earlier_epochs: original.epochs_until(10),
             ..original.clone()
         };
-        for claim in [Some("k"), None] {
+        for writer in [Some("k"), None] {
             let mut place = Place::default();
-            let errors = |place: &Place, claim| {
-                [(&original, "k"), (&restored, claim)].map(|(it, claim)| place.has_error(it, claim))
+            let errors = |place: &Place, writer| {
+                [(&original, "k"), (&restored, writer)]
+                    .map(|(it, writer)| place.has_error(it, writer))
             };
             place.write(&original, Some("k"));
             assert_eq!(errors(&place, "k"), [false, false]);
             place.write(&restored, Some("k"));
             assert_eq!(errors(&place, "k"), [true, false]);
-            place.write(&original, claim);
+            place.write(&original, writer);
             place.write(&restored, Some("k"));
             assert_eq!(errors(&place, "k"), [true, true]);
             // A new schedule is the admin's decision.

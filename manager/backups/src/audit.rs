@@ -29,7 +29,7 @@ pub(crate) async fn follow(schedule: &Schedule<'_>, audits: &watch::Sender<Optio
             } else if let Ok(entries) = schedule.destination.list("", schedule.is_bucket()).await {
                 pages += u32::try_from(entries.len() / PAGE).unwrap_or(0);
                 let all = Inventory::of(&entries, Timestamp::now());
-                let audit = judge(&state, &schedule.destination, &all, &schedule.claim());
+                let audit = judge(&state, &schedule.destination, &all, &schedule.writer());
                 audits.send_replace(Some(audit));
             }
         }
@@ -39,7 +39,7 @@ pub(crate) async fn follow(schedule: &Schedule<'_>, audits: &watch::Sender<Optio
 }
 
 /// `state` must be from before the listing.
-fn judge(state: &State, destination: &Destination, all: &Inventory, claim: &str) -> BackupAudit {
+fn judge(state: &State, destination: &Destination, all: &Inventory, writer: &str) -> BackupAudit {
     let Some(cluster) = state.cluster() else {
         return BackupAudit::default();
     };
@@ -84,7 +84,7 @@ fn judge(state: &State, destination: &Destination, all: &Inventory, claim: &str)
         .filter_map(|it| path_of(String::new(), it));
     let missing = recorded.chain(volumes).filter(|path| all.lacks(path));
     BackupAudit {
-        taken_over: all.marks.is_taken_over(cluster, claim),
+        taken_over: all.marks.is_taken_over(cluster, writer),
         contested: all.marks.is_contested(cluster),
         older_archived: older.count() as u64,
         archived: needed.into_iter().take(PATHS_MAX).collect(),

@@ -85,7 +85,7 @@ impl<'a> Schedule<'a> {
     }
 
     /// Returns what tells this schedule from an earlier one in the location's marks.
-    pub fn claim(&self) -> String {
+    pub fn writer(&self) -> String {
         self.key().map_or_else(|| "0".to_owned(), |key| key.id())
     }
 

@@ -146,9 +146,9 @@ async fn attempt(schedule: &Schedule<'_>, progress: &mut Progress) -> Result<Dur
     let writer = writers[usize::from(wait.is_none())].clone();
     let (path, epoch_began) = (StateFile { time: now, writer }.path(), state.epoch_began());
     if let Some(cluster) = state.cluster() {
-        let (marks, claim) = (Marks::of(&entries), schedule.claim());
+        let (marks, writer) = (Marks::of(&entries), schedule.writer());
         marks
-            .announce(&schedule.destination, cluster, Some(&claim))
+            .announce(&schedule.destination, cluster, Some(&writer))
             .await;
     }
     let sealed = seal(state, &schedule.settings.key).await?;

@@ -19,8 +19,8 @@ use crate::{ContainerState, Runtime as _, RuntimeError};
 pub(super) struct Holds {
     /// The held directories.
     dirs: watch::Sender<BTreeSet<PathBuf>>,
-    /// The containers that a hold has claimed. A container may mount several held directories.
-    claimed: watch::Sender<BTreeSet<Owner>>,
+    /// The containers that a hold has reserved. A container may mount several held directories.
+    reserved: watch::Sender<BTreeSet<Owner>>,
     /// Each start has a read lock, so the write lock waits for the starts in progress.
     starts: RwLock<()>,
     /// The container of each `docker cp` that is writing.
@@ -55,15 +55,15 @@ pub struct Hold<'a> {
 }
 
 /// The exclusive right to pause some containers, or to run a backup's commands in them.
-pub struct Claim<'a> {
+pub struct Reservation<'a> {
     holds: &'a Holds,
     owners: BTreeSet<Owner>,
 }
 
-impl Drop for Claim<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.holds
-            .claimed
+            .reserved
             .send_modify(|all| all.retain(|owner| !self.owners.contains(owner)));
     }
 }
@@ -114,11 +114,11 @@ impl OciRuntime {
         }
     }
 
-    /// Waits until no other backup has claimed any of these containers, and claims them.
-    pub async fn claim(&self, owners: BTreeSet<Owner>) -> Claim<'_> {
+    /// Waits until no other backup has reserved any of these containers, and reserves them.
+    pub async fn reserve(&self, owners: BTreeSet<Owner>) -> Reservation<'_> {
         let holds = &self.holds;
-        acquire(&holds.claimed, &owners).await;
-        Claim { holds, owners }
+        acquire(&holds.reserved, &owners).await;
+        Reservation { holds, owners }
     }
 
     /// Returns the running containers that mount `dir` or a path below it, with their PIDs.
@@ -176,7 +176,7 @@ impl OciRuntime {
 
 impl Hold<'_> {
     /// Pauses these containers and suspends their health checks. They resume even if this process
-    /// is killed. Call it once, with a [`Claim`] on them, and do not cancel it.
+    /// is killed. Call it once, with a [`Reservation`] on them, and do not cancel it.
     ///
     /// # Errors
     /// Fails if a container cannot be paused; others may then be paused already.

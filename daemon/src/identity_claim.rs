@@ -48,7 +48,7 @@ pub(crate) enum Verdict {
 }
 
 /// This machine's claim, for one start of the node's components.
-pub(crate) struct Claim {
+pub(crate) struct IdentityClaim {
     pub identity: Arc<Identity>,
     pub machine: NodeMachine,
     /// Set while this manager may be a copy, and must not take part in Raft.
@@ -63,7 +63,7 @@ pub(crate) struct Claim {
     record: Mutex<Record>,
 }
 
-impl Claim {
+impl IdentityClaim {
     /// Reads where the data directory has run, and adds the current boot.
     pub fn new(
         identity: Arc<Identity>,

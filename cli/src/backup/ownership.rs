@@ -14,7 +14,7 @@ use crate::output;
 
 /// Checks that a restore could find the backups, and records which cluster writes them. Returns whether
 /// another cluster writes there too.
-pub async fn claim(destination: &Destination, daemon: &Daemon) -> Result<bool> {
+pub async fn announce_writer(destination: &Destination, daemon: &Daemon) -> Result<bool> {
     let shown = destination.show("");
     let marks = match destination.list("", false).await {
         Ok(entries) => Marks::of(&entries),
