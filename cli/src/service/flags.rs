@@ -397,7 +397,7 @@ mod tests {
 
     #[test]
     fn every_flag_is_documented() {
-        let table = include_str!("../../../docs/internals/service-flags.md");
+        let table = include_str!("../../../tests/cases/service-flags.md");
         let command = <Create as clap::Args>::augment_args(clap::Command::new("create"));
         for flag in command.get_arguments().filter_map(|arg| arg.get_long()) {
             assert!(table.contains(&format!("| `--{flag}` |")), "--{flag}");

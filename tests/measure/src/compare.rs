@@ -2,7 +2,7 @@
 //! compares the facts that a probe collects inside the container.
 //!
 //! Cases and images are defined in `tests/cases`. Each engine has a [`driver::Driver`]. Intended
-//! differences are listed with their reasons in `docs/internals/docker-comparison.md`.
+//! differences are listed with their reasons in `tests/cases/docker-differences.md`.
 
 pub mod case;
 pub mod cluster_script;

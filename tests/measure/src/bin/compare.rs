@@ -75,7 +75,7 @@ fn main() -> Result<ExitCode> {
         return compare_stacks(
             &args,
             &reasons(
-                &here.join("../docs/internals/docker-comparison.md"),
+                &here.join("cases/docker-differences.md"),
                 "## Differences from Compose",
             )?,
         );
@@ -84,7 +84,7 @@ fn main() -> Result<ExitCode> {
         return compare_cluster_scripts(
             &args,
             &dir.join("talks"),
-            &reasons(&here.join("../docs/internals/docker-comparison.md"), "")?,
+            &reasons(&here.join("cases/docker-differences.md"), "")?,
         );
     }
     if args.docker {
@@ -92,7 +92,7 @@ fn main() -> Result<ExitCode> {
             &args,
             &dir.join("docker"),
             &reasons(
-                &here.join("../docs/internals/docker-comparison.md"),
+                &here.join("cases/docker-differences.md"),
                 "## Differences in the Docker API",
             )?,
         );
@@ -108,7 +108,7 @@ fn main() -> Result<ExitCode> {
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let reasons = reasons(&here.join("../docs/internals/docker-comparison.md"), "")?;
+    let reasons = reasons(&here.join("cases/docker-differences.md"), "")?;
     make_images(&images, &chosen)?;
     let start = Instant::now();
     let (docker, ours) = both(&chosen, &args.probe)?;
@@ -153,7 +153,7 @@ fn main() -> Result<ExitCode> {
     for (number, reason) in reasons.iter().enumerate() {
         if whole && !report.used.contains(&number) {
             println!(
-                "docs/internals/docker-comparison.md explains a difference that is not there: {}",
+                "tests/cases/docker-differences.md explains a difference that is not there: {}",
                 reason.line
             );
         }
@@ -394,7 +394,7 @@ fn compare_shell_scripts(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<
         let names: Vec<&str> = scripts.iter().map(|script| script.name.as_str()).collect();
         for reason in answers.unused(&names) {
             println!(
-                "docs/internals/docker-comparison.md explains a difference that is not there: {}",
+                "tests/cases/docker-differences.md explains a difference that is not there: {}",
                 reason.line
             );
         }

@@ -106,7 +106,7 @@ pub fn differences(expected: &Facts, actual: &Facts) -> Vec<Difference> {
         .collect()
 }
 
-/// An intended difference: one row of a table in `docs/internals/docker-comparison.md`.
+/// An intended difference: one row of a table in `tests/cases/docker-differences.md`.
 #[derive(Debug)]
 pub struct Reason {
     /// The row's text, for display.
