@@ -89,10 +89,16 @@ pub fn cause_of<'a>(mut error: &'a (dyn std::error::Error + 'static)) -> Option<
 /// self-signed certificate that is marked as a CA, for which rustls has no variant.
 #[must_use]
 pub fn is_untrusted(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::Other(_))
-    )
+    match error {
+        Error::InvalidCertificate(CertificateError::UnknownIssuer) => true,
+        Error::InvalidCertificate(CertificateError::Other(other)) => {
+            matches!(
+                other.0.downcast_ref(),
+                Some(webpki::Error::CaUsedAsEndEntity)
+            )
+        }
+        _ => false,
+    }
 }
 
 #[derive(Debug)]
@@ -207,5 +213,12 @@ mod tests {
         assert!(accepts(&trusted, "ca.example"));
         assert!(!accepts(&trusted, "other.example"));
         assert!(!accepts(&expired, "ca.example") && !accepts(&other, "ca.example"));
+        let error = |presented| {
+            let name = ServerName::try_from("ca.example").unwrap();
+            verifier
+                .verify_server_cert(presented, &[], &name, &[], UnixTime::now())
+                .unwrap_err()
+        };
+        assert!(is_untrusted(&error(&other)) && !is_untrusted(&error(&expired)));
     }
 }

@@ -75,6 +75,7 @@ fn every_dependency_is_used() {
                 "swarm" => "swarm_cli".to_owned(),
                 "swarmd" => "swarm_daemon".to_owned(),
                 "md-5" => "md5".to_owned(),
+                "rustls-webpki" => "webpki".to_owned(),
                 name => name.replace('-', "_"),
             };
             let is_path =
