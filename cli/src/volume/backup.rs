@@ -147,7 +147,8 @@ pub async fn run(flags: Backup, daemon: &Daemon) -> Result {
 
 /// Names a backup that begins now.
 fn file_for(volume: &ClusterVolume) -> Result<VolumeFile> {
-    Ok(VolumeFile::of(volume, Timestamp::now()).map_err(|why| cannot_read(volume, why))?)
+    Ok(VolumeFile::of(volume, Timestamp::now())
+        .map_err(|why| cannot_read(volume, &why.to_string()))?)
 }
 
 /// Makes the node refuse another volume of the same name.

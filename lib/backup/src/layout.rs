@@ -59,15 +59,20 @@ pub struct VolumeFile {
     pub time: Timestamp,
 }
 
+/// A volume's name cannot be a part of a path.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the volume's name is invalid")]
+pub struct InvalidName;
+
 impl VolumeFile {
     /// Describes the backup of `volume` that begins at `time`.
     ///
     /// # Errors
     /// Fails if the volume's name, which its node reported, is not a file name.
-    pub fn of(volume: &ClusterVolume, time: Timestamp) -> Result<Self, &'static str> {
+    pub fn of(volume: &ClusterVolume, time: Timestamp) -> Result<Self, InvalidName> {
         let name = volume.name();
         if name.is_empty() || name.starts_with('.') || !name.chars().all(is_safe) {
-            return Err("the volume's name is invalid");
+            return Err(InvalidName);
         }
         let hostname = volume.hostname.chars().filter(|c| is_safe(*c));
         Ok(Self {
@@ -229,7 +234,7 @@ mod tests {
         Timestamp::from_second(second).unwrap()
     }
 
-    fn file(name: &str, hostname: &str) -> Result<VolumeFile, &'static str> {
+    fn file(name: &str, hostname: &str) -> Result<VolumeFile, InvalidName> {
         let volume = ClusterVolume {
             id: "x".to_owned(),
             hostname: hostname.to_owned(),

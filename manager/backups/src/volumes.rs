@@ -157,7 +157,7 @@ impl Scheduler<'_> {
         }
         let turn = self.turns.wait(volume).await;
         let now = Timestamp::now();
-        let file = VolumeFile::of(volume, now).map_err(anyhow::Error::msg)?;
+        let file = VolumeFile::of(volume, now)?;
         let entries = schedule.destination.list(&file.dir(), false).await;
         let entries = entries.with_context(|| self.place())?;
         let older = entries.iter().filter_map(|it| VolumeFile::parse(&it.name));
