@@ -32,7 +32,7 @@ pub struct Relay {
 
 /// Why the node does not take a connection from a manager.
 #[derive(Debug, thiserror::Error)]
-enum Refusal {
+enum RelayError {
     #[error(
         "the node has too many relay connections from managers; retry after other Docker API requests finish"
     )]
@@ -88,11 +88,11 @@ impl Relay {
         }
     }
 
-    fn reserve(&self) -> Result<(mpsc::OwnedPermit<Tunnel>, OwnedSemaphorePermit), Refusal> {
+    fn reserve(&self) -> Result<(mpsc::OwnedPermit<Tunnel>, OwnedSemaphorePermit), RelayError> {
         let permit = Arc::clone(&self.permits).try_acquire_owned();
-        let permit = permit.map_err(|_| Refusal::Busy)?;
+        let permit = permit.map_err(|_| RelayError::Busy)?;
         let served = self.served.clone().try_reserve_owned();
-        let served = served.map_err(|_| Refusal::NotServed)?;
+        let served = served.map_err(|_| RelayError::NotServed)?;
         Ok((served, permit))
     }
 }

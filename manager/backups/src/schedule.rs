@@ -116,8 +116,8 @@ impl<'a> Schedule<'a> {
 
     /// Whether this manager keeps the backups of the data on the node `holder`.
     pub fn keeps(&self, state: &State, holder: &str) -> bool {
-        let keeper = keeper(state.nodes().map(|node| &**node), holder);
-        keeper.is_some_and(|node| node.id == *self.context.own)
+        let manager = responsible_manager(state.nodes().map(|node| &**node), holder);
+        manager.is_some_and(|node| node.id == *self.context.own)
     }
 
     /// Records a backup of a volume; of the state if `volume_id` is empty. The backup is good even if
@@ -150,7 +150,10 @@ impl<'a> Schedule<'a> {
 }
 
 /// Returns the first Ready manager by hostname; the node `holder` only if there is no other.
-fn keeper<'a>(nodes: impl Iterator<Item = &'a Node>, holder: &str) -> Option<&'a Node> {
+fn responsible_manager<'a>(
+    nodes: impl Iterator<Item = &'a Node>,
+    holder: &str,
+) -> Option<&'a Node> {
     let managers = nodes.filter(|node| node.role() == NodeRole::Manager && node.is_ready());
     managers.min_by_key(|&node| (node.id == holder, node.hostname(), &node.id))
 }
@@ -178,7 +181,11 @@ mod tests {
             node("c", NodeRole::Manager, NodeState::Ready),
             node("d", NodeRole::Manager, NodeState::Ready),
         ];
-        let kept_by = |count: usize, holder| &keeper(nodes[..count].iter(), holder).unwrap().id;
+        let kept_by = |count: usize, holder| {
+            &responsible_manager(nodes[..count].iter(), holder)
+                .unwrap()
+                .id
+        };
         assert_eq!(
             [kept_by(4, "b"), kept_by(4, "c"), kept_by(3, "c")],
             ["c", "d", "c"]

@@ -16,7 +16,7 @@ use swarm_proto::volume_record::{EMPTY_COPY, OPTIONS_DIFFER};
 use swarm_store::State;
 use tonic::Status;
 
-use super::copy::{Quota, ReportedCopy, Standing, awaits_report};
+use super::copy::{Quota, Relation, ReportedCopy, awaits_report};
 use super::history::History;
 use super::{bindings, claims, directories, hostnames, inventory, kept, options, record, uses};
 use crate::scheduler::volume_affinity::mounts::{definitions, is_local_for, is_undefined};
@@ -144,8 +144,8 @@ impl Bind {
             }
             return Ok(Verdict::Granted(Vec::new(), None));
         };
-        match copy.standing(state, node) {
-            Standing::Authoritative(mut volume) => {
+        match copy.relation(state, node) {
+            Relation::Authoritative(mut volume) => {
                 copy.describe_scope(&mut volume);
                 let bindings = volume.bindings.clone();
                 hostnames::learn(state, &mut volume, copy);
@@ -158,13 +158,13 @@ impl Bind {
                 }
                 mounting.bind(*volume)
             }
-            Standing::Displaced(volume) => Err(Status::failed_precondition(
+            Relation::Displaced(volume) => Err(Status::failed_precondition(
                 copies::explain_departure(state, &volume).message,
             )),
-            Standing::Undecided(holder) => Err(awaits_report(&holder)),
-            Standing::Duplicate => Ok(Verdict::Duplicate),
-            Standing::Contested(holder) => Ok(Verdict::Contested(holder)),
-            Standing::Superseded => {
+            Relation::Undecided(holder) => Err(awaits_report(&holder)),
+            Relation::Duplicate => Ok(Verdict::Duplicate),
+            Relation::Contested(holder) => Ok(Verdict::Contested(holder)),
+            Relation::Superseded => {
                 let holder = state
                     .volume(&copy.id)
                     .map(|known| record::hostname(state, known));

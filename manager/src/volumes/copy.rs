@@ -51,7 +51,7 @@ pub(crate) struct ReportedCopy {
 
 /// How a copy relates to the record of its identity.
 #[derive(Debug, PartialEq)]
-pub(super) enum Standing {
+pub(super) enum Relation {
     /// The copy is the volume. The value is the record with the copy's node as its holder.
     Authoritative(Box<ClusterVolume>),
     /// The copy was frozen by a move that a restored state does not show, so another node may have
@@ -69,7 +69,7 @@ pub(super) enum Standing {
     Undecided(String),
 }
 
-/// Returns the error that makes a node with a [`Standing::Undecided`] copy try again.
+/// Returns the error that makes a node with a [`Relation::Undecided`] copy try again.
 pub(crate) fn awaits_report(other: &str) -> Status {
     Status::unavailable(format!(
         "a volume of this node may belong to node {other}, which has not reported its volumes \
@@ -143,20 +143,20 @@ impl ReportedCopy {
     }
 
     /// Compares the copy on `node` with its record. A new record has no bindings yet.
-    pub(super) fn standing(&self, state: &State, node: &Node) -> Standing {
+    pub(super) fn relation(&self, state: &State, node: &Node) -> Relation {
         let Some(known) = state.volume(&self.id) else {
             return if self.superseded {
-                Standing::Superseded
+                Relation::Superseded
             } else {
                 self.confirm(state, node, self.new_record(node))
             };
         };
         // A renamed record would carry its bindings to another name, and so capture those slots.
         if known.name() != self.details.name {
-            return Standing::Duplicate;
+            return Relation::Duplicate;
         }
         if self.superseded || self.generation < known.generation {
-            return Standing::Superseded;
+            return Relation::Superseded;
         }
         let mut volume = ClusterVolume::clone(known);
         let is_holder = known.node_id == node.id;
@@ -168,7 +168,7 @@ impl ReportedCopy {
             let may_report = state.node(&known.node_id).is_some_and(|one| !is_lost(one));
             let was_moving = cut_off::target_of(state, known).is_some();
             if !is_holder && may_report && !known.missing && !was_moving {
-                return Standing::Undecided(record::hostname(state, known).to_owned());
+                return Relation::Undecided(record::hostname(state, known).to_owned());
             }
             volume.generation = self.generation;
             let replaced = SupersededCopy {
@@ -181,9 +181,9 @@ impl ReportedCopy {
                 list_superseded(state, &mut volume, replaced);
             }
         } else if !is_holder && self.generation > known.generation {
-            return Standing::Duplicate;
+            return Relation::Duplicate;
         } else if !is_holder && record::is_available(state, known) {
-            return Standing::Contested(known.node_id.clone());
+            return Relation::Contested(known.node_id.clone());
         }
         volume.node_id.clone_from(&node.id);
         node.hostname().clone_into(&mut volume.hostname);
@@ -195,21 +195,21 @@ impl ReportedCopy {
 
     /// Confirms the record that names `node` as the holder, unless the copy was frozen before the
     /// state was restored.
-    fn confirm(&self, state: &State, node: &Node, mut volume: ClusterVolume) -> Standing {
+    fn confirm(&self, state: &State, node: &Node, mut volume: ClusterVolume) -> Relation {
         let was_presumed = std::mem::take(&mut volume.presumed);
         if !self.frozen || (volume.epoch >= state.epoch() && !was_presumed) {
             volume.missing = false;
             volume.epoch = state.epoch();
             volume.superseded.retain(|copy| copy.node_id != node.id);
-            return Standing::Authoritative(Box::new(volume));
+            return Relation::Authoritative(Box::new(volume));
         }
         let target = cut_off::target_of(state, &volume).and_then(|id| state.node(id));
         if let Some(target) = target.filter(|target| !is_lost(target) && !volume.missing) {
-            return Standing::Undecided(target.hostname().to_owned());
+            return Relation::Undecided(target.hostname().to_owned());
         }
         volume.missing = true;
         self.list_as_superseded(state, node, &mut volume);
-        Standing::Displaced(Box::new(volume))
+        Relation::Displaced(Box::new(volume))
     }
 
     /// Returns the unconfirmed record and the unverified claim, for `recover --from-agents`.

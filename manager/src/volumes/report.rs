@@ -11,7 +11,7 @@ use swarm_proto::v1::{ClusterVolume, Node, StoreAction, VolumeReport};
 use swarm_store::State;
 use tonic::Status;
 
-use super::copy::{Quota, ReportedCopy, Standing, VOLUMES_MAX};
+use super::copy::{Quota, Relation, ReportedCopy, VOLUMES_MAX};
 use super::history::History;
 use super::spares::{self, Held, Pass, Spare};
 use super::{claims, cut_off, hostnames, kept, record};
@@ -111,8 +111,8 @@ impl Report {
         let mut holds_any = false;
         for copy in &self.copies {
             let known = state.volume(&copy.id);
-            match copy.standing(state, node) {
-                Standing::Authoritative(mut volume) | Standing::Displaced(mut volume) => {
+            match copy.relation(state, node) {
+                Relation::Authoritative(mut volume) | Relation::Displaced(mut volume) => {
                     copy.describe(&mut volume);
                     match known {
                         _ if quota.admit(state, &volume) => {}
@@ -146,7 +146,7 @@ impl Report {
                         actions.extend(settled)
                     }
                 }
-                Standing::Superseded => {
+                Relation::Superseded => {
                     let Some(known) = known else { continue };
                     let mut volume = ClusterVolume::clone(known);
                     copy.list_as_superseded(state, node, &mut volume);
@@ -157,15 +157,15 @@ impl Report {
                     }
                     actions.extend(record::save(state, volume));
                 }
-                Standing::Duplicate => {
+                Relation::Duplicate => {
                     outcome.duplicates.push(copy.id.clone());
                     continue;
                 }
-                Standing::Contested(holder) => {
+                Relation::Contested(holder) => {
                     let ids = outcome.contested.entry(holder).or_default();
                     ids.push(copy.id.clone());
                 }
-                Standing::Undecided(holder) => outcome.awaited = Some(holder),
+                Relation::Undecided(holder) => outcome.awaited = Some(holder),
             }
             present.insert(copy.id.as_str());
         }
