@@ -97,13 +97,27 @@ impl Control {
             super::rights::check_stack(&state, principal, &request.name)?;
         }
         let now = (self.clock)();
-        let undone = history::last_to_undo(&state, &request.name, now)?;
+        // A script that repeats a failed command must not go back another release.
+        let failed = history::failed_undo(&state, &request.name);
+        let (undone, first_undone) = match failed {
+            Some(failed) => (failed.undoes, failed.undoes),
+            None => {
+                let undone = history::last_to_undo(&state, &request.name, now)?;
+                (
+                    undone,
+                    history::first_undone(&state, &request.name, undone, now),
+                )
+            }
+        };
         self.execute(
             &request.name,
             request.dry_run,
-            history::first_undone(&state, &request.name, undone, now),
+            first_undone,
             |state, now, budget| {
-                let mut plan = history::undo(state, &request.name, undone, now, budget)?;
+                let mut plan = match failed {
+                    Some(failed) => history::repeat(state, failed),
+                    None => history::undo(state, &request.name, undone, now, budget)?,
+                };
                 plan.options.timeout = request.timeout;
                 Ok(plan)
             },

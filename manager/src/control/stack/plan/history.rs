@@ -15,6 +15,7 @@ use super::rollback::{Rollback, Trigger};
 use super::{DesiredStack, NAMESPACE, Plan, predecessors};
 use crate::control::references::Budget;
 use crate::deployments::records;
+use crate::deployments::services::deployed;
 
 /// Returns the records of removed stacks whose last deployment was earlier than `before`.
 pub(in crate::control::stack) fn expired(
@@ -191,6 +192,32 @@ pub(in crate::control::stack) fn undo(
     let changes = changes_to_undo(state, stack, number, now);
     let rollback = Rollback::of(state, stack, number, changes, Trigger::Command);
     before(state, stack, rollback).plan(state, now, budget)
+}
+
+/// Returns the stack's last deployment if that is an undo which has failed.
+pub(in crate::control::stack) fn failed_undo<'a>(
+    state: &'a State,
+    stack: &str,
+) -> Option<&'a StackRevision> {
+    records::latest(state, stack)
+        .filter(|head| head.undoes != 0 && records::outcome(head) == DeploymentOutcome::Failed)
+}
+
+/// Plans the repetition of an undo. That has already restored the objects, so the plan only waits for
+/// its services again.
+pub(in crate::control::stack) fn repeat(state: &State, undo: &StackRevision) -> Plan {
+    let parts = records::parts(state, &undo.stack, undo.number);
+    let restored = parts.iter().flat_map(|part| &part.services);
+    let services = restored.filter_map(|it| state.service(&it.id));
+    Plan {
+        stack: undo.stack.clone(),
+        services: services.map(|it| deployed(state, it)).collect(),
+        warnings: vec![format!(
+            "the rollback in deployment {} has failed, so this one waits for the same release; to go further back, deploy the earlier file",
+            undo.number
+        )],
+        ..Plan::default()
+    }
 }
 
 /// Plans the rollback of the running deployment `head`.
