@@ -7,6 +7,7 @@ use swarm_manager::deployments::services::unrestored_files;
 use swarm_manager::orchestrator::is_held;
 use swarm_manager::orchestrator::view::{created_at, ended_by_itself};
 use swarm_proto::defaults::STACK_LABEL;
+use swarm_proto::replace::concerns_tasks;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{Service, Severity, Task, TaskState, UpdateState, UpdateStatus};
 
@@ -42,9 +43,22 @@ pub(super) fn held<'a>(view: &View<'_>, service: &'a Service) -> Option<&'a str>
 /// deployment if that has made the update. Returns `None` if no rollback would work.
 pub(super) fn way_back(view: &View<'_>, service: &Service) -> Option<String> {
     stack_rollback(view, service).or_else(|| {
-        // Another rollback of the service would return to the version that was given up.
-        service_rollback(view.state, service, view.now).filter(|_| !service.rolled_back)
+        let is_worthwhile = !service.rolled_back || has_other_working_version(service);
+        service_rollback(view.state, service, view.now).filter(|_| is_worthwhile)
     })
+}
+
+/// Whether a rolled-back service has converged on a version that is neither the restored one nor the
+/// one that the rollback has given up.
+fn has_other_working_version(service: &Service) -> bool {
+    let given_up = service.history.last().map(|it| it.number);
+    let working = service
+        .last_converged()
+        .filter(|it| Some(it.number) != given_up);
+    let working = working.and_then(|it| it.spec.as_deref());
+    working
+        .zip(service.spec.as_ref())
+        .is_some_and(|(working, current)| concerns_tasks(working, current))
 }
 
 fn deployment(view: &View<'_>, service: &Service) -> Option<Revertible> {

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_proto::v1::{DeploymentOutcome, ObjectKind, Service, StackRevision};
+use swarm_proto::v1::{
+    DeployedService, DeploymentOutcome, ObjectKind, Service, StackRevision, UpdateState,
+};
 use swarm_store::State;
 
 use super::plan::history;
@@ -52,8 +54,8 @@ impl Revertible {
         parts.first().map(|head| records::outcome(head)) == Some(DeploymentOutcome::Failed)
     }
 
-    /// Whether the deployment has changed the service, and only its retries or a rollback have
-    /// done so since.
+    /// Whether the deployment has changed the service, and no later version has taken its place. A
+    /// version whose update has stopped does not count, unless one before it has converged since.
     #[must_use]
     pub fn has_changed(&self, state: &State, service: &Service) -> bool {
         let revisions = records::revisions(state, &self.stack);
@@ -65,8 +67,25 @@ impl Revertible {
         let mut changes = since.iter().flat_map(|part| &part.changes);
         let mut versions = since.iter().flat_map(|part| &part.services);
         changes.any(|it| it.kind == ObjectKind::Service.word() && it.name == service.name())
-            && versions.any(|version| !version.is_superseded(service))
+            && versions.any(|version| {
+                !version.is_superseded(service) || has_failed_since(version, service)
+            })
     }
+}
+
+/// Whether the deployed `version` and all later versions of the service have failed.
+fn has_failed_since(version: &DeployedService, service: &Service) -> bool {
+    let is_paused = service.update_status.as_ref().is_some_and(|status| {
+        matches!(
+            status.state(),
+            UpdateState::Paused | UpdateState::RollbackPaused
+        )
+    });
+    is_paused
+        && version.id == service.id
+        && service
+            .last_converged()
+            .is_none_or(|it| it.number < version.revision)
 }
 
 /// Returns the command that restores the last version of the service that worked. Returns `None`

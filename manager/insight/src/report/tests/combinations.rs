@@ -7,8 +7,8 @@ use swarm_proto::network::SLOT_ADDRESSES;
 use swarm_proto::time::timestamp;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    Cluster, Departure, GlobalMode, Node, NodeAvailability, RestartCondition, Service, ServiceSpec,
-    UpdateState,
+    Cluster, Departure, GlobalMode, Node, NodeAvailability, RestartCondition, Service,
+    ServiceRevision, ServiceSpec, UpdateState,
 };
 use swarm_store::testing::{create, update};
 
@@ -115,6 +115,29 @@ fn a_paused_rollback_gets_no_advice_to_return_to_the_failed_update() {
     status.set_state(UpdateState::RollbackPaused);
     world.write(update(service));
     assert!(!advice(&world).contains("service rollback"));
+}
+
+#[test]
+fn a_paused_rollback_to_a_failed_version_gets_the_advice_to_go_further_back() {
+    let mut world = World::new();
+    world.pulling.insert("web");
+    world.update_image("web");
+    world.reject("image-not-found");
+    let mut service = Service::clone(world.state().service("web").unwrap());
+    for number in [2, 3] {
+        service.history.push(ServiceRevision {
+            number,
+            spec: service.spec.clone().map(Into::into),
+            unconverged: true,
+            ..ServiceRevision::default()
+        });
+    }
+    (service.revision, service.rolled_back) = (4, true);
+    let view = crate::view::View::new(world.state(), crate::testing::NOW);
+    assert_eq!(
+        crate::report::updates::way_back(&view, &service).unwrap(),
+        "swarm service rollback --to 1 web"
+    );
 }
 
 pub(super) const COMBINATIONS: &[Situation] = &[

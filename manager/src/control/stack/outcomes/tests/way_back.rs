@@ -1,6 +1,6 @@
 //! Tests that every kind of rollback restores the former release, and that nothing it needs is removed.
 
-use swarm_proto::v1::{RollbackServiceRequest, RunState, UndoStackRequest};
+use swarm_proto::v1::{RollbackServiceRequest, RunState, UndoStackRequest, UpdateServiceRequest};
 
 use super::*;
 use crate::control::{Revertible, service_rollback};
@@ -564,6 +564,58 @@ async fn each_rollback_goes_back_one_release_that_has_served() {
             assert_eq!(world.running_images("web"), [image]);
             assert_eq!(world.cluster.state.service_by_name("api"), None);
         }
+    }
+}
+
+#[tokio::test]
+async fn a_rollback_that_has_failed_is_repeated_instead_of_going_further_back() {
+    for releases in [&["v1", "v2"][..], &["v0", "v1", "v2"]] {
+        let mut world = World::new(false);
+        for image in releases {
+            world.succeeds("x", &[server("web", image)]).await;
+        }
+        let hurried = UndoStackRequest {
+            name: "shop".to_owned(),
+            timeout: Duration::from_secs(1).try_into().ok(),
+            ..UndoStackRequest::default()
+        };
+        let control = world.control();
+        control.undo_stack(hurried).await.unwrap();
+        world.adopt(&control);
+        world.ends(Failed, "timed out").await;
+        let plan = world.roll_back_stack().await.unwrap();
+        assert!(plan.warnings[0].contains("has failed"), "{plan:?}");
+        world.ends(Succeeded, "").await;
+        assert_eq!(world.running_images("web"), ["v1"]);
+        assert_eq!(world.undoable(), Some(releases.len() as u64 - 1));
+    }
+}
+
+#[tokio::test]
+async fn the_stacks_rollback_is_advised_until_a_later_version_of_the_service_works() {
+    let mut world = World::new(false);
+    world.succeeds("good-data", &[server("web", "v1")]).await;
+    world.cluster.rejects_tasks = true;
+    world.deploy("broken-data", &[server("web", "v2")]).await;
+    world.ends(Failed, "stack rollback").await;
+    for is_broken in [true, false] {
+        world.cluster.rejects_tasks = is_broken;
+        let service = world.service("web");
+        let mut spec = service.spec.clone().unwrap();
+        spec.task.as_mut().unwrap().force_update += 1;
+        let request = UpdateServiceRequest {
+            service_id: service.id.clone(),
+            version: service.version(),
+            spec: Some(spec),
+            ..UpdateServiceRequest::default()
+        };
+        let control = world.control();
+        control.update_service(request).await.unwrap();
+        world.adopt(&control);
+        world.cluster.settle_for(60);
+        let (state, now) = (&world.cluster.state, world.cluster.now);
+        let failed = Revertible::of(state, "shop", now).unwrap();
+        assert_eq!(failed.has_changed(state, &world.service("web")), is_broken);
     }
 }
 
