@@ -147,19 +147,17 @@ fn release_other_volumes(
             .extract_if(.., |slot| is_given_up(&slot.claimed()))
         {
             check_not_moving(state, known)?;
-            match bindings::task_on(state, &slot, known) {
-                // It must not go on with the former volume when its node returns.
-                Some(task)
-                    if task.phase().is_stranded()
-                        || state
-                            .node(&task.node_id)
-                            .is_some_and(|it| view::is_lost(it)) =>
-                {
-                    adoption.actions.push(desire(task, TaskState::Shutdown));
-                }
-                task => adoption
-                    .outdated
-                    .extend(task.map(|task| task.service_id.clone())),
+            let Some(task) = bindings::task_on(state, &slot, known) else {
+                continue;
+            };
+            // Nothing that it writes would be served, so it does not wait for its successor.
+            adoption.actions.push(desire(task, TaskState::Shutdown));
+            let is_away = task.phase().is_stranded()
+                || state
+                    .node(&task.node_id)
+                    .is_some_and(|it| view::is_lost(it));
+            if !is_away {
+                adoption.outdated.insert(task.service_id.clone());
             }
         }
         let is_left = from.bindings.is_empty() && !known.bindings.is_empty();
@@ -380,6 +378,18 @@ mod tests {
         assert!(world.volume("b").is_bound_to("db", 1));
         assert_eq!(world.volume("a").bindings, []);
         assert_eq!(adopt_on(&world, "n2").unwrap().actions, []);
+    }
+
+    #[test]
+    fn a_task_stops_writing_to_the_volume_that_its_slot_has_given_up() {
+        let mut world = World::with_database();
+        world.report("n2", [copy("b", "data")]);
+        let writer = world.state.tasks_on_node("n1").next().unwrap().id.clone();
+        world.write(adopt_on(&world, "n2").unwrap().actions);
+        assert_eq!(
+            world.state.task(&writer).unwrap().desired_state(),
+            TaskState::Shutdown
+        );
     }
 
     #[test]

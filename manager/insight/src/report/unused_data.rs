@@ -88,8 +88,18 @@ fn diverged(
     let adopt = names
         .iter()
         .map(|name| format!("`swarm volume adopt {name} {there} --from {host}`"));
+    let lacking = together
+        .values()
+        .map(|it| it.name())
+        .filter(|it| !names.contains(it));
+    let reunion = match Vec::from_iter(lacking).join(", ") {
+        lacking if lacking.is_empty() => lacking,
+        lacking => format!(
+            "; {there} has no copy of {lacking}, so the service then stops until you have followed the next steps in `swarm status`"
+        ),
+    };
     let go_back = format!(
-        "To use {} instead, and stop serving all that was written to {}, run {}",
+        "To use {} instead, and stop serving all that was written to {}, run {}{reunion}",
         age(idle),
         age(used),
         Vec::from_iter(adopt).join(" and ")
@@ -104,8 +114,16 @@ fn diverged(
             "no task has used the restored data on {host}, so the copy on {there} has the newer data. {go_back}"
         )
     } else if words.inventory.is_available(used) {
+        // A bind mount's directory keeps the service on its node.
+        let fail_back = if together.values().any(|it| it.is_directory()) {
+            String::new()
+        } else {
+            format!(
+                "; `swarm volume move {name} {there} --from {host}` then returns the service to {there}"
+            )
+        };
         format!(
-            "each copy may have changes that the other lacks. To keep the data in use, save what you need from the copy, and run `swarm volume rm {}` on {there}; `swarm volume move {name} {there} --from {host}` then returns the service to {there}. {go_back}",
+            "each copy may have changes that the other lacks. To keep the data in use, save what you need from the copy, and run `swarm volume rm {}` on {there}{fail_back}. {go_back}",
             names.join(" ")
         )
     } else {
@@ -352,6 +370,34 @@ mod tests {
             advice.len() == 1 && advice[0].contains("`swarm volume rm cache data files` on h2"),
             "{advice:?}"
         );
+    }
+
+    #[test]
+    fn the_advice_on_a_diverged_copy_covers_the_slots_other_data() {
+        for other in ["logs", "/srv/logs"] {
+            let mut diverged = volume("h2");
+            diverged.former_slots =
+                Vec::from_iter(diverged.bindings.drain(..).map(|it| it.claimed()));
+            let mut only_here = volume("h1");
+            "other-h1".clone_into(&mut only_here.id);
+            other.clone_into(&mut only_here.details.get_or_insert_default().name);
+            let is_directory = only_here.is_directory();
+            let (state, mut found) = (
+                state_with([volume("h1"), diverged, only_here]),
+                Findings::default(),
+            );
+            check(&View::new(&state, NOW), &mut found);
+            let advice = found.finish().remove(0).advice;
+            assert!(
+                advice.contains(&format!("h2 has no copy of {other}")),
+                "{advice}"
+            );
+            assert_eq!(
+                advice.contains("swarm volume move"),
+                !is_directory,
+                "{advice}"
+            );
+        }
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub(super) fn split([(one, here), (other, there)]: [(&str, &str); 2], advice: &s
     Unplaced::new(Cause::VolumesSplit, &list, &problem, &format!(": {advice}"))
 }
 
-/// Like [`steps`], for a slot that waits. If there are none, says how it can start without some of the data.
+/// Returns the advice for a slot that waits because the `wanted` volumes are on different nodes.
 pub(super) fn advice(state: &State, task: &Task, wanted: &[&ClusterVolume]) -> String {
     // A restore has brought back only some of the volumes.
     if let Some(lost) = wanted
@@ -37,9 +37,25 @@ pub(super) fn advice(state: &State, task: &Task, wanted: &[&ClusterVolume]) -> S
         let (host, advice) = (&lost.hostname, inventory::advice(state, lost, None));
         return format!("bring {host} back, or {advice}");
     }
-    if let Some(choices) = among_diverged(state, wanted) {
-        return choices;
+    let nodes = ready_nodes(state, wanted);
+    let offers = among_diverged(state, &nodes, wanted);
+    if offers.is_empty() {
+        return gather(state, task, wanted);
     }
+    let choices = format!(
+        "{}. The other copies are kept, and their later changes are not served",
+        offers.join("; ")
+    );
+    if offers.len() == nodes.len() {
+        choices
+    } else {
+        // The offers would only undo the choice of a node that lacks some of the volumes.
+        format!("{}. Alternatively, {choices}", gather(state, task, wanted))
+    }
+}
+
+/// Returns the [`steps`], or else says how the slot can start without some of the data.
+fn gather(state: &State, task: &Task, wanted: &[&ClusterVolume]) -> String {
     steps(state, task, wanted).unwrap_or_else(|obstacles| {
         // The slot stays with data that it can reach, and rather with what its spec names.
         let is_closed = |it: &ClusterVolume| state.node(&it.node_id).is_none_or(|it| closed(it).is_some());
@@ -63,15 +79,23 @@ pub(super) fn advice(state: &State, task: &Task, wanted: &[&ClusterVolume]) -> S
     })
 }
 
-/// Offers each node that has all of the `wanted` volumes, if only as diverged copies. The slot has then
-/// changed to some of those, and the volumes on one node belong together.
-fn among_diverged(state: &State, wanted: &[&ClusterVolume]) -> Option<String> {
-    let nodes: BTreeMap<&str, &str> = wanted
+/// Returns the hostnames of the Ready nodes that have these volumes, by ID.
+fn ready_nodes<'a>(state: &State, volumes: &[&'a ClusterVolume]) -> BTreeMap<&'a str, &'a str> {
+    volumes
         .iter()
         .filter(|it| state.node(&it.node_id).is_some_and(|node| node.is_ready()))
         .map(|it| (&*it.node_id, &*it.hostname))
-        .collect();
-    let offer = |(node_id, host): (&str, &str)| {
+        .collect()
+}
+
+/// Offers each node that has all of the `wanted` volumes, if only as diverged copies. The slot has then
+/// changed to some of those, and the volumes on one node belong together.
+fn among_diverged(
+    state: &State,
+    nodes: &BTreeMap<&str, &str>,
+    wanted: &[&ClusterVolume],
+) -> Vec<String> {
+    let offer = |(&node_id, &host): (&&str, &&str)| {
         let adopt = |used: &&ClusterVolume| {
             let mut copies = state.volumes_named(used.name());
             copies
@@ -98,13 +122,7 @@ fn among_diverged(state: &State, wanted: &[&ClusterVolume]) -> Option<String> {
             commands.join(" and ")
         ))
     };
-    let offers = Vec::from_iter(nodes.into_iter().filter_map(offer));
-    (!offers.is_empty()).then(|| {
-        format!(
-            "{}. The other copies are kept, and their later changes are not served",
-            offers.join("; ")
-        )
-    })
+    nodes.iter().filter_map(offer).collect()
 }
 
 /// Says how the slot of `task` gets to use the `wanted` volumes, which have different names. Any loss of

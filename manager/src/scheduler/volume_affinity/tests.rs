@@ -440,6 +440,29 @@ fn a_slot_that_has_adopted_one_of_two_diverged_volumes_is_offered_the_other() {
 }
 
 #[test]
+fn a_slot_that_has_adopted_a_diverged_volume_is_told_how_its_other_data_follows() {
+    let mut world = TestCluster::with_volumes(2);
+    world.add_volume("data", "n1", VolumeScope::Local);
+    world.service("db", 1, mounts(&["data", "logs"]));
+    world.settle_volumes();
+    world.add_volume("data", "n0", VolumeScope::Local);
+    for node in ["n0", "n1"] {
+        world.change_volume(&format!("data@{node}"), |it| {
+            it.details.get_or_insert_default().created_at = Some(Default::default());
+        });
+    }
+    let slots = world.volume("data@n1").bindings;
+    world.change_volume("data@n1", |it| it.bindings.clear());
+    world.change_volume("data@n0", |it| it.bindings.clone_from(&slots));
+    world.set_image("db", "v2");
+    let offers = [
+        "`swarm volume move ",
+        "`swarm volume adopt data n1 --from n0`",
+    ];
+    assert_waits(&mut world, "db", &offers);
+}
+
+#[test]
 fn a_slot_with_one_restored_volume_is_advised_to_restore_the_other() {
     let mut world = TestCluster::with_volumes(2);
     world.add_volume("data", "n1", VolumeScope::Local);
