@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use swarm_backup::manifest::{FORMAT, Lineage, Manifest, Owner, Ownership};
 use swarm_proto::id::is_id;
+use swarm_proto::image_volumes::KEPT_LABEL;
 use swarm_proto::v1::{
     Volume, VolumeAccess, VolumeAncestor, VolumeAncestry, VolumeOwner, VolumeOwnership,
 };
@@ -49,6 +50,10 @@ pub(super) fn restored(manifest: Manifest, name: &str) -> Volume {
     let ancestry = ancestry(&manifest);
     let mut labels = manifest.labels;
     labels.retain(|key, value| key != ANONYMOUS_LABEL && (key != SCOPE_LABEL || value == "local"));
+    // Under another name, a slot's kept volume becomes an ordinary volume.
+    if manifest.name != name {
+        labels.remove(KEPT_LABEL);
+    }
     Volume {
         name: name.to_owned(),
         created_at: Some(std::time::SystemTime::now().into()),
@@ -101,6 +106,18 @@ mod tests {
         assert_eq!(volume.labels, [label("team", "a")].into());
         assert_eq!(volume.ownership, original.ownership);
         assert_eq!(volume.restored_from, original.id());
+    }
+
+    #[test]
+    fn a_kept_volume_is_restored_as_such_only_under_its_own_name() {
+        let kept = Volume {
+            name: "db.1.data-0123abcd".to_owned(),
+            labels: [(KEPT_LABEL.to_owned(), "/data".to_owned())].into(),
+            ..Volume::default()
+        };
+        let labels = |name| restored(describe(kept.clone(), "h1", 0), name).labels;
+        assert_eq!(labels(&kept.name), kept.labels);
+        assert_eq!(labels("data"), [].into());
     }
 
     #[test]

@@ -21,6 +21,13 @@ pub(crate) fn step(words: &Wording<'_>, step: &Step<'_>, location: &str) -> Stri
         Step::Kept(copy) => format!("Keeping {}, which is older.", words.copy(copy)),
         Step::Skip(backup, why) => skip(backup, why),
         Step::Lost(volume, slot, unusable) => lost(words, (volume, slot), unusable, location),
+        Step::OnlyPredecessor(volume, _, backup) => format!(
+            "{slots} waits for volume {} on {}, which has no backup in {location}, but began with the files of an earlier volume: to use {} instead, run {}",
+            volume.name(),
+            volume.hostname,
+            words.backup(backup),
+            restore_command("", volume.name(), backup)
+        ),
         Step::Unreadable(it) => format!(
             "cannot read {}, which may have the newest data of {}: {}; restore it by itself, or delete it",
             it.name, it.volume_name, it.problem

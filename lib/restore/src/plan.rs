@@ -105,7 +105,9 @@ fn convert(words: &Wording<'_>, step: &Step<'_>, request: &PlanRestoreRequest) -
     };
     let kind = match step {
         Step::Skip(..) | Step::Kept(_) => return converted,
-        Step::Lost(..) | Step::Unreadable(_) | Step::Diverged(..) => RestoreStepKind::Problem,
+        Step::Lost(..) | Step::OnlyPredecessor(..) | Step::Unreadable(_) | Step::Diverged(..) => {
+            RestoreStepKind::Problem
+        }
         Step::NoHost(backup, ..) => {
             data.source = Some((*backup).clone());
             RestoreStepKind::NoHost

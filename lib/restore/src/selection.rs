@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::data_choice::{self, Evidence, Source, Verdict};
+use swarm_proto::image_volumes::is_kept_name;
 use swarm_proto::v1::{
     ClaimedSlot, ClusterVolume, CopyReach, CopyState, DataCopy, HistoryPoint, VolumeScope,
 };
@@ -64,16 +65,17 @@ pub(crate) fn select<'a>(
         Scope::Node(id) => inventory.aliases(id),
         _ => BTreeSet::new(),
     };
-    let namesakes = names.into_iter().map(|(name, backups)| Namesakes {
+    let namesakes = names.into_iter().map(|(name, of_name)| Namesakes {
         inventory,
         scope,
         needed: &needed,
         successors: &successors,
+        all_backups: backups,
         presumed: &presumed,
         node_ids: &node_ids,
         name,
         records: inventory.named(name),
-        backups,
+        backups: of_name,
     });
     namesakes.flat_map(Namesakes::plan).collect()
 }
@@ -99,6 +101,8 @@ struct Namesakes<'a, 'b> {
     /// The result of [`standbys::needed`].
     needed: &'b BTreeSet<&'a str>,
     successors: &'b Successors<'a>,
+    /// The backups of all names.
+    all_backups: &'a [DataCopy],
     /// The presumed volumes of all names.
     presumed: &'b [&'a ClusterVolume],
     /// The IDs of the node in [`Scope::Node`].
@@ -399,8 +403,7 @@ impl<'a> Namesakes<'a, '_> {
             if !rivals.is_empty() {
                 return ask(slot, rivals);
             }
-            let unusable = standbys::spares(self.inventory, volume).collect();
-            return is_needed.then_some(Step::Lost(volume, slot, unusable));
+            return is_needed.then(|| self.without_data(volume, slot));
         }
         // Until its state is restored, a cluster may lack a service that it has never seen.
         if is_removed && lost.is_some() && source.is_backup() && self.knows_all_of(source) {
@@ -430,6 +433,23 @@ impl<'a> Namesakes<'a, '_> {
             return ask(slot, rivals);
         }
         Some(self.give(source, slot, holder, host))
+    }
+
+    /// Returns the step for a lost volume of which no copy can be used.
+    fn without_data(&self, volume: &'a ClusterVolume, slot: ClaimedSlot) -> Step<'a> {
+        let unusable = Vec::from_iter(standbys::spares(self.inventory, volume));
+        let path = volume.binding(&slot).map_or("", |it| &it.kept_at);
+        let is_predecessor = |backup: &&DataCopy| {
+            !path.is_empty()
+                && is_kept_name(&backup.volume_name, path)
+                && claimed(backup).contains(&slot)
+                && is_readable(backup)
+        };
+        let predecessors = self.all_backups.iter().filter(is_predecessor);
+        match predecessors.max_by_key(|it| it.serial) {
+            Some(backup) if unusable.is_empty() => Step::OnlyPredecessor(volume, slot, backup),
+            _ => Step::Lost(volume, slot, unusable),
+        }
     }
 
     /// Gives `source` to the slot, unless the user must first decide against a newer copy.

@@ -16,6 +16,8 @@ pub(crate) enum Step<'a> {
     Kept(&'a DataCopy),
     /// The volume has no backup, and no copy that could be used now. These copies cannot.
     Lost(&'a ClusterVolume, ClaimedSlot, Vec<&'a DataCopy>),
+    /// The volume has no copy at all, but began with the files of the kept volume in this backup.
+    OnlyPredecessor(&'a ClusterVolume, ClaimedSlot, &'a DataCopy),
     /// The newest backup of its name cannot be read.
     Unreadable(&'a DataCopy),
     /// An admin must choose. The volume is the one that the slot is bound to.
@@ -132,9 +134,10 @@ impl<'a> Step<'a> {
     pub fn slots(&self) -> &[ClaimedSlot] {
         match self {
             Self::Give(it) => &it.slots,
-            Self::Lost(_, slot, _) | Self::Diverged(slot, ..) | Self::NoHost(_, slot, _) => {
-                std::slice::from_ref(slot)
-            }
+            Self::Lost(_, slot, _)
+            | Self::OnlyPredecessor(_, slot, _)
+            | Self::Diverged(slot, ..)
+            | Self::NoHost(_, slot, _) => std::slice::from_ref(slot),
             Self::Skip(..) | Self::Kept(_) | Self::Unreadable(_) => &[],
         }
     }
@@ -149,7 +152,7 @@ impl<'a> Step<'a> {
             Self::Skip(copy, _) | Self::Unreadable(copy) | Self::NoHost(copy, ..) => {
                 vec![&copy.volume_id]
             }
-            Self::Lost(volume, ..) => vec![&volume.id],
+            Self::Lost(volume, ..) | Self::OnlyPredecessor(volume, ..) => vec![&volume.id],
             Self::Kept(_) => Vec::new(),
             Self::Diverged(_, choices, _) => choices.iter().map(|it| &it.volume_id).collect(),
         }

@@ -47,7 +47,9 @@ fn shown(known: &Known, backups: &[DataCopy], scope: Scope<'_>) -> Vec<String> {
             Step::Give(it) if it.source.is_volume() => format!("adopt {}", it.source.hostname),
             Step::Give(it) => format!("revive {}", it.source.hostname),
             Step::Skip(backup, why) => format!("skip {}: {why:?}", backup.name),
-            Step::Lost(volume, ..) => format!("lost {}", volume.hostname),
+            Step::Lost(volume, ..) | Step::OnlyPredecessor(volume, ..) => {
+                format!("lost {}", volume.hostname)
+            }
             Step::Unreadable(backup) => format!("unreadable {}", backup.name),
             Step::Kept(_) => "kept".to_owned(),
             Step::Diverged(_, choices, _) => format!("{} choices", choices.len()),
@@ -137,6 +139,27 @@ fn a_lost_node_concerns_its_own_volumes_only() {
         shown(&known, &backups, Scope::Node("id-h4")),
         ["h4@9 for [2] of h4"]
     );
+}
+
+#[test]
+fn a_lost_volume_without_a_backup_is_offered_that_of_the_kept_volume_before_it() {
+    let mut known = replicas(&["h3"]);
+    "/data".clone_into(&mut known.volumes[0].bindings[0].kept_at);
+    let name = known.volumes[0].name().to_owned();
+    for (kept_name, is_offered) in [("k.1.data-0123abcd", true), ("k.1.logs-0123abcd", false)] {
+        let backup = DataCopy {
+            volume_id: "kept".to_owned(),
+            volume_name: kept_name.to_owned(),
+            ..claiming("h3", 1, 9)
+        };
+        let message = first_step(&known, &[backup], "h3").message;
+        assert_eq!(
+            message.contains(&format!("`swarm volume restore {name} h3@9`")),
+            is_offered,
+            "{message}"
+        );
+        assert_eq!(message.contains("start empty"), !is_offered, "{message}");
+    }
 }
 
 #[test]
