@@ -15,6 +15,7 @@ pub mod images;
 pub mod members;
 pub mod names;
 pub mod networks;
+pub mod one_node;
 pub mod placement;
 pub mod progress;
 pub mod rules;

@@ -1,6 +1,7 @@
 //! The route tables, with one line per endpoint. The first match wins.
 
 use crate::cluster::containers::{forward_container, forward_exec};
+use crate::cluster::one_node::forward_to_node;
 use crate::cluster::tasks::{connect_exec, forward_run, forward_task};
 use crate::node::{
     self, containers, files as archive, images, sessions, stats, volume_owners, volumes,
@@ -76,7 +77,31 @@ pub fn of_node() -> Vec<Route> {
         get("/volume-owners", volume_owners::list),
         post("/volumes/{name}/owners", volume_owners::assign),
     ];
-    common().chain(routes).chain(of_tasks()).collect()
+    let forwarded = of_tasks().into_iter().chain(of_other_nodes());
+    common().chain(routes).chain(forwarded).collect()
+}
+
+/// Returns the routes to any node. Each requires at least the permission of its counterpart in
+/// [`of_node`], because the node sees only the manager.
+fn of_other_nodes() -> Vec<Route> {
+    vec![
+        get("/swarm/nodes/{node}/info", forward_to_node),
+        get("/swarm/nodes/{node}/containers/json", forward_to_node),
+        get("/swarm/nodes/{node}/containers/{id}/stats", forward_to_node),
+        post(
+            "/swarm/nodes/{node}/containers/{id}/update",
+            forward_to_node,
+        ),
+        delete("/swarm/nodes/{node}/containers/{id}", forward_to_node),
+        get("/swarm/nodes/{node}/images/json", forward_to_node),
+        post("/swarm/nodes/{node}/images/create", forward_to_node),
+        delete("/swarm/nodes/{node}/images/{name*}", forward_to_node),
+        post("/swarm/nodes/{node}/volumes/prune", forward_to_node),
+        delete("/swarm/nodes/{node}/volumes/{name}", forward_to_node),
+        post("/swarm/nodes/{node}/volumes/{name}/revive", forward_to_node),
+        post("/swarm/nodes/{node}/volumes/{name}/owners", forward_to_node),
+        get("/swarm/nodes/{node}/volume-owners", forward_to_node),
+    ]
 }
 
 /// Returns the routes to the container of a task on any node. Each requires the same permission as
@@ -235,6 +260,30 @@ mod tests {
 
     use super::*;
     use crate::router::find;
+
+    #[test]
+    fn another_node_needs_the_permissions_of_this_node() {
+        let routes = of_node();
+        for (method, path) in [
+            (Method::GET, "containers/json"),
+            (Method::GET, "containers/c/stats"),
+            (Method::POST, "containers/c/update"),
+            (Method::DELETE, "containers/c"),
+            (Method::GET, "images/json"),
+            (Method::POST, "images/create"),
+            (Method::DELETE, "images/a/b"),
+            (Method::POST, "volumes/prune"),
+            (Method::DELETE, "volumes/v"),
+            (Method::POST, "volumes/v/revive"),
+            (Method::POST, "volumes/v/owners"),
+            (Method::GET, "volume-owners"),
+        ] {
+            let need = |path: &str| find(&routes, &method, path).unwrap().0.need;
+            assert_eq!(need(&format!("swarm/nodes/n/{path}")), need(path), "{path}");
+        }
+        let archive = "swarm/nodes/n/containers/c/archive";
+        assert!(find(&routes, &Method::GET, archive).is_none());
+    }
 
     #[test]
     fn a_task_on_another_node_needs_the_permissions_of_the_cluster_api() {

@@ -51,6 +51,8 @@ pub struct LogQuery {
     stderr: bool,
     timestamps: bool,
     details: bool,
+    /// Whether the output of a terminal is framed too. Not part of Docker's API.
+    frames: bool,
     /// Template for the per-task log requests. Its task ID is empty.
     pub request: LogsRequest,
 }
@@ -85,6 +87,7 @@ impl LogQuery {
             stderr,
             timestamps: query.flag("timestamps"),
             details: query.flag("details"),
+            frames: query.flag("frames"),
             request: LogsRequest {
                 task: String::new(),
                 follow: query.flag("follow") && !is_over,
@@ -259,7 +262,7 @@ fn written(
     is_cut_off: Arc<AtomicBool>,
 ) -> ApiResponse {
     let container = spec.and_then(|spec| spec.container.as_ref());
-    let framed = !container.is_some_and(|container| container.tty);
+    let framed = wanted.frames || !container.is_some_and(|container| container.tty);
     let pieces =
         lines.filter_map(move |(details, line)| ready(wanted.written(&line, &details, framed)));
     let end = stream::once(async move {
