@@ -38,6 +38,18 @@ pub struct Problem {
     pub message: String,
 }
 
+impl Problem {
+    /// Creates a problem that concerns no file.
+    pub(crate) fn general(message: String) -> Self {
+        Self {
+            file: String::new(),
+            line: 0,
+            key: String::new(),
+            message,
+        }
+    }
+}
+
 impl fmt::Display for Problem {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.file.as_str(), self.line) {
@@ -102,8 +114,8 @@ pub struct Context<'a> {
     warnings: RefCell<Vec<Finding>>,
     /// The unset variables that were warned about, so that each gets only one warning.
     unset: RefCell<BTreeSet<String>>,
-    /// The variables taken from the default `.env`, with the location and key of their first use.
-    from_dotenv: RefCell<BTreeMap<String, (Location, String)>>,
+    /// The warnings that apply only if the stack runs on other machines.
+    local_binds: RefCell<Vec<Finding>>,
     /// Number of problems dropped after `COLLECTED_MAX` was reached.
     more: Cell<usize>,
     files: Cell<usize>,
@@ -120,7 +132,7 @@ impl<'a> Context<'a> {
             problems: RefCell::default(),
             warnings: RefCell::default(),
             unset: RefCell::default(),
-            from_dotenv: RefCell::default(),
+            local_binds: RefCell::default(),
             more: Cell::new(0),
             files: Cell::new(0),
             values_left: Cell::new(VALUES_MAX),
@@ -218,6 +230,11 @@ impl<'a> Context<'a> {
         if name == PROJECT_NAME {
             return Some(self.stack.to_owned());
         }
+        self.defined_variable(scope, name)
+    }
+
+    /// Like [`Self::variable`], but [`PROJECT_NAME`] has the value that the user has given it.
+    pub fn defined_variable(&self, scope: usize, name: &str) -> Option<String> {
         if let Some(value) = (self.input.env)(name) {
             return Some(value);
         }
@@ -232,20 +249,12 @@ impl<'a> Context<'a> {
     }
 
     /// Looks up a variable for the value at `location`. Unlike [`Self::variable`], also warns if
-    /// `docker stack deploy`, which only reads the shell's variables, would find another value.
+    /// the name of the stack hides the shell's variable.
     pub fn inherit(&self, location: Location, key: &str, name: &str) -> Option<String> {
-        let scope = self.scope_of(location);
-        let value = self.variable(scope, name)?;
-        let shell = (self.input.env)(name);
-        if name == PROJECT_NAME {
-            if shell.is_some_and(|shell| shell != value) {
-                let message = format!("{name} is the name of the stack, not the shell's variable");
-                self.warn(location, key, message);
-            }
-        } else if shell.is_none() && scope == 0 && self.input.env_files.is_empty() {
-            let mut uses = self.from_dotenv.borrow_mut();
-            uses.entry(name.to_owned())
-                .or_insert_with(|| (location, key.to_owned()));
+        let value = self.variable(self.scope_of(location), name)?;
+        if name == PROJECT_NAME && (self.input.env)(name).is_some_and(|shell| shell != value) {
+            let message = format!("{name} is the name of the stack, not the shell's variable");
+            self.warn(location, key, message);
         }
         Some(value)
     }
@@ -258,21 +267,21 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Returns one warning for all variables taken from the default `.env`, if there are any.
-    fn dotenv_warning(&self) -> Option<Finding> {
-        let uses = self.from_dotenv.borrow();
-        let (location, key) = uses.values().min()?.clone();
-        let names: Vec<&str> = uses.keys().map(String::as_str).collect();
-        let message = format!(
-            "the stack takes {} from .env, as in Compose; `docker stack deploy` does not load \
-             that file. Pass it with --env-file to confirm, or --env-file /dev/null to ignore it",
-            names.join(", ")
-        );
-        Some(Finding {
-            location,
-            key,
-            message,
-        })
+    /// Records a bind mount whose source is a path of the machine that reads the files.
+    pub fn note_local_bind(&self, location: Location, key: &str, message: String) {
+        let mut binds = self.local_binds.borrow_mut();
+        if binds.len() < COLLECTED_MAX {
+            binds.push(Finding {
+                location,
+                key: key.to_owned(),
+                message,
+            });
+        }
+    }
+
+    /// Returns the recorded bind mounts, ordered by file and line.
+    pub fn local_binds(&self) -> Vec<Problem> {
+        self.in_order(self.local_binds.borrow().clone())
     }
 
     /// Reads a file; `None` if it does not exist.
@@ -350,21 +359,16 @@ impl<'a> Context<'a> {
         let more = self.more.get() + all.len().saturating_sub(PROBLEMS_MAX);
         all.truncate(PROBLEMS_MAX);
         if more > 0 {
-            all.push(Problem {
-                file: String::new(),
-                line: 0,
-                key: String::new(),
-                message: format!("{more} more problems are not shown"),
-            });
+            all.push(Problem::general(format!(
+                "{more} more problems are not shown"
+            )));
         }
         all
     }
 
     /// Returns the warnings, ordered by file and line, without duplicates.
     pub fn warnings(&self) -> Vec<String> {
-        let mut all = self.warnings.borrow().clone();
-        all.extend(self.dotenv_warning());
-        let all = self.in_order(all);
+        let all = self.in_order(self.warnings.borrow().clone());
         all.iter().map(ToString::to_string).collect()
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::context::Location;
 use super::dotenv::{self, Variable};
 use super::fields::{Field, Fields};
-use super::interpolate::Lookup;
+use super::interpolate::{Interpolator, Lookup};
 
 /// Variables by name. A variable without a value is removed from the image's environment.
 pub type Environment = BTreeMap<String, Option<String>>;
@@ -30,7 +30,7 @@ pub fn environment(service: &Fields<'_>) -> Environment {
     }
     let mut all = Environment::new();
     for file in files(service, "env_file") {
-        file.read_into(&mut all, &given, |variable, docker, location| {
+        file.read_into(&mut all, &given, |variable, loses_text, location| {
             let (field, name) = (&file.path, &variable.name);
             match sources.get(name) {
                 Some(source) if *source >= field.node.location.source => {}
@@ -38,11 +38,10 @@ pub fn environment(service: &Fields<'_>) -> Environment {
                     "{name} keeps its value from `environment` in an earlier file, as in \
                      Compose; `docker stack deploy` takes it from this env_file"
                 )),
-                None if docker.is_none_or(|docker| docker.value != variable.value) => {
+                None if loses_text => {
                     let message = format!(
-                        "{name} is read as in Compose, which interprets quotes, comments, `$` \
-                         and surrounding spaces; `docker stack deploy` takes the line literally. \
-                         To do the same, set `format: raw` for this env_file"
+                        "{name} refers to a variable that is not set, which gives an empty \
+                         string: to keep a `$`, put the value in single quotes"
                     );
                     field.context.warn(location, "", message);
                 }
@@ -150,12 +149,12 @@ impl<'a> File<'a> {
     /// and to `all`, in that order of precedence.
     ///
     /// If `docker stack deploy` accepts the file, calls `compare` with the last definition of each
-    /// variable, Docker's reading of that variable, and its location.
+    /// variable, whether it refers to an unset variable, and its location.
     fn read_into(
         &self,
         all: &mut Environment,
         given: &Environment,
-        compare: impl Fn(&Variable, Option<&Variable>, Location),
+        compare: impl Fn(&Variable, bool, Location),
     ) {
         let Some((text, source)) = self.text() else {
             return;
@@ -174,9 +173,16 @@ impl<'a> File<'a> {
             && let Some(literal) = dotenv::docker(&text)
         {
             let literal = by_name(&literal);
-            for (name, variable) in by_name(&variables) {
+            let own = by_name(&variables);
+            let lookup = |name: &str| {
+                let in_file = || own.get(name)?.value.clone();
+                outer(name).or_else(in_file).or_else(|| earlier(name))
+            };
+            for (name, variable) in &own {
                 let location = Location::new(source, variable.line);
-                compare(variable, literal.get(name).copied(), location);
+                let written = literal.get(name).and_then(|it| it.value.as_deref());
+                let loses_text = written.is_some_and(|text| has_unset_variable(text, &lookup));
+                compare(variable, loses_text, location);
             }
         }
         for Variable { name, value, .. } in variables {
@@ -226,6 +232,17 @@ impl<'a> File<'a> {
         })
         .ok()
     }
+}
+
+/// Returns whether a value, as it is written, refers to a variable without a value or a default.
+/// That is often a password with a dollar sign.
+fn has_unset_variable(written: &str, lookup: Lookup<'_>) -> bool {
+    if written.trim_start().starts_with('\'') {
+        return false;
+    }
+    let value = written.split(" #").next().unwrap_or(written);
+    let mut interpolator = Interpolator::new(lookup);
+    interpolator.interpolate(&value.replace("\\$", "")).is_ok() && !interpolator.unset.is_empty()
 }
 
 /// Returns the last definition of each variable.

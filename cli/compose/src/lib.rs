@@ -11,6 +11,7 @@ mod command;
 mod context;
 mod depends;
 mod deploy;
+mod discovery;
 mod docker_stack;
 mod dotenv;
 mod environment;
@@ -47,6 +48,7 @@ use std::path::{Path, PathBuf};
 pub use build::Build;
 use context::Context;
 pub use context::{FILE_MAX, Problem};
+pub use discovery::{Discovered, discover};
 use fields::{Field, Fields};
 use objects::{File, Objects};
 pub use places::Places;
@@ -92,6 +94,9 @@ pub struct Stack {
     pub external_volumes: BTreeSet<String>,
     /// Where the objects and their keys are written, for errors that are found after loading.
     pub places: Places,
+    /// A warning for each bind mount with a relative path. It applies if the service may run on
+    /// another machine than the one that has the files.
+    pub local_binds: Vec<Problem>,
     /// One line for each setting that is ignored or applied differently than written.
     pub warnings: Vec<String>,
 }
@@ -106,21 +111,46 @@ pub fn load(name: &str, input: &Input<'_>) -> Result<Stack, Vec<Problem>> {
         let message = format!(
             "a stack name may contain only letters, digits, - and _, e.g. shop (given: {name:?})"
         );
-        return Err(vec![Problem {
-            file: String::new(),
-            line: 0,
-            key: String::new(),
-            message,
-        }]);
+        return Err(vec![Problem::general(message)]);
     }
     let model = project::model(&context);
     let stack = model.map(|model| stack(&Field::new(&context, &model, "")));
     match stack.filter(|_| !context.has_problems()) {
         Some(stack) => Ok(Stack {
+            local_binds: context.local_binds(),
             warnings: context.warnings(),
             ..stack
         }),
         None => Err(context.problems()),
+    }
+}
+
+/// Like [`load`], for a stack that is named as `docker compose` names a project. Also returns the
+/// name.
+///
+/// # Errors
+/// Also fails if the project has no valid name.
+pub fn load_project(input: &Input<'_>) -> Result<(String, Stack), Vec<Problem>> {
+    let read = cached(input.read);
+    let input = &Input {
+        read: &read,
+        ..*input
+    };
+    let name = discovery::project_name(input)?;
+    let stack = load(&name, input)?;
+    Ok((name, stack))
+}
+
+/// Wraps `read` for files that are loaded twice, because a pipe can be read only once.
+fn cached(read: &dyn Fn(&Path) -> io::Result<Vec<u8>>) -> impl Fn(&Path) -> io::Result<Vec<u8>> {
+    let cache = RefCell::new(BTreeMap::<PathBuf, Vec<u8>>::new());
+    move |path: &Path| {
+        if let Some(data) = cache.borrow().get(path) {
+            return Ok(data.clone());
+        }
+        let data = read(path)?;
+        cache.borrow_mut().insert(path.to_owned(), data.clone());
+        Ok(data)
     }
 }
 
@@ -141,16 +171,7 @@ pub struct Merged {
 /// Fails with all problems found while reading the files. Problems with the meaning of a key are
 /// warnings, because the secret files, for example, may exist only where the stack is deployed.
 pub fn merged(input: &Input<'_>) -> Result<Merged, Vec<Problem>> {
-    // The files are loaded twice, but a pipe can be read only once.
-    let cache = RefCell::new(BTreeMap::<PathBuf, Vec<u8>>::new());
-    let read = |path: &Path| {
-        if let Some(data) = cache.borrow().get(path) {
-            return Ok(data.clone());
-        }
-        let data = (input.read)(path)?;
-        cache.borrow_mut().insert(path.to_owned(), data.clone());
-        Ok(data)
-    };
+    let read = cached(input.read);
     let input = &Input {
         read: &read,
         ..*input
@@ -265,6 +286,7 @@ fn stack(model: &Field<'_>) -> Stack {
         configs,
         services,
         places,
+        local_binds: Vec::new(),
         warnings: Vec::new(),
     }
 }

@@ -98,7 +98,14 @@ fn bind(field: &Field<'_>, source: &str) -> Option<Mount> {
         None => {
             let path = field.context.path(field.node.location, source);
             let path = path.map_err(|message| field.problem(message)).ok()?;
-            path.display().to_string()
+            let path = path.display().to_string();
+            let message = format!(
+                "{source} is not copied to the nodes, which mount their own {path}: send a file with `configs`, build a directory into the image, or keep data in a named volume"
+            );
+            field
+                .context
+                .note_local_bind(field.node.location, &field.key, message);
+            path
         }
     };
     Some(Mount {

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use super::context::{Context, Location, clean};
-use super::docker_stack;
 use super::fields::Field;
 use super::merge::{self, Kind};
 use super::variables::{self, Substitution};
 use super::yaml::{self, Map, Node, Value};
+use super::{discovery, docker_stack};
 
 /// Maximum nesting depth of `extends` and of `include`.
 const DEPTH_MAX: usize = 30;
@@ -32,19 +32,8 @@ pub fn model(context: &Context<'_>) -> Option<Node> {
             _ => clean(&here.join(file)),
         })
         .collect();
-    let dir = files.first().and_then(|file| file.parent());
-    let dir = dir
-        .filter(|dir| dir.is_absolute())
-        .unwrap_or(here)
-        .to_owned();
-    let given: Vec<PathBuf> = context
-        .input
-        .env_files
-        .iter()
-        .map(|file| clean(&here.join(file)))
-        .collect();
-    let given = Some(given.as_slice()).filter(|given| !given.is_empty());
-    let scope = variables::scope(context, None, given, &dir);
+    let dir = discovery::project_dir(&files, here);
+    let scope = variables::outermost_scope(context, &dir);
     let reader = Reader {
         context,
         extended: RefCell::default(),

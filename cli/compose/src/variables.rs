@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use swarm_text::secrets::{is_secret_name, mask};
 
-use super::context::{Context, Location, TEXT_UNIT};
+use super::context::{Context, Location, TEXT_UNIT, clean};
 use super::docker_stack::cast;
 use super::interpolate::{self, Interpolator};
 use super::yaml::{Mark, Node, Value, scalar};
@@ -22,6 +22,15 @@ const STRING_MAPS: [&str; 6] = [
 ];
 
 type Variables = BTreeMap<String, String>;
+
+/// Registers the scope of the `--env-file` files or, without any, of the `.env` in `dir`.
+pub fn outermost_scope(context: &Context<'_>, dir: &Path) -> usize {
+    let input = context.input;
+    let absolute = |file: &PathBuf| clean(&input.current_dir.join(file));
+    let given: Vec<PathBuf> = input.env_files.iter().map(absolute).collect();
+    let given = Some(given.as_slice()).filter(|given| !given.is_empty());
+    scope(context, None, given, dir)
+}
 
 /// Registers a variable scope and returns its index. The variables come from `files` or, if that
 /// is `None`, from the optional `.env` in `dir`.

@@ -99,6 +99,17 @@ fn differences(ours: &BTreeMap<String, Value>, theirs: &BTreeMap<String, Value>)
         .collect()
 }
 
+/// Returns the values that `docker stack config` reads differently, unless a warning names it.
+fn silent_differences(files: &[&str], dir: &Path) -> Vec<String> {
+    let docker = stack_config(&Path::new(TOOLS).join("docker"), files, dir);
+    match (swarm(files, dir), docker) {
+        (Ok(ours), Ok(docker)) if !ours.warnings.contains("`docker stack deploy`") => {
+            differences(&values(&ours, "$$"), &values(&docker, "$"))
+        }
+        _ => Vec::new(),
+    }
+}
+
 /// Checks one project. Returns whether Compose accepted it, so that its values were compared.
 fn check(project: &Project) -> Result<bool, String> {
     let dir = tempfile::tempdir().unwrap();
@@ -122,9 +133,18 @@ fn check(project: &Project) -> Result<bool, String> {
             return Err(format!("differs from Compose: {differences:#?}"));
         }
     }
-    if let Some(docker) = &docker {
-        let differences = differences(&read, &values(docker, "$"));
-        if !differences.is_empty() && !ours.warnings.contains("`docker stack deploy`") {
+    if docker.is_some() && !silent_differences(files, dir).is_empty() {
+        // Environment files are read as in Compose, without a warning. Nothing else may differ.
+        for name in project
+            .files
+            .iter()
+            .map(|it| it.0)
+            .filter(|it| it.ends_with("env"))
+        {
+            std::fs::write(dir.join(name), "").unwrap();
+        }
+        let differences = silent_differences(files, dir);
+        if !differences.is_empty() {
             return Err(format!("differs silently from Docker: {differences:#?}"));
         }
     }

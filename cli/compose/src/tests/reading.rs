@@ -79,22 +79,21 @@ fn unquoted_numbers_have_their_yaml_value() {
 }
 
 #[test]
-fn env_file_lines_that_docker_reads_differently_get_a_warning() {
+fn only_env_file_lines_that_lose_a_value_get_a_warning() {
     let others = [(
         "a.env",
-        "SAME=#1\nQUOTED=\"hunter2\"\nCOMMENT=hunter2 # old\nREF=$OWN\nOWN='x'\nSHELL_ONLY=\n",
+        "SAME=#1\nQUOTED=\"hunter2\"\nCOMMENT=hunter2 # old\nREF=$OWN\nOWN='x'\nSHELL_ONLY=\n\
+         LOST=pa$hunter2\nKEPT='pa$hunter2'\nDEFAULT=${NONE:-a} # $NONE\n",
     )];
     let keys = "env_file: a.env\nenvironment: [OWN=hunter2]";
     let stack = loaded(&file(keys), &others, &[]).unwrap();
     assert!(container(&stack).env.contains(&"REF=hunter2".to_owned()));
     let lines = [
-        "a.env:2: QUOTED ",
-        "a.env:3: COMMENT ",
-        "a.env:4: REF ",
         "a.env:6: services.web.env_file: SHELL_ONLY stays empty",
+        "a.env:7: LOST ",
     ];
     assert_warnings(&stack, &lines);
-    assert!(stack.warnings[0].contains("`format: raw`"));
+    assert!(stack.warnings[1].contains("single quotes"));
     let raw = loaded(
         &file("env_file: [{path: a.env, format: raw}]"),
         &others,
@@ -104,10 +103,9 @@ fn env_file_lines_that_docker_reads_differently_get_a_warning() {
 }
 
 #[test]
-fn variables_from_the_default_env_file_get_one_warning() {
+fn variables_from_the_default_env_file_get_no_warning() {
     let text = file("hostname: $DOMAIN\nenvironment: [TAG, SHELL_ONLY]");
-    let warning = "compose.yaml:4: services.web.hostname: the stack takes DOMAIN, TAG from .env";
-    assert_warnings(&loaded(&text, &[], &[]).unwrap(), &[warning]);
+    assert_warnings(&loaded(&text, &[], &[]).unwrap(), &[]);
     assert_warnings(&loaded(&text, &[], &["--env-file", ".env"]).unwrap(), &[]);
 }
 
