@@ -1,6 +1,7 @@
 //! Parses the command line as the `docker` CLI does, which is more lenient than `clap`. No I/O.
 
 mod examples;
+mod headings;
 mod help;
 mod invocation;
 
@@ -31,8 +32,18 @@ const SERVICE_EQUIVALENTS: [(&str, &str); 9] = [
     ("--stop-timeout", "--stop-grace-period"),
 ];
 
-/// Docker commands that `swarm` lacks, each with a hint on what to use instead.
-const COMMANDS: [(&str, &str); 7] = [
+/// Commands of Docker and similar tools that `swarm` lacks, each with a hint on what to use instead.
+const COMMANDS: [(&str, &str); 11] = [
+    ("swarm up", "use `swarm deploy`"),
+    ("swarm down", "use `swarm stack rm STACK`"),
+    (
+        "swarm compose",
+        "use `swarm deploy` for `up`, and `swarm stack` for `logs`, `ps`, `config` and `down`",
+    ),
+    (
+        "swarm rollback",
+        "use `swarm stack rollback STACK`, or `swarm service rollback SERVICE` for one service",
+    ),
     (
         "swarm container",
         "use the top-level commands: `swarm run`, `swarm ps`, `swarm rm` …",
@@ -108,7 +119,7 @@ fn with_ps_option(words: &[OsString]) -> Option<clap::ArgMatches> {
 
 /// Returns the definition of the command line with its complete help.
 pub fn program() -> Command {
-    help::grouped(examples::added(Cli::command(), ""))
+    help::grouped(headings::added(examples::added(Cli::command(), "")))
 }
 
 /// Returns a command and all commands below it, each with its path, such as "service ls".

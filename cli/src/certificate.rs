@@ -5,6 +5,7 @@ use swarm_proto::v1::{ListCertificatesRequest, RenewCertificateRequest, RouteCer
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
+use crate::output::fit::Step;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{self, human};
 
@@ -15,6 +16,11 @@ const COLUMNS: Columns = &[
     ("NotAfter", "EXPIRES"),
     ("RenewAt", "RENEWAL"),
     ("Problem", "PROBLEM"),
+];
+const NARROWING: &[Step] = &[
+    Step::Below("Problem"),
+    Step::Below("Issuer"),
+    Step::Below("RenewAt"),
 ];
 
 /// The commands for the certificates of routes.
@@ -62,7 +68,7 @@ async fn ls(format: &Format, daemon: &Daemon) -> Result {
         return output::lines(certificates.iter().map(|it| &it.host));
     }
     let rows: Vec<Row> = certificates.into_iter().map(row).collect();
-    list::show(format, COLUMNS, &rows)
+    list::show_fitted(format, COLUMNS, NARROWING, &rows)
 }
 
 async fn renew(host: String, revoke: bool, daemon: &Daemon) -> Result {

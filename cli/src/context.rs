@@ -2,16 +2,15 @@
 
 use serde_json::json;
 
-use crate::contexts::{Context, Contexts, DEFAULT};
+use crate::contexts::{Context, Contexts, DEFAULT, NAME_MAX, is_allowed_in_name};
 use crate::engine::Target;
 use crate::failure::Result;
+use crate::output::fit::Step;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{self, JsonFlag};
 use crate::ssh::Destination;
 
 const COLUMNS: Columns = &[("Name", "NAME"), ("Host", "HOST")];
-/// Maximum length of a context's name in bytes.
-const NAME_MAX: usize = 64;
 
 /// The context commands.
 #[derive(clap::Subcommand, Debug)]
@@ -79,7 +78,9 @@ pub fn run(command: Command, target: &Target) -> Result {
         Command::Show { json } if json.is_set() => output::json(&json!({ "Name": active })),
         Command::Show { .. } => output::line(&active),
         Command::Use { context_name } => {
-            all.current = all.get(&context_name)?.map(|_| context_name.clone());
+            all.get(&context_name)?;
+            // "default" is stored too, so that `node add` knows that the user has chosen it.
+            all.current = Some(context_name.clone());
             all.save()?;
             if all.active() != context_name || target.is_explicit() {
                 output::warn(
@@ -92,11 +93,10 @@ pub fn run(command: Command, target: &Target) -> Result {
 }
 
 fn check_name(name: &str) -> Result {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     if name == DEFAULT {
         return Err("\"default\" is a reserved context name".into());
     }
-    if (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {
+    if (1..=NAME_MAX).contains(&name.len()) && name.chars().all(is_allowed_in_name) {
         Ok(())
     } else {
         Err(format!(
@@ -126,24 +126,35 @@ fn context(host: String, target: &Target) -> Result<Context> {
         )
         .into());
     };
-    Ok(Context { host, cert_path })
+    Ok(Context {
+        host,
+        cert_path,
+        ..Context::default()
+    })
 }
 
 fn ls(all: &Contexts, active: &str, format: &Format, target: &Target) -> Result {
-    let local = (DEFAULT, format!("unix://{}", target.socket.display()));
+    let local = (DEFAULT, vec![format!("unix://{}", target.socket.display())]);
     let named = all
         .contexts
         .iter()
-        .map(|(name, it)| (name.as_str(), it.host.clone()));
+        .map(|(name, it)| (name.as_str(), it.hosts()));
     let contexts = [local].into_iter().chain(named);
     if format.quiet {
         return output::lines(contexts.map(|(name, _)| name));
     }
-    let rows = contexts.map(|(name, host)| {
+    let rows = contexts.map(|(name, hosts)| {
         let mark = if name == active { " *" } else { "" };
-        Row::new([("Name", name.to_owned()), ("Host", host)])
+        Row::new([("Name", name.to_owned()), ("Host", hosts[0].clone())])
+            .with("Hosts", json!(hosts))
+            .displayed_as("Host", hosts.join(", "))
             .with("Current", json!(name == active))
             .displayed_as("Name", format!("{name}{mark}"))
     });
-    list::show(format, COLUMNS, &rows.collect::<Vec<_>>())
+    list::show_fitted(
+        format,
+        COLUMNS,
+        &[Step::Below("Host")],
+        &rows.collect::<Vec<_>>(),
+    )
 }

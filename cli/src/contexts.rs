@@ -11,6 +11,14 @@ use crate::failure::Failure;
 /// The name of the built-in context, which is this machine's swarmd.
 pub const DEFAULT: &str = "default";
 
+/// Maximum length of a context's name in bytes.
+pub const NAME_MAX: usize = 64;
+
+/// Returns whether a context's name may contain the character.
+pub fn is_allowed_in_name(character: char) -> bool {
+    character.is_ascii_alphanumeric() || "-_.".contains(character)
+}
+
 /// How to reach a cluster.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -20,10 +28,36 @@ pub struct Context {
     /// As in `--cert-path`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cert_path: Option<PathBuf>,
+    /// The cluster for which `node add` keeps this context; empty if the user has created it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cluster_id: String,
+    /// The managers, in the order in which they are tried. Releases up to 0.5.0 use only `host`,
+    /// which is the first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub managers: Vec<Manager>,
+}
+
+/// A manager of a context.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct Manager {
+    /// The ID of its node.
+    pub node_id: String,
+    /// As in `-H`.
+    pub host: String,
+}
+
+impl Context {
+    /// Returns the addresses in the order in which they are tried.
+    pub fn hosts(&self) -> Vec<String> {
+        let others = self.managers.iter().map(|manager| &manager.host);
+        let others = others.filter(|host| **host != self.host);
+        std::iter::once(&self.host).chain(others).cloned().collect()
+    }
 }
 
 /// The contents of the file.
-#[derive(Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(default)]
 pub struct Contexts {
     /// The context that `swarm context use` has selected.

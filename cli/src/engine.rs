@@ -163,10 +163,19 @@ impl Engine {
             .await
     }
 
+    /// Returns the start of the paths that the manager forwards to the target's task or node.
+    fn forwarding_prefix(&self) -> Option<String> {
+        match (&self.target.task, &self.target.forwarded_node) {
+            (Some(_), _) => Some("/swarm".to_owned()),
+            (None, Some(node)) => Some(format!("/swarm/nodes/{node}")),
+            (None, None) => None,
+        }
+    }
+
     /// Sends a request. A response with status 400 or above becomes an error.
     async fn send(&self, mut request: Request<Body>) -> Result<Response<Incoming>> {
-        if self.target.task.is_some() {
-            let forwarded = format!("/swarm{}", request.uri()).parse();
+        if let Some(prefix) = self.forwarding_prefix() {
+            let forwarded = format!("{prefix}{}", request.uri()).parse();
             *request.uri_mut() = forwarded.map_err(|error| format!("invalid argument: {error}"))?;
         }
         let stream = self.target.connect().await?;
@@ -189,6 +198,10 @@ impl Engine {
         match cause::of_response(header, &message) {
             Cause::UnknownEndpoint if self.target.task.is_some() => Err(
                 "this manager is too old to reach the tasks of other nodes: upgrade its swarmd"
+                    .into(),
+            ),
+            Cause::UnknownEndpoint if self.target.forwarded_node.is_some() => Err(
+                "this manager is too old to reach other nodes: upgrade its swarmd, or connect to the node with -H ssh://USER@HOST"
                     .into(),
             ),
             cause => Err(Failure::Engine {

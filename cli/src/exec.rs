@@ -17,7 +17,7 @@ use crate::daemon::Daemon;
 use crate::engine::session::{self, End, SessionOptions};
 use crate::engine::{ApiRequest, Engine, Target};
 use crate::failure::{Failure, Result};
-use crate::locate::{self, Location, Unknown};
+use crate::locate::{self, Location, Overview, Unknown};
 use crate::terminal::{self, Chunk, Raw, Writer};
 
 /// Number of input messages buffered for a task.
@@ -80,7 +80,7 @@ pub async fn run(flags: Exec, target: &Target) -> Result {
         env.extend(swarm_flag_values::env_file(file)?);
     }
     env.extend(environment(&flags.env, |name| std::env::var(name).ok()));
-    let (task, target, unknown) = match locate::one(reference, target).await? {
+    let (task, target, unknown) = match locate::one(reference, target, Overview::Tasks).await? {
         Location::Standalone(_) => {
             return in_container(&flags, reference, command, env, &Engine::of(target)).await;
         }

@@ -14,6 +14,7 @@ use swarm_docker_api::engine::image::ImageDeleteItem;
 
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
+use crate::node_choice::OneNode;
 use crate::output;
 use crate::output::list;
 
@@ -40,6 +41,8 @@ pub struct Tag {
 /// Remove one or more images from this node
 #[derive(clap::Args, Clone, Debug)]
 pub struct Rmi {
+    #[command(flatten)]
+    node: OneNode,
     /// Force removal of the image
     #[arg(short, long)]
     force: bool,
@@ -68,6 +71,7 @@ pub async fn run(command: Command, engine: &Engine) -> Result {
 }
 
 async fn remove(flags: &Rmi, engine: &Engine) -> Result {
+    let engine = &flags.node.engine(engine.target()).await?;
     let mut errors = Vec::new();
     for image in &flags.images {
         let call = ApiRequest::delete(&["images", image]).flag("force", flags.force);

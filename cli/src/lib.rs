@@ -20,6 +20,7 @@ mod daemon;
 mod dial_stdio;
 mod engine;
 mod exec;
+mod failover;
 mod failure;
 mod filter;
 #[cfg(feature = "testing")]
@@ -36,6 +37,7 @@ mod logs;
 mod names;
 mod network;
 mod node;
+mod node_choice;
 mod notify;
 mod output;
 mod passphrase;
@@ -89,6 +91,12 @@ struct Cli {
 enum Command {
     #[command(flatten)]
     Cluster(ClusterCommand),
+    /// Deploy the Compose project of this directory: build, wait, and roll back on failure
+    #[command(mut_args = stack::deploy::with_safe_default)]
+    Deploy(Box<stack::deploy::Deploy>),
+    /// Manage stacks deployed from Compose files
+    #[command(subcommand)]
+    Stack(stack::Command),
     Backup(backup::Backup),
     Exec(exec::Exec),
     PortForward(port_forward::PortForward),
@@ -141,9 +149,6 @@ enum ClusterCommand {
     /// Manage services
     #[command(subcommand)]
     Service(service::Command),
-    /// Manage stacks deployed from Compose files
-    #[command(subcommand)]
-    Stack(stack::Command),
     /// Manage the images that are stored in the cluster, without a registry
     #[command(subcommand)]
     Image(image::stored::Command),
@@ -224,8 +229,13 @@ pub fn main() -> ExitCode {
     runtime.block_on(run_and_report(cli))
 }
 
-async fn run_and_report(cli: Cli) -> ExitCode {
-    let running = Box::pin(run(cli.command, &cli.target));
+async fn run_and_report(mut cli: Cli) -> ExitCode {
+    let running = Box::pin(async {
+        if cli.invocation.may_use_any_manager() {
+            cli.target = failover::select(cli.target.clone()).await?;
+        }
+        run(cli.command, &cli.target).await
+    });
     let result = match cli.invocation.activity() {
         Some(activity) => output::activity::during(activity, running).await,
         None => running.await,
@@ -261,10 +271,10 @@ async fn run(command: Command, target: &Target) -> Result {
         Command::Version(flags) => version::run(flags, &engine()).await,
         Command::Completion(flags) => completion::run(&flags),
         Command::Man(flags) => completion::man(&flags),
-        // Only reads files, so it works without a daemon.
-        Command::Cluster(ClusterCommand::Stack(stack::Command::Config(flags))) => {
-            stack::config(&flags)
+        Command::Deploy(flags) => {
+            stack::deploy::run(*flags, stack::deploy::Defaults::Safe, target).await
         }
+        Command::Stack(command) => stack::run(command, target).await,
         // There may be no cluster yet.
         Command::Cluster(ClusterCommand::Node(node::Command::Add(flags))) => {
             node::add::run(flags, target).await
@@ -299,7 +309,6 @@ async fn run_cluster_command(command: ClusterCommand, daemon: &Daemon) -> Result
         }
         ClusterCommand::Node(command) => node::run(command, daemon).await,
         ClusterCommand::Service(command) => service::run(command, daemon).await,
-        ClusterCommand::Stack(command) => stack::run(command, daemon).await,
         ClusterCommand::Image(command) => image::stored::run(command, daemon).await,
         ClusterCommand::Route(command) => route::run(command, daemon).await,
         ClusterCommand::Network(command) => network::run(command, daemon).await,

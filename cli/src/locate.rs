@@ -3,6 +3,7 @@
 //! The order is: a container of this node, a running task of this node, and then a task of any
 //! node. The first two steps need no manager, so they also work on a worker and without a quorum.
 
+mod notice;
 mod select;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use swarm_proto::v1::{
 };
 use tonic::{Code, Status};
 
+pub use self::notice::Overview;
 use self::select::{Candidate, TASK_ID_LABEL};
 use crate::daemon::Daemon;
 use crate::engine::{ApiRequest, Engine, Target};
@@ -117,24 +119,25 @@ impl Location {
     }
 }
 
-/// Finds one container. If a service has several tasks, says which one is used.
-pub async fn one(reference: &str, target: &Target) -> Result<Location> {
+/// Finds one container. If a service has several tasks, says which one is used, and names the
+/// `overview` of all.
+pub async fn one(reference: &str, target: &Target, overview: Overview) -> Result<Location> {
     let search = search(reference, target, Scope::Nearest);
     let activity = Activity::Wait("Looking for the container");
     let mut found = output::activity::during(activity, search).await?;
     let count = found.len();
-    let (name, location) = found.swap_remove(0);
-    if count > 1 {
-        output::warn(&format!(
-            "Using {name}, one of several tasks of service {reference}."
-        ));
+    let (_, location) = found.swap_remove(0);
+    if let Location::Local(task) | Location::Remote(task) = &location
+        && task.service == reference
+    {
+        notice::print(task, count, overview, target).await;
     }
     Ok(location)
 }
 
 /// Like [`one`], for a command that uses only the Docker API.
 pub async fn container(reference: &str, target: &Target) -> Result<Container> {
-    let location = one(reference, target).await?;
+    let location = one(reference, target, Overview::Tasks).await?;
     location.into_container(reference, target).await
 }
 
@@ -232,6 +235,11 @@ async fn search(reference: &str, target: &Target, scope: Scope) -> Result<Matche
     };
     if !local.found.is_empty() {
         unknown.warn();
+        if scope == Scope::All && matches!(unknown, Unknown::NotAManager) {
+            output::warn_once(&format!(
+                "Showing only this node's tasks of {reference}: on a manager, the same command shows all."
+            ));
+        }
         return Ok(local.found);
     }
     match local.refusal {

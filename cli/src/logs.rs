@@ -21,13 +21,16 @@ use crate::daemon::Daemon;
 use crate::engine::session::Frames;
 use crate::engine::{ApiRequest, Engine, Target};
 use crate::failure::Result;
-use crate::locate::{self, Location, Unknown};
+use crate::locate::{self, Location, Overview, Unknown};
 use crate::output::human::{now, parse_time};
 use crate::output::{self, JsonFlag};
 use crate::terminal::{Chunk, write};
 
 /// Length in bytes at which an unfinished line of a terminal becomes an entry, with its prefixes.
 const ENTRY_MAX: usize = swarm_proto::defaults::LOG_LINE_MAX + 4096;
+
+/// The content type of a stream with frame headers.
+const FRAMED: &str = "application/vnd.docker.multiplexed-stream";
 
 /// Fetch the logs of a container, or of a task on any node, including stopped tasks
 #[derive(clap::Args, Debug)]
@@ -92,7 +95,7 @@ pub async fn run(flags: Logs, target: &Target) -> Result {
         until: time_flag("until", flags.until.as_deref())?,
         tail_from_until: false,
     };
-    match locate::one(&flags.task, target).await? {
+    match locate::one(&flags.task, target, Overview::Logs).await? {
         Location::Standalone(container) => {
             let call = ApiRequest::get(&["containers", &flags.task, "logs"]);
             let call = call.flag("details", flags.details && !flags.json.is_set());
@@ -204,10 +207,14 @@ pub struct Log {
 }
 
 impl Log {
-    /// Sends `call` and opens its log stream. If `tty` is set, the stream has no frame headers.
+    /// Sends `call` and opens its log stream. If `tty` is set, the stream has no frame headers,
+    /// unless the response says otherwise.
     pub async fn open(engine: &Engine, call: ApiRequest, follow: bool, tty: bool) -> Result<Self> {
+        let response = engine.stream(call).await?;
+        let content_type = response.headers().get(http::header::CONTENT_TYPE);
+        let tty = tty && content_type.is_none_or(|it| it != FRAMED);
         Ok(Self {
-            body: engine.stream(call).await?.into_body(),
+            body: response.into_body(),
             frames: Frames::new(!tty),
             tty,
             entry: BytesMut::new(),

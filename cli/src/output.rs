@@ -5,6 +5,7 @@
 
 pub mod activity;
 pub mod difference;
+pub mod fit;
 pub mod human;
 pub mod list;
 pub mod meter;

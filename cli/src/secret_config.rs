@@ -15,6 +15,7 @@ use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::filter::ParsedFilters;
 use crate::output;
+use crate::output::fit::Step;
 use crate::output::human;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::pretty::Pretty;
@@ -25,6 +26,7 @@ const COLUMNS: Columns = &[
     ("CreatedAt", "CREATED"),
     ("UpdatedAt", "UPDATED"),
 ];
+const NARROWING: &[Step] = &[Step::Below("ID")];
 
 /// Maximum number of bytes read from a file. This is above the managers' size limit, so a file that
 /// is truncated here is rejected rather than stored.
@@ -315,7 +317,7 @@ async fn ls(flags: Ls, kind: ObjectKind, daemon: &Daemon) -> Result {
         ])
         .with_labels(annotations.labels)
     });
-    list::show(&flags.format, COLUMNS, &rows.collect::<Vec<_>>())
+    list::show_fitted(&flags.format, COLUMNS, NARROWING, &rows.collect::<Vec<_>>())
 }
 
 async fn inspect(flags: Inspect, kind: ObjectKind, daemon: &Daemon) -> Result {

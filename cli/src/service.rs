@@ -11,7 +11,7 @@ pub(crate) mod host;
 mod host_flags;
 pub(crate) mod image;
 mod inspect;
-mod logs;
+pub(crate) mod logs;
 pub(crate) mod ls;
 pub(crate) mod progress;
 mod ps;

@@ -24,6 +24,7 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit};
 
 pub use self::destination::Destination;
 use self::login::Login;
+pub use self::login::Patience;
 pub use self::messages::mute;
 use self::messages::{Messages, TEXT_MAX};
 pub use self::session::{MULTIPLEXING, READY};
@@ -40,14 +41,20 @@ type Outcome = Result<Arc<Login>, (Instant, String)>;
 static LOGINS: Mutex<BTreeMap<String, Outcome>> = Mutex::const_new(BTreeMap::new());
 
 /// Returns the login to a machine. Logs in if there is none, if it has ended, or if `is_full`.
-async fn logged_in(to: &Destination, is_full: bool) -> Result<Arc<Login>, String> {
+async fn logged_in(
+    to: &Destination,
+    is_full: bool,
+    patience: Patience,
+) -> Result<Arc<Login>, String> {
     let mut logins = LOGINS.lock().await;
     match logins.get(&to.to_string()) {
         Some(Ok(login)) if login.is_alive() && !is_full => return Ok(login.clone()),
         Some(Err((at, cause))) if at.elapsed() < FAILURE_KEPT => return Err(cause.clone()),
         _ => {}
     }
-    let login = Box::pin(Login::start(to, is_full)).await.map(Arc::new);
+    let login = Box::pin(Login::start(to, is_full, patience))
+        .await
+        .map(Arc::new);
     let outcome = login.clone().map_err(|cause| (Instant::now(), cause));
     logins.insert(to.to_string(), outcome);
     login
@@ -60,7 +67,7 @@ async fn with_room(to: &Destination) -> Result<(Arc<Login>, OwnedSemaphorePermit
     let _first = QUEUE.lock().await;
     let mut is_full = false;
     loop {
-        let login = logged_in(to, is_full).await?;
+        let login = logged_in(to, is_full, Patience::Full).await?;
         let permit = login.sessions.clone().acquire_owned();
         if let Ok(Ok(permit)) = tokio::time::timeout(SESSION_WAIT, permit).await {
             return Ok((login, permit));
@@ -70,14 +77,19 @@ async fn with_room(to: &Destination) -> Result<(Arc<Login>, OwnedSemaphorePermit
 }
 
 /// Logs in to a machine, unless this process has done so.
-pub async fn log_in(to: &Destination) -> Result<(), String> {
-    logged_in(to, false).await.map(drop)
+pub async fn log_in(to: &Destination, patience: Patience) -> Result<(), String> {
+    logged_in(to, false, patience).await.map(drop)
+}
+
+/// Returns the host that `ssh` connects to, which an alias stands for; `None` for a proxy.
+pub async fn direct_host(to: &Destination) -> Option<String> {
+    let config = config::Config::read(to).await;
+    config.direct_host().map(str::to_owned)
 }
 
 /// Returns the address that `ssh` connects to, in the family of `like`; `None` for a proxy or tunnel.
 pub async fn direct_address(to: &Destination, like: IpAddr) -> Option<IpAddr> {
-    let config = config::Config::read(to).await;
-    let host = config.direct_host()?.to_owned();
+    let host = direct_host(to).await?;
     let found = tokio::net::lookup_host((host, 0_u16)).await.ok()?;
     found
         .map(|it| it.ip())
@@ -86,7 +98,7 @@ pub async fn direct_address(to: &Destination, like: IpAddr) -> Option<IpAddr> {
 
 /// Connects to a socket of the machine's swarmd; `api` is a value of `dial-stdio --api`.
 pub async fn dial(to: &Destination, api: &str) -> Result<UnixStream, String> {
-    let login = logged_in(to, false).await?;
+    let login = logged_in(to, false, Patience::Full).await?;
     if let Some(client) = &login.client {
         return client.open(api).await;
     }

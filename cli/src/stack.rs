@@ -1,20 +1,29 @@
 //! `swarm stack …`
 
 mod build;
-mod deploy;
+mod checks;
+pub mod deploy;
 mod equivalent;
 mod errors;
+mod files;
 mod history;
 mod hooks;
+mod logs;
 mod ls;
+mod plan;
+mod prepare;
+mod rm;
+mod rollback;
+mod urls;
 mod wait;
 
 use std::collections::BTreeMap;
 
-pub use deploy::config;
 use swarm_proto::v1::{Filters, ListServicesRequest, ListTasksRequest, Service};
 
+use self::deploy::Defaults;
 use crate::daemon::Daemon;
+use crate::engine::Target;
 use crate::failure::{Failure, Result};
 use crate::filter::ParsedFilters;
 use crate::tasks::{self, TaskList};
@@ -29,31 +38,34 @@ pub(crate) const SLOT_NODES: &str = "swarm.slot-nodes";
 /// Manage stacks deployed from Compose files
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
-    Config(deploy::Config),
+    Config(files::Config),
     #[command(alias = "up")]
     Deploy(Box<deploy::Deploy>),
     History(history::History),
+    Logs(logs::Logs),
     #[command(alias = "list")]
     Ls(ls::Ls),
     Ps(Ps),
     #[command(alias = "remove", alias = "down")]
-    Rm(deploy::Rm),
+    Rm(rm::Rm),
     #[command(visible_alias = "undo")]
-    Rollback(deploy::Undo),
+    Rollback(rollback::Undo),
     Services(ls::Services),
 }
 
 /// Runs the subcommand.
-pub async fn run(command: Command, daemon: &Daemon) -> Result {
+pub async fn run(command: Command, target: &Target) -> Result {
+    let daemon = || Daemon::connect(target);
     match command {
-        Command::Config(flags) => deploy::config(&flags),
-        Command::Deploy(flags) => deploy::run(*flags, daemon).await,
-        Command::History(flags) => history::run(flags, daemon).await,
-        Command::Ls(flags) => ls::run(flags, daemon).await,
-        Command::Ps(flags) => ps(flags, daemon).await,
-        Command::Rm(flags) => deploy::remove(flags, daemon).await,
-        Command::Services(flags) => ls::services(flags, daemon).await,
-        Command::Rollback(flags) => deploy::undo(flags, daemon).await,
+        Command::Config(flags) => files::config(&flags),
+        Command::Deploy(flags) => deploy::run(*flags, Defaults::Docker, target).await,
+        Command::History(flags) => history::run(flags, &daemon().await?).await,
+        Command::Logs(flags) => logs::run(flags, &daemon().await?).await,
+        Command::Ls(flags) => ls::run(flags, &daemon().await?).await,
+        Command::Ps(flags) => ps(flags, &daemon().await?).await,
+        Command::Rm(flags) => rm::run(flags, &daemon().await?).await,
+        Command::Services(flags) => ls::services(flags, &daemon().await?).await,
+        Command::Rollback(flags) => rollback::run(flags, &daemon().await?).await,
     }
 }
 

@@ -42,7 +42,7 @@ pub async fn annotated(failure: &Failure, invocation: &Invocation, target: &Targ
                 if !has_suggestion(line) && values.iter().any(is_meant) {
                     let command = &invocation.command;
                     line.push_str(&format!(
-                        " (`swarm {command}` takes a container of this node, not a task or service: see `swarm ps` on the task's node)"
+                        " (`swarm {command}` takes a container of this node, not a task or service: see `swarm ps --all-nodes`)"
                     ));
                 }
             }

@@ -17,6 +17,7 @@ use swarm_proto::v1::{
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::filter::ParsedFilters;
+use crate::output::fit::{self, Step};
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{self, human, shown_id};
 use crate::volume_warnings::TaskWarnings;
@@ -61,6 +62,14 @@ const COLUMNS: Columns = &[
     ("CurrentState", "CURRENT STATE"),
     ("Error", "ERROR"),
     ("Ports", "PORTS"),
+];
+const NARROWING: &[Step] = &[
+    Step::Below("Ports"),
+    Step::Below("Error"),
+    Step::Rename("DesiredState", "DESIRED"),
+    Step::Shorten("Image", 16),
+    Step::Hide("Image"),
+    Step::Below("CurrentState"),
 ];
 
 /// Builds the list request for the given filters.
@@ -139,7 +148,12 @@ pub async fn show(
         .filter(|task| !flags.no_trunc && fills_slot(task));
     let warnings = TaskWarnings::default().unseen(truncated);
     let rows = rows(tasks, &hosts, flags.no_trunc, human::now());
-    list::show(&flags.format, COLUMNS, &rows)?;
+    list::show_fitted(
+        &flags.format,
+        COLUMNS,
+        fit::unless(flags.no_trunc, NARROWING),
+        &rows,
+    )?;
     // Warn only with the default table; other formats are for scripts.
     if !flags.format.quiet && flags.format.format.is_none() {
         taken

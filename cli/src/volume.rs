@@ -25,6 +25,7 @@ use crate::container::filters;
 use crate::daemon::Daemon;
 use crate::engine::{ApiRequest, Engine, Target};
 use crate::failure::Result;
+use crate::node_choice::{Nodes, OneNode};
 use crate::output;
 use crate::output::human::show_bytes;
 use crate::output::list::{self, Columns, Format, Row};
@@ -43,8 +44,7 @@ pub enum Command {
     #[command(alias = "list")]
     Ls(Ls),
     Move(moves::Move),
-    /// List which deployers may mount each volume on this node
-    Owners(output::JsonFlag),
+    Owners(owners::Owners),
     Prune(Prune),
     Restore(restore::Restore),
     Revive(revive::Revive),
@@ -72,7 +72,7 @@ pub struct Create {
 #[derive(clap::Args, Clone, Debug)]
 pub struct Inspect {
     #[command(flatten)]
-    nodes: all_nodes::Nodes,
+    nodes: Nodes,
     /// Format output using a Go template, or 'json'
     #[arg(short, long)]
     format: Option<String>,
@@ -89,7 +89,7 @@ pub struct Inspect {
 )]
 pub struct Ls {
     #[command(flatten)]
-    nodes: all_nodes::Nodes,
+    nodes: Nodes,
     /// Provide filter values (e.g. "dangling=true")
     #[arg(short, long)]
     filter: Vec<String>,
@@ -100,6 +100,8 @@ pub struct Ls {
 /// Remove unused local volumes
 #[derive(clap::Args, Clone, Debug)]
 pub struct Prune {
+    #[command(flatten)]
+    node: OneNode,
     /// Remove all unused volumes, not just anonymous ones
     #[arg(short, long)]
     all: bool,
@@ -114,6 +116,8 @@ pub struct Prune {
 /// Remove one or more volumes
 #[derive(clap::Args, Clone, Debug)]
 pub struct Rm {
+    #[command(flatten)]
+    node: OneNode,
     /// Force the removal of one or more volumes
     #[arg(short, long)]
     force: bool,
@@ -142,8 +146,8 @@ pub async fn run(command: Command, target: &Target) -> Result {
         }
         Command::Ls(flags) => ls(flags, target).await,
         Command::Move(flags) => moves::run(flags, &daemon().await?).await,
-        Command::Owners(json) => owners::list(&json, engine).await,
-        Command::Prune(flags) => prune(flags, engine).await,
+        Command::Owners(flags) => owners::list(&flags, target).await,
+        Command::Prune(flags) => prune(flags, target).await,
         Command::Restore(flags) => restore::run(flags, &daemon().await?).await,
         Command::Revive(flags) => revive::run(flags, target).await,
         Command::Rm(flags) => rm(flags, target).await,
@@ -196,7 +200,11 @@ async fn ls(flags: Ls, target: &Target) -> Result {
         .displayed_as("Name", marked_name(volume, standbys.get(&volume.name)))
         .with_labels(volume.labels.clone().unwrap_or_default())
     });
-    list::show(&flags.format, COLUMNS, &rows.collect::<Vec<_>>())
+    list::show(&flags.format, COLUMNS, &rows.collect::<Vec<_>>())?;
+    if !flags.format.quiet {
+        flags.nodes.note_partial_view("volume ls", target).await;
+    }
+    Ok(())
 }
 
 /// Returns the volume's name, with a note if it is the old copy of a volume that has moved, or has a standby.
@@ -214,7 +222,8 @@ fn marked_name(volume: &Volume, standby: Option<&String>) -> String {
     }
 }
 
-async fn prune(flags: Prune, engine: &Engine) -> Result {
+async fn prune(flags: Prune, target: &Target) -> Result {
+    let engine = flags.node.engine(target).await?;
     let what = if flags.all {
         "all local volumes not used by at least one container"
     } else {
@@ -239,9 +248,10 @@ async fn prune(flags: Prune, engine: &Engine) -> Result {
 }
 
 async fn rm(flags: Rm, target: &Target) -> Result {
+    let engine = flags.node.engine(target).await?;
     let remove = async |name: &str| {
         let call = ApiRequest::delete(&["volumes", name]).flag("force", flags.force);
-        match Engine::of(target).call(call).await {
+        match engine.call(call).await {
             Err(failure) => Err(with_location(failure, name, target).await),
             removed => removed,
         }

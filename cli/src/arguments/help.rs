@@ -10,7 +10,7 @@ use clap::builder::StyledStr;
 const GROUPS: [(&str, &str); 8] = [
     (
         "Common Commands",
-        "stack service node status why logs exec dashboard",
+        "deploy stack service node status why logs exec dashboard",
     ),
     (
         "Application Commands",

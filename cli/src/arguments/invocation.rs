@@ -40,6 +40,24 @@ impl Invocation {
         matches!(self.matches.try_get_one(id), Ok(Some(true)))
     }
 
+    /// Returns whether another manager of the context may stand in for the first. That excludes the
+    /// commands that need no manager, and those that would stop or delete something on the wrong node.
+    pub fn may_use_any_manager(&self) -> bool {
+        match self.command.as_str() {
+            "completion" | "man" | "logout" | "stack config" => false,
+            // This command selects the manager itself.
+            "node add" => false,
+            "init" | "join" | "leave" | "unlock" | "recover" | "restore" | "node set-address" => {
+                false
+            }
+            "stop" | "kill" | "restart" | "pause" | "rm" | "rmi" | "update" | "volume rm"
+            | "volume prune" | "volume revive" | "volume assign" => {
+                self.arguments().any(|(id, _)| id == "node")
+            }
+            _ => true,
+        }
+    }
+
     /// Returns what to show while the command is silent. Returns `None` if it is to be quiet, or if
     /// it relays a stream, in which silence is normal.
     pub fn activity(&self) -> Option<Activity> {
@@ -48,7 +66,8 @@ impl Invocation {
             return None;
         }
         Some(match self.command.as_str() {
-            "exec" | "attach" | "logs" | "service logs" | "route logs" | "stats" => return None,
+            "exec" | "attach" | "logs" | "stats" => return None,
+            "service logs" | "stack logs" | "route logs" => return None,
             "port-forward" | "system dial-stdio" => return None,
             "run" if !self.is_set("detach") => return None,
             "start" if self.is_set("attach") || self.is_set("interactive") => return None,
@@ -77,7 +96,7 @@ impl Invocation {
             "save" => Operation("Saving"),
             "load" => Operation("Loading"),
             "cp" => Operation("Copying"),
-            "stack deploy" | "stack rollback" => Operation("Deploying"),
+            "deploy" | "stack deploy" | "stack rollback" => Operation("Deploying"),
             "stack rm" => Operation("Removing the stack"),
             "volume move" => Operation("Moving the volume"),
             "network check" => Operation("Checking the network"),
@@ -103,6 +122,19 @@ mod tests {
         let arguments: Vec<_> = found.arguments().collect();
         assert!(arguments.contains(&("networks", vec!["a", "b"])));
         assert!(arguments.iter().all(|(id, _)| *id != "force"));
+    }
+
+    #[test]
+    fn a_command_that_deletes_on_the_connected_node_never_goes_to_another() {
+        for (line, expected) in [
+            ("deploy", true),
+            ("leave --force", false),
+            ("volume rm data", false),
+            ("volume rm --node h2 data", true),
+        ] {
+            let found = invocation(&format!("swarm {line}"));
+            assert_eq!(found.may_use_any_manager(), expected, "{line}");
+        }
     }
 
     #[test]

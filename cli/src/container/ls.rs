@@ -9,6 +9,8 @@ use swarm_docker_api::engine::port::{ANY_ADDRESS, Port};
 
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
+use crate::node_choice::{Listed, Nodes, with_node};
+use crate::output::fit::{self, Step};
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{human, shown_id};
 use crate::tasks::shown_image;
@@ -28,9 +30,21 @@ const WITH_SIZE: Columns = &[
 ];
 const COLUMNS: Columns = WITH_SIZE.split_at(WITH_SIZE.len() - 1).0;
 
+const NARROWING: &[Step] = &[
+    Step::Hide("Command"),
+    Step::Hide("RunningFor"),
+    Step::Shorten("Image", 20),
+    Step::Below("Ports"),
+    Step::Below("Size"),
+    Step::Below("Image"),
+    Step::Hide("ID"),
+];
+
 /// List containers on this node, including those of tasks
 #[derive(clap::Args, Clone, Debug)]
 pub struct Ps {
+    #[command(flatten)]
+    nodes: Nodes,
     /// Show all containers (default shows just running)
     #[arg(short, long)]
     all: bool,
@@ -75,10 +89,16 @@ impl Ps {
             .flag("size", self.size)
             .some("limit", limit.as_deref())
             .some("filters", filters(&self.filter)?.as_deref());
-        let found: Vec<ContainerSummary> = engine.fetch(call).await?;
-        let rows: Vec<Row> = found.into_iter().map(|one| self.row(one)).collect();
+        let found = self.nodes.list(&call, engine.target()).await?;
+        let row = |one: Listed<_>| with_node(self.row(one.object), one.hostname.as_deref());
+        let rows: Vec<Row> = found.into_iter().map(row).collect();
         let columns = if self.size { WITH_SIZE } else { COLUMNS };
-        list::show(&self.format, columns, &rows)
+        let steps = fit::unless(self.no_trunc, NARROWING);
+        list::show_fitted(&self.format, &self.nodes.columns(columns), steps, &rows)?;
+        if !self.format.quiet {
+            self.nodes.note_partial_view("ps", engine.target()).await;
+        }
+        Ok(())
     }
 
     fn row(&self, one: ContainerSummary) -> Row {

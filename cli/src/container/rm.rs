@@ -4,12 +4,15 @@ use serde_json::Value;
 
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
+use crate::node_choice::OneNode;
 use crate::output;
 use crate::output::list;
 
 /// Remove one or more containers from this node
 #[derive(clap::Args, Clone, Debug)]
 pub struct Rm {
+    #[command(flatten)]
+    node: OneNode,
     /// Force the removal of a running container (uses SIGKILL)
     #[arg(short, long)]
     force: bool,
@@ -24,6 +27,7 @@ pub struct Rm {
 impl Rm {
     /// Removes each container.
     pub async fn run(self, engine: &Engine) -> Result {
+        let engine = &self.node.engine(engine.target()).await?;
         list::each(&self.containers, async |container| {
             let call = ApiRequest::delete(&["containers", container])
                 .flag("force", self.force)

@@ -13,7 +13,9 @@ use tonic::Code;
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 use crate::locate::{self, Container};
+use crate::node_choice::{Listed, Nodes};
 use crate::output;
+use crate::output::fit::{self, Step};
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{human, shown_id};
 
@@ -33,9 +35,18 @@ const COLUMNS: Columns = &[
     ("PIDs", "PIDS"),
 ];
 
+const NARROWING: &[Step] = &[
+    Step::Hide("ID"),
+    Step::Hide("MemPerc"),
+    Step::Below("BlockIO"),
+    Step::Below("NetIO"),
+];
+
 /// Display a live stream of resource usage statistics for containers or tasks
 #[derive(clap::Args, Clone, Debug)]
 pub struct Stats {
+    #[command(flatten)]
+    nodes: Nodes,
     /// Show all containers (default shows just running)
     #[arg(short, long)]
     all: bool,
@@ -49,7 +60,7 @@ pub struct Stats {
     #[arg(long)]
     format: Option<String>,
     /// Containers, tasks on any node, or services (default all running containers on this node)
-    #[arg(value_name = "CONTAINER")]
+    #[arg(value_name = "CONTAINER", conflicts_with_all = ["node", "all_nodes"])]
     containers: Vec<String>,
 }
 
@@ -61,6 +72,11 @@ impl Stats {
             format: self.format.clone(),
         };
         let redraws = std::io::stdout().is_terminal() && self.format.as_deref() != Some("json");
+        let notice = if self.containers.is_empty() {
+            self.nodes.partial_view("stats", engine.target()).await
+        } else {
+            None
+        };
         let mut has_begun = false;
         loop {
             let containers = self.select(engine, has_begun).await?;
@@ -104,8 +120,17 @@ impl Stats {
             } else {
                 output::Text::new()
             };
-            text.append(&list::render(&format, COLUMNS, &rows)?);
+            let steps = fit::unless(self.no_trunc, NARROWING);
+            text.append(&list::render_fitted(&format, COLUMNS, steps, &rows)?);
             output::print(&text)?;
+            if let Some(notice) = &notice {
+                // Clearing the screen erases the notice.
+                if redraws {
+                    output::warn(notice);
+                } else {
+                    output::warn_once(notice);
+                }
+            }
             if self.no_stream {
                 return Ok(());
             }
@@ -121,10 +146,11 @@ impl Stats {
         let mut selected = Vec::new();
         if self.containers.is_empty() {
             let call = ApiRequest::get(&["containers", "json"]).flag("all", self.all);
-            let found: Vec<ContainerSummary> = engine.fetch(call).await?;
+            let found: Vec<Listed<ContainerSummary>> =
+                self.nodes.list(&call, engine.target()).await?;
             selected.extend(found.into_iter().map(|one| Container {
-                engine: engine.clone(),
-                reference: one.id,
+                engine: one.engine,
+                reference: one.object.id,
             }));
         }
         for reference in &self.containers {
@@ -140,6 +166,11 @@ impl Stats {
 
     /// Waits until a container starts.
     async fn wait_for_one(&self, engine: &Engine) -> Result {
+        // The events are those of the connected node.
+        if self.nodes.are_given() {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            return Ok(());
+        }
         let filters = r#"{"type":["container"],"event":["start"]}"#;
         let events = engine
             .stream(ApiRequest::get(&["events"]).with("filters", filters))

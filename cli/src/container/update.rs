@@ -6,11 +6,14 @@ use super::body;
 use super::flags::Limits;
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
+use crate::node_choice::OneNode;
 use crate::output::list;
 
 /// Update configuration of one or more containers on this node
 #[derive(clap::Args, Clone, Debug)]
 pub struct Update {
+    #[command(flatten)]
+    node: OneNode,
     #[command(flatten)]
     limits: Limits,
     /// Restart policy to apply when a container exits
@@ -29,6 +32,7 @@ impl Update {
         if change == HostConfig::default() {
             return Err("you must provide one or more flags when using this command".into());
         }
+        let engine = &self.node.engine(engine.target()).await?;
         list::each(&self.containers, async |container| {
             let call = ApiRequest::post(&["containers", container, "update"]);
             engine.call_json(call, &change).await

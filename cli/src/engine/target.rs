@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::{CertificateError, ClientConfig, RootCertStore};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
-use crate::contexts::Contexts;
+use crate::contexts::{Context, Contexts};
 use crate::failure::{Failure, Result};
 use crate::ssh::{self, Destination};
 
@@ -77,6 +77,12 @@ pub struct Target {
     /// The ID of a task to whose node the manager forwards all requests.
     #[arg(skip)]
     pub task: Option<String>,
+    /// The ID of a node to which the manager forwards all requests for the Docker API.
+    #[arg(skip)]
+    pub forwarded_node: Option<String>,
+    /// The addresses of all managers, if `node add` has recorded them in the context.
+    #[arg(skip)]
+    pub managers: Vec<String>,
     /// The port of `task` that `port-forward` connects to, for the manager's audit log.
     #[arg(skip)]
     pub forwarded_port: Option<u16>,
@@ -93,10 +99,18 @@ impl Target {
             .help("Remote node to connect to (\"ssh://USER@HOST\" or \"tcp://HOST:2376\")")
     }
 
+    /// Returns the target for the swarmd of this machine.
+    pub fn local() -> Self {
+        Self {
+            socket: SOCKET.into(),
+            ..Self::default()
+        }
+    }
+
     /// Returns the target for a machine that is reached by SSH.
     pub fn by_ssh(machine: &Destination) -> Self {
         Self {
-            host: Some(format!("{}{machine}", Destination::SCHEME)),
+            host: Some(machine.url()),
             ..Self::default()
         }
     }
@@ -118,6 +132,8 @@ impl Target {
         let all = Contexts::load()?;
         let context = all.get(&self.context.take().unwrap_or_else(|| all.active()))?;
         self.host = context.map(|context| context.host.clone());
+        let recorded = context.filter(|context| !context.managers.is_empty());
+        self.managers = recorded.map(Context::hosts).unwrap_or_default();
         self.cert_path = context
             .and_then(|it| it.cert_path.clone())
             .or(self.cert_path);
@@ -201,12 +217,25 @@ impl Target {
             .await
             .unwrap_or_else(|_| Err("connection timed out".into()));
         opened.map(Either::Right).map_err(|error| {
-            format!(
-                "Cannot connect to the swarm daemon at {host}: {error}. Is docker-listen set in \
-                 its swarmd.toml?"
-            )
-            .into()
+            let advice = advice_for(&error);
+            format!("Cannot connect to the swarm daemon at {host}: {error}. {advice}").into()
         })
+    }
+}
+
+/// Returns what to do about a TLS connection that has failed.
+fn advice_for(error: &Any) -> &'static str {
+    let io_error = error.downcast_ref::<std::io::Error>();
+    match io_error.and_then(|it| it.get_ref()?.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+        )) => {
+            "Connect to the address that the node advertises, or add this name to docker-names in its swarmd.toml."
+        }
+        Some(rustls::Error::InvalidCertificate(_)) => {
+            "Check that ca.pem in --cert-path is from this swarm, and that this machine's clock is right."
+        }
+        _ => "Is docker-listen set in its swarmd.toml?",
     }
 }
 
@@ -241,4 +270,20 @@ async fn open(host: &str, config: ClientConfig) -> std::result::Result<TlsStream
     Ok(TlsConnector::from(Arc::new(config))
         .connect(ServerName::try_from(name)?, stream)
         .await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Error, ErrorKind};
+
+    use super::*;
+
+    #[test]
+    fn a_name_that_the_certificate_lacks_is_not_blamed_on_the_listener() {
+        let wrong_name = rustls::Error::InvalidCertificate(CertificateError::NotValidForName);
+        let wrong_name = Error::new(ErrorKind::InvalidData, wrong_name);
+        assert!(advice_for(&wrong_name.into()).contains("docker-names"));
+        let refused = Error::from(ErrorKind::ConnectionRefused);
+        assert!(advice_for(&refused.into()).contains("docker-listen"));
+    }
 }

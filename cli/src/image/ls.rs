@@ -8,6 +8,8 @@ use super::pull::split;
 use crate::container::filters;
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
+use crate::node_choice::{Nodes, with_node};
+use crate::output::fit::{self, Step};
 use crate::output::human;
 use crate::output::list::{self, Columns, Format, Row};
 
@@ -28,12 +30,16 @@ const WITH_DIGESTS: Columns = &[
     ("Size", "SIZE"),
 ];
 
+const NARROWING: &[Step] = &[Step::Below("CreatedSince"), Step::Below("Tag")];
+
 /// The placeholder for a missing repository, tag or digest.
 const NONE: &str = "<none>";
 
 /// List images on this node
 #[derive(clap::Args, Clone, Debug)]
 pub struct Images {
+    #[command(flatten)]
+    nodes: Nodes,
     /// Show all images (accepted for compatibility; there are no intermediate images)
     #[arg(short, long)]
     all: bool,
@@ -64,10 +70,20 @@ impl Images {
         let call = ApiRequest::get(&["images", "json"])
             .flag("all", self.all)
             .some("filters", filters(&given)?.as_deref());
-        let found: Vec<ImageSummary> = engine.fetch(call).await?;
-        let rows: Vec<Row> = found.iter().flat_map(|image| self.rows(image)).collect();
+        let mut rows = Vec::new();
+        for image in self.nodes.list(&call, engine.target()).await? {
+            let tags = self.rows(&image.object).into_iter();
+            rows.extend(tags.map(|row| with_node(row, image.hostname.as_deref())));
+        }
         let columns = if self.digests { WITH_DIGESTS } else { COLUMNS };
-        list::show(&self.format, columns, &rows)
+        let steps = fit::unless(self.no_trunc || self.digests, NARROWING);
+        list::show_fitted(&self.format, &self.nodes.columns(columns), steps, &rows)?;
+        if !self.format.quiet {
+            self.nodes
+                .note_partial_view("images", engine.target())
+                .await;
+        }
+        Ok(())
     }
 
     /// Returns one row for each tag of an image.

@@ -12,6 +12,7 @@ use swarm_proto::v1::RegistryAuth;
 
 use crate::engine::{ApiRequest, Engine, JsonLines};
 use crate::failure::Result;
+use crate::node_choice::OneNode;
 use crate::output::human::show_bytes;
 use crate::{auth, output};
 
@@ -21,6 +22,8 @@ const BAR: usize = 50;
 /// Download an image from a registry to this node
 #[derive(clap::Args, Clone, Debug)]
 pub struct Pull {
+    #[command(flatten)]
+    node: OneNode,
     /// Set platform if server is multi-platform capable
     #[arg(long, default_value = "")]
     platform: String,
@@ -34,6 +37,7 @@ pub struct Pull {
 impl Pull {
     /// Pulls the image and prints its full reference.
     pub async fn run(self, engine: &Engine) -> Result {
+        let engine = &self.node.engine(engine.target()).await?;
         if !self.quiet && tagged(&self.image) != self.image {
             output::line("Using default tag: latest")?;
         }

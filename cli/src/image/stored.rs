@@ -8,6 +8,7 @@ use swarm_proto::v1::{ClusterImage, ListImagesRequest, Node, RemoveImageRequest}
 use super::push::Push;
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
+use crate::output::fit::Step;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{self, human, short};
 use crate::volume::inventory;
@@ -20,6 +21,11 @@ const COLUMNS: Columns = &[
     ("Size", "SIZE"),
     ("InUse", "IN USE"),
     ("Nodes", "NODES"),
+];
+const NARROWING: &[Step] = &[
+    Step::Below("PushedBy"),
+    Step::Below("Nodes"),
+    Step::Below("PushedSince"),
 ];
 
 /// The commands for the cluster's images.
@@ -72,7 +78,7 @@ async fn ls(format: &Format, daemon: &Daemon) -> Result {
     // A user who may not list the nodes sees their IDs.
     let hosts = inventory::nodes(daemon).await.unwrap_or_default();
     let rows: Vec<Row> = images.iter().map(|image| row(image, &hosts)).collect();
-    list::show(format, COLUMNS, &rows)
+    list::show_fitted(format, COLUMNS, NARROWING, &rows)
 }
 
 fn row(image: &ClusterImage, hosts: &BTreeMap<String, Node>) -> Row {

@@ -133,7 +133,7 @@ pub fn objection(volume: &Volume, outcome: ImportOutcome) -> Option<String> {
     };
     let (name, node) = (&volume.name, &volume.place.hostname);
     (!volume.may_keep).then(|| format!(
-        "volume {name} on {node} {why}, so it is not overwritten: to get Docker's data, run `swarm volume rm {name}` on {node}; to go on with the data here, use --keep-volume {name}"
+        "volume {name} on {node} {why}, so it is not overwritten: to get Docker's data, run `swarm volume rm {name} --node {node}`; to go on with the data here, use --keep-volume {name}"
     ))
 }
 

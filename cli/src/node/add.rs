@@ -4,6 +4,7 @@
 //! the command can be repeated after a failure.
 
 mod archives;
+mod context;
 mod facts;
 mod machine;
 mod ports;
@@ -25,6 +26,7 @@ use self::machine::Machine;
 use self::ports::{PortTest, Survey};
 use crate::daemon::Daemon;
 use crate::engine::Target;
+use crate::failover;
 use crate::failure::Result;
 use crate::output::{self, list};
 use crate::release::Location;
@@ -72,7 +74,15 @@ pub async fn run(flags: Add, target: &Target) -> Result {
         return Err("--advertise-addr must name an interface if several machines are added".into());
     }
     let mut archives = Archives::open(&flags.archive, flags.release.as_ref()).await?;
-    let selected = selected_manager(target).await?;
+    let (target, selected) = if context::has_only(&target.managers, &flags.machines) {
+        // The machines may have been reinstalled since the context was made.
+        (target.clone(), None)
+    } else {
+        let target = failover::select(target.clone()).await?;
+        let selected = selected_manager(&target).await?;
+        (target, selected)
+    };
+    let target = &target;
     let mut machines = examine(&flags.machines).await?;
     let (manager, _) = plan(&flags, &machines, selected.as_ref())?;
     check_members(&machines, manager).await?;
@@ -115,7 +125,20 @@ pub async fn run(flags: Add, target: &Target) -> Result {
     // A swarmd that was stopped may turn out to be a member.
     let (manager, roles) = plan(&flags, &machines, selected.as_ref())?;
     check_members(&machines, manager).await?;
-    let mut manager = manager.map(|(daemon, _)| daemon.clone());
+    let manager = manager.map(|(daemon, _)| daemon.clone());
+    let manager = enter(&flags, &machines, roles, manager, encrypt_overlays).await?;
+    context::finish(&machines, &manager, target, selected.as_ref()).await
+}
+
+/// Makes each machine join the cluster of `manager`, which the first creates if there is none.
+/// Returns a manager of that cluster.
+async fn enter(
+    flags: &Add,
+    machines: &[Machine],
+    roles: Vec<NodeRole>,
+    mut manager: Option<Daemon>,
+    encrypt_overlays: Option<bool>,
+) -> Result<Daemon> {
     for (machine, role) in machines.iter().zip(roles) {
         let word = role.word();
         if machine.membership().is_some() {
@@ -138,7 +161,7 @@ pub async fn run(flags: Add, target: &Target) -> Result {
         output::line(&machine.about(&format!("{verb} the swarm as a {word}")))?;
         manager.get_or_insert(daemon);
     }
-    Ok(())
+    manager.ok_or_else(|| "no machine is a manager".into())
 }
 
 /// Returns the manager that the global options select. A machine that is no node selects none.

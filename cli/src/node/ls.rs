@@ -7,6 +7,7 @@ use swarm_proto::v1::{ListNodesRequest, Node, NodeRole};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::filter::ParsedFilters;
+use crate::output::fit::Step;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::tasks::capitalize;
 
@@ -27,6 +28,11 @@ const COLUMNS: Columns = &[
     ("Availability", "AVAILABILITY"),
     ("ManagerStatus", "MANAGER STATUS"),
     ("EngineVersion", "ENGINE VERSION"),
+];
+const NARROWING: &[Step] = &[
+    Step::Rename("EngineVersion", "VERSION"),
+    Step::Rename("ManagerStatus", "MANAGER"),
+    Step::Below("ID"),
 ];
 
 /// Prints the list of nodes.
@@ -61,7 +67,7 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
         .iter()
         .map(|node| row(node, &own).with("TLSStatus", tls(node).into()))
         .collect();
-    list::show(&flags.format, COLUMNS, &rows)
+    list::show_fitted(&flags.format, COLUMNS, NARROWING, &rows)
 }
 
 fn hostname(node: &Node) -> String {

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 use swarm_text::escape;
 
+use super::fit::{self, Step};
 use super::template::{LABELS, Template};
 use super::{Text, line, print, value};
 use crate::failure::{Failure, Result};
@@ -22,8 +23,13 @@ pub struct Format {
     pub format: Option<String>,
 }
 
-/// The columns of a table, as pairs of field name and header.
-pub type Columns = &'static [(&'static str, &'static str)];
+/// The space between two columns, in characters.
+pub(super) const GAP: usize = 3;
+
+/// A column of a table: the name of its field, and its header.
+pub type Column = (&'static str, &'static str);
+/// The columns of a table.
+pub type Columns = &'static [Column];
 
 /// One row of a list. It may have more fields than the default table has columns.
 #[derive(Clone, Debug)]
@@ -76,6 +82,16 @@ impl Row {
         self.cells.get(name).map_or(self.text(name), String::as_str)
     }
 
+    /// Returns the cell, with a mark after the ID of the row whose `Self` field is true.
+    fn marked_cell(&self, name: &str) -> String {
+        let mark = match self.fields.get("Self") {
+            Some(Value::Bool(true)) if name == "ID" => " *",
+            Some(_) if name == "ID" => "  ",
+            _ => "",
+        };
+        format!("{}{mark}", self.cell(name))
+    }
+
     fn text(&self, name: &str) -> &str {
         self.fields.get(name).and_then(Value::as_str).unwrap_or("")
     }
@@ -92,10 +108,25 @@ pub fn show(format: &Format, columns: Columns, rows: &[Row]) -> Result {
     print(&render(format, columns, rows).map_err(Failure::Plain)?)
 }
 
+/// Like [`show`], and narrows the default table with `steps` if it is too wide.
+pub fn show_fitted(format: &Format, columns: &[Column], steps: &[Step], rows: &[Row]) -> Result {
+    print(&render_fitted(format, columns, steps, rows).map_err(Failure::Plain)?)
+}
+
 /// Formats rows in the requested format.
 pub fn render(
     format: &Format,
     columns: Columns,
+    rows: &[Row],
+) -> std::result::Result<Text, String> {
+    render_fitted(format, columns, &[], rows)
+}
+
+/// Like [`render`], and narrows the default table with `steps` if it is too wide.
+pub fn render_fitted(
+    format: &Format,
+    columns: &[Column],
+    steps: &[Step],
     rows: &[Row],
 ) -> std::result::Result<Text, String> {
     if format.quiet {
@@ -103,24 +134,14 @@ pub fn render(
     }
     match format.format.as_deref() {
         None | Some("" | "table") => {
-            let header = columns
-                .iter()
-                .map(|(_, header)| (*header).to_owned())
-                .collect();
-            let cells = rows.iter().map(|row| {
-                columns
-                    .iter()
-                    .map(|(field, _)| {
-                        let mark = match row.fields.get("Self") {
-                            Some(Value::Bool(true)) if *field == "ID" => " *",
-                            Some(_) if *field == "ID" => "  ",
-                            _ => "",
-                        };
-                        format!("{}{mark}", row.cell(field))
-                    })
-                    .collect()
-            });
-            Ok(table(std::iter::once(header).chain(cells).collect()))
+            let column = |&(field, header): &Column| {
+                let cells = rows.iter().map(|row| row.marked_cell(field));
+                fit::Column {
+                    field,
+                    cells: std::iter::once(header.to_owned()).chain(cells).collect(),
+                }
+            };
+            Ok(fit::table(columns.iter().map(column).collect(), steps))
         }
         Some("json") => Ok(rows
             .iter()
@@ -173,8 +194,13 @@ pub fn table(mut rows: Vec<Vec<String>>) -> Text {
     for cell in rows.iter_mut().flatten() {
         *cell = escape(cell).into_owned();
     }
+    aligned(&rows, GAP).into_iter().collect()
+}
+
+/// Returns one line for each row, with the columns `gap` spaces apart.
+pub(super) fn aligned(rows: &[Vec<String>], gap: usize) -> Vec<String> {
     let mut widths: Vec<usize> = Vec::new();
-    for row in &rows {
+    for row in rows {
         for (position, cell) in row.iter().enumerate() {
             let width = cell.chars().count();
             match widths.get_mut(position) {
@@ -183,19 +209,19 @@ pub fn table(mut rows: Vec<Vec<String>>) -> Text {
             }
         }
     }
-    let mut text = Text::new();
-    for row in &rows {
+    let mut lines = Vec::new();
+    for row in rows {
         let mut line = String::new();
         for (position, cell) in row.iter().enumerate() {
             line.push_str(cell);
             if position + 1 < row.len() {
-                let fill = widths[position] - cell.chars().count() + 3;
+                let fill = widths[position] - cell.chars().count() + gap;
                 line.push_str(&" ".repeat(fill));
             }
         }
-        text.line(line.trim_end());
+        lines.push(line.trim_end().to_owned());
     }
-    text
+    lines
 }
 
 /// Prints the result of `inspect`: a JSON array indented by four spaces, or the template's output

@@ -8,6 +8,7 @@ use swarm_proto::v1::{ListRoutesRequest, RouteStatus};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
+use crate::output::fit::Step;
 use crate::output::human::{now, rfc3339};
 use crate::output::list::{self, Columns, Format, Row};
 
@@ -27,6 +28,12 @@ const COLUMNS: Columns = &[
     ("Errors", "5XX"),
     ("MedianMicros", "MEDIAN"),
     ("P95Micros", "P95"),
+];
+const NARROWING: &[Step] = &[
+    Step::Below("MedianMicros"),
+    Step::Below("Certificate"),
+    Step::Below("Target"),
+    Step::Below("P95Micros"),
 ];
 
 /// Prints the list of routes.
@@ -49,7 +56,7 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
         ));
     }
     let rows: Vec<Row> = listed.routes.iter().map(|it| row(it, now())).collect();
-    list::show(&flags.format, COLUMNS, &rows)
+    list::show_fitted(&flags.format, COLUMNS, NARROWING, &rows)
 }
 
 fn row(status: &RouteStatus, now: Duration) -> Row {

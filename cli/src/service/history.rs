@@ -9,6 +9,7 @@ use swarm_proto::v1::{self, GetServiceRequest, ServiceHistory};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output::difference::{FieldChange, differences};
+use crate::output::fit::Step;
 use crate::output::human;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::tasks::{capitalize, shown_image};
@@ -31,6 +32,7 @@ const COLUMNS: Columns = &[
     ("Image", "IMAGE"),
     ("Changes", "CHANGES"),
 ];
+const NARROWING: &[Step] = &[Step::Below("Changes"), Step::Below("Image")];
 
 /// Prints the versions, newest first.
 pub async fn run(flags: History, daemon: &Daemon) -> Result {
@@ -39,7 +41,12 @@ pub async fn run(flags: History, daemon: &Daemon) -> Result {
     };
     let history = daemon.control().get_service_history(request).await?;
     let networks = daemon.networks(Default::default()).await?;
-    list::show(&flags.format, COLUMNS, &rows(history.get_ref(), &networks))
+    list::show_fitted(
+        &flags.format,
+        COLUMNS,
+        NARROWING,
+        &rows(history.get_ref(), &networks),
+    )
 }
 
 /// Returns the spec of each version. In place of its registry credentials, which the managers never

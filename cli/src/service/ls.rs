@@ -16,6 +16,7 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::filter::ParsedFilters;
 use crate::insight::findings;
+use crate::output::fit::{self, Step};
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{self, shown_id};
 use crate::tasks::shown_image;
@@ -41,6 +42,13 @@ const COLUMNS: Columns = &[
     ("Image", "IMAGE"),
     ("Ports", "PORTS"),
     ("Problems", "PROBLEMS"),
+];
+const NARROWING: &[Step] = &[
+    Step::Shorten("Image", 24),
+    Step::Below("Ports"),
+    Step::Below("Problems"),
+    Step::Hide("Mode"),
+    Step::Hide("ID"),
 ];
 
 /// How long to wait for the findings on a LAN. The list is printed without them after that.
@@ -83,7 +91,12 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
         .iter()
         .any(|one| problems.contains_key(one.id.as_str()));
     let columns = &COLUMNS[..COLUMNS.len() - usize::from(!has_problems)];
-    list::show(&flags.format, columns, &rows)
+    list::show_fitted(
+        &flags.format,
+        columns,
+        fit::unless(flags.no_trunc, NARROWING),
+        &rows,
+    )
 }
 
 /// Lists the services. Also returns why the list may be stale, or an empty string.

@@ -9,6 +9,7 @@ use swarm_proto::v1::{JobRun, JobSchedule, ListTasksRequest, RunState, Task};
 use super::host;
 use crate::daemon::Daemon;
 use crate::failure::Result;
+use crate::output::fit::Step;
 use crate::output::human::{ago, now, rfc3339, show_duration, since_epoch};
 use crate::output::list::{self, Columns, Format, Row};
 
@@ -30,6 +31,7 @@ const COLUMNS: Columns = &[
     ("Cause", "CAUSE"),
     ("Error", "ERROR"),
 ];
+const NARROWING: &[Step] = &[Step::Below("Error")];
 
 /// Prints the next scheduled run, then the current and past runs.
 pub async fn run(flags: Runs, daemon: &Daemon) -> Result {
@@ -52,7 +54,7 @@ pub async fn run(flags: Runs, daemon: &Daemon) -> Result {
     let runs = service.runs.iter().rev();
     let runs = runs.map(|run| row(run, schedule.as_deref().unwrap_or_default(), &tasks));
     let rows: Vec<Row> = next.into_iter().chain(runs).collect();
-    list::show(&flags.format, COLUMNS, &rows)
+    list::show_fitted(&flags.format, COLUMNS, NARROWING, &rows)
 }
 
 /// Returns the name of a run state.

@@ -11,6 +11,11 @@ use super::destination::Destination;
 const ATTENDED_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for other logins: the default `LoginGraceTime` of `sshd`.
 const UNATTENDED_TIMEOUT: Duration = Duration::from_secs(120);
+/// The same two timeouts if another machine can be used instead.
+const BRIEF_ATTENDED_TIMEOUT: Duration = Duration::from_secs(30);
+const BRIEF_UNATTENDED_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long such a machine has to accept the connection.
+const BRIEF_CONNECT_SECONDS: u64 = 3;
 const KEEPALIVE_SECONDS: u64 = 30;
 
 /// The output of `ssh -G`.
@@ -50,21 +55,45 @@ impl Config {
 
     /// Returns how long a login may take. A longer `ConnectTimeout` extends it.
     pub fn login_timeout(&self, is_attended: bool) -> Duration {
-        let own = self
-            .get("connecttimeout")
-            .and_then(|it| it.parse::<u32>().ok());
-        Duration::from_secs(own.map_or(0, u64::from)).max(if is_attended {
+        self.connect_timeout().max(if is_attended {
             ATTENDED_TIMEOUT
         } else {
             UNATTENDED_TIMEOUT
         })
     }
 
+    /// Like [`Self::login_timeout`], if another machine can be used instead.
+    pub fn brief_login_timeout(&self, is_attended: bool) -> Duration {
+        self.connect_timeout().max(if is_attended {
+            BRIEF_ATTENDED_TIMEOUT
+        } else {
+            BRIEF_UNATTENDED_TIMEOUT
+        })
+    }
+
+    /// Returns the option that soon gives up on such a machine if it is unreachable.
+    pub fn brief_connect_timeout(&self) -> Option<String> {
+        self.needs_connect_timeout()
+            .then(|| format!("ConnectTimeout={BRIEF_CONNECT_SECONDS}"))
+    }
+
+    /// Returns the user's `ConnectTimeout`; zero if there is none.
+    fn connect_timeout(&self) -> Duration {
+        let seconds = self
+            .get("connecttimeout")
+            .and_then(|it| it.parse::<u32>().ok());
+        Duration::from_secs(seconds.map_or(0, u64::from))
+    }
+
+    fn needs_connect_timeout(&self) -> bool {
+        // The timeout would include the login to a proxy.
+        !self.is_set("connecttimeout") && !self.has_proxy()
+    }
+
     /// Returns the timeouts that the user has not set, and that leave a login the time `login`.
     pub fn timeouts(&self, login: Duration) -> Vec<String> {
         let mut options = Vec::new();
-        // The timeout would include the login to a proxy.
-        if !self.is_set("connecttimeout") && !self.has_proxy() {
+        if self.needs_connect_timeout() {
             options.push("ConnectTimeout=30".to_owned());
         }
         // The product of the two also limits the wait for a server that asks for approval in a

@@ -16,6 +16,24 @@ impl Destination {
     /// The prefix of an address in `-H`.
     pub const SCHEME: &str = "ssh://";
 
+    /// Returns the host name or address, without the user and the port.
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
+    /// Returns the same user and port on another host.
+    pub fn on_host(&self, host: &str) -> Self {
+        Self {
+            host: host.to_owned(),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the address as `-H` takes it.
+    pub fn url(&self) -> String {
+        format!("{}{self}", Self::SCHEME)
+    }
+
     /// Returns the arguments of `ssh` that select the machine.
     pub(super) fn arguments(&self) -> Vec<String> {
         let user = self

@@ -23,6 +23,15 @@ use crate::output::activity;
 /// still count one that has just ended.
 const SESSIONS_MAX: usize = 8;
 
+/// How long to wait for a machine that does not respond.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Patience {
+    /// As long as a login may take.
+    Full,
+    /// A few seconds, because another machine can be used instead.
+    Brief,
+}
+
 /// A connection to a machine.
 pub struct Login {
     /// The connections to swarmd; `None` if the machine had no `swarm` that can multiplex.
@@ -35,11 +44,23 @@ pub struct Login {
 
 impl Login {
     /// Logs in. `is_extra` bypasses the user's master connection.
-    pub async fn start(to: &Destination, is_extra: bool) -> Result<Self, String> {
+    pub async fn start(
+        to: &Destination,
+        is_extra: bool,
+        patience: Patience,
+    ) -> Result<Self, String> {
         let config = Config::read(to).await;
-        let timeout = config.login_timeout(io::stderr().is_terminal());
-        let (mut options, mut dir) = (config.timeouts(timeout), None);
+        let is_attended = io::stderr().is_terminal();
+        let timeout = match patience {
+            Patience::Full => config.login_timeout(is_attended),
+            Patience::Brief => config.brief_login_timeout(is_attended),
+        };
+        let (mut options, mut dir) = (config.timeouts(config.login_timeout(is_attended)), None);
+        // Of two values for an option, `ssh` uses the first.
         let mut first = Vec::new();
+        if patience == Patience::Brief {
+            first.extend(config.brief_connect_timeout());
+        }
         if is_extra || !config.has_master(to).await {
             dir = socket_dir().ok();
             options.push(match &dir {

@@ -8,6 +8,7 @@ use super::{nothing_in, services_of};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
+use crate::output::fit::Step;
 use crate::output::human::{ago, now, show_duration};
 use crate::output::list::{self, Columns, Format, Row};
 
@@ -32,6 +33,12 @@ const COLUMNS: Columns = &[
     ("Images", "IMAGES"),
     ("Changed", "CHANGED"),
     ("Note", "NOTE"),
+];
+const NARROWING: &[Step] = &[
+    Step::Below("Note"),
+    Step::Below("Changed"),
+    Step::Below("Images"),
+    Step::Below("Author"),
 ];
 
 /// Fetches the stack's deployments.
@@ -59,7 +66,7 @@ pub async fn run(flags: History, daemon: &Daemon) -> Result {
         .rev()
         .map(|one| row(one, &deployments))
         .collect();
-    list::show(&flags.format, COLUMNS, &rows)
+    list::show_fitted(&flags.format, COLUMNS, NARROWING, &rows)
 }
 
 /// Joins the first few names, and counts the others.
@@ -71,12 +78,16 @@ fn abridged(names: &[String]) -> String {
     named.join(", ")
 }
 
+/// Shortens the digest of an image. It tells apart the builds that have the same tag.
+fn with_short_digest(image: &str) -> String {
+    match image.split_once("@sha256:") {
+        Some((name, digest)) => format!("{name}@{}", output::short(digest)),
+        None => image.to_owned(),
+    }
+}
+
 fn row(one: &StackDeployment, all: &[StackDeployment]) -> Row {
-    let tags = one
-        .images
-        .iter()
-        .filter_map(|image| image.split('@').next());
-    let tags: Vec<String> = tags.map(str::to_owned).collect();
+    let tags: Vec<String> = one.images.iter().map(|it| with_short_digest(it)).collect();
     let duration = one
         .duration
         .map(|it| show_duration(Duration::from_secs(it.seconds.unsigned_abs())));
@@ -108,6 +119,12 @@ fn row(one: &StackDeployment, all: &[StackDeployment]) -> Row {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn two_builds_with_one_tag_differ_in_the_table() {
+        let image = format!("web:latest@sha256:{}", "1a".repeat(32));
+        assert_eq!(with_short_digest(&image), "web:latest@1a1a1a1a1a1a");
+    }
 
     #[test]
     fn the_note_keeps_its_released_values_in_formatted_output() {

@@ -97,7 +97,7 @@ pub fn stale_start(words: &Wording<'_>, given_up: &ClusterVolume) -> Option<Stri
     let mut named = inventory.named(name).iter();
     let stale = named.find(|it| !it.missing && it.has_diverged_from(given_up))?;
     Some(format!(
-        "a task that starts without volume {name} gets {}, which has diverged from it, and not an empty volume; `swarm volume rm {name}` on {} removes that",
+        "a task that starts without volume {name} gets {}, which has diverged from it, and not an empty volume; `swarm volume rm {name} --node {}` removes that",
         words.copy(inventory.copy_of(stale)?),
         stale.hostname
     ))

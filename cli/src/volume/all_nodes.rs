@@ -19,6 +19,8 @@ use crate::daemon::Daemon;
 use crate::engine::Target;
 use crate::failure::{Failure, Result};
 use crate::filter::ParsedFilters;
+use crate::node_choice::{HINT_TIMEOUT, Nodes};
+use crate::output::fit::Step;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{self, human};
 
@@ -32,31 +34,17 @@ const COLUMNS: Columns = &[
     ("UsedBy", "USED BY"),
     ("LastUsed", "LAST USED"),
 ];
+const NARROWING: &[Step] = &[
+    Step::Below("LastUsed"),
+    Step::Below("UsedBy"),
+    Step::Below("State"),
+    Step::Below("Driver"),
+    Step::Below("Scope"),
+];
 
 const FILTERS: &[&str] = &[
     "dangling", "driver", "id", "label", "name", "node", "scope", "service", "state",
 ];
-
-/// Timeout for asking the managers about a local command's volumes. The result only adds a hint.
-const HINT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The flags that select the cluster's records instead of this node's volumes.
-#[derive(clap::Args, Clone, Debug)]
-pub struct Nodes {
-    /// Show the volumes of all nodes (on a manager)
-    #[arg(long, conflicts_with = "node")]
-    all_nodes: bool,
-    /// Show the volumes of this node, by name or ID (on a manager)
-    #[arg(long)]
-    node: Option<String>,
-}
-
-impl Nodes {
-    /// Whether either flag is given.
-    pub fn are_given(&self) -> bool {
-        self.all_nodes || self.node.is_some()
-    }
-}
 
 /// The authoritative, a superseded or a standby copy of a volume.
 struct VolumeCopy<'a> {
@@ -304,7 +292,7 @@ pub async fn ls(nodes: Nodes, filters: &[String], format: &Format, daemon: &Daem
         .iter()
         .map(|copy| row(copy, &inventory, &removed, now))
         .collect();
-    list::show(format, COLUMNS, &rows)
+    list::show_fitted(format, COLUMNS, NARROWING, &rows)
 }
 
 /// Prints the record of each volume that has one of these names or IDs.
@@ -381,7 +369,7 @@ pub async fn with_location(failure: Failure, name: &str, target: &Target) -> Fai
             status,
             cause,
             message: format!(
-                "{message} (the cluster has it on {}: see `swarm volume inspect --all-nodes {name}`)",
+                "{message} (the cluster has it on {}: select the node with --node, or see `swarm volume inspect --all-nodes {name}`)",
                 Vec::from_iter(hosts).join(", ")
             ),
         },

@@ -74,7 +74,8 @@ impl Locations {
         Ok(())
     }
 
-    async fn local(daemon: &Daemon) -> Result<Self> {
+    /// Fetches only what the connected node knows about itself. Needs no quorum.
+    pub async fn local(daemon: &Daemon) -> Result<Self> {
         Ok(Self {
             own: daemon.info().await?,
             ..Self::default()

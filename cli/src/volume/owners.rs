@@ -6,8 +6,9 @@ use serde_json::json;
 use swarm_docker_api::engine::volume::{VolumeAssignment, VolumeOwners};
 
 use super::all_nodes::with_location;
-use crate::engine::{ApiRequest, Engine, Target};
+use crate::engine::{ApiRequest, Target};
 use crate::failure::Result;
+use crate::node_choice::{self, OneNode};
 use crate::output::list::{each, table};
 use crate::output::{self, JsonFlag};
 
@@ -15,6 +16,8 @@ use crate::output::{self, JsonFlag};
 #[derive(clap::Args, Clone, Debug)]
 #[command(group = clap::ArgGroup::new("to").required(true))]
 pub struct Assign {
+    #[command(flatten)]
+    node: OneNode,
     /// Allow deployers whose --limit matches these labels, and deployers without a --limit; repeat
     /// for several teams
     #[arg(long, group = "to", value_name = "KEY=VALUE[,KEY=VALUE]")]
@@ -28,6 +31,15 @@ pub struct Assign {
     /// Volume names
     #[arg(required = true, value_name = "VOLUME")]
     volumes: Vec<String>,
+}
+
+/// List which deployers may mount each volume on this node
+#[derive(clap::Args, Clone, Debug)]
+pub struct Owners {
+    #[command(flatten)]
+    node: OneNode,
+    #[command(flatten)]
+    json: JsonFlag,
 }
 
 /// Replaces each volume's owners. An owner is a set of labels that selects which users with the
@@ -50,9 +62,10 @@ pub async fn assign(flags: Assign, target: &Target) -> Result {
         _ => flags.owner.iter().map(labels).collect::<Result<_>>()?,
     };
     let body = VolumeAssignment { owners };
+    let engine = flags.node.engine(target).await?;
     let assign = async |name: &str| {
         let call = ApiRequest::post(&["volumes", name, "owners"]);
-        match Engine::of(target).call_json(call, &body).await {
+        match engine.call_json(call, &body).await {
             Err(failure) => Err(with_location(failure, name, target).await),
             assigned => assigned,
         }
@@ -61,9 +74,16 @@ pub async fn assign(flags: Assign, target: &Target) -> Result {
 }
 
 /// Prints a row for each owner of each volume.
-pub async fn list(json: &JsonFlag, engine: &Engine) -> Result {
+pub async fn list(flags: &Owners, target: &Target) -> Result {
+    let engine = flags.node.engine(target).await?;
     let volumes: Vec<VolumeOwners> = engine.fetch(ApiRequest::get(&["volume-owners"])).await?;
-    if json.is_set() {
+    if !flags.node.is_given() {
+        let remedy = "`swarm volume owners --node NODE` shows another";
+        if let Some(notice) = node_choice::one_node_notice(remedy, target).await {
+            output::warn(&notice);
+        }
+    }
+    if flags.json.is_set() {
         return output::lines(volumes.iter().map(|volume| json!(volume).to_string()));
     }
     let mut rows = vec![

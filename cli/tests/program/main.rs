@@ -2,8 +2,10 @@
 
 mod cluster;
 mod compose_differential;
+mod deploy;
 mod invalid_input;
 mod node;
+mod other_nodes;
 mod placement;
 mod secret_inputs;
 mod service_parity;

@@ -93,6 +93,7 @@ mod sessions;
 mod situations;
 mod ssh;
 mod ssh_login;
+mod stack_logs;
 mod stacks;
 mod standalone_containers;
 mod standby_databases;

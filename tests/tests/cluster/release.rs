@@ -99,7 +99,7 @@ fn a_release_leads_to_the_tutorials_site_and_a_damaged_one_installs_nothing() ->
     lab.prints("! swarm node add a.example", "pass --release")?;
     refuses_damaged(&lab, "swarm node add a.example --release")?;
     assert_eq!(lab.cluster.script("h1", "find /usr/local -type f")?, "");
-    let (_ca, _docker, _) = follow_tutorial(&mut lab, &format!("--release {URL}/good"))?;
+    let (_ca, _docker) = follow_tutorial(&mut lab, &format!("--release {URL}/good"))?;
 
     lab.env += "; export SWARM_HOST=ssh://a.example";
     let versions = "swarm version -f '{{.Client.Version}} {{.Server.Version}}'; swarm node ls --format {{.EngineVersion}}";

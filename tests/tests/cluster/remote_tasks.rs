@@ -29,7 +29,7 @@ const ON_A_MANAGER: &[(&str, i32, &str)] = &[
     (
         "swarm exec far true 2>&1",
         0,
-        "Using far.1, one of several tasks of service far.",
+        "Using far.1, one of several tasks of service far: `swarm service ps far` lists all.",
     ),
     (
         "swarm exec $(swarm service ps -q -f name=far.2 far) sh -c 'echo $SLOT'",
@@ -106,7 +106,7 @@ const ON_A_MANAGER: &[(&str, i32, &str)] = &[
     (
         "swarm restart far 2>&1",
         1,
-        "Error response from daemon: No such container: far (`swarm restart` takes a container of this node, not a task or service: see `swarm ps` on the task's node)",
+        "Error response from daemon: No such container: far (`swarm restart` takes a container of this node, not a task or service: see `swarm ps --all-nodes`)",
     ),
     (
         "COMPLETE=fish swarm -- swarm why node '' | grep -v ^- | xargs",

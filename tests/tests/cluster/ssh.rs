@@ -1,5 +1,8 @@
 //! `node add` and `-H ssh://` against hosts that have only `sshd`. The host h4 is the user's laptop.
 
+use std::collections::BTreeMap;
+use std::time::Instant;
+
 use anyhow::{Context as _, Result, ensure};
 use swarm_tests::acme_ca::Ca;
 use swarm_tests::cluster::busybox;
@@ -10,12 +13,12 @@ use swarm_tests::visitor::Visitor;
 use crate::support::Commands as _;
 use crate::tutorial::{LAPTOP, TUTORIAL, commands};
 
+const DEPLOY: &str = "swarm deploy";
+const DEPLOY_BROKEN: &str = r#"swarm deploy; echo "exit status $?""#;
+
 /// Runs the laptop's commands of the tutorial, with `add_flags` for `node add`, and checks the site.
-/// Returns the CA, the laptop's Docker, and the command that deploys.
-pub(crate) fn follow_tutorial(
-    lab: &mut Machines,
-    add_flags: &str,
-) -> Result<(Ca, Engine, &'static str)> {
+/// Returns the CA and the laptop's Docker.
+pub(crate) fn follow_tutorial(lab: &mut Machines, add_flags: &str) -> Result<(Ca, Engine)> {
     let ca = Ca::start(&lab.cluster, "h2", 86_400)?;
     let docker = Engine::start(&lab.cluster, "h4")?;
     docker.docker(&["pull", &busybox()])?;
@@ -38,28 +41,52 @@ pub(crate) fn follow_tutorial(
         .filter(|(host, _)| *host == LAPTOP)
         .map(|it| it.1)
         .collect();
-    let deploy = *steps
-        .iter()
-        .find(|step| step.contains("stack deploy"))
-        .context("no deployment")?;
-    let mut output = String::new();
-    for step in &steps {
-        if *step == deploy {
-            lab.run(&format!(
-                "swarm -H ssh://root@a.example cluster update {}",
-                ca.flags()
-            ))?;
+    let mut outputs = BTreeMap::new();
+    let mut visitor = None;
+    for step in steps {
+        if step == DEPLOY {
+            lab.run(&format!("swarm cluster update {}", ca.flags()))?;
+        } else if step == DEPLOY_BROKEN {
+            visitor = Some(Visitor::start(&lab.cluster, "h4", "h3", &ca.root())?);
         }
-        output = lab.run(&step.replace("node add", &format!("node add {add_flags}")))?;
+        let output = lab.run(&step.replace("node add", &format!("node add {add_flags}")))?;
+        ensure!(
+            !step.starts_with("curl") || output.ends_with("Hello"),
+            "{output}"
+        );
+        outputs.insert(step, output);
     }
-    ensure!(output.ends_with("Hello"), "{output}");
-    Ok((ca, docker, deploy))
+    let seen = visitor.context("no broken release")?.stop()?;
+    ensure!(
+        seen == "1 1",
+        "numbers of certificates and releases: {seen}"
+    );
+    let (good, broken) = (&outputs[DEPLOY], &outputs[DEPLOY_BROKEN]);
+    ensure!(good.ends_with("https://shop.example"), "{good}");
+    for text in [
+        "cannot reach the database",
+        "rolled back",
+        "non-zero exit (3)",
+    ] {
+        ensure!(broken.contains(text), "{broken}");
+    }
+    ensure!(broken.ends_with("exit status 1"), "{broken}");
+    let history = &outputs["swarm stack history shop"];
+    ensure!(
+        history.lines().all(|it| it.chars().count() <= 100),
+        "{history}"
+    );
+    let logs = &outputs["swarm stack logs shop"];
+    ensure!(logs.contains("| cannot reach the database"), "{logs}");
+    lab.run("sed -i '$d' site/Dockerfile")?;
+    Ok((ca, docker))
 }
 
 #[test]
 fn the_tutorial_leads_from_fresh_machines_to_an_https_site() -> Result<()> {
     let mut lab = Machines::up()?;
-    let (ca, _docker, deploy) = follow_tutorial(&mut lab, "")?;
+    let (ca, _docker) = follow_tutorial(&mut lab, "")?;
+    let deploy = "swarm -H ssh://root@a.example stack deploy -c compose.yaml shop";
     lab.prints(
         "swarm -H ssh://b.example node ls | grep -cE 'Ready.*(Leader|Reachable)'",
         "3",
@@ -94,6 +121,20 @@ fn the_tutorial_leads_from_fresh_machines_to_an_https_site() -> Result<()> {
         "! swarm -H ssh://a.example image push absent",
         "`docker save` failed",
     )?;
+    the_context_outlives_its_first_manager(&lab)
+}
+
+fn the_context_outlives_its_first_manager(lab: &Machines) -> Result<()> {
+    lab.prints("swarm volume ls", "Showing only h1, one of 3 nodes")?;
+    // The machine does not refuse connections, so they time out.
+    lab.cluster.script("h1", "ip link set eth0 down")?;
+    let started = Instant::now();
+    let output = lab.prints("swarm stack ls", "shop")?;
+    ensure!(started.elapsed().as_secs() < 25, "{:?}", started.elapsed());
+    ensure!(
+        output.contains("Cannot connect to ssh://root@a.example"),
+        "{output}"
+    );
     Ok(())
 }
 
@@ -123,7 +164,9 @@ fn node_add_checks_first_and_changes_nothing_the_second_time() -> Result<()> {
     // A second address does not keep the first machine from choosing one.
     lab.cluster
         .script("h1", "ip addr add 192.0.2.9/24 dev eth0")?;
-    lab.prints(add, "b.example: joined the swarm as a worker")?;
+    let added = lab.prints(add, "b.example: joined the swarm as a worker")?;
+    ensure!(added.contains("Next, run `swarm deploy`"), "{added}");
+    lab.prints("swarm context show", "a.example")?;
     // A child of swarmd has the same command line until it executes its program.
     let state = "stat -c '%n %i %s %z' /usr/local/bin /usr/local/bin/*; pgrep --oldest --ns $$ --nslist net -f '^swarmd$'";
     let before = lab.cluster.script("h1", state)?;
@@ -133,7 +176,7 @@ fn node_add_checks_first_and_changes_nothing_the_second_time() -> Result<()> {
         assert_eq!(lab.cluster.script("h1", state)?, before);
     }
     lab.prints(
-        "! swarm node add b.example c.example",
+        "! swarm --context default node add b.example c.example",
         "list a running manager",
     )?;
 
@@ -143,6 +186,10 @@ fn node_add_checks_first_and_changes_nothing_the_second_time() -> Result<()> {
         "joined the swarm as a manager",
     )?;
     lab.prints("swarm context ls", "prod *")?;
+    assert_eq!(
+        lab.run("swarm context ls --format '{{.Name}} {{json .Hosts}}' | tail -n 2")?,
+        "a.example [\"ssh://root@a.example\",\"ssh://c.example\"]\nprod [\"ssh://root@a.example\"]"
+    );
     lab.prints(
         "! swarm --context default node ls",
         "unix:///run/swarm/swarm.sock",

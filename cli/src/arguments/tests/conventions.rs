@@ -9,7 +9,7 @@ use crate::arguments::{all_commands, examples, program};
 const NOT_READING: &str = "attach, backup create, cert create, cert revoke, cluster update, completion, \
     certificate renew, certificate revoke, \
     config create, config rm, config update, context create, context rm, context use, \
-    image push, image rm, node add, system dial-stdio, cp, create, dashboard, exec, import, init, join, \
+    image push, image rm, node add, system dial-stdio, cp, create, dashboard, deploy, exec, import, init, join, \
     kill, leave, load, login, logout, man, network connect, network create, network disconnect, \
     network prune, network rm, network update, node demote, node drain, node promote, node rm, \
     node set-address, node update, notify add, notify heartbeat, notify rm, notify test, \

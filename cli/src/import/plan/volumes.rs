@@ -273,7 +273,7 @@ impl<'a> Planner<'a> {
         if let Some(volume) = bound.filter(|_| slot != 0 && !may_keep) {
             let node = &volume.hostname;
             self.batch.refuse(format!(
-                "{service}.{slot} has used volume {name} on {node} here, and would return to it: to get Docker's data, run `swarm volume rm {name}` on {node}; to go on with that volume, use --keep-volume {name}"
+                "{service}.{slot} has used volume {name} on {node} here, and would return to it: to get Docker's data, run `swarm volume rm {name} --node {node}`; to go on with that volume, use --keep-volume {name}"
             ));
         }
     }

@@ -17,7 +17,7 @@ use crate::engine::Target;
 use crate::failure::{Failure, Result};
 use crate::output::{self, human};
 use crate::release::files;
-use crate::ssh::{self, Destination};
+use crate::ssh::{self, Destination, Patience};
 
 const INSTALL: &str = concat!(
     "set -- --stdin\n",
@@ -42,7 +42,7 @@ impl Machine {
     /// Connects to a machine and collects its facts. Changes nothing.
     pub async fn examine(name: Destination) -> Result<Self> {
         // The time at a prompt must not widen the tolerance for the machine's clock.
-        ssh::log_in(&name)
+        ssh::log_in(&name, Patience::Full)
             .await
             .map_err(|cause| format!("{name}: {cause}"))?;
         let started = human::now().as_secs();

@@ -135,7 +135,7 @@ impl Display {
         {
             let (names, source) = (moving.names(), self.hostname(&moving.source));
             let text = format!(
-                "The old copy of {names} stays on {source} until `swarm volume prune` or `swarm volume rm` removes it there."
+                "The old copy of {names} stays on {source} until `swarm volume prune --node {source}` or `swarm volume rm NAME --node {source}` removes it."
             );
             self.screen.line(&text)?;
         }

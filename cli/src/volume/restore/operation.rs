@@ -260,7 +260,7 @@ impl<'a> Restorer<'a> {
         let (own, name) = (&self.known.own, &wanted.name);
         for kept in &made.set_aside {
             output::line(&format!(
-                "The unused volume that had its name on {host} is kept as {kept} until `swarm volume rm` removes that there."
+                "The unused volume that had its name on {host} is kept as {kept} until `swarm volume rm {kept} --node {host}` removes that."
             ))?;
         }
         if wanted.source().id != made.id {
@@ -272,9 +272,9 @@ impl<'a> Restorer<'a> {
             output::line(&format!("Volume {name} restored on {host}."))?;
         }
         if made.replaced {
-            output::line(
-                "Its former data is kept as a superseded volume until `swarm volume rm` removes that.",
-            )?;
+            output::line(&format!(
+                "Its former data is kept as a superseded volume until `swarm volume rm NAME --node {host}` removes that."
+            ))?;
         } else if !own.control_available && !own.node_id.is_empty() {
             output::line(&format!(
                 "If a service waits for this volume, run on a manager: swarm volume adopt {name} {host}"

@@ -218,7 +218,7 @@ pub(super) async fn promote(
     let node = known.nodes.get(&restore.node_id);
     if node.is_none_or(|node| node.feature_level() < level::RESTORES) {
         return Err(format!(
-            "the swarmd on {host} is too old: run `swarm volume revive {name}` there, and then `swarm volume adopt {name} {host}`"
+            "the swarmd on {host} is too old: run `swarm volume revive {name} --node {host}`, and then `swarm volume adopt {name} {host}`"
         )
         .into());
     }

@@ -184,6 +184,7 @@ pub const CASES: &[(Kind, &str, &str)] = &[
     (File, "{ printf KEY=; cat in; } >env; echo 'services: {a: {image: a, env_file: env}}' >c.yaml; swarm stack config -c c.yaml >/dev/null", "env:"),
     (Line, r#"printf 'A B\nKEY="%s' "$S" >env; echo 'services: {a: {image: a}}' >c.yaml; swarm stack config --env-file env -c c.yaml"#, "env:"),
     (Line, r#"printf 'KEY="%s\nA B' "$S" >env; echo 'services: {a: 1}' >c.yaml; swarm stack deploy --env-file env -c c.yaml shop"#, "env:"),
+    (Line, r#"printf 'KEY="%s\nA B' "$S" >env; echo 'services: {a: 1}' >c.yaml; swarm deploy --env-file env -c c.yaml"#, "env:"),
 
     // The Docker API, and a long error from the gRPC API
     (Line, r#"api secrets/create "{\"Name\":\"a\",\"Data\":\"$S\"}""#, "invalid base64"),

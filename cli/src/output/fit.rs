@@ -1,0 +1,180 @@
+//! Narrows a default table until it fits [`WIDTH`] columns. No I/O.
+
+use swarm_text::escape;
+
+use super::Text;
+use super::list::{GAP, aligned};
+
+/// The width that the default tables of everyday commands keep to, in characters.
+pub const WIDTH: usize = 100;
+/// The space between the columns of a table that would be too wide with [`GAP`].
+const NARROW_GAP: usize = 2;
+/// The start of a line that continues a row.
+const INDENT: &str = "    ";
+
+/// A way to narrow a table, with the field of the column that it concerns.
+#[derive(Clone, Copy, Debug)]
+pub enum Step {
+    /// Leaves the column out.
+    Hide(&'static str),
+    /// Uses this header instead.
+    Rename(&'static str, &'static str),
+    /// Cuts the start off long cells as far as needed, but to no fewer characters than these.
+    Shorten(&'static str, usize),
+    /// Prints each cell that is not empty below its row, after the column's header.
+    Below(&'static str),
+}
+
+/// Returns `steps`, or none if the user has asked for the whole table.
+pub fn unless(no_trunc: bool, steps: &[Step]) -> &[Step] {
+    if no_trunc { &[] } else { steps }
+}
+
+/// A column of a table.
+pub struct Column {
+    pub field: &'static str,
+    /// The header, followed by the cell of each row.
+    pub cells: Vec<String>,
+}
+
+impl Column {
+    fn width(&self) -> usize {
+        self.cells.iter().map(|it| length(it)).max().unwrap_or(0)
+    }
+}
+
+fn length(text: &str) -> usize {
+    text.chars().count()
+}
+
+fn width(columns: &[Column], gap: usize) -> usize {
+    let padded: usize = columns.iter().map(|column| column.width() + gap).sum();
+    padded.saturating_sub(gap)
+}
+
+/// Formats a table, after as many of `steps` as it needs to fit.
+pub fn table(mut columns: Vec<Column>, steps: &[Step]) -> Text {
+    // Escape before measuring: an escape sequence is wider than the character it replaces.
+    for cell in columns.iter_mut().flat_map(|column| &mut column.cells) {
+        *cell = escape(cell).into_owned();
+    }
+    let mut below = Vec::new();
+    for step in steps {
+        let excess = width(&columns, NARROW_GAP).saturating_sub(WIDTH);
+        if excess > 0 {
+            apply(*step, excess, &mut columns, &mut below);
+        }
+    }
+    let gap = if steps.is_empty() || width(&columns, GAP) <= WIDTH {
+        GAP
+    } else {
+        NARROW_GAP
+    };
+    let count = columns.first().map_or(0, |column| column.cells.len());
+    let row = |at: usize| Vec::from_iter(columns.iter().map(|column| column.cells[at].clone()));
+    let rows = Vec::from_iter((0..count).map(row));
+    let mut text = Text::new();
+    for (at, line) in aligned(&rows, gap).iter().enumerate() {
+        text.line(line);
+        // The first column to move is the least important, so it comes last.
+        for column in below.iter().rev() {
+            if at > 0 && !column.cells[at].is_empty() {
+                for line in wrapped(&column.cells[0], &column.cells[at]) {
+                    text.line(&line);
+                }
+            }
+        }
+    }
+    text
+}
+
+fn apply(step: Step, excess: usize, columns: &mut Vec<Column>, below: &mut Vec<Column>) {
+    let (Step::Hide(field) | Step::Rename(field, _) | Step::Shorten(field, _) | Step::Below(field)) =
+        step;
+    let Some(at) = columns.iter().position(|column| column.field == field) else {
+        return;
+    };
+    match step {
+        Step::Hide(_) => drop(columns.remove(at)),
+        Step::Below(_) => below.push(columns.remove(at)),
+        Step::Rename(_, header) => header.clone_into(&mut columns[at].cells[0]),
+        Step::Shorten(_, minimum) => {
+            let limit = columns[at].width().saturating_sub(excess).max(minimum);
+            for cell in columns[at].cells.iter_mut().filter(|it| length(it) > limit) {
+                let end = cell.chars().skip(length(cell) + 1 - limit);
+                *cell = std::iter::once('…').chain(end).collect();
+            }
+        }
+    }
+}
+
+/// Breaks a cell into indented lines between its words. A word that fits no line stays whole.
+fn wrapped(header: &str, cell: &str) -> Vec<String> {
+    let (mut lines, mut line) = (Vec::new(), format!("{INDENT}{header}:"));
+    for word in cell.split_whitespace() {
+        if length(&line) + 1 + length(word) > WIDTH {
+            lines.push(std::mem::replace(&mut line, format!("{INDENT} ")));
+        }
+        line.push(' ');
+        line.push_str(word);
+    }
+    lines.push(line);
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STEPS: &[Step] = &[
+        Step::Shorten("IMAGE", 10),
+        Step::Below("NOTE"),
+        Step::Hide("ID"),
+    ];
+
+    fn shown(image: &str, note: &str, steps: &[Step]) -> String {
+        let column = |(field, cell): (&'static str, &str)| Column {
+            field,
+            cells: vec![field.to_owned(), cell.to_owned()],
+        };
+        let columns = [("ID", "a"), ("IMAGE", image), ("NOTE", note)];
+        table(columns.map(column).into(), steps).to_string()
+    }
+
+    #[test]
+    fn a_table_that_fits_or_has_no_steps_is_unchanged() {
+        assert_eq!(
+            shown("b", "c", STEPS),
+            "ID   IMAGE   NOTE
+a    b       c
+"
+        );
+        assert!(shown("b", &"c".repeat(200), &[]).lines().count() == 2);
+    }
+
+    #[test]
+    fn the_steps_end_as_soon_as_the_table_fits() {
+        let text = shown(&format!("{}:tag", "b".repeat(200)), "note", STEPS);
+        let row = text.lines().nth(1).unwrap();
+        assert!(
+            row.starts_with("a   …b") && row.ends_with(":tag  note"),
+            "{row}"
+        );
+        assert_eq!(length(row), WIDTH);
+    }
+
+    #[test]
+    fn a_cell_below_its_row_keeps_all_words() {
+        let text = shown("b", &"word ".repeat(50), STEPS);
+        assert!(
+            text.starts_with(
+                "ID   IMAGE
+a    b
+    NOTE: word "
+            ),
+            "{text}"
+        );
+        assert_eq!(text.matches("word").count(), 50);
+        assert!(text.lines().all(|line| length(line) <= WIDTH), "{text}");
+    }
+}

@@ -1,0 +1,110 @@
+//! Reads the Compose files that the flags select, and `swarm stack config`.
+
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use swarm_compose as compose;
+
+use crate::failure::{Failure, Result};
+use crate::output;
+
+/// The flags that select the Compose files, variables and profiles.
+#[derive(clap::Args, Debug)]
+pub struct Files {
+    /// Path to a Compose file, or "-" to read from stdin
+    #[arg(short, long = "compose-file", required = true)]
+    compose_file: Vec<PathBuf>,
+    /// File of variables for interpolation (default: .env next to the first Compose file)
+    #[arg(long)]
+    env_file: Vec<PathBuf>,
+    /// Enable the services of a profile
+    #[arg(long)]
+    profile: Vec<String>,
+}
+
+/// Output the final Compose file, after merging and interpolation
+#[derive(clap::Args, Debug)]
+pub struct Config {
+    #[command(flatten)]
+    files: Files,
+    /// Format output
+    #[arg(long, value_parser = ["yaml", "json"], default_value = "yaml")]
+    format: String,
+}
+
+impl Files {
+    /// Finds the files as `docker compose` does, unless the flags name some.
+    pub fn discover(&mut self) -> Result {
+        if !self.compose_file.is_empty() {
+            return Ok(());
+        }
+        let found = self.load(|input| compose::discover(input, &Path::is_file))?;
+        found.warnings.iter().for_each(|text| output::warn(text));
+        self.compose_file = found.files;
+        self.env_file = found.env_files;
+        Ok(())
+    }
+
+    /// Lists the Compose files for a message.
+    pub fn names(&self) -> String {
+        let here = std::env::current_dir().unwrap_or_default();
+        let name = |path: &PathBuf| {
+            path.strip_prefix(&here)
+                .unwrap_or(path)
+                .display()
+                .to_string()
+        };
+        Vec::from_iter(self.compose_file.iter().map(name)).join(", ")
+    }
+
+    /// Calls `load` with the files, the shell's variables and the profiles.
+    pub fn load<T>(
+        &self,
+        load: impl FnOnce(&compose::Input<'_>) -> std::result::Result<T, Vec<compose::Problem>>,
+    ) -> Result<T> {
+        let current_dir = std::env::current_dir()
+            .map_err(|error| format!("cannot determine the current directory: {error}"))?;
+        // As in Docker, one flag can list several files, separated by commas.
+        let split = |path: &PathBuf| match path.to_str().filter(|_| !path.exists()) {
+            Some(list) => list.split(',').map(PathBuf::from).collect(),
+            None => vec![path.clone()],
+        };
+        let files: Vec<PathBuf> = self.compose_file.iter().flat_map(split).collect();
+        let loaded = load(&compose::Input {
+            files: &files,
+            current_dir: &current_dir,
+            env: &|name| std::env::var(name).ok(),
+            env_files: &self.env_file,
+            profiles: &self.profile,
+            read: &read,
+        });
+        loaded.map_err(|problems| to_failure(&problems))
+    }
+}
+
+/// Returns an error with one line for each problem.
+pub fn to_failure(problems: &[compose::Problem]) -> Failure {
+    Failure::Lines(problems.iter().map(ToString::to_string).collect())
+}
+
+/// Prints the merged Compose file.
+pub fn config(flags: &Config) -> Result {
+    let merged = flags.files.load(compose::merged)?;
+    merged.warnings.iter().for_each(|text| output::warn(text));
+    match flags.format.as_str() {
+        "json" => output::json(&merged.json),
+        _ => output::print(&output::Text::document(&merged.yaml)),
+    }
+}
+
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let file: Box<dyn Read> = match path.to_str() {
+        Some("-") => Box::new(io::stdin()),
+        _ => Box::new(std::fs::File::open(path)?),
+    };
+    // Bound the read: a pipe or a device may be endless.
+    let mut text = Vec::new();
+    file.take(compose::FILE_MAX as u64 + 1)
+        .read_to_end(&mut text)?;
+    Ok(text)
+}

@@ -1,0 +1,145 @@
+//! `swarm deploy`: what it finds by itself, its defaults, and the tables that show its stack.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+
+use crate::cluster::Cluster;
+
+const FILE: &str = "services:
+  storefront:
+    image: registry.example.com/a-long-team-name/storefront:2026-01-02.${BUILD}
+    env_file: app.env
+    ports: ['8080:80', '5433:5432']
+    volumes: ['./site.conf:/etc/site.conf:ro']
+    deploy: {update_config: {monitor: 1ms}}
+";
+
+/// Writes a project into the directory "My.Shop" of h1.
+fn write_project(cluster: &Cluster) -> Result<()> {
+    let dir = cluster.dir("h1").join("My.Shop");
+    fs::create_dir_all(dir.join("src"))?;
+    for (name, text) in [
+        ("compose.yaml", FILE),
+        (
+            "compose.override.yaml",
+            "services: {storefront: {hostname: overridden}}",
+        ),
+        (".env", "BUILD=7"),
+        (
+            "app.env",
+            "GREETING=\"Hello there\" # shown on the first page",
+        ),
+        ("site.conf", ""),
+    ] {
+        fs::write(dir.join(name), text)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn deploy_finds_the_project_waits_and_ends_with_its_urls() -> Result<()> {
+    let cluster = Cluster::up(1)?;
+    write_project(&cluster)?;
+    let deploy = |flags: &str| {
+        let script = format!("cd My.Shop/src; swarm deploy --resolve-image never {flags}");
+        cluster.script("h1", &script)
+    };
+    let plan: serde_json::Value = serde_json::from_str(&deploy("--dry-run --format json")?)?;
+    ensure!(plan.to_string().contains("myshop_storefront"), "{plan}");
+
+    let output = deploy("2>&1")?;
+    ensure!(
+        output.contains("deployment 1 of myshop succeeded"),
+        "{output}"
+    );
+    ensure!(
+        output.contains("myshop_storefront: http://127.0.0.1:8080\n"),
+        "{output}"
+    );
+    ensure!(
+        !output.contains("docker stack") && !output.contains("configs"),
+        "{output}"
+    );
+    let spec = cluster.cli("h1", "service inspect myshop_storefront")?;
+    for text in ["overridden", "2026-01-02.7", "GREETING=Hello there\""] {
+        ensure!(spec.contains(text), "{text}: {spec}");
+    }
+    for line in [
+        "service ls",
+        "stack services myshop",
+        "stack ps myshop",
+        "stack history myshop",
+        "node ls",
+    ] {
+        let table = cluster.cli("h1", line)?;
+        ensure!(table.lines().all(|it| it.chars().count() <= 100), "{table}");
+    }
+    cluster.cli("h1", "stack rm myshop")?;
+    let named = deploy("--dry-run other")?;
+    ensure!(named.contains("create service other_storefront"), "{named}");
+    Ok(())
+}
+
+#[test]
+fn only_deploy_rolls_back_by_default() -> Result<()> {
+    let cluster = Cluster::up(1)?;
+    let deploy = |command: &str, role: &str| {
+        let deploy = format!(
+            "{{placement: {{constraints: [node.role=={role}]}}, update_config: {{monitor: 1ms}}}}"
+        );
+        let file = format!("{{name: shop, services: {{web: {{image: nginx, deploy: {deploy}}}}}}}");
+        let script = format!("echo '{file}' | swarm {command} -c - --resolve-image never");
+        let (code, errors) = cluster.attempt("h1", &script)?;
+        let has_it = cluster
+            .cli("h1", "service inspect -f '{{json .Spec}}' shop_web")?
+            .contains(role);
+        anyhow::Ok((code, has_it, errors))
+    };
+    assert_eq!(deploy("deploy", "manager")?.0, Some(0));
+    for (command, code, stays) in [
+        ("deploy --timeout 1s", 1, false),
+        ("deploy --timeout 1s --rollback-on-failure=false", 1, true),
+        ("deploy --detach", 0, true),
+        ("stack deploy shop", 0, true),
+    ] {
+        let (found, has_it, errors) = deploy(command, "worker")?;
+        assert_eq!((found, has_it), (Some(code), stays), "{command}: {errors}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_relative_bind_mount_gets_a_warning_if_it_may_leave_the_machine() -> Result<()> {
+    let cluster = Cluster::up(2)?;
+    write_project(&cluster)?;
+    let dry_run = "cd My.Shop; swarm deploy --dry-run --resolve-image never";
+    let (_, errors) = cluster.attempt("h1", dry_run)?;
+    ensure!(
+        errors.contains("compose.yaml:6: ") && errors.contains("`configs`"),
+        "{errors}"
+    );
+    let pinned =
+        "services: {storefront: {deploy: {placement: {constraints: [node.hostname == h1]}}}}";
+    fs::write(
+        cluster.dir("h1").join("My.Shop/compose.override.yaml"),
+        pinned,
+    )?;
+    let (code, errors) = cluster.attempt("h1", dry_run)?;
+    ensure!(code == Some(0) && !errors.contains("`configs`"), "{errors}");
+
+    for (line, expected) in [
+        ("up -d", "`swarm deploy`"),
+        ("compose up", "`swarm deploy`"),
+        ("rollback shop", "`swarm stack rollback"),
+        ("stack deploy shop", "--compose-file"),
+        ("stack logs absent", "nothing found in stack"),
+    ] {
+        let (code, errors) = cluster.attempt("h1", &format!("swarm {line}"))?;
+        ensure!(
+            code == Some(1) && errors.contains(expected),
+            "{line}: {errors}"
+        );
+    }
+    Ok(())
+}
