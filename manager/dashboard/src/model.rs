@@ -5,19 +5,21 @@
 
 pub mod changes;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use prost_types::Timestamp;
 use serde_json::{Value, json};
 use swarm_insight::report::standbys;
 use swarm_insight::why::{Replica, ServiceHealth, View, service_health};
+use swarm_manager::certificates::secret_named;
 use swarm_manager::orchestrator::view::{is_lost, is_wanted};
 use swarm_proto::cron::CronSchedule;
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     Annotations, ClusterVolume, DataCopy, FileReference, FileSpec, Finding, JobRun, Meta, Network,
-    Node, PublishMode, Report, RunState, Service, ServiceSpec, ServiceUsage, Severity, Task,
+    Node, PublishMode, Report, Route, RunState, Service, ServiceSpec, ServiceUsage, Severity, Task,
     TaskState, UpdateState,
 };
 use swarm_proto::{NodeId, task_state};
@@ -198,13 +200,35 @@ fn service(
         "ingress": ingress,
         "routed": spec.is_some_and(|spec| !spec.routes().is_empty()),
         "networks": networks.map(|network| network.target.as_str()).collect::<Value>(),
-        "secrets": ids(container.map_or(&[], |container| &container.secrets)),
+        "urls": urls(spec),
+        "secrets": secrets(view.state, spec),
         "configs": ids(container.map_or(&[], |container| &container.configs)),
         "schedule": schedule.map(|schedule| format!("{} {}", schedule.cron, schedule.time_zone).trim_end().to_owned()),
         "nextRun": next_run.map(|at| at.as_secs()),
         "runs": service.runs.iter().map(run).collect::<Value>(),
         "used": total(nodes.filter_map(|node| node.usage.get(&service.id))),
     })
+}
+
+/// Returns the addresses of a service's routes.
+fn urls(spec: Option<&ServiceSpec>) -> Vec<String> {
+    let routes = spec.into_iter().flat_map(ServiceSpec::routes);
+    routes
+        .map(|route| format!("https://{}", route.address()))
+        .collect()
+}
+
+/// Returns the IDs of the secrets that a service's containers and routes use.
+fn secrets<'a>(state: &'a State, spec: Option<&'a ServiceSpec>) -> BTreeSet<&'a str> {
+    let container = spec.and_then(ServiceSpec::container);
+    let mounted = container.into_iter().flat_map(|it| &it.secrets);
+    let routes = spec.into_iter().flat_map(ServiceSpec::routes);
+    let names = routes.flat_map(Route::secrets);
+    let of_routes = names.filter_map(|name| Some(secret_named(state, name)?.id.as_str()));
+    mounted
+        .map(|file| file.id.as_str())
+        .chain(of_routes)
+        .collect()
 }
 
 fn run(run: &JobRun) -> Value {
@@ -356,6 +380,25 @@ mod tests {
     use swarm_store::testing::{self, create, transaction};
 
     use super::*;
+
+    #[test]
+    fn a_route_gives_its_service_a_url_and_a_secret() {
+        let mut spec = ServiceSpec::default();
+        spec.routes.get_or_insert_default().routes.push(Route {
+            tls_secret: "certificate".to_owned(),
+            ..Route::at("shop.example/api")
+        });
+        assert_eq!(urls(Some(&spec)), ["https://shop.example/api"]);
+        let mut secret = swarm_proto::v1::Secret {
+            id: "id".to_owned(),
+            ..Default::default()
+        };
+        let annotations = &mut secret.spec.get_or_insert_default().annotations;
+        annotations.get_or_insert_default().name = "certificate".to_owned();
+        let made = [create(testing::cluster("c")), create(secret)];
+        let state = State::default().apply(1, &transaction(made)).unwrap().state;
+        assert_eq!(secrets(&state, Some(&spec)), BTreeSet::from(["id"]));
+    }
 
     #[test]
     fn a_copy_without_a_volume_is_in_the_model() {

@@ -31,7 +31,7 @@ export function StacksPage() {
     { title: "Services", wide: true, cell: (stack) => joined(members(stack, "services").map(({ id }) => link("services", id))) },
     { title: "CPU", cell: (stack) => cpu(sum(stack, (service) => service.used[0])) },
     { title: "Memory", cell: (stack) => bytes(sum(stack, (service) => service.used[1])) },
-  ], unlessFiltered("No stacks. Deploy one with `swarm stack deploy -c compose.yaml NAME`."))}</div><//>`;
+  ], unlessFiltered("No stacks. Deploy one with `swarm deploy`."))}</div><//>`;
 }
 
 /** @param {{stack: Named}} props */
@@ -50,6 +50,12 @@ function Deployments({ stack }) {
   ], "No recorded deployments.")}</div>`;
 }
 
+/** Links to the address of a route. A wildcard is no address. @param {string} address */
+const urlLink = (address) => (address.includes("*") ? address : html`<a href=${address} target="_blank" rel="noopener noreferrer">${address}</a>`);
+
+/** @param {string[]} urls */
+const urlList = (urls) => html`<div class="body">${joined(urls.map(urlLink))}</div>`;
+
 /** @param {Named} stack */
 function overview(stack) {
   /** @type {<T>(title: string, rows: T[], list: (rows: T[], none: string) => unknown) => unknown} */
@@ -57,6 +63,7 @@ function overview(stack) {
   const services = members(stack, "services");
   return [
     findingList(findingsOf(...memberIds(stack))),
+    card("URLs", services.flatMap((service) => service.urls), urlList),
     card("Services", services.filter((service) => !isJob(service)), serviceTable),
     card("Jobs", services.filter(isJob), jobTable),
     card("Networks", members(stack, "networks"), networkTable),
