@@ -32,7 +32,7 @@ pub(super) async fn admit(
         let checked = volume.check_grant(grant, &task.service_id, standalone);
         checked.map_err(|why| {
             ContainerError::failed(format!(
-                "permission denied: volume {name} {why}: use another name, or have an admin run {} on this node",
+                "permission denied: volume {name} {why}: use another name, or have an admin run {} on this node, or elsewhere with --node",
                 assign_command(name, &grant.limits)
             ))
         })?;

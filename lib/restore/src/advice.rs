@@ -113,6 +113,6 @@ fn by_hand(copy: &DataCopy) -> String {
         return String::new();
     }
     format!(
-        "; for this volume alone, restore a later backup with `swarm volume restore`, or run `swarm volume revive {name}` on {host} and then `swarm volume adopt {name} {host}`"
+        "; for this volume alone, restore a later backup with `swarm volume restore`, or run `swarm volume revive {name} --node {host}` and then `swarm volume adopt {name} {host}`"
     )
 }

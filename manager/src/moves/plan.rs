@@ -324,7 +324,7 @@ pub(super) fn check_name_is_free(state: &State, name: &str, target: &Node) -> Re
             "node {host} has the record of a missing volume named {name}: run `swarm volume forget {name} --node {host}` first"
         )),
         Some(_) => Err(format!(
-            "node {host} already has a volume named {name}, which a move never overwrites: remove it there, or choose another node"
+            "node {host} already has a volume named {name}, which a move never overwrites: remove it with `swarm volume rm {name} --node {host}`, or choose another node"
         )),
     }
 }

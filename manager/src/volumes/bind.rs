@@ -172,7 +172,7 @@ impl Bind {
                 Err(Status::failed_precondition(format!(
                     "the copy of volume {name} on {here} is outdated, because the volume has moved \
                      to {holder}: run the task there, or remove the copy with `swarm volume rm \
-                     {name}` on {here}"
+                     {name} --node {here}`"
                 )))
             }
         }

@@ -126,7 +126,7 @@ pub(crate) fn check_options(
         None => Ok(()),
         Some(conflict) => Err(format!(
             "service {}: {conflict}: use the same settings or another volume name, or first remove \
-             the volume there with `swarm volume rm`",
+             the volume there with `swarm volume rm NAME --node NODE`",
             new.name()
         )),
     }

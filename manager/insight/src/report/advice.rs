@@ -45,7 +45,7 @@ pub(super) fn for_replicas(code: Code, service: &str, diagnosis: &Diagnosis) -> 
             )
         }
         Code::ImagePullFailed => {
-            "check that the node can reach the registry: run `swarm pull IMAGE` on that node".to_owned()
+            "check that the node can reach the registry: run `swarm pull IMAGE --node NODE`".to_owned()
         }
         Code::OutOfMemory => format!(
             "raise the memory limit: `swarm service update --limit-memory … {service}`"

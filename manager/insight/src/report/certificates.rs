@@ -53,7 +53,10 @@ fn of_nodes(view: &View<'_>, cluster: &Cluster, facts: &Facts, found: &mut Findi
                 "the node's certificate {}, and should have been renewed",
                 expiry(left)
             );
-            let advice = "see swarmd's log on that node for the renewal error";
+            let advice = format!(
+                "look for the renewal error in `ssh {} journalctl -u swarmd`",
+                node.hostname()
+            );
             found.add(
                 Code::NodeCertificateExpiring,
                 objects::node(node),

@@ -22,10 +22,13 @@ pub(super) fn check(node: &Node, disk: &DiskUse, found: &mut Findings) {
     } else {
         format!("the disk that contains {path} is {share} % full")
     };
-    let remedy = disk.consumers.first().map_or_else(
-        || "remove what is unused on that node with `swarm rm`, `swarm rmi` and `swarm volume prune`".to_owned(),
-        remedy,
-    );
+    let host = node.hostname();
+    let remedy = match disk.consumers.first() {
+        Some(largest) => remedy(largest, host),
+        None => format!(
+            "remove what is unused with `swarm rm CONTAINER --node {host}`, `swarm rmi IMAGE --node {host}` and `swarm volume prune --node {host}`"
+        ),
+    };
     let advice = format!("enlarge the disk, or {remedy}");
     let finding = found.add(Code::DiskFull, objects::node(node), text, advice);
     for consumer in disk.consumers.iter().take(CONSUMERS_MAX) {
@@ -53,20 +56,20 @@ fn describe(consumer: &DiskConsumer, data_dir: &str) -> String {
     }
 }
 
-fn remedy(consumer: &DiskConsumer) -> String {
+fn remedy(consumer: &DiskConsumer, host: &str) -> String {
     let DiskConsumer { name, service, .. } = consumer;
     match consumer.kind() {
         Kind::Layer | Kind::Log if service.is_empty() => {
-            format!("remove the container with `swarm rm -f {name}` on that node")
+            format!("remove the container with `swarm rm -f {name} --node {host}`")
         }
         Kind::Layer | Kind::Log => format!(
-            "discard the container's files with `swarm rm -f {name}` on that node, which replaces the task, or with `swarm service rm {service}`"
+            "discard the container's files with `swarm rm -f {name} --node {host}`, which replaces the task, or with `swarm service rm {service}`"
         ),
         Kind::Volume => format!(
-            "delete files in the volume, move it with `swarm volume move {name} NODE`, or delete all its data with `swarm volume rm {name}` on that node"
+            "delete files in the volume, move it with `swarm volume move {name} NODE`, or delete all its data with `swarm volume rm {name} --node {host}`"
         ),
-        Kind::Images => "remove unused images on that node with `swarm images` and `swarm rmi`, and pushed ones with `swarm image rm`".to_owned(),
+        Kind::Images => format!("remove unused images with `swarm images --node {host}` and `swarm rmi IMAGE --node {host}`, and pushed ones with `swarm image rm`"),
         Kind::Path if name.ends_with("/runtime/logs") => "keep fewer logs of ended tasks: lower `log-retention-size` in that node's settings, and restart swarmd".to_owned(),
-        Kind::Path | Kind::Other => "find the large files on that node with `du -x`".to_owned(),
+        Kind::Path | Kind::Other => format!("find the large files with `ssh {host} du -xh -d 3 /`"),
     }
 }

@@ -158,7 +158,8 @@ pub(super) fn down(state: &State, node: &Node, found: &mut Findings) -> Handle {
         (
             "down: no heartbeat: the host or its swarmd is stopped, or it cannot reach the managers",
             format!(
-                "start swarmd on that node (`systemctl start swarmd`; with autolock also `swarm unlock`), or restore its connection to the managers; if the host is permanently lost, {removal}"
+                "start swarmd with `ssh {host} systemctl start swarmd` (with autolock also `ssh -t {host} swarm unlock`), or restore its connection to the managers; if the host is permanently lost, {removal}",
+                host = node.hostname()
             ),
         )
     };

@@ -33,8 +33,9 @@ pub(super) fn check(state: &State, node: &Node, pressure: &Pressure, found: &mut
         None => (
             format!("container {}", pressure.largest),
             format!(
-                "`docker update {for_containers} {}` on that node",
-                pressure.largest
+                "`swarm update {for_containers} {} --node {}`",
+                pressure.largest,
+                node.hostname()
             ),
         ),
     };

@@ -206,8 +206,11 @@ fn missing_certificates(view: &View<'_>, all: &[RouteHealth<'_>], found: &mut Fi
     for (node, routes) in by_node {
         if let Some(node) = view.state.node(node) {
             let why = "its proxy has not received the certificate, or cannot use it";
-            let advice = "take these steps: (1) check that the node reaches a manager with a quorum: `swarm info` on that node; (2) look for \"certificate\" in swarmd's log there; (3) restart its swarmd";
-            not_served(node, &routes, why, advice, found);
+            let host = node.hostname();
+            let advice = format!(
+                "take these steps: (1) check that the node reaches a manager with a quorum: `ssh {host} swarm info`; (2) look for \"certificate\" in `ssh {host} journalctl -u swarmd`; (3) run `ssh {host} systemctl restart swarmd`"
+            );
+            not_served(node, &routes, why, &advice, found);
         }
     }
 }

@@ -123,7 +123,7 @@ fn diverged(
             )
         };
         format!(
-            "each copy may have changes that the other lacks. To keep the data in use, save what you need from the copy, and run `swarm volume rm {}` on {there}{fail_back}. {go_back}",
+            "each copy may have changes that the other lacks. To keep the data in use, save what you need from the copy, and run `swarm volume rm {} --node {there}`{fail_back}. {go_back}",
             names.join(" ")
         )
     } else {
@@ -170,15 +170,15 @@ impl Offer {
         let mut named = words.inventory.named(name).iter();
         let own = named.find(|it| it.id == copy.volume_id && it.id != used.id);
         let remove = match own {
-            _ if !copy.name.is_empty() => format!("`swarm volume rm {}` on {there}", copy.name),
+            _ if !copy.name.is_empty() => format!("`swarm volume rm {} --node {there}`", copy.name),
             // A standby becomes a volume on its node once its own volume has no record.
             Some(lost) => format!(
-                "`swarm volume forget {}`, and then `swarm volume rm` on {there} with the name under which `swarm volume ls` lists the copy as superseded",
+                "`swarm volume forget {}`, and then `swarm volume rm NAME --node {there}` with the name under which `swarm volume ls --node {there}` lists the copy as superseded",
                 lost.id
             ),
             None => {
                 format!(
-                    "`swarm volume rm` on {there} with the name under which `swarm volume ls` lists the copy as superseded"
+                    "`swarm volume rm NAME --node {there}` with the name under which `swarm volume ls --node {there}` lists the copy as superseded"
                 )
             }
         };
@@ -367,7 +367,7 @@ mod tests {
         check(&View::new(&state, NOW), &mut found);
         let advice = Vec::from_iter(found.finish().into_iter().map(|it| it.advice));
         assert!(
-            advice.len() == 1 && advice[0].contains("`swarm volume rm cache data files` on h2"),
+            advice.len() == 1 && advice[0].contains("`swarm volume rm cache data files --node h2`"),
             "{advice:?}"
         );
     }

@@ -238,7 +238,7 @@ fn empty_copies(state: &State, service: &Service, found: &mut Findings) {
         let is_gone = original.is_some_and(|it| state.node(&it.node_id).is_none());
         let removal = match original.filter(|it| is_gone || it.is_directory()) {
             Some(record) => format!("run `swarm volume forget {}`", record.id),
-            None => "remove it on that node".to_owned(),
+            None => format!("run `swarm volume rm {name} --node {there}`"),
         };
         let otherwise = if !is_gone && original.is_some_and(|it| has_user(state, it)) {
             format!(

@@ -60,9 +60,9 @@ impl<'a> Volumes<'a> {
                 }
                 ownership.check(limits).map_err(|why| {
                     format!(
-                        "volume {name} on node {} {why}: an admin can run {} there",
+                        "volume {name} on node {} {why}: an admin can run {}",
                         node.hostname(),
-                        assign_command(name, limits)
+                        assign_command(&format!("{name} --node {}", node.hostname()), limits)
                     )
                 })?;
                 is_assigned = true;
@@ -84,9 +84,9 @@ impl<'a> Volumes<'a> {
         let mut privileged = self.users().filter(|(_, has)| has.privilege.is_some());
         if privileged.any(|(_, has)| has.volumes.iter().any(is_same)) {
             return Err(format!(
-                "cannot mount volume {} because a privileged service uses it: an admin can run {} on its node",
+                "cannot mount volume {} because a privileged service uses it: an admin can run {}",
                 volume.name,
-                assign_command(&volume.name, limits)
+                assign_command(&format!("{} --node NODE", volume.name), limits)
             ));
         }
         if self.is_inherited(old, volume) {

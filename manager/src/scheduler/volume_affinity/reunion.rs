@@ -337,9 +337,7 @@ impl<'a> Reunion<'a> {
                 steps.push(format!("run `swarm volume forget {name} --node {host}`"));
             } else if is_removed(copy) {
                 costs.push(format!("delete the data in {name} on {host}"));
-                steps.push(format!(
-                    "log in on {host}, and run `swarm volume rm {name}` there"
-                ));
+                steps.push(format!("run `swarm volume rm {name} --node {host}`"));
             } else if !copy.bindings.is_empty() {
                 costs.push(format!("leave behind the data in {name} on {host}"));
             }

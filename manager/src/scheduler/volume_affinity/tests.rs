@@ -134,13 +134,13 @@ fn a_second_volume_elsewhere_blocks_a_slot_only_if_the_slot_is_bound_to_it() {
     );
     // Either namesake would make that move fail.
     world.add_volume("data", "n2", VolumeScope::Local);
-    let removal = "delete the data in data on n2, so first save what you need from there; then log in \
-        on n2, and run `swarm volume rm data` there; then run `swarm volume move logs";
+    let removal = "delete the data in data on n2, so first save what you need from there; then \
+        run `swarm volume rm data --node n2`; then run `swarm volume move logs";
     assert_waits(&mut world, "db", &[removal]);
     world.add_volume("logs", "n1", VolumeScope::Local);
     let removals = [
-        "on n1, and run `swarm volume rm logs`",
-        "on n2, and run `swarm volume rm data`",
+        "run `swarm volume rm logs --node n1`",
+        "run `swarm volume rm data --node n2`",
     ];
     assert_waits(&mut world, "db", &removals);
 }

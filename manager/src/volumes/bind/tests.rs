@@ -193,6 +193,6 @@ fn an_empty_copy_beside_a_lost_volume_names_its_superseded_copy() {
         warning
             .unwrap()
             .message
-            .contains("run `swarm volume revive data` on n1")
+            .contains("run `swarm volume revive data --node n1`")
     );
 }

@@ -113,10 +113,7 @@ fn run_remedy(world: &World, message: &str, remedy: &str) -> Result<()> {
 }
 
 fn host_of(world: &World, remedy: &str, command: &str) -> &'static str {
-    let is_named = |host: &&&str| {
-        remedy.contains(&format!("`{command}` on {host}"))
-            || remedy.contains(&format!(" on {host}, and run `{command}`"))
-    };
+    let is_named = |host: &&&str| remedy.contains(&format!("`{command}` on {host}"));
     world.hosts().iter().find(is_named).unwrap_or(&CONSOLE)
 }
 
@@ -161,13 +158,14 @@ pub(super) fn remove_diverged(world: &World, host: &str) -> Result<()> {
         .map(advice_of);
     let removals = advice.flat_map(|text| {
         commands(text).filter(move |it| {
-            it.starts_with("swarm volume rm ") && text.contains(&format!("{it}` on {host}"))
+            it.starts_with("swarm volume rm ") && it.ends_with(&format!(" --node {host}"))
         })
     });
-    let names = BTreeSet::from_iter(removals.flat_map(|it| it.split(' ').skip(3)));
-    names
-        .into_iter()
-        .try_for_each(|name| world.sh(host, &format!("swarm volume rm {name}")).map(drop))
+    let names = removals.flat_map(|it| it.split(' ').skip(3).take_while(|word| *word != "--node"));
+    BTreeSet::from_iter(names).into_iter().try_for_each(|name| {
+        let command = format!("swarm volume rm {name} --node {host}");
+        world.sh(CONSOLE, &command).map(drop)
+    })
 }
 
 /// Gives up the data of lost disks that no backup has, with the commands in `text`.

@@ -44,7 +44,7 @@ fn assert_remedies(world: &World, remedies: &[&str]) {
 
 #[test]
 fn giving_up_a_volume_is_the_last_remedy_and_says_so() {
-    let (restore, revive) = ("volume restore", "volume revive data` on h2");
+    let (restore, revive) = ("volume restore", "volume revive data --node h2`");
     let mut world = with_superseded_copy();
     world.lose("h4");
     assert_remedies(

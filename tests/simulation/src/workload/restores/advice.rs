@@ -58,7 +58,7 @@ impl Client {
                 .unwrap_or_default();
             tracing::info!(advice, "the user follows a task's advice");
             for command in commands(advice) {
-                if self.run_command(&command, advice, &state).await.is_some() {
+                if self.run_command(&command, &state).await.is_some() {
                     break;
                 }
             }
@@ -66,7 +66,7 @@ impl Client {
     }
 
     /// Returns `None` if the user goes on to the next command.
-    async fn run_command(&mut self, command: &[&str], advice: &str, state: &State) -> Option<()> {
+    async fn run_command(&mut self, command: &[&str], state: &State) -> Option<()> {
         let on = |name: &str, host: &str| {
             let mut named = state.volumes_after("").filter(|it| it.name() == name);
             named.find(|it| it.hostname == host && !it.bindings.is_empty())
@@ -99,9 +99,7 @@ impl Client {
                 self.move_to(on(name, host)?, target.to_owned()).await;
                 return None;
             }
-            ["volume", "rm", name] => {
-                let (before, _) = advice.split_once(&format!("`swarm volume rm {name}`"))?;
-                let host = before.rsplit_once("log in on ")?.1.split(',').next()?;
+            ["volume", "rm", name, "--node", host] => {
                 remove_volume(host_named(host)?, name.to_owned());
                 return None;
             }
@@ -127,10 +125,7 @@ impl Client {
         steps.retain(|it| it.kind() == RestoreStepKind::Problem);
         for advice in steps.iter().map(|it| &it.message) {
             for command in commands(advice).iter().filter(|it| it[0] == "volume") {
-                if Box::pin(self.run_command(command, advice, state))
-                    .await
-                    .is_some()
-                {
+                if Box::pin(self.run_command(command, state)).await.is_some() {
                     return Some(());
                 }
             }
