@@ -35,11 +35,11 @@ const COLUMNS: Columns = &[
     ("LastUsed", "LAST USED"),
 ];
 const NARROWING: &[Step] = &[
+    Step::Hide("Driver"),
+    Step::Hide("Scope"),
     Step::Below("LastUsed"),
     Step::Below("UsedBy"),
     Step::Below("State"),
-    Step::Below("Driver"),
-    Step::Below("Scope"),
 ];
 
 const FILTERS: &[&str] = &[
