@@ -233,6 +233,8 @@ async fn run_and_report(mut cli: Cli) -> ExitCode {
     let running = Box::pin(async {
         if cli.invocation.may_use_any_manager() {
             cli.target = failover::select(cli.target.clone()).await?;
+        } else if cli.invocation.uses_selected_host() {
+            failover::check_first(&cli.target).await?;
         }
         run(cli.command, &cli.target).await
     });

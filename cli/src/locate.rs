@@ -141,6 +141,20 @@ pub async fn container(reference: &str, target: &Target) -> Result<Container> {
     location.into_container(reference, target).await
 }
 
+/// Like [`container`], for a command that writes to it. Refuses a standalone container of a manager
+/// that stands in for another, on which the same name means another container.
+pub async fn container_to_change(reference: &str, target: &Target) -> Result<Container> {
+    let location = one(reference, target, Overview::Tasks).await?;
+    if target.is_stand_in && matches!(location, Location::Standalone(_)) {
+        let host = target.remote().unwrap_or_default();
+        return Err(format!(
+            "{reference} is a standalone container on {host}, which is not the context's first manager: pass `-H {host}` if you mean that container"
+        )
+        .into());
+    }
+    location.into_container(reference, target).await
+}
+
 /// Like [`container`], but a service yields all its running tasks. Fails with `FailedPrecondition`
 /// if it has none for the moment.
 pub async fn containers(reference: &str, target: &Target) -> Result<Vec<Container>> {

@@ -17,6 +17,7 @@ mod revive;
 use std::collections::BTreeMap;
 
 use swarm_docker_api::engine::prune::{PruneReport as _, VolumePruneReport};
+use swarm_docker_api::engine::system::Info;
 use swarm_docker_api::engine::volume::{Volume, VolumeCreateRequest, VolumeList};
 use swarm_flag_values::key_values;
 
@@ -229,8 +230,16 @@ async fn prune(flags: Prune, target: &Target) -> Result {
     } else {
         "anonymous local volumes not used by at least one container, and the old copies of moved volumes"
     };
-    if !flags.force && !output::confirmed(&format!("WARNING! This will remove {what}."))? {
-        return Ok(());
+    if !flags.force {
+        let place = if target.remote().is_some() || flags.node.is_given() {
+            let Info { name, .. } = engine.fetch(ApiRequest::get(&["info"])).await?;
+            format!(", on node {},", swarm_text::escape(&name))
+        } else {
+            String::new()
+        };
+        if !output::confirmed(&format!("WARNING! This will remove{place} {what}."))? {
+            return Ok(());
+        }
     }
     let mut given = flags.filter;
     if flags.all {

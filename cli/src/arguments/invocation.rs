@@ -40,13 +40,30 @@ impl Invocation {
         matches!(self.matches.try_get_one(id), Ok(Some(true)))
     }
 
+    /// Returns whether the command connects to a host that is selected before it runs.
+    pub fn uses_selected_host(&self) -> bool {
+        // `node add` selects the manager itself.
+        !matches!(
+            self.command.as_str(),
+            "completion" | "man" | "logout" | "stack config" | "node add"
+        )
+    }
+
+    /// Returns whether the command refers to the connected node as "self", also by default.
+    fn names_self(&self) -> bool {
+        let mut values = self.arguments().flat_map(|(_, values)| values);
+        values.any(|value| matches!(value, "self" | "node=self"))
+            || (self.command == "node ps" && self.arguments().all(|(id, _)| id != "nodes"))
+    }
+
     /// Returns whether another manager of the context may stand in for the first. That excludes the
-    /// commands that need no manager, and those that would stop or delete something on the wrong node.
+    /// commands that need no manager, and those that would change something on the wrong node.
     pub fn may_use_any_manager(&self) -> bool {
+        if !self.uses_selected_host() || self.names_self() {
+            return false;
+        }
         match self.command.as_str() {
-            "completion" | "man" | "logout" | "stack config" => false,
-            // This command selects the manager itself.
-            "node add" => false,
+            "start" | "unpause" | "rename" => false,
             "init" | "join" | "leave" | "unlock" | "recover" | "restore" | "node set-address" => {
                 false
             }
@@ -130,6 +147,14 @@ mod tests {
             ("deploy", true),
             ("leave --force", false),
             ("volume rm data", false),
+            ("volume rm --node self data", false),
+            ("node drain self", false),
+            ("node update --availability drain self", false),
+            ("node drain h2", true),
+            ("node ps", false),
+            ("node ps h2", true),
+            ("service ps -f node=self web", false),
+            ("rename a b", false),
             ("volume rm --node h2 data", true),
         ] {
             let found = invocation(&format!("swarm {line}"));

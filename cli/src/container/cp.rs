@@ -55,7 +55,7 @@ impl Cp {
                 self.fetch(&found.reference, path, &found.engine).await
             }
             (None, Some((container, path))) => {
-                let found = locate::container(container, engine.target()).await?;
+                let found = locate::container_to_change(container, engine.target()).await?;
                 self.send(&found.reference, path, &found.engine).await
             }
             (Some(_), Some(_)) => Err("copying between containers is not supported".into()),

@@ -83,6 +83,12 @@ pub struct Target {
     /// The addresses of all managers, if `node add` has recorded them in the context.
     #[arg(skip)]
     pub managers: Vec<String>,
+    /// The ID of the cluster, if `node add` has recorded it in the context.
+    #[arg(skip)]
+    pub cluster_id: Option<String>,
+    /// Whether `host` stands in for the first of `managers`.
+    #[arg(skip)]
+    pub is_stand_in: bool,
     /// The port of `task` that `port-forward` connects to, for the manager's audit log.
     #[arg(skip)]
     pub forwarded_port: Option<u16>,
@@ -134,6 +140,8 @@ impl Target {
         self.host = context.map(|context| context.host.clone());
         let recorded = context.filter(|context| !context.managers.is_empty());
         self.managers = recorded.map(Context::hosts).unwrap_or_default();
+        let cluster_id = context.map(|context| context.cluster_id.clone());
+        self.cluster_id = cluster_id.filter(|id| !id.is_empty());
         self.cert_path = context
             .and_then(|it| it.cert_path.clone())
             .or(self.cert_path);

@@ -56,6 +56,12 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Starts the node `name`, which is in no cluster and calls itself `hostname`.
+    pub fn start_node(&mut self, name: &str, hostname: &str) {
+        let node = self.runtime.block_on(TestNode::start(hostname));
+        self.nodes.insert(name.to_owned(), node);
+    }
+
     /// Starts the node `name` with a copy of the data of `original`.
     pub fn copy_node(&mut self, original: &str, name: &str) -> Result<()> {
         let dir = tempfile::tempdir()?;

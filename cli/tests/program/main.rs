@@ -3,6 +3,7 @@
 mod cluster;
 mod compose_differential;
 mod deploy;
+mod failover;
 mod invalid_input;
 mod node;
 mod other_nodes;

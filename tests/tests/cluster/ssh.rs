@@ -135,6 +135,12 @@ fn the_context_outlives_its_first_manager(lab: &Machines) -> Result<()> {
         output.contains("Cannot connect to ssh://root@a.example"),
         "{output}"
     );
+    lab.cluster
+        .script("h2", &format!("swarm create --name box {}", busybox()))?;
+    lab.prints(
+        "! swarm cp compose.yaml box:/",
+        "box is a standalone container on ssh://",
+    )?;
     Ok(())
 }
 
