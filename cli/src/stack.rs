@@ -38,6 +38,7 @@ pub(crate) const SLOT_NODES: &str = "swarm.slot-nodes";
 /// Manage stacks deployed from Compose files
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
+    #[command(mut_args = files::with_discovery)]
     Config(files::Config),
     #[command(alias = "up")]
     Deploy(Box<deploy::Deploy>),
@@ -57,7 +58,7 @@ pub enum Command {
 pub async fn run(command: Command, target: &Target) -> Result {
     let daemon = || Daemon::connect(target);
     match command {
-        Command::Config(flags) => files::config(&flags),
+        Command::Config(flags) => files::config(flags),
         Command::Deploy(flags) => deploy::run(*flags, Defaults::Docker, target).await,
         Command::History(flags) => history::run(flags, &daemon().await?).await,
         Command::Logs(flags) => logs::run(flags, &daemon().await?).await,

@@ -5,7 +5,7 @@ use swarm_compose::{self as compose, Stack};
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{StackAction, StackHead, StackPlan};
 
-use super::files::Files;
+use super::files::{self, Files};
 use super::prepare::{Images, Preparation};
 use super::wait::Waiting;
 use super::{checks, errors, history, plan, urls};
@@ -52,9 +52,6 @@ pub enum Defaults {
 /// Gives an argument of [`Deploy`] the default and the help that it has in `swarm deploy`.
 pub fn with_safe_default(arg: clap::Arg) -> clap::Arg {
     match arg.get_id().as_str() {
-        "compose_file" => arg.required(false).help(
-            "Path to a Compose file, or \"-\" to read from stdin (default: $COMPOSE_FILE, or compose.yaml and its override file, here or in a parent directory)",
-        ),
         "stack" => arg.required(false).help(
             "Stack name (default: $COMPOSE_PROJECT_NAME, the file's `name`, or the name of its directory)",
         ),
@@ -62,7 +59,7 @@ pub fn with_safe_default(arg: clap::Arg) -> clap::Arg {
         "rollback_on_failure" => arg.help(
             "Revert the whole deployment, with its configs and secrets, if a part fails or --timeout passes (default true)",
         ),
-        _ => arg,
+        _ => files::with_discovery(arg),
     }
 }
 

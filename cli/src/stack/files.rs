@@ -1,5 +1,7 @@
 //! Reads the Compose files that the flags select, and `swarm stack config`.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
@@ -20,6 +22,20 @@ pub struct Files {
     /// Enable the services of a profile
     #[arg(long)]
     profile: Vec<String>,
+    /// The files that were read. A pipe gives its contents only once.
+    #[arg(skip)]
+    contents: RefCell<BTreeMap<PathBuf, Vec<u8>>>,
+}
+
+/// Makes `--compose-file` optional, for a command that calls [`Files::discover`].
+pub fn with_discovery(arg: clap::Arg) -> clap::Arg {
+    if arg.get_id() == "compose_file" {
+        arg.required(false).help(
+            "Path to a Compose file, or \"-\" to read from stdin (default: $COMPOSE_FILE, or compose.yaml and its override file, here or in a parent directory)",
+        )
+    } else {
+        arg
+    }
 }
 
 /// Output the final Compose file, after merging and interpolation
@@ -76,9 +92,19 @@ impl Files {
             env: &|name| std::env::var(name).ok(),
             env_files: &self.env_file,
             profiles: &self.profile,
-            read: &read,
+            read: &|path| self.read_once(path),
         });
         loaded.map_err(|problems| to_failure(&problems))
+    }
+
+    fn read_once(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let mut contents = self.contents.borrow_mut();
+        if let Some(known) = contents.get(path) {
+            return Ok(known.clone());
+        }
+        let text = read(path)?;
+        contents.insert(path.to_owned(), text.clone());
+        Ok(text)
     }
 }
 
@@ -88,7 +114,8 @@ pub fn to_failure(problems: &[compose::Problem]) -> Failure {
 }
 
 /// Prints the merged Compose file.
-pub fn config(flags: &Config) -> Result {
+pub fn config(mut flags: Config) -> Result {
+    flags.files.discover()?;
     let merged = flags.files.load(compose::merged)?;
     merged.warnings.iter().for_each(|text| output::warn(text));
     match flags.format.as_str() {
