@@ -13,7 +13,7 @@ use tonic::Code;
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 use crate::locate::{self, Container};
-use crate::node_choice::{Listed, Nodes};
+use crate::node_choice::{Listed, Nodes, with_node};
 use crate::output;
 use crate::output::fit::{self, Step};
 use crate::output::list::{self, Columns, Format, Row};
@@ -83,7 +83,7 @@ impl Stats {
             has_begun = true;
             // Send the requests in parallel: each takes a second, because the daemon waits that
             // long between two samples.
-            let readings = containers.iter().map(|one| {
+            let readings = containers.iter().map(|(one, _)| {
                 let call = ApiRequest::get(&["containers", &one.reference, "stats"]);
                 one.engine.fetch(call.with("stream", "0"))
             });
@@ -92,11 +92,11 @@ impl Stats {
                 .collect()
                 .await;
             let (mut rows, mut skipped) = (Vec::new(), None);
-            for (container, reading) in containers.iter().zip(readings) {
+            for ((container, hostname), reading) in containers.iter().zip(readings) {
                 // Containers that the user has not named one by one come and go.
                 let is_optional = !self.containers.contains(&container.reference);
                 match reading {
-                    Ok(reading) => rows.push(self.row(&reading)),
+                    Ok(reading) => rows.push(with_node(self.row(&reading), hostname.as_deref())),
                     Err(failure) if is_optional && failure.is_missing() => skipped = Some(failure),
                     // The task's node does not respond.
                     Err(failure)
@@ -121,7 +121,8 @@ impl Stats {
                 output::Text::new()
             };
             let steps = fit::unless(self.no_trunc, NARROWING);
-            text.append(&list::render_fitted(&format, COLUMNS, steps, &rows)?);
+            let columns = self.nodes.columns(COLUMNS);
+            text.append(&list::render_fitted(&format, &columns, steps, &rows)?);
             output::print(&text)?;
             if let Some(notice) = &notice {
                 // Clearing the screen erases the notice.
@@ -140,17 +141,21 @@ impl Stats {
         }
     }
 
-    /// Returns the containers to show. The tasks of a service change over time, so once the stream
-    /// `has_begun`, a service may have none.
-    async fn select(&self, engine: &Engine, has_begun: bool) -> Result<Vec<Container>> {
+    /// Returns the containers to show, with their nodes' hostnames for `--all-nodes`. The tasks of
+    /// a service change over time, so once the stream `has_begun`, a service may have none.
+    async fn select(
+        &self,
+        engine: &Engine,
+        has_begun: bool,
+    ) -> Result<Vec<(Container, Option<String>)>> {
         let mut selected = Vec::new();
         if self.containers.is_empty() {
             let call = ApiRequest::get(&["containers", "json"]).flag("all", self.all);
             let found: Vec<Listed<ContainerSummary>> =
                 self.nodes.list(&call, engine.target()).await?;
-            selected.extend(found.into_iter().map(|one| Container {
-                engine: one.engine,
-                reference: one.object.id,
+            selected.extend(found.into_iter().map(|one| {
+                let (engine, reference) = (one.engine, one.object.id);
+                (Container { engine, reference }, one.hostname)
             }));
         }
         for reference in &self.containers {
@@ -158,7 +163,7 @@ impl Stats {
                 Err(failure) if has_begun && failure.has_code(Code::FailedPrecondition) => {
                     output::warn_once(&failure.text().unwrap_or_default());
                 }
-                found => selected.extend(found?),
+                found => selected.extend(found?.into_iter().map(|one| (one, None))),
             }
         }
         Ok(selected)
