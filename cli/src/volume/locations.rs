@@ -1,6 +1,7 @@
 //! The nodes and volumes among which a backup or restore chooses.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use swarm_backup::selection::unavailable;
 use swarm_proto::v1::{ClaimedSlot, ClusterVolume, GetNodeRequest, InfoResponse, Node, ObjectKind};
@@ -9,6 +10,9 @@ use tonic::Code;
 use super::inventory;
 use crate::daemon::Daemon;
 use crate::failure::Result;
+
+/// How long the managers have to say that a name is ambiguous, which is enough for an election.
+const AMBIGUITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the connected node knows. Only a manager knows other nodes and the records of volumes.
 #[derive(Default)]
@@ -86,9 +90,26 @@ impl Locations {
         node == "self" || inventory::refers_to_node(node, &self.own.node_id, &self.own.hostname)
     }
 
-    /// Returns the ID of the node that the user has named.
+    /// Fails if the managers know several nodes by this name of the connected node. Passes if they
+    /// cannot be asked, as on a worker or without a quorum.
+    async fn check_unique(&self, daemon: &Daemon, node: &str) -> Result {
+        if node == "self" || node == self.own.node_id || !self.own.control_available {
+            return Ok(());
+        }
+        let (mut control, request) = (daemon.control(), GetNodeRequest { r#ref: node.into() });
+        match tokio::time::timeout(AMBIGUITY_TIMEOUT, control.get_node(request)).await {
+            Ok(Err(status)) if status.code() == Code::InvalidArgument => {
+                let cause = status.message();
+                Err(format!("{cause}: give the node's ID, which `swarm node ls` shows").into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the ID of the node that the user has named. Fails if the name is ambiguous.
     pub async fn resolve(&self, daemon: &Daemon, node: &str) -> Result<String> {
         if self.is_own(node) {
+            self.check_unique(daemon, node).await?;
             return Ok(self.own.node_id.clone());
         }
         if !self.own.control_available {

@@ -1,8 +1,9 @@
 //! Commands for one node: their notice that there are others, and `--node` and `--all-nodes`.
 
 use anyhow::{Result, ensure};
+use swarm_lab::wait_until;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, WAIT_TIMEOUT};
 
 #[test]
 fn a_list_of_one_node_names_the_command_that_shows_all() -> Result<()> {
@@ -44,5 +45,37 @@ fn a_manager_removes_the_volumes_of_another_node() -> Result<()> {
         ensure!(code == Some(1) && errors.contains(node), "{errors}");
     }
     assert_eq!(cluster.cli("h1", "volume ls -q")?, "one\nthree\ntwo\n");
+    Ok(())
+}
+
+#[test]
+fn a_hostname_that_the_manager_shares_is_refused() -> Result<()> {
+    let mut cluster = Cluster::up(1)?;
+    cluster.start_node("twin", "h1");
+    let join = cluster.cli("h1", "join-token worker | grep -o 'join --token.*'")?;
+    cluster.cli(
+        "twin",
+        &format!("{} --advertise-addr 127.0.0.1", join.trim()),
+    )?;
+    wait_until(WAIT_TIMEOUT, "both nodes are Ready", || {
+        Ok((cluster.cli("h1", "node ls")?.matches("Ready").count() == 2).then_some(()))
+    })?;
+    cluster.cli("h1", "volume create data")?;
+    let (code, errors) = cluster.attempt("h1", "swarm volume rm data --node h1")?;
+    ensure!(
+        code == Some(1) && errors.contains("is ambiguous"),
+        "{errors}"
+    );
+    assert_eq!(cluster.cli("h1", "volume rm data --node self")?, "data\n");
+    Ok(())
+}
+
+#[test]
+fn the_statistics_of_all_nodes_have_a_column_for_the_node() -> Result<()> {
+    let cluster = Cluster::up(1)?;
+    for (flags, first) in [("", "CONTAINER ID "), ("--all-nodes", "NODE ")] {
+        let table = cluster.cli("h1", &format!("stats --no-stream {flags}"))?;
+        ensure!(table.starts_with(first), "{table}");
+    }
     Ok(())
 }
