@@ -17,7 +17,7 @@ use swarm_proto::v1::{
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::filter::ParsedFilters;
-use crate::output::fit::{self, Step};
+use crate::output::fit::{self, Cut, Step};
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{self, human, shown_id};
 use crate::volume_warnings::TaskWarnings;
@@ -67,7 +67,7 @@ const NARROWING: &[Step] = &[
     Step::Below("Ports"),
     Step::Below("Error"),
     Step::Rename("DesiredState", "DESIRED"),
-    Step::Shorten("Image", 16),
+    Step::Shorten("Image", 16, Cut::Registry),
     Step::Hide("Image"),
     Step::Below("CurrentState"),
 ];

@@ -10,7 +10,7 @@ use swarm_docker_api::engine::port::{ANY_ADDRESS, Port};
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 use crate::node_choice::{Listed, Nodes, with_node};
-use crate::output::fit::{self, Step};
+use crate::output::fit::{self, Cut, Step};
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{human, shown_id};
 use crate::tasks::shown_image;
@@ -33,7 +33,7 @@ const COLUMNS: Columns = WITH_SIZE.split_at(WITH_SIZE.len() - 1).0;
 const NARROWING: &[Step] = &[
     Step::Hide("Command"),
     Step::Hide("RunningFor"),
-    Step::Shorten("Image", 20),
+    Step::Shorten("Image", 20, Cut::Registry),
     Step::Below("Ports"),
     Step::Below("Size"),
     Step::Below("Image"),

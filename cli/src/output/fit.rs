@@ -1,4 +1,4 @@
-//! Narrows a default table until it fits [`WIDTH`] columns. No I/O.
+//! Narrows a default table until it fits [`WIDTH`] columns, as far as its reader allows. No I/O.
 
 use swarm_text::escape;
 
@@ -12,6 +12,25 @@ const NARROW_GAP: usize = 2;
 /// The start of a line that continues a row.
 const INDENT: &str = "    ";
 
+/// Where a table goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Medium {
+    /// All steps apply.
+    Terminal,
+    /// A pipe or a file. A script needs one line for each row and all columns with their headers,
+    /// so only [`Step::Shorten`] applies.
+    Pipe,
+}
+
+/// The part of a cell that [`Step::Shorten`] removes.
+#[derive(Clone, Copy, Debug)]
+pub enum Cut {
+    Start,
+    End,
+    /// The start of an image reference. In a pipe, the image's own name and its tag stay whole.
+    Registry,
+}
+
 /// A way to narrow a table, with the field of the column that it concerns.
 #[derive(Clone, Copy, Debug)]
 pub enum Step {
@@ -19,8 +38,8 @@ pub enum Step {
     Hide(&'static str),
     /// Uses this header instead.
     Rename(&'static str, &'static str),
-    /// Cuts the start off long cells as far as needed, but to no fewer characters than these.
-    Shorten(&'static str, usize),
+    /// Cuts long cells as far as needed, but to no fewer characters than these.
+    Shorten(&'static str, usize, Cut),
     /// Prints each cell that is not empty below its row, after the column's header.
     Below(&'static str),
 }
@@ -53,7 +72,7 @@ fn width(columns: &[Column], gap: usize) -> usize {
 }
 
 /// Formats a table, after as many of `steps` as it needs to fit.
-pub fn table(mut columns: Vec<Column>, steps: &[Step]) -> Text {
+pub fn table(mut columns: Vec<Column>, steps: &[Step], medium: Medium) -> Text {
     // Escape before measuring: an escape sequence is wider than the character it replaces.
     for cell in columns.iter_mut().flat_map(|column| &mut column.cells) {
         *cell = escape(cell).into_owned();
@@ -61,8 +80,8 @@ pub fn table(mut columns: Vec<Column>, steps: &[Step]) -> Text {
     let mut below = Vec::new();
     for step in steps {
         let excess = width(&columns, NARROW_GAP).saturating_sub(WIDTH);
-        if excess > 0 {
-            apply(*step, excess, &mut columns, &mut below);
+        if excess > 0 && (medium == Medium::Terminal || matches!(step, Step::Shorten(..))) {
+            apply(*step, excess, medium, &mut columns, &mut below);
         }
     }
     let gap = if steps.is_empty() || width(&columns, GAP) <= WIDTH {
@@ -88,9 +107,17 @@ pub fn table(mut columns: Vec<Column>, steps: &[Step]) -> Text {
     text
 }
 
-fn apply(step: Step, excess: usize, columns: &mut Vec<Column>, below: &mut Vec<Column>) {
-    let (Step::Hide(field) | Step::Rename(field, _) | Step::Shorten(field, _) | Step::Below(field)) =
-        step;
+fn apply(
+    step: Step,
+    excess: usize,
+    medium: Medium,
+    columns: &mut Vec<Column>,
+    below: &mut Vec<Column>,
+) {
+    let (Step::Hide(field)
+    | Step::Rename(field, _)
+    | Step::Shorten(field, ..)
+    | Step::Below(field)) = step;
     let Some(at) = columns.iter().position(|column| column.field == field) else {
         return;
     };
@@ -98,14 +125,34 @@ fn apply(step: Step, excess: usize, columns: &mut Vec<Column>, below: &mut Vec<C
         Step::Hide(_) => drop(columns.remove(at)),
         Step::Below(_) => below.push(columns.remove(at)),
         Step::Rename(_, header) => header.clone_into(&mut columns[at].cells[0]),
-        Step::Shorten(_, minimum) => {
+        Step::Shorten(_, minimum, cut) => {
             let limit = columns[at].width().saturating_sub(excess).max(minimum);
-            for cell in columns[at].cells.iter_mut().filter(|it| length(it) > limit) {
-                let end = cell.chars().skip(length(cell) + 1 - limit);
-                *cell = std::iter::once('…').chain(end).collect();
+            for cell in columns[at].cells.iter_mut().skip(1) {
+                shorten(cell, limit, cut, medium);
             }
         }
     }
+}
+
+/// Cuts a cell to `limit` characters, including the ellipsis.
+fn shorten(cell: &mut String, limit: usize, cut: Cut, medium: Medium) {
+    let limit = match (cut, medium) {
+        (Cut::Registry, Medium::Pipe) => {
+            let name = cell.rfind('/').map_or(cell.as_str(), |at| &cell[at..]);
+            limit.max(length(name) + 1)
+        }
+        _ => limit,
+    };
+    if length(cell) <= limit {
+        return;
+    }
+    *cell = match cut {
+        Cut::End => cell.chars().take(limit - 1).chain(['…']).collect(),
+        Cut::Start | Cut::Registry => {
+            let end = cell.chars().skip(length(cell) + 1 - limit);
+            std::iter::once('…').chain(end).collect()
+        }
+    };
 }
 
 /// Breaks a cell into indented lines between its words. A word that fits no line stays whole.
@@ -127,18 +174,46 @@ mod tests {
     use super::*;
 
     const STEPS: &[Step] = &[
-        Step::Shorten("IMAGE", 10),
+        Step::Shorten("IMAGE", 10, Cut::Registry),
         Step::Below("NOTE"),
         Step::Hide("ID"),
     ];
 
     fn shown(image: &str, note: &str, steps: &[Step]) -> String {
+        shown_on(Medium::Terminal, image, note, steps)
+    }
+
+    fn shown_on(medium: Medium, image: &str, note: &str, steps: &[Step]) -> String {
         let column = |(field, cell): (&'static str, &str)| Column {
             field,
             cells: vec![field.to_owned(), cell.to_owned()],
         };
         let columns = [("ID", "a"), ("IMAGE", image), ("NOTE", note)];
-        table(columns.map(column).into(), steps).to_string()
+        table(columns.map(column).into(), steps, medium).to_string()
+    }
+
+    #[test]
+    fn a_pipe_gets_every_column_and_one_line_for_each_row() {
+        let note = "n".repeat(200);
+        let steps = [STEPS, &[Step::Rename("IMAGE", "I")]].concat();
+        assert_eq!(
+            shown_on(Medium::Pipe, "example.com/storefront:1.2", &note, &steps),
+            format!("ID  IMAGE             NOTE\na   …/storefront:1.2  {note}\n")
+        );
+    }
+
+    #[test]
+    fn a_text_keeps_its_start() {
+        let steps = [Step::Shorten("NOTE", 10, Cut::End)];
+        let text = shown_on(
+            Medium::Pipe,
+            "b",
+            &format!("first{}", "n".repeat(200)),
+            &steps,
+        );
+        let row = text.lines().nth(1).unwrap();
+        assert!(row.contains("  first") && row.ends_with('…'), "{row}");
+        assert_eq!(length(row), WIDTH);
     }
 
     #[test]

@@ -2,12 +2,13 @@
 //! template, or as IDs only.
 
 use std::collections::BTreeMap;
+use std::io::IsTerminal as _;
 
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use swarm_text::escape;
 
-use super::fit::{self, Step};
+use super::fit::{self, Medium, Step};
 use super::template::{LABELS, Template};
 use super::{Text, line, print, value};
 use crate::failure::{Failure, Result};
@@ -141,7 +142,16 @@ pub fn render_fitted(
                     cells: std::iter::once(header.to_owned()).chain(cells).collect(),
                 }
             };
-            Ok(fit::table(columns.iter().map(column).collect(), steps))
+            let medium = if std::io::stdout().is_terminal() {
+                Medium::Terminal
+            } else {
+                Medium::Pipe
+            };
+            Ok(fit::table(
+                columns.iter().map(column).collect(),
+                steps,
+                medium,
+            ))
         }
         Some("json") => Ok(rows
             .iter()

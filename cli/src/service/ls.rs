@@ -16,7 +16,7 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::filter::ParsedFilters;
 use crate::insight::findings;
-use crate::output::fit::{self, Step};
+use crate::output::fit::{self, Cut, Step};
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{self, shown_id};
 use crate::tasks::shown_image;
@@ -44,7 +44,7 @@ const COLUMNS: Columns = &[
     ("Problems", "PROBLEMS"),
 ];
 const NARROWING: &[Step] = &[
-    Step::Shorten("Image", 24),
+    Step::Shorten("Image", 24, Cut::Registry),
     Step::Below("Ports"),
     Step::Below("Problems"),
     Step::Hide("Mode"),

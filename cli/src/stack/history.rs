@@ -8,7 +8,7 @@ use super::{nothing_in, services_of};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
-use crate::output::fit::Step;
+use crate::output::fit::{Cut, Step};
 use crate::output::human::{ago, now, show_duration};
 use crate::output::list::{self, Columns, Format, Row};
 
@@ -39,6 +39,13 @@ const NARROWING: &[Step] = &[
     Step::Below("Changed"),
     Step::Below("Images"),
     Step::Below("Author"),
+    // For a pipe. In two rounds, so that no column is cut to its minimum while another is long.
+    Step::Shorten("Changed", 16, Cut::End),
+    Step::Shorten("Note", 24, Cut::End),
+    Step::Shorten("Images", 20, Cut::Start),
+    Step::Shorten("Changed", 7, Cut::End),
+    Step::Shorten("Note", 14, Cut::End),
+    Step::Shorten("Images", 8, Cut::Start),
 ];
 
 /// Fetches the stack's deployments.

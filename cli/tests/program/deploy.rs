@@ -72,12 +72,44 @@ fn deploy_finds_the_project_waits_and_ends_with_its_urls() -> Result<()> {
         "stack history myshop",
         "node ls",
     ] {
+        let on_terminal = format!("script -qec 'swarm {line} 2>/dev/null' /dev/null </dev/null");
+        let table = cluster.script("h1", &on_terminal)?;
+        ensure!(table.lines().count() > 1, "{table}");
+        ensure!(table.lines().all(|it| it.chars().count() <= 100), "{table}");
+        for flags in ["", "--format table"] {
+            let piped = cluster.cli("h1", &format!("{line} {flags}"))?;
+            assert_eq!(piped.lines().count(), 2, "{piped}");
+        }
+    }
+    for line in ["stack history myshop", "node ls"] {
         let table = cluster.cli("h1", line)?;
         ensure!(table.lines().all(|it| it.chars().count() <= 100), "{table}");
     }
+    assert_eq!(
+        cluster.cli("h1", "service ls | grep 8080 | awk '{print $2, $3, $5}'")?,
+        "myshop_storefront replicated …/storefront:2026-01-02.7\n"
+    );
     cluster.cli("h1", "stack rm myshop")?;
     let named = deploy("--dry-run other")?;
     ensure!(named.contains("create service other_storefront"), "{named}");
+    Ok(())
+}
+
+#[test]
+fn a_found_project_gets_its_variables_from_a_pipe() -> Result<()> {
+    let cluster = Cluster::up(1)?;
+    write_project(&cluster)?;
+    let piped = "cd My.Shop/src; echo BUILD=9 | swarm";
+    let config = cluster.script("h1", &format!("{piped} stack config --env-file /dev/stdin"))?;
+    let deploy = format!("{piped} deploy --detach --resolve-image never --env-file /dev/stdin");
+    cluster.script("h1", &deploy)?;
+    let spec = cluster.cli("h1", "service inspect myshop_storefront")?;
+    for text in [config, spec] {
+        ensure!(
+            text.contains("2026-01-02.9") && text.contains("overridden"),
+            "{text}"
+        );
+    }
     Ok(())
 }
 

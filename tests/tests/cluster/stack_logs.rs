@@ -85,7 +85,13 @@ fn the_logs_of_a_stack_are_merged_by_time() -> Result<()> {
         "images --all-nodes",
         "stats --no-stream --all-nodes",
     ] {
-        let table = cluster.cli("h1", line)?;
+        let piped = cluster.cli("h1", line)?;
+        ensure!(piped.lines().count() > 2, "{piped}");
+        ensure!(piped.lines().all(|it| !it.starts_with(' ')), "{piped}");
+        let has_node = piped.lines().any(|it| it.starts_with("h2 "));
+        assert_eq!(has_node, line.ends_with("--all-nodes"), "{piped}");
+        let on_terminal = format!("script -qec 'swarm {line} 2>/dev/null' /dev/null </dev/null");
+        let table = cluster.script("h1", &on_terminal)?;
         ensure!(table.lines().count() > 2, "{table}");
         ensure!(table.lines().all(|it| it.chars().count() <= 100), "{table}");
     }
