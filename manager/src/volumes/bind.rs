@@ -212,10 +212,10 @@ impl<'a> Mounting<'a> {
         if state.volume(&volume.id).is_none() {
             if !Quota::for_task(state, &self.node.id).admit(state, &volume) {
                 return Err(Status::resource_exhausted(format!(
-                    "cannot record volume {}: node {} has too many volumes; run `swarm volume \
-                     prune` there",
+                    "cannot record volume {}: node {host} has too many volumes; run `swarm volume \
+                     prune --node {host}`",
                     self.name,
-                    self.node.hostname()
+                    host = self.node.hostname()
                 )));
             }
             if !self.creates && !volume.is_directory() {

@@ -5,6 +5,7 @@ use swarm_store::testing::{create, remove};
 use tonic::Code;
 
 use super::*;
+use crate::volumes::copy::NODE_BYTES;
 use crate::volumes::testing::{World, constrained, copy, job, mounts, pairs, service, task, with};
 
 fn refusal(result: Result<Option<Reason>, Status>) -> String {
@@ -194,5 +195,29 @@ fn an_empty_copy_beside_a_lost_volume_names_its_superseded_copy() {
             .unwrap()
             .message
             .contains("run `swarm volume revive data --node n1`")
+    );
+}
+
+#[test]
+fn a_node_with_too_many_volumes_is_named_in_the_command_that_prunes_them() {
+    let mut world = World::with_database();
+    let mut template = world.volume("a");
+    let labels = &mut template.details.get_or_insert_default().labels;
+    labels.insert("filler".to_owned(), "x".repeat(NODE_BYTES / 32));
+    let unused = (0..64).map(|number| ClusterVolume {
+        id: format!("unused{number}"),
+        node_id: "n2".to_owned(),
+        bindings: Vec::new(),
+        ..template.clone()
+    });
+    world.write(unused.map(create));
+    let cache = service("cache", "files");
+    world.write([create(cache.clone()), create(task("t2", &cache, 1, "n2"))]);
+    let status = world
+        .bind("t2", Some(copy("b", "files")), true)
+        .unwrap_err();
+    assert!(
+        status.message().ends_with("`swarm volume prune --node n2`"),
+        "{status}"
     );
 }

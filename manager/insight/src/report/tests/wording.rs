@@ -1,8 +1,8 @@
 //! Checks that the advice is safe and can be followed, and that explanations say each thing once.
 
 use swarm_proto::v1::{
-    ClusterVolume, ExplainRequest, Hop, HopKind, MovedVolume, Node, NodeAvailability, NodeRole,
-    NodeState, ObjectKind, Severity, SupersededCopy, VolumeMove,
+    ClusterVolume, ExplainRequest, Hop, HopKind, MovedVolume, Node, NodeAvailability, NodeCopy,
+    NodeRole, NodeState, ObjectKind, Severity, SupersededCopy, VolumeMove,
 };
 use swarm_store::testing::{create, observe, update};
 
@@ -10,7 +10,7 @@ use super::combinations::set_global;
 use super::world::{World, constrain};
 use super::{explain, report_of};
 use crate::report::findings::Findings;
-use crate::report::{affects, nodes};
+use crate::report::{affects, copies, nodes};
 use crate::{forecast, metrics, why};
 
 fn change_volume(world: &mut World, edit: impl FnOnce(&mut ClusterVolume)) {
@@ -196,4 +196,25 @@ fn only_names_of_the_requested_kind_are_suggested() {
     };
     assert_eq!(suggest(ObjectKind::Network), "; did you mean back?");
     assert_eq!(suggest(ObjectKind::Node), "");
+}
+
+#[test]
+fn the_commands_for_a_cloned_machine_name_it() {
+    let world = World::new();
+    let node = world.state().node("h2").unwrap();
+    for is_running in [false, true] {
+        let copy = NodeCopy {
+            addr: "192.0.2.7".to_owned(),
+            is_running,
+            ..NodeCopy::default()
+        };
+        let mut found = Findings::default();
+        copies::cloned(world.state(), node, &copy, &mut found);
+        let advice = found.finish().remove(0).advice;
+        assert!(
+            advice.contains("`ssh 192.0.2.7 swarm leave --force`"),
+            "{advice}"
+        );
+        assert!(!advice.contains("`swarm "), "{advice}");
+    }
 }
