@@ -40,6 +40,8 @@ const NARROWING: &[Step] = &[
     Step::Hide("MemPerc"),
     Step::Below("BlockIO"),
     Step::Below("NetIO"),
+    Step::Below("PIDs"),
+    Step::Below("MemUsage"),
 ];
 
 /// Display a live stream of resource usage statistics for containers or tasks
