@@ -115,7 +115,7 @@ impl Control {
             first_undone,
             |state, now, budget| {
                 let mut plan = match failed {
-                    Some(failed) => history::repeat(state, failed),
+                    Some(failed) => history::repeat(state, failed)?,
                     None => history::undo(state, &request.name, undone, now, budget)?,
                 };
                 plan.options.timeout = request.timeout;

@@ -204,20 +204,34 @@ pub(in crate::control::stack) fn failed_undo<'a>(
 }
 
 /// Plans the repetition of an undo. That has already restored the objects, so the plan only waits for
-/// its services again.
-pub(in crate::control::stack) fn repeat(state: &State, undo: &StackRevision) -> Plan {
+/// its services again. Fails if one of them has been changed or removed since.
+pub(in crate::control::stack) fn repeat(
+    state: &State,
+    undo: &StackRevision,
+) -> Result<Plan, Status> {
     let parts = records::parts(state, &undo.stack, undo.number);
-    let restored = parts.iter().flat_map(|part| &part.services);
-    let services = restored.filter_map(|it| state.service(&it.id));
-    Plan {
+    let mut services = Vec::new();
+    for restored in parts.iter().flat_map(|part| &part.services) {
+        let service = state
+            .service(&restored.id)
+            .filter(|it| !restored.is_superseded(it));
+        let service = service.ok_or_else(|| {
+            Status::failed_precondition(format!(
+                "the rollback in deployment {} has failed, and service {} has changed since: deploy the file of the release that you want",
+                undo.number, restored.name
+            ))
+        })?;
+        services.push(deployed(state, service));
+    }
+    Ok(Plan {
         stack: undo.stack.clone(),
-        services: services.map(|it| deployed(state, it)).collect(),
+        services,
         warnings: vec![format!(
             "the rollback in deployment {} has failed, so this one waits for the same release; to go further back, deploy the earlier file",
             undo.number
         )],
         ..Plan::default()
-    }
+    })
 }
 
 /// Plans the rollback of the running deployment `head`.

@@ -28,6 +28,33 @@ impl World {
         plan
     }
 
+    async fn time_out_a_rollback(&mut self) {
+        let request = UndoStackRequest {
+            name: "shop".to_owned(),
+            timeout: Duration::from_secs(1).try_into().ok(),
+            ..UndoStackRequest::default()
+        };
+        let control = self.control();
+        control.undo_stack(request).await.unwrap();
+        self.adopt(&control);
+        self.ends(Failed, "timed out").await;
+    }
+
+    async fn force_update(&mut self, name: &str) {
+        let service = self.service(name);
+        let mut spec = service.spec.clone().unwrap();
+        spec.task.as_mut().unwrap().force_update += 1;
+        let request = UpdateServiceRequest {
+            service_id: service.id.clone(),
+            version: service.version(),
+            spec: Some(spec),
+            ..UpdateServiceRequest::default()
+        };
+        let control = self.control();
+        control.update_service(request).await.unwrap();
+        self.adopt(&control);
+    }
+
     async fn roll_back_service(&mut self, name: &str) -> Result<(), Status> {
         let request = RollbackServiceRequest {
             r#ref: name.to_owned(),
@@ -574,21 +601,28 @@ async fn a_rollback_that_has_failed_is_repeated_instead_of_going_further_back() 
         for image in releases {
             world.succeeds("x", &[server("web", image)]).await;
         }
-        let hurried = UndoStackRequest {
-            name: "shop".to_owned(),
-            timeout: Duration::from_secs(1).try_into().ok(),
-            ..UndoStackRequest::default()
-        };
-        let control = world.control();
-        control.undo_stack(hurried).await.unwrap();
-        world.adopt(&control);
-        world.ends(Failed, "timed out").await;
+        world.time_out_a_rollback().await;
         let plan = world.roll_back_stack().await.unwrap();
         assert!(plan.warnings[0].contains("has failed"), "{plan:?}");
         world.ends(Succeeded, "").await;
         assert_eq!(world.running_images("web"), ["v1"]);
         assert_eq!(world.undoable(), Some(releases.len() as u64 - 1));
     }
+}
+
+#[tokio::test]
+async fn a_failed_rollback_is_not_repeated_once_its_service_has_changed() {
+    let mut world = World::new(false);
+    for image in ["v1", "v2"] {
+        world.succeeds("x", &[server("web", image)]).await;
+    }
+    world.time_out_a_rollback().await;
+    world.force_update("web").await;
+    let refusal = world.roll_back_stack().await.unwrap_err();
+    assert!(
+        refusal.message().contains("web has changed since"),
+        "{refusal}"
+    );
 }
 
 #[tokio::test]
@@ -600,18 +634,7 @@ async fn the_stacks_rollback_is_advised_until_a_later_version_of_the_service_wor
     world.ends(Failed, "stack rollback").await;
     for is_broken in [true, false] {
         world.cluster.rejects_tasks = is_broken;
-        let service = world.service("web");
-        let mut spec = service.spec.clone().unwrap();
-        spec.task.as_mut().unwrap().force_update += 1;
-        let request = UpdateServiceRequest {
-            service_id: service.id.clone(),
-            version: service.version(),
-            spec: Some(spec),
-            ..UpdateServiceRequest::default()
-        };
-        let control = world.control();
-        control.update_service(request).await.unwrap();
-        world.adopt(&control);
+        world.force_update("web").await;
         world.cluster.settle_for(60);
         let (state, now) = (&world.cluster.state, world.cluster.now);
         let failed = Revertible::of(state, "shop", now).unwrap();
