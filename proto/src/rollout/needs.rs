@@ -237,9 +237,13 @@ fn may_call(client: &Service, other: &Service, is_server: impl FnOnce() -> bool)
             || (names(other, client).next().is_some() && !calls(other, client) && is_server()))
 }
 
-fn is_server(objects: &dyn Objects, service: &Service) -> bool {
+pub(super) fn has_health_check(service: &Service) -> bool {
     let check = service.container().and_then(|it| it.healthcheck.as_ref());
     check.is_some_and(|it| it.test.first().is_none_or(|it| it != "NONE"))
+}
+
+fn is_server(objects: &dyn Objects, service: &Service) -> bool {
+    has_health_check(service)
         || objects
             .tasks_of(&service.id)
             .iter()

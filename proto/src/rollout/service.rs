@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::assessment::{Assessment, Phase, worst};
 use super::awaited::{Overridden, fixed_replicas};
 use super::model::{created_at, has_failed, is_scheduled};
-use super::needs::{excuse, excuse_of_hook, suspect};
+use super::needs::{excuse, excuse_of_hook, has_health_check, suspect};
 use super::objects::Objects;
 use super::slots::{SKEW_MAX, Scope, Subject};
 use crate::defaults::UPDATE_MONITOR;
@@ -121,12 +121,22 @@ fn blame(found: &mut Assessment, objects: &dyn Objects, service: &Service, faile
         found.text = format!("{}; {text}", found.text);
         found.task_id.clone_from(&task.id);
         found.is_consequence = true;
-    } else if let Some(excuse) = excuse(objects, service, failed) {
+    } else if let Some(excuse) = excuse(objects, service, failed)
+        && !waits_until_healthy(service, excuse.service)
+    {
         found.text = format!(
             "{}; {excuse}: to wait for it, give it a health check such as `x-tcp`, and name it in `depends_on` with `condition: service_healthy`",
             found.text
         );
     }
+}
+
+/// Whether the tasks of `service` start only once `other` has passed a health check.
+fn waits_until_healthy(service: &Service, other: &Service) -> bool {
+    let mut dependencies = service.spec.iter().flat_map(|it| &it.depends_on);
+    has_health_check(other)
+        && dependencies
+            .any(|it| it.service == other.name() && it.condition() == DependencyCondition::Healthy)
 }
 
 impl Subject<'_> {

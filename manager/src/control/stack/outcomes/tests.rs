@@ -595,3 +595,34 @@ async fn a_first_migration_that_fails_is_named_and_keeps_its_log() {
     assert!(kept.contains(failed.service_id.as_str()));
     assert_eq!(world.record().rollout.unwrap().failed_task_id, failed.id);
 }
+
+#[tokio::test]
+async fn a_failed_migration_is_not_advised_to_wait_for_a_database_that_it_has_waited_for() {
+    for condition in [DependencyCondition::Started, DependencyCondition::Healthy] {
+        let (mut database, mut migration) = (server("db", "v1"), job("v1"));
+        let container = database.task.as_mut().unwrap().container.as_mut().unwrap();
+        container.healthcheck.get_or_insert_default().test =
+            vec!["CMD".to_owned(), "true".to_owned()];
+        migration.depends_on = vec![Dependency {
+            service: "db".to_owned(),
+            condition: condition.into(),
+        }];
+        let restart = migration
+            .task
+            .as_mut()
+            .unwrap()
+            .restart
+            .get_or_insert_default();
+        restart.set_condition(RestartCondition::None);
+        let mut world = World::new(false);
+        world.deploy("x", &[database, migration]).await;
+        world.exit("migrate", TaskState::Failed);
+        world.ends(Failed, "migrate").await;
+        let message = world.record().rollout.unwrap().message;
+        assert_eq!(
+            message.contains("to wait for it"),
+            condition == DependencyCondition::Started,
+            "{message}"
+        );
+    }
+}
