@@ -16,7 +16,7 @@ use crate::operator::site::{CONSOLE, HOSTS};
 
 /// Time for a deployment and its rollback.
 const END_TIMEOUT: Duration = Duration::from_secs(120);
-/// The output of the last `stack deploy`, in the site's directory.
+/// The output of the last `swarm deploy`, in the site's directory.
 const OUTPUT: &str = "deploy.log";
 
 /// Deploys a release, and judges the deployment.
@@ -105,7 +105,7 @@ fn start_cli(world: &World, host: &str, kind: Kind, version: Version) -> Result<
     fs::write(&overrides, format!("{:#}", kind.overrides()))?;
     let output = File::create(world.path(OUTPUT))?;
     let mut command = world.cluster.command(host, "swarm")?;
-    command.args(["stack", "deploy", "--detach=false", "--rollback-on-failure"]);
+    command.arg("deploy");
     for file in [world.path("compose.yaml"), overrides] {
         command.arg("-c").arg(file);
     }
@@ -169,7 +169,7 @@ fn diagnosis(world: &World) -> String {
             'service logs -t --since 3m shop_migrate' 'service logs -t --since 3m shop_web'; do
             echo \"--- $command\"; timeout 10 swarm $command | tail -n 60
         done";
-    let mut text = format!("\n--- stack deploy\n{}\n", tail(&world.path(OUTPUT), 60));
+    let mut text = format!("\n--- swarm deploy\n{}\n", tail(&world.path(OUTPUT), 60));
     text += &world
         .cluster
         .host_sh(CONSOLE, script)

@@ -48,7 +48,7 @@ impl Kind {
         }
     }
 
-    /// Returns the flags of `stack deploy` that depend on the kind.
+    /// Returns the flags of `swarm deploy` that depend on the kind.
     pub(super) fn flags(self) -> &'static [&'static str] {
         match self {
             // No task fails, so only the deadline ends these. All others must end without it.
