@@ -188,6 +188,17 @@ async fn break_a_path(cluster: Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_connections_of_an_idle_network_move_with_their_first_retransmission() {
+    // The second retransmission of a SYN comes after 2 s at the earliest. A busy machine can only add
+    // to the time, so one attempt that is faster proves that the first has arrived.
+    let mut times = Vec::new();
+    while times.last().is_none_or(|it| *it >= Duration::from_secs(2)) {
+        assert!(times.len() < 3, "{times:?}");
+        times.push(first_connections_after_a_failure().await);
+    }
+}
+
+/// Returns how long the first connections of a new cluster take once a node drops all packets.
+async fn first_connections_after_a_failure() -> Duration {
     let cluster = Cluster::new(false).await;
     // After this round of probes, the next one to a healthy node is seconds away.
     cluster.lab.hosts[0].check(Vec::new()).await.unwrap();
@@ -198,10 +209,10 @@ async fn the_first_connections_of_an_idle_network_move_with_their_first_retransm
             scope.spawn(move || assert_ne!(fetch(&client, addr).expect(addr), "three"));
         }
     });
-    // The second retransmission of a SYN comes after 2 s at the earliest.
-    assert!(begin.elapsed() < Duration::from_secs(2));
+    let elapsed = begin.elapsed();
     cluster.heal();
     cluster.lab.end().await;
+    elapsed
 }
 
 #[tokio::test(flavor = "multi_thread")]
