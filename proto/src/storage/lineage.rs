@@ -133,7 +133,11 @@ impl ClusterVolume {
         };
         // Moving and reviving a volume keep its time of creation.
         let ancestry = used.ancestry();
-        let is_related = ancestry.includes(&self.id, 0)
+        // The slots may have got the backup of another volume, such as the kept one before this.
+        let gave_way_to_backup =
+            self.displaced && old.last_used_at.is_some() && !ancestry.ancestors.is_empty();
+        let is_related = gave_way_to_backup
+            || ancestry.includes(&self.id, 0)
             || (old.last_used_at.is_some()
                 && self
                     .ancestry()

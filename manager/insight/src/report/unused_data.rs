@@ -401,6 +401,27 @@ mod tests {
     }
 
     #[test]
+    fn a_volume_that_gave_way_to_the_backup_of_another_is_a_diverged_copy() {
+        for is_displaced in [true, false] {
+            let (mut restored, mut returned) = (volume("h1"), volume("h2"));
+            restored.details.get_or_insert_default().restored_from = "kept".to_owned();
+            returned.bindings.clear();
+            returned.displaced = is_displaced;
+            returned.details.get_or_insert_default().last_used_at = Some(Default::default());
+            let (state, mut found) = (state_with([restored, returned]), Findings::default());
+            check(&View::new(&state, NOW), &mut found);
+            let advice = Vec::from_iter(found.finish().into_iter().map(|it| it.advice));
+            assert_eq!(
+                advice
+                    .iter()
+                    .any(|it| it.contains("adopt data h2 --from h1")),
+                is_displaced,
+                "{advice:?}"
+            );
+        }
+    }
+
+    #[test]
     fn the_renamed_copies_of_one_task_are_adopted_before_it_starts_again() {
         let volumes = ["data", "wal"].map(|name| {
             let mut used = volume("h1");
