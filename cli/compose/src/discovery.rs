@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::context::{Context, PROJECT_NAME, Problem, clean};
+use super::context::{Context, PROJECT_NAME, Problem};
 use super::{Input, project, variables};
 
 /// The names of a project's file, in order of preference.
@@ -70,20 +70,13 @@ pub fn discover(
         }
     }
     found.env_files = input.env_files.to_vec();
-    let dir = project_dir(&found.files, here);
+    let dir = project::directory(&found.files, here);
     if found.env_files.is_empty() && dir != here && is_file(&here.join(".env")) {
         // The variables of the current directory take precedence over those of the project's.
         found.env_files = vec![dir.join(".env"), here.join(".env")];
         found.env_files.retain(|path| is_file(path));
     }
     Ok(found)
-}
-
-/// Returns the directory of the first file, against which relative paths are resolved.
-pub fn project_dir(files: &[PathBuf], current_dir: &Path) -> PathBuf {
-    let first = files.first().map(|file| clean(&current_dir.join(file)));
-    let dir = first.as_deref().and_then(Path::parent);
-    dir.unwrap_or(current_dir).to_owned()
 }
 
 /// Returns `COMPOSE_PROJECT_NAME`, or else the top-level `name`, or else the name of the project's
@@ -102,7 +95,7 @@ pub fn project_name(input: &Input<'_>) -> Result<String, Vec<Problem>> {
     }
     let model = model.ok_or_else(|| context.problems())?;
     let written = model.map().and_then(|map| map.get("name")?.text());
-    let dir = project_dir(input.files, input.current_dir);
+    let dir = project::directory(input.files, input.current_dir);
     let dir_name = dir.file_name().unwrap_or_default().to_string_lossy();
     let mut names = written.into_iter().chain([&*dir_name]).map(normalized);
     names.find(|name| !name.is_empty()).ok_or_else(|| {

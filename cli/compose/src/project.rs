@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use super::context::{Context, Location, clean};
+use super::docker_stack;
 use super::fields::Field;
 use super::merge::{self, Kind};
 use super::variables::{self, Substitution};
 use super::yaml::{self, Map, Node, Value};
-use super::{discovery, docker_stack};
 
 /// Maximum nesting depth of `extends` and of `include`.
 const DEPTH_MAX: usize = 30;
@@ -32,7 +32,7 @@ pub fn model(context: &Context<'_>) -> Option<Node> {
             _ => clean(&here.join(file)),
         })
         .collect();
-    let dir = discovery::project_dir(&files, here);
+    let dir = directory(&files, here);
     let scope = variables::outermost_scope(context, &dir);
     let reader = Reader {
         context,
@@ -43,6 +43,13 @@ pub fn model(context: &Context<'_>) -> Option<Node> {
     let model = reader.project(&files, &dir, scope);
     // Return no model if a file could not be read: validating the rest would give false errors.
     model.filter(|_| reader.is_whole.get())
+}
+
+/// Returns the directory of the first file, against which relative paths are resolved.
+pub fn directory(files: &[PathBuf], current_dir: &Path) -> PathBuf {
+    let first = files.first().map(|file| clean(&current_dir.join(file)));
+    let dir = first.as_deref().and_then(Path::parent);
+    dir.unwrap_or(current_dir).to_owned()
 }
 
 struct Reader<'a> {

@@ -1,12 +1,14 @@
-//! Narrows a default table until it fits [`WIDTH`] columns, as far as its reader allows. No I/O.
+//! Lays out a table: aligns its columns, and narrows a default table until it fits [`WIDTH`]
+//! columns, as far as its reader allows. No I/O.
 
 use swarm_text::escape;
 
 use super::Text;
-use super::list::{GAP, aligned};
 
 /// The width that the default tables of everyday commands keep to, in characters.
 pub const WIDTH: usize = 100;
+/// The space between two columns, in characters.
+pub(super) const GAP: usize = 3;
 /// The space between the columns of a table that would be too wide with [`GAP`].
 const NARROW_GAP: usize = 2;
 /// The start of a line that continues a row.
@@ -105,6 +107,33 @@ pub fn table(mut columns: Vec<Column>, steps: &[Step], medium: Medium) -> Text {
         }
     }
     text
+}
+
+/// Returns one line for each row, with the columns `gap` spaces apart.
+pub(super) fn aligned(rows: &[Vec<String>], gap: usize) -> Vec<String> {
+    let mut widths: Vec<usize> = Vec::new();
+    for row in rows {
+        for (position, cell) in row.iter().enumerate() {
+            let width = cell.chars().count();
+            match widths.get_mut(position) {
+                Some(widest) => *widest = width.max(*widest),
+                None => widths.push(width),
+            }
+        }
+    }
+    let mut lines = Vec::new();
+    for row in rows {
+        let mut line = String::new();
+        for (position, cell) in row.iter().enumerate() {
+            line.push_str(cell);
+            if position + 1 < row.len() {
+                let fill = widths[position] - cell.chars().count() + gap;
+                line.push_str(&" ".repeat(fill));
+            }
+        }
+        lines.push(line.trim_end().to_owned());
+    }
+    lines
 }
 
 fn apply(

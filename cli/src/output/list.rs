@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 use swarm_text::escape;
 
-use super::fit::{self, Medium, Step};
+use super::fit::{self, GAP, Medium, Step, aligned};
 use super::template::{LABELS, Template};
 use super::{Text, line, print, value};
 use crate::failure::{Failure, Result};
@@ -23,9 +23,6 @@ pub struct Format {
     #[arg(long)]
     pub format: Option<String>,
 }
-
-/// The space between two columns, in characters.
-pub(super) const GAP: usize = 3;
 
 /// A column of a table: the name of its field, and its header.
 pub type Column = (&'static str, &'static str);
@@ -205,33 +202,6 @@ pub fn table(mut rows: Vec<Vec<String>>) -> Text {
         *cell = escape(cell).into_owned();
     }
     aligned(&rows, GAP).into_iter().collect()
-}
-
-/// Returns one line for each row, with the columns `gap` spaces apart.
-pub(super) fn aligned(rows: &[Vec<String>], gap: usize) -> Vec<String> {
-    let mut widths: Vec<usize> = Vec::new();
-    for row in rows {
-        for (position, cell) in row.iter().enumerate() {
-            let width = cell.chars().count();
-            match widths.get_mut(position) {
-                Some(widest) => *widest = width.max(*widest),
-                None => widths.push(width),
-            }
-        }
-    }
-    let mut lines = Vec::new();
-    for row in rows {
-        let mut line = String::new();
-        for (position, cell) in row.iter().enumerate() {
-            line.push_str(cell);
-            if position + 1 < row.len() {
-                let fill = widths[position] - cell.chars().count() + gap;
-                line.push_str(&" ".repeat(fill));
-            }
-        }
-        lines.push(line.trim_end().to_owned());
-    }
-    lines
 }
 
 /// Prints the result of `inspect`: a JSON array indented by four spaces, or the template's output
