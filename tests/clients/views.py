@@ -41,6 +41,7 @@ VIEWS = [
     ("/", ".tile.ok", "shop_api.3"),
     ("/stacks", "td", "shop_web"),
     ("/stacks/shop", "td", "shop_password"),
+    ("/stacks/shop", "a[href^='http://'][href$=':8080']", ":8080"),
     ("/stacks/shop/deployments", "td", "service shop_api"),
     ("/services", "td", "8080:80/tcp"),
     ("/services/shop_api", "details", "Earlier tasks (3)"),

@@ -200,7 +200,7 @@ fn service(
         "ingress": ingress,
         "routed": spec.is_some_and(|spec| !spec.routes().is_empty()),
         "networks": networks.map(|network| network.target.as_str()).collect::<Value>(),
-        "urls": urls(spec),
+        "urls": urls(service),
         "secrets": secrets(view.state, spec),
         "configs": ids(container.map_or(&[], |container| &container.configs)),
         "schedule": schedule.map(|schedule| format!("{} {}", schedule.cron, schedule.time_zone).trim_end().to_owned()),
@@ -210,11 +210,14 @@ fn service(
     })
 }
 
-/// Returns the addresses of a service's routes.
-fn urls(spec: Option<&ServiceSpec>) -> Vec<String> {
-    let routes = spec.into_iter().flat_map(ServiceSpec::routes);
+/// Returns the addresses of a service's routes and published ports. Only the browser knows the name
+/// by which it reaches a node, so it replaces `{node}`.
+fn urls(service: &Service) -> Vec<String> {
+    let routes = service.spec.iter().flat_map(ServiceSpec::routes);
+    let ports = service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
     routes
         .map(|route| format!("https://{}", route.address()))
+        .chain(ports.filter_map(|port| port.url("{node}")))
         .collect()
 }
 
@@ -388,7 +391,20 @@ mod tests {
             tls_secret: "certificate".to_owned(),
             ..Route::at("shop.example/api")
         });
-        assert_eq!(urls(Some(&spec)), ["https://shop.example/api"]);
+        let mut service = Service {
+            spec: Some(spec.clone()),
+            ..Service::default()
+        };
+        let port = swarm_proto::v1::PortConfig {
+            published_port: 81,
+            target_port: 80,
+            ..Default::default()
+        };
+        service.endpoint.get_or_insert_default().ports.push(port);
+        assert_eq!(
+            urls(&service),
+            ["https://shop.example/api", "http://{node}:81"]
+        );
         let mut secret = swarm_proto::v1::Secret {
             id: "id".to_owned(),
             ..Default::default()

@@ -2,10 +2,13 @@
 
 use std::net::IpAddr;
 
-use crate::v1::PortConfig;
+use crate::v1::{PortConfig, PortProtocol, PublishMode};
 
 /// The service label that sets or clears `PortConfig::dual_stack` on all ports: "true" or "false".
 pub const IPV6_LABEL: &str = "swarm.publish.ipv6";
+
+/// The container ports on which programs usually serve plain HTTP.
+const HTTP_PORTS: [u32; 6] = [80, 3000, 5000, 8000, 8080, 8888];
 
 /// Whether two host addresses of the same port conflict. `None` covers all addresses, and 0.0.0.0
 /// and :: cover all addresses of their family.
@@ -25,6 +28,31 @@ impl PortConfig {
         self.address.parse().ok()
     }
 
+    /// Returns where the port is reached, given the name or address of any node; `None` if that
+    /// depends on the node.
+    #[must_use]
+    pub fn url(&self, any_node: &str) -> Option<String> {
+        if self.publish_mode() != PublishMode::Ingress || self.published_port == 0 {
+            return None;
+        }
+        let host = match self.host_ip() {
+            Some(address) if !address.is_unspecified() => &self.address,
+            None if !self.address.is_empty() => return None,
+            _ => any_node,
+        };
+        let address = if host.parse::<IpAddr>().is_ok_and(|it| it.is_ipv6()) {
+            format!("[{host}]:{}", self.published_port)
+        } else {
+            format!("{host}:{}", self.published_port)
+        };
+        let scheme = match (self.protocol(), self.target_port) {
+            (PortProtocol::Tcp, 443) => "https",
+            (PortProtocol::Tcp, target) if HTTP_PORTS.contains(&target) => "http",
+            (protocol, _) => protocol.word(),
+        };
+        Some(format!("{scheme}://{address}"))
+    }
+
     /// Returns the port without `dual_stack`, which the cluster sets and clients do not send.
     #[must_use]
     pub fn as_requested(&self) -> Self {
@@ -38,6 +66,23 @@ impl PortConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_port_is_a_web_address_only_if_its_target_suggests_that() {
+        for (target_port, address, expected) in [
+            (80, "", Some("http://[fd00::1]:81")),
+            (5432, "127.0.0.1", Some("tcp://127.0.0.1:81")),
+            (80, "node.labels.public", None),
+        ] {
+            let port = PortConfig {
+                target_port,
+                published_port: 81,
+                address: address.to_owned(),
+                ..PortConfig::default()
+            };
+            assert_eq!(port.url("fd00::1").as_deref(), expected);
+        }
+    }
 
     #[test]
     fn an_unspecified_address_covers_only_its_family() {

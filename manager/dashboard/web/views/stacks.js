@@ -50,8 +50,19 @@ function Deployments({ stack }) {
   ], "No recorded deployments.")}</div>`;
 }
 
-/** Links to the address of a route. A wildcard is no address. @param {string} address */
-const urlLink = (address) => (address.includes("*") ? address : html`<a href=${address} target="_blank" rel="noopener noreferrer">${address}</a>`);
+/** Returns the name by which the browser reaches a node. A loopback address may be a tunnel for the dashboard's port only. */
+function anyNode() {
+  const address = all("nodes").find((node) => node.up)?.address;
+  if (!address || !/^(localhost|127\.[0-9.]+|\[::1\])$/.test(location.hostname)) return location.hostname;
+  return address.includes(":") ? `[${address}]` : address;
+}
+
+/** Links to a web address. A wildcard is no address. @param {string} pattern */
+function urlLink(pattern) {
+  const address = pattern.replace("://{node}:", `://${anyNode()}:`);
+  if (!/^https?:/.test(address) || address.includes("*")) return address;
+  return html`<a href=${address} target="_blank" rel="noopener noreferrer">${address}</a>`;
+}
 
 /** @param {string[]} urls */
 const urlList = (urls) => html`<div class="body">${joined(urls.map(urlLink))}</div>`;
