@@ -111,8 +111,8 @@ pub(crate) fn objection(replicas: &[Replica]) -> Option<String> {
     let newest = replicas.iter().max_by_key(|replica| position(replica))?;
     (position(newest) > position(replicas.first()?)).then(|| {
         format!(
-            "manager {} has a newer log than this one: run `swarm recover` there",
-            newest.hostname
+            "manager {host} has a newer log than this one: run `ssh {host} swarm recover`",
+            host = newest.hostname
         )
     })
 }

@@ -94,7 +94,7 @@ impl Node {
 
         if let Some(alive) = quorum_recovery::any_manager(&self.env.net, member.managers()).await {
             return Err(Status::failed_precondition(format!(
-                "a manager is still running at {alive}: run `swarm recover` there, or stop that manager"
+                "a manager is still running at {alive}: run `ssh HOST swarm recover` for that host, or stop that manager"
             )));
         }
         let (mut settings, context) = (

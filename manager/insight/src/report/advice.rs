@@ -12,7 +12,7 @@ pub(super) fn for_replicas(code: Code, service: &str, diagnosis: &Diagnosis) -> 
             "move the volumes to one node with `swarm volume move`".to_owned()
         }
         Code::NoSuitableNode if cause == Cause::VolumesOnNode => {
-            "remove the obstacle on that node, or move the volumes to another one with `swarm volume move`; for a bind mount, copy the directory and run `swarm volume forget`".to_owned()
+            format!("remove the obstacle, which `swarm why {service}` names, or move the volumes to another node with `swarm volume move`; for a bind mount, copy the directory and run `swarm volume forget`")
         }
         Code::NoSuitableNode if cause == Cause::PortInUse => format!(
             "stop the program that uses the port, or publish another one: `swarm service update --publish-add … --publish-rm … {service}`"
@@ -31,7 +31,7 @@ pub(super) fn for_replicas(code: Code, service: &str, diagnosis: &Diagnosis) -> 
             "check that the node can reach the volume's file server or plugin; the task starts once the mount succeeds".to_owned()
         }
         Code::VolumeUnavailable if cause == Cause::VolumePluginMissing => {
-            "start the volume plugin on that node, or add a constraint that selects the nodes that run it".to_owned()
+            "start the volume plugin, as in `ssh NODE systemctl start PLUGIN`, or add a constraint that selects the nodes that run it".to_owned()
         }
         Code::ImageNotFound => format!(
             "check the image name and tag, then run `swarm service update --image IMAGE {service}`"
@@ -67,7 +67,7 @@ pub(super) fn for_replicas(code: Code, service: &str, diagnosis: &Diagnosis) -> 
             format!("wait; `swarm service ps {service}` shows the progress")
         }
         Code::Stalled => format!(
-            "check the step that does not finish: `swarm why {service}`, and swarmd's log on the task's node"
+            "check the step that does not finish: `swarm why {service}` names the task's node, and `ssh NODE journalctl -u swarmd` shows the node's log"
         ),
         _ => format!("run `swarm service ps --no-trunc {service}` to see the full error"),
     }

@@ -230,8 +230,10 @@ fn reboot(
         found.get_or_add((Code::NodeRestarted, node.id.clone()), |found| {
             let at = display::time_of_day(booted_at);
             let text = format!("the host restarted at {at}, which ended its tasks");
-            let advice =
-                "if the restart was not planned, read the host's log: `journalctl --boot -1`";
+            let advice = format!(
+                "if the restart was not planned, read the host's log: `ssh {} journalctl --boot -1`",
+                node.hostname()
+            );
             found.add(Code::NodeRestarted, objects::node(node), text, advice)
         })
     })

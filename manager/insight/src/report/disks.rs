@@ -68,8 +68,12 @@ fn remedy(consumer: &DiskConsumer, host: &str) -> String {
         Kind::Volume => format!(
             "delete files in the volume, move it with `swarm volume move {name} NODE`, or delete all its data with `swarm volume rm {name} --node {host}`"
         ),
-        Kind::Images => format!("remove unused images with `swarm images --node {host}` and `swarm rmi IMAGE --node {host}`, and pushed ones with `swarm image rm`"),
-        Kind::Path if name.ends_with("/runtime/logs") => "keep fewer logs of ended tasks: lower `log-retention-size` in that node's settings, and restart swarmd".to_owned(),
+        Kind::Images => format!(
+            "remove unused images with `swarm images --node {host}` and `swarm rmi IMAGE --node {host}`, and pushed ones with `swarm image rm`"
+        ),
+        Kind::Path if name.ends_with("/runtime/logs") => format!(
+            "keep fewer logs of ended tasks: lower `log-retention-size` with `ssh -t {host} editor /etc/swarm/swarmd.toml`, and run `ssh {host} systemctl restart swarmd`"
+        ),
         Kind::Path | Kind::Other => format!("find the large files with `ssh {host} du -xh -d 3 /`"),
     }
 }

@@ -44,7 +44,10 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
                 continue;
             }
             let text = format!("unreachable from the leader: {margin}");
-            let advice = "start swarmd on that manager (with autolock also `swarm unlock`), and check that the other managers reach it on TCP port 2377";
+            let advice = format!(
+                "start swarmd with `ssh {host} systemctl start swarmd` (with autolock also `ssh -t {host} swarm unlock`), and check that the other managers reach the host on TCP port 2377",
+                host = node.hostname()
+            );
             let subject = format!("manager {}", node.hostname());
             let finding = found.add_general(Code::ManagerUnreachable, subject, text, advice);
             nodes::record_outage(state, node, finding, found);

@@ -266,7 +266,10 @@ fn unreachable(state: &State, facts: &Facts, node: &Node, error: &str, found: &m
         return;
     }
     let text = format!("unreachable: {error}");
-    let advice = "check that the host and its swarmd are running, and read swarmd's log there";
+    let advice = format!(
+        "check that the host and its swarmd are running, and read the log with `ssh {} journalctl -u swarmd`",
+        node.hostname()
+    );
     let finding = found.add(Code::NodeUnreachable, objects::node(node), text, advice);
     if witnesses == 1 && responding.count() > 1 {
         found[finding].detail("only one node has lost its overlay path to it: check their link");
