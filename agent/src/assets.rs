@@ -4,7 +4,6 @@
 mod blobs;
 mod prefetch;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use swarm_image::SharedImages;
@@ -46,15 +45,15 @@ pub(crate) async fn follow(deps: Arc<Deps>, cancel: CancellationToken) {
     };
     tokio::select! {
         () = cancel.cancelled() => {}
-        never = follower.watch() => match never {},
-        never = follower.keep() => match never {},
-        never = prefetch::run(&*deps.runtime, follower.upcoming.subscribe()) => match never {},
+        never = follower.watch() => never,
+        never = follower.keep() => never,
+        never = prefetch::run(&*deps.runtime, follower.upcoming.subscribe()) => never,
     }
     images.set_peers(None);
 }
 
 impl Follower<'_> {
-    async fn watch(&self) -> Infallible {
+    async fn watch(&self) -> ! {
         let open = |channel| async {
             let mut client = NodeAssetsClient::new(channel).max_decoding_message_size(ASSETS_MAX);
             let certificates = self.deps.dataplane.serves_routes();
@@ -78,7 +77,7 @@ impl Follower<'_> {
         Ok(())
     }
 
-    async fn keep(&self) -> Infallible {
+    async fn keep(&self) -> ! {
         let (mut kept, never) = (self.kept.subscribe(), CancellationToken::new());
         let mut failures = 0;
         loop {

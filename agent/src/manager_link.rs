@@ -5,7 +5,6 @@ pub(crate) mod attachments;
 mod tasks;
 pub(crate) mod volumes;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -163,7 +162,7 @@ impl ManagerLink {
         what: &str,
         open: impl Fn(Channel) -> F,
         apply: impl Fn(u64, T) -> A,
-    ) -> Infallible
+    ) -> !
     where
         F: Future<Output = Result<Response<Streaming<T>>, Status>>,
         A: Future<Output = Result<(), Status>>,
@@ -177,7 +176,7 @@ impl ManagerLink {
                     apply(session.epoch, message).await?;
                     backoff.reset();
                 }
-                Err::<Infallible, _>(Status::unavailable("the manager has closed the stream"))
+                Err::<!, _>(Status::unavailable("the manager has closed the stream"))
             };
             if let Some(Err(status)) = self.during(Some(&session), receiving).await {
                 tracing::debug!(%status, "the watch of {what} has ended");

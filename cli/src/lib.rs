@@ -176,7 +176,6 @@ enum ClusterCommand {
 }
 
 /// Parses the arguments, runs the command and returns the exit status.
-#[must_use]
 pub fn main() -> ExitCode {
     completion::complete_if_requested();
     let words = match dial_stdio::command_line() {

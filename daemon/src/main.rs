@@ -130,13 +130,7 @@ fn run(args: Args) -> Result<()> {
     }
     // File modes in images and containers must not depend on the inherited umask.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
-    rustls::crypto::ring::default_provider()
-        .install_default()
-        .map_err(|_| {
-            anyhow::anyhow!(
-                "cannot install the TLS crypto provider: another provider is already installed"
-            )
-        })?;
+    swarm_tls::install_provider();
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(cores.min(WORKERS_MAX))

@@ -4,7 +4,6 @@
 //! Each scrape reads current values. Counters come from the kernel, Raft and the journal; this
 //! module keeps none between scrapes.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -141,7 +140,7 @@ impl MetricsServer {
         let (evicted, ticket) = (ticket.evicted(), Arc::new(ticket));
         let service = service_fn(move |request| {
             let (server, ticket) = (Arc::clone(&self), Arc::clone(&ticket));
-            async move { Ok::<_, Infallible>(server.respond(&request, &ticket).await) }
+            async move { Ok::<_, !>(server.respond(&request, &ticket).await) }
         });
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())

@@ -79,7 +79,7 @@ impl TestNode {
 
     /// Starts a node with the data in `dir`, if it has any. Panics on failure.
     pub async fn start_in(dir: TempDir, hostname: &str) -> Self {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        swarm_tls::install_provider();
         let data_dir = dir.path().join("data");
         std::fs::create_dir_all(&data_dir).unwrap();
         let fuse = Arc::new(Fuse::default());

@@ -3,8 +3,6 @@
 //! If `/grpc` fails, buildx falls back on a container that it creates implicitly. That one discards its
 //! images and reports success. So the endpoint is served, as a BuildKit that has no cache and builds nothing.
 
-use std::convert::Infallible;
-
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
@@ -57,7 +55,7 @@ pub async fn control(req: ApiRequest) -> ApiResult {
     }
     Ok(hijack::stream(req, "application/grpc", async |client| {
         let service = service_fn(|request: Request<Incoming>| {
-            std::future::ready(Ok::<_, Infallible>(respond(request.uri().path())))
+            std::future::ready(Ok::<_, !>(respond(request.uri().path())))
         });
         let server = http2::Builder::new(TokioExecutor::new());
         if let Err(error) = server.serve_connection(TokioIo::new(client), service).await {

@@ -158,7 +158,6 @@ impl ApiRequest {
     }
 
     /// Returns the body as a stream of unlimited length.
-    #[must_use]
     pub fn body(self) -> ByteStream {
         Box::pin(self.body.into_data_stream().map_err(io::Error::other))
     }

@@ -1,6 +1,5 @@
 //! The HTTP server: one accept loop, and one loop per connection.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -135,7 +134,7 @@ async fn serve_client(client: Client, api: Arc<Api>, routes: Arc<[Route]>) {
             Arc::clone(&routes),
             client.principal.clone(),
         );
-        async move { Ok::<_, Infallible>(respond(request, api, &routes, principal).await) }
+        async move { Ok::<_, !>(respond(request, api, &routes, principal).await) }
     });
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())

@@ -415,7 +415,7 @@ fn call(
         match result {
             Ok(stream) => {
                 good += 1;
-                open = Some(stream).filter(|_| keep_alive);
+                open = keep_alive.then_some(stream);
             }
             Err(_) if detector.paused_since(begin) => {}
             Err(error) => bad.push(format!(

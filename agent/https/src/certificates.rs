@@ -49,7 +49,7 @@ pub fn challenge_token(path: &str) -> Option<&str> {
 
 impl Certificates {
     pub fn acceptor(self: &Arc<Self>, unnamed: Unnamed) -> io::Result<TlsAcceptor> {
-        let mut provider = ring::default_provider();
+        let mut provider = swarm_tls::provider();
         // Browsers prefer this suite. OpenSSL prefers AES-256, which is slower, and no stronger than
         // the key exchange.
         provider
@@ -106,7 +106,7 @@ impl Certificates {
 fn parse(pem: &[u8]) -> Option<CertifiedKey> {
     let chain = swarm_pem::certificates(pem).ok()?;
     let key = swarm_pem::private_key(pem).ok()?;
-    CertifiedKey::from_der(chain, key, &ring::default_provider()).ok()
+    CertifiedKey::from_der(chain, key, &swarm_tls::provider()).ok()
 }
 
 impl ResolvesServerCert for Resolver {

@@ -1,6 +1,5 @@
 //! Answers one request: with a redirect, a challenge's key, an error, or a backend's response.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use http::header::{CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING};
@@ -48,7 +47,7 @@ enum Destination {
 pub async fn handle(
     client: Arc<Client>,
     request: Request<ClientBody>,
-) -> Result<Response<ResponseBody>, Infallible> {
+) -> Result<Response<ResponseBody>, !> {
     let entry = client.entry(&request);
     let mut exchange = Box::new(Exchange {
         permit: client.permit(entry.client),

@@ -70,7 +70,7 @@ impl Route {
 
     /// Returns the target without the prefix, if the route strips it.
     pub fn stripped(&self, target: &PathAndQuery) -> Option<String> {
-        let prefix = Some(&self.spec.path).filter(|_| self.spec.strip_prefix)?;
+        let prefix = self.spec.strip_prefix.then_some(&self.spec.path)?;
         let rest = target.as_str().strip_prefix(prefix)?;
         let has_path = rest.starts_with('/') || self.spec.redirect.contains('/');
         let slash = if has_path { "" } else { "/" };

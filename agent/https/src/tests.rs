@@ -6,7 +6,6 @@ mod options;
 mod refusals;
 mod transparency;
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -201,7 +200,7 @@ impl Site {
         name: &str,
         protocol: &str,
     ) -> io::Result<TlsStream<TcpStream>> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(swarm_tls::provider());
         let mut config = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
@@ -483,8 +482,8 @@ async fn grpc_reaches_its_backend_over_http2_and_keeps_its_trailers() {
         assert_eq!(request.headers()["te"], "trailers");
         let data = request.collect().await.unwrap().to_bytes();
         let trailers = HeaderMap::from_iter([("grpc-status".parse().unwrap(), 7.into())]);
-        let frames = [Frame::data(data), Frame::trailers(trailers)].map(Ok::<_, Infallible>);
-        Ok::<_, Infallible>(Response::new(StreamBody::new(futures::stream::iter(
+        let frames = [Frame::data(data), Frame::trailers(trailers)].map(Ok::<_, !>);
+        Ok::<_, !>(Response::new(StreamBody::new(futures::stream::iter(
             frames,
         ))))
     });
@@ -530,9 +529,9 @@ async fn streaming() -> SocketAddr {
         } else {
             1000
         };
-        let frame = || Ok::<_, Infallible>(Frame::data(Bytes::from_static(&[0; 16 << 10])));
+        let frame = || Ok::<_, !>(Frame::data(Bytes::from_static(&[0; 16 << 10])));
         let frames = std::iter::repeat_with(frame).take(count);
-        Ok::<_, Infallible>(Response::new(StreamBody::new(futures::stream::iter(
+        Ok::<_, !>(Response::new(StreamBody::new(futures::stream::iter(
             frames,
         ))))
     });

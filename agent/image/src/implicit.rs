@@ -62,7 +62,7 @@ impl ImplicitEntries {
                 .map(|(path, target)| (bytes(path), bytes(target)))
                 .collect(),
         };
-        postcard::to_stdvec(&stored).map_err(io::Error::other)
+        postcard::to_vec(&stored).map_err(io::Error::other)
     }
 
     pub(crate) fn from_bytes(bytes: &[u8]) -> io::Result<Self> {

@@ -73,32 +73,6 @@ pub(super) fn unified(group: &str) -> Option<PathBuf> {
     is_unified.then(|| root.join(group.trim_start_matches('/')))
 }
 
-/// Returns the path, relative to `group`, of the cgroup that an `exec` process must join instead of
-/// `group`. On cgroup v2, a group that enables controllers for its children cannot hold processes.
-/// systemd and Docker do that in a container; as in runc, the process then joins the group of the
-/// container's `init` process.
-pub(super) fn sub_group_for_exec(group: &str, init: i32) -> Option<String> {
-    let controllers = fs::read_to_string(unified(group)?.join("cgroup.subtree_control")).ok()?;
-    if controllers.trim().is_empty() {
-        return None;
-    }
-    sub_group(
-        group,
-        &fs::read_to_string(format!("/proc/{init}/cgroup")).ok()?,
-    )
-}
-
-/// Returns the v2 cgroup in the text of `/proc/PID/cgroup`, if it is below `group`.
-fn sub_group(group: &str, membership: &str) -> Option<String> {
-    let own = membership
-        .lines()
-        .find_map(|line| line.strip_prefix("0::/"))?;
-    let below = own
-        .strip_prefix(group.trim_matches('/'))?
-        .strip_prefix('/')?;
-    Some(below.to_owned())
-}
-
 /// Returns the file that counts the cgroup's OOM kills.
 pub(super) fn oom_file(group: &str) -> Option<PathBuf> {
     let all = directories(group).ok()?.into_iter();
@@ -318,15 +292,5 @@ mod tests {
             points,
             ["/sys/fs/cgroup/memory", "/sys/fs/cgroup/unified"].map(PathBuf::from)
         );
-    }
-
-    #[test]
-    fn only_a_group_below_the_containers_is_joined() {
-        let below = |membership| sub_group("/swarm/a", membership);
-        let nested = below("1:name=systemd:/x\n0::/swarm/a/init.scope\n");
-        assert_eq!(nested.as_deref(), Some("init.scope"));
-        for other in ["0::/swarm/a\n", "0::/swarm/ab/init\n", "0::/\n", ""] {
-            assert_eq!(below(other), None, "{other}");
-        }
     }
 }

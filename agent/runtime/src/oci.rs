@@ -185,8 +185,7 @@ impl OciRuntime {
                 &"the run directory path is too long for sockets (limit: 60 bytes)",
             ));
         }
-        // Fails harmlessly if the process has already installed a crypto provider.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        swarm_tls::install_provider();
         let settings = ImageSettings {
             insecure_registries: config.insecure_registries.clone(),
             registry_mirrors: config.registry_mirrors.clone(),

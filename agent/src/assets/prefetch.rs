@@ -1,7 +1,5 @@
 //! Downloads the images of rolling updates before these reach this node's tasks.
 
-use std::convert::Infallible;
-
 use futures::StreamExt as _;
 use futures::future::{AbortHandle, abortable};
 use futures::stream::FuturesUnordered;
@@ -13,7 +11,7 @@ use tokio::sync::watch;
 pub(super) async fn run(
     runtime: &dyn Runtime,
     mut upcoming: watch::Receiver<Vec<ContainerSpec>>,
-) -> Infallible {
+) -> ! {
     let mut begun: Vec<(ContainerSpec, AbortHandle)> = Vec::new();
     let mut pulls = FuturesUnordered::new();
     loop {

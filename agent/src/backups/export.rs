@@ -1,6 +1,5 @@
 //! Sends the archive of one of this node's volumes to a client.
 
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::os::fd::OwnedFd;
@@ -76,7 +75,7 @@ impl Export {
     async fn run(self) {
         let result = tokio::select! {
             result = self.send() => result,
-            never = self.heartbeats() => match never {},
+            never = self.heartbeats() => never,
         };
         let (name, hostname) = (&self.request.name, &self.local.hostname);
         let last = result.map(|warning| VolumeArchiveChunk {
@@ -155,7 +154,7 @@ impl Export {
                 let why = NoSnapshot::NoRoom(format!("the disk has filled up: {}", crowded.await));
                 *waiting.lock() = Err(Some(why));
             }
-            std::future::pending::<Infallible>().await
+            std::future::pending::<!>().await
         };
         let prepare = async {
             let manifest = self.manifest().await?;
@@ -169,7 +168,7 @@ impl Export {
         let (dirs, limit) = ([dir].into(), command_timeout(&self.terms));
         tokio::select! {
             done = while_quiet(local, request, &dirs, limit, self.aborted(), prepare, read) => done,
-            never = watch => match never {},
+            never = watch => never,
         }
     }
 
@@ -312,7 +311,7 @@ impl Export {
     }
 
     /// Tells the client regularly that the backup is still in progress.
-    async fn heartbeats(&self) -> Infallible {
+    async fn heartbeats(&self) -> ! {
         loop {
             tokio::time::sleep(BACKUP_HEARTBEAT).await;
             // A full queue already holds news for the client.

@@ -43,7 +43,7 @@ async fn a_denied_watch_is_opened_again_in_the_same_session() {
         ready(Err(Status::permission_denied("the node is not known yet")))
     };
     tokio::select! {
-        never = link.follow("tests", open, |_, ()| ready(Ok(()))) => match never {},
+        never = link.follow("tests", open, |_, ()| ready(Ok(()))) => never,
         retried = timeout(OLD_MANAGER_RETRY, count.wait_for(|calls| *calls > 2)) => assert!(retried.is_ok()),
     }
 }

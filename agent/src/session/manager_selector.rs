@@ -40,7 +40,7 @@ impl ManagerSelector {
     /// Picks a manager with the fewest failures, avoiding the last one tried if possible. On a tie,
     /// picks the one that failed longest ago: a manager that just failed may be hung, and trying a
     /// hung manager takes seconds.
-    pub(crate) fn next(&mut self, rng: &mut impl rand::Rng) -> Option<String> {
+    pub(crate) fn next(&mut self, rng: &mut impl rand::RngExt) -> Option<String> {
         let preferred = self.preferred.take();
         if let Some(addr) = preferred.filter(|addr| self.failures.contains_key(addr)) {
             self.last = Some(addr.clone());
@@ -87,7 +87,7 @@ impl ManagerSelector {
 
     /// Returns the delay before the next attempt: zero while some manager has not failed, then
     /// exponential backoff with jitter.
-    pub(crate) fn wait(&self, rng: &mut impl rand::Rng) -> Duration {
+    pub(crate) fn wait(&self, rng: &mut impl rand::RngExt) -> Duration {
         let fewest = self.failures.values().map(|(count, _)| *count).min();
         match fewest {
             _ if self.preferred.is_some() => Duration::ZERO,

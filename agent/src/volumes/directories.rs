@@ -3,7 +3,6 @@
 //! A volume has its claim with its data. Nothing is written into a user's directory, so the claims of all
 //! directories are in one file.
 
-use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -47,10 +46,7 @@ impl Directories {
     }
 
     /// Stores each change. A failed write is repeated with the next assignments.
-    pub(super) async fn follow(
-        self,
-        mut latest: watch::Receiver<Option<Arc<Assigned>>>,
-    ) -> Infallible {
+    pub(super) async fn follow(self, mut latest: watch::Receiver<Option<Arc<Assigned>>>) -> ! {
         let mut stored = self.read();
         while latest.changed().await.is_ok() {
             let assigned = latest.borrow_and_update().clone();

@@ -1,6 +1,5 @@
 //! Connects the source of a move or a standby to its target: directly, or through a manager.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -93,7 +92,7 @@ impl Link<'_> {
     }
 
     /// On the target: keeps a `Pair` call waiting at the manager.
-    pub async fn accept_through(self, node: &Node, manager: &Session) -> Infallible {
+    pub async fn accept_through(self, node: &Node, manager: &Session) -> ! {
         let mut backoff = LINK_BACKOFF;
         loop {
             let admitted = match node.managers.pair(&manager.addr, self.id).await {

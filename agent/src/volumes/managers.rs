@@ -1,7 +1,6 @@
 //! The requests to managers that moves, standbys and promotions need.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +45,7 @@ impl ManagerLink {
         &self,
         mut staged: watch::Receiver<BTreeSet<String>>,
         latest: watch::Sender<Option<Arc<Assigned>>>,
-    ) -> Infallible {
+    ) -> ! {
         loop {
             let ids = staged.borrow_and_update().clone();
             let publish = |epoch, assignments: VolumeAssignments| {
@@ -74,7 +73,7 @@ impl ManagerLink {
             tokio::select! {
                 biased;
                 true = more_staged => {}
-                never = self.follow("volumes", open, publish) => match never {},
+                never = self.follow("volumes", open, publish) => never,
             }
         }
     }

@@ -86,10 +86,10 @@ pub(super) async fn run(
     tokio::select! {
         // The reconciler goes first, so that the first request names the staged copies.
         biased;
-        never = Reconciler::new(node.clone()).run(assigned.clone(), staged_ids) => match never {},
-        never = promotions::run(&node, assigned, promoted) => match never {},
-        never = node.managers.watch_volumes(staged, publisher) => match never {},
-        Some(never) = futures::future::OptionFuture::from(standbys) => match never {},
-        Some(never) = futures::future::OptionFuture::from(directories) => match never {},
+        never = Reconciler::new(node.clone()).run(assigned.clone(), staged_ids) => never,
+        never = promotions::run(&node, assigned, promoted) => never,
+        never = node.managers.watch_volumes(staged, publisher) => never,
+        Some(never) = futures::future::OptionFuture::from(standbys) => never,
+        Some(never) = futures::future::OptionFuture::from(directories) => never,
     }
 }

@@ -1,7 +1,6 @@
 //! The loop that carries out this node's promotions. The managers see a success in its report.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use swarm_engine::ContainerError;
@@ -17,7 +16,7 @@ pub(super) async fn run(
     node: &Node,
     mut latest: watch::Receiver<Option<Arc<Assigned>>>,
     promoted: &Notify,
-) -> Infallible {
+) -> ! {
     let mut begun = BTreeSet::new();
     loop {
         let assigned = latest.borrow_and_update().clone();
@@ -25,7 +24,7 @@ pub(super) async fn run(
         let next = promotions(assigned.as_deref()).find(|it| !begun.contains(&it.id));
         let Some(AssignedPromotion { id, copies }) = next.cloned() else {
             if latest.changed().await.is_err() {
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             }
             continue;
         };

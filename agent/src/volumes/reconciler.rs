@@ -4,7 +4,6 @@
 //! assignments. It owns one loop per move, and one job per staged copy whose move has ended.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -73,7 +72,7 @@ impl Reconciler {
         mut self,
         mut latest: watch::Receiver<Option<Arc<Assigned>>>,
         staged_ids: watch::Sender<BTreeSet<String>>,
-    ) -> Infallible {
+    ) -> ! {
         let mut changes = self.node.copies.changes();
         loop {
             let ids = self.staged().into_iter().map(|staged| staged.volume.id());

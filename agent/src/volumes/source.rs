@@ -1,6 +1,5 @@
 //! The source's side of a move: connects to the target and sends the passes that it requests.
 
-use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
@@ -51,7 +50,7 @@ pub(super) async fn run(attempt: &Attempt) -> Result<(), MoveError> {
     }
 }
 
-async fn serve(attempt: &Attempt, size_bytes: u64) -> Result<Infallible, MoveError> {
+async fn serve(attempt: &Attempt, size_bytes: u64) -> Result<!, MoveError> {
     let Attempt { node, moving, .. } = attempt;
     let mut peer = connect(attempt).await.map_err(TransferError::connection)?;
     loop {

@@ -11,7 +11,6 @@ mod store;
 mod target;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use swarm_proto::v1::AssignedStandby;
@@ -44,11 +43,7 @@ struct Running {
 }
 
 /// Follows the node's assignments.
-pub(super) async fn run(
-    node: Arc<Node>,
-    store: Arc<dyn StandbyStore>,
-    latest: Latest,
-) -> Infallible {
+pub(super) async fn run(node: Arc<Node>, store: Arc<dyn StandbyStore>, latest: Latest) -> ! {
     let problems = Problems::default();
     tokio::select! {
         never = supervise(&node, &store, latest.clone(), &problems) => never,
@@ -69,7 +64,7 @@ async fn supervise(
     store: &Arc<dyn StandbyStore>,
     mut latest: Latest,
     problems: &Problems,
-) -> Infallible {
+) -> ! {
     let mut running = BTreeMap::<String, Running>::new();
     loop {
         let mut earlier = std::mem::take(&mut running);
@@ -91,7 +86,7 @@ async fn supervise(
         drop(earlier);
         problems.send_modify(|all| all.retain(|group, _| running.contains_key(group)));
         if latest.changed().await.is_err() {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
     }
 }

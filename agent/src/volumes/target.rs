@@ -1,6 +1,5 @@
 //! The target's side of a move: makes itself reachable, receives the volumes, and commits the move.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use swarm_engine::copies::Staged;
@@ -87,18 +86,18 @@ async fn receive(attempt: &Attempt) -> Result<Vec<Staged>, MoveError> {
             tracing::warn!("the images were not pulled within {PULL_MAX:?}");
         }
         pulled.cancel();
-        std::future::pending::<Infallible>().await
+        std::future::pending::<!>().await
     };
     tokio::select! {
         received = Receiver::new(attempt, progress, &pulled).run(connections) => received,
-        never = stay_reachable(attempt, direct) => match never {},
-        never = report_progress(attempt, reported) => match never {},
-        never = pulling => match never {},
+        never = stay_reachable(attempt, direct) => never,
+        never = report_progress(attempt, reported) => never,
+        never = pulling => never,
     }
 }
 
 /// Publishes the endpoint, and keeps a `Pair` call waiting at the session's manager.
-async fn stay_reachable(attempt: &Attempt, direct: Vec<String>) -> Infallible {
+async fn stay_reachable(attempt: &Attempt, direct: Vec<String>) -> ! {
     let Attempt { node, moving, .. } = attempt;
     loop {
         let manager = node.managers.session().await;
@@ -114,10 +113,7 @@ async fn stay_reachable(attempt: &Attempt, direct: Vec<String>) -> Infallible {
     }
 }
 
-async fn report_progress(
-    attempt: &Attempt,
-    mut progress: watch::Receiver<MoveProgress>,
-) -> Infallible {
+async fn report_progress(attempt: &Attempt, mut progress: watch::Receiver<MoveProgress>) -> ! {
     while progress.changed().await.is_ok() {
         let latest = *progress.borrow_and_update();
         attempt.update(Update::Progress(latest)).await;

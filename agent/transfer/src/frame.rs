@@ -12,7 +12,7 @@ const FRAME_MAX: usize = 640 << 10;
 pub fn encode(value: &impl Serialize, buffer: &mut Vec<u8>) {
     let start = buffer.len();
     buffer.extend([0; 4]);
-    postcard::to_io(value, &mut *buffer).expect("plain data can be serialised");
+    postcard::to_extend(value, buffer).expect("plain data can be serialised");
     let len = (buffer.len() - start - 4) as u32;
     buffer[start..start + 4].copy_from_slice(&len.to_le_bytes());
 }

@@ -22,7 +22,8 @@ impl Key {
     }
 
     pub fn hash(&self, value: &impl Serialize) -> u128 {
-        let bytes = postcard::to_extend(value, Vec::with_capacity(128));
-        self.hash_bytes(&bytes.expect("plain data can be serialised"))
+        let mut bytes = Vec::with_capacity(128);
+        postcard::to_extend(value, &mut bytes).expect("plain data can be serialised");
+        self.hash_bytes(&bytes)
     }
 }

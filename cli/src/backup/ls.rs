@@ -10,6 +10,7 @@ use super::record::unseen::Records;
 use crate::daemon::Daemon;
 use crate::engine::Target;
 use crate::failure::Result;
+use crate::output::fit::Step;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{self, human};
 
@@ -21,6 +22,7 @@ const COLUMNS: Columns = &[
     ("Size", "SIZE"),
     ("ID", "PATH"),
 ];
+const NARROWING: &[Step] = &[Step::Below("ID")];
 
 /// The place whose backups a command reads.
 #[derive(clap::Args, Debug)]
@@ -98,12 +100,12 @@ pub async fn run(flags: Ls, target: &Target) -> Result {
             "WARNING: {path} is archived, and cannot be restored until it is retrieved"
         ));
     }
-    list::show(&flags.format, COLUMNS, &rows(&destination, &all))
+    list::show_fitted(&flags.format, COLUMNS, NARROWING, &rows(&destination, &all))
 }
 
 fn rows(destination: &Destination, all: &Inventory) -> Vec<Row> {
     let row = |[kind, name, node, path]: [&str; 4], time: Option<Timestamp>, size: u64| {
-        let at = time.map(|time| std::time::SystemTime::from(time).into());
+        let at = time.map(swarm_proto::time::from_jiff);
         let since = at.map(|at| human::ago(Some(&at), human::now()));
         Row::new([
             ("ID", path.to_owned()),

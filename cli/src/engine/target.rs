@@ -253,8 +253,7 @@ fn tls(dir: &Path) -> std::result::Result<ClientConfig, Any> {
     let mut own = swarm_pem::read_file(dir.join("cert.pem"), swarm_pem::certificates)?;
     own.truncate(1);
     let key = swarm_pem::read_file(dir.join("key.pem"), swarm_pem::private_key)?;
-    let builder =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(Arc::new(swarm_tls::provider()));
     let config = builder
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)

@@ -200,7 +200,7 @@ impl Remains {
         for service in &snapshot.here.services {
             let mounts = service.container().into_iter().flat_map(|it| &it.mounts);
             for mount in mounts {
-                let bind = Some(&mount.source).filter(|_| mount.r#type() == MountType::Bind);
+                let bind = (mount.r#type() == MountType::Bind).then_some(&mount.source);
                 if let Some(path) = bind.or(mount.volume_options.get("device")) {
                     let user = format!("service {}", service.name());
                     add(path, user, "change that mount");

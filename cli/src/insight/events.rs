@@ -48,12 +48,12 @@ pub async fn run(flags: Events, by_users: bool, daemon: &Daemon) -> Result {
     let given = filters(&flags.filter)?;
     let now = now();
     let since = flags.since.as_deref();
-    let since = since.or(Some(DEFAULT_SINCE).filter(|_| !flags.follow));
+    let since = since.or((!flags.follow).then_some(DEFAULT_SINCE));
     let since = since
         .map(|text| period::start("since", text, now))
         .transpose()?;
     let until = flags.until.as_deref();
-    let until = until.or(Some("0").filter(|_| !flags.follow));
+    let until = until.or((!flags.follow).then_some("0"));
     let until = until
         .map(|text| period::end("until", text, since.as_ref(), now))
         .transpose()?;

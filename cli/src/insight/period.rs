@@ -53,10 +53,10 @@ fn is_time_of_day(text: &str) -> bool {
     text.contains(':') && text.chars().all(|c| c.is_ascii_digit() || ":.".contains(c))
 }
 
-fn zoned(at: Duration) -> jiff::Zoned {
+fn zoned(at: Duration) -> jiff::ZonedDateTime {
     let seconds = i64::try_from(at.as_secs()).unwrap_or_default();
     let at = jiff::Timestamp::from_second(seconds).unwrap_or_default();
-    at.to_zoned(TimeZone::system())
+    at.to_zoned_datetime(TimeZone::system())
 }
 
 #[cfg(test)]

@@ -35,13 +35,17 @@ pub fn parse_time(text: &str, now: Duration) -> Result<Timestamp, String> {
     // A date and time without a zone is local time.
     let local = || {
         let at: jiff::civil::DateTime = text.parse().ok()?;
-        Some(at.to_zoned(jiff::tz::TimeZone::system()).ok()?.timestamp())
+        Some(
+            at.to_zoned_datetime(jiff::tz::TimeZone::system())
+                .ok()?
+                .timestamp(),
+        )
     };
     // A time of day such as "03:14" means its most recent occurrence.
     let clock = || {
         let time: jiff::civil::Time = text.parse().ok()?;
         let now = jiff::Timestamp::new(i64::try_from(now.as_secs()).ok()?, 0).ok()?;
-        let today = now.to_zoned(jiff::tz::TimeZone::system());
+        let today = now.to_zoned_datetime(jiff::tz::TimeZone::system());
         let at = today.with().time(time).build().ok()?;
         let at = if at > today { at.yesterday().ok()? } else { at };
         Some(at.timestamp())

@@ -176,10 +176,7 @@ async fn skipped(
 
 /// Formats an age: "2 hours ago".
 fn ago(time: jiff::Timestamp) -> String {
-    human::ago(
-        Some(&std::time::SystemTime::from(time).into()),
-        human::now(),
-    )
+    human::ago(Some(&swarm_proto::time::from_jiff(time)), human::now())
 }
 
 fn section(title: &str, lines: &[String]) -> Result {

@@ -3,7 +3,6 @@
 //! The task starts only after the CLI has attached to it, so no output is lost. The managers stop
 //! it when the CLI no longer renews it.
 
-use std::convert::Infallible;
 use std::io::{IsTerminal as _, stdin, stdout};
 use std::pin::pin;
 
@@ -244,7 +243,7 @@ async fn desire(daemon: &Daemon, id: &str, state: TaskState) -> Result {
     Ok(())
 }
 
-async fn renew(daemon: Daemon, id: String) -> Infallible {
+async fn renew(daemon: Daemon, id: String) -> ! {
     loop {
         sleep(RENEWAL).await;
         // The task goes on while the managers are unavailable.

@@ -1,7 +1,6 @@
 //! Execs another build of swarmd, or supervises a new build while it runs on trial as a child
 //! process.
 
-use std::convert::Infallible;
 use std::ffi::CString;
 use std::fs::{self, File};
 use std::io::{self, Seek as _};
@@ -139,7 +138,7 @@ impl Handover {
 
     /// Calls `execve` directly. `Command::exec` would first reset SIGPIPE to its fatal default,
     /// while other threads may still be writing to closed connections.
-    fn try_exec(&self) -> Result<Infallible> {
+    fn try_exec(&self) -> Result<!> {
         let (program, state) = self.prepare()?;
         check_executable(&program).map_err(anyhow::Error::msg)?;
         let mut args = Vec::new();
@@ -156,7 +155,7 @@ impl Handover {
             )?);
         }
         dup2_stdin(state)?;
-        Ok(execve(&args[0], &args, &environment)?)
+        execve(&args[0], &args, &environment)?
     }
 
     /// Replaces this process with `self.build`, with the same arguments. Returns only on failure.

@@ -68,7 +68,7 @@ fn torn_down(dataplane: &FakeDataplane) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leaving_is_final_and_failed_cleanup_is_retried_at_the_next_start() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    swarm_tls::install_provider();
     let dir = tempfile::tempdir().unwrap();
     let dataplane = FakeDataplane::new(Arc::default());
     let (node, _ended) = start(dir.path(), &dataplane).await;
@@ -96,7 +96,7 @@ async fn leaving_is_final_and_failed_cleanup_is_retried_at_the_next_start() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standalone_container_survives_init_and_leave() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    swarm_tls::install_provider();
     let dir = tempfile::tempdir().unwrap();
     let dataplane = FakeDataplane::new(Arc::default());
     let runtime = FakeRuntime::new(Arc::default());
@@ -129,7 +129,7 @@ async fn a_standalone_container_survives_init_and_leave() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_init_whose_agent_cannot_connect_is_rolled_back() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    swarm_tls::install_provider();
     let dir = tempfile::tempdir().unwrap();
     let (node, _ended) = start(dir.path(), &FakeDataplane::new(Arc::default())).await;
     let hung = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -1,7 +1,5 @@
 //! Builds HTTP responses, with errors in Docker's format. Pure.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use http::header::{CONTENT_TYPE, HeaderValue};
@@ -66,10 +64,8 @@ pub fn raw_json(text: Bytes) -> ApiResponse {
     response
 }
 
-fn infallible(
-    body: impl hyper::body::Body<Data = Bytes, Error = Infallible> + Send + 'static,
-) -> Body {
-    body.map_err(|never| match never {}).boxed_unsync()
+fn infallible(body: impl hyper::body::Body<Data = Bytes, Error = !> + Send + 'static) -> Body {
+    body.map_err(|never| never).boxed_unsync()
 }
 
 /// Builds a response from a body that is fully in memory.

@@ -1,6 +1,5 @@
 //! In-process requests to this node's gRPC services.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use swarm_identity::{ConnectionInfo, Principal};
@@ -8,11 +7,8 @@ use tower::ServiceExt as _;
 use tower::util::BoxCloneSyncService;
 
 /// In-process access to the gRPC services on the node's local socket.
-pub type Services = BoxCloneSyncService<
-    http::Request<tonic::body::Body>,
-    http::Response<tonic::body::Body>,
-    Infallible,
->;
+pub type Services =
+    BoxCloneSyncService<http::Request<tonic::body::Body>, http::Response<tonic::body::Body>, !>;
 
 /// Wraps `services` so that each request runs as `principal`, unless the request already carries a
 /// caller identity.

@@ -35,7 +35,6 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Parses a node's response as JSON lines. If the connection breaks, the last item is an error.
-#[must_use]
 pub fn lines(response: Response<Incoming>) -> BoxStream<'static, Value> {
     let pieces = response.into_body().into_data_stream();
     let reader = StreamReader::new(pieces.map_err(io::Error::other));
@@ -54,7 +53,6 @@ pub fn lines(response: Response<Incoming>) -> BoxStream<'static, Value> {
 type Message = Lossless<ProgressMessage>;
 
 /// Parses a node's response as progress messages, like [`lines`].
-#[must_use]
 pub fn messages(response: Response<Incoming>) -> BoxStream<'static, Message> {
     lines(response).map(Lossless::or_default).boxed()
 }

@@ -8,7 +8,6 @@ mod merge;
 mod resume;
 
 use std::collections::{HashMap, HashSet};
-use std::convert::Infallible;
 use std::future::{pending, ready};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -182,7 +181,7 @@ pub async fn of_service(req: ApiRequest) -> ApiResult {
     let ended = tokio::select! {
         biased;
         ended = ended_tasks::of_service(&req.api, &service, &request) => ended?,
-        never = readers.connect_ahead(&tasks) => match never {},
+        never = readers.connect_ahead(&tasks) => never,
     };
     // A client that asks for slots inspects no task, so it also accepts a line without one.
     let no_task = readers.with_slots.then(Task::default);
@@ -315,7 +314,7 @@ impl Readers {
 
     /// Connects to the nodes of the running `tasks` until it is dropped. An attempt that is
     /// unfinished by then is repeated when a log is opened.
-    async fn connect_ahead(&self, tasks: &[Task]) -> Infallible {
+    async fn connect_ahead(&self, tasks: &[Task]) -> ! {
         let attempts: Vec<_> = tasks
             .iter()
             .filter(|task| task.state() == TaskState::Running)

@@ -6,6 +6,11 @@
 //!
 //! Deriving a key from a passphrase takes 256 MiB, so only the CLI does it, never swarmd.
 
+#![expect(
+    deprecated,
+    reason = "stored schedules have X25519 keys, and older nodes and `age` know no others"
+)]
+
 use std::collections::{HashMap, HashSet};
 use std::io::{self, BufReader, Read, Write};
 

@@ -55,7 +55,6 @@ pub(crate) fn guard_body(mut response: Response) -> Response {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use http_body_util::{BodyExt, Full};
     use tokio::net::TcpListener;
@@ -75,7 +74,7 @@ mod tests {
             let data = Full::new(Bytes::from(vec![0_u8; 1 << 20]));
             let mut response = Response::new(Body::new(data));
             response.extensions_mut().insert(UntilSent::new(permit));
-            std::future::ready(Ok::<_, Infallible>(response))
+            std::future::ready(Ok::<_, !>(response))
         });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());

@@ -19,7 +19,7 @@ use rustls::{
 use swarm_proto::defaults::ROLE_WORKER;
 
 pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(swarm_tls::provider())
 }
 
 /// Returns the verifier for clients, which may also connect without a certificate.

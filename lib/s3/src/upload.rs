@@ -206,11 +206,10 @@ async fn send_parts(
 
 async fn complete(client: &Client, key: &str, id: &str, tags: &[String]) -> io::Result<()> {
     let (bucket, credentials) = (client.bucket(), Some(&client.credentials));
-    let build = || {
-        let tags = tags.iter().map(String::as_str);
-        let action = bucket.complete_multipart_upload(credentials, key, id, tags);
-        client.request(&action).body(action.body())
-    };
+    let parts = tags.iter().map(String::as_str);
+    let action = bucket.complete_multipart_upload(credentials, key, id, parts);
+    let list = action.clone().body().map_err(io::Error::other)?;
+    let build = || client.request(&action).body(list.clone());
     let error = match client.call(build).await {
         Ok((_, body)) if responses::is_completion(&body) => return Ok(()),
         Ok(_) => Failure::Invalid("it does not confirm the upload".to_owned()).into(),

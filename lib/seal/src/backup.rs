@@ -21,6 +21,11 @@ pub enum BackupError {
     /// The passphrase is empty or too long.
     #[error("the passphrase must be 1 to 1024 bytes long")]
     Passphrase,
+    /// The memory for deriving a key cannot be allocated.
+    #[error(
+        "not enough memory to derive the key from the passphrase: free some memory, and try again"
+    )]
+    Memory,
     /// The file does not start with the header line of a backup.
     #[error("the file is not a backup of a swarm, or was written by a newer version of swarmd")]
     Foreign,
@@ -54,7 +59,8 @@ impl BackupKey {
         let mut key = [0; 32];
         Argon2::new(Algorithm::Argon2id, Version::V0x13, COSTS)
             .hash_password_into(passphrase.as_bytes(), &salt, &mut key)
-            .map_err(|_| BackupError::Passphrase)?;
+            // The costs and the lengths are valid, so only the allocation can fail.
+            .map_err(|_| BackupError::Memory)?;
         Ok(Self {
             salt,
             key: DataKey::from_bytes(key),

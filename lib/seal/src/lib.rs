@@ -7,9 +7,7 @@ pub mod backup;
 
 use std::fmt;
 
-use chacha20::cipher::consts::U10;
-use chacha20::cipher::generic_array::GenericArray;
-use chacha20::hchacha;
+use chacha20::{R20, hchacha};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use zeroize::Zeroizing;
 
@@ -78,8 +76,8 @@ impl Sealer {
     }
 
     fn cipher(&self, nonce: &[u8; NONCE]) -> (LessSafeKey, Nonce) {
-        let key = GenericArray::from_slice(self.0.as_bytes());
-        let derived = hchacha::<U10>(key, GenericArray::from_slice(&nonce[..16]));
+        let start: &[u8; 16] = nonce.first_chunk().expect("the nonce has 24 bytes");
+        let derived = hchacha::<R20>(self.0.as_bytes().into(), start.into());
         let key = UnboundKey::new(&CHACHA20_POLY1305, &derived).expect("the key has 32 bytes");
         let mut short = [0; 12];
         short[4..].copy_from_slice(&nonce[16..]);
@@ -148,7 +146,7 @@ mod tests {
             aad: b"here",
         };
         let opened = XChaCha20Poly1305::new(key.as_bytes().into())
-            .decrypt(XNonce::from_slice(&record[1..=NONCE]), payload);
+            .decrypt(&XNonce::try_from(&record[1..=NONCE]).unwrap(), payload);
         assert_eq!(opened.unwrap(), b"text");
     }
 

@@ -1,4 +1,5 @@
-//! Verifies the servers outside the cluster: registries, S3 and certificate authorities.
+//! The cryptography of all TLS connections, and the verification of servers outside the cluster:
+//! registries, S3 and certificate authorities.
 //!
 //! Nodes and users verify each other with `swarm-identity`.
 
@@ -8,7 +9,9 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{
     WantsClientCert, verify_server_cert_signed_by_trust_anchor, verify_server_name,
 };
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{
@@ -19,6 +22,22 @@ use x509_parser::parse_x509_certificate;
 
 /// The reason for rejecting every certificate on a host that trusts none.
 pub const NO_ROOTS: &str = "this machine has no root certificates for verifying TLS servers: install the package ca-certificates";
+
+/// Returns the cryptography that all of our TLS connections use.
+#[must_use]
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but it also serves the sealed state and WireGuard"
+)]
+pub fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
+/// Makes [`provider`] the default of this process, for libraries that cannot be given a provider.
+/// Does nothing if the process has a default.
+pub fn install_provider() {
+    let _ = provider().install_default();
+}
 
 /// The trusted certificates, both as they are and as issuers.
 #[derive(Debug)]
@@ -58,7 +77,7 @@ impl Trust {
 /// # Errors
 /// Fails if the cryptography supports none of the default protocol versions.
 pub fn client(trust: Option<Trust>) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(provider());
     let verifier = Verifier {
         trust,
         algorithms: provider.signature_verification_algorithms,
@@ -202,7 +221,7 @@ mod tests {
         let [trusted, expired, other] = [4000, 2000, 4000].map(self_signed);
         let verifier = Verifier {
             trust: Some(Trust::only(vec![trusted.clone(), expired.clone()])),
-            algorithms: rustls::crypto::ring::default_provider().signature_verification_algorithms,
+            algorithms: provider().signature_verification_algorithms,
         };
         let accepts = |presented, name| {
             let name = ServerName::try_from(name).unwrap();

@@ -1,7 +1,7 @@
 //! What the backups of the state, the volumes and the images share.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::Result;
 use jiff::Timestamp;
@@ -137,7 +137,7 @@ impl<'a> Schedule<'a> {
         let request = RecordBackupRequest {
             volume_id: volume_id.to_owned(),
             backup: Some(BackupRecord {
-                time: Some(SystemTime::from(time).into()),
+                time: Some(swarm_proto::time::from_jiff(time)),
                 location,
                 ..details
             }),

@@ -282,9 +282,7 @@ impl Dashboard {
         let service = service_fn(move |request| {
             let (dashboard, admission) = (Arc::clone(&self), Arc::clone(&shared));
             admission.ticket.count_request();
-            async move {
-                Ok::<_, std::convert::Infallible>(dashboard.respond(request, &admission).await)
-            }
+            async move { Ok::<_, !>(dashboard.respond(request, &admission).await) }
         });
         let mut server = auto::Builder::new(TokioExecutor::new());
         server

@@ -33,7 +33,9 @@ pub fn config(
     let fingerprint: Vec<String> = digest.iter().map(|byte| format!("{byte:02X}")).collect();
     let key =
         swarm_pem::read_file(key, swarm_pem::private_key).map_err(|error| error.to_string())?;
-    let config = ServerConfig::builder()
+    let config = ServerConfig::builder_with_provider(swarm_tls::provider().into())
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports the default versions")
         .with_no_client_auth()
         .with_single_cert(chain, key);
     let mut config = config.map_err(|error| unusable(certificate, error))?;
@@ -62,7 +64,6 @@ mod tests {
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a test")]
     fn the_self_signed_certificate_is_reused() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let dir = std::env::temp_dir().join(format!("swarm-page-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         let self_signed = dir.join("dashboard.pem");

@@ -170,7 +170,9 @@ pub(crate) enum CodecError {
     #[error("empty")]
     Empty,
     #[error("cannot decode the data: {0}")]
-    Invalid(#[from] postcard::Error),
+    Invalid(#[from] postcard::DeserializerError<postcard::UnexpectedEnd, !>),
+    #[error("cannot encode the data: {0}")]
+    Unsupported(#[from] postcard::SerializerError<!, !>),
 }
 
 impl From<CodecError> for io::Error {
@@ -181,7 +183,9 @@ impl From<CodecError> for io::Error {
 
 /// Encodes a value as the format version followed by postcard.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-    Ok(postcard::to_extend(value, vec![FORMAT])?)
+    let mut bytes = vec![FORMAT];
+    postcard::to_extend(value, &mut bytes)?;
+    Ok(bytes)
 }
 
 /// Decodes the output of [`encode`].

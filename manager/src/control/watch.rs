@@ -341,7 +341,7 @@ impl Filter {
 
 #[cfg(test)]
 mod tests {
-    use futures::{FutureExt as _, StreamExt as _};
+    use futures::FutureExt as _;
     use swarm_proto::v1::{Node, RegistryAuth, TaskState};
     use swarm_store::Consensus as _;
     use swarm_store::testing::{create, network, node, remove, report, task};

@@ -7,7 +7,6 @@
 pub(super) mod rules;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -202,7 +201,7 @@ impl Machines {
         let responds = tokio::select! {
             biased;
             opened = timeout(limit, self.relay.connect(&node_id)) => matches!(opened, Ok(Ok(_))),
-            never = self.keep_alive(&node_id), if is_alive => match never {},
+            never = self.keep_alive(&node_id), if is_alive => never,
         };
         if responds {
             self.store_divergence(node, claimant).await;
@@ -225,7 +224,7 @@ impl Machines {
     }
 
     /// Reports heartbeats for a node whose registration waits for a probe.
-    async fn keep_alive(&self, node_id: &NodeId) -> Infallible {
+    async fn keep_alive(&self, node_id: &NodeId) -> ! {
         loop {
             self.liveness.opened(node_id);
             tokio::time::sleep(BRIEF_PROBE).await;

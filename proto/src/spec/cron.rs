@@ -1,12 +1,15 @@
 //! Cron schedules of jobs. Pure: the caller supplies the time.
 
+mod moment;
+
 use std::time::Duration;
 
 use croner::Cron;
 use croner::parser::{CronParser, Seconds, Year};
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 
+use self::moment::Moment;
 use crate::v1::JobSchedule;
 
 /// A parsed cron schedule with its time zone.
@@ -46,24 +49,24 @@ impl CronSchedule {
     /// Returns the first occurrence after `at`, if any. Times are durations since the Unix epoch.
     #[must_use]
     pub fn after(&self, at: Duration) -> Option<Duration> {
-        let found = self.cron.find_next_occurrence(&self.zoned(at)?, false);
-        since_epoch(&found.ok()?)
+        let found = self.cron.find_next_occurrence(&self.moment(at)?, false);
+        since_epoch(&found.ok()?.0)
     }
 
     /// Returns the last occurrence at or before `at`.
     #[must_use]
     pub fn last_until(&self, at: Duration) -> Option<Duration> {
-        let found = self.cron.find_previous_occurrence(&self.zoned(at)?, true);
-        since_epoch(&found.ok()?)
+        let found = self.cron.find_previous_occurrence(&self.moment(at)?, true);
+        since_epoch(&found.ok()?.0)
     }
 
-    fn zoned(&self, at: Duration) -> Option<Zoned> {
+    fn moment(&self, at: Duration) -> Option<Moment> {
         let at = Timestamp::from_second(i64::try_from(at.as_secs()).ok()?).ok()?;
-        Some(at.to_zoned(self.zone.clone()))
+        Some(Moment(at.to_zoned_datetime(self.zone.clone())))
     }
 }
 
-fn since_epoch(at: &Zoned) -> Option<Duration> {
+fn since_epoch(at: &ZonedDateTime) -> Option<Duration> {
     let seconds = u64::try_from(at.timestamp().as_second()).ok()?;
     Some(Duration::from_secs(seconds))
 }
@@ -107,6 +110,16 @@ mod tests {
             .unwrap();
         let second = nightly.after(first).unwrap();
         assert_eq!(second, at("2026-10-26T02:30:00+01[Europe/Berlin]"));
+    }
+
+    #[test]
+    fn sloppy_schedules_that_releases_have_stored_still_run() {
+        let sunday = at("2026-03-01T12:00:00+00[UTC]");
+        let monday = at("2026-03-02T00:00:00+00[UTC]");
+        for cron in ["0 0 2, * *", "0 0 * * 1,L", "0 0 * * jan"] {
+            let next = timer(cron, "").unwrap().after(sunday);
+            assert_eq!(next, Some(monday), "{cron}");
+        }
     }
 
     #[test]

@@ -25,6 +25,12 @@ pub fn timestamp(at: Duration) -> Timestamp {
     }
 }
 
+/// Converts one of jiff's times. A time before the Unix epoch becomes the epoch.
+#[must_use]
+pub fn from_jiff(at: jiff::Timestamp) -> Timestamp {
+    timestamp(at.as_duration().try_into().unwrap_or_default())
+}
+
 /// Converts a duration from a spec; returns `absent` if it is unset. Negative values become zero.
 #[must_use]
 pub fn span(given: Option<&prost_types::Duration>, absent: Duration) -> Duration {

@@ -164,11 +164,9 @@ pub fn bin_dir() -> Result<PathBuf> {
 fn own_dir() -> Result<PathBuf> {
     let mut own = std::env::current_exe()?;
     own.pop();
-    // Cargo puts test binaries one level below the programs.
-    if own.ends_with("deps") {
-        own.pop();
-    }
-    Ok(own)
+    // Cargo puts test binaries in `build/PACKAGE/HASH/out`, below the programs.
+    let levels = if own.ends_with("out") { 4 } else { 0 };
+    Ok(own.ancestors().nth(levels).unwrap_or(&own).to_owned())
 }
 
 /// Set by the signal handler to abort setup and remove the partial lab.

@@ -18,7 +18,7 @@ use std::path::Path;
 use nix::errno::Errno;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// Inode of the root directory.
 pub const ROOT: u64 = 1;
@@ -424,11 +424,11 @@ impl Disk {
         // Usually all files share one fate. Otherwise each draws its own, so related files diverge.
         let fate = *FATES.choose(&mut self.rng).expect("the list is not empty");
         let mixed = self.rng.random_bool(0.3);
-        let mut rng = self.rng.clone();
+        let rng = &mut self.rng;
         for node in self.nodes.values_mut() {
             if let Kind::File(file) = &mut node.kind {
-                let own = *FATES.choose(&mut rng).expect("the list is not empty");
-                file.durable = file.settle(if mixed { own } else { fate }, &mut rng);
+                let own = *FATES.choose(rng).expect("the list is not empty");
+                file.durable = file.settle(if mixed { own } else { fate }, rng);
             }
         }
         self.tree(ROOT)

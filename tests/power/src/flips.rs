@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use swarm_agent::assignments::state::AssignmentState;
 use swarm_agent::assignments::store::{LocalState, LocalStore, TaskRecord, WriteBatch};
 use swarm_disk::{SystemDisk, Threads};

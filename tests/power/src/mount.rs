@@ -5,17 +5,16 @@
 //! later operations fail, and the surviving contents are written to the backing directory.
 
 use std::ffi::OsStr;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use fuser::{
-    BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
-    Generation, INodeNo, LockOwner, MountOption, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate,
-    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyWrite, Request, TimeOrNow,
-    WriteFlags,
+    BackgroundSession, Config, Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem,
+    FopenFlags, Generation, INodeNo, LockOwner, Mode, MountOption, OpenFlags, Owner, RenameFlags,
+    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen,
+    ReplyWrite, Request, SecurityContext, SetAttr, WriteFlags,
 };
 
 use crate::disk::{Attributes, Disk, ROOT, Tree, store};
@@ -183,13 +182,8 @@ impl Mounted {
     pub fn settle(mut self) -> Result<usize> {
         self.cut();
         if let Some(session) = self.session.take() {
-            match session.umount_and_join() {
-                // The FUSE thread was reading a request when the kernel unmounted.
-                Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
-                ended => {
-                    ended.with_context(|| format!("unmounting {}", self.at.display()))?;
-                }
-            }
+            let ended = session.umount_and_join();
+            ended.with_context(|| format!("unmounting {}", self.at.display()))?;
         }
         match std::mem::replace(&mut *self.power.lock(), State::Switching) {
             State::Off { left, unsynced } => {
@@ -284,25 +278,16 @@ impl Filesystem for FuseDisk {
         &self,
         _: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        _uid: Option<u32>,
-        _gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        _mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
-        _fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<fuser::BsdFileFlags>,
+        changes: SetAttr,
+        _: Option<FileHandle>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let done = self.0.step(|disk| {
-            if let Some(mode) = mode {
-                disk.set_mode(ino.0, mode)?;
+            if let Some(mode) = changes.mode {
+                disk.set_mode(ino.0, mode.bits().into())?;
             }
-            if let Some(size) = size {
+            if let Some(size) = changes.size {
                 disk.resize(ino.0, size)?;
             }
             disk.attributes(ino.0)
@@ -318,12 +303,14 @@ impl Filesystem for FuseDisk {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let made = self.0.step(|disk| {
-            let inode = disk.make(parent.0, name, mode & !umask, true)?;
+            let inode = disk.make(parent.0, name, (mode & !umask).bits().into(), true)?;
             disk.attributes(inode)
         });
         entry(made, reply);
@@ -334,13 +321,16 @@ impl Filesystem for FuseDisk {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        _flags: i32,
+        mode: Mode,
+        umask: Mode,
+        _: OpenFlags,
+        _kill_suid_gid: bool,
+        _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let made = self.0.step(|disk| {
-            let inode = disk.make(parent.0, name, mode & !umask, false)?;
+            let inode = disk.make(parent.0, name, (mode & !umask).bits().into(), false)?;
             disk.attributes(inode)
         });
         match made {
@@ -373,6 +363,7 @@ impl Filesystem for FuseDisk {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let noreplace = flags.contains(RenameFlags::RENAME_NOREPLACE);
@@ -385,7 +376,14 @@ impl Filesystem for FuseDisk {
         empty(done, reply);
     }
 
-    fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(
+        &self,
+        _: &Request,
+        ino: INodeNo,
+        _: OpenFlags,
+        _kill_suid_gid: bool,
+        reply: ReplyOpen,
+    ) {
         match self.0.inspect(|disk| disk.attributes(ino.0)) {
             Ok(_) => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
             Err(error) => reply.error(error),
@@ -450,11 +448,11 @@ impl Filesystem for FuseDisk {
         _: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         // Support only plain extension, not hole punching or other modes.
-        if mode != 0 {
+        if !mode.is_empty() {
             reply.error(Errno::EOPNOTSUPP);
             return;
         }

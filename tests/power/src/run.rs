@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use swarm_identity::{NewKey, PeerIdentity, RootCa};
 use swarm_proto::v1::NodeRole;
 
@@ -522,8 +522,8 @@ impl Series<'_> {
             let workers = *WORKERS
                 .choose(&mut harness.rng)
                 .expect("the list is not empty");
-            for number in 0..members {
-                harness.hosts[number].command(&format!("load {next} {workers}"))?;
+            for host in &mut harness.hosts[..members] {
+                host.command(&format!("load {next} {workers}"))?;
                 // Leave a gap that no host can fill in one round.
                 next += 5000;
             }

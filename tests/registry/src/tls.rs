@@ -63,7 +63,7 @@ pub struct Tls(Arc<ServerConfig>);
 impl Tls {
     /// Presents `server`. With `client_ca`, requires a client certificate from that issuer.
     pub fn new(server: &Identity, client_ca: Option<&Identity>) -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(swarm_tls::provider());
         let verifier = client_ca.map_or_else(WebPkiClientVerifier::no_client_auth, |ca| {
             let mut roots = RootCertStore::empty();
             roots.add(ca.der()).unwrap();

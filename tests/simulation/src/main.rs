@@ -158,7 +158,7 @@ fn main() -> ExitCode {
 }
 
 fn one(args: &Args, seed: u64) -> ExitCode {
-    rustls_provider();
+    swarm_tls::install_provider();
     let directory = format!("/dev/shm/swarm-sim.{}", std::process::id());
     if let Err(error) =
         std::fs::create_dir_all(&directory).and_then(|()| std::env::set_current_dir(&directory))
@@ -247,8 +247,4 @@ fn simulate(args: &Args, seed: u64) -> bool {
         Some(reason) => println!("verdict failed {hash:016x} {simulated} {failovers} {reason}"),
     }
     failure.is_some()
-}
-
-fn rustls_provider() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
 }

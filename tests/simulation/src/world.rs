@@ -201,14 +201,14 @@ pub fn trace(kind: u64, a: u64, b: u64) {
 /// Hashes bytes for the trace. Fast, and not cryptographic.
 pub fn digest(bytes: &[u8]) -> u64 {
     let mut hash = bytes.len() as u64;
-    let mut chunks = bytes.chunks_exact(8);
-    for chunk in &mut chunks {
-        let word = u64::from_le_bytes(chunk.try_into().expect("eight bytes"));
+    let (chunks, remainder) = bytes.as_chunks();
+    for chunk in chunks {
+        let word = u64::from_le_bytes(*chunk);
         hash = (hash ^ word)
             .wrapping_mul(0x9e37_79b9_7f4a_7c15)
             .rotate_left(31);
     }
-    for byte in chunks.remainder() {
+    for byte in remainder {
         hash = (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
     }
     hash ^ (hash >> 32)

@@ -88,7 +88,7 @@ impl Layer {
 /// Returns the digest of `data` as "sha256:…".
 #[must_use]
 pub fn digest(data: &[u8]) -> String {
-    format!("sha256:{:x}", Sha256::digest(data))
+    format!("sha256:{}", hex::encode(Sha256::digest(data)))
 }
 
 /// Decompresses gzip or zstd; returns other data unchanged.

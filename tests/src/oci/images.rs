@@ -619,7 +619,7 @@ impl<W: Write> Write for Hashed<W> {
 }
 
 fn hex(hash: Sha256) -> String {
-    format!("sha256:{:x}", hash.finalize())
+    format!("sha256:{}", hex::encode(hash.finalize()))
 }
 
 fn set(object: &mut Value, fields: &BTreeMap<String, Value>) {

@@ -51,7 +51,7 @@ async fn a_grpc_client_forges_no_header_in_its_trailers() {
     let service = service_fn(async |request: Request<Incoming>| {
         let body = request.collect().await.unwrap();
         let count = body.trailers().map_or(0, HeaderMap::len);
-        Ok::<_, Infallible>(Response::new(count.to_string()))
+        Ok::<_, !>(Response::new(count.to_string()))
     });
     tokio::spawn(async move {
         let stream = TokioIo::new(listener.accept().await.unwrap().0);

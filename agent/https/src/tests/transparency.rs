@@ -60,8 +60,8 @@ async fn a_backends_limit_of_streams_is_no_limit_for_clients() {
     let (listener, addr) = listen().await;
     let site = Site::new(&[("", &[addr])]).await;
     let endless = service_fn(async |_: Request<Incoming>| {
-        let frames = futures::stream::pending::<Result<Frame<Bytes>, Infallible>>();
-        Ok::<_, Infallible>(Response::new(StreamBody::new(frames)))
+        let frames = futures::stream::pending::<Result<Frame<Bytes>, !>>();
+        Ok::<_, !>(Response::new(StreamBody::new(frames)))
     });
     let connections = Arc::new(parking_lot::Mutex::new(0));
     let counted = Arc::clone(&connections);

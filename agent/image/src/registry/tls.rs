@@ -34,7 +34,7 @@ pub(super) fn config(
     certificates: &Certificates,
     verify: bool,
 ) -> Result<ClientConfig, ConfigError> {
-    let provider = rustls::crypto::ring::default_provider();
+    let provider = swarm_tls::provider();
     let mut keys = Vec::new();
     for client in &certificates.clients {
         let key = provider

@@ -178,7 +178,7 @@ impl From<IpNet> for Subnet {
 
 /// Writes one frame.
 pub async fn send<T: Serialize>(to: &mut (impl AsyncWrite + Unpin), message: &T) -> io::Result<()> {
-    let body = postcard::to_stdvec(message).map_err(io::Error::other)?;
+    let body = postcard::to_vec(message).map_err(io::Error::other)?;
     let length = u32::try_from(body.len())
         .ok()
         .filter(|length| *length <= FRAME_MAX)

@@ -5,10 +5,14 @@ mod error;
 mod message;
 mod socket;
 
-pub use error::{code, error_reply, ignore_exists, ignore_gone, kernel_error};
+#[cfg(any(test, feature = "testing"))]
+pub use error::error_reply;
+pub use error::{NLMSGERR_ATTR_MSG, code, explained_error, ignore_exists, ignore_gone};
 #[cfg(feature = "testing")]
 pub use message::replies;
-pub use message::{HEADER, Request, as_text, as_u32, attribute, attributes};
+pub use message::{
+    HEADER, NLMSG_DONE, NLMSG_ERROR, Request, align, as_text, as_u32, attribute, attributes,
+};
 pub use rtnetlink::packet_core::{
     NLM_F_ACK as ACK, NLM_F_APPEND as APPEND, NLM_F_CREATE as CREATE, NLM_F_DUMP as DUMP,
 };

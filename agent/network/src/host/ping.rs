@@ -164,8 +164,9 @@ pub fn discover_mtu(socket: &UdpSocket, how: i32) {
 /// Computes the Internet checksum (RFC 1071) of an even number of bytes. For ICMPv6 the kernel
 /// overwrites it.
 pub(super) fn checksum(bytes: &[u8]) -> [u8; 2] {
-    let sum = bytes.chunks_exact(2).fold(0_u16, |sum, word| {
-        let (sum, carry) = sum.overflowing_add(u16::from_be_bytes([word[0], word[1]]));
+    let (words, _) = bytes.as_chunks();
+    let sum = words.iter().fold(0_u16, |sum, word| {
+        let (sum, carry) = sum.overflowing_add(u16::from_be_bytes(*word));
         sum + u16::from(carry)
     });
     (!sum).to_be_bytes()

@@ -74,7 +74,7 @@ pub fn register<T: AsRawFd>(inner: T, interest: Interest) -> io::Result<AsyncFd<
 }
 
 /// Waits for notifications and discards them; the caller reads the current state instead.
-async fn drain(socket: &AsyncFd<Socket>) -> io::Result<()> {
+pub(super) async fn drain(socket: &AsyncFd<Socket>) -> io::Result<()> {
     let mut buffer = [0; 8 << 10];
     let mut ready = socket.readable().await?;
     loop {

@@ -342,9 +342,9 @@ async fn a_port_in_time_wait_can_be_published() {
     };
     let to: SocketAddr = "192.0.2.1:8080".parse().unwrap();
     let client = within(&lab.switch(), || std::net::TcpStream::connect(to).unwrap());
-    let connection = accept4(own.as_raw_fd(), SockFlag::SOCK_CLOEXEC).unwrap();
+    let connection = accept4(&own, SockFlag::SOCK_CLOEXEC).unwrap();
     assert!(lab.hosts[0].ensure_sandbox(&wanted).await.is_err());
-    nix::unistd::close(connection).unwrap();
+    drop(connection);
     drop((own, client));
     eventually("the connection is closed", || {
         let connections = command(&lab.netns(1), "ss -tan").1;

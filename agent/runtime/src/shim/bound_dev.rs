@@ -1,9 +1,9 @@
-//! Prevents libcontainer from modifying a host directory that the user bind-mounts at `/dev`.
+//! Lets the user bind-mount any host directory at `/dev`, and leaves that directory unchanged.
 //!
-//! libcontainer always creates device nodes and links in `/dev` and replaces `/dev/ptmx`, which
-//! would change the host's directory. The spec therefore gives libcontainer the default tmpfs at
-//! `/dev` and moves the user's mounts to [`STAGING`]. Afterwards, the user's mounts are
-//! bind-mounted over `/dev`. `runc` and `crun` handle this case themselves.
+//! libcontainer needs `/dev/null`, which that directory may lack. The spec therefore gives
+//! libcontainer the default tmpfs at `/dev` and moves the user's mounts to [`STAGING`].
+//! Afterwards, the user's mounts are bind-mounted over `/dev`. `runc` and `crun` handle this case
+//! themselves.
 
 use std::path::Path;
 

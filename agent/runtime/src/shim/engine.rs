@@ -29,7 +29,6 @@ use super::error_reports::{self, Reports};
 use super::record::{ShimConfig, names};
 use super::secret_env::private_bundle;
 use super::stdio::resize;
-use crate::cgroup;
 use crate::spec::capabilities::capabilities;
 use crate::spec::host;
 use crate::spec::parts::{SpecExt, bounding_set, capability_sets};
@@ -127,15 +126,15 @@ pub(crate) fn enter(
             entry.filter = UNCONFINED.to_vec();
             entry.capabilities = own;
         }
-        let init = read_pid(&config.run_dir.join(names::INIT_PID)).ok();
-        let sub_group = init.and_then(|init| cgroup::sub_group_for_exec(&config.cgroup, init));
         let reports = Reports::collect()?;
-        // Give libcontainer a temporary copy of the container's state file, because each exec
-        // leaves sockets behind in the directory of that file.
+        // Give libcontainer a temporary copy of the container's state files, because each exec
+        // leaves sockets behind in their directory.
         let root = scratch.with_extension("engine");
-        let state = |root: &Path| root.join(&config.id).join("state.json");
-        let copied = fs::create_dir_all(root.join(&config.id))
-            .and_then(|()| fs::copy(state(&config.engine_root), state(&root)));
+        let (from, to) = (config.engine_root.join(&config.id), root.join(&config.id));
+        let copy = |name| fs::copy(from.join(name), to.join(name));
+        let copied = fs::create_dir_all(&to)
+            .and_then(|()| copy("state.json"))
+            .and_then(|_| copy("youki_config.json"));
         let entered = copied
             .map_err(cannot("copy the container's state"))
             .and_then(|_| builder(config, &root))
@@ -143,11 +142,10 @@ pub(crate) fn enter(
                 let builder = builder.with_executor(Launcher { entry, first: None });
                 attach_builder(builder, stdio)
                     .as_tenant()
-                    .with_sub_cgroup(sub_group)
                     .with_process(Some(scratch))
                     .with_detach(true)
                     .build()
-                    .map(|pid| pid.as_raw())
+                    .map(|(pid, _)| pid.as_raw())
                     .map_err(|err| ShimError::InChild(reports.explain(&chain(&err))))
             });
         let _ = remove_tree(&root);
@@ -483,7 +481,7 @@ fn run_program(args: &[CString], is_first: bool) -> ! {
     let run = |path: PathBuf| path.with_nix_path(|path| nix::unistd::execv(path, args))?;
     let err = match program.and_then(run) {
         Err(err) => err,
-        Ok(never) => match never {},
+        Ok(never) => never,
     };
     // Use Docker's wording, because users search for this message.
     eprintln!("exec {name}: {}", err.desc().to_lowercase());

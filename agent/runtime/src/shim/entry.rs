@@ -180,18 +180,6 @@ pub(crate) fn finish_mounts(spec: &Spec, read_only: bool) -> Result<(), ShimErro
             change(mount.destination(), locked | MsFlags::MS_REMOUNT)
                 .map_err(|err| failed(mount.destination(), err))?;
         }
-        // Apply the `private` and `rprivate` options, because libcontainer leaves such mounts with
-        // slave propagation from the host.
-        for (option, all) in [("rprivate", MsFlags::MS_REC), ("private", MsFlags::empty())] {
-            if !has(option) {
-                continue;
-            }
-            match change(mount.destination(), MsFlags::MS_PRIVATE | all) {
-                // Ignore the errors that occur if another mount hides this one.
-                Ok(()) | Err(nix::Error::ENOENT | nix::Error::EINVAL) => {}
-                Err(err) => return Err(failed(mount.destination(), err)),
-            }
-        }
     }
     if read_only {
         let flags = MsFlags::MS_RDONLY | MsFlags::MS_REMOUNT | MsFlags::MS_BIND;

@@ -34,11 +34,11 @@ pub(crate) async fn send(
     files: &[ContainerFile],
     out: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
-    let count = postcard::to_stdvec(&files.len()).expect("serialising an integer cannot fail");
+    let count = postcard::to_vec(&files.len()).expect("serialising an integer cannot fail");
     out.write_all(&count).await?;
     for file in files {
         let header = (file.uid, file.gid, file.mode, file.data.len());
-        let header = postcard::to_stdvec(&header).expect("integers");
+        let header = postcard::to_vec(&header).expect("integers");
         out.write_all(&header).await?;
         out.write_all(&file.data).await?;
     }
@@ -146,7 +146,7 @@ mod tests {
             data: &file.data,
         });
         let expected: Vec<WireFile<'_>> = expected.collect();
-        assert_eq!(out.bytes, postcard::to_stdvec(&expected).unwrap());
+        assert_eq!(out.bytes, postcard::to_vec(&expected).unwrap());
         for file in &files[1..] {
             assert!(out.sources.contains(&file.data.as_ptr().addr()), "{file:?}");
         }

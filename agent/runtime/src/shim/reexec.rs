@@ -10,7 +10,6 @@ use super::{container, exec};
 use crate::watchdog;
 
 /// The `main` of `swarm-shim`.
-#[must_use]
 pub fn shim_main() -> ExitCode {
     if std::env::args_os().skip(1).eq([program::ID_FLAG]) {
         println!("{}", program::ID);

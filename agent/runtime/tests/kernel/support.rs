@@ -18,10 +18,12 @@ use swarm_runtime::{
 use swarm_sys::owner::Owner;
 pub use swarm_test_registry::{Fault, Layer, Registry, architecture, digest};
 
-/// Returns the path of a program of the workspace. Test binaries are in `deps/` next to it.
+/// Returns the path of a program of the workspace. Test binaries are in a directory below it.
 pub fn program(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    test.ancestors().nth(2).unwrap().join(name)
+    let mut candidates = test.ancestors().map(|dir| dir.join(name));
+    let found = candidates.find(|path| path.is_file());
+    found.unwrap_or_else(|| panic!("{name} is not built"))
 }
 
 /// A builder of valid and malicious tar archives.

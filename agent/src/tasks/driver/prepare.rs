@@ -129,7 +129,10 @@ async fn files(deps: &Deps, task: &Task, start: Start) -> Result<Vec<ContainerFi
                 Ok(data) => break data,
                 Err(status) => {
                     attempt += 1;
-                    let may_pass = matches!(status.code(), Code::Unavailable | Code::Unknown);
+                    let may_pass = matches!(
+                        status.code(),
+                        Code::Unavailable | Code::Unknown | Code::Cancelled
+                    );
                     if !may_pass || attempt == ATTEMPTS {
                         let (kind, why) = (kind.word(), status.message());
                         let text = format!("cannot fetch {kind} {}: {why}", file.name);

@@ -1,7 +1,6 @@
 //! [`StandbyStore`] on the host's file system.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -140,11 +139,11 @@ impl StandbyTrees for DiskTrees {
         let stop_if_revoked = async {
             lease.revoked.cancelled().await;
             control.stop();
-            std::future::pending::<Infallible>().await
+            std::future::pending::<!>().await
         };
         tokio::select! {
             done = disk_transfer::mirror(&lease.inbox, lease.mirror.clone(), control.clone()) => done,
-            never = stop_if_revoked => match never {},
+            never = stop_if_revoked => never,
         }
     }
 

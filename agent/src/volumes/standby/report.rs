@@ -1,7 +1,6 @@
 //! Reports this node's standbys to the managers, and ends the copies that they no longer need.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use swarm_engine::{ContainerError, Ending};
@@ -48,7 +47,7 @@ pub(super) async fn run(
     store: &dyn StandbyStore,
     mut latest: watch::Receiver<Option<Arc<Assigned>>>,
     mut problems: watch::Receiver<BTreeMap<String, String>>,
-) -> Infallible {
+) -> ! {
     let mut reporter = Reporter {
         node,
         store,

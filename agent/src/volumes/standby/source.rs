@@ -1,7 +1,6 @@
 //! The source's side of a standby: at each interval, captures the volumes and sends their differences.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use swarm_identity::net::BoxStream;
@@ -61,13 +60,13 @@ impl Failure {
     }
 }
 
-pub(super) async fn run(side: &Side) -> Infallible {
+pub(super) async fn run(side: &Side) -> ! {
     let (mut standby, mut failures) = (side.standby.clone(), 0_u32);
     let mut snapshots = side.store.snapshots();
     loop {
         let reachable = standby.wait_for(|it| it.endpoint.is_some()).await;
         let Ok(current) = reachable.map(|it| it.clone()) else {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         };
         let (began, origins) = (Instant::now(), first_serials(side, &current));
         let failure = round(side, &current, &mut snapshots).await.err();

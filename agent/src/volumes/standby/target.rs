@@ -1,7 +1,6 @@
 //! The target's side of a standby: receives each round into the inboxes, commits it, and mirrors it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +58,7 @@ struct Target<'a> {
     in_step: Arc<Mutex<BTreeSet<String>>>,
 }
 
-pub(super) async fn run(side: &Side) -> Infallible {
+pub(super) async fn run(side: &Side) -> ! {
     let target = Target {
         side,
         standby: side.standby.borrow().clone(),
@@ -81,7 +80,7 @@ pub(super) async fn run(side: &Side) -> Infallible {
 }
 
 /// Has the images ready for a promotion.
-async fn pull_images(side: &Side) -> Infallible {
+async fn pull_images(side: &Side) -> ! {
     let (mut standby, mut backoff) = (side.standby.clone(), PULL_RETRY);
     loop {
         let images = standby.borrow().images.clone();
@@ -89,7 +88,7 @@ async fn pull_images(side: &Side) -> Infallible {
         tokio::select! {
             Ok(()) = standby.wait_for(|it| it.images != images).map_ok(drop) => backoff.reset(),
             () = sleep(backoff.next_delay()), if !has_all => {}
-            else => return std::future::pending().await,
+            else => std::future::pending::<!>().await,
         }
     }
 }
@@ -97,7 +96,7 @@ async fn pull_images(side: &Side) -> Infallible {
 impl Target<'_> {
     /// Receives a round on each connection. A new one replaces the present one, which the source
     /// must have given up.
-    async fn serve(&self) -> Infallible {
+    async fn serve(&self) -> ! {
         let mut connections = Link::from(&self.standby).expect(&self.side.node);
         let mut next = connections.recv().await;
         while let Some(peer) = next {

@@ -141,7 +141,7 @@ impl Index {
             key: self.key,
             seed: self.seed,
         };
-        let bytes = postcard::to_stdvec(&header).expect("plain data can be serialised");
+        let bytes = postcard::to_vec(&header).expect("plain data can be serialised");
         // No sync is needed: a header that is lost, empty or zeroed only discards the index.
         fs::write(self.dir.join(HEADER), bytes).in_scratch()
     }

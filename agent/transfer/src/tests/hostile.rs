@@ -105,7 +105,7 @@ fn the_types_of_other_crates_keep_their_encoding() {
         mtime: time(3, 7),
         xattrs: [(c"k".into(), vec![8])].into(),
     };
-    let encoded = postcard::to_stdvec(&metadata).unwrap();
+    let encoded = postcard::to_vec(&metadata).unwrap();
     assert_eq!(encoded, [1, 2, 3, 4, 5, 6, 7, 1, 1, b'k', 1, 8]);
     let kinds = [
         Kind::Directory,
@@ -116,7 +116,7 @@ fn the_types_of_other_crates_keep_their_encoding() {
         Kind::CharacterDevice(9),
         Kind::BlockDevice(9),
     ];
-    let encoded = postcard::to_stdvec(&kinds).unwrap();
+    let encoded = postcard::to_vec(&kinds).unwrap();
     assert_eq!(encoded, [0, 1, 2, 1, b't', 3, 4, 5, 9, 6, 9]);
 }
 

@@ -46,7 +46,7 @@ pub fn describe(file: &VolumeFile, shown: String, lineage: Option<Lineage>) -> D
             ..lineage.ancestry()
         }),
         claim: Some(claim),
-        time: Some(std::time::SystemTime::from(file.time).into()),
+        time: Some(swarm_proto::time::from_jiff(file.time)),
         misdated: is_from_the_future(file.time, Timestamp::now()),
         ..DataCopy::default()
     }

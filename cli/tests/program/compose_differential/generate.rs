@@ -6,7 +6,7 @@ use std::fmt::{self, Write as _};
 
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// The environment of the programs.
 pub const SHELL: [(&str, &str); 2] = [("SET", "from shell"), ("EMPTY", "")];

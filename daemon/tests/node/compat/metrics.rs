@@ -145,7 +145,7 @@ impl Host for Loopback {
 /// Starts a manager with a network, a service, a denied connection and a proxied request.
 /// Returns the address of its metrics.
 async fn start_manager(dir: &Path, runtime: &Arc<FakeRuntime>) -> SocketAddr {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    swarm_tls::install_provider();
     let dataplane = FakeDataplane::new(Arc::default());
     dataplane.change(|state| {
         state.denials.push(Denial::default());

@@ -1,7 +1,5 @@
 //! Fuzzes attached streams with arbitrary chunk boundaries. See [`crate::fuzzing`].
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-
 use super::*;
 
 /// Buffer size between client and server, small enough to cause backpressure.

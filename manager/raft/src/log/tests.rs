@@ -3,13 +3,13 @@
 use std::ops::Bound;
 use std::path::Path;
 
+use openraft::EntryPayload;
 use openraft::StorageError;
 use openraft::impls::leader_id_std::LeaderId;
-use openraft::storage::{IOFlushed, RaftLogStorage as _};
+use openraft::storage::IOFlushed;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt as _;
 use openraft::vote::RaftLeaderIdExt as _;
-use openraft::{EntryPayload, RaftLogReader as _};
 use proptest::prelude::*;
 use swarm_disk::SystemDisk;
 use swarm_disk::memory::{FaultInjector, MemoryDisk};

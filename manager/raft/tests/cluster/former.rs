@@ -17,7 +17,7 @@ const TERM: u64 = 1000;
 
 /// Encodes an openraft message like `swarm-raft` does: a format version, then postcard.
 fn encoded(message: &impl serde::Serialize) -> Vec<u8> {
-    postcard::to_extend(message, vec![1]).unwrap()
+    [vec![1], postcard::to_vec(message).unwrap()].concat()
 }
 
 /// Sends the member `to` every kind of message that could establish `me` as leader.

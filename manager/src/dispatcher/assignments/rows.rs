@@ -115,10 +115,11 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
     };
     let share = task.share();
     let wanted = is_wanted(task) || task.phase().is_covered();
-    let hostname = Some(node)
-        .filter(|_| !attachment.ingress && !task.is_one_off())
-        .and_then(|node| hostname::of(task, node))
-        .unwrap_or_default();
+    let hostname = if attachment.ingress || task.is_one_off() {
+        Default::default()
+    } else {
+        hostname::of(task, node).unwrap_or_default()
+    };
     // A hostname leads to a task before it is healthy. If it is also a name of the service, it
     // resolves to the virtual IP, which must then lead there too.
     let mut names = attachment

@@ -1,7 +1,6 @@
 //! The loop on every manager that reports its agents' heartbeats to the leader, and measures the
 //! round trip to it.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use swarm_proto::NodeId;
@@ -102,7 +101,7 @@ impl Liveness {
             let sent = tokio::select! {
                 () = cancel.cancelled() => return,
                 sent = sending => sent,
-                never = self.watch_overdue(&leadership, period) => match never {},
+                never = self.watch_overdue(&leadership, period) => never,
             };
             failed = sent.is_err();
             match sent.as_ref() {
@@ -143,11 +142,7 @@ impl Liveness {
 
     /// Updates the contact while a report is overdue. The report itself keeps going, because a new
     /// connection would take longer still.
-    async fn watch_overdue(
-        &self,
-        leadership: &watch::Receiver<Leadership>,
-        period: Duration,
-    ) -> Infallible {
+    async fn watch_overdue(&self, leadership: &watch::Receiver<Leadership>, period: Duration) -> ! {
         tokio::time::sleep(period.mul_f64(REPORT_TIMEOUT)).await;
         loop {
             self.not_accepted(leadership, period);

@@ -9,7 +9,7 @@ use std::time::Instant;
 use anyhow::{Result, anyhow};
 use nix::sched::{CloneFlags, setns};
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use serde_json::json;
 use swarm_lab::{IMAGE_DIR, Lab, LabConfig, Link, REGISTRY, bin_dir, host_dir};
 use swarm_proto::defaults::UPDATE_MONITOR;

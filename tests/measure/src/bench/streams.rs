@@ -125,7 +125,7 @@ fn random(bytes: usize) -> Result<Vec<u8>> {
 
 fn hash(data: &[u8]) -> String {
     use sha2::Digest as _;
-    format!("{:x}", sha2::Sha256::digest(data))
+    hex::encode(sha2::Sha256::digest(data))
 }
 
 fn exec(side: &Side<'_>, sent: &[u8], program: &str) -> Result<String> {

@@ -81,7 +81,6 @@ impl<'a> Tally<'a> {
     }
 
     /// Prints the totals. Returns status 1 if any difference is undocumented.
-    #[must_use]
     pub fn finish(self) -> ExitCode {
         println!(
             "{} answers equal, {} different with a reason, {} different without one",

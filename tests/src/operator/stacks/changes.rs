@@ -1,7 +1,7 @@
 //! Operations that change the stack's file or its services.
 
 use anyhow::Result;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use swarm_lab::wait_until;

@@ -1,7 +1,7 @@
 //! What Docker's tools do to the containers of tasks, on their nodes.
 
 use anyhow::Result;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use super::world::World;

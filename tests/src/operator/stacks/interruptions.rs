@@ -1,7 +1,7 @@
 //! Restores and promotions whose command is killed, or whose premise ends while it prompts.
 
 use anyhow::{Result, ensure};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use swarm_lab::{Lab, wait_until};
 

@@ -1,7 +1,7 @@
 //! Operations that move tasks and volumes, or delete what moves have left.
 
 use anyhow::{Result, ensure};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use super::advice;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::{fs, thread};
 
 use anyhow::{Result, anyhow, ensure};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use swarm_lab::{Lab, wait_until};
 

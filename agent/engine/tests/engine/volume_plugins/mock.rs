@@ -1,7 +1,6 @@
 //! A volume plugin whose responses a test controls.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -67,7 +66,7 @@ impl Mock {
     async fn respond(
         self: Arc<Self>,
         request: http::Request<Incoming>,
-    ) -> Result<http::Response<Full<Bytes>>, Infallible> {
+    ) -> Result<http::Response<Full<Bytes>>, !> {
         let method = request.uri().path().rsplit('.').next().unwrap().to_owned();
         let body = request.into_body().collect().await.unwrap().to_bytes();
         let request: Value = serde_json::from_slice(&body).unwrap();

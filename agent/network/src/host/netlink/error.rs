@@ -4,6 +4,9 @@ use std::io;
 
 use super::message::{HEADER, as_text, attribute};
 
+/// The extended ACK attribute that holds the kernel's message.
+pub const NLMSGERR_ATTR_MSG: u16 = 1;
+
 /// Converts an `NLMSG_ERROR` to an I/O error. `body` is the payload after the error code: the
 /// request's header, then the extended ACK attributes. The socket must have `NETLINK_CAP_ACK` set.
 pub fn error_reply(code: i32, body: &[u8]) -> io::Error {
@@ -12,10 +15,17 @@ pub fn error_reply(code: i32, body: &[u8]) -> io::Error {
 
 /// Converts a negative errno into an error, with the message in `extended_ack` if there is one.
 pub fn kernel_error(code: i32, extended_ack: &[u8]) -> io::Error {
-    const NLMSGERR_ATTR_MSG: u16 = 1;
+    explained_error(
+        code,
+        attribute(extended_ack, NLMSGERR_ATTR_MSG).map(as_text),
+    )
+}
+
+/// Converts a negative errno into an error, with the kernel's message if there is one.
+pub fn explained_error(code: i32, text: Option<String>) -> io::Error {
     let code = code.saturating_neg();
     let error = io::Error::from_raw_os_error(code);
-    match attribute(extended_ack, NLMSGERR_ATTR_MSG).map(as_text) {
+    match text {
         Some(text) => io::Error::new(error.kind(), ExtAckError { code, text }),
         None => error,
     }

@@ -4,8 +4,13 @@ use rtnetlink::packet_core::{NLA_F_NESTED, NLM_F_REQUEST};
 
 /// The size of `struct nlmsghdr`.
 pub const HEADER: usize = 16;
+/// The type of an acknowledgement or an error.
+pub const NLMSG_ERROR: u16 = libc::NLMSG_ERROR as u16;
+/// The type of the message that ends a dump.
+pub const NLMSG_DONE: u16 = libc::NLMSG_DONE as u16;
 
-const fn align(length: usize) -> usize {
+/// Returns the length of a message or an attribute with its padding.
+pub const fn align(length: usize) -> usize {
     (length + 3) & !3
 }
 

@@ -9,11 +9,10 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::TimeVal;
-use rtnetlink::packet_core::{NLMSG_DONE, NLMSG_ERROR};
 use rtnetlink::sys;
 
 use super::error::{error_reply, kernel_error};
-use super::message::{Reply, Request, replies};
+use super::message::{NLMSG_DONE, NLMSG_ERROR, Reply, Request, replies};
 
 /// The size of the send and receive queues, which must hold a large batch and its acknowledgements.
 const QUEUE_BYTES: usize = 8 << 20;
@@ -40,7 +39,7 @@ impl AsRawFd for Socket {
 impl Socket {
     /// Opens a socket for a `libc::NETLINK_*` protocol in the calling thread's network namespace.
     pub fn open(protocol: i32) -> io::Result<Self> {
-        let socket = sys::Socket::new(protocol as isize)?;
+        let socket = sys::Socket::new(protocol)?;
         // Without CAP_NET_ADMIN the queues keep their default size.
         let _ = setsockopt(&socket, sockopt::SndBufForce, &QUEUE_BYTES);
         let _ = setsockopt(&socket, sockopt::RcvBufForce, &QUEUE_BYTES);
@@ -53,20 +52,20 @@ impl Socket {
 
     /// Opens a non-blocking socket that is subscribed to these multicast groups.
     pub fn listen(protocol: i32, groups: &[u32]) -> io::Result<Self> {
-        let Self(mut socket) = Self::open(protocol)?;
+        let Self(socket) = Self::open(protocol)?;
         // An unbound socket has port ID 0 and misses notifications that the kernel originates.
         socket.bind_auto()?;
         for group in groups {
             // Ignore a failure to subscribe: callers also poll, so they only notice changes later.
             let _ = socket.add_membership(*group);
         }
-        socket.set_non_blocking(true)?;
+        socket.set_nonblocking(true)?;
         Ok(Self(socket))
     }
 
     /// Discards one datagram. Fails with `ENOBUFS` if the receive queue overflowed.
-    pub fn discard(&self, mut buffer: &mut [u8]) -> io::Result<()> {
-        self.0.recv(&mut buffer, 0).map(drop)
+    pub fn discard(&self, buffer: &mut [u8]) -> io::Result<()> {
+        self.0.recv(buffer, 0).map(drop)
     }
 
     /// Sends one request and waits for its acknowledgement.
@@ -99,14 +98,10 @@ impl Socket {
         mut take: impl FnMut(Reply<'_>),
     ) -> io::Result<()> {
         self.0.send(request.bytes(), 0)?;
-        let mut datagram = Vec::with_capacity(DATAGRAM_MAX);
+        let mut datagram = vec![0; DATAGRAM_MAX];
         loop {
-            datagram.clear();
-            match self.0.recv(&mut datagram, 0) {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                received => received?,
-            };
-            for reply in replies(&datagram) {
+            let length = self.0.recv(&mut datagram, 0)?;
+            for reply in replies(&datagram[..length]) {
                 match reply.kind {
                     NLMSG_ERROR => {
                         acknowledgement(reply.payload).inspect_err(|_| self.drain())?;
@@ -124,8 +119,7 @@ impl Socket {
 
     /// Discards queued replies after an error, so that the next request starts with an empty queue.
     fn drain(&self) {
-        let mut byte = [0];
-        while self.0.recv(&mut &mut byte[..], libc::MSG_DONTWAIT).is_ok() {}
+        while self.0.recv(&mut [0], libc::MSG_DONTWAIT).is_ok() {}
     }
 }
 

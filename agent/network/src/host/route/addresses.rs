@@ -12,26 +12,28 @@ use crate::host::netlink::ignore_exists;
 impl Route {
     /// Lists all addresses except IPv6 link-local ones, with their interface index.
     pub fn addresses(&self) -> io::Result<Vec<(u32, IpNet)>> {
-        self.query(|handle| handle.address().get().execute(), |it| local(&it))
+        self.query(|handle| handle.address().dump().execute(), |it| local(&it))
     }
 
     /// Lists the subnet of every address, with its interface index. For a point-to-point address,
     /// this is the peer's subnet.
     pub fn connected_subnets(&self) -> io::Result<Vec<(u32, IpNet)>> {
-        self.query(|handle| handle.address().get().execute(), |it| subnet(&it))
+        self.query(|handle| handle.address().dump().execute(), |it| subnet(&it))
     }
 
     /// Adds an address to an interface. Succeeds if it already exists.
     pub fn add_address(&self, index: u32, addr: IpNet) -> io::Result<()> {
         ignore_exists(self.request(|handle| {
-            let mut request = handle.address().add(index, addr.addr(), addr.prefix_len());
+            let mut request = handle
+                .address()
+                .add_ip(index, addr.addr(), addr.prefix_len());
             let message = request.message_mut();
             // The kernel derives the subnet's broadcast address by itself.
             let is_broadcast = |it: &_| matches!(it, AddressAttribute::Broadcast(_));
             message.attributes.retain(|it| !is_broadcast(it));
             if addr.addr().is_ipv6() {
                 // The address is known to be unique, so skip duplicate address detection.
-                message.header.flags = AddressHeaderFlags::Nodad;
+                message.header.flags = AddressHeaderFlags::NoDad;
             }
             request.execute()
         }))

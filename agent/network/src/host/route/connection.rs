@@ -6,31 +6,28 @@
 //! Callers still use blocking threads, because deleting an interface takes tens of milliseconds.
 //!
 //! Each request wraps the namespace's socket in a short-lived `rtnetlink` connection object. A node
-//! has one socket per sandbox, and a permanent connection would keep 72 KiB of buffers for each.
+//! has one socket per sandbox, and a permanent connection would keep an 8 KiB buffer for each.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::future::Future;
-use std::io;
+use std::io::{self, Write as _};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
-use bytes::BufMut;
-use futures::{Stream, TryStreamExt as _, future};
+use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, future};
 use parking_lot::Mutex;
 use rtnetlink::Handle;
-use rtnetlink::packet_core::{DoneBuffer, NLM_F_DUMP_INTR, NLMSG_DONE, NetlinkBuffer};
-use rtnetlink::sys::protocols::NETLINK_ROUTE;
+use rtnetlink::packet_core::{NLM_F_DUMP_INTR, NLM_F_MULTIPART};
+use rtnetlink::proto::NetlinkProtoError;
 use rtnetlink::sys::{AsyncSocket, Socket, SocketAddr};
 
 use super::trim;
-use crate::host::netlink::{error_reply, kernel_error};
+use crate::host::netlink::explained_error;
 
 /// Maximum number of times that a netlink dump is tried if concurrent changes interrupt it.
 const DUMP_ATTEMPTS: u32 = 3;
-/// The receive buffer size. The largest datagram is an interface with 64 KiB of alternative names.
-const DATAGRAM_MAX: usize = 96 << 10;
 
 /// An rtnetlink client, bound to the namespace where it was opened.
 #[derive(Debug)]
@@ -41,9 +38,9 @@ pub struct Route {
 impl Route {
     /// Opens a socket in the calling thread's namespace.
     pub fn open() -> io::Result<Self> {
-        let socket = Socket::new(NETLINK_ROUTE)?;
-        // Ask the kernel to include its error text in errors, and not to echo the request.
-        socket.set_ext_ack(true)?;
+        let socket = Socket::new(libc::NETLINK_ROUTE)?;
+        socket.set_nonblocking(true)?;
+        // Ask the kernel not to echo the request in errors.
         socket.set_cap_ack(true)?;
         Ok(Self {
             socket: Mutex::new(socket),
@@ -76,6 +73,7 @@ impl Route {
             let exchange = Exchange::default();
             let found = self.exchange(&exchange, |handle| {
                 query(handle)
+                    .filter(|reply| future::ready(!reply.as_ref().is_err_and(is_unreadable_entry)))
                     .try_filter_map(|message| future::ok(parse(message)))
                     .try_collect()
             })?;
@@ -94,36 +92,47 @@ impl Route {
     where
         F: Future<Output = Result<T, rtnetlink::Error>>,
     {
-        let mut socket = self.socket.lock();
+        let socket = self.socket.lock();
         let (connection, handle, _notifications) = rtnetlink::from_socket(InlineSocket {
-            socket: &mut socket,
+            socket: &socket,
             exchange,
         });
-        let result = drive(connection, request(handle));
-        if let Some(error) = exchange.error.take() {
-            // Discard unread replies, which the next request would mistake for its own.
-            while socket
-                .recv(&mut &mut [0; 1][..], libc::MSG_DONTWAIT)
-                .is_ok()
-            {}
-            return Err(error);
-        }
-        match result {
-            Some(Ok(value)) => Ok(value),
-            Some(Err(rtnetlink::Error::NetlinkError(reply))) => {
-                Err(error_reply(reply.raw_code(), &reply.header))
-            }
-            Some(Err(error)) => Err(io::Error::other(error)),
-            None => Err(io::Error::new(
+        let error = match drive(connection, request(handle)) {
+            Some(Ok(value)) => return Ok(value),
+            Some(Err(error)) => io_error(error),
+            None => io::Error::new(
                 io::ErrorKind::InvalidData,
                 "the kernel sent no readable reply to an rtnetlink request",
-            )),
+            ),
+        };
+        // Discard unread replies, which the next request would mistake for its own.
+        while socket.recv(&mut [0], 0).is_ok() {}
+        Err(error)
+    }
+}
+
+/// Returns whether an error concerns only one entry of a dump, which must not hide the others.
+fn is_unreadable_entry(error: &rtnetlink::Error) -> bool {
+    matches!(
+        error,
+        rtnetlink::Error::NetlinkProtoError(NetlinkProtoError::MalformedMessage { header, .. })
+            if header.flags & NLM_F_MULTIPART != 0
+    )
+}
+
+/// Converts an error, and keeps its errno if it has one.
+fn io_error(error: rtnetlink::Error) -> io::Error {
+    match error {
+        rtnetlink::Error::NetlinkError(reply) => {
+            explained_error(reply.code, reply.extended_ack_message().map(str::to_owned))
         }
+        rtnetlink::Error::NetlinkProtoError(NetlinkProtoError::SocketIo(error)) => error,
+        other => io::Error::other(other),
     }
 }
 
 /// Polls a request and its connection in turn. Returns `None` if both stall before the request
-/// completes, so that a missing or unparsable reply cannot hang the thread.
+/// completes, so that a missing reply cannot hang the thread.
 fn drive<T>(connection: impl Future, request: impl Future<Output = T>) -> Option<T> {
     struct Woken(AtomicBool);
 
@@ -142,64 +151,49 @@ fn drive<T>(connection: impl Future, request: impl Future<Output = T>) -> Option
             return Some(result);
         }
         if connection.as_mut().poll(&mut context).is_ready() {
-            break;
+            // A connection that fails has passed its error to the request.
+            return request.now_or_never();
         }
     }
     None
 }
 
-/// The state of one request, including the outcomes that `rtnetlink` does not report.
+/// The state of one request.
 #[derive(Default)]
 struct Exchange {
     /// Whether a request has been sent and its replies have not all been read.
     unread: Cell<bool>,
     /// Whether the kernel flagged the dump as inconsistent (`NLM_F_DUMP_INTR`).
     interrupted: Cell<bool>,
-    /// A socket error, or the error that ended a dump early.
-    error: RefCell<Option<io::Error>>,
 }
 
 impl Exchange {
-    /// Records whether `message` reports an interrupted or failed dump.
-    fn inspect(&self, message: &NetlinkBuffer<&[u8]>) {
-        if message.flags() & NLM_F_DUMP_INTR != 0 {
-            self.interrupted.set(true);
+    /// Returns the trimmed form of a datagram, and records whether it reports an interrupted dump.
+    fn receive(&self, datagram: &[u8]) -> Vec<u8> {
+        let mut trimmed = Vec::new();
+        for message in trim::messages(datagram) {
+            if message.flags() & NLM_F_DUMP_INTR != 0 {
+                self.interrupted.set(true);
+            }
+            trim::append(&mut trimmed, message);
         }
-        if message.message_type() == NLMSG_DONE
-            && let Ok(done) = DoneBuffer::new_checked(message.payload())
-            && done.code() < 0
-        {
-            let error = kernel_error(done.code(), done.extended_ack());
-            self.error.replace(Some(error));
-        }
-    }
-
-    /// Saves a socket error for the caller. Returns an error of the same kind to give to the
-    /// `rtnetlink` connection, which then shuts down.
-    fn fail(&self, error: io::Error) -> io::Error {
-        let placeholder = error.kind().into();
-        self.error.replace(Some(error));
-        placeholder
+        trimmed
     }
 }
 
 /// The socket of a connection that [`drive`] polls. It is not registered with a reactor.
 struct InlineSocket<'a> {
-    socket: &'a mut Socket,
+    socket: &'a Socket,
     exchange: &'a Exchange,
 }
 
 impl AsyncSocket for InlineSocket<'_> {
-    fn new(_protocol: isize) -> io::Result<Self> {
-        // Unsupported: an `InlineSocket` borrows an existing socket and cannot create one.
+    fn from_socket(_socket: Socket) -> io::Result<Self> {
+        // Unsupported: an `InlineSocket` borrows an existing socket and cannot own one.
         Err(io::ErrorKind::Unsupported.into())
     }
 
     fn socket_ref(&self) -> &Socket {
-        self.socket
-    }
-
-    fn socket_mut(&mut self) -> &mut Socket {
         self.socket
     }
 
@@ -217,75 +211,81 @@ impl AsyncSocket for InlineSocket<'_> {
         // The kernel queued the reply during the send, so wake the task to read it.
         self.exchange.unread.set(true);
         context.waker().wake_by_ref();
-        Poll::Ready(sent.map_err(|error| self.exchange.fail(error)))
+        Poll::Ready(sent)
     }
 
-    fn poll_recv<B: BufMut>(&self, context: &mut Context<'_>, out: &mut B) -> Poll<io::Result<()>> {
-        self.poll_recv_from(context, out).map_ok(drop)
+    fn poll_recv(&self, context: &mut Context<'_>, out: &mut [u8]) -> Poll<io::Result<usize>> {
+        self.poll_recv_from(context, out)
+            .map_ok(|(length, _)| length)
     }
 
-    fn poll_recv_from<B: BufMut>(
+    fn poll_recv_from(
         &self,
         context: &mut Context<'_>,
-        out: &mut B,
-    ) -> Poll<io::Result<SocketAddr>> {
+        mut out: &mut [u8],
+    ) -> Poll<io::Result<(usize, SocketAddr)>> {
         let (datagram, from) = ready!(self.poll_recv_from_full(context))?;
-        out.put_slice(&datagram);
-        Poll::Ready(Ok(from))
+        Poll::Ready(Ok((out.write(&datagram)?, from)))
     }
 
     fn poll_recv_from_full(&self, _: &mut Context<'_>) -> Poll<io::Result<(Vec<u8>, SocketAddr)>> {
         if !self.exchange.unread.get() {
             return Poll::Pending;
         }
-        let mut datagram = Vec::with_capacity(DATAGRAM_MAX);
-        let flags = libc::MSG_DONTWAIT | libc::MSG_TRUNC;
-        let error = match self.socket.recv_from(&mut datagram, flags) {
-            Ok((length, from)) if length == datagram.len() => {
-                let mut trimmed = Vec::new();
-                for message in trim::messages(&datagram) {
-                    self.exchange.inspect(&message);
-                    trim::append(&mut trimmed, message);
-                }
-                return Poll::Ready(Ok((trimmed, from)));
-            }
-            Ok(_truncated) => io::Error::from_raw_os_error(libc::EMSGSIZE),
+        match self.socket.recv_from_full() {
+            Ok((datagram, from)) => Poll::Ready(Ok((self.exchange.receive(&datagram), from))),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 self.exchange.unread.set(false);
-                return Poll::Pending;
+                Poll::Pending
             }
-            Err(error) => error,
-        };
-        Poll::Ready(Err(self.exchange.fail(error)))
+            Err(error) => Poll::Ready(Err(error)),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use rtnetlink::packet_core::NLM_F_MULTIPART;
+    use rtnetlink::packet_core::{NLM_F_ACK_TLVS, NLM_F_CAPPED, NetlinkMessage, NetlinkPayload};
+    use rtnetlink::packet_route::RouteNetlinkMessage;
 
     use super::*;
-    use crate::host::netlink::code;
+    use crate::host::netlink::{HEADER, NLMSG_DONE, NLMSG_ERROR, NLMSGERR_ATTR_MSG, Request, code};
 
-    fn inspect_done(flags: u16, code: i32) -> Exchange {
-        let mut bytes = [0; 20];
-        let mut message = NetlinkBuffer::new(&mut bytes);
-        message.set_length(20);
-        message.set_message_type(NLMSG_DONE);
-        message.set_flags(flags);
-        message.payload_mut().copy_from_slice(&code.to_ne_bytes());
-        let exchange = Exchange::default();
-        exchange.inspect(&NetlinkBuffer::new(&bytes[..]));
-        exchange
+    fn receive(exchange: &Exchange, reply: &Request) -> NetlinkMessage<RouteNetlinkMessage> {
+        NetlinkMessage::deserialize(exchange.receive(reply.bytes())).unwrap()
     }
 
     #[test]
-    fn interrupted_and_failed_dumps_are_detected() {
-        let complete = inspect_done(NLM_F_MULTIPART, 0);
-        assert!(!complete.interrupted.get() && complete.error.take().is_none());
-        assert!(inspect_done(NLM_F_DUMP_INTR, 0).interrupted.get());
-        let error = inspect_done(0, -libc::EMSGSIZE).error.take().unwrap();
-        assert_eq!(code(&error), Some(libc::EMSGSIZE));
+    fn an_interrupted_dump_is_detected_and_read_to_its_end() {
+        for flag in [0, NLM_F_DUMP_INTR] {
+            let (exchange, mut reply) = (Exchange::default(), Request::default());
+            reply.message(libc::RTM_NEWLINK, NLM_F_MULTIPART | flag, &[0; 16]);
+            assert_eq!(receive(&exchange, &reply).header.flags & NLM_F_DUMP_INTR, 0);
+            assert_eq!(exchange.interrupted.get(), flag != 0);
+        }
+    }
+
+    #[test]
+    fn an_explanation_that_is_not_utf8_does_not_hide_the_errno() {
+        let failure = (-libc::EEXIST).to_ne_bytes();
+        let mut reply = Request::default();
+        let flags = NLM_F_CAPPED | NLM_F_ACK_TLVS;
+        reply
+            .message(NLMSG_ERROR, flags, &[&failure[..], &[0; HEADER]].concat())
+            .attr(NLMSGERR_ATTR_MSG, b"br\xff\0");
+        let NetlinkPayload::Error(error) = receive(&Exchange::default(), &reply).payload else {
+            panic!("not an error");
+        };
+        let error = io_error(rtnetlink::Error::NetlinkError(error));
+        assert_eq!(code(&error), Some(libc::EEXIST));
+        assert!(error.to_string().ends_with("(br\u{fffd})"), "{error}");
+
+        let mut reply = Request::default();
+        reply
+            .message(NLMSG_DONE, NLM_F_MULTIPART, &failure)
+            .attr(NLMSGERR_ATTR_MSG, b"br\xff\0");
+        let done = receive(&Exchange::default(), &reply).payload;
+        assert!(matches!(done, NetlinkPayload::Done(done) if done.code == Some(-libc::EEXIST)));
     }
 
     #[test]

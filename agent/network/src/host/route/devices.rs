@@ -70,7 +70,7 @@ impl Route {
     pub fn add_veth(&self, near: VethEnd<'_>, far: VethEnd<'_>, mtu: u32) -> io::Result<()> {
         let peer = far.describe(LinkMessageBuilder::<LinkUnspec>::new(), mtu);
         let pair = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build())));
+            .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer.build())]));
         self.add_link(near.describe(pair, mtu).up())
     }
 

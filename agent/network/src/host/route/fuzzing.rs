@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_core::{Emitable as _, NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::neighbour::{NeighbourAttribute, NeighbourMessage, NeighbourState};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use rtnetlink::{AddressMessageBuilder, LinkVxlan, RouteMessageBuilder};
@@ -34,10 +34,10 @@ pub(super) fn decode(datagram: &[u8]) -> Vec<Message> {
 }
 
 pub(super) fn encode(message: Message) -> Vec<u8> {
-    let mut message = NetlinkMessage::from(message);
-    message.finalize();
-    let mut bytes = vec![0; message.buffer_len()];
-    message.serialize(&mut bytes);
+    let mut bytes = Vec::new();
+    NetlinkMessage::from(message)
+        .emit(&mut bytes)
+        .expect("a valid message");
     bytes
 }
 
@@ -71,7 +71,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let (addr, mac) = (Ipv4Addr::new(10, 0, 0, 1), vec![2, 0x42, 10, 0, 0, 1]);
     let link = LinkVxlan::new("vx001000", 4096).local(addr).port(4789);
     let address = AddressMessageBuilder::<Ipv4Addr>::new().address(addr, 24);
-    let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(addr, 32);
+    let route = RouteMessageBuilder::<Ipv4Addr>::new_static().destination_prefix(addr, 32);
     let mut neighbour = NeighbourMessage::default();
     neighbour.header.family = AddressFamily::Inet;
     neighbour.header.state = NeighbourState::Permanent;
@@ -81,7 +81,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     ];
     let messages = [
         Message::NewLink(link.mtu(1450).address(mac).build()),
-        Message::NewAddress(address.index(1).build()),
+        Message::NewAddress(address.ifindex(1).build()),
         Message::NewRoute(route.output_interface(3).build()),
         Message::NewNeighbour(neighbour),
     ];

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use rtnetlink::packet_route::route::{
-    RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteNextHopFlags, RouteProtocol,
-    RouteScope, RouteType, RouteVia,
+    RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteNextHopAttribute,
+    RouteNextHopFlags, RouteProtocol, RouteScope, RouteType, RouteVia,
 };
 
 use super::connection::Route;
@@ -33,16 +33,12 @@ impl Route {
     /// Calls `visit` with each usable next hop of a family and its route's metric, without keeping
     /// them in memory. A next hop may be visited twice. Skips routes that encapsulate packets.
     pub fn visit_hops(&self, family: Family, visit: impl FnMut(NextHop, u32)) -> io::Result<()> {
-        let mut query = RouteMessage::default();
-        query.header.address_family = family.number().into();
+        let number = family.number().into();
         let visit = RefCell::new(visit);
         let visited = self.query(
-            |handle| handle.route().get(query.clone()).execute(),
+            |handle| handle.route().dump().match_family(number).execute(),
             |route| {
-                // A kernel without IPv6 replies with the routes of all other families.
-                if route.header.address_family == query.header.address_family {
-                    parse(&route, family, &mut *visit.borrow_mut());
-                }
+                parse(&route, family, &mut *visit.borrow_mut());
                 None::<()>
             },
         );
@@ -51,7 +47,7 @@ impl Route {
 
     /// Adds or replaces the route to the destination of `hop`.
     pub fn set_hop(&self, hop: NextHop) -> io::Result<()> {
-        let route = route_to(hop.destination)?.table_id(hop.table);
+        let route = route_to(hop.destination).table_id(hop.table);
         let mut route = match hop.router {
             // The router's subnet may be missing from the tables that the kernel would check.
             Some(_) => route.onlink(),
@@ -71,10 +67,10 @@ impl Route {
 
     /// Removes the route to the destination of `hop`. Succeeds if it is already gone.
     pub fn remove_hop(&self, hop: NextHop) -> io::Result<()> {
-        let route = route_to(hop.destination)?.table_id(hop.table);
+        let route = route_to(hop.destination).table_id(hop.table);
         // In a delete request, these values match any protocol and any scope.
         let route = route.protocol(RouteProtocol::Unspec);
-        self.delete_route(route.scope(RouteScope::NoWhere))
+        self.delete_route(route.scope(RouteScope::Nowhere))
     }
 }
 
@@ -87,11 +83,14 @@ pub(super) fn parse(route: &RouteMessage, family: Family, visit: &mut impl FnMut
         destination: destination(route).map_or(family.all(), |(_, net)| net),
         ..NextHop::default()
     };
-    let (mut metric, mut others) = (0, &[][..]);
+    let (mut metric, mut others, mut encapsulates) = (0, &[][..], false);
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Table(table) => hop.table = *table,
             RouteAttribute::Oif(link) => hop.link = *link,
+            RouteAttribute::Gateway(addr) => hop.router = ip(addr),
+            RouteAttribute::Via(RouteVia::Inet6(addr)) => hop.router = Some((*addr).into()),
+            RouteAttribute::EncapType(_) => encapsulates = true,
             RouteAttribute::Priority(priority) => metric = *priority,
             RouteAttribute::MultiPath(hops) => others = hops,
             RouteAttribute::Metrics(metrics) => {
@@ -102,13 +101,11 @@ pub(super) fn parse(route: &RouteMessage, family: Family, visit: &mut impl FnMut
             _ => {}
         }
     }
-    let others = others
-        .iter()
-        .filter(|other| !other.flags.contains(RouteNextHopFlags::Dead))
-        .map(|other| (other.interface_index, &other.attributes));
-    for (link, attributes) in others.chain([(hop.link, &route.attributes)]) {
-        let encapsulates = |it: &_| matches!(it, RouteAttribute::EncapType(_));
-        if link != 0 && !attributes.iter().any(encapsulates) {
+    for other in others {
+        let (link, attributes) = (other.interface_index, &other.attributes);
+        let dead = other.flags.contains(RouteNextHopFlags::Dead);
+        let encapsulates = |it: &_| matches!(it, RouteNextHopAttribute::EncapType(_));
+        if link != 0 && !dead && !attributes.iter().any(encapsulates) {
             let router = attributes.iter().find_map(router);
             visit(
                 NextHop {
@@ -120,12 +117,15 @@ pub(super) fn parse(route: &RouteMessage, family: Family, visit: &mut impl FnMut
             );
         }
     }
+    if hop.link != 0 && !encapsulates {
+        visit(hop, metric);
+    }
 }
 
-fn router(attribute: &RouteAttribute) -> Option<IpAddr> {
+fn router(attribute: &RouteNextHopAttribute) -> Option<IpAddr> {
     match attribute {
-        RouteAttribute::Gateway(addr) => ip(addr),
-        RouteAttribute::Via(RouteVia::Inet6(addr)) => Some((*addr).into()),
+        RouteNextHopAttribute::Gateway(addr) => ip(addr),
+        RouteNextHopAttribute::Via(RouteVia::Inet6(addr)) => Some((*addr).into()),
         _ => None,
     }
 }

@@ -3,9 +3,10 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
+use rtnetlink::packet_core::DefaultNla;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::link::{
-    InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoVxlan, LinkAttribute, LinkExtentMask,
+    InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoVxlan, LinkAttribute, LinkExtMask,
     LinkFlags, LinkInfo, LinkMessage,
 };
 use rtnetlink::{
@@ -60,10 +61,10 @@ impl Route {
         self.query(|handle| get(&handle).execute(), |link| Some(parse(link)))
     }
 
-    /// Returns the interface with this name, if it exists.
+    /// Returns the interface with this name or alternative name, if it exists.
     pub fn link(&self, name: &str) -> io::Result<Option<Link>> {
         let found = self.query(
-            |handle| get(&handle).match_name(name).execute(),
+            |handle| get_named(&handle, name).execute(),
             |link| Some(parse(link)),
         );
         match found {
@@ -79,33 +80,33 @@ impl Route {
 
     /// Makes an interface a port of a bridge, and brings it up.
     pub fn enslave(&self, index: u32, master: u32) -> io::Result<()> {
-        self.change_link(LinkUnspec::new_with_index(index).controller(master).up())
+        self.change_link(LinkUnspec::new_with_ifindex(index).controller(master).up())
     }
 
     /// Brings an interface up.
     pub fn set_up(&self, index: u32) -> io::Result<()> {
-        self.change_link(LinkUnspec::new_with_index(index).up())
+        self.change_link(LinkUnspec::new_with_ifindex(index).up())
     }
 
     /// Sets the MAC address of an interface.
     pub fn set_mac(&self, index: u32, mac: Mac) -> io::Result<()> {
-        self.change_link(LinkUnspec::new_with_index(index).address(mac.into()))
+        self.change_link(LinkUnspec::new_with_ifindex(index).address(mac.into()))
     }
 
     /// Sets the MTU of an interface.
     pub fn set_mtu(&self, index: u32, mtu: u32) -> io::Result<()> {
-        self.change_link(LinkUnspec::new_with_index(index).mtu(mtu))
+        self.change_link(LinkUnspec::new_with_ifindex(index).mtu(mtu))
     }
 
     /// Renames an interface, which must be down.
     pub fn rename(&self, index: u32, name: &str) -> io::Result<()> {
-        self.change_link(LinkUnspec::new_with_index(index).name(name))
+        self.change_link(LinkUnspec::new_with_ifindex(index).name(name))
     }
 
     /// Passes this bridge's IPv6 traffic to netfilter, regardless of the host-wide setting.
     pub fn filter_bridged_ipv6(&self, bridge: u32) -> io::Result<()> {
         let link = LinkMessageBuilder::<LinkBridge>::new_with_info_kind(InfoKind::Bridge);
-        self.change_link(link.index(bridge).nf_call_ip6tables(true))
+        self.change_link(link.ifindex(bridge).nf_call_ip6tables(true))
     }
 
     /// Sets the flags of a bridge port. An `isolated` port reaches the bridge but no other isolated
@@ -137,14 +138,27 @@ impl Route {
 
     fn delete_links(&self, selector: LinkMessageBuilder<LinkUnspec>) -> io::Result<()> {
         let message = selector.build();
-        ignore_gone(self.request(|handle| handle.link().del_with_message(message).execute()))
+        ignore_gone(self.request(|handle| handle.link().del(message).execute()))
     }
 }
 
 /// Starts a query for interfaces. Omits IPv6 statistics, which are slow to sum over all CPUs.
 fn get(handle: &Handle) -> LinkGetRequest {
-    let request = handle.link().get();
-    request.set_filter_mask(AddressFamily::Unspec, vec![LinkExtentMask::SkipStats])
+    let request = handle.link().dump();
+    request.set_filter_mask(AddressFamily::Unspec, LinkExtMask::SkipStats)
+}
+
+/// Starts a query for one interface. The name is a raw attribute because `match_name` discards the
+/// reply if the kernel found the interface by an alternative name.
+fn get_named(handle: &Handle, name: &str) -> LinkGetRequest {
+    let name = DefaultNla::new(libc::IFLA_IFNAME, [name.as_bytes(), b"\0"].concat());
+    // With index 0, the request is not a dump, and the kernel searches by name.
+    let mut request = get(handle).match_ifindex(0);
+    request
+        .message_mut()
+        .attributes
+        .push(LinkAttribute::Other(name));
+    request
 }
 
 pub(super) fn parse(message: LinkMessage) -> Link {

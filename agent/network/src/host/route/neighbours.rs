@@ -4,15 +4,14 @@ use std::io;
 use std::net::IpAddr;
 
 use libc::{NUD_NOARP, NUD_PERMANENT};
+use rtnetlink::NeighbourMessageBuilder;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
-use rtnetlink::{NeighbourAddRequest, NeighbourHandle};
 
 use super::connection::Route;
 use super::links::Mac;
-use crate::host::family::{Family, address};
 use crate::host::netlink::ignore_gone;
 
 /// A neighbour or FDB entry, as listed by the kernel.
@@ -44,29 +43,27 @@ impl Route {
 
     /// Adds or replaces a permanent neighbour.
     pub fn set_neighbour(&self, index: u32, addr: IpAddr, mac: Mac) -> io::Result<()> {
-        self.set_entry(|table| table.add(index, addr).link_layer_address(&mac))
+        self.set_entry(neighbour(index, addr).link_layer_address(&mac))
     }
 
     /// Makes the kernel look up a neighbour's MAC address, without waiting for the answer.
     pub fn resolve_neighbour(&self, index: u32, addr: IpAddr) -> io::Result<()> {
-        self.set_entry(|table| {
-            let entry = table.add(index, addr).state(NeighbourState::None);
-            entry.flags(NeighbourFlags::Use)
-        })
+        let entry = neighbour(index, addr).state(NeighbourState::None);
+        self.set_entry(entry.flags(NeighbourFlags::Use))
     }
 
     /// Removes a neighbour. Succeeds if it is already gone.
     pub fn remove_neighbour(&self, index: u32, addr: IpAddr) -> io::Result<()> {
-        self.delete_entry(neighbour_key(index, addr, NeighbourFlags::empty()))
+        self.delete_entry(neighbour(index, addr))
     }
 
     /// Adds a proxy neighbour entry for `addr` on an interface, or removes it if `on` is false.
     pub fn set_proxy(&self, index: u32, addr: IpAddr, on: bool) -> io::Result<()> {
-        let flags = NeighbourFlags::Proxy;
+        let entry = neighbour(index, addr).flags(NeighbourFlags::Proxy);
         if on {
-            ignore_gone(self.set_entry(|table| table.add(index, addr).flags(flags)))
+            ignore_gone(self.set_entry(entry))
         } else {
-            self.delete_entry(neighbour_key(index, addr, flags))
+            self.delete_entry(entry)
         }
     }
 
@@ -79,15 +76,12 @@ impl Route {
 
     /// Adds or replaces the FDB entry of a VXLAN device that maps `mac` to `vtep`.
     pub fn set_forwarding(&self, index: u32, mac: Mac, vtep: IpAddr) -> io::Result<()> {
-        self.set_entry(|table| {
-            let entry = table.add_bridge(index, &mac);
-            entry.flags(NeighbourFlags::Own).destination(vtep)
-        })
+        self.set_entry(fdb_entry(index, mac, NeighbourFlags::Own).destination(vtep))
     }
 
     /// Removes an FDB entry of a VXLAN device. Succeeds if it is already gone.
     pub fn remove_forwarding(&self, index: u32, mac: Mac) -> io::Result<()> {
-        self.delete_entry(fdb_key(index, mac, NeighbourFlags::Own))
+        self.delete_entry(fdb_entry(index, mac, NeighbourFlags::Own))
     }
 
     /// Lists the static FDB entries of all bridges as (MAC address, port index).
@@ -99,15 +93,13 @@ impl Route {
 
     /// Adds or replaces the static FDB entry of a bridge that maps `mac` to `port`.
     pub fn set_bridge_fdb(&self, port: u32, mac: Mac) -> io::Result<()> {
-        self.set_entry(|table| {
-            let entry = table.add_bridge(port, &mac).state(NeighbourState::Noarp);
-            entry.flags(NeighbourFlags::Controller)
-        })
+        let entry = fdb_entry(port, mac, NeighbourFlags::Controller);
+        self.set_entry(entry.state(NeighbourState::NoArp))
     }
 
     /// Removes a bridge's FDB entry for `mac` if it points to `port`. Succeeds if there is none.
     pub fn remove_bridge_fdb(&self, port: u32, mac: Mac) -> io::Result<()> {
-        self.delete_entry(fdb_key(port, mac, NeighbourFlags::Controller))
+        self.delete_entry(fdb_entry(port, mac, NeighbourFlags::Controller))
     }
 
     /// Lists the entries of a family that are in one of `states`. `Unspec` selects IPv4 and IPv6.
@@ -118,51 +110,35 @@ impl Route {
         select: impl Fn(Entry) -> Option<T>,
     ) -> io::Result<Vec<T>> {
         self.query(
-            |handle| {
-                let query = handle.neighbours().get();
-                query.set_address_family(family).execute()
-            },
+            |handle| handle.neighbour().dump().match_family(family).execute(),
             |message| select(parse(&message).filter(|entry| entry.state & states != 0)?),
         )
     }
 
-    fn set_entry(
-        &self,
-        entry: impl FnOnce(NeighbourHandle) -> NeighbourAddRequest,
-    ) -> io::Result<()> {
-        self.request(|handle| entry(handle.neighbours()).replace().execute())
+    fn set_entry(&self, entry: NeighbourMessageBuilder) -> io::Result<()> {
+        self.request(|handle| handle.neighbour().replace(entry.build()).execute())
     }
 
-    fn delete_entry(&self, key: NeighbourMessage) -> io::Result<()> {
-        ignore_gone(self.request(|handle| handle.neighbours().del(key).execute()))
+    fn delete_entry(&self, entry: NeighbourMessageBuilder) -> io::Result<()> {
+        let key = entry.state(NeighbourState::None).build();
+        ignore_gone(self.request(|handle| handle.neighbour().del(key).execute()))
     }
 }
 
-fn neighbour_key(index: u32, addr: IpAddr, flags: NeighbourFlags) -> NeighbourMessage {
-    let family = Family::of(addr).number().into();
-    let addr = NeighbourAttribute::Destination(addr.into());
-    key(family, index, flags, addr)
+/// Returns a message builder for a permanent neighbour.
+fn neighbour(index: u32, addr: IpAddr) -> NeighbourMessageBuilder {
+    NeighbourMessageBuilder::new()
+        .ifindex(index)
+        .destination(addr)
 }
 
-fn fdb_key(index: u32, mac: Mac, flags: NeighbourFlags) -> NeighbourMessage {
-    let mac = NeighbourAttribute::LinkLayerAddress(mac.into());
-    key(AddressFamily::Bridge, index, flags, mac)
-}
-
-/// Returns the message that identifies an entry to delete.
-fn key(
-    family: AddressFamily,
-    index: u32,
-    flags: NeighbourFlags,
-    address: NeighbourAttribute,
-) -> NeighbourMessage {
-    let mut message = NeighbourMessage::default();
-    message.header.family = family;
-    message.header.ifindex = index;
-    message.header.state = NeighbourState::None;
-    message.header.flags = flags;
-    message.attributes.push(address);
-    message
+/// Returns a message builder for a permanent FDB entry.
+fn fdb_entry(index: u32, mac: Mac, flags: NeighbourFlags) -> NeighbourMessageBuilder {
+    NeighbourMessageBuilder::new()
+        .family(AddressFamily::Bridge)
+        .ifindex(index)
+        .flags(flags)
+        .link_layer_address(&mac)
 }
 
 /// Returns `None` for an entry without a MAC address, such as an unresolved neighbour.
@@ -189,8 +165,6 @@ fn ip(addr: &NeighbourAddress) -> Option<IpAddr> {
     match addr {
         NeighbourAddress::Inet(addr) => Some((*addr).into()),
         NeighbourAddress::Inet6(addr) => Some((*addr).into()),
-        // An FDB entry's family is `Bridge`, so tell an IPv4 VTEP from an IPv6 one by its length.
-        NeighbourAddress::Other(bytes) => address(bytes),
         _ => None,
     }
 }

@@ -3,11 +3,12 @@
 use std::io;
 use std::net::IpAddr;
 
+use futures::{TryFutureExt as _, future};
 use ipnet::IpNet;
-use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
+use rtnetlink::{RouteLookupRequest, RouteMessageBuilder};
 
 use super::connection::Route;
 use crate::host::family::Family;
@@ -36,14 +37,14 @@ pub struct NewRoute {
 }
 
 impl NewRoute {
-    fn builder(self) -> io::Result<RouteMessageBuilder> {
-        let mut route = route_to(self.destination)?.output_interface(self.link);
+    fn builder(self) -> RouteMessageBuilder<IpAddr> {
+        let mut route = route_to(self.destination).output_interface(self.link);
         route = match self.gateway {
-            Some(gateway) => route.gateway(gateway).map_err(invalid)?,
+            Some(gateway) => route.gateway(gateway),
             None => route.scope(RouteScope::Link),
         };
         if let Some(source) = self.source {
-            route = route.pref_source(source).map_err(invalid)?;
+            route = route.pref_source(source);
         }
         if self.connected {
             route = route.protocol(RouteProtocol::Kernel);
@@ -55,7 +56,7 @@ impl NewRoute {
             let metrics = RouteAttribute::Metrics(vec![RouteMetric::Mtu(self.mtu)]);
             route.get_mut().attributes.push(metrics);
         }
-        Ok(route)
+        route
     }
 }
 
@@ -82,9 +83,14 @@ impl Route {
 
     /// Returns the output interface and next hop for `addr` (`ip route get`); `None` if unroutable.
     pub fn lookup_route(&self, addr: IpAddr) -> Option<(u32, Option<IpAddr>)> {
-        let query = route_to(addr.into()).ok()?.build();
+        let query = RouteMessageBuilder::<IpAddr>::new()
+            .destination_prefix(addr, IpNet::from(addr).prefix_len())
+            .build();
         let found = self.query(
-            |handle| handle.route().get(query.clone()).execute(),
+            |handle| {
+                let request = handle.route().lookup(query.clone());
+                future::ready(request.map(RouteLookupRequest::execute)).try_flatten_stream()
+            },
             |route| Some((output_interface(&route)?, gateway(&route))),
         );
         found.ok()?.pop()
@@ -108,12 +114,12 @@ impl Route {
 
     /// Adds a route. An existing route is overwritten only if `replace` is true.
     pub fn write_route(&self, route: NewRoute, replace: bool) -> io::Result<()> {
-        self.add_route(route.builder()?, replace)
+        self.add_route(route.builder(), replace)
     }
 
     /// Adds a directly connected route to `table`. Succeeds if it already exists.
     pub fn set_route_in(&self, table: u8, link: u32, destination: IpNet) -> io::Result<()> {
-        let route = route_to(destination)?.output_interface(link);
+        let route = route_to(destination).output_interface(link);
         self.add_route(route.scope(RouteScope::Link).table_id(table.into()), false)
     }
 
@@ -125,8 +131,8 @@ impl Route {
         gateway: IpAddr,
         table: Option<u8>,
     ) -> io::Result<()> {
-        let route = route_to(Family::of(gateway).all())?.output_interface(link);
-        let route = route.gateway(gateway).map_err(invalid)?.onlink();
+        let route = route_to(Family::of(gateway).all()).output_interface(link);
+        let route = route.gateway(gateway).onlink();
         let route = match table {
             Some(table) => route.table_id(table.into()),
             None => route.priority(FALLBACK_METRIC),
@@ -137,7 +143,7 @@ impl Route {
     /// Adds a high-metric `unreachable` route, so that packets for `subnet` never fall through to
     /// the default route. Removes the route if `on` is false.
     pub fn set_unreachable_route(&self, subnet: IpNet, on: bool) -> io::Result<()> {
-        let route = route_to(subnet)?
+        let route = route_to(subnet)
             .kind(RouteType::Unreachable)
             .priority(FALLBACK_METRIC);
         if on {
@@ -150,41 +156,43 @@ impl Route {
     /// Removes a route. Succeeds if it is already gone.
     pub fn remove_route(&self, link: u32, destination: IpNet) -> io::Result<()> {
         // In a delete request, these values match any protocol and any scope.
-        let route = route_to(destination)?
+        let route = route_to(destination)
             .protocol(RouteProtocol::Unspec)
-            .scope(RouteScope::NoWhere);
+            .scope(RouteScope::Nowhere);
         self.delete_route(route.output_interface(link))
     }
 
-    pub(super) fn add_route(&self, route: RouteMessageBuilder, replace: bool) -> io::Result<()> {
+    pub(super) fn add_route(
+        &self,
+        route: RouteMessageBuilder<IpAddr>,
+        replace: bool,
+    ) -> io::Result<()> {
         ignore_exists(self.request(|handle| {
-            let request = handle.route().add(route.build());
-            if replace { request.replace() } else { request }.execute()
+            if replace {
+                handle.route().replace(route.build()).execute()
+            } else {
+                handle.route().add(route.build()).execute()
+            }
         }))
     }
 
-    pub(super) fn delete_route(&self, route: RouteMessageBuilder) -> io::Result<()> {
+    pub(super) fn delete_route(&self, route: RouteMessageBuilder<IpAddr>) -> io::Result<()> {
         ignore_gone(self.request(|handle| handle.route().del(route.build()).execute()))
     }
 
     /// Dumps all routing tables, IPv4 first.
     fn dump_routes<T>(&self, parse: impl Fn(&RouteMessage) -> Option<T>) -> io::Result<Vec<T>> {
         self.query(
-            |handle| handle.route().get(RouteMessage::default()).execute(),
+            |handle| handle.route().dump().execute(),
             |route| parse(&route),
         )
     }
 }
 
 /// Returns a message builder for a static unicast route in the main table.
-pub(super) fn route_to(destination: IpNet) -> io::Result<RouteMessageBuilder> {
-    RouteMessageBuilder::<IpAddr>::new()
+pub(super) fn route_to(destination: IpNet) -> RouteMessageBuilder<IpAddr> {
+    RouteMessageBuilder::<IpAddr>::new_static()
         .destination_prefix(destination.network(), destination.prefix_len())
-        .map_err(invalid)
-}
-
-fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, error)
 }
 
 /// Returns the output interface (0 if there is none) and destination; `None` for a default route.

@@ -4,7 +4,6 @@ use std::io;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use rtnetlink::IpVersion;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 
 use super::connection::Route;
@@ -100,7 +99,7 @@ impl RoutingRule<'_> {
             RuleAttribute::Table(self.table),
         ]);
         if let Some(link) = self.arrives_by {
-            rule.attributes.push(RuleAttribute::Iifname(link.into()));
+            rule.attributes.push(RuleAttribute::IifName(link.into()));
         }
         if let Some(mark) = self.marked {
             rule.attributes.extend([
@@ -119,23 +118,16 @@ impl RoutingRule<'_> {
 impl Route {
     /// Lists the policy routing rules of a family, in the order of their evaluation.
     pub fn routing_rules(&self, family: Family) -> io::Result<Vec<ListedRule>> {
-        let version = || match family {
-            Family::V4 => IpVersion::V4,
-            Family::V6 => IpVersion::V6,
-        };
+        let family = family.number().into();
         self.query(
-            |handle| handle.rule().get(version()).execute(),
+            |handle| handle.rule().dump().match_family(family).execute(),
             |rule| Some(parse(rule)),
         )
     }
 
     /// Adds a policy routing rule. Succeeds if it already exists.
     pub fn add_routing_rule(&self, rule: RoutingRule<'_>) -> io::Result<()> {
-        ignore_exists(self.request(|handle| {
-            let mut request = handle.rule().add();
-            *request.message_mut() = rule.message();
-            request.execute()
-        }))
+        ignore_exists(self.request(|handle| handle.rule().add(rule.message()).execute()))
     }
 
     /// Removes a policy routing rule. Succeeds if it is already gone.
@@ -154,7 +146,7 @@ fn parse(message: RuleMessage) -> ListedRule {
         match attribute {
             RuleAttribute::Priority(priority) => rule.priority = priority,
             RuleAttribute::Table(table) => rule.table = table,
-            RuleAttribute::Iifname(link) => rule.arrives_by = Some(link),
+            RuleAttribute::IifName(link) => rule.arrives_by = Some(link),
             RuleAttribute::FwMark(value) => mark.value = value,
             RuleAttribute::FwMask(mask) => mark.mask = mask,
             RuleAttribute::Source(addr) => {

@@ -6,12 +6,7 @@
 use std::io;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 
-use futures::StreamExt as _;
-use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
-    NetlinkPayload,
-};
-use rtnetlink::packet_route::RouteNetlinkMessage::{self, NewQueueDiscipline, NewTrafficFilter};
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST};
 use rtnetlink::packet_route::tc::{
     TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
 };
@@ -27,20 +22,15 @@ impl Route {
     /// Attaches a tc BPF filter to an interface's ingress hook, or to its egress hook if `ingress`
     /// is false. Atomically replaces the filter that we attached earlier.
     pub fn filter(&self, index: u32, ingress: bool, program: BorrowedFd<'_>) -> io::Result<()> {
-        ignore_exists(self.create(NewQueueDiscipline(clsact(index)), NLM_F_EXCL))?;
+        ignore_exists(self.request(|handle| handle.qdisc().add(clsact(index)).execute()))?;
         let filter = bpf_filter(index, ingress, program);
-        self.create(NewTrafficFilter(filter), NLM_F_REPLACE)
-    }
-
-    fn create(&self, object: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
-        let mut message = NetlinkMessage::from(object);
-        message.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | flags;
-        self.request(|mut handle| async move {
-            // On success, the stream ends without a message.
-            match handle.request(message)?.next().await.map(|it| it.payload) {
-                Some(NetlinkPayload::Error(error)) => Err(rtnetlink::Error::NetlinkError(error)),
-                _ => Ok(()),
-            }
+        let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
+        self.request(|handle| {
+            handle
+                .traffic_filter()
+                .add(filter)
+                .set_flags(flags)
+                .execute()
         })
     }
 }
@@ -49,10 +39,7 @@ impl Route {
 fn clsact(index: u32) -> TcMessage {
     let mut qdisc = TcMessage::with_index(index as i32);
     qdisc.header.parent = TcHandle::CLSACT;
-    qdisc.header.handle = TcHandle {
-        minor: 0,
-        ..TcHandle::CLSACT
-    };
+    qdisc.header.handle = TcHandle::new(TcHandle::CLSACT.major, 0);
     qdisc.attributes.push(TcAttribute::Kind("clsact".into()));
     qdisc
 }
@@ -62,14 +49,12 @@ fn bpf_filter(index: u32, ingress: bool, program: BorrowedFd<'_>) -> TcMessage {
     let mut filter = TcMessage::with_index(index as i32);
     filter.header.handle = FILTER_HANDLE.into();
     filter.header.info = FILTER_PRIORITY << 16 | all_protocols;
-    filter.header.parent = TcHandle {
-        minor: if ingress {
-            TcHandle::MIN_INGRESS
-        } else {
-            TcHandle::MIN_EGRESS
-        },
-        ..TcHandle::CLSACT
+    let hook = if ingress {
+        TcHandle::MIN_INGRESS
+    } else {
+        TcHandle::MIN_EGRESS
     };
+    filter.header.parent = TcHandle::new(TcHandle::CLSACT.major, hook);
     filter.attributes = vec![
         TcAttribute::Kind(TcFilterBpf::KIND.into()),
         TcAttribute::Options(vec![

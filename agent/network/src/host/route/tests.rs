@@ -70,6 +70,7 @@ fn ipv4_and_ipv6_entries_read_back_as_written() {
         let subnet = IpNet::new(local, 24).unwrap().trunc();
         route.set_route(bridge, subnet, Some(far)).unwrap();
         assert!(route.routes().unwrap().contains(&(bridge, subnet)));
+        assert_eq!(route.lookup_route(vtep), Some((bridge, Some(far))));
         let vxlan = Vxlan {
             vni: 5000,
             local,
@@ -145,17 +146,32 @@ fn an_error_has_the_errno_and_the_kernels_explanation() {
 fn an_interface_whose_name_and_alias_are_not_utf8_is_listed() {
     let netns = namespace();
     let index = add_bridge(&netns.route, "br0");
-    let change = LinkUnspec::new_with_index(index)
+    let change = LinkUnspec::new_with_ifindex(index)
         .down()
-        .append_extra_attribute(raw(libc::IFLA_IFALIAS, b"\xfe\0"));
-    let rename = LinkUnspec::new_with_index(index)
-        .append_extra_attribute(raw(libc::IFLA_IFNAME, b"br\xff\0"));
+        .append_attribute(raw(libc::IFLA_IFALIAS, b"\xfe\0"));
+    let rename =
+        LinkUnspec::new_with_ifindex(index).append_attribute(raw(libc::IFLA_IFNAME, b"br\xff\0"));
     for change in [change.build(), rename.build()] {
         let request = |handle: Handle| handle.link().change(change).execute();
         netns.route.request(request).unwrap();
     }
     let links = netns.route.links().unwrap();
     assert!(links.iter().any(|link| link.name == "br\u{fffd}"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_interface_is_found_by_an_alternative_name() {
+    let netns = namespace();
+    let index = add_bridge(&netns.route, "br0");
+    let request = |handle: Handle| {
+        handle
+            .link()
+            .property_add_altname(index, ["other"])
+            .execute()
+    };
+    netns.route.request(request).unwrap();
+    assert_eq!(netns.route.existing_link("other").unwrap().name, "br0");
 }
 
 #[tokio::test]
@@ -199,7 +215,7 @@ fn an_unreadable_attribute_does_not_hide_an_interface() {
     let link = LinkVxlan::new("vx0", 9)
         .port(4789)
         .append_info_data(InfoVxlan::Other(DefaultNla::new(5, vec![0; 3])))
-        .append_extra_attribute(raw(libc::IFLA_TXQLEN, &[0; 3]));
+        .append_attribute(raw(libc::IFLA_TXQLEN, &[0; 3]));
     let datagram = encode(Message::NewLink(link.build()));
     assert!(NetlinkMessage::<Message>::deserialize(&datagram).is_err());
     let Some(Message::NewLink(link)) = decode(&datagram).pop() else {

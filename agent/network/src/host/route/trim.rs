@@ -1,6 +1,6 @@
 //! Removes the attributes that this crate does not read from rtnetlink replies.
 //!
-//! `netlink-packet-route` parses every attribute of a message, and `rtnetlink` drops the whole
+//! `netlink-packet-route` parses every attribute of a message, and rejects the whole
 //! message if one is invalid. An interface whose alias is not UTF-8, or a statistics structure of an
 //! unexpected size, would make that interface invisible. Trimming first prevents this, and skips
 //! most of the parsing: we read about 100 of the 1,500 bytes that describe an interface.
@@ -12,9 +12,11 @@ use libc::{
     IFLA_INFO_SLAVE_DATA, IFLA_INFO_SLAVE_KIND, IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, NDA_DST,
     NDA_LLADDR, RTA_DST, RTA_GATEWAY, RTA_METRICS, RTA_MULTIPATH, RTA_OIF, RTA_PRIORITY, RTA_TABLE,
 };
-use rtnetlink::packet_core::{NLA_ALIGNTO, NLA_HEADER_SIZE, NetlinkBuffer, NlaBuffer};
+use rtnetlink::packet_core::{NLA_HEADER_SIZE, NLM_F_DUMP_INTR, NetlinkBuffer};
 
-use crate::host::netlink::{HEADER, as_text, attribute, attributes};
+use crate::host::netlink::{
+    HEADER, NLMSG_DONE, NLMSG_ERROR, NLMSGERR_ATTR_MSG, align, as_text, attribute, attributes,
+};
 
 const NDA_MASTER: u16 = 9;
 const RTA_VIA: u16 = 18;
@@ -52,16 +54,15 @@ type Trim = fn(out: &mut Vec<u8>, body: &[u8]);
 /// Splits a datagram into messages, stopping at the first malformed one.
 pub(super) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = NetlinkBuffer<&[u8]>> {
     std::iter::from_fn(move || {
-        let length = NetlinkBuffer::new_checked(datagram).ok()?.length() as usize;
-        let message = NetlinkBuffer::new(&datagram[..length]);
-        let next = length.next_multiple_of(NLA_ALIGNTO);
-        datagram = datagram.get(next..).unwrap_or_default();
+        let length = NetlinkBuffer::new(datagram).ok()?.length() as usize;
+        let message = NetlinkBuffer::new(&datagram[..length]).ok()?;
+        datagram = datagram.get(align(length)..).unwrap_or_default();
         Some(message)
     })
 }
 
 /// Appends the trimmed form of `message` to `out`. Omits addresses and routes that are not IP, such
-/// as MPLS routes, and copies acknowledgements and errors unchanged.
+/// as MPLS routes. The socket must have `NETLINK_CAP_ACK` set.
 pub(super) fn append(out: &mut Vec<u8>, message: NetlinkBuffer<&[u8]>) {
     let family = message.payload().first().copied().map(i32::from);
     let is_ip = matches!(family, Some(libc::AF_INET | libc::AF_INET6));
@@ -73,8 +74,12 @@ pub(super) fn append(out: &mut Vec<u8>, message: NetlinkBuffer<&[u8]>) {
         libc::RTM_NEWROUTE => (12, route),
         libc::RTM_NEWRULE => (12, rule),
         libc::RTM_NEWNEIGH => (12, |out, body| keep(out, body, NEIGHBOUR)),
+        NLMSG_ERROR => (4 + HEADER, extended_ack),
+        NLMSG_DONE if message.payload_length() > 0 => (4, extended_ack),
         _ => (0, Vec::extend_from_slice),
     };
+    // `rtnetlink` would abandon a dump at this flag, but its entries may still be used.
+    let flags = message.flags() & !NLM_F_DUMP_INTR;
     let Some((headers, body)) = message.into_inner().split_at_checked(HEADER + fixed) else {
         return;
     };
@@ -82,7 +87,15 @@ pub(super) fn append(out: &mut Vec<u8>, message: NetlinkBuffer<&[u8]>) {
     out.extend_from_slice(headers);
     trim(out, body);
     let length = (out.len() - start) as u32;
-    NetlinkBuffer::new(&mut out[start..]).set_length(length);
+    out[start..start + 4].copy_from_slice(&length.to_ne_bytes());
+    out[start + 6..start + 8].copy_from_slice(&flags.to_ne_bytes());
+}
+
+/// Keeps the kernel's message, which can quote an interface name that is not UTF-8.
+fn extended_ack(out: &mut Vec<u8>, body: &[u8]) {
+    if let Some(text) = attribute(body, NLMSGERR_ATTR_MSG) {
+        put(out, NLMSGERR_ATTR_MSG, as_text(text).as_bytes());
+    }
 }
 
 fn link(out: &mut Vec<u8>, body: &[u8]) {
@@ -170,8 +183,7 @@ fn nest(out: &mut Vec<u8>, kind: u16, write: impl FnOnce(&mut Vec<u8>)) {
     out.extend_from_slice(&[0; NLA_HEADER_SIZE]);
     write(out);
     let length = out.len() - start;
-    let mut header = NlaBuffer::new(&mut out[start..]);
-    header.set_kind(kind);
-    header.set_length(length as u16);
-    out.resize(start + length.next_multiple_of(NLA_ALIGNTO), 0);
+    out[start..start + 2].copy_from_slice(&(length as u16).to_ne_bytes());
+    out[start + 2..start + 4].copy_from_slice(&kind.to_ne_bytes());
+    out.resize(start + align(length), 0);
 }

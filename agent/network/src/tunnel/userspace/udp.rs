@@ -123,11 +123,11 @@ impl Socket {
     /// Receives into `buffer`, which has [`BUFFER`] bytes, and calls `handle` with each datagram
     /// and its source. Returns whether more datagrams may be waiting.
     pub fn receive(&self, buffer: &mut [u8], mut handle: impl FnMut(&[u8], SocketAddr)) -> bool {
-        let mut slots = buffer.chunks_exact_mut(PACKET_MAX);
+        let mut slots = buffer.as_chunks_mut::<PACKET_MAX>().0.iter_mut();
         let mut parts: [_; RECEIVED_MAX] = array::from_fn(|_| {
             // SAFETY: all fields are integers, for which zero is valid.
             let from: libc::sockaddr_storage = unsafe { mem::zeroed() };
-            let bytes = IoSliceMut::new(slots.next().unwrap_or_default());
+            let bytes = IoSliceMut::new(slots.next().map_or(&mut [], |slot| slot));
             (from, bytes, DatagramSize::new(libc::UDP_GRO, 0_i32))
         });
         let mut headers = parts.each_mut().map(|(from, bytes, size)| {

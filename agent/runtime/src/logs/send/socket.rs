@@ -212,7 +212,9 @@ enum TlsError {
 /// Builds the TLS configuration from an optional CA file and an optional client certificate and
 /// key.
 fn tls(ca: Option<&str>, own: Option<&(String, String)>) -> Result<ClientConfig, TlsError> {
-    let builder = ClientConfig::builder();
+    let builder = ClientConfig::builder_with_provider(swarm_tls::provider().into())
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports the default versions");
     let builder = match ca {
         None => builder
             .with_platform_verifier()

@@ -65,7 +65,7 @@ impl Format {
 /// Formats the syslog header. As in Docker, the PID field is the daemon's, not the container's.
 fn head(format: SyslogFormat, priority: u8, nanos: i128, hostname: &str, tag: &str) -> Vec<u8> {
     let time = Timestamp::from_nanosecond(nanos).unwrap_or_default();
-    let time = time.to_zoned(TimeZone::system());
+    let time = time.to_zoned_datetime(TimeZone::system());
     let pid = std::process::id();
     let head = match format {
         SyslogFormat::Local => {

@@ -218,7 +218,7 @@ async fn respond(listener: &TcpListener, status: &str) -> (String, Value) {
 
 #[tokio::test]
 async fn otlp_retries_after_a_503_response() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    swarm_tls::install_provider();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let to = [
         (
@@ -253,7 +253,7 @@ async fn otlp_retries_after_a_503_response() {
 
 #[tokio::test]
 async fn otlp_waits_for_retry_after() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    swarm_tls::install_provider();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let mut container = Container::new();
@@ -269,7 +269,7 @@ async fn otlp_waits_for_retry_after() {
 
 #[tokio::test]
 async fn an_endless_error_body_is_not_read() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    swarm_tls::install_provider();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let mut container = Container::new();

@@ -50,8 +50,8 @@ fn create_in_child(
         .map_err(syscall_cannot("reset the signal mask"))?;
     let mut spec = parts::read(dir)?;
     let identity = complete_spec(&mut spec, config, dir)?;
-    // On cgroup v2, libcontainer's scaling of the block I/O weight overflows, and it does not
-    // enforce device rules. The shim therefore applies both itself after creating the container.
+    // On cgroup v2, libcontainer does not enforce device rules, and does not say which block I/O
+    // limit the kernel lacks. The shim therefore applies both itself after creating the container.
     let is_builtin_v2 = config.engine.is_none() && cgroup::unified(&config.cgroup).is_some();
     let block_io = spec
         .edit_resources()

@@ -69,6 +69,7 @@ struct Abi {
     ranges: &'static [RangeInclusive<u32>],
 }
 
+#[expect(clippy::single_range_in_vec_init, reason = "these are lists of ranges")]
 const ABIS: [Abi; 7] = {
     const ALL: &[RangeInclusive<u32>] = &[0..=u32::MAX];
     const fn abi(arch: ScmpArch, audit: u32, ranges: &'static [RangeInclusive<u32>]) -> Abi {

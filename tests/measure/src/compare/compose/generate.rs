@@ -2,7 +2,7 @@
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
 /// An image declares none, the first or both of these empty `VOLUME`s.
@@ -66,8 +66,8 @@ fn mounts(rng: &mut StdRng, service: &str, volumes: &mut Value) -> Vec<Value> {
         rng,
         &[(0, 0), (0, 1), (1, 0), (1, 1), (2, 0), (2, 1), (1, 2)],
     );
-    let mut targets = Vec::from_iter(TARGETS.choose_multiple(rng, common));
-    targets.extend(PRIVATE_TARGETS.choose_multiple(rng, private));
+    let mut targets = Vec::from_iter(TARGETS.sample(rng, common));
+    targets.extend(PRIVATE_TARGETS.sample(rng, private));
     let mut mounts = Vec::new();
     for (number, &target) in targets.into_iter().enumerate() {
         let mut mode = "rw";

@@ -229,7 +229,7 @@ fn places(mounts: &Mounts, image: &Image) -> Result<Vec<Place>> {
 
 impl Image {
     fn name(&self, version: u32) -> String {
-        let digest = format!("{:x}", Sha256::digest(format!("{self:?}")));
+        let digest = hex::encode(Sha256::digest(format!("{self:?}")));
         format!("stand-in-{}-{version}", &digest[..12])
     }
 

@@ -1,7 +1,7 @@
 //! Generates a service and its updates from a seed. No I/O.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// Number of changes in a sequence, without the repairs.
 const CHANGES: usize = 5;
