@@ -14,6 +14,7 @@ use swarm_proto::v1::{
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
+use crate::output::fit::{self, Step};
 use crate::output::human;
 use crate::output::list::{self, Columns, Format, Row};
 
@@ -24,6 +25,7 @@ const COLUMNS: Columns = &[
     ("Expires", "EXPIRES"),
     ("Fingerprint", "FINGERPRINT"),
 ];
+const NARROWING: &[Step] = &[Step::Below("Fingerprint"), Step::Below("Role")];
 
 /// Number of fingerprint characters shown in a table.
 const FINGERPRINT_SHOWN: usize = 16;
@@ -195,7 +197,12 @@ async fn ls(flags: &Ls, daemon: &Daemon) -> Result {
     let mut known = daemon.cluster().await?.client_certificates;
     known.sort_by(|a, b| a.name.cmp(&b.name));
     let rows: Vec<Row> = known.iter().map(|one| row(one, flags.no_trunc)).collect();
-    list::show(&flags.format, COLUMNS, &rows)
+    list::show_fitted(
+        &flags.format,
+        COLUMNS,
+        fit::unless(flags.no_trunc, NARROWING),
+        &rows,
+    )
 }
 
 fn row(one: &ClientCertificate, no_trunc: bool) -> Row {

@@ -15,6 +15,7 @@ use swarm_text::Decoded;
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
+use crate::output::fit::{self, Step};
 use crate::output::human::{parse_duration, show_duration};
 use crate::output::list::{self, Columns, Format, Row};
 use crate::{output, terminal};
@@ -26,6 +27,7 @@ const COLUMNS: Columns = &[
     ("URL", "URL"),
     ("Status", "STATUS"),
 ];
+const NARROWING: &[Step] = &[Step::Below("Status")];
 
 /// Bytes that are read of a URL or a CA file. The managers accept fewer.
 const INPUT_MAX: u64 = 64 << 10;
@@ -261,7 +263,12 @@ async fn ls(flags: &Ls, daemon: &Daemon) -> Result {
         let every = format!("every {}", time(it.every));
         rows.push(row("(heartbeat)", "", every, &it.url, &it.failure));
     }
-    list::show(&flags.format, COLUMNS, &rows)
+    list::show_fitted(
+        &flags.format,
+        COLUMNS,
+        fit::unless(flags.no_trunc, NARROWING),
+        &rows,
+    )
 }
 
 /// Returns the scheme and the host of a URL, without its password and its path.

@@ -81,7 +81,10 @@ pub fn discover(
 
 /// Returns `COMPOSE_PROJECT_NAME`, or else the top-level `name`, or else the name of the project's
 /// directory.
-pub fn project_name(input: &Input<'_>) -> Result<String, Vec<Problem>> {
+pub fn project_name(
+    input: &Input<'_>,
+    as_entered: &dyn Fn(&Path) -> PathBuf,
+) -> Result<String, Vec<Problem>> {
     let context = Context::new("", input);
     let model = project::model(&context);
     let variable = context.defined_variable(0, PROJECT_NAME);
@@ -95,7 +98,7 @@ pub fn project_name(input: &Input<'_>) -> Result<String, Vec<Problem>> {
     }
     let model = model.ok_or_else(|| context.problems())?;
     let written = model.map().and_then(|map| map.get("name")?.text());
-    let dir = project::directory(input.files, input.current_dir);
+    let dir = as_entered(&project::directory(input.files, input.current_dir));
     let dir_name = dir.file_name().unwrap_or_default().to_string_lossy();
     let mut names = written.into_iter().chain([&*dir_name]).map(normalized);
     names.find(|name| !name.is_empty()).ok_or_else(|| {
@@ -145,7 +148,7 @@ mod tests {
             env_files: &found.env_files,
             ..input
         };
-        let mut words = vec![project_name(&input).map_err(message)?];
+        let mut words = vec![project_name(&input, &Path::to_owned).map_err(message)?];
         for file in &found.files {
             words.push(
                 file.strip_prefix(root)

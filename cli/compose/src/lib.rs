@@ -126,17 +126,21 @@ pub fn load(name: &str, input: &Input<'_>) -> Result<Stack, Vec<Problem>> {
 }
 
 /// Like [`load`], for a stack that is named as `docker compose` names a project. Also returns the
-/// name.
+/// name. `as_entered` returns the path by which the user has entered a directory, which may be a
+/// symbolic link.
 ///
 /// # Errors
 /// Also fails if the project has no valid name.
-pub fn load_project(input: &Input<'_>) -> Result<(String, Stack), Vec<Problem>> {
+pub fn load_project(
+    input: &Input<'_>,
+    as_entered: &dyn Fn(&Path) -> PathBuf,
+) -> Result<(String, Stack), Vec<Problem>> {
     let read = cached(input.read);
     let input = &Input {
         read: &read,
         ..*input
     };
-    let name = discovery::project_name(input)?;
+    let name = discovery::project_name(input, as_entered)?;
     let stack = load(&name, input)?;
     Ok((name, stack))
 }

@@ -251,6 +251,11 @@ fn volume(short: &str, fields: &Fields<'_>) -> Volume {
         };
     }
     let options = fields.labels("driver_opts");
+    if let Some(device) = options.get("device").filter(|it| it.starts_with('.')) {
+        field.warn(format!(
+            "the device {device} is not copied to the nodes, which need an absolute path of their own: send a file with `configs`, or remove `driver_opts` for an ordinary named volume"
+        ));
+    }
     let given = fields.non_empty("driver");
     let driver = match given.as_ref().and_then(|driver| driver.text()) {
         None | Some("local" | "default") if options.is_empty() => "",

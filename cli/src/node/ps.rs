@@ -7,6 +7,8 @@ use swarm_proto::v1::ListTasksRequest;
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::filter::ParsedFilters;
+use crate::node_choice::one_node_notice;
+use crate::output;
 use crate::tasks::{self, TaskList};
 
 /// List tasks running on one or more nodes, defaults to current node
@@ -34,5 +36,12 @@ pub async fn run(flags: Ps, daemon: &Daemon) -> Result {
         nodes,
         ..tasks::request(&given)?
     };
-    tasks::show(daemon, request, &given, &flags.list, &BTreeMap::new()).await
+    tasks::show(daemon, request, &given, &flags.list, &BTreeMap::new()).await?;
+    if flags.nodes.is_empty() && !flags.list.format.quiet {
+        let remedy = "`swarm node ps $(swarm node ls -q)` shows all";
+        if let Some(notice) = one_node_notice(remedy, daemon.engine().target()).await {
+            output::warn(&notice);
+        }
+    }
+    Ok(())
 }

@@ -29,7 +29,8 @@ pub enum Medium {
 pub enum Cut {
     Start,
     End,
-    /// The start of an image reference. In a pipe, the image's own name and its tag stay whole.
+    /// The start of an image reference. In a pipe, the image's own name and its tag stay whole, and
+    /// nothing is cut unless the table then fits.
     Registry,
 }
 
@@ -52,6 +53,7 @@ pub fn unless(no_trunc: bool, steps: &[Step]) -> &[Step] {
 }
 
 /// A column of a table.
+#[derive(Clone)]
 pub struct Column {
     pub field: &'static str,
     /// The header, followed by the cell of each row.
@@ -156,8 +158,13 @@ fn apply(
         Step::Rename(_, header) => header.clone_into(&mut columns[at].cells[0]),
         Step::Shorten(_, minimum, cut) => {
             let limit = columns[at].width().saturating_sub(excess).max(minimum);
-            for cell in columns[at].cells.iter_mut().skip(1) {
+            let mut shortened = columns[at].clone();
+            for cell in shortened.cells.iter_mut().skip(1) {
                 shorten(cell, limit, cut, medium);
+            }
+            let fits = shortened.width() + excess <= columns[at].width();
+            if fits || !matches!((cut, medium), (Cut::Registry, Medium::Pipe)) {
+                columns[at] = shortened;
             }
         }
     }
@@ -225,6 +232,13 @@ mod tests {
     fn a_pipe_gets_every_column_and_one_line_for_each_row() {
         let note = "n".repeat(200);
         let steps = [STEPS, &[Step::Rename("IMAGE", "I")]].concat();
+        assert_eq!(
+            shown_on(Medium::Pipe, "example.com/storefront:1.2", &note, &steps),
+            format!(
+                "ID  IMAGE                       NOTE\na   example.com/storefront:1.2  {note}\n"
+            )
+        );
+        let note = "n".repeat(78);
         assert_eq!(
             shown_on(Medium::Pipe, "example.com/storefront:1.2", &note, &steps),
             format!("ID  IMAGE             NOTE\na   …/storefront:1.2  {note}\n")

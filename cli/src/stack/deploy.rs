@@ -66,6 +66,9 @@ pub fn with_safe_default(arg: clap::Arg) -> clap::Arg {
 /// Loads the Compose files and sends the stack to the managers, which apply it.
 pub async fn run(mut flags: Deploy, defaults: Defaults, target: &Target) -> Result {
     flags.images.check()?;
+    if defaults == Defaults::Safe {
+        flags.files.follow_compose_settings();
+    }
     let (name, mut stack) = flags.load()?;
     let daemon = &Daemon::connect(target).await?;
     let head = StackHead {
@@ -109,7 +112,7 @@ impl Deploy {
             let stack = self.files.load(|input| compose::load(name, input))?;
             return Ok((name.clone(), stack));
         }
-        let (name, stack) = self.files.load(compose::load_project)?;
+        let (name, stack) = self.files.load_project()?;
         if !self.waiting.quiet {
             output::warn(&format!("Stack {name}, from {}", self.files.names()));
         }

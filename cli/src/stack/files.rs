@@ -61,6 +61,26 @@ impl Files {
         Ok(())
     }
 
+    /// Takes the files of variables from Compose's settings, unless the flags name some.
+    pub fn follow_compose_settings(&mut self) {
+        if !self.env_file.is_empty() {
+            return;
+        }
+        let setting = |name| std::env::var(name).unwrap_or_default();
+        let listed = setting("COMPOSE_ENV_FILES");
+        let is_disabled = setting("COMPOSE_DISABLE_ENV_FILE").to_lowercase();
+        if !listed.is_empty() {
+            self.env_file = listed.split(',').map(PathBuf::from).collect();
+        } else if matches!(is_disabled.as_str(), "1" | "t" | "true") {
+            self.env_file = vec![PathBuf::from("/dev/null")];
+        }
+    }
+
+    /// Loads the stack, and names it as `docker compose` does.
+    pub fn load_project(&self) -> Result<(String, compose::Stack)> {
+        self.load(|input| compose::load_project(input, &as_entered))
+    }
+
     /// Lists the Compose files for a message.
     pub fn names(&self) -> String {
         let here = std::env::current_dir().unwrap_or_default();
@@ -108,6 +128,14 @@ impl Files {
     }
 }
 
+/// Returns the path by which the shell has entered `dir` or a directory below it. A link such as
+/// `current` keeps its name while its target changes with each release.
+fn as_entered(dir: &Path) -> PathBuf {
+    let entered = PathBuf::from(std::env::var_os("PWD").unwrap_or_default());
+    let is_dir = |path: &&Path| path.is_absolute() && path.canonicalize().is_ok_and(|it| it == dir);
+    entered.ancestors().find(is_dir).unwrap_or(dir).to_owned()
+}
+
 /// Returns an error with one line for each problem.
 pub fn to_failure(problems: &[compose::Problem]) -> Failure {
     Failure::Lines(problems.iter().map(ToString::to_string).collect())
@@ -115,6 +143,9 @@ pub fn to_failure(problems: &[compose::Problem]) -> Failure {
 
 /// Prints the merged Compose file.
 pub fn config(mut flags: Config) -> Result {
+    if flags.files.compose_file.is_empty() {
+        flags.files.follow_compose_settings();
+    }
     flags.files.discover()?;
     let merged = flags.files.load(compose::merged)?;
     merged.warnings.iter().for_each(|text| output::warn(text));

@@ -87,7 +87,7 @@ fn deploy_finds_the_project_waits_and_ends_with_its_urls() -> Result<()> {
     }
     assert_eq!(
         cluster.cli("h1", "service ls | grep 8080 | awk '{print $2, $3, $5}'")?,
-        "myshop_storefront replicated …/storefront:2026-01-02.7\n"
+        "myshop_storefront replicated registry.example.com/a-long-team-name/storefront:2026-01-02.7\n"
     );
     cluster.cli("h1", "stack rm myshop")?;
     let named = deploy("--dry-run other")?;
@@ -109,6 +109,39 @@ fn a_found_project_gets_its_variables_from_a_pipe() -> Result<()> {
             text.contains("2026-01-02.9") && text.contains("overridden"),
             "{text}"
         );
+    }
+    Ok(())
+}
+
+#[test]
+fn the_name_and_the_variables_follow_the_shell_as_in_compose() -> Result<()> {
+    let cluster = Cluster::up(1)?;
+    write_project(&cluster)?;
+    cluster.script(
+        "h1",
+        "ln -s My.Shop current; echo COMPOSE_PROJECT_NAME=live >live.env; echo BUILD=1 >build.env",
+    )?;
+    for (start, expected) in [
+        ("cd current;", "current"),
+        ("cd current/src;", "current"),
+        ("cd My.Shop; PWD=/ ", "myshop"),
+        (
+            "cd current; COMPOSE_ENV_FILES=../build.env,../live.env",
+            "live",
+        ),
+        (
+            "cd My.Shop; (echo; echo COMPOSE_PROJECT_NAME=other) >>.env;",
+            "other",
+        ),
+        (
+            "cd My.Shop; BUILD=1 COMPOSE_DISABLE_ENV_FILE=true",
+            "myshop",
+        ),
+    ] {
+        let script = format!("{start} swarm deploy --dry-run --resolve-image never");
+        let plan = cluster.script("h1", &script)?;
+        let step = format!("create service {expected}_storefront");
+        ensure!(plan.contains(&step), "{start}: {plan}");
     }
     Ok(())
 }
@@ -151,6 +184,10 @@ fn a_relative_bind_mount_gets_a_warning_if_it_may_leave_the_machine() -> Result<
         errors.contains("compose.yaml:6: ") && errors.contains("`configs`"),
         "{errors}"
     );
+    let device = "{services: {web: {image: nginx, volumes: [conf:/conf]}}, volumes: {conf: {driver_opts: {type: none, o: bind, device: ./conf}}}}";
+    let script = format!("echo '{device}' | swarm deploy -c - --dry-run --resolve-image never a");
+    let (_, errors) = cluster.attempt("h1", &script)?;
+    ensure!(errors.contains("`configs`"), "{errors}");
     let pinned =
         "services: {storefront: {deploy: {placement: {constraints: [node.hostname == h1]}}}}";
     fs::write(
@@ -159,6 +196,9 @@ fn a_relative_bind_mount_gets_a_warning_if_it_may_leave_the_machine() -> Result<
     )?;
     let (code, errors) = cluster.attempt("h1", dry_run)?;
     ensure!(code == Some(0) && !errors.contains("`configs`"), "{errors}");
+
+    let (_, errors) = cluster.attempt("h1", "swarm node ps")?;
+    ensure!(errors.contains("only h1, one of 2 nodes"), "{errors}");
 
     for (line, expected) in [
         ("up -d", "`swarm deploy`"),
