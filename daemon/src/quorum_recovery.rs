@@ -111,7 +111,7 @@ pub(crate) fn objection(replicas: &[Replica]) -> Option<String> {
     let newest = replicas.iter().max_by_key(|replica| position(replica))?;
     (position(newest) > position(replicas.first()?)).then(|| {
         format!(
-            "manager {host} has a newer log than this one: run `ssh {host} swarm recover`",
+            "manager {host} has a newer log than this one: run `ssh root@{host} swarm recover`",
             host = newest.hostname
         )
     })

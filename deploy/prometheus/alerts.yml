@@ -15,7 +15,7 @@ groups:
         expr: up{job="swarm"} == 0
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "Prometheus cannot scrape swarmd on {{ $labels.instance }}. Run `ssh NODE systemctl status swarmd`."}
+        annotations: {summary: "Prometheus cannot scrape swarmd on {{ $labels.instance }}. Run `ssh root@NODE systemctl status swarmd`."}
       - alert: SwarmNodeDown
         expr: max(swarm_manager_nodes{state="down"}) > 0
         for: 1m
@@ -25,7 +25,7 @@ groups:
         expr: swarm_node_ready == 0
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "Node {{ $labels.instance }} is not ready. Run `ssh NODE swarm info`."}
+        annotations: {summary: "Node {{ $labels.instance }} is not ready. Run `ssh root@NODE swarm info`."}
       - alert: SwarmWithoutLeader
         expr: max(swarm_raft_has_leader) == 0
         for: 30s
@@ -64,7 +64,7 @@ groups:
         expr: swarm_certificate_expiry_timestamp_seconds - time() < 7 * 86400
         for: 1h
         labels: {severity: warning}
-        annotations: {summary: "The node certificate of {{ $labels.instance }} expires within 7 days. Look for renewal errors in `ssh NODE journalctl -u swarmd`."}
+        annotations: {summary: "The node certificate of {{ $labels.instance }} expires within 7 days. Look for renewal errors in `ssh root@NODE journalctl -u swarmd`."}
       - alert: SwarmRouteErrors
         expr: sum by (service) (rate(swarm_https_requests_total{status="5xx",service!=""}[5m])) / sum by (service) (rate(swarm_https_requests_total[5m])) > 0.05 and sum by (service) (increase(swarm_https_requests_total{status="5xx"}[5m])) >= 10
         for: 5m

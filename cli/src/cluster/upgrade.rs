@@ -436,7 +436,8 @@ impl Rollout<'_> {
             Err(failure) => failure.reason(),
         };
         Err(format!(
-            "the new swarmd failed its health check: {why}; see the swarmd log on that node"
+            "the new swarmd failed its health check: {why}; read its log with `ssh root@{} journalctl -u swarmd`",
+node.hostname()
         )
         .into())
     }

@@ -216,11 +216,12 @@ fn plan<'a>(
     let manager = selected.or_else(|| running.find(|(_, info)| info.control_available));
     let errors = machines.iter().filter_map(|machine| {
         let own = machine.membership()?;
+        let url = machine.name.url();
         Some(machine.about(&match manager {
-            _ if own.state() == LocalState::Locked => "it is locked: run `swarm unlock` on it".to_owned(),
+            _ if own.state() == LocalState::Locked => format!("it is locked: run `swarm -H {url} unlock`"),
             _ if own.state() == LocalState::Error => own.error.clone(),
             Some((_, info)) if info.cluster_id == own.cluster_id => return None,
-            Some((_, info)) => format!("it belongs to another swarm than {}: run `swarm leave` on it first", info.hostname),
+            Some((_, info)) => format!("it belongs to another swarm than {}: first run `swarm -H {url} leave`", info.hostname),
             None => "it belongs to a swarm: list a running manager of that swarm too, or select one with -H".to_owned(),
         }))
     });
@@ -253,8 +254,13 @@ async fn check_members(machines: &[Machine], manager: Option<&Manager>) -> Resul
     let removed = machines
         .iter()
         .filter(|it| it.membership().is_some_and(is_removed));
-    let text = "it was removed from the swarm: run `swarm leave --force` on it first";
-    list::finish(&Vec::from_iter(removed.map(|it| it.about(text))))
+    let errors = removed.map(|machine| {
+        machine.about(&format!(
+            "it was removed from the swarm: first run `swarm -H {} leave --force`",
+            machine.name.url()
+        ))
+    });
+    list::finish(&Vec::from_iter(errors))
 }
 
 /// Tests the ports between the machines, or from here if there is only one.

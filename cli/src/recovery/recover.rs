@@ -16,7 +16,7 @@ use crate::terminal::prompt_secret;
 /// The heading of the flags for a recovery from the agents.
 const WITHOUT_MANAGERS: &str = "Options when no manager is left";
 const SOLE_MANAGER_WARNING: &str = "WARNING! This node will become the only manager, and the other managers will become workers. If they still have a quorum elsewhere, their changes will be lost.
-A locked manager also appears unreachable: run `swarm unlock` on it instead.";
+A locked manager also appears unreachable: run `swarm -H ssh://root@HOST unlock` for that manager instead.";
 const RETAINED_LOG_WARNING: &str = "WARNING! This node will become the only manager, with the state in the retained log. Nodes that join it will lose all changes made after that log ends.";
 const NOT_RECOVERED_NOTE: &str = "Agents do not store the following, so configure them again: swarm settings including autolock, client certificates, update policies, autoscaling ranges,
 and objects without a task (idle services, jobs, unused networks, secrets and configs). Redeploying the stacks restores most of them.

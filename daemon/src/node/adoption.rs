@@ -49,8 +49,8 @@ impl Node {
         }
         if let Some(addr) = &member.agent.session().borrow().manager {
             return Err(Status::failed_precondition(format!(
-                "this node is connected to the manager at {addr}: if that manager has no quorum, run `swarm recover` \
-                 there"
+                "this node is connected to the manager at {addr}: if that manager has no quorum, run \
+                 `ssh root@HOST swarm recover` for its host"
             )));
         }
         member.agent.holdings().await.map_err(failed)
@@ -94,7 +94,7 @@ impl Node {
 
         if let Some(alive) = quorum_recovery::any_manager(&self.env.net, member.managers()).await {
             return Err(Status::failed_precondition(format!(
-                "a manager is still running at {alive}: run `ssh HOST swarm recover` for that host, or stop that manager"
+                "a manager is still running at {alive}: run `ssh root@HOST swarm recover` for that host, or stop that manager"
             )));
         }
         let (mut settings, context) = (

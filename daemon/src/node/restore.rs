@@ -71,7 +71,7 @@ impl Node {
         if let Some(alive) = quorum_recovery::any_manager(&self.env.net, managers.collect()).await {
             return Err(Status::failed_precondition(format!(
                 "a manager is still running at {alive} and may have newer state than the backup: \
-                 join it, or run `ssh HOST swarm recover` for that host (use --rehearse to test the backup, or --force \
+                 join it, or run `ssh root@HOST swarm recover` for that host (use --rehearse to test the backup, or --force \
                  to restore anyway)",
             )));
         }

@@ -115,7 +115,7 @@ impl Volumes {
         let Volume { name, driver, .. } = volume;
         if volume.scope() != VolumeScope::Shared {
             return Err(ContainerError::conflict(format!(
-                "volume {name}: plugin {driver} no longer has the volume: restore the plugin's state, or run `swarm volume rm {name}` and create the volume again; if its data is on shared storage, give it the label swarm.scope=shared"
+                "volume {name}: plugin {driver} no longer has the volume: restore the plugin's state, or run `swarm volume rm {name}` (from another machine, with `--node NODE`) and create the volume again; if its data is on shared storage, give it the label swarm.scope=shared"
             )));
         }
         tracing::warn!(volume = %name, plugin = %driver, "creating a volume again that its plugin no longer has");
@@ -133,7 +133,7 @@ impl Volumes {
         }
         Err(ContainerError::conflict(if self.is_abandoned(name) {
             format!(
-                "{operation} {name}: an interrupted move or restore has left a copy of the volume on this node: unless it resumes, save what you need from {}, then run `swarm volume rm --force {name}`, which deletes only that copy",
+                "{operation} {name}: an interrupted move or restore has left a copy of the volume on this node: unless it resumes, save what you need from {}, then run `swarm volume rm --force {name}` (from another machine, with `--node NODE`), which deletes only that copy",
                 dir.data().display()
             )
         } else {

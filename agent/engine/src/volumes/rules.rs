@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use swarm_proto::ContainerId;
 use swarm_proto::id::docker_id;
 use swarm_proto::names::is_container_name;
@@ -64,7 +64,7 @@ pub(super) fn check_access(volume: &Volume, access: Access) -> Result<(), Contai
         | (VolumeRole::Superseded, Access::Standalone { read_only: true }) => Ok(()),
         (VolumeRole::Moving | VolumeRole::Frozen, _) => Err(moving("mount", volume)),
         (VolumeRole::Superseded, _) => Err(ContainerError::conflict(format!(
-            "mount {name}: {}: mount it read-only in a standalone container, give it back to its slots with `swarm volume adopt {name} NODE` on a manager, make it a volume of its own with `swarm volume revive {name}`, or remove it with `swarm volume rm {name}`",
+            "mount {name}: {}: mount it read-only in a standalone container, give it back to its slots with `swarm volume adopt {name} NODE` on a manager, make it a volume of its own with `swarm volume revive {name}`, or remove it with `swarm volume rm {name}` (from another machine, both with `--node NODE`)",
             why_superseded(volume)
         ))),
     }

@@ -113,7 +113,7 @@ fn of_managers(state: &State) -> String {
     let left = Vec::from_iter(state.nodes().filter(|it| !is_lost(it)));
     let managers = left.iter().filter(|it| it.manager_status.is_some());
     if let Some(host) = managers.map(|it| it.hostname()).min() {
-        return format!("The first step would be `ssh {host} swarm recover`");
+        return format!("The first step would be `ssh root@{host} swarm recover`");
     }
     let backup = state.cluster().and_then(|it| it.last_backup.as_ref());
     let ways = match (backup, &left[..]) {
@@ -311,7 +311,7 @@ mod tests {
             })
         };
         let quorum = lose(&managed(&["m1", "m2"]), &["m1"]).quorum;
-        assert!(quorum.ends_with("`ssh m2 swarm recover`"), "{quorum}");
+        assert!(quorum.ends_with("`ssh root@m2 swarm recover`"), "{quorum}");
         let sole = managed(&["m1"]);
         let quorum = lose(&sole, &["m1"]).quorum;
         assert!(

@@ -31,7 +31,7 @@ pub(super) fn for_replicas(code: Code, service: &str, diagnosis: &Diagnosis) -> 
             "check that the node can reach the volume's file server or plugin; the task starts once the mount succeeds".to_owned()
         }
         Code::VolumeUnavailable if cause == Cause::VolumePluginMissing => {
-            "start the volume plugin, as in `ssh NODE systemctl start PLUGIN`, or add a constraint that selects the nodes that run it".to_owned()
+            "start the volume plugin, as in `ssh root@NODE systemctl start PLUGIN`, or add a constraint that selects the nodes that run it".to_owned()
         }
         Code::ImageNotFound => format!(
             "check the image name and tag, then run `swarm service update --image IMAGE {service}`"
@@ -67,7 +67,7 @@ pub(super) fn for_replicas(code: Code, service: &str, diagnosis: &Diagnosis) -> 
             format!("wait; `swarm service ps {service}` shows the progress")
         }
         Code::Stalled => format!(
-            "check the step that does not finish: `swarm why {service}` names the task's node, and `ssh NODE journalctl -u swarmd` shows the node's log"
+            "check the step that does not finish: `swarm why {service}` names the task's node, and `ssh root@NODE journalctl -u swarmd` shows the node's log"
         ),
         _ => format!("run `swarm service ps --no-trunc {service}` to see the full error"),
     }

@@ -231,7 +231,7 @@ fn reboot(
             let at = display::time_of_day(booted_at);
             let text = format!("the host restarted at {at}, which ended its tasks");
             let advice = format!(
-                "if the restart was not planned, read the host's log: `ssh {} journalctl --boot -1`",
+                "if the restart was not planned, read the host's log: `ssh root@{} journalctl --boot -1`",
                 node.hostname()
             );
             found.add(Code::NodeRestarted, objects::node(node), text, advice)

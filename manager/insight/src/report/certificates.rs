@@ -54,7 +54,7 @@ fn of_nodes(view: &View<'_>, cluster: &Cluster, facts: &Facts, found: &mut Findi
                 expiry(left)
             );
             let advice = format!(
-                "look for the renewal error in `ssh {} journalctl -u swarmd`",
+                "look for the renewal error in `ssh root@{} journalctl -u swarmd`",
                 node.hostname()
             );
             found.add(

@@ -34,14 +34,14 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
 pub(super) fn cloned(state: &State, node: &Node, copy: &NodeCopy, found: &mut Findings) {
     let (holder, other) = (node.machine_addr(), &copy.addr);
     let leave = format!(
-        "run `ssh {other} swarm leave --force`, after which that machine keeps its named volumes and can join as a new node"
+        "run `ssh root@{other} swarm leave --force`, after which that machine keeps its named volumes and can join as a new node"
     );
-    let switch = format!("run `ssh {other} swarm node set-address {other}`");
+    let switch = format!("run `ssh root@{other} swarm node set-address {other}`");
     let (roles, advice) = if copy.is_running {
         (
             format!("{holder} and {other} each manage their own copy of the cluster"),
             format!(
-                "compare their volumes, and give up one machine, which keeps its named volumes: run either `ssh {holder} swarm leave --force` or `ssh {other} swarm leave --force`"
+                "compare their volumes, and give up one machine, which keeps its named volumes: run either `ssh root@{holder} swarm leave --force` or `ssh root@{other} swarm leave --force`"
             ),
         )
     } else if is_lost(node) {

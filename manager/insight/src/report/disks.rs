@@ -72,8 +72,10 @@ fn remedy(consumer: &DiskConsumer, host: &str) -> String {
             "remove unused images with `swarm images --node {host}` and `swarm rmi IMAGE --node {host}`, and pushed ones with `swarm image rm`"
         ),
         Kind::Path if name.ends_with("/runtime/logs") => format!(
-            "keep fewer logs of ended tasks: lower `log-retention-size` with `ssh -t {host} editor /etc/swarm/swarmd.toml`, and run `ssh {host} systemctl restart swarmd`"
+            "keep fewer logs of ended tasks: lower `log-retention-size` with `ssh -t root@{host} editor /etc/swarm/swarmd.toml`, and run `ssh root@{host} systemctl restart swarmd`"
         ),
-        Kind::Path | Kind::Other => format!("find the large files with `ssh {host} du -xh -d 3 /`"),
+        Kind::Path | Kind::Other => {
+            format!("find the large files with `ssh root@{host} du -xh -d 3 /`")
+        }
     }
 }

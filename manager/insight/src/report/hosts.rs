@@ -32,7 +32,7 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
         }
         network_setup(state, node, host, found);
         for warning in &host.warnings {
-            let advice = "fix this on the node's host";
+            let advice = format!("log in with `ssh root@{}`, and fix this", node.hostname());
             found.add(Code::NodeProblem, objects::node(node), warning, advice);
         }
         if !host.backup_error.is_empty() {

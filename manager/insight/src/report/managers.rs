@@ -17,7 +17,7 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
     if !facts.outdated.is_empty() {
         let too_far = distance::excess(&facts.members).filter(|_| reachable >= needed);
         let advice = if reachable < needed {
-            "start swarmd on the unreachable managers and unlock any that are locked. Until then containers keep running, but no changes are possible. If the managers are permanently lost, run `swarm recover`. If most have changed their addresses, run `swarm recover --advertise-addr NEW` on one, and the `swarm join` that it prints on every other node"
+            "start swarmd on the unreachable managers and unlock any that are locked. Until then containers keep running, but no changes are possible. If the managers are permanently lost, run `swarm recover` on a remaining manager, which `-H ssh://root@HOST` selects. If most have changed their addresses, run `swarm recover --advertise-addr NEW` on one, and the `swarm join` that it prints on every other node"
         } else if too_far.is_some() {
             distance::ADVICE
         } else {
@@ -45,7 +45,7 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
             }
             let text = format!("unreachable from the leader: {margin}");
             let advice = format!(
-                "start swarmd with `ssh {host} systemctl start swarmd` (with autolock also `ssh -t {host} swarm unlock`), and check that the other managers reach the host on TCP port 2377",
+                "start swarmd with `ssh root@{host} systemctl start swarmd` (with autolock also `ssh -t root@{host} swarm unlock`), and check that the other managers reach the host on TCP port 2377",
                 host = node.hostname()
             );
             let subject = format!("manager {}", node.hostname());

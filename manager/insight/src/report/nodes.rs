@@ -48,7 +48,10 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
             continue;
         };
         for problem in &known.problems {
-            let advice = "fix this on the node's host; swarmd notices the change by itself";
+            let advice = format!(
+                "log in with `ssh root@{}`, and fix this; swarmd notices the change by itself",
+                node.hostname()
+            );
             let finding = found.add(Code::NodeProblem, objects::node(node), problem, advice);
             if facts
                 .routes(&node.id)
@@ -61,7 +64,7 @@ pub(super) fn check(state: &State, facts: &Facts, found: &mut Findings) {
         }
         if is_older_than(known, newest.unwrap_or(0)) {
             let text = format!("runs an older swarmd ({})", known.engine_version);
-            let advice = "upgrade swarmd on this node: new features are unavailable until all nodes support them";
+            let advice = "upgrade the node with `swarm upgrade`: new features are unavailable until all nodes support them";
             found.add(Code::OlderVersion, objects::node(node), text, advice);
         }
     }
@@ -158,7 +161,7 @@ pub(super) fn down(state: &State, node: &Node, found: &mut Findings) -> Handle {
         (
             "down: no heartbeat: the host or its swarmd is stopped, or it cannot reach the managers",
             format!(
-                "start swarmd with `ssh {host} systemctl start swarmd` (with autolock also `ssh -t {host} swarm unlock`), or restore its connection to the managers; if the host is permanently lost, {removal}",
+                "start swarmd with `ssh root@{host} systemctl start swarmd` (with autolock also `ssh -t root@{host} swarm unlock`), or restore its connection to the managers; if the host is permanently lost, {removal}",
                 host = node.hostname()
             ),
         )
@@ -267,7 +270,7 @@ fn unreachable(state: &State, facts: &Facts, node: &Node, error: &str, found: &m
     }
     let text = format!("unreachable: {error}");
     let advice = format!(
-        "check that the host and its swarmd are running, and read the log with `ssh {} journalctl -u swarmd`",
+        "check that the host and its swarmd are running, and read the log with `ssh root@{} journalctl -u swarmd`",
         node.hostname()
     );
     let finding = found.add(Code::NodeUnreachable, objects::node(node), text, advice);

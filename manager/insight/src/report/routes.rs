@@ -208,7 +208,7 @@ fn missing_certificates(view: &View<'_>, all: &[RouteHealth<'_>], found: &mut Fi
             let why = "its proxy has not received the certificate, or cannot use it";
             let host = node.hostname();
             let advice = format!(
-                "take these steps: (1) check that the node reaches a manager with a quorum: `ssh {host} swarm info`; (2) look for \"certificate\" in `ssh {host} journalctl -u swarmd`; (3) run `ssh {host} systemctl restart swarmd`"
+                "take these steps: (1) check that the node reaches a manager with a quorum: `ssh root@{host} swarm info`; (2) look for \"certificate\" in `ssh root@{host} journalctl -u swarmd`; (3) run `ssh root@{host} systemctl restart swarmd`"
             );
             not_served(node, &routes, why, &advice, found);
         }

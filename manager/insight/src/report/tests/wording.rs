@@ -212,7 +212,7 @@ fn the_commands_for_a_cloned_machine_name_it() {
         copies::cloned(world.state(), node, &copy, &mut found);
         let advice = found.finish().remove(0).advice;
         assert!(
-            advice.contains("`ssh 192.0.2.7 swarm leave --force`"),
+            advice.contains("`ssh root@192.0.2.7 swarm leave --force`"),
             "{advice}"
         );
         assert!(!advice.contains("`swarm "), "{advice}");
