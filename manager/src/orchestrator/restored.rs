@@ -49,11 +49,72 @@ pub(super) fn awaited(state: &State, service: &Service, decision: &mut Decision)
         let is_due = |task: &Task| is_live(task) && !is_held(task);
         tasks().any(|it| is_due(it)) && !tasks().any(|it| is_serving(it) && !awaits_node(state, it))
     };
-    let other = reached(state, service).into_iter().find(is_absent)?;
+    let stores = state.services().map(|it| &**it);
+    let stores = stores.filter(|other| may_be_store_of(service, other));
+    let mut needed = reached(state, service).into_iter().chain(stores);
+    let other = needed.find(is_absent)?;
     decision.waits_for.push(other.name().to_owned());
     Some(Hold {
         object: Blocker::Service(&other.id).to_string(),
         message: format!("waits for {} to return after the restore", other.name()),
         ..Hold::default()
     })
+}
+
+/// Whether `other` has data, and `client` can connect to it. The client's spec need not name it,
+/// because a migration often reads its database's address from a file.
+fn may_be_store_of(client: &Service, other: &Service) -> bool {
+    fn networks(service: &Service) -> impl Iterator<Item = &str> {
+        let attachments = service.task_spec().into_iter().flat_map(|it| &it.networks);
+        attachments.map(|it| it.target.as_str())
+    }
+    let mut mounts = other.container().into_iter().flat_map(|it| &it.mounts);
+    let mut dependencies = other.spec.iter().flat_map(|it| &it.depends_on);
+    other.id != client.id
+        && !other.is_job()
+        && mounts.any(|it| it.may_be_data())
+        && networks(other).any(|network| networks(client).any(|own| own == network))
+        && !dependencies.any(|it| it.service == client.name())
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{Dependency, Mount, MountType};
+
+    use super::*;
+    use crate::test_cluster::{TestCluster, task_spec};
+
+    #[test]
+    fn a_job_may_need_any_service_with_data_on_its_network() {
+        let mut world = TestCluster::new(1);
+        let [job, mut db] = ["migrate", "db"].map(|name| {
+            world.service(name, 1, |_| ());
+            let mut service = Service::clone(world.state.service(name).unwrap());
+            let attachment = task_spec(&mut service)
+                .networks
+                .push_mut(Default::default());
+            attachment.target = "back".to_owned();
+            service
+        });
+        assert!(!may_be_store_of(&job, &db));
+
+        let container = task_spec(&mut db).container.get_or_insert_default();
+        container.mounts.push(Mount {
+            r#type: MountType::Volume.into(),
+            source: "data".to_owned(),
+            target: "/data".to_owned(),
+            ..Mount::default()
+        });
+        assert!(may_be_store_of(&job, &db));
+
+        let mut elsewhere = db.clone();
+        task_spec(&mut elsewhere).networks.clear();
+        assert!(!may_be_store_of(&job, &elsewhere));
+
+        db.spec.as_mut().unwrap().depends_on.push(Dependency {
+            service: job.name().to_owned(),
+            ..Dependency::default()
+        });
+        assert!(!may_be_store_of(&job, &db));
+    }
 }
