@@ -117,20 +117,21 @@ fn expect_sessions(cluster: &Cluster, after: &str) -> Result<()> {
     Ok(())
 }
 
-/// Replaces the tasks of `services`, and checks that `running` members of each cluster stay up.
-fn update(cluster: &Cluster, services: &str, running: usize) -> Result<()> {
+/// Starts to replace the tasks of `services`.
+fn start_update(cluster: &Cluster, services: &str) -> Result<()> {
     let start = format!("for name in {services}; do swarm service update -d --force $name; done");
-    cluster.script("h1", &start)?;
+    cluster.script("h1", &start).map(drop)
+}
+
+/// Waits for the updates of `services`, and checks that two members of each cluster stay up.
+fn finish_update(cluster: &Cluster, services: &str) -> Result<()> {
     wait_until(2 * REJOIN_TIMEOUT, "the updates have completed", || {
         let tasks = "service ps pg_member pg_etcd --format '{{.Name}} {{.CurrentState}}'";
         let tasks = cluster.cli("h1", tasks)?;
         for service in ["pg_member", "pg_etcd"] {
             let is_running = |line: &&str| line.contains(service) && line.contains(" Running");
             let count = tasks.lines().filter(is_running).count();
-            assert!(
-                count >= running,
-                "the update has stopped two members:\n{tasks}"
-            );
+            assert!(count >= 2, "the update has stopped two members:\n{tasks}");
         }
         let format = "--format '{{.UpdateStatus.State}}'";
         let states = cluster.cli("h1", &format!("service inspect {format} {services}"))?;
@@ -172,17 +173,24 @@ fn postgresql_loses_no_row_in_power_cuts_partitions_and_an_update() -> Result<()
     }
 
     // A new image replaces the tasks of all three services at the same time.
-    update(&cluster, "pg_etcd pg_member pg_primary", 2)?;
+    start_update(&cluster, "pg_etcd pg_member pg_primary")?;
+    finish_update(&cluster, "pg_etcd pg_member pg_primary")?;
     wait_primary(&cluster)?;
     expect_short_gap(&cluster, checked, "the update")?;
 
-    // Two members are then away at a time, so writes stop; they must resume.
+    // An update leaves the majority alone while a member is away, and resumes when it returns.
     cluster.power_off("h3")?;
     expect_short_gap(&cluster, checked, "a power cut of h3")?;
-    update(&cluster, "pg_etcd pg_member", 1)?;
-    expect_all_rows(&cluster, checked, "an update without h3")?;
+    start_update(&cluster, "pg_etcd pg_member")?;
+    for service in ["pg_etcd", "pg_member"] {
+        let message = format!("service inspect --format '{{{{.UpdateStatus.Message}}}}' {service}");
+        cluster.wait_output("h1", &message, "stops no other member")?;
+    }
+    expect_short_gap(&cluster, checked, "an update without h3")?;
     cluster.power_on("h3")?;
+    finish_update(&cluster, "pg_etcd pg_member")?;
     wait_primary(&cluster)?;
+    expect_short_gap(&cluster, checked, "the resumed update")?;
 
     for is_orderly in [false, true] {
         for host in HOSTS {
