@@ -47,7 +47,7 @@ impl BackupKey {
     /// Derives a key with a random salt. Takes a few tenths of a second.
     ///
     /// # Errors
-    /// Fails with [`BackupError::Passphrase`] if the passphrase is empty or too long.
+    /// Fails if the passphrase is empty or too long, or if memory is short.
     pub fn new(passphrase: &str) -> Result<Self, BackupError> {
         Self::derive(passphrase, rand::random())
     }
@@ -68,15 +68,18 @@ impl BackupKey {
     }
 
     /// Whether this key was derived from `passphrase`. Takes a few tenths of a second.
-    #[must_use]
-    pub fn is_from(&self, passphrase: &str) -> bool {
-        open(&self.seal(&[]), passphrase).is_ok()
+    ///
+    /// # Errors
+    /// Fails as [`Self::new`] does.
+    pub fn is_from(&self, passphrase: &str) -> Result<bool, BackupError> {
+        let derived = Self::derive(passphrase, self.salt)?;
+        Ok(derived.open(&self.seal(&[])).is_ok())
     }
 
     /// Derives the key that `file` has if it was written with `passphrase`.
     ///
     /// # Errors
-    /// Fails if the file is not a backup, or the passphrase is empty or too long.
+    /// Fails if the file is not a backup, or as [`Self::new`] does.
     pub fn of_file(file: &[u8], passphrase: &str) -> Result<Self, BackupError> {
         Self::derive(passphrase, *split(file)?.0)
     }

@@ -14,7 +14,7 @@ use swarm_proto::v1::{
     S3Credentials, ScheduleBackupsRequest, Shrinkage, StoreAction, object,
 };
 use swarm_s3::{Address, Bucket, SCHEME};
-use swarm_seal::backup::BackupKey;
+use swarm_seal::backup::{BackupError, BackupKey};
 use swarm_store::State;
 use tonic::{Response, Status};
 
@@ -58,12 +58,15 @@ impl Control {
             let former_key = former.and_then(|it| BackupKey::from_bytes(&it.key));
             let derived = tokio::task::spawn_blocking(move || {
                 let is_same = former_key.map(|it| it.is_from(&request.passphrase));
-                (BackupKey::new(&request.passphrase), is_same)
+                Ok((BackupKey::new(&request.passphrase)?, is_same.transpose()?))
             });
             let (key, is_same) = derived
                 .await
-                .map_err(|error| Status::internal(error.to_string()))?;
-            let key = key.map_err(|error| Status::invalid_argument(error.to_string()))?;
+                .map_err(|error| Status::internal(error.to_string()))?
+                .map_err(|error: BackupError| match error {
+                    BackupError::Memory => Status::resource_exhausted(error.to_string()),
+                    _ => Status::invalid_argument(error.to_string()),
+                })?;
             schedule.key = key.to_bytes().into();
             let is_changed = is_same == Some(false);
             warnings.extend(is_changed.then(|| PASSPHRASE_CHANGED.to_owned()));
