@@ -101,7 +101,10 @@ impl JoinError {
         match self {
             Self::Call { status, .. } => matches!(
                 status.code(),
-                tonic::Code::Unavailable | tonic::Code::DeadlineExceeded | tonic::Code::Unknown
+                tonic::Code::Unavailable
+                    | tonic::Code::DeadlineExceeded
+                    | tonic::Code::Unknown
+                    | tonic::Code::Cancelled
             ),
             Self::Timeout { .. } => true,
             _ => false,

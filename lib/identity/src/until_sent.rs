@@ -55,7 +55,6 @@ pub(crate) fn guard_body(mut response: Response) -> Response {
 
 #[cfg(test)]
 mod tests {
-
     use http_body_util::{BodyExt, Full};
     use tokio::net::TcpListener;
     use tokio::sync::Semaphore;
