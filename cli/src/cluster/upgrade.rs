@@ -437,7 +437,7 @@ impl Rollout<'_> {
         };
         Err(format!(
             "the new swarmd failed its health check: {why}; read its log with `ssh root@{} journalctl -u swarmd`",
-node.hostname()
+            node.hostname()
         )
         .into())
     }

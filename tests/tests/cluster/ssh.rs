@@ -211,7 +211,10 @@ fn node_add_checks_first_and_changes_nothing_the_second_time() -> Result<()> {
     )?;
     lab.prints(&format!("swarm service create -q --update-monitor 0s --init --name far --constraint node.hostname==h2 {image} sleep 600; swarm exec far.1 echo there"), "there")?;
     lab.run("swarm node demote h3; swarm node rm --force h3")?;
-    lab.prints("! swarm node add c.example", "run `swarm leave --force`")?;
+    lab.prints(
+        "! swarm node add c.example",
+        "run `swarm -H ssh://c.example leave --force`",
+    )?;
     lab.prints("! swarm -H root@a.example ps", "ssh://root@a.example")?;
     lab.run("swarm context rm prod")?;
     lab.prints("swarm context show", "default")?;

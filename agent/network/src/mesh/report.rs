@@ -106,7 +106,7 @@ pub fn plain(
                 ),
                 format!(
                     "{open}. If {hostname} is in another private network with the same subnet, run \
-                     `swarm node set-address {public} --data-path-addr {public}` on it"
+                     `ssh root@{public} swarm node set-address {public} --data-path-addr {public}`"
                 ),
             ),
             _ => HopKind::Path.broken(

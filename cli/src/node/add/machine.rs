@@ -73,8 +73,11 @@ impl Machine {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                let text = "its swarmd is still starting, joining or leaving: check `swarm info` on it, then try again";
-                return Err(self.about(text).into());
+                let text = format!(
+                    "its swarmd is still starting, joining or leaving: check `swarm -H {} info`, then try again",
+                    self.name.url()
+                );
+                return Err(self.about(&text).into());
             }
             sleep(STARTING_POLL).await;
         }
