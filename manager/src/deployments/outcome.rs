@@ -3,16 +3,17 @@
 use std::time::Duration;
 
 use swarm_proto::defaults::STACK_LABEL;
-use swarm_proto::rollout::{Assessment, Phase, failure, is_being_removed, worst};
-use swarm_proto::time::span;
+use swarm_proto::rollout::{Assessment, Phase, failure, is_being_removed, reached, worst};
+use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{DeployedService, DeploymentOutcome, StackRevision, TaskState};
+use swarm_proto::v1::{DeployedService, DeploymentOutcome, ObjectKind, StackRevision, TaskState};
 use swarm_store::State;
 
 use super::records::{self, Verdict};
 use super::services::{deployed, unrestored_files};
-use crate::orchestrator::is_reconciled;
 use crate::orchestrator::restored::awaits_node;
+use crate::orchestrator::view::{ended_by_program, updated_at};
+use crate::orchestrator::{is_held, is_reconciled};
 
 /// Time that a rollback gets, unless the deployment's timeout is longer.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(600);
@@ -38,7 +39,24 @@ pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Du
     if is_restored {
         (timeout, rollout.rollback_on_failure) = (None, false);
     }
-    let services = awaited(state, head, rollout.reverted);
+    let mut services = awaited(state, head, rollout.reverted);
+    // These are judged last, and their failure leaves the release in place.
+    let unaffected = if is_restored {
+        Vec::new()
+    } else {
+        unaffected_outages(state, head, &services)
+    };
+    let mut own = services.clone();
+    own.retain(|it| !unaffected.contains(&it.id));
+    let is_done = |it: &DeployedService| {
+        it.assess(state, now).phase == Phase::Done && is_reconciled(state, &it.id, now)
+    };
+    let is_released = !unaffected.is_empty() && own.iter().all(is_done);
+    if is_released {
+        rollout.rollback_on_failure = false;
+    } else {
+        services = own;
+    }
     let all: Vec<Assessment> = services.iter().map(|one| one.assess(state, now)).collect();
     let last = worst(&all).cloned().unwrap_or_default();
     // The verdict describes what the failure actions of held services leave behind.
@@ -86,7 +104,11 @@ pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Du
     } else if rollout.rollback_on_failure {
         (DeploymentOutcome::RollingBack, vec![why])
     } else {
-        let goes_on = failed.is_none().then(|| "its updates continue".to_owned());
+        let goes_on = if is_released {
+            Some("the deployment did not change that service, and the other services run the new release".to_owned())
+        } else {
+            failed.is_none().then(|| "its updates continue".to_owned())
+        };
         let files = services
             .iter()
             .filter_map(|one| unrestored_files(state, state.service(&one.id)?));
@@ -126,6 +148,44 @@ fn awaited(state: &State, head: &StackRevision, is_reverted: bool) -> Vec<Deploy
         .filter_map(|change| state.service_by_name(&change.name))
         .map(|service| deployed(state, service))
         .collect()
+}
+
+/// Returns the IDs of the services that only wait for a node, and that the deployment has neither
+/// changed nor needs. A rollback would not help them.
+fn unaffected_outages(
+    state: &State,
+    head: &StackRevision,
+    services: &[DeployedService],
+) -> Vec<String> {
+    let began = head.meta.and_then(|it| it.created_at);
+    let began = began.as_ref().map_or(Duration::ZERO, since_epoch);
+    let mut waiting = Vec::from_iter(services.iter().map(|it| it.id.clone()));
+    waiting.retain(|id| {
+        let tasks = || state.tasks_of_service(id);
+        tasks().any(|it| awaits_node(state, it))
+            && !tasks().any(|it| ended_by_program(it) && updated_at(it) >= began)
+    });
+    let parts = records::parts(state, &head.stack, head.number);
+    let is_changed = |name: &str| {
+        let mut changes = parts.iter().flat_map(|part| &part.changes);
+        changes.any(|it| it.kind == ObjectKind::Service.word() && it.name == name)
+    };
+    for service in services.iter().filter_map(|it| state.service(&it.id)) {
+        if waiting.is_empty() {
+            break;
+        }
+        let mut needed = Vec::new();
+        if is_changed(service.name()) {
+            needed.push(&**service);
+            needed.extend(reached(state, service));
+        }
+        if is_held(state, service) {
+            let declared = service.spec.iter().flat_map(|it| &it.depends_on);
+            needed.extend(declared.filter_map(|it| Some(&**state.service_by_name(&it.service)?)));
+        }
+        waiting.retain(|id| needed.iter().all(|it| it.id != *id));
+    }
+    waiting
 }
 
 /// Whether a task that the stack no longer has is still stopping.

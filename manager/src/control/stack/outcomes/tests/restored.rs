@@ -98,3 +98,47 @@ async fn without_a_restore_the_same_outage_reverts_the_deployment() {
         .await;
     assert_eq!(world.image("db"), "v1");
 }
+
+#[tokio::test]
+async fn an_outage_of_an_unchanged_service_reverts_only_a_release_that_needs_it_or_is_broken() {
+    for (image, needs_db, outcome, message, kept) in [
+        ("v2", false, Failed, "run the new release", "v2"),
+        ("v2", true, RolledBack, "db: 0/1", "v1"),
+        (BAD_IMAGE, false, RolledBack, "web", "v1"),
+    ] {
+        let mut world = World::new(true);
+        let mut worker = node("n1", "");
+        worker.description.get_or_insert_default().feature_level = DEPLOYMENTS;
+        world.cluster.write([create(worker)]);
+        let release = |image| {
+            let [db, migrate] = file("v1");
+            let mut web = server("web", image);
+            web.task.as_mut().unwrap().placement = Some(Placement {
+                constraints: vec!["node.id==n0".to_owned()],
+                ..Placement::default()
+            });
+            if needs_db {
+                web.depends_on = migrate.depends_on;
+            }
+            [db, web]
+        };
+        world.succeeds("x", &release("v1")).await;
+        world.cluster.set_node_state("n1", NodeState::Down);
+        world.cluster.settle_for(60);
+        world.deploy("x", &release(image)).await;
+        world.ends(outcome, message).await;
+        assert_eq!(world.image("web"), kept, "{image} {needs_db}");
+    }
+}
+
+#[tokio::test]
+async fn a_repeated_deployment_does_not_wait_for_ever_for_a_dependency_without_a_node() {
+    let mut world = World::new(false);
+    let [db, migrate] = file("v1");
+    let mut web = server("web", "v1");
+    web.depends_on = migrate.depends_on;
+    for _ in 0..2 {
+        world.deploy("x", &[db.clone(), web.clone()]).await;
+        world.ends(Failed, "db: 0/1").await;
+    }
+}
