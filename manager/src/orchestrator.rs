@@ -148,7 +148,7 @@ fn held_by_others(
 ) -> Option<hold::Hold> {
     dependencies::unmet(state, service, decision)
         .or_else(|| handover::awaited(state, service, now, decision))
-        .or_else(|| restored::awaited(state, service, decision))
+        .or_else(|| restored::awaited(state, service, now, decision))
 }
 
 /// Reconciles a service with its current version or, while that is held back, the serving one.

@@ -17,7 +17,7 @@ use std::time::Duration;
 pub use self::assessment::{Assessment, Phase, failure, worst};
 pub use self::awaited::{Awaited, Overridden};
 pub use self::model::is_scheduled;
-pub use self::needs::{Excuse, excuse, excuse_of_hook, reached};
+pub use self::needs::{Excuse, excuse, excuse_of_hook, reached, stores};
 pub use self::objects::{Listed, Objects, is_being_removed};
 pub use self::request::judge;
 pub use self::slots::{ATTEMPTS, OBSTACLE_MAX};

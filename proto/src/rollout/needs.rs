@@ -229,6 +229,20 @@ pub fn reached<'a>(objects: &'a dyn Objects, service: &'a Service) -> Vec<&'a Se
     found.into_values().collect()
 }
 
+/// Returns the services with data that `client` can connect to. Its spec need not name them, because a
+/// program may read an address from a file.
+#[must_use]
+pub fn stores<'a>(objects: &'a dyn Objects, client: &Service) -> Vec<&'a Service> {
+    let mut others = objects.all_services();
+    others.retain(|other| {
+        let mut mounts = other.container().into_iter().flat_map(|it| &it.mounts);
+        let has_data = mounts.any(|it| it.may_be_data());
+        let is_reachable = other.id != client.id && names(other, client).next().is_some();
+        has_data && is_reachable && !other.is_job() && !depends_on(other, client)
+    });
+    others
+}
+
 fn may_call(client: &Service, other: &Service, is_server: impl FnOnce() -> bool) -> bool {
     other.id != client.id
         && !other.is_job()

@@ -2,11 +2,12 @@
 
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    Dependency, NodeAvailability, NodeState, ReplicatedJob, RestartCondition, ServiceMode,
-    TaskState,
+    Dependency, Mount, MountType, NodeAvailability, NodeState, ReplicatedJob, RestartCondition,
+    Service, ServiceMode, TaskState,
 };
+use swarm_store::testing;
 
-use crate::test_cluster::{TestCluster, placement, task_spec};
+use crate::test_cluster::{TestCluster, container, placement, task_spec};
 
 fn create_job(world: &mut TestCluster) {
     world.service("migrate", 1, |service| {
@@ -87,4 +88,67 @@ fn a_job_whose_task_had_no_node_yet_waits_for_its_database() {
     world.set_node_state("n1", NodeState::Ready);
     world.settle();
     assert!(has_begun(&world));
+}
+
+/// Returns a restored cluster whose job awaits a service that it does not name, and that service's task.
+fn restored_with_an_unnamed_store() -> (TestCluster, String) {
+    let mut world = TestCluster::upgraded(1);
+    let network = testing::network("net", "net", "10.0.0.0/24");
+    world.write([testing::create(network)]);
+    let attach = |service: &mut Service| {
+        let attached = testing::service("", "", &["net"]);
+        task_spec(service).networks = attached.task_spec().unwrap().networks.clone();
+    };
+    world.service("app", 1, |service| {
+        attach(service);
+        container(service).mounts.push(Mount {
+            r#type: MountType::Volume.into(),
+            source: "data".to_owned(),
+            target: "/data".to_owned(),
+            ..Mount::default()
+        });
+    });
+    world.service("migrate", 1, |service| {
+        attach(service);
+        let mode = Some(Mode::ReplicatedJob(ReplicatedJob::default()));
+        service.spec.as_mut().unwrap().mode = Some(ServiceMode { mode });
+    });
+    world.managers();
+    world.pass_time(1);
+    restore(&mut world);
+    world.pass_time(600);
+    assert!(job_waits(&world));
+
+    world.set_node_state("n0", NodeState::Ready);
+    world.managers();
+    let task = world.tasks("app").remove(0);
+    assert_eq!(task.node_id, "n0", "{task:?}");
+    let task = task.id.to_string();
+    world.report(&task, TaskState::Starting);
+    assert!(job_waits(&world));
+    (world, task)
+}
+
+fn job_waits(world: &TestCluster) -> bool {
+    let job = world.state.service("migrate").unwrap();
+    let decision = &mut crate::orchestrator::Decision::default();
+    crate::orchestrator::restored::awaited(&world.state, job, world.now, decision).is_some()
+}
+
+#[test]
+fn a_job_waits_for_an_unnamed_store_until_that_serves_fails_or_takes_too_long() {
+    let (mut world, task) = restored_with_an_unnamed_store();
+    world.observe(&task, |_| ());
+    assert!(!job_waits(&world));
+
+    let (mut world, task) = restored_with_an_unnamed_store();
+    world.report(&task, TaskState::Failed);
+    world.managers();
+    assert!(!job_waits(&world));
+
+    let (mut world, _) = restored_with_an_unnamed_store();
+    world.pass_time(119);
+    assert!(job_waits(&world));
+    world.pass_time(2);
+    assert!(!job_waits(&world));
 }
