@@ -30,7 +30,8 @@ const TEXT_MAX: usize = 255;
 pub(super) const GENERATION_MAX: u64 = 1 << 32;
 /// Maximum number of superseded copies in one record.
 const SUPERSEDED_MAX: usize = 64;
-/// Minimum change in bytes that causes a size to be stored. The change must also be at least 10 %.
+/// Change in bytes that causes a size to be stored, if it is also at least 10 %. A size below this is
+/// stored when it has doubled or halved.
 const SIZE_STEP: u64 = 1 << 20;
 
 /// A validated copy of a volume on the calling node.
@@ -353,7 +354,29 @@ pub(crate) fn is_valid_time(time: &Timestamp) -> bool {
 
 pub(super) fn size_to_store(stored: Option<u64>, measured: Option<u64>) -> Option<u64> {
     match (stored, measured) {
-        (Some(old), Some(new)) if old.abs_diff(new) < SIZE_STEP.max(old / 10) => stored,
+        (Some(old), Some(new)) if old.abs_diff(new) < SIZE_STEP.min(old.min(new)).max(old / 10) => {
+            stored
+        }
         _ => measured.or(stored),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_size_is_roughly_right_also_for_a_small_volume() {
+        for (old, new, is_stored) in [
+            (0, 140_000, true),
+            (140_000, 0, true),
+            (140_000, 200_000, false),
+            (140_000, 280_000, true),
+            (100 << 20, 105 << 20, false),
+            (100 << 20, 110 << 20, true),
+        ] {
+            let expected = if is_stored { new } else { old };
+            assert_eq!(size_to_store(Some(old), Some(new)), Some(expected));
+        }
     }
 }

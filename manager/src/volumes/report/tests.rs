@@ -48,7 +48,7 @@ fn only_a_change_is_written() {
     assert!(writes(Some(100 << 20)));
     assert!(!writes(Some(109 << 20)) && !writes(None));
     assert!(writes(Some(110 << 20)) && writes(Some(0)));
-    assert!(!writes(Some(1 << 19)));
+    assert!(writes(Some(1 << 19)) && !writes(Some(3 << 18)));
     assert!(world.state.node("n1").unwrap().volumes_recorded);
 }
 
