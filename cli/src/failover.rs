@@ -79,13 +79,18 @@ pub async fn check_first(target: &Target) -> Result {
         return Ok(());
     };
     let info = async { Daemon::connect(target).await?.info().await };
-    if info.await.is_ok_and(|info| is_foreign(&info, target)) {
-        Err(Failure::Lines(vec![
+    match (info.await, target.managers.get(1)) {
+        (Ok(info), _) if is_foreign(&info, target) => Err(Failure::Lines(vec![
             foreign_cause(host),
             foreign_remedy(host),
-        ]))
-    } else {
-        Ok(())
+        ])),
+        (Err(_), Some(next)) => {
+            output::warn(&format!(
+                "This command concerns the connected node, so it uses only {host}. To select another node, pass `-H {next}`."
+            ));
+            Ok(())
+        }
+        _ => Ok(()),
     }
 }
 

@@ -126,6 +126,15 @@ fn the_tutorial_leads_from_fresh_machines_to_an_https_site() -> Result<()> {
 
 fn the_context_outlives_its_first_manager(lab: &Machines) -> Result<()> {
     lab.prints("swarm volume ls", "Showing only h1, one of 3 nodes")?;
+    lab.cluster.script(
+        "h1",
+        "cd /run/swarm; for s in *.sock; do mv $s $s.hidden; done",
+    )?;
+    lab.prints("! swarm node ps", "pass `-H ssh://")?;
+    lab.cluster.script(
+        "h1",
+        "cd /run/swarm; for s in *.hidden; do mv $s ${s%.hidden}; done",
+    )?;
     // The machine does not refuse connections, so they time out.
     lab.cluster.script("h1", "ip link set eth0 down")?;
     let started = Instant::now();
