@@ -191,6 +191,7 @@ fn postgresql_loses_no_row_in_power_cuts_partitions_and_an_update() -> Result<()
     finish_update(&cluster, "pg_etcd pg_member")?;
     wait_primary(&cluster)?;
     expect_short_gap(&cluster, checked, "the resumed update")?;
+    expect_sessions(&cluster, "the updates")?;
 
     for is_orderly in [false, true] {
         for host in HOSTS {
@@ -205,8 +206,14 @@ fn postgresql_loses_no_row_in_power_cuts_partitions_and_an_update() -> Result<()
         }
         expect_all_rows(&cluster, checked, "a restart of all hosts")?;
         wait_primary(&cluster)?;
+        let how = if is_orderly {
+            "a shutdown"
+        } else {
+            "a power cut"
+        };
+        expect_sessions(&cluster, &format!("{how} of all hosts"))?;
     }
-    expect_sessions(&cluster, "the updates and restarts")
+    Ok(())
 }
 
 #[test]
