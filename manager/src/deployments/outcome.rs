@@ -11,9 +11,9 @@ use swarm_store::State;
 
 use super::records::{self, Verdict};
 use super::services::{deployed, unrestored_files};
-use crate::orchestrator::restored::awaits_node;
+use crate::orchestrator::restored::{self, awaits_node};
 use crate::orchestrator::view::{ended_by_program, updated_at};
-use crate::orchestrator::{is_held, is_reconciled};
+use crate::orchestrator::{Decision, is_held, is_reconciled};
 
 /// Time that a rollback gets, unless the deployment's timeout is longer.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(600);
@@ -68,7 +68,7 @@ pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Du
     };
     let failed =
         failure(&all).filter(|_| rollout.rollback_on_failure || !services.iter().any(is_deciding));
-    let failed = failed.filter(|it| !is_restored || is_own_failure(state, it, &services));
+    let failed = failed.filter(|it| !is_restored || is_own_failure(state, it, &services, now));
     let (why, task_id) = if let Some(failed) = failed {
         (failed.text.clone(), failed.task_id.clone())
     } else if last.phase <= Phase::Superseded
@@ -125,7 +125,24 @@ pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Du
 }
 
 /// Whether a failure cannot be due to a node, a volume or an image that a restore has yet to bring back.
-fn is_own_failure(state: &State, failed: &Assessment, services: &[DeployedService]) -> bool {
+fn is_own_failure(
+    state: &State,
+    failed: &Assessment,
+    services: &[DeployedService],
+    now: Duration,
+) -> bool {
+    // A run whose task went with its node counts as failed, until that task is replaced.
+    let may_be_replaced = |it: &DeployedService| {
+        let awaited = |service| restored::awaited(state, service, now, &mut Decision::default());
+        state.service(&it.id).and_then(|it| awaited(it)).is_some()
+            || !is_reconciled(state, &it.id, now)
+    };
+    let has_ended = state
+        .task(&failed.task_id)
+        .is_some_and(|it| ended_by_program(it));
+    if !has_ended && services.iter().any(may_be_replaced) {
+        return false;
+    }
     let mut tasks = services
         .iter()
         .flat_map(|it| state.tasks_of_service(&it.id));

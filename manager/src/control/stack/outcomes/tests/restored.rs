@@ -1,6 +1,6 @@
 //! Tests of a deployment that was in progress in a restored backup.
 
-use swarm_proto::v1::{NodeState, Placement};
+use swarm_proto::v1::{NodeAvailability, NodeState, Placement};
 use swarm_store::testing::{create, node};
 
 use super::*;
@@ -141,4 +141,43 @@ async fn a_repeated_deployment_does_not_wait_for_ever_for_a_dependency_without_a
         world.deploy("x", &[db.clone(), web.clone()]).await;
         world.ends(Failed, "db: 0/1").await;
     }
+}
+
+#[tokio::test]
+async fn a_job_whose_task_was_lost_with_its_node_fails_no_restored_deployment() {
+    let mut world = World::new(false);
+    let mut worker = node("n1", "");
+    worker.description.get_or_insert_default().feature_level = DEPLOYMENTS;
+    world.cluster.write([create(worker)]);
+    let [mut db, mut migrate] = file("v1");
+    db.task.as_mut().unwrap().placement = None;
+    let task = migrate.task.as_mut().unwrap();
+    let restart = task.restart.get_or_insert_default();
+    restart.set_condition(RestartCondition::None);
+    let cluster = &mut world.cluster;
+    cluster.set_availability("n0", NodeAvailability::Pause);
+    world.deploy("x", &[db, migrate]).await;
+    let cluster = &mut world.cluster;
+    cluster.settle_for(60);
+
+    let founder = cluster.state.node("n0").unwrap();
+    let is_gone = |node: &swarm_proto::v1::Node| node.id == "n1";
+    let restored = cluster
+        .state
+        .begin_epoch(founder, "a:1", is_gone, cluster.now);
+    cluster.state = restored.unwrap().restored_from(&cluster.state);
+    cluster.scheduler = Scheduler::new(&cluster.state);
+    for _ in 0..4 {
+        assert!(matches!(world.next(), Next::Wait(_)), "{:?}", world.next());
+        for group in world.cluster.orchestrate().into_iter().take(1) {
+            world.cluster.write(group);
+        }
+    }
+    world.cluster.set_node_state("n0", NodeState::Ready);
+    world
+        .cluster
+        .set_availability("n0", NodeAvailability::Active);
+    world.cluster.settle_for(60);
+    world.exit("migrate", TaskState::Complete);
+    world.ends(Succeeded, "").await;
 }
