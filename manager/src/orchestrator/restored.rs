@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use swarm_proto::blocker::Blocker;
 use swarm_proto::rollout::{reached, stores};
-use swarm_proto::time::since_epoch;
+use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::{JobRun, RunState, Service, Task, TaskState};
 use swarm_store::State;
 
@@ -13,7 +13,8 @@ use super::Decision;
 use super::hold::{Hold, is_held};
 use super::view::{ended_by_program, is_live, is_serving, updated_at};
 
-/// How long a service that a job does not name may take to start before the job runs anyway.
+/// How long a service that a job does not name may take to start before the job runs anyway,
+/// in addition to the start period of its health check.
 const START_MAX: Duration = Duration::from_secs(120);
 
 /// Whether the service's current version has come with a backup. Its update has no failure action.
@@ -31,7 +32,7 @@ pub(crate) fn awaits_node(state: &State, task: &Task) -> bool {
 }
 
 /// Holds back an unfinished hook or run of a job until the services that it may need are back.
-pub(super) fn awaited(
+pub(crate) fn awaited(
     state: &State,
     service: &Service,
     now: Duration,
@@ -90,7 +91,13 @@ fn is_first_start(
     let started = tasks()
         .filter(|it| is_live(it) && it.state() >= TaskState::Starting && !awaits_node(state, it))
         .map(|it| updated_at(it).max(restored_at));
-    let Some(end) = started.min().map(|at| at + START_MAX) else {
+    let check = service.container().and_then(|it| it.healthcheck.as_ref());
+    let start_period = span(
+        check.and_then(|it| it.start_period.as_ref()),
+        Duration::ZERO,
+    );
+    let limit = START_MAX.saturating_add(start_period);
+    let Some(end) = started.min().map(|at| at.saturating_add(limit)) else {
         return true;
     };
     if now < end {

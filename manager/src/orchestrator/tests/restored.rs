@@ -1,5 +1,7 @@
 //! Tests of the work that a restored backup has in progress, in an in-memory cluster.
 
+use std::time::Duration;
+
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     Dependency, Mount, MountType, NodeAvailability, NodeState, ReplicatedJob, RestartCondition,
@@ -101,6 +103,8 @@ fn restored_with_an_unnamed_store() -> (TestCluster, String) {
     };
     world.service("app", 1, |service| {
         attach(service);
+        let check = container(service).healthcheck.get_or_insert_default();
+        check.start_period = Duration::from_secs(60).try_into().ok();
         container(service).mounts.push(Mount {
             r#type: MountType::Volume.into(),
             source: "data".to_owned(),
@@ -147,7 +151,7 @@ fn a_job_waits_for_an_unnamed_store_until_that_serves_fails_or_takes_too_long() 
     assert!(!job_waits(&world));
 
     let (mut world, _) = restored_with_an_unnamed_store();
-    world.pass_time(119);
+    world.pass_time(179);
     assert!(job_waits(&world));
     world.pass_time(2);
     assert!(!job_waits(&world));
