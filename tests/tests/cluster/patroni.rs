@@ -45,6 +45,8 @@ fn deploy(cluster: &mut Cluster) -> Result<()> {
 /// Waits until all tasks are ready and both standbys stream, and returns the primary's host.
 fn wait_primary(cluster: &Cluster) -> Result<String> {
     let script = r#"swarm stack ps --no-trunc pg >&2
+        starting=$(swarm service ps pg_member --format '{{.ID}} {{.CurrentState}}' | awk '$2 == "Starting" { print $1 }')
+        for task in $starting; do swarm service logs --tail 60 $task >&2; done
         [ $(swarm stack ps pg | grep -c 'Running  *Running') = 8 ]
         members=$(swarm exec pg_member curl -fsS 127.0.0.1:8008/cluster); echo "$members" >&2
         slot=$(echo "$members" | jq -er '.members
@@ -232,6 +234,10 @@ fn clients_without_timeouts_get_the_primary_or_an_error_in_handovers() -> Result
     let primary = wait_primary(&cluster)?;
     expect_sessions(&cluster, "a stop of the primary")?;
 
+    // The proxies read each response whole. One that is stopped, as below, may leave a check unfinished.
+    let logs = cluster.script("h1", "swarm service logs pg_member 2>&1")?;
+    ensure!(!logs.contains("BrokenPipeError"), "{logs}");
+
     let mut standbys = ["h2", "h3"].into_iter().filter(|host| *host != primary);
     let standby = standbys.next().context("no standby")?;
     cluster.shut_down(standby)?;
@@ -240,9 +246,6 @@ fn clients_without_timeouts_get_the_primary_or_an_error_in_handovers() -> Result
     wait_primary(&cluster)?;
     expect_sessions(&cluster, "the return of a standby to new proxies")?;
     expect_all_rows(&cluster, &mut 0, "the handovers")?;
-
-    let logs = cluster.script("h1", "swarm service logs pg_member 2>&1")?;
-    ensure!(!logs.contains("BrokenPipeError"), "{logs}");
     Ok(())
 }
 
