@@ -14,15 +14,14 @@ use crate::support::Commands as _;
 const NETWORKS: usize = 50;
 /// The list commands whose output is stored in each archive.
 const LISTED: [&str; 3] = ["network ls", "service ls", "node ls"];
-/// For each kind of object, the parts of `inspect` that a restart does not change.
-const INSPECTED: [(&str, &[&str]); 3] = [
-    ("network", &["Name", "Created", "IPAM", "Options", "Labels"]),
-    (
-        "service",
-        &["CreatedAt", "Spec", "PreviousSpec", "Endpoint"],
-    ),
-    ("node", &["CreatedAt", "Spec"]),
-];
+/// A kind of object, and the parts of its `inspect` output that a restart does not change.
+type Parts = (&'static str, &'static [&'static str]);
+const NETWORK: Parts = ("network", &["Name", "Created", "IPAM", "Options", "Labels"]);
+const SERVICE: Parts = (
+    "service",
+    &["CreatedAt", "Spec", "PreviousSpec", "Endpoint"],
+);
+const NODE: Parts = ("node", &["CreatedAt", "Spec"]);
 /// The certificate must outlive the tests that read the archive.
 const INIT: [&str; 5] = [
     "init",
@@ -87,10 +86,10 @@ fn listed(cluster: &Cluster, host: &str) -> Result<String> {
     Ok(text)
 }
 
-/// Returns the [`INSPECTED`] parts of all objects, by ID.
-fn inspected(cluster: &Cluster, host: &str) -> Result<Value> {
+/// Returns these parts of all objects of their kinds, by ID.
+fn inspected(cluster: &Cluster, host: &str, kinds: &[Parts]) -> Result<Map<String, Value>> {
     let mut all = Map::new();
-    for (kind, parts) in INSPECTED {
+    for (kind, parts) in kinds {
         let script = format!("swarm {kind} inspect $(swarm {kind} ls -q)");
         let objects: Vec<Map<String, Value>> =
             serde_json::from_str(&cluster.host_sh(host, &script)?)?;
@@ -101,7 +100,7 @@ fn inspected(cluster: &Cluster, host: &str) -> Result<Value> {
             all.insert(id, object.into());
         }
     }
-    Ok(all.into())
+    Ok(all)
 }
 
 /// Fails unless `current` has every value of `stored`. It may have more keys.
@@ -202,17 +201,19 @@ fn manager_reads_the_data_of_every_earlier_version() -> Result<()> {
         let before = cluster.host_sh("h1", "cat /var/lib/swarm/listed")?;
         let now = listed(&cluster, "h1")?;
         ensure!(before == now, "{archive}: {before}\nhas become\n{now}");
-        // The archives of levels 1 to 7 have only the lists.
-        if !(1..=7).contains(&level) {
-            let before = cluster.host_sh("h1", "cat /var/lib/swarm/inspected")?;
-            let now = inspected(&cluster, "h1")?;
-            ensure_kept(archive, &serde_json::from_str(&before)?, &now)?;
-        }
+        let mut objects = inspected(&cluster, "h1", &[SERVICE, NODE])?;
         // As after a power cut, the containers are gone and are replaced. The old image may be gone
         // too.
         cluster.cli("h1", &format!("service update --image {} web", nginx()))?;
         for task in cluster.wait_running("h1", "web", 2)? {
             cluster.sh("h1", &task.name, "wget -qO- http://web")?;
+        }
+        // The gateway bridge is not stored, and has no subnet until a task has needed it.
+        objects.extend(inspected(&cluster, "h1", &[NETWORK])?);
+        // The archives of levels 1 to 7 have only the lists.
+        if !(1..=7).contains(&level) {
+            let before = cluster.host_sh("h1", "cat /var/lib/swarm/inspected")?;
+            ensure_kept(archive, &serde_json::from_str(&before)?, &objects.into())?;
         }
         if level >= 12 {
             ensure_volume_route_and_image(&cluster)?;
@@ -336,7 +337,8 @@ fn first_release() -> Result<()> {
 /// Stops the manager and archives its data directory together with what it lists. Large layers are
 /// left out.
 fn archive(cluster: &mut Cluster, level: u32) -> Result<()> {
-    let (listed, inspected) = (listed(cluster, "h1")?, inspected(cluster, "h1")?);
+    let listed = listed(cluster, "h1")?;
+    let inspected = Value::from(inspected(cluster, "h1", &[NETWORK, SERVICE, NODE])?);
     std::fs::create_dir_all(stored())?;
     let archive = stored().join(format!("{level}.tar.gz"));
     cluster.stop("h1")?;
