@@ -104,6 +104,12 @@ pub fn cause_of<'a>(mut error: &'a (dyn std::error::Error + 'static)) -> Option<
     }
 }
 
+/// Returns whether a TLS handshake has caused `error` by rejecting the server's certificate.
+#[must_use]
+pub fn is_invalid_certificate(error: &(dyn std::error::Error + 'static)) -> bool {
+    matches!(cause_of(error), Some(Error::InvalidCertificate(_)))
+}
+
 /// Returns whether `error` says that the server's certificate has no trusted issuer. That includes a
 /// self-signed certificate that is marked as a CA, for which rustls has no variant.
 #[must_use]

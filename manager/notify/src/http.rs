@@ -1,6 +1,7 @@
 //! Requests to a secret URL.
 
 use std::error::Error;
+use std::io;
 use std::time::Duration;
 
 use reqwest::RequestBuilder;
@@ -116,13 +117,14 @@ fn describe(error: reqwest::Error) -> String {
     if error.is_timeout() {
         return format!("no response within {} s", TIMEOUT.as_secs());
     }
-    let causes = std::iter::successors(error.source(), |&cause| cause.source());
-    let causes: String = causes.map(ToString::to_string).collect();
-    let kind = if causes.contains("dns error") {
+    let is_refused = std::iter::successors(error.source(), |&cause| cause.source())
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
+    let kind = if error.is_dns() {
         "the host name does not resolve"
-    } else if causes.contains("certificate") {
+    } else if swarm_tls::is_invalid_certificate(&error) {
         "the server's certificate is not trusted, has expired or is for another name; a private CA needs --ca"
-    } else if causes.contains("refused") {
+    } else if is_refused {
         "the connection was refused"
     } else if error.is_connect() {
         "cannot connect to the server"
@@ -130,4 +132,44 @@ fn describe(error: reqwest::Error) -> String {
         "the server sent no valid response"
     };
     kind.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use reqwest::dns::{Name, Resolve, Resolving};
+    use tokio::net::TcpSocket;
+
+    use super::*;
+
+    struct NoNames;
+
+    impl Resolve for NoNames {
+        fn resolve(&self, _: Name) -> Resolving {
+            Box::pin(async { Err("no such name".into()) })
+        }
+    }
+
+    async fn cause(url: &str) -> String {
+        swarm_tls::install_provider();
+        let client = swarm_http_client::direct().dns_resolver(Arc::new(NoNames));
+        let tls = swarm_tls::client(Some(Trust::only(Vec::new()))).unwrap();
+        let client = client.tls_backend_preconfigured(tls.with_no_client_auth());
+        let sent = send(client.build().unwrap().get(url)).await;
+        sent.err().unwrap().cause
+    }
+
+    #[tokio::test]
+    async fn a_failed_connection_is_described_without_the_url() {
+        assert_eq!(
+            cause("http://secret.invalid/").await,
+            "the host name does not resolve"
+        );
+        // The port is taken, but nothing listens on it.
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let url = format!("http://{}/", socket.local_addr().unwrap());
+        assert_eq!(cause(&url).await, "the connection was refused");
+    }
 }

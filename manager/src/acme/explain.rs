@@ -9,19 +9,6 @@ use super::fault::{Fault, Step};
 /// Maximum length of text from the CA, in bytes. A finding has room for it.
 const DETAIL_MAX: usize = 1600;
 
-/// Whether the TLS handshake failed because of the server's certificate.
-fn is_untrusted(error: &(dyn std::error::Error + 'static)) -> bool {
-    // The `source` of an I/O error skips the error that it wraps.
-    let wrapped = error.downcast_ref().and_then(std::io::Error::get_ref);
-    matches!(
-        error.downcast_ref(),
-        Some(rustls::Error::InvalidCertificate(_))
-    ) || wrapped
-        .map(|it| it as _)
-        .or(error.source())
-        .is_some_and(is_untrusted)
-}
-
 /// Returns text from the CA as one line of bounded length.
 pub(super) fn one_line(text: &str) -> String {
     let spaced = text
@@ -85,7 +72,7 @@ pub(super) fn explain(
 /// Explains a failure that concerns every request.
 fn of_connection(fault: &Fault, url: &str) -> Option<(String, String)> {
     let (cause, advice) = match (&fault.error, fault.reply.status) {
-        (Error::Other(error), None) if is_untrusted(&**error) => (
+        (Error::Other(error), None) if swarm_tls::is_invalid_certificate(&**error) => (
             "is not trusted",
             "install ca-certificates on the managers, or run `swarm cluster update --acme-ca FILE`",
         ),
