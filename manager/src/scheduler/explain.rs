@@ -30,6 +30,18 @@ impl Unplaced {
             diagnosis: Diagnosis::new(cause, subject, summary),
         }
     }
+
+    /// Returns the message without its remedies.
+    #[must_use]
+    pub fn problem(&self) -> &str {
+        self.diagnosis.summarize(&self.message)
+    }
+
+    /// Returns the remedies without their separator. They may be empty.
+    #[must_use]
+    pub fn remedies(&self) -> &str {
+        self.message[self.problem().len()..].trim_start_matches([':', ';', ' '])
+    }
 }
 
 /// Explains the tally: `no suitable node (insufficient memory on 2 nodes; …)`.

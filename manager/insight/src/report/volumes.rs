@@ -152,8 +152,10 @@ fn split(state: &State, task: &Task, found: &mut Findings) -> Option<Handle> {
     let Affinity::Waits(why) = affinity(state, task) else {
         return None;
     };
-    let is_split = why.diagnosis.cause() == Cause::VolumesSplit;
-    let (text, advice) = why.message.split_once(": ").filter(|_| is_split)?;
+    if why.diagnosis.cause() != Cause::VolumesSplit {
+        return None;
+    }
+    let (text, advice) = (why.problem(), why.remedies());
     let service = objects::service(state.service(&task.service_id)?);
     let key = (Code::NoSuitableNode, format!("{} {text}", task.service_id));
     Some(found.get_or_add(key, |found| {
@@ -164,8 +166,8 @@ fn split(state: &State, task: &Task, found: &mut Findings) -> Option<Handle> {
 /// Returns the finding for a volume whose slots wait for an admin's choice, and adds it if necessary.
 fn disputed(state: &State, volume: &ClusterVolume, found: &mut Findings) -> Option<Handle> {
     let slot = volume.bindings.iter().find(|it| it.disputed)?.claimed();
-    let message = explain_dispute(state, volume, &slot)?.message;
-    let (text, advice) = message.split_once(": ")?;
+    let why = explain_dispute(state, volume, &slot)?;
+    let (text, advice) = (why.problem(), why.remedies());
     let finding = found.get_or_add((Code::Diverged, volume.id.clone()), |found| {
         found.add(Code::Diverged, objects::volume(volume), text, advice)
     });
