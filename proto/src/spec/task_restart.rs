@@ -25,6 +25,20 @@ pub fn default_delay(crashes: u32) -> Duration {
     Backoff::new(RESTART_DELAY, RESTART_DELAY * RESTART_BACKOFF_MAX).delay_after(crashes.max(1))
 }
 
+/// Returns what has happened to a task with the reason [`KILLED_AFTER_GRACE`], and the remedy.
+#[must_use]
+pub fn explain_kill(grace: Duration, has_init: bool) -> (String, String) {
+    let remedy = if has_init {
+        "if the program exits on another signal, set --stop-signal"
+    } else {
+        "if the program ignores the stop signal as PID 1, add --init (`init: true`)"
+    };
+    (
+        format!("killed after its stop grace period of {grace:?}"),
+        format!("{remedy}; if it needs longer, raise --stop-grace-period"),
+    )
+}
+
 impl RestartPolicy {
     /// Whether the condition asks for a restart after a program has ended in this state.
     #[must_use]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use swarm_proto::TaskId;
 use swarm_proto::blocker::Blocker;
-use swarm_proto::task_restart::KILLED_AFTER_GRACE;
+use swarm_proto::task_restart::{KILLED_AFTER_GRACE, explain_kill};
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{ContainerStatus, HealthResult, Reason, TaskState, TaskStatus};
 use swarm_runtime::Exit;
@@ -93,14 +93,8 @@ impl Machine {
 
     /// Explains the end of a task that has ignored its stop signal, unless it has failed anyway.
     pub(super) fn note_kill(&mut self, grace: Duration, has_init: bool) {
-        let remedy = if has_init {
-            "if the program exits on another signal, set --stop-signal"
-        } else {
-            "if the program ignores the stop signal as PID 1, add --init (`init: true`)"
-        };
-        let text = format!(
-            "killed after its stop grace period of {grace:?}: {remedy}; if it needs longer, raise --stop-grace-period"
-        );
+        let (problem, remedy) = explain_kill(grace, has_init);
+        let text = format!("{problem}: {remedy}");
         if let Some(ending) = &mut self.ending {
             ending
                 .reason

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use swarm_manager::orchestrator::view::updated_at;
-use swarm_proto::task_restart::KILLED_AFTER_GRACE;
+use swarm_proto::task_restart::{KILLED_AFTER_GRACE, explain_kill};
 use swarm_proto::v1::{Service, Severity, Task, TaskSpec, TaskState};
 
 use super::code::Code;
@@ -65,15 +65,16 @@ fn after_grace(view: &View<'_>, service: &Service, found: &mut Findings) -> Opti
     let task = latest(view, service, |it| {
         it.state() == TaskState::Shutdown && it.running_since.is_some()
     })?;
-    let reason = task
-        .reason()
-        .filter(|it| it.code == KILLED_AFTER_GRACE && updated_at(task) + STOP_RECENT > view.now)?;
+    if task.reason()?.code != KILLED_AFTER_GRACE || updated_at(task) + STOP_RECENT <= view.now {
+        return None;
+    }
     // A changed setting may have been the remedy. The next task to stop will tell.
     let current = service.spec.as_ref()?.task.as_ref()?;
     if stop_settings(task.spec.as_deref()?) != stop_settings(current) {
         return None;
     }
-    let (text, advice) = reason.message.split_once(": ")?;
+    let container = task.container()?;
+    let (text, advice) = explain_kill(container.stop_grace(), container.init);
     let text = format!("{} was {text}", display::task(view.state, task));
     found.add(
         Code::KilledAfterGrace,
