@@ -5,6 +5,7 @@ mod cluster_image;
 mod deployed_image;
 mod disk_use;
 mod explanation;
+mod finding;
 mod happening;
 mod hop;
 mod machine;

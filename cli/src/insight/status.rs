@@ -218,8 +218,8 @@ fn add_finding(text: &mut Text, finding: &Finding) {
         .affected
         .iter()
         .filter(|object| object.kind() == ObjectKind::Service)
+        .filter(|service| service.label() != *subject)
         .map(|service| service.name.as_str())
-        .filter(|name| subject.strip_prefix("service ") != Some(name))
         .collect();
     match services.split_at_checked(SERVICES_SHOWN) {
         Some((shown, more)) if !more.is_empty() => {

@@ -161,9 +161,9 @@ fn conclude(explanation: &mut Explanation, report: &Report, findings: &[&Finding
         let details = finding.details.iter().take(DETAILS_SHOWN).cloned();
         // A stack already has a section for each of its services.
         let service = finding
-            .subject
-            .strip_prefix("service ")
-            .filter(|_| is_stack);
+            .subject_object()
+            .filter(|it| is_stack && it.kind() == ObjectKind::Service)
+            .map(|it| it.name.as_str());
         let mut parts = explanation.parts.iter_mut();
         if let Some(part) = parts.find(|part| Some(part.subject.as_str()) == service) {
             part.lines.push(finding.text.clone());
@@ -190,9 +190,7 @@ fn conclude(explanation: &mut Explanation, report: &Report, findings: &[&Finding
 
 /// Whether the object has the root cause of the finding.
 fn is_subject(finding: &Finding, id: &str) -> bool {
-    finding.affected.first().is_some_and(|first| {
-        first.id == id && finding.subject == format!("{} {}", first.kind().word(), first.name)
-    })
+    finding.subject_object().is_some_and(|it| it.id == id)
 }
 
 /// Words a finding as the summary of the object with this name and ID.

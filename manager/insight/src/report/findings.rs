@@ -99,8 +99,7 @@ impl Findings {
         text: impl Into<String>,
         advice: impl Into<String>,
     ) -> Handle {
-        let label = format!("{} {}", subject.kind().word(), subject.name);
-        let handle = self.add_general(code, label, text, advice);
+        let handle = self.add_general(code, subject.label(), text, advice);
         self[handle].affects(subject);
         handle
     }
