@@ -40,7 +40,7 @@ pub use access::ImageAccess;
 pub use config::{ImageConfig, ImageHealth, ImageProcess, ImageRootfs};
 pub use error::ImageError;
 pub use model::{HistoryEntry, Image, ImageUser, ImageUsers, ImagesInUse, PruneOptions, Removed};
-pub use progress::{Progress, ProgressStream};
+pub use progress::{LoadedImage, Progress, ProgressStream};
 pub use pull::{BlobError, BlobSource, BlobStream, PullRules, ResolvedImage};
 pub use reference::{familiar, repository_of};
 pub use service::{ExportScope, ImageService, Received, SharedImages};

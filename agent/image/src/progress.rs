@@ -1,5 +1,6 @@
 //! Progress messages of a pull, push or load.
 
+use std::fmt;
 use std::pin::Pin;
 
 use futures::Stream;
@@ -23,8 +24,8 @@ pub enum Progress {
         /// Bytes done and total bytes.
         bytes: Option<(u64, u64)>,
     },
-    /// A line of text including its newline, such as "Loaded image: nginx:latest\n".
-    Text(String),
+    /// An image has been loaded from an archive.
+    Loaded(LoadedImage),
     /// The result of a push, for programs.
     Pushed {
         /// The tag that was pushed.
@@ -34,6 +35,34 @@ pub enum Progress {
         /// The size of that manifest or index, in bytes.
         size: u64,
     },
+}
+
+/// The reference under which an image has been loaded. It is displayed as Docker reports it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LoadedImage {
+    /// One of the image's names, in its familiar form.
+    Name(String),
+    /// The ID of an image that has no name.
+    Id(String),
+}
+
+impl LoadedImage {
+    /// Returns the name or the ID.
+    #[must_use]
+    pub fn reference(&self) -> &str {
+        match self {
+            Self::Name(reference) | Self::Id(reference) => reference,
+        }
+    }
+}
+
+impl fmt::Display for LoadedImage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Name(name) => write!(f, "Loaded image: {name}"),
+            Self::Id(id) => write!(f, "Loaded image ID: {id}"),
+        }
+    }
 }
 
 /// A stream of progress messages. It ends after the first error.

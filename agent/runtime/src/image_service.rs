@@ -9,7 +9,8 @@ use std::pin::Pin;
 use futures::Stream;
 use serde_json::Value;
 pub use swarm_image::{
-    ExportScope, HistoryEntry, Image, Progress, PruneOptions, Removed, familiar, repository_of,
+    ExportScope, HistoryEntry, Image, LoadedImage, Progress, PruneOptions, Removed, familiar,
+    repository_of,
 };
 use swarm_proto::v1::RegistryAuth;
 use swarm_sys::byte_stream::ByteStream;

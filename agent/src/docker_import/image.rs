@@ -4,7 +4,7 @@ use futures::TryStreamExt as _;
 use swarm_docker_api::import::{Image, copy_tag};
 use swarm_proto::v1::{ImportImageRequest, ImportImageResponse};
 use swarm_runtime::OciRuntime;
-use swarm_runtime::image_service::{Images, Progress};
+use swarm_runtime::image_service::{Images, LoadedImage, Progress};
 use tonic::Status;
 
 use super::engine::{Engine, escaped};
@@ -70,10 +70,8 @@ async fn load(engine: &Engine, images: &dyn Images, source: &Image) -> Result<St
     let mut loaded = source.repo_tags.first().cloned();
     while let Some(message) = progress.try_next().await? {
         // With the containerd store, Docker's ID is another digest than ours.
-        if let Progress::Text(line) = message
-            && let Some(id) = line.strip_prefix("Loaded image ID: ")
-        {
-            loaded.get_or_insert_with(|| id.trim().to_owned());
+        if let Progress::Loaded(LoadedImage::Id(id)) = message {
+            loaded.get_or_insert(id);
         }
     }
     Ok(loaded.unwrap_or_else(|| source.id.clone()))

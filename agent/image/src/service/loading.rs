@@ -20,7 +20,7 @@ use crate::document::{Document, layout_path};
 use crate::error::{ImageError, blocking};
 use crate::load::{ArchivedImage, Files, Selected};
 use crate::platform::Platforms;
-use crate::progress::{Progress, ProgressSender, ProgressStream};
+use crate::progress::{LoadedImage, Progress, ProgressSender, ProgressStream};
 use crate::pull::{Puller, UnpackError};
 use crate::reference::{familiar, parse_tag, short};
 use crate::store::{ImageRecord, ImageStore, dedup_layers};
@@ -204,12 +204,12 @@ impl Loader {
         });
         stored.await?;
         if names.is_empty() {
-            let text = format!("Loaded image ID: {id}\n");
-            self.progress.send(Progress::Text(text)).await;
+            let loaded = LoadedImage::Id(id.clone());
+            self.progress.send(Progress::Loaded(loaded)).await;
         }
         for name in names {
-            let text = format!("Loaded image: {}\n", familiar(&name));
-            self.progress.send(Progress::Text(text)).await;
+            let loaded = LoadedImage::Name(familiar(&name).to_owned());
+            self.progress.send(Progress::Loaded(loaded)).await;
         }
         Ok(id)
     }

@@ -19,7 +19,7 @@ async fn lines(mut stream: ProgressStream) -> Result<Vec<String>, RuntimeError> 
         lines.push(match next? {
             Progress::Status { id, status, .. } if id.is_empty() => status,
             Progress::Status { id, status, .. } => format!("{id}: {status}"),
-            Progress::Text(text) => text,
+            Progress::Loaded(image) => format!("{image}\n"),
             Progress::Pushed { digest, .. } => digest,
         });
     }

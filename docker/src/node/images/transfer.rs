@@ -26,8 +26,8 @@ use crate::version::ApiVersion;
 
 fn message(progress: Progress) -> ProgressMessage {
     match progress {
-        Progress::Text(text) => ProgressMessage {
-            stream: Some(text),
+        Progress::Loaded(image) => ProgressMessage {
+            stream: Some(format!("{image}\n")),
             ..ProgressMessage::default()
         },
         Progress::Status { id, status, bytes } => match bytes {
@@ -145,10 +145,8 @@ pub async fn load(req: ApiRequest) -> ApiResult {
     let steps = steps.then(move |step| {
         let handle = handle.clone();
         async move {
-            // The text is "Loaded image: NAME" or "Loaded image ID: ID".
-            if let Ok(Progress::Text(text)) = &step
-                && let Some((_, name)) = text.trim_end().split_once(": ")
-                && let Ok(image) = handle.images().inspect(name).await
+            if let Ok(Progress::Loaded(loaded)) = &step
+                && let Ok(image) = handle.images().inspect(loaded.reference()).await
             {
                 emit_by_id(&handle, "load", &image.id);
             }
@@ -268,6 +266,7 @@ pub async fn push(req: ApiRequest) -> ApiResult {
 #[cfg(test)]
 mod tests {
     use swarm_docker_api::serialize::to_json;
+    use swarm_runtime::image_service::LoadedImage;
 
     use super::*;
 
@@ -291,7 +290,10 @@ mod tests {
             status: "Loading layer".to_owned(),
             bytes: None,
         };
-        let steps = [status, Progress::Text("Loaded image: a:1".to_owned())];
+        let steps = [
+            status,
+            Progress::Loaded(LoadedImage::Name("a:1".to_owned())),
+        ];
         let unfinished = |count: usize| {
             let sent = stream::iter(steps[..count].to_vec()).map(Ok);
             sent.chain(stream::pending()).boxed()
@@ -301,13 +303,17 @@ mod tests {
         assert!(held_back(unfinished(2), true).now_or_never().is_none());
         let finished = stream::iter(steps.clone()).map(Ok).boxed();
         let shown: Vec<_> = held_back(finished, true).await.collect().await;
-        assert!(matches!(shown[..], [Ok(Progress::Text(_))]));
+        assert!(matches!(shown[..], [Ok(Progress::Loaded(_))]));
     }
 
     #[tokio::test]
     async fn only_a_successful_pull_emits_its_event() {
         for fails in [false, true] {
-            let mut steps = vec![Ok(Progress::Text("Pulling".to_owned()))];
+            let mut steps = vec![Ok(Progress::Status {
+                id: String::new(),
+                status: "Pulling".to_owned(),
+                bytes: None,
+            })];
             steps.extend(fails.then(|| Err(RuntimeError::Conflict("no space".to_owned()))));
             let count = steps.len();
             let (emit, mut emitted) = tokio::sync::oneshot::channel();
