@@ -244,7 +244,9 @@ pub async fn of_task(req: ApiRequest) -> ApiResult {
     let wanted = LogQuery::of(&req.query)?;
     let task = ended_tasks::find_task(&req.api, req.variable("id")).await?;
     let readers = Readers::new(&req);
-    let lines = readers.opened(&task, wanted.request.clone()).await?;
+    let lines = readers
+        .opened(&task, wanted.request.clone(), IfUnreachable::Fail)
+        .await?;
     let lines = wanted.ending_on_time(lines.unwrap_or_else(|| stream::empty().boxed()));
     Ok(written(
         wanted,
@@ -287,6 +289,14 @@ struct Readers {
 /// A client for a node, or the error from connecting to it.
 type Reader = Result<NodeLocalClient<Connection>, ApiError>;
 
+/// What to do if a task's node cannot be reached when its log is opened.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfUnreachable {
+    Fail,
+    /// Report it in the log, and follow the log once the node is back.
+    Wait,
+}
+
 impl Readers {
     fn new(req: &ApiRequest) -> Self {
         Self {
@@ -325,7 +335,12 @@ impl Readers {
     }
 
     /// Opens a task's log. Returns `None` if the task has never run or its log is gone.
-    async fn opened(&self, task: &Task, request: LogsRequest) -> Result<Option<Lines>, ApiError> {
+    async fn opened(
+        &self,
+        task: &Task,
+        request: LogsRequest,
+        unreachable: IfUnreachable,
+    ) -> Result<Option<Lines>, ApiError> {
         if task.node_id.is_empty() {
             return Ok(None);
         }
@@ -340,8 +355,11 @@ impl Readers {
             tail_from_until: true,
             ..request
         };
-        let Some(batches) = self.batches(&task.node_id, request.clone()).await? else {
-            return Ok(None);
+        let batches = match self.batches(&task.node_id, request.clone()).await {
+            Ok(Some(batches)) => Ok(batches),
+            Ok(None) => return Ok(None),
+            Err(error) if unreachable == IfUnreachable::Wait => Err(error),
+            Err(error) => return Err(error),
         };
         let (readers, node_id) = (self.reconnected(), task.node_id.clone());
         let reopen = move |request| {
@@ -379,8 +397,13 @@ impl Readers {
 
     /// Opens a task's log lazily, on first read. If that fails, yields one log line with the error.
     fn shown(self, task: Task, request: LogsRequest) -> Lines {
+        let unreachable = if request.follow && task.state() == TaskState::Running {
+            IfUnreachable::Wait
+        } else {
+            IfUnreachable::Fail
+        };
         let opening = async move {
-            let lines = self.opened(&task, request).await;
+            let lines = self.opened(&task, request, unreachable).await;
             lines.unwrap_or_else(|error| {
                 Some(stream::iter([(details(&task, self.with_slots), unreadable(&error))]).boxed())
             })

@@ -203,8 +203,13 @@ fn logs_and_stats_continue_after_the_node_restarts_swarmd() -> Result<()> {
         cluster.wait_script("h1", &format!("test -s {file}"))?;
     }
     cluster.kill("h2")?;
+    let late = format!("{directory}/late");
+    let follow = "timeout 300 swarm service logs -f --raw --tail 5 count";
+    cluster.script("h1", &format!("{follow} >{late} 2>&1 </dev/null &"))?;
+    cluster.wait_script("h1", &format!("grep 'cannot read the task' {late}"))?;
     cluster.start("h2")?;
     let last = cluster.wait_script("h2", "swarm logs --tail 1 count")?;
+    cluster.wait_script("h1", &format!("grep -qx $(({last} + 5)) {late}"))?;
     for (file, _) in commands {
         let file = format!("{directory}/{file}");
         cluster.wait_script("h1", &format!("grep -qx $(({last} + 5)) {file}"))?;

@@ -1,5 +1,4 @@
-//! Continues a followed log after the connection to its node was lost, as when swarmd restarts
-//! there.
+//! Continues a followed log once its node is reachable again, as after a restart of swarmd there.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -54,6 +53,19 @@ impl Position {
         }
     }
 
+    /// Like [`Self::start`], for a log whose node was unreachable at that time. A tail would be
+    /// counted from a later end, so it gives way to all lines since `now`.
+    fn unopened(request: LogsRequest, now: Timestamp, failed_at: Instant) -> Self {
+        let request = LogsRequest {
+            tail: request.tail.map(|_| 0),
+            ..request
+        };
+        Self {
+            deadline: Some(failed_at + RETRY_PERIOD),
+            ..Self::start(request, now)
+        }
+    }
+
     /// Moves past a line, and returns whether it is new.
     fn advance(&mut self, line: &LogLine) -> bool {
         if line.timestamp != self.rest.since {
@@ -98,15 +110,24 @@ impl State {
 
 /// Returns the lines of `batches`, the response to `request`. An interruption becomes a remark,
 /// after which a followed log goes on with what `reopen` returns. That is `None` if the log is gone.
-/// Sets `is_cut_off` if the log does not go on.
+/// A log that could not be opened begins with its interruption. Sets `is_cut_off` if the log does
+/// not go on.
 pub(super) fn resumed<F: Future<Output = Result<Option<Batches>, ApiError>>>(
-    batches: Batches,
+    batches: Result<Batches, ApiError>,
     request: LogsRequest,
     reopen: impl Fn(LogsRequest) -> F,
     is_cut_off: Arc<AtomicBool>,
 ) -> impl Stream<Item = LogLine> {
-    let position = Position::start(request, SystemTime::now().into());
-    let start = (Some(State::opened(batches)), position, reopen, is_cut_off);
+    let now = SystemTime::now().into();
+    let (first, state, position) = match batches {
+        Ok(batches) => (None, State::opened(batches), Position::start(request, now)),
+        Err(error) => (
+            Some(unreadable(&error)),
+            State::Interrupted,
+            Position::unopened(request, now, Instant::now()),
+        ),
+    };
+    let start = (Some(state), position, reopen, is_cut_off);
     let lines = stream::unfold(
         start,
         |(state, mut position, reopen, is_cut_off)| async move {
@@ -144,7 +165,7 @@ pub(super) fn resumed<F: Future<Output = Result<Option<Batches>, ApiError>>>(
             Some((stream::iter(lines), (state, position, reopen, is_cut_off)))
         },
     );
-    lines.flatten()
+    stream::iter(first).chain(lines.flatten())
 }
 
 /// Builds the remark about a log that cannot be opened.
@@ -224,6 +245,32 @@ mod tests {
         }
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_log_that_cannot_be_opened_is_followed_once_its_node_is_back() {
+        let down = || ApiError::from(Status::unavailable("down"));
+        for (away_for, expected) in [(RETRY_PERIOD / 2, "late"), (RETRY_PERIOD * 2, "cannot")] {
+            let back_at = Instant::now() + away_for;
+            let reopen = |rest: LogsRequest| async move {
+                assert!(rest.tail.is_none() && rest.since.is_some());
+                if Instant::now() < back_at {
+                    return Err(down());
+                }
+                let lines = vec![remark("late")];
+                Ok(Some(stream::iter([Ok(LogsResponse { lines })]).boxed()))
+            };
+            let request = LogsRequest {
+                follow: true,
+                tail: Some(20),
+                ..LogsRequest::default()
+            };
+            let lines = resumed(Err(down()), request, reopen, Arc::default());
+            let lines: Vec<_> = lines.map(|line| line.data).collect().await;
+            assert_eq!(lines.len(), 2);
+            assert!(lines[0].starts_with(b"cannot read the task's log"));
+            assert!(lines[1].starts_with(expected.as_bytes()));
+        }
+    }
+
     #[tokio::test]
     async fn only_an_interrupted_log_is_cut_off() {
         let lost = Err(Status::unavailable("lost"));
@@ -232,7 +279,7 @@ mod tests {
                 (stream::iter([last]).boxed(), Arc::<AtomicBool>::default());
             let gone = |_| std::future::ready(Ok(None));
             resumed(
-                batches,
+                Ok(batches),
                 LogsRequest::default(),
                 gone,
                 Arc::clone(&is_cut_off),
