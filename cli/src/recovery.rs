@@ -4,6 +4,7 @@ mod hosts;
 pub mod recover;
 mod rehearsal;
 pub mod restore;
+mod resumed;
 pub mod running;
 mod states;
 

@@ -6,21 +6,18 @@ use std::time::Instant;
 use swarm_backup::destination::Destination;
 use swarm_backup::inventory::Inventory;
 use swarm_backup::layout::{CLUSTER_FILE, StateFile};
-use swarm_proto::rollout::is_scheduled;
 use swarm_proto::v1::{
-    HistoryPoint, Node, PlanRestoreRequest, Recovered, RestoreRequest, RestoreScope, RunState,
-    Service, UpdateState, UpdateStatus,
+    HistoryPoint, Node, PlanRestoreRequest, Recovered, RestoreRequest, RestoreScope,
 };
 
 use super::running::Running;
 use super::states::{self, Inspected};
-use super::{Addresses, contents_as_json, counted, hosts, rehearsal};
+use super::{Addresses, contents_as_json, counted, hosts, rehearsal, resumed};
 use crate::backup::location::{self, Access};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output::{self, DryRunFormat};
 use crate::passphrase::Passphrase;
-use crate::retry;
 use crate::volume::restore::Archive;
 
 /// Restore a swarm from a backup, with this node as its manager; the node must not be in a swarm
@@ -269,33 +266,8 @@ async fn complete(
     flags.running.wait(daemon).await?;
     // Only now is it certain that no service depends on the containers of a late survivor.
     hosts::forget(daemon, removable, true).await?;
-    let services =
-        retry::across_failover(async || daemon.services(Default::default()).await).await?;
-    for name in services
-        .iter()
-        .filter(|it| is_unfinished(it))
-        .map(Service::name)
-    {
-        output::warn(&format!(
-            "WARNING: the update or the run of {name} was in progress in the backup, and has not ended yet; follow it with `swarm service ps {name}`"
-        ));
-    }
+    resumed::report(daemon).await?;
     output::line("All services run. Run `swarm rebalance` to spread their tasks.")
-}
-
-fn is_unfinished(service: &Service) -> bool {
-    let is_open = |it: &UpdateStatus| {
-        matches!(
-            it.state(),
-            UpdateState::Updating | UpdateState::RollbackStarted
-        )
-    };
-    service.pending_hook.is_some()
-        || service.update_status.iter().any(is_open)
-        || (!is_scheduled(service)
-            && service
-                .current_run()
-                .is_some_and(|it| it.state() == RunState::Running))
 }
 
 fn has_several(nodes: &[Node]) -> bool {

@@ -12,6 +12,7 @@ use prost_types::Timestamp;
 use swarm_proto::actions::create;
 use swarm_proto::defaults::AWAITED;
 use swarm_proto::level;
+use swarm_proto::lineage::ENTRIES_PER_SECOND;
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
     Cluster, ClusterVolume, ManagerStatus, Node, NodeRole, NodeState, Object, Rejection, Task,
@@ -23,10 +24,6 @@ use crate::index::add_to_index;
 use crate::objects::{AnyObject, stored};
 use crate::rejection::reject;
 use crate::state::State;
-
-/// An upper bound on log entries per second, used to derive a log index from the current time. Such
-/// indexes stay below 2^53, the largest exact integer in JSON, until the year 2242.
-const ENTRIES_PER_SECOND: u64 = 1 << 20;
 
 impl State {
     /// Returns the index at which the cluster was last recovered or restored, or 0 if it never was.
@@ -44,8 +41,8 @@ impl State {
     /// Returns when the cluster was last restored from a backup; zero if it never was.
     #[must_use]
     pub fn restored_at(&self) -> Duration {
-        let epoch = self.cluster().map_or(0, |cluster| cluster.restored_in);
-        Duration::from_secs(epoch.div_ceil(ENTRIES_PER_SECOND))
+        self.cluster()
+            .map_or(Duration::ZERO, |cluster| cluster.restored_at())
     }
 
     /// Whether what was written at the log index `version` has come with a restored backup.

@@ -3,6 +3,8 @@
 //! A restore of an earlier state forks the history, so the order is partial: of two points on
 //! different branches, neither has seen the other. No clock is involved.
 
+use std::time::Duration;
+
 use crate::mount;
 use crate::v1::{
     ClaimedSlot, Cluster, ClusterVolume, EarlierEpoch, HistoryPoint, SlotClaim, VolumeAncestor,
@@ -12,6 +14,9 @@ use crate::v1::{
 /// Maximum length of a path in a claim.
 const PATH_MAX: usize = 4096;
 
+/// An upper bound on log entries per second, used to derive an epoch's first log index from the
+/// current time. Such indexes stay below 2^53, the largest exact integer in JSON, until the year 2242.
+pub const ENTRIES_PER_SECOND: u64 = 1 << 20;
 /// Maximum number of earlier epochs that a cluster remembers.
 pub const EPOCHS_MAX: usize = 16;
 /// Maximum number of restored backups that a volume remembers.
@@ -47,6 +52,13 @@ impl Cluster {
     #[must_use]
     pub fn has_seen(&self, point: &HistoryPoint) -> bool {
         self.point(u64::MAX).has_seen(point)
+    }
+
+    /// Returns when the cluster was last restored from a backup, as a time since the Unix epoch;
+    /// zero if it never was.
+    #[must_use]
+    pub fn restored_at(&self) -> Duration {
+        Duration::from_secs(self.restored_in.div_ceil(ENTRIES_PER_SECOND))
     }
 
     /// Whether what was written at the log index `version` has come with a restored backup.

@@ -82,6 +82,35 @@ fn a_deployment_in_the_backup_goes_on_without_its_timeout_and_failure_actions() 
 }
 
 #[test]
+fn a_restore_fails_if_a_job_that_it_has_resumed_fails() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display();
+    let image = busybox();
+    let cluster = Cluster::up(1, 1)?;
+    // The job runs for as long as the file exists, and then fails.
+    let create = format!(
+        "mkdir {dir}/backups; touch {dir}/first
+        swarm service create -q --name web --init {image} sleep 600
+        swarm service create -d --name migrate --mode replicated-job --restart-condition none \
+            --init --mount type=bind,src={dir},dst=/host,ro {image} \
+            sh -c 'while [ -e /host/first ]; do sleep 1; done; exit 3'"
+    );
+    cluster.script("h1", &create)?;
+    cluster.wait_script("h1", "swarm service ps migrate | grep 'Running [A-Z0-9l]'")?;
+    cluster.script("h1", &format!("swarm backup {dir}/backups"))?;
+    drop(cluster);
+
+    let cluster = Cluster::unformed(1)?;
+    let restore = format!("rm {dir}/first; swarm restore {dir}/backups 2>&1 || echo exit $?");
+    let log = cluster.script("h1", &restore)?;
+    ensure!(
+        log.contains("swarm service update --force migrate") && log.ends_with("exit 1"),
+        "{log}"
+    );
+    Ok(())
+}
+
+#[test]
 fn the_end_of_a_deployment_is_saved_and_a_restore_names_its_migration() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path().display();
