@@ -8,13 +8,16 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use ipnet::IpNet;
 use swarm_network::Dataplane;
 use swarm_network::host::changes::HostChanges;
 use swarm_network::host::ports::Taken;
 use swarm_network::host::subnets::HostSubnets;
 use swarm_proto::level::LEVEL;
-use swarm_proto::v1::{GenericResource, NodeDescription, NodeMachine, Platform, Resources};
+use swarm_proto::v1::{
+    EncryptionReport, GenericResource, NodeDescription, NodeMachine, Platform, Resources,
+};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
@@ -88,78 +91,14 @@ impl HostDescription {
         config: DescriptionConfig,
         dataplane: Arc<dyn Dataplane>,
     ) -> Result<Self, DescriptionError> {
-        // Subscribe before the first read, so that no change is missed.
-        let mut changes = HostChanges::watch().map_err(netlink("route changes"))?;
-        let socket = HostSubnets::open().map_err(netlink("routes"))?;
-        let socket = Arc::new(socket);
-        let mut first = fixed(&config)?;
-        first.routes = routes(&socket, dataplane.local_subnets()).await?;
-        first.gateway_subnet = dataplane.gateway_subnet().unwrap_or_default();
-        let mut taken = scan_ports(Taken::default()).await;
-        first.taken_ports = taken.ports().to_vec();
-        let mut problems = dataplane.problems();
-        let all = move |found: &[String]| [&config.problems[..], found].concat();
-        first.problems = all(&problems.borrow_and_update());
-        let mut key = dataplane.tunnel_key();
-        first.tunnel_key = key.borrow_and_update().clone();
-        let mut encryption = dataplane.encryption();
-        first.encryption = encryption.borrow_and_update().clone();
+        let (sources, first) = Sources::open(config, dataplane).await?;
         let (sender, current) = watch::channel(first);
         let cancel = CancellationToken::new();
         let stopped = cancel.clone();
         let watcher = tokio::spawn(async move {
-            let follow = async {
-                let mut look = tokio::time::interval(PORTS_INTERVAL);
-                look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-                loop {
-                    tokio::select! {
-                        change = changes.next() => if change.is_err() { break },
-                        // The kernel sends no notification when a port is bound, so poll.
-                        _ = look.tick() => {
-                            taken = scan_ports(taken).await;
-                            sender.send_if_modified(|description| {
-                                let news = description.taken_ports != taken.ports();
-                                description.taken_ports = taken.ports().to_vec();
-                                news
-                            });
-                            continue;
-                        }
-                        Ok(()) = key.changed() => {
-                            sender.send_modify(|description| description.tunnel_key = key.borrow_and_update().clone());
-                            continue;
-                        }
-                        Ok(()) = encryption.changed() => {
-                            let report = encryption.borrow_and_update().clone();
-                            sender.send_modify(|description| description.encryption = report);
-                            continue;
-                        }
-                        Ok(()) = problems.changed() => {
-                            let found = all(&problems.borrow_and_update());
-                            sender.send_modify(|description| description.problems = found);
-                            continue;
-                        }
-                    }
-                    match routes(&socket, dataplane.local_subnets()).await {
-                        Ok(routes) => {
-                            let gateway = dataplane.gateway_subnet().unwrap_or_default();
-                            sender.send_if_modified(|description| {
-                                let news = description.routes != routes
-                                    || description.gateway_subnet != gateway;
-                                description.routes = routes;
-                                description.gateway_subnet = gateway;
-                                news
-                            });
-                        }
-                        Err(error) => tracing::warn!(%error, "cannot read the node's routes"),
-                    }
-                }
-                tracing::warn!(
-                    "netlink route notifications have stopped; route changes are no longer detected"
-                );
-            };
             tokio::select! {
                 () = stopped.cancelled() => {}
-                () = follow => stopped.cancelled().await,
+                () = sources.follow(&sender) => stopped.cancelled().await,
             }
         });
         Ok(Self {
@@ -191,6 +130,109 @@ impl HostDescription {
         if let Some(watcher) = self.watcher.take() {
             let _ = watcher.await;
         }
+    }
+}
+
+/// What the changing parts of the description are read from.
+struct Sources {
+    dataplane: Arc<dyn Dataplane>,
+    changes: HostChanges,
+    socket: Arc<HostSubnets>,
+    taken: Taken,
+    /// The problems that were found before the start.
+    fixed_problems: Vec<String>,
+    problems: watch::Receiver<Vec<String>>,
+    tunnel_key: watch::Receiver<Bytes>,
+    encryption: watch::Receiver<Option<EncryptionReport>>,
+}
+
+impl Sources {
+    /// Subscribes to the sources, and reads the first description.
+    async fn open(
+        config: DescriptionConfig,
+        dataplane: Arc<dyn Dataplane>,
+    ) -> Result<(Self, NodeDescription), DescriptionError> {
+        // Subscribe before the first read, so that no change is missed.
+        let changes = HostChanges::watch().map_err(netlink("route changes"))?;
+        let socket = Arc::new(HostSubnets::open().map_err(netlink("routes"))?);
+        let mut first = fixed(&config)?;
+        first.routes = routes(&socket, dataplane.local_subnets()).await?;
+        first.gateway_subnet = dataplane.gateway_subnet().unwrap_or_default();
+        let mut sources = Self {
+            changes,
+            socket,
+            taken: scan_ports(Taken::default()).await,
+            fixed_problems: config.problems,
+            problems: dataplane.problems(),
+            tunnel_key: dataplane.tunnel_key(),
+            encryption: dataplane.encryption(),
+            dataplane,
+        };
+        first.taken_ports = sources.taken.ports().to_vec();
+        first.problems = sources.all_problems();
+        first.tunnel_key = sources.tunnel_key.borrow_and_update().clone();
+        first.encryption = sources.encryption.borrow_and_update().clone();
+        Ok((sources, first))
+    }
+
+    fn all_problems(&mut self) -> Vec<String> {
+        [&self.fixed_problems[..], &self.problems.borrow_and_update()].concat()
+    }
+
+    /// Publishes each change, until netlink's notifications stop.
+    async fn follow(mut self, sender: &watch::Sender<NodeDescription>) {
+        let mut look = tokio::time::interval(PORTS_INTERVAL);
+        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                change = self.changes.next() => {
+                    if change.is_err() {
+                        break;
+                    }
+                    self.publish_routes(sender).await;
+                }
+                // The kernel sends no notification when a port is bound, so poll.
+                _ = look.tick() => self.publish_ports(sender).await,
+                Ok(()) = self.tunnel_key.changed() => {
+                    let key = self.tunnel_key.borrow_and_update().clone();
+                    sender.send_modify(|description| description.tunnel_key = key);
+                }
+                Ok(()) = self.encryption.changed() => {
+                    let report = self.encryption.borrow_and_update().clone();
+                    sender.send_modify(|description| description.encryption = report);
+                }
+                Ok(()) = self.problems.changed() => {
+                    let found = self.all_problems();
+                    sender.send_modify(|description| description.problems = found);
+                }
+            }
+        }
+        tracing::warn!(
+            "netlink route notifications have stopped; route changes are no longer detected"
+        );
+    }
+
+    async fn publish_ports(&mut self, sender: &watch::Sender<NodeDescription>) {
+        self.taken = scan_ports(std::mem::take(&mut self.taken)).await;
+        sender.send_if_modified(|description| {
+            let news = description.taken_ports != self.taken.ports();
+            description.taken_ports = self.taken.ports().to_vec();
+            news
+        });
+    }
+
+    async fn publish_routes(&self, sender: &watch::Sender<NodeDescription>) {
+        let routes = match routes(&self.socket, self.dataplane.local_subnets()).await {
+            Ok(routes) => routes,
+            Err(error) => return tracing::warn!(%error, "cannot read the node's routes"),
+        };
+        let gateway = self.dataplane.gateway_subnet().unwrap_or_default();
+        sender.send_if_modified(|description| {
+            let news = description.routes != routes || description.gateway_subnet != gateway;
+            description.routes = routes;
+            description.gateway_subnet = gateway;
+            news
+        });
     }
 }
 

@@ -72,50 +72,61 @@ pub(crate) async fn change(
             }
         }
         Change::Unlink(alias) => {
-            let networking = container.networking.get_or_insert_default();
-            let all = networking.endpoints.iter_mut().map(|one| &mut one.links);
-            let gone =
-                all.flat_map(|links| links.extract_if(.., |link| Link::parse(link).alias == alias));
-            if gone.count() == 0 {
-                return Err(ContainerError::not_found(format!(
-                    "No such link: /{}/{alias}",
-                    container.name
-                )));
-            }
+            unlink(&mut container, &alias)?;
             if runs {
                 renew_sandbox(shared, &mut container).await?;
             }
         }
         Change::Disconnect { network, force } => {
-            require_own_sandbox(&container)?;
-            let id = owner(&container).to_string();
-            let networking = container.networking.get_or_insert_default();
-            let place = networking
-                .endpoints
-                .iter()
-                .position(|one| one.network_id == network);
-            match place {
-                Some(place) => {
-                    networking.endpoints.remove(place);
-                    if runs {
-                        renew_sandbox(shared, &mut container).await?;
-                    }
-                }
-                // With `force`, disconnecting from a network that no longer exists succeeds.
-                None if force && shared.networks.get(&network).is_none() => {}
-                None => {
-                    let network = shared.networks.get(&network).unwrap_or_default().name;
-                    // Clients match both of Docker's texts.
-                    let the = if runs { "" } else { "the " };
-                    return Err(ContainerError::forbidden(format!(
-                        "container {} is not connected to {the}network {network}",
-                        swarm_proto::id::docker_id(&id)
-                    )));
-                }
+            if disconnect(shared, &mut container, &network, force, runs)? && runs {
+                renew_sandbox(shared, &mut container).await?;
             }
         }
     }
     Ok(container)
+}
+
+/// Removes the links with this alias from the container's record.
+fn unlink(container: &mut Container, alias: &str) -> Result<(), ContainerError> {
+    let networking = container.networking.get_or_insert_default();
+    let all = networking.endpoints.iter_mut().map(|one| &mut one.links);
+    let gone = all.flat_map(|links| links.extract_if(.., |link| Link::parse(link).alias == alias));
+    if gone.count() == 0 {
+        return Err(ContainerError::not_found(format!(
+            "No such link: /{}/{alias}",
+            container.name
+        )));
+    }
+    Ok(())
+}
+
+/// Removes a network from the container's record. Returns whether the record has changed.
+fn disconnect(
+    shared: &Shared,
+    container: &mut Container,
+    network: &str,
+    force: bool,
+    runs: bool,
+) -> Result<bool, ContainerError> {
+    require_own_sandbox(container)?;
+    let id = owner(container).to_string();
+    let endpoints = &mut container.networking.get_or_insert_default().endpoints;
+    if let Some(place) = endpoints.iter().position(|one| one.network_id == network) {
+        endpoints.remove(place);
+        return Ok(true);
+    }
+    let network = shared.networks.get(network);
+    // With `force`, disconnecting from a network that no longer exists succeeds.
+    if force && network.is_none() {
+        return Ok(false);
+    }
+    // Clients match both of Docker's texts.
+    let the = if runs { "" } else { "the " };
+    Err(ContainerError::forbidden(format!(
+        "container {} is not connected to {the}network {}",
+        swarm_proto::id::docker_id(&id),
+        network.unwrap_or_default().name
+    )))
 }
 
 /// Adds an endpoint to the record. Only a container that is not running can replace one.

@@ -55,6 +55,15 @@ pub(super) struct SharedPull {
     patience: Patience,
 }
 
+/// The image that a task needs, and how it may be obtained.
+struct Wanted<'a> {
+    image: &'a str,
+    reference: &'a ImageRef,
+    auth: Option<&'a RegistryAuth>,
+    rules: PullRules,
+    peers: Option<Arc<dyn BlobSource>>,
+}
+
 impl Puller {
     /// Makes the image available for a task, and returns its record.
     pub async fn pull_for_task(
@@ -86,9 +95,32 @@ impl Puller {
                 }
             }
         }
+        let wanted = Wanted {
+            image,
+            reference: &reference,
+            auth,
+            rules,
+            peers,
+        };
+        self.get_by_policy(wanted, local).await
+    }
+
+    /// Pulls an image or uses the `local` one, as the pull policy and the task's rights allow.
+    async fn get_by_policy(
+        &self,
+        wanted: Wanted<'_>,
+        local: Option<ImageRecord>,
+    ) -> Result<ImageRecord, ImageError> {
+        let Wanted {
+            image,
+            reference,
+            auth,
+            rules,
+            ..
+        } = wanted;
         // The rights of a restricted task can come from any record of the same image.
         let restricted_to = if rules.restricted {
-            Some(self.local_images(&reference).await?)
+            Some(self.local_images(reference).await?)
         } else {
             None
         };
@@ -102,7 +134,7 @@ impl Puller {
             PullPolicy::Missing | PullPolicy::Never => true,
         };
         if prefers_local && let Some(record) = usable(None) {
-            return self.adopt(&reference, record).await;
+            return self.adopt(reference, record).await;
         }
         if rules.policy == PullPolicy::Never {
             return Err(ImageError::Invalid(match &local {
@@ -117,28 +149,6 @@ impl Puller {
             Some(images) => Reusable::of(&self.store, images.visible(auth)).await?,
             None => Reusable::All,
         };
-        let pull = async |patience| {
-            let shared = SharedPull {
-                reference: reference.whole(),
-                credentials: auth.map(|auth| fingerprint("", auth)),
-                restricted: rules.restricted,
-                patience,
-            };
-            let pull = async {
-                let pull = Pull {
-                    image,
-                    reference: &reference,
-                    credentials: &self.credentials(&reference, auth).await,
-                    progress: &ProgressSender::default(),
-                    machine: Platforms::this(),
-                    patience,
-                    peers: &Peers::new(peers.clone(), false),
-                    reusable: &reusable,
-                };
-                self.pull(pull).await
-            };
-            self.pulls.share(shared, Box::pin(pull)).await
-        };
         // While the registry is down, a pinned image can still come from a node that runs it.
         let has_peers =
             may_fall_back && local.is_none() && !rules.restricted && reference.digest().is_some();
@@ -148,16 +158,16 @@ impl Puller {
             (false, true) => Patience::Later,
             (false, false) => Patience::Outage,
         };
-        let mut result = pull(patience).await;
+        let mut result = self.pull_shared(&wanted, &reusable, patience).await;
         if has_peers
             && result
                 .as_ref()
                 .is_err_and(|it| it.verdict == Verdict::Undecided)
         {
-            if let Ok(record) = Box::pin(self.receive(image, peers.clone(), None)).await {
+            if let Ok(record) = Box::pin(self.receive(image, wanted.peers.clone(), None)).await {
                 return Ok(record);
             }
-            result = pull(Patience::Outage).await;
+            result = self.pull_shared(&wanted, &reusable, Patience::Outage).await;
         }
         let Failure { error, verdict } = match result {
             Ok(record) => return Ok(record),
@@ -170,7 +180,43 @@ impl Puller {
             return Err(refusal(image, error));
         };
         tracing::warn!(image, %error, "the pull failed; using the node's own image");
-        self.adopt(&reference, record).await
+        self.adopt(reference, record).await
+    }
+
+    /// Pulls an image from its registry, or joins an equal pull that is in progress.
+    async fn pull_shared(
+        &self,
+        wanted: &Wanted<'_>,
+        reusable: &Reusable,
+        patience: Patience,
+    ) -> Result<ImageRecord, Failure> {
+        let Wanted {
+            image,
+            reference,
+            auth,
+            rules,
+            ref peers,
+        } = *wanted;
+        let shared = SharedPull {
+            reference: reference.whole(),
+            credentials: auth.map(|auth| fingerprint("", auth)),
+            restricted: rules.restricted,
+            patience,
+        };
+        let pull = async {
+            let pull = Pull {
+                image,
+                reference,
+                credentials: &self.credentials(reference, auth).await,
+                progress: &ProgressSender::default(),
+                machine: Platforms::this(),
+                patience,
+                peers: &Peers::new(peers.clone(), false),
+                reusable,
+            };
+            self.pull(pull).await
+        };
+        self.pulls.share(shared, Box::pin(pull)).await
     }
 
     /// Returns the node's image with this ID. As in Docker, an ID is never pulled.

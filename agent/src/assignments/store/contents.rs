@@ -64,94 +64,125 @@ pub struct LocalState {
 pub(super) type Invalid = (String, String);
 
 pub(super) fn build_state(values: &BTreeMap<String, Vec<u8>>) -> Result<LocalState, Invalid> {
-    fn read<M: Message + Default>(key: &str, value: &[u8]) -> Result<M, Invalid> {
-        M::decode(value).map_err(|error| (key.to_owned(), error.to_string()))
+    let mut records = Records::default();
+    for (key, value) in values {
+        records.add(key, value)?;
     }
-    fn number(key: &str, value: &[u8]) -> Result<u64, Invalid> {
-        let bytes = value.try_into();
-        let bytes = bytes.map_err(|_| {
+    records.into_state()
+}
+
+/// The decoded records of the database, before they are checked against each other.
+#[derive(Default)]
+struct Records {
+    /// Has no tasks or networks yet.
+    state: LocalState,
+    networks: BTreeMap<NetworkId, NetworkView>,
+    tasks: BTreeMap<TaskId, Task>,
+    progress: BTreeMap<TaskId, TaskRecord>,
+    removed: BTreeSet<TaskId>,
+}
+
+impl Records {
+    /// Decodes one record. Table rows (such as "e/" keys) may come before their network's "n/" key.
+    fn add(&mut self, key: &str, value: &[u8]) -> Result<(), Invalid> {
+        let strange = || {
             (
                 key.to_owned(),
-                "the value is not a 64-bit integer".to_owned(),
+                "the database key has an unknown format".to_owned(),
             )
-        })?;
-        Ok(u64::from_be_bytes(bytes))
-    }
-    let mut state = LocalState::default();
-    let mut networks: BTreeMap<NetworkId, NetworkView> = BTreeMap::new();
-    let mut tasks: BTreeMap<TaskId, Task> = BTreeMap::new();
-    let mut records: BTreeMap<TaskId, TaskRecord> = BTreeMap::new();
-    let mut removed: BTreeSet<TaskId> = BTreeSet::new();
-    let strange = |key: &str| {
-        (
-            key.to_owned(),
-            "the database key has an unknown format".to_owned(),
-        )
-    };
-    // Table rows (such as "e/" keys) sort before their network's "n/" key, so they are read first.
-    for (key, value) in values {
-        let (kind, rest) = key.split_once('/').ok_or_else(|| strange(key))?;
+        };
+        let (kind, rest) = key.split_once('/').ok_or_else(strange)?;
         match (kind, rest.split_once('/')) {
-            ("m", None) if rest == "revision" => state.held.revision = number(key, value)?,
-            ("m", None) if rest == "starts" => state.starts = number(key, value)?,
-            ("m", None) if rest == "session" => state.session = Some(read(key, value)?),
+            ("m", None) if rest == "revision" => self.state.held.revision = number(key, value)?,
+            ("m", None) if rest == "starts" => self.state.starts = number(key, value)?,
+            ("m", None) if rest == "session" => self.state.session = Some(read(key, value)?),
             ("t", None) => {
-                tasks.insert(TaskId::from(rest), read(key, value)?);
+                self.tasks.insert(TaskId::from(rest), read(key, value)?);
             }
             ("r", None) => {
-                records.insert(TaskId::from(rest), read(key, value)?);
+                self.progress.insert(TaskId::from(rest), read(key, value)?);
             }
             ("x", None) => {
-                removed.insert(TaskId::from(rest));
+                self.removed.insert(TaskId::from(rest));
             }
             ("n", None) => {
                 let network: Network = read(key, value)?;
-                networks.entry(NetworkId::from(rest)).or_default().network = network;
+                self.networks
+                    .entry(NetworkId::from(rest))
+                    .or_default()
+                    .network = network;
             }
             ("e", Some((network, task))) => {
                 let row: EndpointEntry = read(key, value)?;
-                let view = networks.entry(NetworkId::from(network)).or_default();
+                let view = self.networks.entry(NetworkId::from(network)).or_default();
                 view.endpoints.insert(TaskId::from(task), Arc::new(row));
             }
             ("s", Some((network, service))) => {
                 let row: ServiceEntry = read(key, value)?;
-                let view = networks.entry(NetworkId::from(network)).or_default();
+                let view = self.networks.entry(NetworkId::from(network)).or_default();
                 view.services
                     .insert(ServiceId::from(service), Arc::new(row));
             }
-            _ => return Err(strange(key)),
+            _ => return Err(strange()),
         }
+        Ok(())
     }
-    for (id, view) in networks {
-        if view.network.id != *id {
+
+    /// Joins the records, and fails if one refers to a network or task that is missing.
+    fn into_state(self) -> Result<LocalState, Invalid> {
+        let Self {
+            mut state,
+            networks,
+            tasks,
+            mut progress,
+            mut removed,
+        } = self;
+        for (id, view) in networks {
+            if view.network.id != *id {
+                return Err((
+                    format!("n/{id}"),
+                    "the network record is missing, but its endpoint or service records exist"
+                        .to_owned(),
+                ));
+            }
+            state.held.networks.insert(id, Arc::new(view));
+        }
+        for (id, task) in tasks {
+            let task = Arc::new(task);
+            // A task that was assigned but not yet started has no progress record.
+            let record = progress.remove(&id).unwrap_or_default();
+            let removed = removed.remove(&id);
+            if !removed {
+                state.held.tasks.insert(id.clone(), task.clone());
+            }
+            let stored = StoredTask {
+                task,
+                record,
+                removed,
+            };
+            state.tasks.insert(id, stored);
+        }
+        if let Some(id) = progress.keys().next().or(removed.first()) {
             return Err((
-                format!("n/{id}"),
-                "the network record is missing, but its endpoint or service records exist"
-                    .to_owned(),
+                format!("r/{id}"),
+                "the task that this record refers to is missing".to_owned(),
             ));
         }
-        state.held.networks.insert(id, Arc::new(view));
+        Ok(state)
     }
-    for (id, task) in tasks {
-        let task = Arc::new(task);
-        // A task that was assigned but not yet started has no progress record.
-        let record = records.remove(&id).unwrap_or_default();
-        let removed = removed.remove(&id);
-        if !removed {
-            state.held.tasks.insert(id.clone(), task.clone());
-        }
-        let stored = StoredTask {
-            task,
-            record,
-            removed,
-        };
-        state.tasks.insert(id, stored);
-    }
-    if let Some(id) = records.keys().next().or(removed.first()) {
-        return Err((
-            format!("r/{id}"),
-            "the task that this record refers to is missing".to_owned(),
-        ));
-    }
-    Ok(state)
+}
+
+fn read<M: Message + Default>(key: &str, value: &[u8]) -> Result<M, Invalid> {
+    M::decode(value).map_err(|error| (key.to_owned(), error.to_string()))
+}
+
+fn number(key: &str, value: &[u8]) -> Result<u64, Invalid> {
+    let bytes = value.try_into();
+    let bytes = bytes.map_err(|_| {
+        (
+            key.to_owned(),
+            "the value is not a 64-bit integer".to_owned(),
+        )
+    })?;
+    Ok(u64::from_be_bytes(bytes))
 }
