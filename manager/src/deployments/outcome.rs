@@ -6,7 +6,9 @@ use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::rollout::{Assessment, Phase, failure, is_being_removed, reached, worst};
 use swarm_proto::time::{since_epoch, span};
 use swarm_proto::v1::stack_change::Before;
-use swarm_proto::v1::{DeployedService, DeploymentOutcome, ObjectKind, StackRevision, TaskState};
+use swarm_proto::v1::{
+    DeployedService, DeploymentOutcome, ObjectKind, Rollout, StackRevision, TaskState,
+};
 use swarm_store::State;
 
 use super::records::{self, Verdict};
@@ -29,34 +31,13 @@ pub(crate) enum Next {
 
 /// Decides about the deployment `head`, which has had its current outcome for `age`.
 pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Duration) -> Next {
-    let mut rollout = head.rollout.clone().unwrap_or_default();
-    let mut timeout = rollout.timeout.map(|it| span(Some(&it), Duration::ZERO));
-    if rollout.reverted {
-        timeout = timeout.max(Some(ROLLBACK_TIMEOUT));
-    }
-    // It may have succeeded after the backup.
-    let is_restored = state.was_restored(head.version());
-    if is_restored {
-        (timeout, rollout.rollback_on_failure) = (None, false);
-    }
-    let mut services = awaited(state, head, rollout.reverted);
-    // These are judged last, and their failure leaves the release in place.
-    let unaffected = if is_restored {
-        Vec::new()
-    } else {
-        unaffected_outages(state, head, &services)
-    };
-    let mut own = services.clone();
-    own.retain(|it| !unaffected.contains(&it.id));
-    let is_done = |it: &DeployedService| {
-        it.assess(state, now).phase == Phase::Done && is_reconciled(state, &it.id, now)
-    };
-    let is_released = !unaffected.is_empty() && own.iter().all(is_done);
-    if is_released {
-        rollout.rollback_on_failure = false;
-    } else {
-        services = own;
-    }
+    let Terms {
+        rollout,
+        timeout,
+        services,
+        is_restored,
+        is_released,
+    } = Terms::of(state, head, now);
     let all: Vec<Assessment> = services.iter().map(|one| one.assess(state, now)).collect();
     let last = worst(&all).cloned().unwrap_or_default();
     // The verdict describes what the failure actions of held services leave behind.
@@ -122,6 +103,59 @@ pub(crate) fn decide(state: &State, head: &StackRevision, age: Duration, now: Du
         notes,
         task_id,
     })
+}
+
+/// What a deployment is judged by at this moment.
+struct Terms {
+    /// The stored settings, without a rollback that no longer applies.
+    rollout: Rollout,
+    timeout: Option<Duration>,
+    /// The services whose state decides the outcome.
+    services: Vec<DeployedService>,
+    /// Whether the deployment has come with a restored backup.
+    is_restored: bool,
+    /// Whether only services remain whose outage the deployment has no part in.
+    is_released: bool,
+}
+
+impl Terms {
+    fn of(state: &State, head: &StackRevision, now: Duration) -> Self {
+        let mut rollout = head.rollout.clone().unwrap_or_default();
+        let mut timeout = rollout.timeout.map(|it| span(Some(&it), Duration::ZERO));
+        if rollout.reverted {
+            timeout = timeout.max(Some(ROLLBACK_TIMEOUT));
+        }
+        // It may have succeeded after the backup.
+        let is_restored = state.was_restored(head.version());
+        if is_restored {
+            (timeout, rollout.rollback_on_failure) = (None, false);
+        }
+        let mut services = awaited(state, head, rollout.reverted);
+        // These are judged last, and their failure leaves the release in place.
+        let unaffected = if is_restored {
+            Vec::new()
+        } else {
+            unaffected_outages(state, head, &services)
+        };
+        let mut own = services.clone();
+        own.retain(|it| !unaffected.contains(&it.id));
+        let is_done = |it: &DeployedService| {
+            it.assess(state, now).phase == Phase::Done && is_reconciled(state, &it.id, now)
+        };
+        let is_released = !unaffected.is_empty() && own.iter().all(is_done);
+        if is_released {
+            rollout.rollback_on_failure = false;
+        } else {
+            services = own;
+        }
+        Self {
+            rollout,
+            timeout,
+            services,
+            is_restored,
+            is_released,
+        }
+    }
 }
 
 /// Whether a failure cannot be due to a node, a volume or an image that a restore has yet to bring back.

@@ -307,35 +307,12 @@ impl Session {
             }
             match message {
                 Some(agent_message::Message::Ack(ack)) => {
-                    let awaited = self.awaited.load(Ordering::Relaxed);
                     let before = std::mem::replace(&mut revision, ack.revision);
-                    let sent = self.sent.load(Ordering::Relaxed);
-                    if before < sent && sent <= revision {
-                        let hub = &self.sessions.hub;
-                        hub.settled(self.node_id.clone(), self.session_id.clone())
-                            .await;
-                    }
-                    if before < awaited && awaited <= revision {
-                        self.sessions.liveness.applied(&self.node_id, revision);
-                        continue;
-                    }
+                    self.acknowledged(before, revision).await;
+                    continue;
                 }
                 Some(agent_message::Message::Goodbye(_)) => {
-                    // Process the agent's earlier reports first.
-                    let rest = async {
-                        if let Some(processing) = processing {
-                            processing.await?;
-                        }
-                        for message in waiting {
-                            self.process(message, queue).await?;
-                        }
-                        Ok(())
-                    };
-                    if let Err(refused) = rest.await {
-                        return refused;
-                    }
-                    self.sessions.liveness.left(&self.node_id);
-                    return Status::ok("the node is leaving the swarm");
+                    return self.leave(processing, waiting, queue).await;
                 }
                 Some(agent_message::Message::Register(_)) => {
                     return Status::invalid_argument(
@@ -358,6 +335,43 @@ impl Session {
             }
             self.sessions.liveness.heartbeat(&self.node_id, revision);
         }
+    }
+
+    /// Records that the agent, which had applied the revision `before`, has applied `revision`.
+    async fn acknowledged(&self, before: u64, revision: u64) {
+        let awaited = self.awaited.load(Ordering::Relaxed);
+        let sent = self.sent.load(Ordering::Relaxed);
+        if before < sent && sent <= revision {
+            let hub = &self.sessions.hub;
+            hub.settled(self.node_id.clone(), self.session_id.clone())
+                .await;
+        }
+        if before < awaited && awaited <= revision {
+            self.sessions.liveness.applied(&self.node_id, revision);
+        } else {
+            self.sessions.liveness.heartbeat(&self.node_id, revision);
+        }
+    }
+
+    /// Ends the session of an agent that leaves the swarm, after its earlier reports.
+    async fn leave(
+        &self,
+        processing: Option<Processing<'_>>,
+        waiting: VecDeque<agent_message::Message>,
+        queue: &mpsc::Sender<Update>,
+    ) -> Status {
+        if let Some(processing) = processing
+            && let Err(refused) = processing.await
+        {
+            return refused;
+        }
+        for message in waiting {
+            if let Err(refused) = self.process(message, queue).await {
+                return refused;
+            }
+        }
+        self.sessions.liveness.left(&self.node_id);
+        Status::ok("the node is leaving the swarm")
     }
 
     fn heartbeat_ack(&self, sequence: u64) -> ManagerMessage {

@@ -38,7 +38,43 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
     }
     let (before, after) = (event.before(), event.after());
     let author = change.author.as_deref().filter(|_| !is_side_effect(event));
-    let (action, detail) = match (event, &before, &after) {
+    let (action, detail) = describe(event, change)?;
+    let subject = after.as_ref().or(before.as_ref())?;
+    let mut happening = Happening {
+        at: Some(time(after.as_ref(), now)),
+        kind: event.kind().into(),
+        id: event.id().to_owned(),
+        name: name(state, subject),
+        action,
+        detail: swarm_text::secrets::mask(&detail).into_owned(),
+        index,
+        author: author.cloned(),
+        ..Happening::default()
+    };
+    if let AnyObject::Task(task) = subject {
+        happening.service_id.clone_from(&task.service_id);
+        happening.node_id.clone_from(&task.node_id);
+        if !task.node_id.is_empty() {
+            state
+                .hostname_of(&task.node_id)
+                .clone_into(&mut happening.node);
+        }
+    }
+    if let AnyObject::ClusterVolume(volume) = subject {
+        happening.node_id.clone_from(&volume.node_id);
+        happening.node.clone_from(&volume.hostname);
+    }
+    let before = before.as_ref().map(|it| stored_form(it, after.is_none()));
+    Some(JournalEntry {
+        event: Some(happening),
+        before,
+    })
+}
+
+/// Returns the action and the detail text of an event, or `None` if users need not see it.
+fn describe(event: &Event, change: &Change) -> Option<(String, String)> {
+    let state = &*change.state;
+    Some(match (event, event.before(), event.after()) {
         (Event::ClusterVolume { old, new }, ..) => {
             let by_user = change.author.is_some();
             let (action, detail) =
@@ -77,50 +113,20 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
             ..,
         ) => of_task(state, old, new)?,
         _ => of_update(event, change)?,
-    };
-    let subject = after.as_ref().or(before.as_ref())?;
-    let mut happening = Happening {
-        at: Some(time(after.as_ref(), now)),
-        kind: event.kind().into(),
-        id: event.id().to_owned(),
-        name: name(state, subject),
-        action,
-        detail: swarm_text::secrets::mask(&detail).into_owned(),
-        index,
-        author: author.cloned(),
-        ..Happening::default()
-    };
-    if let AnyObject::Task(task) = subject {
-        happening.service_id.clone_from(&task.service_id);
-        happening.node_id.clone_from(&task.node_id);
-        if !task.node_id.is_empty() {
-            state
-                .hostname_of(&task.node_id)
-                .clone_into(&mut happening.node);
-        }
-    }
-    if let AnyObject::ClusterVolume(volume) = subject {
-        happening.node_id.clone_from(&volume.node_id);
-        happening.node.clone_from(&volume.hostname);
-    }
-    let mut before = before.as_ref().map(shown);
+    })
+}
+
+/// Returns the former state of an object as the journal keeps it.
+fn stored_form(before: &AnyObject, is_removed: bool) -> Object {
+    let mut before = shown(before);
     // Save space by omitting a task's spec, which never changes, from every journal entry except
     // the one for the task's removal.
-    if let (
-        Some(Object {
-            object: Some(object::Object::Task(task)),
-        }),
-        Some(_),
-    ) = (&mut before, &after)
-    {
+    if !is_removed && let Some(object::Object::Task(task)) = &mut before.object {
         task.spec = None;
         task.service_annotations = None;
         task.endpoint = None;
     }
-    Some(JournalEntry {
-        event: Some(happening),
-        before,
-    })
+    before
 }
 
 /// Returns the action and detail text for the update of an object with settings. The text is empty

@@ -98,24 +98,7 @@ pub(super) fn check(
     };
     let name = service.name();
     if let Some(message) = held(view, service) {
-        let text = format!("{message}; the new version has not started");
-        let (code, advice) = match (status.state(), way_back(view, service)) {
-            (UpdateState::Paused, Some(command)) => (
-                Code::UpdateStopped,
-                format!("fix that failure and deploy again, or run `{command}`"),
-            ),
-            (UpdateState::Paused, None) => (
-                Code::UpdateStopped,
-                "fix that failure and deploy again".to_owned(),
-            ),
-            (_, Some(command)) => (
-                Code::Updating,
-                format!("wait, or run `{command}` to cancel the update"),
-            ),
-            (_, None) => (Code::Updating, "wait".to_owned()),
-        };
-        found.add(code, objects::service(service), text, advice);
-        return;
+        return report_held(view, service, status, &message, found);
     }
     if is_in_progress(service) && status.blocked && !status.awaited_member.is_empty() {
         let advice = format!("make {} serve again", status.awaited_member);
@@ -127,29 +110,7 @@ pub(super) fn check(
         UpdateState::Paused => "the update was paused",
         UpdateState::RollbackPaused => "the rollback was paused",
         UpdateState::RollbackCompleted if service.rolled_back => {
-            let at = status.completed_at.as_ref().map_or(view.now, since_epoch);
-            let files = unrestored_files(view.state, service);
-            if files.is_some() || view.now.saturating_sub(at) < ROLLBACK_NOTICE {
-                let (cause, at) = (cause(view, service, status), display::time_of_day(at));
-                let text = format!("the last update was rolled back{cause} (at {at})");
-                let advice = if let Some(command) = stack_rollback(view, service) {
-                    format!(
-                        "run `{command}` to revert the rest of the deployment, or fix the cause and deploy again; `swarm service ps --no-trunc {name}` lists the failed tasks"
-                    )
-                } else if cause.is_empty() {
-                    format!("`swarm service history {name}` shows what was undone")
-                } else {
-                    format!(
-                        "fix the cause and update again; `swarm service ps --no-trunc {name}` lists the failed tasks"
-                    )
-                };
-                let finding = found.add(Code::RolledBack, objects::service(service), text, advice);
-                if let Some(files) = files {
-                    found[finding].raise(Severity::Warning);
-                    found[finding].detail(files);
-                }
-            }
-            return;
+            return report_rollback(view, service, status, found);
         }
         _ => return,
     };
@@ -170,6 +131,66 @@ pub(super) fn check(
     } else {
         let text = format!("{what}{}", cause(view, service, status));
         found.add(Code::UpdateStopped, objects::service(service), text, advice);
+    }
+}
+
+/// Reports an update whose version is held back for the reason in `message`.
+fn report_held(
+    view: &View<'_>,
+    service: &Service,
+    status: &UpdateStatus,
+    message: &str,
+    found: &mut Findings,
+) {
+    let text = format!("{message}; the new version has not started");
+    let (code, advice) = match (status.state(), way_back(view, service)) {
+        (UpdateState::Paused, Some(command)) => (
+            Code::UpdateStopped,
+            format!("fix that failure and deploy again, or run `{command}`"),
+        ),
+        (UpdateState::Paused, None) => (
+            Code::UpdateStopped,
+            "fix that failure and deploy again".to_owned(),
+        ),
+        (_, Some(command)) => (
+            Code::Updating,
+            format!("wait, or run `{command}` to cancel the update"),
+        ),
+        (_, None) => (Code::Updating, "wait".to_owned()),
+    };
+    found.add(code, objects::service(service), text, advice);
+}
+
+/// Reports a completed rollback while it is recent, or has left secrets or configs changed.
+fn report_rollback(
+    view: &View<'_>,
+    service: &Service,
+    status: &UpdateStatus,
+    found: &mut Findings,
+) {
+    let name = service.name();
+    let at = status.completed_at.as_ref().map_or(view.now, since_epoch);
+    let files = unrestored_files(view.state, service);
+    if files.is_none() && view.now.saturating_sub(at) >= ROLLBACK_NOTICE {
+        return;
+    }
+    let (cause, at) = (cause(view, service, status), display::time_of_day(at));
+    let text = format!("the last update was rolled back{cause} (at {at})");
+    let advice = if let Some(command) = stack_rollback(view, service) {
+        format!(
+            "run `{command}` to revert the rest of the deployment, or fix the cause and deploy again; `swarm service ps --no-trunc {name}` lists the failed tasks"
+        )
+    } else if cause.is_empty() {
+        format!("`swarm service history {name}` shows what was undone")
+    } else {
+        format!(
+            "fix the cause and update again; `swarm service ps --no-trunc {name}` lists the failed tasks"
+        )
+    };
+    let finding = found.add(Code::RolledBack, objects::service(service), text, advice);
+    if let Some(files) = files {
+        found[finding].raise(Severity::Warning);
+        found[finding].detail(files);
     }
 }
 
