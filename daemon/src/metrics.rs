@@ -30,6 +30,7 @@ use swarm_manager::clock::system_clock;
 use swarm_proto::names::task_short_name;
 use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{HopState, LocalState, NodeRole, ProxyMetrics};
+use swarm_raft::RaftNode;
 use swarm_runtime::standalone::ContainerStats;
 use swarm_store::Consensus as _;
 use tokio::net::{TcpListener, TcpStream};
@@ -391,61 +392,8 @@ impl MetricsServer {
             return;
         };
         let none = Vec::new();
-        let leadership = raft.leadership().borrow().clone();
-        let leads = scrape.gauge("swarm_manager_leader", "Whether this manager is the leader");
-        set(&leads, &none, u64::from(leadership.is_leader));
-        let knows = scrape.gauge(
-            "swarm_raft_has_leader",
-            "Whether this manager can reach a leader",
-        );
-        set(&knows, &none, u64::from(raft.has_leader()));
-        set(
-            &scrape.gauge("swarm_raft_term", "Current Raft term"),
-            &none,
-            leadership.term,
-        );
-        let progress = raft.progress();
-        let last = scrape.gauge("swarm_raft_log_index", "Index of the last Raft log entry");
-        set(&last, &none, progress.last_index);
-        let committed = scrape.gauge(
-            "swarm_raft_committed_index",
-            "Index of the last entry known to be committed",
-        );
-        set(&committed, &none, progress.committed);
-        let applied = scrape.gauge(
-            "swarm_raft_applied_index",
-            "Index of the last applied entry",
-        );
-        set(&applied, &none, raft.store().state().index());
-        let round_trips = scrape.gauge(
-            "swarm_raft_round_trip_seconds",
-            "Median round trip from this manager to another",
-        );
-        for member in raft.members() {
-            if let Some(round_trip) = member.round_trip {
-                let labels = vec![("peer", member.node_id.to_string())];
-                round_trips
-                    .get_or_create(&labels)
-                    .set(round_trip.as_secs_f64());
-            }
-        }
-        let members = scrape.gauge(
-            "swarm_raft_members",
-            "Voting managers, by reachability from this manager",
-        );
-        let voters = raft.members().into_iter().filter(|member| member.voter);
-        let (reachable, unreachable): (Vec<_>, Vec<_>) =
-            voters.partition(|member| member.reachable);
-        set(
-            &members,
-            &vec![("reachable", "true".to_owned())],
-            reachable.len() as u64,
-        );
-        set(
-            &members,
-            &vec![("reachable", "false".to_owned())],
-            unreachable.len() as u64,
-        );
+        collect_raft(&raft, scrape);
+        collect_raft_members(&raft, scrape);
         add(
             &scrape.counter(
                 "swarm_store_changes",
@@ -478,6 +426,69 @@ impl MetricsServer {
         let counted = tokio::task::spawn_blocking(move || cluster(&state, clock(), &facts));
         counted.await.ok()
     }
+}
+
+/// Collects this manager's role and its position in the Raft log.
+fn collect_raft(raft: &RaftNode, scrape: &mut Scrape) {
+    let none = Vec::new();
+    let leadership = raft.leadership().borrow().clone();
+    let leads = scrape.gauge("swarm_manager_leader", "Whether this manager is the leader");
+    set(&leads, &none, u64::from(leadership.is_leader));
+    let knows = scrape.gauge(
+        "swarm_raft_has_leader",
+        "Whether this manager can reach a leader",
+    );
+    set(&knows, &none, u64::from(raft.has_leader()));
+    set(
+        &scrape.gauge("swarm_raft_term", "Current Raft term"),
+        &none,
+        leadership.term,
+    );
+    let progress = raft.progress();
+    let last = scrape.gauge("swarm_raft_log_index", "Index of the last Raft log entry");
+    set(&last, &none, progress.last_index);
+    let committed = scrape.gauge(
+        "swarm_raft_committed_index",
+        "Index of the last entry known to be committed",
+    );
+    set(&committed, &none, progress.committed);
+    let applied = scrape.gauge(
+        "swarm_raft_applied_index",
+        "Index of the last applied entry",
+    );
+    set(&applied, &none, raft.store().state().index());
+}
+
+/// Collects what this manager knows of its paths to the other managers.
+fn collect_raft_members(raft: &RaftNode, scrape: &mut Scrape) {
+    let round_trips = scrape.gauge(
+        "swarm_raft_round_trip_seconds",
+        "Median round trip from this manager to another",
+    );
+    for member in raft.members() {
+        if let Some(round_trip) = member.round_trip {
+            let labels = vec![("peer", member.node_id.to_string())];
+            round_trips
+                .get_or_create(&labels)
+                .set(round_trip.as_secs_f64());
+        }
+    }
+    let members = scrape.gauge(
+        "swarm_raft_members",
+        "Voting managers, by reachability from this manager",
+    );
+    let voters = raft.members().into_iter().filter(|member| member.voter);
+    let (reachable, unreachable): (Vec<_>, Vec<_>) = voters.partition(|member| member.reachable);
+    set(
+        &members,
+        &vec![("reachable", "true".to_owned())],
+        reachable.len() as u64,
+    );
+    set(
+        &members,
+        &vec![("reachable", "false".to_owned())],
+        unreachable.len() as u64,
+    );
 }
 
 fn collect_https(scrape: &mut Scrape, proxy: &ProxyMetrics) {
