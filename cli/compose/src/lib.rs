@@ -209,14 +209,7 @@ fn stack(model: &Field<'_>) -> Stack {
         "configs", "jobs", "models", "name", "networks", "secrets", "services", "version",
         "volumes",
     ]);
-    if let Some(version) = model.get("version") {
-        version.warn("has no effect: the `version` key is obsolete and can be removed");
-    }
-    if let Some(jobs) = model.get("jobs").filter(|it| !it.is_empty_or_false()) {
-        jobs.problem(
-            "is not supported: move each job to `services`, with `deploy.mode: replicated-job`, and the time of its `triggers.schedule` in `deploy.schedule`; for a manual job, set `deploy.replicas: 0` and use `swarm service run SERVICE COMMAND`",
-        );
-    }
+    report_unused_sections(&model);
     let objects = Objects::read(&model);
     let mut places = objects.places(&model);
     let mut services = BTreeMap::new();
@@ -245,23 +238,8 @@ fn stack(model: &Field<'_>) -> Stack {
     let names = inactive.keys().cloned().collect();
     depends::resolve(&mut services, &names);
     let services: Vec<ServiceSpec> = services.into_values().map(|pending| pending.spec).collect();
-    let used: BTreeSet<&str> = services.iter().flat_map(files_of).collect();
-    let files = |key: &str, files: &BTreeMap<String, File<'_>>| -> Vec<FileSpec> {
-        let inactive: BTreeSet<&str> = inactive
-            .values()
-            .flat_map(|one| objects::named_in(one.field.node, key))
-            .collect();
-        // Skip secrets and configs that are used only by services whose profile is not enabled.
-        let files = files.iter();
-        let files = files.filter(|(short, file)| {
-            !inactive.contains(short.as_str()) || used.contains(file.name.as_str())
-        });
-        files.filter_map(|(_, file)| file.spec()).collect()
-    };
-    let (secrets, configs) = (
-        files("secrets", &objects.secrets),
-        files("configs", &objects.configs),
-    );
+    let secrets = files("secrets", &objects.secrets, &services, &inactive);
+    let configs = files("configs", &objects.configs, &services, &inactive);
     let mounted: BTreeSet<&str> = services.iter().flat_map(mount_sources).collect();
     let external_volumes = objects
         .volumes
@@ -293,6 +271,39 @@ fn stack(model: &Field<'_>) -> Stack {
         local_binds: Vec::new(),
         warnings: Vec::new(),
     }
+}
+
+/// Reports the top-level keys that are obsolete or not supported.
+fn report_unused_sections(model: &Fields<'_>) {
+    if let Some(version) = model.get("version") {
+        version.warn("has no effect: the `version` key is obsolete and can be removed");
+    }
+    if let Some(jobs) = model.get("jobs").filter(|it| !it.is_empty_or_false()) {
+        jobs.problem(
+            "is not supported: move each job to `services`, with `deploy.mode: replicated-job`, and the time of its `triggers.schedule` in `deploy.schedule`; for a manual job, set `deploy.replicas: 0` and use `swarm service run SERVICE COMMAND`",
+        );
+    }
+}
+
+/// Returns the specs of the secrets or configs under `key`, except for those that only `inactive`
+/// services use, whose profiles are not enabled.
+fn files(
+    key: &str,
+    all: &BTreeMap<String, File<'_>>,
+    services: &[ServiceSpec],
+    inactive: &BTreeMap<String, Fields<'_>>,
+) -> Vec<FileSpec> {
+    let used: BTreeSet<&str> = services.iter().flat_map(files_of).collect();
+    let inactive: BTreeSet<&str> = inactive
+        .values()
+        .flat_map(|one| objects::named_in(one.field.node, key))
+        .collect();
+    all.iter()
+        .filter(|(short, file)| {
+            !inactive.contains(short.as_str()) || used.contains(file.name.as_str())
+        })
+        .filter_map(|(_, file)| file.spec())
+        .collect()
 }
 
 /// Returns whether the service has no profiles or at least one enabled profile.

@@ -127,29 +127,7 @@ pub async fn wait_until_gone(
             check_halted(&halted, &tasks, &nodes, &leaves, drained.is_some())?;
         }
         if let Some((drained, node)) = drained.zip(node).filter(|_| are_stuck(&waiting)) {
-            let records =
-                if node.volumes_recorded || waiting.iter().any(|it| it.old.binds_directories) {
-                    Inventory::fetch(daemon, inventory::on_node(&node.id)).await?
-                } else {
-                    Inventory::default()
-                };
-            if let Some(mut lines) = held_by_volumes(&waiting, node, &records) {
-                let held = Vec::from_iter(waiting.iter().map(|it| it.volumes(node, &records)));
-                let directories = records.volumes.iter().filter(|it| {
-                    it.is_directory() && held.iter().flatten().any(|name| name == it.name())
-                });
-                lines.extend(
-                    directories
-                        .map(|it| format!("A bind mount does not move: {}.", it.release_advice())),
-                );
-                if held
-                    .iter()
-                    .any(|names| !names.is_empty() && !names.iter().any(|it| it.starts_with('/')))
-                {
-                    lines.extend_from_slice(&drained.advice);
-                }
-                return Err(Failure::Lines(lines));
-            }
+            check_volumes(daemon, &waiting, node, drained).await?;
         }
         Ok((waiting.iter().map(Departure::line).collect(), recheck))
     };
@@ -161,6 +139,38 @@ pub async fn wait_until_gone(
         )
         .await?;
     Ok(replaced.take())
+}
+
+/// Fails if volumes or bound directories keep some of the `waiting` tasks on the drained node.
+async fn check_volumes(
+    daemon: &Daemon,
+    waiting: &[Departure<'_>],
+    node: &Node,
+    drained: &Drained<'_>,
+) -> Result {
+    let records = if node.volumes_recorded || waiting.iter().any(|it| it.old.binds_directories) {
+        Inventory::fetch(daemon, inventory::on_node(&node.id)).await?
+    } else {
+        Inventory::default()
+    };
+    let Some(mut lines) = held_by_volumes(waiting, node, &records) else {
+        return Ok(());
+    };
+    let held = Vec::from_iter(waiting.iter().map(|it| it.volumes(node, &records)));
+    let directories = records
+        .volumes
+        .iter()
+        .filter(|it| it.is_directory() && held.iter().flatten().any(|name| name == it.name()));
+    lines.extend(
+        directories.map(|it| format!("A bind mount does not move: {}.", it.release_advice())),
+    );
+    if held
+        .iter()
+        .any(|names| !names.is_empty() && !names.iter().any(|it| it.starts_with('/')))
+    {
+        lines.extend_from_slice(&drained.advice);
+    }
+    Err(Failure::Lines(lines))
 }
 
 fn check_still_drained(node: &Node) -> Result {

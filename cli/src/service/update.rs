@@ -15,38 +15,9 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
     if flags.rollback {
         return rollback::run(to_rollback(flags)?, daemon).await;
     }
-    // Resolve network names to IDs, because the spec refers to networks by ID.
-    let others = |name: &&mut String| !["host", "bridge"].contains(&name.as_str());
-    for name in flags.network_rm.iter_mut().filter(others) {
-        let found = daemon.network(name, false).await?;
-        *name = found.network.unwrap_or_default().id;
-    }
-    for text in flags.network_add.iter_mut().filter(others) {
-        let target = swarm_flag_values::network(text)?.target;
-        let found = daemon.network(&target, false).await?;
-        let id = found.network.unwrap_or_default().id;
-        *text = if text.contains('=') {
-            text.replacen(&format!("name={target}"), &format!("name={id}"), 1)
-        } else {
-            id
-        };
-    }
+    resolve_networks(&mut flags, daemon).await?;
     let old = get(daemon, &flags.service).await?.spec.unwrap_or_default();
-    let networks = if flags.network_rm.is_empty() {
-        Vec::new()
-    } else {
-        daemon.networks(Default::default()).await?
-    };
-    let shown = |text: &String| {
-        networks
-            .iter()
-            .find(|it| it.id == *text)
-            .map_or(text.as_str(), |it| it.name())
-            .to_owned()
-    };
-    for text in unmatched::warnings(&old, &mut flags, shown) {
-        output::warn(&text);
-    }
+    warn_of_unmatched(&old, &mut flags, daemon).await?;
     // Prepare the image once, outside the retry loop, since the registry may be slow.
     let mut prepared: Option<ServiceSpec> = None;
     let mut findings = image::Findings::default();
@@ -95,6 +66,46 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
         flags.common.quiet,
     )
     .await
+}
+
+/// Replaces the networks' names in `flags` with their IDs, by which the spec refers to them.
+async fn resolve_networks(flags: &mut Update, daemon: &Daemon) -> Result {
+    let others = |name: &&mut String| !["host", "bridge"].contains(&name.as_str());
+    for name in flags.network_rm.iter_mut().filter(others) {
+        let found = daemon.network(name, false).await?;
+        *name = found.network.unwrap_or_default().id;
+    }
+    for text in flags.network_add.iter_mut().filter(others) {
+        let target = swarm_flag_values::network(text)?.target;
+        let found = daemon.network(&target, false).await?;
+        let id = found.network.unwrap_or_default().id;
+        *text = if text.contains('=') {
+            text.replacen(&format!("name={target}"), &format!("name={id}"), 1)
+        } else {
+            id
+        };
+    }
+    Ok(())
+}
+
+/// Warns of the flags that match nothing in the service's spec.
+async fn warn_of_unmatched(old: &ServiceSpec, flags: &mut Update, daemon: &Daemon) -> Result {
+    let networks = if flags.network_rm.is_empty() {
+        Vec::new()
+    } else {
+        daemon.networks(Default::default()).await?
+    };
+    let shown = |text: &String| {
+        networks
+            .iter()
+            .find(|it| it.id == *text)
+            .map_or(text.as_str(), |it| it.name())
+            .to_owned()
+    };
+    for text in unmatched::warnings(old, flags, shown) {
+        output::warn(&text);
+    }
+    Ok(())
 }
 
 /// Converts `update --rollback` into the equivalent `rollback` command.

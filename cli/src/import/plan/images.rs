@@ -98,16 +98,21 @@ fn add_image(
     } else {
         use_local_copies(service, &copies, container, batch);
     }
+    add_copies(copies, &name, share_as.as_deref(), batch);
+}
+
+/// Plans to copy the image from Docker on each of its hosts.
+fn add_copies(copies: Copies<'_>, name: &str, share_as: Option<&str>, batch: &mut Batch) {
     for (host, image) in copies {
         let copy = ImageCopy {
             place: host.place.clone(),
-            image: if is_called(image, &name) {
-                name.clone()
+            image: if is_called(image, name) {
+                name.to_owned()
             } else {
                 image.id.clone()
             },
             id: image.id.clone(),
-            share_as: share_as.clone(),
+            share_as: share_as.map(str::to_owned),
         };
         if !batch.images.contains(&copy) {
             batch.images.push(copy);
