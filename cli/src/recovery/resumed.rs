@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use swarm_proto::rollout::is_scheduled;
 use swarm_proto::time::since_epoch;
-use swarm_proto::v1::{JobRun, RunState, Service, UpdateState, UpdateStatus};
+use swarm_proto::v1::{
+    JobRun, ListTasksRequest, RunState, Service, TaskState, UpdateState, UpdateStatus,
+};
 
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
@@ -20,17 +22,38 @@ pub(super) async fn report(daemon: &Daemon) -> Result {
     let mut errors = Vec::new();
     for service in &services {
         let name = service.name();
-        if is_unfinished(service) {
-            output::warn(&format!(
-                "WARNING: the update or the run of {name} was in progress in the backup, and has not ended yet; follow it with `swarm service ps {name}`"
-            ));
-        } else if own_run(service).is_some_and(|run| has_failed_across(run, restored_at)) {
+        let failed = own_run(service).filter(|run| has_failed_across(run, restored_at));
+        if let Some(run) = failed
+            && retry::across_failover(async || is_final(daemon, service, run).await).await?
+        {
             errors.push(Failure::Plain(format!(
                 "the services run, but job {name}, which was in progress in the backup, has failed: see `swarm service ps --no-trunc {name}`, and run it again with `swarm service update --force {name}`"
             )));
+        } else if failed.is_some() || is_unfinished(service) {
+            output::warn(&format!(
+                "WARNING: the update or the run of {name} was in progress in the backup, and has not ended yet; follow it with `swarm service ps {name}`"
+            ));
         }
     }
     output::list::finish(&errors)
+}
+
+/// Whether a failed run will stay failed. A run whose task was lost with its node only counts as
+/// failed until that task is replaced.
+async fn is_final(daemon: &Daemon, service: &Service, run: &JobRun) -> Result<bool> {
+    let request = ListTasksRequest {
+        services: vec![service.id.clone()],
+        ..ListTasksRequest::default()
+    };
+    let tasks = daemon.tasks(request).await?;
+    let nodes = daemon.nodes(Default::default()).await?;
+    Ok(tasks.iter().any(|task| {
+        task.run == run.number
+            && task.state() > TaskState::Complete
+            && nodes
+                .iter()
+                .any(|it| it.id == task.node_id && it.is_ready())
+    }))
 }
 
 /// Returns the current run of a job that no schedule repeats.

@@ -81,32 +81,62 @@ fn a_deployment_in_the_backup_goes_on_without_its_timeout_and_failure_actions() 
     Ok(())
 }
 
+/// Saves the state in `dir` while the job `migrate` runs on the last of `hosts`. That job fails once
+/// the file `hold` is gone, and the service `web` is healthy while the file `healthy` exists.
+fn back_up_during_a_job(dir: &str, hosts: usize) -> Result<()> {
+    let flags = format!("--init --mount type=bind,src={dir},dst=/host,ro");
+    let image = busybox();
+    let cluster = Cluster::up(hosts, 1)?;
+    let create = format!(
+        "mkdir {dir}/backups; touch {dir}/hold {dir}/healthy
+        swarm service create -q --name web --health-cmd 'test -e /host/healthy' {flags} \
+            --health-start-period 5m --health-start-interval 500ms {image} sleep 600
+        [ {hosts} = 1 ] || swarm node update --availability pause h1
+        swarm service create -d --name migrate --mode replicated-job --restart-condition none {flags} \
+            {image} sh -c 'while [ -e /host/hold ]; do sleep 1; done; exit 3'"
+    );
+    cluster.script("h1", &create)?;
+    cluster.wait_script("h1", &job_is("Running"))?;
+    let back_up = format!("swarm node update --availability active h1; swarm backup {dir}/backups");
+    cluster.script("h1", &back_up).map(drop)
+}
+
+fn job_is(state: &str) -> String {
+    format!("swarm service ps --format '{{{{.CurrentState}}}}' migrate | grep ^{state}")
+}
+
 #[test]
 fn a_restore_fails_if_a_job_that_it_has_resumed_fails() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let dir = dir.path().display();
-    let image = busybox();
-    let cluster = Cluster::up(1, 1)?;
-    // The job runs for as long as the file exists, and then fails.
-    let create = format!(
-        "mkdir {dir}/backups; touch {dir}/first
-        swarm service create -q --name web --init {image} sleep 600
-        swarm service create -d --name migrate --mode replicated-job --restart-condition none \
-            --init --mount type=bind,src={dir},dst=/host,ro {image} \
-            sh -c 'while [ -e /host/first ]; do sleep 1; done; exit 3'"
-    );
-    cluster.script("h1", &create)?;
-    cluster.wait_script("h1", "swarm service ps migrate | grep 'Running [A-Z0-9l]'")?;
-    cluster.script("h1", &format!("swarm backup {dir}/backups"))?;
-    drop(cluster);
+    let dir = dir.path().display().to_string();
+    back_up_during_a_job(&dir, 1)?;
 
     let cluster = Cluster::unformed(1)?;
-    let restore = format!("rm {dir}/first; swarm restore {dir}/backups 2>&1 || echo exit $?");
-    let log = cluster.script("h1", &restore)?;
+    let restore = format!("swarm restore {dir}/backups && echo exit 0 || echo exit $?");
+    cluster.script(
+        "h1",
+        &format!("rm {dir}/hold {dir}/healthy; ({restore}) >{dir}/log 2>&1 &"),
+    )?;
+    cluster.wait_script("h1", "swarm service runs migrate | grep -i failed")?;
+    cluster.script("h1", &format!("touch {dir}/healthy"))?;
+    let log = cluster.wait_script("h1", &format!("grep -q ^exit {dir}/log; cat {dir}/log"))?;
     ensure!(
         log.contains("swarm service update --force migrate") && log.ends_with("exit 1"),
         "{log}"
     );
+    Ok(())
+}
+
+#[test]
+fn a_job_that_was_lost_with_its_node_fails_no_restore() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path().display().to_string();
+    back_up_during_a_job(&dir, 2)?;
+
+    let cluster = Cluster::unformed(1)?;
+    let log = cluster.script("h1", &format!("swarm restore --nodes 1 {dir}/backups 2>&1"))?;
+    ensure!(log.contains("the run of migrate was in progress"), "{log}");
+    cluster.wait_script("h1", &job_is("Running"))?;
     Ok(())
 }
 
