@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures::stream::{self, StreamExt as _};
+use http::StatusCode;
 use parking_lot::Mutex;
 use swarm_docker_api::time::{parse_time, time};
 use swarm_node_client::retained_logs::Found;
@@ -297,6 +298,11 @@ enum IfUnreachable {
     Wait,
 }
 
+/// Whether the error of a request to a node may be due to the connection.
+fn may_pass(error: &ApiError) -> bool {
+    error.status.is_server_error() && error.status != StatusCode::NOT_IMPLEMENTED
+}
+
 impl Readers {
     fn new(req: &ApiRequest) -> Self {
         Self {
@@ -355,10 +361,11 @@ impl Readers {
             tail_from_until: true,
             ..request
         };
+        let began = SystemTime::now().into();
         let batches = match self.batches(&task.node_id, request.clone()).await {
             Ok(Some(batches)) => Ok(batches),
             Ok(None) => return Ok(None),
-            Err(error) if unreachable == IfUnreachable::Wait => Err(error),
+            Err(error) if unreachable == IfUnreachable::Wait && may_pass(&error) => Err(error),
             Err(error) => return Err(error),
         };
         let (readers, node_id) = (self.reconnected(), task.node_id.clone());
@@ -368,7 +375,13 @@ impl Readers {
             async move { readers.batches(&node_id, request).await }
         };
         let details = details(task, self.with_slots);
-        let lines = resumed(batches, request, reopen, Arc::clone(&self.is_cut_off));
+        let lines = resumed(
+            batches,
+            request,
+            began,
+            reopen,
+            Arc::clone(&self.is_cut_off),
+        );
         Ok(Some(lines.map(move |line| (details.clone(), line)).boxed()))
     }
 

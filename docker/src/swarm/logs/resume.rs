@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::stream::{self, BoxStream, Stream, StreamExt as _};
 use prost_types::Timestamp;
+use swarm_proto::time::since_epoch;
 use swarm_proto::v1::{LogLine, LogsRequest, LogsResponse};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -39,7 +40,13 @@ impl Position {
     fn start(request: LogsRequest, now: Timestamp) -> Self {
         let rest = LogsRequest {
             since: match request.tail {
-                Some(0) => Some(now),
+                Some(0)
+                    if request
+                        .since
+                        .is_none_or(|it| since_epoch(&it) < since_epoch(&now)) =>
+                {
+                    Some(now)
+                }
                 _ => request.since,
             },
             tail: None,
@@ -108,23 +115,27 @@ impl State {
     }
 }
 
-/// Returns the lines of `batches`, the response to `request`. An interruption becomes a remark,
-/// after which a followed log goes on with what `reopen` returns. That is `None` if the log is gone.
-/// A log that could not be opened begins with its interruption. Sets `is_cut_off` if the log does
-/// not go on.
+/// Returns the lines of `batches`, the response to `request`, which was sent at `began`. An
+/// interruption becomes a remark, after which a followed log goes on with what `reopen` returns.
+/// That is `None` if the log is gone. A log that could not be opened begins with its interruption.
+/// Sets `is_cut_off` if the log does not go on.
 pub(super) fn resumed<F: Future<Output = Result<Option<Batches>, ApiError>>>(
     batches: Result<Batches, ApiError>,
     request: LogsRequest,
+    began: Timestamp,
     reopen: impl Fn(LogsRequest) -> F,
     is_cut_off: Arc<AtomicBool>,
 ) -> impl Stream<Item = LogLine> {
-    let now = SystemTime::now().into();
     let (first, state, position) = match batches {
-        Ok(batches) => (None, State::opened(batches), Position::start(request, now)),
+        Ok(batches) => (
+            None,
+            State::opened(batches),
+            Position::start(request, began),
+        ),
         Err(error) => (
             Some(unreadable(&error)),
             State::Interrupted,
-            Position::unopened(request, now, Instant::now()),
+            Position::unopened(request, began, Instant::now()),
         ),
     };
     let start = (Some(state), position, reopen, is_cut_off);
@@ -216,8 +227,18 @@ mod tests {
             tail: Some(0),
             ..LogsRequest::default()
         };
-        let rest = Position::start(request, at(9)).rest;
-        assert_eq!((rest.tail, rest.since), (None, Some(at(9))));
+        for (since, expected) in [(None, 9), (Some(5), 9), (Some(12), 12)] {
+            let since = since.map(at);
+            let rest = Position::start(
+                LogsRequest {
+                    since,
+                    ..request.clone()
+                },
+                at(9),
+            )
+            .rest;
+            assert_eq!((rest.tail, rest.since), (None, Some(at(expected))));
+        }
     }
 
     #[test]
@@ -251,7 +272,7 @@ mod tests {
         for (away_for, expected) in [(RETRY_PERIOD / 2, "late"), (RETRY_PERIOD * 2, "cannot")] {
             let back_at = Instant::now() + away_for;
             let reopen = |rest: LogsRequest| async move {
-                assert!(rest.tail.is_none() && rest.since.is_some());
+                assert_eq!((rest.tail, rest.since), (None, Some(at(9))));
                 if Instant::now() < back_at {
                     return Err(down());
                 }
@@ -263,7 +284,7 @@ mod tests {
                 tail: Some(20),
                 ..LogsRequest::default()
             };
-            let lines = resumed(Err(down()), request, reopen, Arc::default());
+            let lines = resumed(Err(down()), request, at(9), reopen, Arc::default());
             let lines: Vec<_> = lines.map(|line| line.data).collect().await;
             assert_eq!(lines.len(), 2);
             assert!(lines[0].starts_with(b"cannot read the task's log"));
@@ -281,6 +302,7 @@ mod tests {
             resumed(
                 Ok(batches),
                 LogsRequest::default(),
+                at(9),
                 gone,
                 Arc::clone(&is_cut_off),
             )
